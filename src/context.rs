@@ -1,6 +1,6 @@
-//! This node's own parts, and what can be looked up in them without asking another node.
+//! The node context: this node's components, and the queries that they can serve without contacting a peer.
 //!
-//! Everything above the store is built on a `LocalNode`. It starts no task and knows no leader.
+//! Everything above the store is built on `NodeContext`. It spawns no tasks and does not track the leader.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -12,256 +12,259 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
 
-use super::admission::scan_limiter::Scans;
-use super::store::recovery::health::Soundness;
+use super::admission::scan_limiter::ScanLimiter;
+use super::store::recovery::health::StorageHealth;
 use crate::command::{Alarm, AlarmKind, Command, Rejection};
 use crate::config::{Config, Limits};
 use crate::deadline::Deadline;
 use crate::error::Error;
-use crate::memory_budget::Holder;
-use crate::mvcc::{Meter, ReadError, Store};
-use crate::openraft_network::{Suffrage, Transport};
-use crate::raft_types::look_at;
+use crate::memory_budget::FlowKey;
+use crate::mvcc::{ReadError, ScanBudget, Store};
+use crate::openraft_network::{Transport, VoteGuard};
+use crate::raft_types::with_raft_state;
 use crate::store::data_dir::{DataDir, LogPosition};
-use crate::store::{RocksLogStore, Space, StateMachineStore};
+use crate::store::{DiskSpace, RocksLogStore, StateMachineStore};
 use crate::tasks::Handle;
 use crate::{NodeId, Raft, TypeConfig};
 
-/// The key by which it is found out whether anything can be read; it need not be there.
-const PROBED_KEY: &[u8] = b"health";
+/// The key that the storage health check reads. It need not exist.
+const HEALTH_PROBE_KEY: &[u8] = b"health";
 
-/// The addresses of a node.
+/// A node's network addresses.
 #[derive(Debug, Clone)]
 pub struct Addrs {
-    /// The one that peers are told to call.
+    /// The address advertised to peers.
     pub advertise: String,
-    /// The one that serves clients.
+    /// The HTTP API's listen address.
     pub http: SocketAddr,
-    /// The one that serves etcd's clients, if there is one.
+    /// The etcd gRPC API's listen address, if enabled.
     pub grpc: Option<SocketAddr>,
 }
 
 impl Addrs {
-    /// The address at which clients of etcd reach the node over gRPC, if it serves them.
+    /// Returns the address that etcd clients use to reach this node, if the gRPC API is enabled.
     pub(crate) fn advertised_grpc(&self) -> Option<String> {
-        self.grpc.map(|bound| at_port(&self.advertise, bound.port()))
+        self.grpc.map(|bound| with_port(&self.advertise, bound.port()))
     }
 }
 
-/// The parts of this node.
-pub(crate) struct LocalNode {
+/// This node's components.
+pub(crate) struct NodeContext {
     pub(crate) config: Config,
     pub(crate) addrs: Addrs,
     pub(crate) raft: Raft,
     pub(crate) log: RocksLogStore,
     pub(crate) store: StateMachineStore,
-    /// The node's folder, which says who it is.
+    /// The data directory, which holds the node's identity.
     pub(crate) data: Arc<DataDir>,
-    /// The disk of that folder.
-    pub(crate) space: Arc<Space>,
-    /// The node's right to vote.
-    pub(crate) suffrage: Suffrage,
-    /// The way to peers.
+    /// Tracks free space on the data directory's disk.
+    pub(crate) space: Arc<DiskSpace>,
+    /// Decides whether this node may vote.
+    pub(crate) vote_guard: VoteGuard,
+    /// The peer transport.
     pub(crate) transport: Transport,
     /// The runtime on which Raft runs.
     pub(crate) runtime: Handle,
-    pub(crate) soundness: Soundness,
-    pub(crate) scans: Scans,
+    pub(crate) health: StorageHealth,
+    pub(crate) scans: ScanLimiter,
 }
 
-impl LocalNode {
+impl NodeContext {
     pub(crate) fn id(&self) -> NodeId {
         self.data.node_id()
     }
 
-    /// The secret that management calls must show, if there is one.
+    /// Returns the cluster secret that management requests must present, if one is configured.
     pub(crate) fn secret(&self) -> Option<&str> {
         self.config.security.secret()
     }
 
-    /// The answer to a request that has failed on this node, through no fault of its own.
+    /// Returns the error for a request that failed because of a fault on this node.
     pub(crate) fn internal(&self, reason: impl Display) -> Error {
         Error::Internal { node: self.id(), reason: reason.to_string() }
     }
 
-    /// Raft's figures, as they are now.
+    /// Returns the current Raft metrics.
     pub(crate) fn metrics(&self) -> RaftMetrics<TypeConfig> {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// The cluster that this node belongs to, 16 hexadecimal digits.
+    /// Returns the id of this node's cluster, as 16 hexadecimal digits.
     pub(crate) fn cluster_id(&self) -> Option<String> {
-        self.data.belonging().map(|it| it.cluster_id.to_string())
+        self.data.cluster_state().map(|it| it.cluster_id.to_string())
     }
 
-    /// The revision of this node's data.
+    /// Returns the local store's revision.
     pub(crate) fn revision(&self) -> i64 {
         self.store.store().revision()
     }
 
-    /// The feature level that all members have agreed on.
+    /// Returns the cluster's feature level.
     pub(crate) fn feature_level(&self) -> u8 {
         self.store.store().feature_level()
     }
 
-    /// True if this node is a member of a cluster, as of the last log entry that it has applied.
+    /// Returns whether this node is a cluster member, as of its last applied entry.
     pub(crate) fn is_member(&self) -> bool {
-        self.store.has_member(self.id()) && !self.data.refounds()
+        self.store.has_member(self.id()) && !self.data.needs_force_new_cluster()
     }
 
-    /// True while the cluster is to begin with authentication on, and this node has not applied that yet.
+    /// Returns whether an initial root password is configured and this node has not yet applied the command
+    /// that enables authentication.
     pub(crate) fn awaits_root(&self) -> bool {
-        self.config.security.initial_root_password_hash.is_some() && self.store.rules().was_never_enabled()
+        self.config.security.initial_root_password_hash.is_some()
+            && self.store.auth_store().was_never_enabled()
     }
 
-    /// True if this node's Raft log or state holds anything, as that of each member does. A restored state
-    /// counts only once its cluster is founded.
+    /// Returns whether this node has any Raft log or state, as every member does. Restored state counts only
+    /// once its cluster has been bootstrapped.
     ///
     /// # Errors
-    /// When Raft has stopped.
+    /// [`Error::Internal`] if Raft has stopped.
     pub(crate) async fn is_initialized(&self) -> Result<bool, Error> {
-        // As Openraft decides it: an entry, or a vote in some term.
-        let initialized = look_at(&self.raft, |state| {
+        // Openraft's definition: a log entry, or a vote in any term.
+        let initialized = with_raft_state(&self.raft, |state| {
             state.log_ids.last().is_some() || state.vote_ref().leader_id.term > 0
         });
-        Ok(initialized.await.map_err(|fatal| self.internal(fatal))? && !self.data.refounds())
+        Ok(initialized.await.map_err(|fatal| self.internal(fatal))? && !self.data.needs_force_new_cluster())
     }
 
-    /// Checks that this node's state may be served without asking the leader. It may be stale, but not
-    /// empty or half refilled: a node with an empty data directory can't know what its cluster holds.
+    /// Checks that this node's state may be served without contacting the leader. It may be stale, but not
+    /// empty or partially refilled: a node with an empty data directory can't know what its cluster holds.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] until the node has applied an entry, and all that it is refilled with.
+    /// [`Error::Unavailable`] until the node has applied at least one entry and reached its refill target.
     pub(crate) fn ensure_caught_up(&self) -> Result<(), Error> {
-        self.refuse_if_diverged()?;
+        self.ensure_not_diverged()?;
         let is_applied = |target| self.store.applied_log_id().map(LogPosition::from) >= Some(target);
         let reason = if self.is_refilling_log() || !self.data.refill_target().is_none_or(is_applied) {
             "is still receiving its data from the leader; use another node until it has caught up"
         } else if self.store.applied_index().load(Ordering::Acquire) == 0 {
-            "has no data until its cluster has formed and sent it; use another node, or start all members"
+            "has no data until its cluster is bootstrapped; use another node, or start all members"
         } else {
             return Ok(());
         };
-        let reason = self.soundness.trouble().unwrap_or_else(|| format!("node {} {reason}", self.id()));
+        let reason =
+            self.health.quarantine_reason().unwrap_or_else(|| format!("node {} {reason}", self.id()));
         Err(Error::unavailable(reason))
     }
 
     /// Returns whether this node's log may still lack entries that the node once acknowledged.
     pub(crate) fn is_refilling_log(&self) -> bool {
-        !self.data.refounds() && self.suffrage.may_vote().is_err()
+        !self.data.needs_force_new_cluster() && self.vote_guard.may_vote().is_err()
     }
 
-    /// False if others must not count on this node's data: it is damaged, or not yet all that the node once
-    /// confirmed.
-    pub(crate) fn is_sound(&self) -> bool {
-        let has_everything = self.data.belonging().is_some() && self.suffrage.may_vote().is_ok();
-        has_everything && !self.soundness.is_damaged()
+    /// Returns whether peers can rely on this node's data: it is not corrupt, and contains everything that
+    /// the node once acknowledged.
+    pub(crate) fn is_healthy(&self) -> bool {
+        let is_complete = self.data.cluster_state().is_some() && self.vote_guard.may_vote().is_ok();
+        is_complete && !self.health.is_corrupt()
     }
 
-    /// Returns how a leader's log has contradicted what this node has committed, if one has.
+    /// Describes how a leader's log contradicted this node's committed entries, if that has happened.
     pub(crate) fn divergence(&self) -> Option<String> {
-        self.suffrage.refuse_if_diverged().err().map(|refusal| refusal.to_string())
+        self.vote_guard.ensure_not_diverged().err().map(|error| error.to_string())
     }
 
-    /// Refuses to serve from a history that is not the cluster's.
+    /// Checks that this node's history has not diverged from the cluster's.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] with the [divergence](Self::divergence): other nodes serve the request.
-    pub(crate) fn refuse_if_diverged(&self) -> Result<(), Error> {
+    /// [`Error::Unavailable`] with the [divergence](Self::divergence), so that the client tries another node.
+    pub(crate) fn ensure_not_diverged(&self) -> Result<(), Error> {
         self.divergence().map_or(Ok(()), |reason| Err(Error::unavailable(reason)))
     }
 
-    /// Returns why this node may not vote, if it may not.
-    pub(crate) fn why_cannot_vote(&self) -> Option<String> {
-        if self.data.belonging().is_none() {
+    /// Returns the reason that this node may not vote, if any.
+    pub(crate) fn vote_blocker(&self) -> Option<String> {
+        if self.data.cluster_state().is_none() {
             return Some("no leader has admitted this node to a cluster yet".to_owned());
         }
-        self.suffrage.may_vote().err().map(|refusal| refusal.to_string())
+        self.vote_guard.may_vote().err().map(|error| error.to_string())
     }
 
-    /// How long a request may take, unless its caller waits less.
-    pub(crate) fn patience(&self) -> Duration {
+    /// Returns the request timeout. A client may set a shorter one.
+    pub(crate) fn request_timeout(&self) -> Duration {
         self.config.limits.request_timeout
     }
 
-    /// When such a request must be answered if it begins now.
+    /// Returns the deadline of a request that starts now.
     pub(crate) fn deadline(&self) -> Deadline {
-        Deadline::after(self.patience())
+        Deadline::after(self.request_timeout())
     }
 
-    /// Sizes that requests must keep.
+    /// Returns the request limits.
     pub(crate) fn limits(&self) -> &Limits {
         &self.config.limits
     }
 
-    /// The URL at which members reach one of them.
+    /// Returns the peer URL of the member at `addr`.
     pub(crate) fn peer_url(&self, addr: &str) -> String {
-        url(self.config.security.tls.peers.is_on(), addr)
+        url(self.config.security.tls.peers.is_enabled(), addr)
     }
 
-    /// The URL at which clients reach a member that is configured as this one is.
+    /// Returns the client URL of the member at `addr`, assuming that it has this node's TLS configuration.
     pub(crate) fn client_url(&self, addr: &str) -> String {
-        url(self.config.security.tls.clients.is_on(), addr)
+        url(self.config.security.tls.clients.is_enabled(), addr)
     }
 
-    /// The raised alarms that this node knows of. It makes no difference here who raised them.
+    /// Returns the active alarms in the local state. `LowDisk` is reported as `NoSpace`.
     pub(crate) fn known_alarms(&self) -> Vec<Alarm> {
-        let named = |alarm: Alarm| match alarm.kind {
+        let normalize = |alarm: Alarm| match alarm.kind {
             AlarmKind::LowDisk => Alarm { kind: AlarmKind::NoSpace, ..alarm },
             AlarmKind::NoSpace | AlarmKind::Corrupt => alarm,
         };
-        let alarms: BTreeSet<_> = self.store.store().alarms().into_iter().map(named).collect();
+        let alarms: BTreeSet<_> = self.store.store().alarms().into_iter().map(normalize).collect();
         alarms.into_iter().collect()
     }
 
-    /// Refuses a read of data that may be damaged. After the state is as recent as it must be:
-    /// whoever was told that the alarm is raised reads nothing any more.
-    pub(crate) fn refuse_if_corrupt(&self) -> Result<(), Error> {
+    /// Rejects a read while a corruption alarm is active. Call it after waiting for the read index, so that a
+    /// client that has seen the alarm can no longer read.
+    pub(crate) fn ensure_no_corrupt_alarm(&self) -> Result<(), Error> {
         match self.store.store().alarm_of(AlarmKind::Corrupt) {
-            Some(Alarm { member, .. }) => Err(Error::Corrupt { member }),
+            Some(Alarm { member, .. }) => Err(Error::CorruptAlarm { member }),
             None => Ok(()),
         }
     }
 
-    /// True if `command` repeats one whose outcome is known.
-    pub(crate) fn is_remembered(&self, command: &Command) -> bool {
-        let token = command.idempotency.as_ref().map(|idempotency| &idempotency.key);
-        token.is_some_and(|token| self.store.remembers(token).unwrap_or(true))
+    /// Returns whether `command` is a retry of one whose outcome is recorded.
+    pub(crate) fn has_recorded_outcome(&self, command: &Command) -> bool {
+        let key = command.idempotency.as_ref().map(|idempotency| &idempotency.key);
+        key.is_some_and(|key| self.store.has_cached_outcome(key).unwrap_or(true))
     }
 
-    /// Whether this node can read its data at all.
+    /// Checks that this node can read from its store.
     ///
     /// # Errors
-    /// Its trouble with its storage.
-    pub(crate) fn can_read(&self) -> Result<(), Error> {
-        let found = self.store.store().get(PROBED_KEY, None);
-        found.map(drop).map_err(|error| self.why_not_read(error))
+    /// The storage failure, as an [`Error`].
+    pub(crate) fn check_readable(&self) -> Result<(), Error> {
+        let found = self.store.store().get(HEALTH_PROBE_KEY, None);
+        found.map(drop).map_err(|error| self.read_error(error))
     }
 
-    /// The answer to a read that failed; damage that it has met is taken note of.
-    pub(crate) fn why_not_read(&self, error: ReadError) -> Error {
+    /// Converts a failed read to the client's error, and records any corruption that the read found.
+    pub(crate) fn read_error(&self, error: ReadError) -> Error {
         if let ReadError::Storage(error) = &error {
-            self.store.note_damage(error);
+            self.store.record_corruption(error);
         }
-        error.into_answer(self.id())
+        error.into_client_error(self.id())
     }
 
-    /// Runs a read that may take thousands of keys from disk: not on a thread that serves
-    /// others, few at a time, and not past the deadline or for a caller that is gone. It may
-    /// be begun anew; see `scans.rs`.
+    /// Runs a read that may scan thousands of keys. It runs on the blocking pool under the scan limiter, and
+    /// stops at the deadline or when the caller is dropped. `read` may be called twice; see
+    /// `admission/scan_limiter.rs`.
     pub(crate) async fn scan<T: Send + 'static>(
         &self,
-        asker: Holder,
+        flow: FlowKey,
         deadline: Deadline,
-        read: impl Fn(&Store, &Meter<'_>) -> Result<T, ReadError> + Send + Sync + 'static,
+        read: impl Fn(&Store, &ScanBudget<'_>) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<T, Error> {
         let store = self.store.clone();
-        let read = move |meter: &Meter<'_>| read(&store.store(), meter);
-        let scanned = self.scans.run(&self.runtime, asker, Arc::new(read));
+        let read = move |meter: &ScanBudget<'_>| read(&store.store(), meter);
+        let scanned = self.scans.run(&self.runtime, flow, Arc::new(read));
         match tokio::time::timeout_at(deadline.at, scanned).await {
-            Ok(Ok(found)) => found.map_err(|error| self.why_not_read(error)),
+            Ok(Ok(found)) => found.map_err(|error| self.read_error(error)),
             Ok(Err(error)) => Err(self.internal(error)),
-            Err(_) => Err(Error::ReadTimeout(deadline.patience)),
+            Err(_) => Err(Error::ReadTimeout(deadline.timeout)),
         }
     }
 
@@ -269,40 +272,40 @@ impl LocalNode {
         Error::Internal { node: self.id(), reason: "the state machine stopped".to_owned() }
     }
 
-    /// An answer to `asked` that the state machine never gives.
-    pub(crate) fn unexpected(&self, asked: &str) -> Error {
+    /// Returns the error for a state machine result that does not match the `request`.
+    pub(crate) fn unexpected(&self, request: &str) -> Error {
         Error::Internal {
             node: self.id(),
-            reason: format!("the state machine answered {asked} with something else"),
+            reason: format!("the state machine returned an unexpected result for {request}"),
         }
     }
 
-    /// The answer to a command that every replica refused at `revision`.
-    pub(crate) fn refusal(&self, rejection: Rejection, revision: i64) -> Error {
+    /// Converts the rejection of a command at `revision` to the client's error.
+    pub(crate) fn rejection_error(&self, rejection: Rejection, revision: i64) -> Error {
         match rejection {
             Rejection::ConditionFailed { mod_revision } => Error::ConditionFailed { mod_revision, revision },
             Rejection::IdempotencyMismatch => Error::IdempotencyMismatch,
             Rejection::StaleStamp => Error::StaleStamp,
             Rejection::Undecodable(reason) => Error::Internal {
                 node: self.id(),
-                reason: format!("a node of another release refused the command: {reason}"),
+                reason: format!("a node running a different release rejected the command: {reason}"),
             },
             Rejection::LeaseNotFound { id } => Error::LeaseNotFound { id },
             Rejection::LeaseExists { id } => Error::LeaseExists { id },
             Rejection::KeyNotFound => Error::KeyNotFound,
             Rejection::Compacted { requested, oldest } => Error::Compacted { requested, oldest },
             Rejection::FutureRevision { requested, current } => Error::FutureRevision { requested, current },
-            Rejection::ResponseUnavailable { revision } => Error::AnswerLost {
+            Rejection::ResponseUnavailable { revision } => Error::ResponseUnavailable {
                 revision,
-                reason: "it was too large to be kept or carried to another node, or too much is in flight to hold it",
+                reason: "it was too large to store or forward, or the in-flight memory budget was exhausted",
             },
             Rejection::NoSpace { member } => Error::NoSpace { member },
-            Rejection::Corrupt { member } => Error::Corrupt { member },
+            Rejection::Corrupt { member } => Error::CorruptAlarm { member },
             Rejection::DeletionTooLarge { max_keys, max_bytes } => {
                 Error::DeletionTooLarge { max_keys, max_bytes }
             }
             Rejection::ScanTooLarge { max_keys, max_bytes } => Error::ScanTooLarge { max_keys, max_bytes },
-            Rejection::Access(refusal) => Error::Access(refusal),
+            Rejection::Access(error) => Error::Access(error),
             Rejection::QuotaExceeded { prefix, limit, bytes } => {
                 Error::QuotaExceeded { prefix: String::from_utf8_lossy(&prefix).into_owned(), limit, bytes }
             }
@@ -310,14 +313,14 @@ impl LocalNode {
     }
 }
 
-/// The URL of a member, with TLS or without.
-pub(crate) fn url(speaks_tls: bool, addr: &str) -> String {
-    let scheme = if speaks_tls { "https" } else { "http" };
+/// Builds the `http` or `https` URL for `addr`.
+pub(crate) fn url(uses_tls: bool, addr: &str) -> String {
+    let scheme = if uses_tls { "https" } else { "http" };
     format!("{scheme}://{addr}")
 }
 
-/// The host of `addr` with another port.
-pub(crate) fn at_port(addr: &str, port: u16) -> String {
+/// Returns `addr` with its port replaced by `port`.
+pub(crate) fn with_port(addr: &str, port: u16) -> String {
     let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
     format!("{host}:{port}")
 }

@@ -1,21 +1,21 @@
-//! The time by which a request must be answered, and durations as plain numbers.
+//! Request deadlines, and conversion of durations to milliseconds.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The end of the time that a request has.
+/// The deadline of a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Deadline {
     pub(crate) at: Instant,
-    /// All the time that it had, which an answer that comes too late names.
-    pub(crate) patience: Duration,
+    /// The request's full timeout, for use in the timeout error.
+    pub(crate) timeout: Duration,
 }
 
 impl Deadline {
-    /// The deadline of a request that begins now.
-    pub(crate) fn after(patience: Duration) -> Self {
-        Self { at: Instant::now() + patience, patience }
+    /// Returns the deadline of a request that starts now.
+    pub(crate) fn after(timeout: Duration) -> Self {
+        Self { at: Instant::now() + timeout, timeout }
     }
 
     pub(crate) fn has_passed(self) -> bool {
@@ -23,7 +23,7 @@ impl Deadline {
     }
 }
 
-/// The whole milliseconds of `duration`, as far as they fit.
+/// Returns `duration` in whole milliseconds, saturating at `u64::MAX`.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,9 +1,8 @@
 //! Kvorum: a strongly consistent, replicated key-value store.
 //!
-//! One process is one node: an Openraft instance over RocksDB that speaks HTTP.
-//! Read [`start_node`] first: it wires the parts in the order in which they
-//! depend on each other and names what each of them owns. A request then flows
-//! one way: `network` (or a peer) → `service` → `consensus` → Raft → `store` → `mvcc`.
+//! Each process is one node: an Openraft instance on RocksDB, served over HTTP. Start reading at
+//! [`start_node`], which wires up the components in dependency order and says what each one owns. Requests
+//! flow one way: `network` (or a peer) → `service` → `consensus` → Raft → `store` → `mvcc`.
 
 pub mod admission;
 pub mod backups;

@@ -1,7 +1,6 @@
-//! What Openraft is told about our types, and the names of its own for them.
+//! Openraft type configuration, and aliases for the types derived from it.
 //!
-//! It knows nodes by number and address, and commands and outcomes only as what
-//! enters the log and what comes out of it.
+//! Openraft sees a node as an ID and an address, and commands and outcomes as opaque log input and output.
 
 use openraft::errors::Fatal;
 use openraft::storage::RaftStateMachine;
@@ -10,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, command, tasks};
 
-/// Where a node can be reached by its peers.
+/// A member's peer address.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, derive_more::Display)]
 #[display("{addr}")]
 pub struct Member {
@@ -19,7 +18,7 @@ pub struct Member {
 }
 
 openraft::declare_raft_types!(
-    /// What Openraft is told about our types: encoded commands in, outcomes out.
+    /// Openraft type configuration: encoded commands in, outcomes out.
     pub TypeConfig:
         D = command::Proposal,
         R = command::Outcomes,
@@ -30,34 +29,35 @@ openraft::declare_raft_types!(
 
 /// Term, leader and index of a log entry.
 pub type LogId = alias::LogIdOf<TypeConfig>;
-/// A vote: term, candidate and whether a majority granted it.
+/// A vote: term, candidate and whether a quorum granted it.
 pub type Vote = alias::VoteOf<TypeConfig>;
 /// A log entry.
 pub type Entry = alias::EntryOf<TypeConfig>;
-/// Voters (possibly two sets of them) and learners, with their addresses.
+/// Voters (two sets during joint consensus) and learners, with their addresses.
 pub type Membership = openraft::Membership<NodeId, Member>;
 /// A membership and the log entry that set it.
 pub type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
-/// What a snapshot covers.
+/// The last log id and the membership that a snapshot covers.
 pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 
-/// Returns whether one log can hold both entries: along a log, the leader never decreases.
-pub(crate) fn fit_one_log(one: &LogId, other: &LogId) -> bool {
+/// Returns whether both entries can be in the same log, along which the leader ID never decreases.
+pub(crate) fn can_share_log(one: &LogId, other: &LogId) -> bool {
     one.cmp(other) == one.index.cmp(&other.index)
 }
 
-/// Runs `look` between two steps of Raft, and answers what it has found.
+/// Runs `inspect` on Raft's state between two steps of the Raft task, and returns its result.
 ///
 /// # Errors
-/// When Raft has stopped.
+/// [`Fatal`] if Raft has stopped.
 ///
 /// # Cancel safety
-/// May be dropped. Openraft's own `with_raft_state` logs an error then, which would alarm an operator for nothing.
-pub(crate) async fn look_at<T: Send + 'static>(
+/// Cancel safe. Openraft's own method of this name logs an error when cancelled, which would needlessly alarm
+/// operators.
+pub(crate) async fn with_raft_state<T: Send + 'static>(
     raft: &openraft::Raft<TypeConfig, impl RaftStateMachine<TypeConfig>>,
-    look: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
+    inspect: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
 ) -> Result<T, Fatal<TypeConfig>> {
-    let (answer, found) = tokio::sync::oneshot::channel();
-    raft.external_request(move |state| drop(answer.send(look(state)))).await?;
-    found.await.map_err(|_| Fatal::Stopped)
+    let (tx, rx) = tokio::sync::oneshot::channel();
+    raft.external_request(move |state| drop(tx.send(inspect(state)))).await?;
+    rx.await.map_err(|_| Fatal::Stopped)
 }

@@ -1,9 +1,8 @@
-//! The other side of the seams that a simulation needs: tasks that belong to a node
-//! and end with it, connections that it carries, times that it draws.
+//! Runtime hooks for deterministic simulation: per-node tasks that die with their node, a simulated network,
+//! and random delays.
 //!
-//! Compiled for the crate in `proof/simulation/` only. Holds no policy: what happens when is
-//! decided by the [`World`] that the simulation installs. All of it lives in one
-//! thread.
+//! Compiled only for the crate in `proof/simulation/`. Contains no policy: the installed [`World`] decides
+//! what happens when. Everything runs on one thread.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -21,28 +20,28 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::NodeId;
-use crate::openraft_network::http_client::Lost;
-use crate::openraft_network::transport::{AnswerBody, PeerBody, Purpose};
+use crate::openraft_network::http_client::SendError;
+use crate::openraft_network::transport::{PeerBody, PeerResponseBody, Purpose};
 
-/// What decides everything that is left to chance.
+/// The source of all nondeterministic decisions.
 pub trait World {
-    /// A task is about to be polled. Answers whether others go first.
+    /// Called before a task is polled. Returns whether it must yield to other tasks first.
     fn step(&self, node: NodeId, task: u64) -> bool;
 
-    /// How long a node's disk takes to sync its log.
+    /// Returns the latency of a Raft log fsync on `node`.
     fn sync_time(&self, node: NodeId) -> Duration;
 
-    /// How long a job takes to find a thread.
+    /// Returns how long a blocking job waits for a thread.
     fn job_time(&self, node: NodeId) -> Duration;
 
-    /// Carries a request of the current node to a peer.
+    /// Delivers a request from the current node to a peer.
     fn carry(
         &self,
         purpose: Purpose,
         request: Request<PeerBody>,
-    ) -> BoxFuture<'static, Result<Response<AnswerBody>, Lost>>;
+    ) -> BoxFuture<'static, Result<Response<PeerResponseBody>, SendError>>;
 
-    /// May make a node's Raft worse than it is.
+    /// May degrade a node's Raft configuration.
     fn spoil(&self, raft: &mut openraft::Config);
 }
 
@@ -52,7 +51,7 @@ thread_local! {
     static TASKS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Lets `world` decide from now on.
+/// Installs `world` for this thread.
 pub fn install(world: Rc<dyn World>) {
     crate::mvcc::SPAWN.get_or_init(|| |task| drop(spawn(task)));
     WORLD.set(Some(world));
@@ -62,12 +61,12 @@ pub(crate) fn world() -> Rc<dyn World> {
     WORLD.with_borrow(|world| world.clone()).expect("a simulation installs a world before it starts nodes")
 }
 
-/// The node whose task runs; 0 is nobody.
+/// Returns the node of the running task, or 0 outside any node.
 pub fn current_node() -> NodeId {
     CURRENT.with_borrow(|scope| scope.as_ref().map_or(0, |scope| scope.inner.node))
 }
 
-/// One life of a node: all its tasks, which end together.
+/// One incarnation of a node: all of its tasks, which are aborted together.
 #[derive(Debug, Clone)]
 pub struct Scope {
     inner: Arc<Inner>,
@@ -78,13 +77,13 @@ struct Inner {
     node: NodeId,
     is_over: AtomicBool,
     is_paused: AtomicBool,
-    /// Tasks that wanted to run during a pause.
+    /// Tasks that were polled while the node was paused.
     waiting: Mutex<Vec<Waker>>,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
 impl Scope {
-    /// A new life of `node`.
+    /// Creates a new incarnation of `node`.
     pub fn new(node: NodeId) -> Self {
         let inner = Inner {
             node,
@@ -96,12 +95,12 @@ impl Scope {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Starts tasks in this life.
+    /// Returns a handle that spawns tasks in this scope.
     pub fn handle(&self) -> Handle {
         Handle { scope: self.clone() }
     }
 
-    /// Ends it: no task takes another step, and all are dropped.
+    /// Kills the node: no task is polled again, and all are dropped.
     pub fn end(&self) {
         self.inner.is_over.store(true, Ordering::Relaxed);
         for task in std::mem::take(&mut *self.inner.tasks.lock()) {
@@ -110,17 +109,17 @@ impl Scope {
         self.resume();
     }
 
-    /// Whether it has ended.
+    /// Returns whether the node has been killed.
     pub fn is_over(&self) -> bool {
         self.inner.is_over.load(Ordering::Relaxed)
     }
 
-    /// Lets no task take a step until [`Self::resume`].
+    /// Suspends all tasks until [`Self::resume`].
     pub fn pause(&self) {
         self.inner.is_paused.store(true, Ordering::Relaxed);
     }
 
-    /// Ends a pause.
+    /// Resumes the suspended tasks.
     pub fn resume(&self) {
         self.inner.is_paused.store(false, Ordering::Relaxed);
         for waker in std::mem::take(&mut *self.inner.waiting.lock()) {
@@ -138,7 +137,7 @@ impl Scope {
         let task = Task { scope: self.clone(), number, future: Some(Box::pin(future)) };
         let handle = tokio::spawn(task);
         if self.is_over() {
-            // Asked for by what is being dropped.
+            // Spawned by a destructor during teardown.
             handle.abort();
             return handle;
         }
@@ -150,7 +149,7 @@ impl Scope {
         handle
     }
 
-    /// Runs `work` as this node.
+    /// Runs `work` with this node as the current one.
     fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
         let before = CURRENT.replace(Some(self.clone()));
         let result = work();
@@ -200,28 +199,28 @@ impl<F> Drop for Task<F> {
     }
 }
 
-/// A simulated node has one runtime.
+/// Returns `home`: a simulated node has only one runtime.
 pub(crate) fn nearest(home: &Handle) -> Handle {
     home.clone()
 }
 
-/// Starts tasks of a node.
+/// Spawns tasks on a node.
 #[derive(Debug, Clone)]
 pub struct Handle {
     scope: Scope,
 }
 
 impl Handle {
-    /// That of the node whose task runs.
+    /// Returns the handle of the running task's node.
     ///
     /// # Panics
-    /// Outside of tasks.
+    /// Panics outside a node's task.
     pub fn current() -> Self {
         let scope = CURRENT.with_borrow(Clone::clone);
-        Self { scope: scope.expect("tasks are started by tasks of nodes") }
+        Self { scope: scope.expect("must be called from a node's task") }
     }
 
-    /// Starts a task.
+    /// Spawns a task.
     pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -230,7 +229,7 @@ impl Handle {
         self.scope.start(future)
     }
 
-    /// Runs work that would block a thread, after some time, at once.
+    /// Simulates blocking work: waits for a delay, then runs `work` inline.
     pub fn spawn_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -257,7 +256,7 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     Handle::current().spawn_blocking(work)
 }
 
-/// Work that blocks and waits is a task like others.
+/// Spawns work that both blocks and awaits. In the simulation it is an ordinary task.
 pub fn spawn_waiting<T: Send + 'static>(
     runtime: &Handle,
     work: impl Future<Output = T> + Send + 'static,
@@ -265,12 +264,12 @@ pub fn spawn_waiting<T: Send + 'static>(
     runtime.spawn(work)
 }
 
-/// A pause of work that would block a thread.
+/// Simulates a blocking sleep.
 pub async fn rest(pause: Duration) {
     tokio::time::sleep(pause).await;
 }
 
-/// Openraft's runtime: Tokio, but for the start of tasks.
+/// Openraft's async runtime: Tokio, except for spawning tasks.
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 

@@ -1,8 +1,7 @@
-//! How tasks are started, and on what: Tokio, directly.
+//! Task spawning, which maps directly to Tokio.
 //!
-//! The one place that a simulation replaces: it has to end a node's tasks at once, as
-//! a crash does, and to run without threads. Whatever lies below the fronts must start
-//! its tasks here.
+//! This is the one module that the simulation replaces, because it must kill all of a node's tasks at once,
+//! as a crash does, and run without threads. All code below the API servers must spawn its tasks here.
 
 #[cfg(feature = "simulation")]
 pub(crate) use crate::simulation::{Handle, Runtime, nearest, rest, spawn, spawn_blocking, spawn_waiting};
@@ -20,13 +19,13 @@ mod real {
 
     use tokio::task::JoinHandle;
 
-    /// The runtime of the calling thread, where a task begins without waking another; `home` if it has none.
+    /// Returns the calling thread's runtime, where a task starts without waking another thread, or `home` if
+    /// there is none.
     pub(crate) fn nearest(home: &Handle) -> Handle {
         Handle::try_current().unwrap_or_else(|_| home.clone())
     }
 
-    /// Runs work that blocks its thread now and waits for others now on a thread that may
-    /// block.
+    /// Runs a future that both blocks and awaits on a blocking thread.
     pub(crate) fn spawn_waiting<T: Send + 'static>(
         runtime: &Handle,
         work: impl Future<Output = T> + Send + 'static,
@@ -35,8 +34,8 @@ mod real {
         runtime.spawn_blocking(move || inside.block_on(work))
     }
 
-    /// A pause of work that blocks its thread anyway. Needs no timer, which may be gone
-    /// before that work is. It waits where there are no threads.
+    /// Sleeps in work that already blocks its thread. It needs no timer, which may shut down before that work
+    /// ends. The simulation, which has no threads, awaits instead.
     pub(crate) async fn rest(pause: Duration) {
         std::thread::sleep(pause);
     }

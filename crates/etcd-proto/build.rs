@@ -1,7 +1,7 @@
-//! Generates the interface from the definitions in `proto/`: messages and services,
-//! their JSON form, the table of methods, and the descriptors for reflection.
+//! Generates code from the definitions in `proto/`: messages and services, their JSON encoding, the method
+//! table, and the descriptors for reflection.
 //!
-//! The definitions are compiled by a library, so that no `protoc` has to be installed.
+//! A library compiles the definitions, so `protoc` does not have to be installed.
 
 use std::env;
 use std::error::Error;
@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 use prost_reflect::{DescriptorPool, ExtensionDescriptor, MessageDescriptor, MethodDescriptor, Value};
 
-/// The files, under the names that etcd registers them by, which reflection shows.
+/// The files, under the names that etcd registers, which reflection exposes.
 const FILES: [&str; 5] = ["kv.proto", "auth.proto", "rpc.proto", "v3lock.proto", "v3election.proto"];
 
-/// The packages to generate, which are also the folders of the files.
+/// The packages to generate, which are also the files' directories.
 const PACKAGES: [&str; 5] = ["mvccpb", "authpb", "etcdserverpb", "v3lockpb", "v3electionpb"];
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -22,13 +22,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={}", definitions.display());
     let out = PathBuf::from(env::var("OUT_DIR")?);
 
-    let folders = PACKAGES.map(|package| definitions.join(package)).into_iter();
-    let mut compiler = protox::Compiler::new(folders.chain([definitions]))?;
+    let dirs = PACKAGES.map(|package| definitions.join(package)).into_iter();
+    let mut compiler = protox::Compiler::new(dirs.chain([definitions]))?;
     compiler.include_imports(true).open_files(FILES)?;
     let descriptors = compiler.encode_file_descriptor_set();
     fs::write(out.join("descriptors.bin"), &descriptors)?;
 
-    // Comments become documentation; what is shown by reflection needs none.
+    // Source comments become documentation; the reflection descriptors do not need them.
     let mut documented = compiler.include_source_info(true).file_descriptor_set();
     documented.file.retain(|file| PACKAGES.contains(&file.package()));
     tonic_prost_build::configure().bytes(".").compile_fds(documented)?;
@@ -49,18 +49,18 @@ fn main() -> Result<(), Box<dyn Error>> {
     write_methods(&compiler.descriptor_pool(), &out.join("methods.rs"))
 }
 
-/// Makes `null` stand for an absent field, as the JSON form of protobuf has it.
+/// Treats `null` as an absent field, as the protobuf JSON mapping specifies.
 ///
-/// The generator reads only messages and members of a oneof so; of all other fields it
-/// writes `Some(map_.next_value::<T>()?…)`, which here becomes an `Option<T>` mapped.
+/// The generator does so only for messages and oneof members. For all other fields it emits
+/// `Some(map_.next_value::<T>()?…)`, which this rewrites to map an `Option<T>`.
 fn accept_null(source: &str) -> Result<String, Box<dyn Error>> {
     const READ: &str = "Some(map_.next_value";
     let mut out = String::with_capacity(source.len());
     let mut rest = source;
     while let Some((before, read)) = rest.split_once(READ) {
-        let (statement, after) = read.split_once(';').ok_or("a statement ends")?;
-        let statement = statement.trim_end().strip_suffix(')').ok_or("Some( is closed")?;
-        let (kind, then) = statement.split_once("()?").ok_or("a value is read")?;
+        let (statement, after) = read.split_once(';').ok_or("expected the end of a statement")?;
+        let statement = statement.trim_end().strip_suffix(')').ok_or("expected the end of Some(")?;
+        let (kind, then) = statement.split_once("()?").ok_or("expected a call of next_value")?;
         let kind = kind.strip_prefix("::<").and_then(|kind| kind.strip_suffix('>')).unwrap_or("_");
         write!(out, "{before}map_.next_value::<::std::option::Option<{kind}>>()?.map(|value| value{then});")?;
         rest = after;
@@ -78,11 +78,12 @@ fn accept_null_in_oneof(source: &str) -> Result<String, Box<dyn Error>> {
     let mut out = String::with_capacity(source.len());
     let mut rest = source;
     while let Some((before, check)) = rest.split_once(DUPLICATE) {
-        let (before, _) = before.rsplit_once(" if ").ok_or("a duplicate check has a condition")?;
-        let (name, assignment) = check.split_once("));").ok_or("a duplicate check names its field")?;
-        let (_, assignment) = assignment.split_once('}').ok_or("a duplicate check ends")?;
-        let (assignment, after) = assignment.split_once(';').ok_or("a statement ends")?;
-        let (slot, value) = assignment.split_once('=').ok_or("a value is assigned")?;
+        let (before, _) = before.rsplit_once(" if ").ok_or("expected the condition of a duplicate check")?;
+        let (name, assignment) =
+            check.split_once("));").ok_or("expected the field name of a duplicate check")?;
+        let (_, assignment) = assignment.split_once('}').ok_or("expected the end of a duplicate check")?;
+        let (assignment, after) = assignment.split_once(';').ok_or("expected the end of a statement")?;
+        let (slot, value) = assignment.split_once('=').ok_or("expected an assignment")?;
         write!(
             out,
             "{before} crate::json::set_once::<_, V::Error>(&mut {}, {name}, {value})?;",
@@ -94,15 +95,16 @@ fn accept_null_in_oneof(source: &str) -> Result<String, Box<dyn Error>> {
     Ok(out)
 }
 
-/// Writes the table of all methods, and the lookup by HTTP path.
+/// Writes the method table and its lookup functions.
 fn write_methods(pool: &DescriptorPool, path: &Path) -> Result<(), Box<dyn Error>> {
-    let http = pool.get_extension_by_name("google.api.http").ok_or("the HTTP option is defined")?;
+    let http =
+        pool.get_extension_by_name("google.api.http").ok_or("the google.api.http option is not defined")?;
     let mut table = String::new();
     let mut by_http_path = String::new();
     let mut by_path = String::new();
     let ours = pool.services().filter(|service| PACKAGES.contains(&service.package_name()));
     let methods: Vec<_> = ours.flat_map(|service| service.methods().collect::<Vec<_>>()).collect();
-    for (at, method) in methods.iter().enumerate() {
+    for (index, method) in methods.iter().enumerate() {
         let paths = http_paths(method, &http)?;
         let grpc_path = format!("/{}/{}", method.parent_service().full_name(), method.name());
         writeln!(
@@ -114,10 +116,10 @@ fn write_methods(pool: &DescriptorPool, path: &Path) -> Result<(), Box<dyn Error
             rust_type(&method.input()),
             rust_type(&method.output()),
         )?;
-        writeln!(by_path, "{grpc_path:?} => {at},")?;
+        writeln!(by_path, "{grpc_path:?} => {index},")?;
         if !paths.is_empty() {
             let paths: Vec<_> = paths.iter().map(|path| format!("{path:?}")).collect();
-            writeln!(by_http_path, "{} => {at},", paths.join(" | "))?;
+            writeln!(by_http_path, "{} => {index},", paths.join(" | "))?;
         }
     }
     let text = format!(
@@ -130,20 +132,23 @@ fn write_methods(pool: &DescriptorPool, path: &Path) -> Result<(), Box<dyn Error
     Ok(fs::write(path, text)?)
 }
 
-/// The paths that a method is bound to, all by POST.
+/// Returns the HTTP paths that a method is bound to, all of which must use POST.
 fn http_paths(method: &MethodDescriptor, http: &ExtensionDescriptor) -> Result<Vec<String>, Box<dyn Error>> {
     let options = method.options();
     if !options.has_extension(http) {
         return Ok(Vec::new());
     }
     let rule = options.get_extension(http);
-    let rule = rule.as_message().ok_or("a rule is a message")?;
-    let more = rule.get_field_by_name("additional_bindings").ok_or("rules have more bindings")?;
-    let more = more.as_list().ok_or("bindings are a list")?.iter().filter_map(Value::as_message);
+    let rule = rule.as_message().ok_or("the HTTP rule is not a message")?;
+    let bindings = rule
+        .get_field_by_name("additional_bindings")
+        .ok_or("the HTTP rule has no additional_bindings field")?;
+    let bindings =
+        bindings.as_list().ok_or("additional_bindings is not a list")?.iter().filter_map(Value::as_message);
     let mut paths = Vec::new();
-    for rule in [rule].into_iter().chain(more) {
-        let path = rule.get_field_by_name("post").ok_or("rules have a path")?;
-        let path = path.as_str().ok_or("a path is a string")?;
+    for rule in [rule].into_iter().chain(bindings) {
+        let path = rule.get_field_by_name("post").ok_or("the HTTP rule has no post field")?;
+        let path = path.as_str().ok_or("the path is not a string")?;
         if path.is_empty() {
             return Err(format!("{} is not bound to POST", method.full_name()).into());
         }
@@ -152,12 +157,12 @@ fn http_paths(method: &MethodDescriptor, http: &ExtensionDescriptor) -> Result<V
     Ok(paths)
 }
 
-/// The path of a message from the crate's root; no method takes a nested one.
+/// Returns a message's Rust path from the crate root. No method takes a nested message type.
 fn rust_type(message: &MessageDescriptor) -> String {
     format!("crate::{}::{}", message.package_name(), camel_case(message.name()))
 }
 
-/// The name as the generator of messages writes it: `HashKVRequest` is `HashKvRequest`.
+/// Converts a name as prost does: `HashKVRequest` becomes `HashKvRequest`.
 fn camel_case(name: &str) -> String {
     let mut out = String::new();
     let mut after_capital = false;

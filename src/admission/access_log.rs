@@ -1,12 +1,11 @@
-//! The access log: a JSON object for each request, on a line of its own.
+//! The access log: one JSON object per request, one per line.
 //!
-//! A request makes the text of its line when it ends, and of few parts: it shares its core with what the
-//! cluster lives from. Lines are written by a thread of their own. It gathers them for a moment, so that
-//! a request hands its line over without waking anybody. Lines that find no room are counted, and the
-//! next line that is written says how many there were.
+//! Each request formats its own line when it finishes, as cheaply as possible, because it shares a CPU with
+//! work that the cluster depends on. A dedicated thread writes the lines in batches, so that appending one
+//! normally wakes no thread. Lines that do not fit in the buffer are dropped, and the next line written
+//! reports how many.
 //!
-//! The file is opened anew once it was moved or removed, so that tools that rotate logs need to tell
-//! nobody.
+//! The file is reopened after it has been moved or deleted, so log rotation needs no signal.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -27,137 +26,137 @@ use parking_lot::{Condvar, Mutex};
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 
-use crate::auth::{Author, Need, Request};
+use crate::auth::{Principal, Request, RequiredPermission};
 use crate::error::StorageError;
 use crate::keyspace::KeyRange;
 
-/// Bytes of lines that may wait to be written.
-const MAX_WAITING: usize = 8 << 20;
-/// How long lines are gathered, unless half of their room is taken: on a busy machine, a thread that
-/// wakes up costs the others more than the lines do.
-const GATHERED: Duration = Duration::from_millis(250);
-/// How long the end of a node waits for its last lines.
-const LAST_LINES: Duration = Duration::from_secs(1);
-/// Ranges of keys that one line names.
-const MAX_TOUCHED: usize = 16;
-/// Longest key, name or path in a line.
+/// Maximum bytes of buffered lines.
+const MAX_BUFFERED_BYTES: usize = 8 << 20;
+/// How long lines are buffered, unless the buffer is half full. On a busy machine, waking the writer costs
+/// more than writing the lines.
+const BATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// How long shutdown waits for the last lines to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of key ranges in one line.
+const MAX_KEY_RANGES: usize = 16;
+/// Keys, names and paths are truncated to this length.
 const MAX_TEXT_BYTES: usize = 256;
 
-/// Takes lines, which a thread of its own writes.
+/// Buffers lines for a background writer thread.
 #[derive(Debug)]
 pub(crate) struct AccessLog(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    waiting: Mutex<Waiting>,
-    /// There is something to write, or it is urgent.
-    arrived: Condvar,
+    pending: Mutex<PendingLines>,
+    /// Signalled when there are lines to write, or when writing becomes urgent.
+    wake_writer: Condvar,
     written: Condvar,
     lost: AtomicU64,
 }
 
-/// Lines that wait to be written.
+/// Lines waiting to be written.
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingLines {
     text: Vec<u8>,
     lines: u64,
-    /// Lines so far that found room, and those of them that are written or lost.
-    taken: u64,
+    /// Total lines accepted into the buffer, and how many of those were written or lost.
+    accepted: u64,
     done: u64,
-    /// How many lost lines were told.
-    told: u64,
-    /// Somebody waits until they are written.
-    is_wanted: bool,
-    /// Nothing will come any more.
-    is_over: bool,
+    /// Number of lost lines already reported.
+    lost_reported: u64,
+    /// Whether a flush is waiting.
+    flush_requested: bool,
+    /// Whether the log was dropped, so no more lines will arrive.
+    is_closed: bool,
 }
 
-impl Waiting {
-    /// Whether they are to be written at once.
+impl PendingLines {
+    /// Returns whether the lines should be written immediately.
     fn is_urgent(&self) -> bool {
-        self.is_wanted || self.is_over || self.text.len() >= MAX_WAITING / 2
+        self.flush_requested || self.is_closed || self.text.len() >= MAX_BUFFERED_BYTES / 2
     }
 }
 
 thread_local! {
-    static DESK: RefCell<Desk> =
-        const { RefCell::new(Desk { text: Vec::new(), second: 0, date: String::new() }) };
+    static LINE_BUFFER: RefCell<LineBuffer> =
+        const { RefCell::new(LineBuffer { text: Vec::new(), second: 0, date: String::new() }) };
 }
 
 impl AccessLog {
-    /// Appends to the file at `path`; `-` is standard error.
+    /// Opens the file at `path` for appending. `-` means standard error.
     ///
     /// # Errors
-    /// When it can't be opened.
+    /// [`StorageError::File`] if the file cannot be opened or the writer thread cannot be started.
     pub(crate) fn open(path: &Path) -> Result<Self, StorageError> {
         let failed = |error: io::Error| StorageError::file("opening the access log", path, &error);
         let output = Output::open(path).map_err(failed)?;
-        let log = Self::unwritten();
-        let writer = Writer { output, of: Arc::clone(&log.0), has_failed: false };
+        let log = Self::without_writer();
+        let writer = Writer { output, shared: Arc::clone(&log.0), has_failed: false };
         let thread = thread::Builder::new().name("kvorum-access-log".to_owned());
         thread.spawn(move || writer.run()).map_err(failed)?;
         Ok(log)
     }
 
-    fn unwritten() -> Self {
-        let (waiting, lost) = (Mutex::default(), AtomicU64::new(0));
-        Self(Arc::new(Shared { waiting, arrived: Condvar::new(), written: Condvar::new(), lost }))
+    fn without_writer() -> Self {
+        let (pending, lost) = (Mutex::default(), AtomicU64::new(0));
+        Self(Arc::new(Shared { pending, wake_writer: Condvar::new(), written: Condvar::new(), lost }))
     }
 
-    /// Hands over the line of a request that ended this way, if there is room for it.
-    pub(crate) fn write(&self, line: &Line, outcome: &str, took: Duration) {
-        DESK.with_borrow_mut(|desk| {
-            desk.write(line, outcome, took);
-            let mut waiting = self.0.waiting.lock();
-            if waiting.text.len() >= MAX_WAITING {
+    /// Buffers the line for a request with this `outcome`, or drops it if the buffer is full.
+    pub(crate) fn write(&self, entry: &LogEntry, outcome: &str, took: Duration) {
+        LINE_BUFFER.with_borrow_mut(|buffer| {
+            buffer.write(entry, outcome, took);
+            let mut pending = self.0.pending.lock();
+            if pending.text.len() >= MAX_BUFFERED_BYTES {
                 self.0.lost.fetch_add(1, Ordering::Relaxed);
                 return;
             }
-            waiting.text.extend_from_slice(&desk.text);
-            let lost = self.lost().saturating_sub(waiting.told);
+            pending.text.extend_from_slice(&buffer.text);
+            let lost = self.lost().saturating_sub(pending.lost_reported);
             if lost > 0 {
-                waiting.told += lost;
-                put(&mut waiting.text, ",\"lost_before\":", &lost);
+                pending.lost_reported += lost;
+                write_field(&mut pending.text, ",\"lost_before\":", &lost);
             }
-            waiting.text.extend_from_slice(b"}\n");
-            waiting.lines += 1;
-            waiting.taken += 1;
-            if waiting.lines == 1 || waiting.is_urgent() {
-                self.0.arrived.notify_one();
+            pending.text.extend_from_slice(b"}\n");
+            pending.lines += 1;
+            pending.accepted += 1;
+            if pending.lines == 1 || pending.is_urgent() {
+                self.0.wake_writer.notify_one();
             }
         });
     }
 
-    /// Lines that were lost.
+    /// Returns the number of lines lost.
     pub(crate) fn lost(&self) -> u64 {
         self.0.lost.load(Ordering::Relaxed)
     }
 
-    /// Waits until all lines so far are written, but not for long.
+    /// Waits briefly for all buffered lines to be written.
     pub(crate) fn flush(&self) {
-        let mut waiting = self.0.waiting.lock();
-        let taken = waiting.taken;
-        waiting.is_wanted = true;
-        self.0.arrived.notify_one();
-        // If it takes longer the disk is too slow, and a node must end all the same.
-        self.0.written.wait_while_for(&mut waiting, |waiting| waiting.done < taken, LAST_LINES);
+        let mut pending = self.0.pending.lock();
+        let accepted = pending.accepted;
+        pending.flush_requested = true;
+        self.0.wake_writer.notify_one();
+        // A slow disk must not prevent shutdown.
+        self.0.written.wait_while_for(&mut pending, |pending| pending.done < accepted, FLUSH_TIMEOUT);
     }
 }
 
 impl Drop for AccessLog {
     fn drop(&mut self) {
-        self.0.waiting.lock().is_over = true;
-        self.0.arrived.notify_one();
+        self.0.pending.lock().is_closed = true;
+        self.0.wake_writer.notify_one();
     }
 }
 
-/// The place that lines go to.
+/// The destination of the log.
 enum Output {
     Stderr,
     File { path: PathBuf, file: File, id: (u64, u64) },
 }
 
-fn id_of(file: &Metadata) -> (u64, u64) {
+fn file_id(file: &Metadata) -> (u64, u64) {
     (file.dev(), file.ino())
 }
 
@@ -166,15 +165,15 @@ impl Output {
         if path == Path::new("-") {
             return Ok(Self::Stderr);
         }
-        // Keys and names are nobody else's business.
+        // Keys and user names are sensitive.
         let file = File::options().append(true).create(true).mode(0o600).open(path)?;
-        let id = id_of(&file.metadata()?);
+        let id = file_id(&file.metadata()?);
         Ok(Self::File { path: path.to_owned(), file, id })
     }
 
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         if let Self::File { path, id, .. } = self
-            && !std::fs::metadata(&*path).is_ok_and(|now| id_of(&now) == *id)
+            && !std::fs::metadata(&*path).is_ok_and(|now| file_id(&now) == *id)
         {
             let path = path.clone();
             *self = Self::open(&path)?;
@@ -188,7 +187,7 @@ impl Output {
 
 struct Writer {
     output: Output,
-    of: Arc<Shared>,
+    shared: Arc<Shared>,
     has_failed: bool,
 }
 
@@ -196,20 +195,26 @@ impl Writer {
     fn run(mut self) {
         let mut text = Vec::new();
         loop {
-            let mut waiting = self.of.waiting.lock();
-            self.of.arrived.wait_while(&mut waiting, |waiting| waiting.lines == 0 && !waiting.is_over);
-            if waiting.lines == 0 {
+            let mut pending = self.shared.pending.lock();
+            self.shared
+                .wake_writer
+                .wait_while(&mut pending, |pending| pending.lines == 0 && !pending.is_closed);
+            if pending.lines == 0 {
                 return;
             }
-            self.of.arrived.wait_while_for(&mut waiting, |waiting| !waiting.is_urgent(), GATHERED);
-            waiting.is_wanted = false;
+            self.shared.wake_writer.wait_while_for(
+                &mut pending,
+                |pending| !pending.is_urgent(),
+                BATCH_INTERVAL,
+            );
+            pending.flush_requested = false;
             text.clear();
-            std::mem::swap(&mut text, &mut waiting.text);
-            let lines = std::mem::take(&mut waiting.lines);
-            drop(waiting);
+            std::mem::swap(&mut text, &mut pending.text);
+            let lines = std::mem::take(&mut pending.lines);
+            drop(pending);
             self.write(&text, lines);
-            self.of.waiting.lock().done += lines;
-            self.of.written.notify_all();
+            self.shared.pending.lock().done += lines;
+            self.shared.written.notify_all();
         }
     }
 
@@ -217,57 +222,57 @@ impl Writer {
         match self.output.write(text) {
             Ok(()) => self.has_failed = false,
             Err(error) => {
-                self.of.lost.fetch_add(lines, Ordering::Relaxed);
+                self.shared.lost.fetch_add(lines, Ordering::Relaxed);
                 if !std::mem::replace(&mut self.has_failed, true) {
-                    tracing::warn!(%error, "the access log can't be written; its lines are lost until it can");
+                    tracing::warn!(%error, "failed to write the access log; dropping lines until a write succeeds");
                 }
             }
         }
     }
 }
 
-/// The place where a thread makes the text of its lines.
-struct Desk {
-    /// A line, but for its end.
+/// Per-thread scratch space for formatting lines.
+struct LineBuffer {
+    /// The current line, without its closing brace.
     text: Vec<u8>,
-    /// The second of the line before, since 1970, and its text.
+    /// The Unix time in seconds of the previous line, and its formatted date.
     second: u64,
     date: String,
 }
 
-/// Appends `name`, with all that belongs around it, and the value.
-fn put(text: &mut Vec<u8>, name: &str, value: &(impl Serialize + ?Sized)) {
+/// Appends `name`, which includes its JSON punctuation, followed by `value`.
+fn write_field(text: &mut Vec<u8>, name: &str, value: &(impl Serialize + ?Sized)) {
     text.extend_from_slice(name.as_bytes());
-    serde_json::to_writer(text, value).expect("texts and numbers can be written to memory");
+    serde_json::to_writer(text, value).expect("serializing strings and numbers to memory cannot fail");
 }
 
-impl Desk {
-    fn write(&mut self, line: &Line, outcome: &str, took: Duration) {
+impl LineBuffer {
+    fn write(&mut self, entry: &LogEntry, outcome: &str, took: Duration) {
         self.text.clear();
-        self.write_time(line.time.unwrap_or(UNIX_EPOCH));
+        self.write_time(entry.time.unwrap_or(UNIX_EPOCH));
         let text = &mut self.text;
-        put(text, ",\"user\":", &line.user);
-        if line.is_operator {
-            put(text, ",\"is_operator\":", &true);
+        write_field(text, ",\"user\":", &entry.user);
+        if entry.is_operator {
+            write_field(text, ",\"is_operator\":", &true);
         }
-        if let Some(login) = &line.login {
-            put(text, ",\"login\":", login);
+        if let Some(login) = &entry.login {
+            write_field(text, ",\"login\":", login);
         }
-        put(text, ",\"from\":", &line.from);
-        put(text, ",\"api\":", line.front);
-        put(text, ",\"method\":", &line.call);
-        put(text, ",\"keys\":", &line.touched);
-        if line.has_more_keys {
-            put(text, ",\"has_more_keys\":", &true);
+        write_field(text, ",\"from\":", &entry.from);
+        write_field(text, ",\"api\":", entry.front);
+        write_field(text, ",\"method\":", &entry.call);
+        write_field(text, ",\"keys\":", &entry.accesses);
+        if entry.has_more_keys {
+            write_field(text, ",\"has_more_keys\":", &true);
         }
-        if line.is_open {
-            put(text, ",\"is_open\":", &true);
+        if entry.is_open {
+            write_field(text, ",\"is_open\":", &true);
         }
-        put(text, ",\"outcome\":", outcome);
-        put(text, ",\"duration_us\":", &u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+        write_field(text, ",\"outcome\":", outcome);
+        write_field(text, ",\"duration_us\":", &u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
 
-    /// Writes a time as RFC 3339 has it, to the microsecond. All lines of a second share its text.
+    /// Writes `time` in RFC 3339 format with microseconds. The date is formatted only once per second.
     fn write_time(&mut self, time: SystemTime) {
         let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
         if self.date.is_empty() || self.second != since.as_secs() {
@@ -276,34 +281,34 @@ impl Desk {
         }
         let date = self.date.trim_end_matches('Z');
         write!(self.text, "{{\"time\":\"{date}.{:06}Z\"", since.subsec_micros())
-            .expect("texts and numbers can be written to memory");
+            .expect("writing to a Vec cannot fail");
     }
 }
 
-/// A line of the log, as far as it is known before the request ends.
+/// The fields of a log line that are known before the request finishes.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Line {
-    /// When the request came.
+pub(crate) struct LogEntry {
+    /// When the request arrived.
     pub(crate) time: Option<SystemTime>,
-    /// The user, if it was one.
+    /// The authenticated user, if any.
     pub(crate) user: Option<String>,
-    /// True for somebody with the cluster's secret.
+    /// Whether the caller presented the cluster secret.
     pub(crate) is_operator: bool,
-    /// The name in a login.
+    /// The user name of a login attempt.
     pub(crate) login: Option<String>,
     pub(crate) from: Option<SocketAddr>,
     pub(crate) front: &'static str,
     pub(crate) call: Cow<'static, str>,
-    /// The keys that it is for.
-    pub(crate) touched: Vec<Touched>,
-    /// True if there are more.
+    /// The keys that the request accesses.
+    pub(crate) accesses: Vec<KeyAccess>,
+    /// Whether the list of keys was truncated.
     pub(crate) has_more_keys: bool,
-    /// True if it goes on: this is what a stream has asked for, and not its end.
+    /// Whether the line records a request on a stream that is still open, rather than its end.
     pub(crate) is_open: bool,
 }
 
-/// The beginning of a long text.
-pub(crate) fn cut(text: &str) -> &str {
+/// Truncates `text` to at most `MAX_TEXT_BYTES`, at a character boundary.
+pub(crate) fn truncate(text: &str) -> &str {
     let mut end = text.len().min(MAX_TEXT_BYTES);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -311,52 +316,56 @@ pub(crate) fn cut(text: &str) -> &str {
     text.split_at(end).0
 }
 
-/// Keys that a request is for.
+/// Keys that a request reads or writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Touched {
-    right: &'static str,
+pub(crate) struct KeyAccess {
+    permission: &'static str,
     keys: Keys,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Keys {
-    OfLease(i64),
-    /// A range as etcd writes it: up to the end, or to the end of all if that is a zero byte. They are
-    /// copies, for the request is not to stay in memory as long as its line.
+    Lease(i64),
+    /// A key range in etcd's notation, where an end of one zero byte means unbounded. The keys are copied so
+    /// that the line does not keep the request in memory.
     Range(Box<[u8]>, Option<Box<[u8]>>),
 }
 
-impl Touched {
-    fn of(need: &Need<'_>) -> Option<Self> {
-        let (right, keys) = match need {
-            Need::Read(keys) => ("read", Keys::of(keys)),
-            Need::Write(keys) => ("write", Keys::of(keys)),
-            Need::ReadOfLease(lease) => ("read", Keys::OfLease(*lease)),
-            Need::WriteOfLease(lease) => ("write", Keys::OfLease(*lease)),
-            Need::Known | Need::Oneself(_) | Need::Holder(_) | Need::Monitoring | Need::Root => return None,
+impl KeyAccess {
+    fn from_permission(required: &RequiredPermission<'_>) -> Option<Self> {
+        let (permission, keys) = match required {
+            RequiredPermission::Read(keys) => ("read", Keys::from_range(keys)),
+            RequiredPermission::Write(keys) => ("write", Keys::from_range(keys)),
+            RequiredPermission::ReadLeaseKeys(lease) => ("read", Keys::Lease(*lease)),
+            RequiredPermission::WriteLeaseKeys(lease) => ("write", Keys::Lease(*lease)),
+            RequiredPermission::Authenticated
+            | RequiredPermission::IsUser(_)
+            | RequiredPermission::HasRole(_)
+            | RequiredPermission::Monitoring
+            | RequiredPermission::Root => return None,
         };
-        Some(Self { right, keys })
+        Some(Self { permission, keys })
     }
 }
 
 impl Keys {
-    fn of(keys: &KeyRange) -> Self {
+    fn from_range(keys: &KeyRange) -> Self {
         let end = match keys {
             KeyRange::One(_) => None,
             KeyRange::From(_) => Some(&b"\0"[..]),
             KeyRange::Between { start: _, end } => Some(end.as_ref()),
         };
-        let cut = |bytes: &[u8]| -> Box<[u8]> { bytes.get(..MAX_TEXT_BYTES).unwrap_or(bytes).into() };
-        Self::Range(cut(keys.start()), end.map(cut))
+        let truncate = |bytes: &[u8]| -> Box<[u8]> { bytes.get(..MAX_TEXT_BYTES).unwrap_or(bytes).into() };
+        Self::Range(truncate(keys.start()), end.map(truncate))
     }
 }
 
-impl Serialize for Touched {
+impl Serialize for KeyAccess {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields = serializer.serialize_map(None)?;
-        fields.serialize_entry("permission", self.right)?;
+        fields.serialize_entry("permission", self.permission)?;
         match &self.keys {
-            Keys::OfLease(lease) => fields.serialize_entry("lease", lease)?,
+            Keys::Lease(lease) => fields.serialize_entry("lease", lease)?,
             Keys::Range(start, end) => {
                 let texts = (str::from_utf8(start), end.as_deref().map(str::from_utf8).transpose());
                 if let (Ok(key), Ok(range_end)) = texts {
@@ -365,7 +374,7 @@ impl Serialize for Touched {
                         fields.serialize_entry("range_end", range_end)?;
                     }
                 } else {
-                    // Not all of it is text.
+                    // At least one bound is not valid UTF-8.
                     fields.serialize_entry("key_base64", &STANDARD.encode(start))?;
                     if let Some(end) = end {
                         fields.serialize_entry("range_end_base64", &STANDARD.encode(end))?;
@@ -377,39 +386,39 @@ impl Serialize for Touched {
     }
 }
 
-impl Line {
-    /// Adds who asks for what.
-    pub(crate) fn touch(&mut self, author: Option<&Author>, request: Request<'_>) {
-        self.name(author);
-        let mut note = |need: Need<'_>| {
-            let Some(touched) = Touched::of(&need) else { return Ok(()) };
-            if self.touched.contains(&touched) {
+impl LogEntry {
+    /// Records the principal and the keys of `request`.
+    pub(crate) fn record_request(&mut self, principal: Option<&Principal>, request: Request<'_>) {
+        self.record_principal(principal);
+        let mut record = |required: RequiredPermission<'_>| {
+            let Some(access) = KeyAccess::from_permission(&required) else { return Ok(()) };
+            if self.accesses.contains(&access) {
                 return Ok(());
             }
-            if self.touched.len() >= MAX_TOUCHED {
+            if self.accesses.len() >= MAX_KEY_RANGES {
                 self.has_more_keys = true;
                 return Err(());
             }
-            self.touched.push(touched);
+            self.accesses.push(access);
             Ok(())
         };
-        // It ends early if there are too many.
-        let _ = request.ask(&mut note);
+        // An error only means that the list of keys is full.
+        let _ = request.required_permissions(&mut record);
     }
 
-    /// The keys as the access log has them, for a line of the node's own log; `None` if there are none.
+    /// Returns the keys in access log format, for use in the node's own log, or `None` if there are none.
     pub(crate) fn keys(&self) -> Option<String> {
-        serde_json::to_string(&self.touched).ok().filter(|_| !self.touched.is_empty())
+        serde_json::to_string(&self.accesses).ok().filter(|_| !self.accesses.is_empty())
     }
 
-    /// Takes note of who asks.
-    pub(crate) fn name(&mut self, author: Option<&Author>) {
-        match author {
-            Some(Author::User { name, at: _ }) if self.user.as_ref() != Some(name) => {
+    /// Records the principal.
+    pub(crate) fn record_principal(&mut self, principal: Option<&Principal>) {
+        match principal {
+            Some(Principal::User { name, at: _ }) if self.user.as_ref() != Some(name) => {
                 self.user = Some(name.clone());
             }
-            Some(Author::Operator) => self.is_operator = true,
-            Some(Author::User { .. } | Author::Anonymous) | None => {}
+            Some(Principal::Operator) => self.is_operator = true,
+            Some(Principal::User { .. } | Principal::Anonymous) | None => {}
         }
     }
 }
@@ -419,40 +428,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_that_were_lost_are_told_once_by_the_next_one() {
-        let log = AccessLog::unwritten();
+    fn lost_lines_are_reported_once_in_next_line() {
+        let log = AccessLog::without_writer();
         for count in [0, 3, 0, 2] {
             log.0.lost.fetch_add(count, Ordering::Relaxed);
-            log.0.waiting.lock().text.clear();
-            log.write(&Line::default(), "OK", Duration::ZERO);
-            let line: serde_json::Value = serde_json::from_slice(&log.0.waiting.lock().text).unwrap();
-            assert_eq!(line.get("lost_before").map_or(Some(0), serde_json::Value::as_u64), Some(count));
+            log.0.pending.lock().text.clear();
+            log.write(&LogEntry::default(), "OK", Duration::ZERO);
+            let entry: serde_json::Value = serde_json::from_slice(&log.0.pending.lock().text).unwrap();
+            assert_eq!(entry.get("lost_before").map_or(Some(0), serde_json::Value::as_u64), Some(count));
         }
     }
 
     #[test]
-    fn lines_beyond_those_that_may_wait_are_lost() {
-        let log = AccessLog::unwritten();
-        for (waiting, lost) in [(MAX_WAITING - 1, 0), (MAX_WAITING, 1), (MAX_WAITING, 2)] {
-            log.0.waiting.lock().text.resize(waiting, b' ');
-            log.write(&Line::default(), "OK", Duration::ZERO);
-            assert_eq!((log.lost(), log.0.waiting.lock().taken), (lost, 1));
+    fn lines_are_dropped_when_buffer_is_full() {
+        let log = AccessLog::without_writer();
+        for (pending, lost) in [(MAX_BUFFERED_BYTES - 1, 0), (MAX_BUFFERED_BYTES, 1), (MAX_BUFFERED_BYTES, 2)]
+        {
+            log.0.pending.lock().text.resize(pending, b' ');
+            log.write(&LogEntry::default(), "OK", Duration::ZERO);
+            assert_eq!((log.lost(), log.0.pending.lock().accepted), (lost, 1));
         }
     }
 
     #[test]
-    fn times_are_told_to_the_microsecond_and_in_the_second_that_they_are_of() {
-        let log = AccessLog::unwritten();
+    fn timestamps_have_microseconds_and_correct_second() {
+        let log = AccessLog::without_writer();
         for (since, time) in [
             (Duration::from_micros(5), "1970-01-01T00:00:00.000005Z"),
             (Duration::new(1_900_000_007, 120_831_999), "2030-03-17T17:46:47.120831Z"),
             (Duration::new(1_900_000_007, 999_999_999), "2030-03-17T17:46:47.999999Z"),
             (Duration::from_secs(1_900_000_008), "2030-03-17T17:46:48.000000Z"),
         ] {
-            log.0.waiting.lock().text.clear();
-            log.write(&Line { time: Some(UNIX_EPOCH + since), ..Line::default() }, "OK", Duration::ZERO);
-            let line: serde_json::Value = serde_json::from_slice(&log.0.waiting.lock().text).unwrap();
-            assert_eq!(line["time"], time);
+            log.0.pending.lock().text.clear();
+            log.write(
+                &LogEntry { time: Some(UNIX_EPOCH + since), ..LogEntry::default() },
+                "OK",
+                Duration::ZERO,
+            );
+            let entry: serde_json::Value = serde_json::from_slice(&log.0.pending.lock().text).unwrap();
+            assert_eq!(entry["time"], time);
         }
     }
 }

@@ -1,26 +1,26 @@
-//! The client of a request, as its front knows it before any credentials are looked at.
+//! What an API server knows about a request's client before checking credentials.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::memory_budget::Holder;
+use crate::memory_budget::FlowKey;
 
-/// The facts that a connection and the origin of a request tell.
+/// Client properties derived from the connection and the request's origin.
 #[derive(Debug, Clone, Default)]
 pub struct Client {
-    /// The address that it calls from; `None` for a socket of this machine, and for the node itself.
+    /// The source address. `None` for a Unix socket and for the node's own requests.
     pub addr: Option<SocketAddr>,
-    /// The names in its certificate, if it had to show one: the common name first, then URIs.
+    /// The names in the client certificate, if one was required: the common name first, then URIs.
     pub names: Arc<[String]>,
-    /// Whether it speaks TLS, and so is to be told addresses at which others speak it.
-    pub speaks_tls: bool,
-    /// Whether it is a web page that may only read, whatever its user may do.
-    pub reads_only: bool,
+    /// Whether the client uses TLS, and should therefore be given the TLS addresses of other members.
+    pub uses_tls: bool,
+    /// Whether the client is a web page restricted to reads, regardless of its user's permissions.
+    pub is_read_only: bool,
 }
 
 impl Client {
-    /// Its place among all who hold a part of what is in flight, until its user is known.
-    pub fn holder(&self) -> Holder {
-        self.addr.map(|addr| Holder::at(addr.ip())).unwrap_or_default()
+    /// Returns the fair-share key to use until the user is known.
+    pub fn flow_key(&self) -> FlowKey {
+        self.addr.map(|addr| FlowKey::from_addr(addr.ip())).unwrap_or_default()
     }
 }

@@ -1,142 +1,147 @@
-//! The places of calls that are carried out, or wait for that, by kind and by caller.
+//! Concurrency limiter for executing and queued requests, by request class and by caller.
 //!
-//! Each kind has some places of its own, which no other can take, and all share the rest. Within a kind, a
-//! caller who holds many gets no more while few are left (`edge/inflight/callers.rs`). So neither a kind nor
-//! a caller takes all. Counting takes no lock and no memory for each caller: two callers in some thousand
-//! have the same counter, and count as one.
+//! Each class has some reserved permits, and all classes share the rest. Within a class, a caller that holds
+//! many permits gets no more while few are free (`memory_budget/fair_share.rs`). Thus no class or caller can
+//! starve the others. Accounting needs no lock and no per-caller memory: callers are hashed onto a few
+//! thousand counters, and two that collide count as one.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
-use crate::config::CallKind;
-use crate::memory_budget::{Holder, may_hold_more};
+use crate::config::RequestClass;
+use crate::memory_budget::{FlowKey, may_hold_more};
 
-/// The fewest places. Shares of less would refuse what the fronts let in.
-const LEAST: usize = 256;
-/// One place in so many is a kind's own.
-const OWN_PART: usize = 32;
-/// Counters of callers for each kind.
+/// Minimum number of permits. With fewer, the fair shares would reject requests that the API servers have
+/// admitted.
+const MIN_PERMITS: usize = 256;
+/// Each class reserves one permit in this many.
+const RESERVED_DIVISOR: usize = 32;
+/// Number of per-caller counters in each class.
 const COUNTERS: usize = 4_096;
 
-/// Why a call has no place.
+/// Why a request was denied a permit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NoPlace {
-    /// All are taken.
-    Taken,
-    /// The caller has too many of them already.
-    Held(usize),
+pub(crate) enum AcquireError {
+    /// All permits are in use.
+    Exhausted,
+    /// The caller already holds this many, which exhausts its fair share.
+    OverFairShare(usize),
 }
 
-/// The places, and who has taken them.
-pub(crate) struct Places {
-    reads: Kind,
-    ranges: Kind,
-    writes: Kind,
-    watches: Kind,
-    administration: Kind,
-    /// How many places are each kind's own.
-    own: usize,
-    /// How many are for whichever kind needs them, and how many of those are taken.
-    common: usize,
-    common_taken: AtomicUsize,
+/// Tracks the permits in use, per class and per caller.
+pub(crate) struct ConcurrencyLimiter {
+    reads: ClassUsage,
+    ranges: ClassUsage,
+    writes: ClassUsage,
+    watches: ClassUsage,
+    administration: ClassUsage,
+    /// Number of permits reserved for each class.
+    reserved: usize,
+    /// Number of permits shared by all classes, and how many of those are in use.
+    shared: usize,
+    shared_in_use: AtomicUsize,
 }
 
-struct Kind {
-    taken: AtomicUsize,
+struct ClassUsage {
+    in_use: AtomicUsize,
     callers: Box<[AtomicU32]>,
 }
 
-impl Kind {
+impl ClassUsage {
     fn new() -> Self {
         let callers = (0..COUNTERS).map(|_| AtomicU32::new(0)).collect();
-        Self { taken: AtomicUsize::new(0), callers }
+        Self { in_use: AtomicUsize::new(0), callers }
     }
 }
 
-/// The place of a call, given back when dropped.
-pub(crate) struct CallPermit<'a> {
-    of: &'a Places,
-    kind: &'a Kind,
+/// A request's concurrency permit, released on drop.
+pub(crate) struct ConcurrencyPermit<'a> {
+    limiter: &'a ConcurrencyLimiter,
+    usage: &'a ClassUsage,
     caller: Option<&'a AtomicU32>,
 }
 
-impl Drop for CallPermit<'_> {
+impl Drop for ConcurrencyPermit<'_> {
     fn drop(&mut self) {
         if let Some(caller) = self.caller {
             caller.fetch_sub(1, Ordering::Relaxed);
         }
-        // Each step above what is the kind's own goes with one among the common places, up and down.
-        if self.kind.taken.fetch_sub(1, Ordering::Relaxed) > self.of.own {
-            self.of.common_taken.fetch_sub(1, Ordering::Relaxed);
+        // Every permit above the class's reservation also counts as a shared one, on acquire and on release.
+        if self.usage.in_use.fetch_sub(1, Ordering::Relaxed) > self.limiter.reserved {
+            self.limiter.shared_in_use.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
 
-impl Places {
-    /// As many places as `max`, for all kinds together.
+impl ConcurrencyLimiter {
+    /// Creates a limiter with `max` permits across all classes.
     pub(crate) fn new(max: usize) -> Self {
-        let all = max.max(LEAST);
-        let own = all / OWN_PART;
+        let all = max.max(MIN_PERMITS);
+        let reserved = all / RESERVED_DIVISOR;
         Self {
-            reads: Kind::new(),
-            ranges: Kind::new(),
-            writes: Kind::new(),
-            watches: Kind::new(),
-            administration: Kind::new(),
-            own,
-            common: all - own * CallKind::ALL.len(),
-            common_taken: AtomicUsize::new(0),
+            reads: ClassUsage::new(),
+            ranges: ClassUsage::new(),
+            writes: ClassUsage::new(),
+            watches: ClassUsage::new(),
+            administration: ClassUsage::new(),
+            reserved,
+            shared: all - reserved * RequestClass::ALL.len(),
+            shared_in_use: AtomicUsize::new(0),
         }
     }
 
-    fn kind(&self, calls: CallKind) -> &Kind {
-        match calls {
-            CallKind::Reads => &self.reads,
-            CallKind::Ranges => &self.ranges,
-            CallKind::Writes => &self.writes,
-            CallKind::Watches => &self.watches,
-            CallKind::Administration => &self.administration,
+    fn usage(&self, class: RequestClass) -> &ClassUsage {
+        match class {
+            RequestClass::Reads => &self.reads,
+            RequestClass::Ranges => &self.ranges,
+            RequestClass::Writes => &self.writes,
+            RequestClass::Watches => &self.watches,
+            RequestClass::Administration => &self.administration,
         }
     }
 
-    /// The calls of a kind that have places.
-    pub(crate) fn taken(&self, calls: CallKind) -> usize {
-        self.kind(calls).taken.load(Ordering::Relaxed)
+    /// Returns the number of permits that `class` holds.
+    pub(crate) fn in_use(&self, class: RequestClass) -> usize {
+        self.usage(class).in_use.load(Ordering::Relaxed)
     }
 
-    /// Takes a place whether one is free or not; tells how many were free before.
-    pub(crate) fn take_anyhow(&self, calls: CallKind) -> (CallPermit<'_>, usize) {
-        let kind = self.kind(calls);
-        let taken = kind.taken.fetch_add(1, Ordering::Relaxed);
-        let common_taken = if taken < self.own {
-            self.common_taken.load(Ordering::Relaxed)
+    /// Acquires a permit even if none is free. Also returns how many were free beforehand.
+    pub(crate) fn force_acquire(&self, class: RequestClass) -> (ConcurrencyPermit<'_>, usize) {
+        let usage = self.usage(class);
+        let in_use = usage.in_use.fetch_add(1, Ordering::Relaxed);
+        let shared_in_use = if in_use < self.reserved {
+            self.shared_in_use.load(Ordering::Relaxed)
         } else {
-            self.common_taken.fetch_add(1, Ordering::Relaxed)
+            self.shared_in_use.fetch_add(1, Ordering::Relaxed)
         };
-        // A call that ends may be counted before one that begins: less than none are taken then, for a
-        // moment.
-        let common_taken = usize::try_from(common_taken.cast_signed()).unwrap_or(0);
-        let free = self.own.saturating_sub(taken) + self.common.saturating_sub(common_taken);
-        (CallPermit { of: self, kind, caller: None }, free)
+        // A release may be counted before a concurrent acquire, making the count briefly negative.
+        let shared_in_use = usize::try_from(shared_in_use.cast_signed()).unwrap_or(0);
+        let free = self.reserved.saturating_sub(in_use) + self.shared.saturating_sub(shared_in_use);
+        (ConcurrencyPermit { limiter: self, usage, caller: None }, free)
     }
 
-    /// Takes a place for a call of `caller`.
+    /// Acquires a permit for a request from `caller`.
     ///
     /// # Errors
-    /// When none is free, or the caller has to leave those that are to others.
-    pub(crate) fn take(&self, calls: CallKind, caller: Holder) -> Result<CallPermit<'_>, NoPlace> {
-        // A refusal drops it, and so gives back what was counted.
-        let (mut place, free) = self.take_anyhow(calls);
+    /// [`AcquireError::Exhausted`] if no permit is free, [`AcquireError::OverFairShare`] if the caller must
+    /// leave the free ones to others.
+    pub(crate) fn try_acquire(
+        &self,
+        class: RequestClass,
+        caller: FlowKey,
+    ) -> Result<ConcurrencyPermit<'_>, AcquireError> {
+        // On rejection the permit is dropped, which undoes the accounting.
+        let (mut permit, free) = self.force_acquire(class);
         if free == 0 {
-            return Err(NoPlace::Taken);
+            return Err(AcquireError::Exhausted);
         }
-        place.caller = caller.cell(&place.kind.callers);
-        if let Some(caller) = place.caller {
+        permit.caller = caller.bucket(&permit.usage.callers);
+        if let Some(caller) = permit.caller {
             let held = caller.fetch_add(1, Ordering::Relaxed) as usize;
             if !may_hold_more(held, free) {
-                return Err(NoPlace::Held(held));
+                return Err(AcquireError::OverFairShare(held));
             }
         }
-        Ok(place)
+        Ok(permit)
     }
 }
 
@@ -146,53 +151,53 @@ mod tests {
 
     const GREEDY: [u8; 4] = [10, 0, 0, 1];
 
-    fn caller(addr: impl Into<std::net::IpAddr>) -> Holder {
-        Holder::at(addr.into())
+    fn caller(addr: impl Into<std::net::IpAddr>) -> FlowKey {
+        FlowKey::from_addr(addr.into())
     }
 
-    /// Takes places until one is refused.
-    fn take_all(
-        places: &Places,
-        calls: CallKind,
-        who: impl Fn(u8) -> Holder,
-    ) -> (Vec<CallPermit<'_>>, NoPlace) {
-        let mut taken = Vec::new();
+    /// Acquires permits until a request is rejected.
+    fn acquire_all(
+        limiter: &ConcurrencyLimiter,
+        class: RequestClass,
+        caller_for: impl Fn(u8) -> FlowKey,
+    ) -> (Vec<ConcurrencyPermit<'_>>, AcquireError) {
+        let mut permits = Vec::new();
         loop {
-            match places.take(calls, who((taken.len() % 256) as u8)) {
-                Ok(place) => taken.push(place),
-                Err(refusal) => return (taken, refusal),
+            match limiter.try_acquire(class, caller_for((permits.len() % 256) as u8)) {
+                Ok(permit) => permits.push(permit),
+                Err(error) => return (permits, error),
             }
         }
     }
 
     #[test]
-    fn a_greedy_caller_leaves_places_to_whoever_comes_next() {
-        let places = Places::new(1_000);
-        let (held, refusal) = take_all(&places, CallKind::Reads, |_| caller(GREEDY));
-        assert_eq!((held.len(), refusal), (701, NoPlace::Held(701)));
+    fn greedy_caller_leaves_permits_for_others() {
+        let limiter = ConcurrencyLimiter::new(1_000);
+        let (held, error) = acquire_all(&limiter, RequestClass::Reads, |_| caller(GREEDY));
+        assert_eq!((held.len(), error), (701, AcquireError::OverFairShare(701)));
         let others: Vec<_> = (2..=100_u8)
-            .map(|last| places.take(CallKind::Reads, caller([10, 0, 0, last])).unwrap())
+            .map(|last| limiter.try_acquire(RequestClass::Reads, caller([10, 0, 0, last])).unwrap())
             .collect();
-        assert!(places.take(CallKind::Reads, caller(GREEDY)).is_err());
-        // Too many calls of one kind keep the same caller from no other.
-        let writing = places.take(CallKind::Writes, caller(GREEDY));
+        assert!(limiter.try_acquire(RequestClass::Reads, caller(GREEDY)).is_err());
+        // Exceeding the fair share in one class does not block the caller in another.
+        let writing = limiter.try_acquire(RequestClass::Writes, caller(GREEDY));
         assert!(writing.is_ok());
         drop((held, others, writing));
-        let (held, _) = take_all(&places, CallKind::Reads, |_| caller(GREEDY));
-        assert_eq!(held.len(), 701, "all places were given back");
+        let (held, _) = acquire_all(&limiter, RequestClass::Reads, |_| caller(GREEDY));
+        assert_eq!(held.len(), 701, "all permits were released");
     }
 
     #[test]
-    fn a_kind_of_calls_leaves_the_others_their_own_places() {
-        let places = Places::new(1_000);
-        let (reads, refusal) = take_all(&places, CallKind::Reads, |last| caller([10, 0, 0, last]));
-        assert_eq!((reads.len(), refusal), (1_000 - 4 * 31, NoPlace::Taken));
-        for calls in CallKind::ALL.into_iter().filter(|calls| *calls != CallKind::Reads) {
-            let (own, refusal) = take_all(&places, calls, |last| caller([10, 0, 0, last]));
-            assert_eq!((own.len(), refusal), (31, NoPlace::Taken));
+    fn busy_class_leaves_reserved_permits_to_other_classes() {
+        let limiter = ConcurrencyLimiter::new(1_000);
+        let (reads, error) = acquire_all(&limiter, RequestClass::Reads, |last| caller([10, 0, 0, last]));
+        assert_eq!((reads.len(), error), (1_000 - 4 * 31, AcquireError::Exhausted));
+        for class in RequestClass::ALL.into_iter().filter(|class| *class != RequestClass::Reads) {
+            let (reserved, error) = acquire_all(&limiter, class, |last| caller([10, 0, 0, last]));
+            assert_eq!((reserved.len(), error), (31, AcquireError::Exhausted));
         }
         drop(reads);
-        assert!(CallKind::ALL.into_iter().all(|calls| places.taken(calls) == 0));
-        assert_eq!(places.common_taken.load(Ordering::Relaxed), 0);
+        assert!(RequestClass::ALL.into_iter().all(|class| limiter.in_use(class) == 0));
+        assert_eq!(limiter.shared_in_use.load(Ordering::Relaxed), 0);
     }
 }

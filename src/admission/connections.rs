@@ -1,17 +1,19 @@
-//! The connections of all ports, and the share of strangers: callers who have proven nothing.
+//! Connection limits for all listeners, and the resource budget for unauthenticated clients.
 //!
-//! A connection begins as a stranger's. It is proven by its first valid login, token or certificate, and
-//! where everybody may call from the start. A call without valid credentials is a stranger's on
-//! any connection, for a proxy carries those of all its clients. Strangers' connections and calls come out of
-//! one pool, in which each kind makes room for its own (`crowd`), so that a flood of streams ends no
-//! handshake, and a flood at clients' ports none at the members' own.
+//! A connection starts out unauthenticated. It becomes authenticated with its first valid login, token or
+//! certificate, or immediately if authentication is disabled. A request without valid credentials counts as
+//! unauthenticated on any connection, because a proxy multiplexes all of its clients. Unauthenticated
+//! connections and requests have separate pre-auth pools (`preauth_pool`), each of which evicts only its own
+//! entries. A flood of streams therefore cannot abort a handshake, and a flood on the client ports cannot
+//! abort one on the peer port.
 //!
-//! The libraries that speak HTTP hold bytes that no call has seen yet. So a stranger's connection is also
-//! charged at its socket, with the most that it has sent between two moments without an unread request.
+//! The HTTP libraries buffer bytes that no request has consumed yet. An unauthenticated connection is
+//! therefore also charged at the socket, for the most it has sent between two instants at which it had no
+//! open request.
 //!
-//! Proven clients have a bounded number of places, where the one that has been idle longest makes room. The
-//! other descriptors are for members, who never make room, and for newcomers, so that a member always finds a
-//! way in.
+//! Authenticated clients share a limited number of slots, and the longest-idle connection is evicted when
+//! these run out. The remaining file descriptors are reserved for peers, which are never evicted, and for new
+//! connections, so a peer can always connect.
 
 use std::collections::HashMap;
 use std::ops::Deref;
@@ -29,633 +31,679 @@ use tokio::task::unconstrained;
 use tokio_util::sync::CancellationToken;
 
 use super::client_info::Client;
-use super::overload::Refusals;
-use super::preauth_pool::{Crowd, Ticket};
-use super::request_tracker::Visit;
-use crate::auth::Author;
+use super::overload::OverloadReporter;
+use super::preauth_pool::{PreAuthPool, PreAuthSlot};
+use super::request_tracker::TrackedRequest;
+use crate::auth::Principal;
 use crate::error::Error;
-use crate::fd_limit::{self, Shares};
-use crate::limit::Bound;
-use crate::memory_budget::Holder;
-use crate::metrics::Figures;
+use crate::fd_limit::{self, FdBudget};
+use crate::limit::LimitKind;
+use crate::memory_budget::FlowKey;
+use crate::metrics::MetricSet;
 
-/// The most connections of strangers. Three quarters of them are more than the logins that may wait.
-const STRANGERS_CONNECTIONS: usize = 1_500;
-/// The most at a port that is for members alone, besides.
-const MEMBERS_HANDSHAKES: usize = 256;
-/// The bytes of all calls of strangers, with their heads and bodies.
-const STRANGERS_BYTES: usize = 16 << 20;
-/// The bytes that libraries may hold for all connections of strangers, and those of each that are free.
-const UNREAD_BYTES: usize = 32 << 20;
+/// Maximum number of unauthenticated connections. Three quarters of it exceeds the capacity of the login
+/// queue.
+const MAX_PREAUTH_CONNECTIONS: usize = 1_500;
+/// Additional unauthenticated connections allowed on a peer-only port.
+const MAX_PEER_HANDSHAKES: usize = 256;
+/// Memory budget for all unauthenticated requests, including headers and bodies.
+const MAX_PREAUTH_REQUEST_BYTES: usize = 16 << 20;
+/// Budget for bytes that the HTTP libraries buffer for all unauthenticated connections, and the allowance per
+/// connection that is not counted.
+const MAX_PREAUTH_BUFFERED_BYTES: usize = 32 << 20;
 const UNCOUNTED_BYTES: usize = 16 << 10;
-/// The most that they hold of a connection over HTTP/1.1, which they read no further then.
+/// The most that the libraries buffer for an HTTP/1.1 connection before they stop reading.
 const READ_AHEAD_BYTES: usize = 192 << 10;
-/// The memory that a call takes besides, and each field of its head.
-const CALL_BYTES: usize = 10 << 10;
-const FIELD_BYTES: usize = 128;
+/// Fixed memory overhead per request, and per header.
+const REQUEST_OVERHEAD_BYTES: usize = 10 << 10;
+const HEADER_OVERHEAD_BYTES: usize = 128;
 
-/// How long a connection must have been idle to make room. A client at work sends its next request sooner.
-const REST: Duration = Duration::from_millis(100);
-/// How long newcomers wait for others to be proven, once descriptors have become short.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// The time without a shortage after which they do so again.
-const CALM: Duration = Duration::from_secs(10);
-/// The time between two warnings of refused connections.
-const WARNING_PAUSE: Duration = Duration::from_secs(10);
+/// Minimum idle time before a connection can be evicted. An active client sends its next request sooner.
+const MIN_IDLE_TIME: Duration = Duration::from_millis(100);
+/// How long, from the start of a descriptor shortage, new connections wait for others to authenticate.
+const SHORTAGE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time without a shortage after which the next one counts as new.
+const SHORTAGE_RESET_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum interval between warnings about rejected connections.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The headers that may hold credentials, in the order in which they count.
-const CREDENTIALS: [&str; 4] =
+/// The headers that may carry credentials, in order of precedence.
+const CREDENTIAL_HEADERS: [&str; 4] =
     ["authorization", "token", "grpc-metadata-authorization", "grpc-metadata-token"];
 
-/// The credentials in a head whose fields `header` finds. Those that can't be read are wrong ones.
-fn shown<'a>(header: impl Fn(&'static str) -> Option<&'a [u8]>) -> Option<&'a str> {
-    CREDENTIALS.into_iter().find_map(header).map(|value| str::from_utf8(value).unwrap_or_default())
+/// Returns the credentials from the headers that `header` looks up. A value that is not UTF-8 counts as
+/// invalid credentials.
+fn presented_credentials<'a>(header: impl Fn(&'static str) -> Option<&'a [u8]>) -> Option<&'a str> {
+    CREDENTIAL_HEADERS.into_iter().find_map(header).map(|value| str::from_utf8(value).unwrap_or_default())
 }
 
-/// The check of a stranger's credentials, which begins when it is awaited and fails with their refusal.
-pub type Examination = BoxFuture<'static, Result<(), Error>>;
+/// A credential check, which starts when awaited and fails if the credentials are rejected.
+pub type AuthFuture = BoxFuture<'static, Result<(), Error>>;
 
-/// Tells strangers from known callers.
-pub trait Doorkeeper: Send + Sync {
-    /// Whether authentication is enabled.
-    fn asks(&self) -> bool;
+/// Authenticates callers on behalf of the connection layer.
+pub trait Authenticator: Send + Sync {
+    /// Returns whether authentication is enabled.
+    fn auth_enabled(&self) -> bool;
 
-    /// The caller who shows `authorization` or its certificate; `None` unless that is known at once.
-    fn knows(self: Arc<Self>, authorization: Option<&str>, client: &Client) -> Option<Author>;
+    /// Returns the principal for `authorization` or the client certificate, or `None` if that cannot be
+    /// determined immediately.
+    fn authenticate_cached(
+        self: Arc<Self>,
+        authorization: Option<&str>,
+        client: &Client,
+    ) -> Option<Principal>;
 
-    /// Finds out whether `authorization` is valid, which may take a password's check or a word from the
-    /// leader. The call of `pass` is proven if it is, and `visit` takes note of a login that fails.
-    fn examine(
+    /// Verifies `authorization`, which may require a password check or a round trip to the leader. On success
+    /// the request holding `permit` is marked authenticated. A failed login is recorded on `tracked`.
+    fn authenticate(
         self: Arc<Self>,
         authorization: &str,
         client: Client,
-        pass: Arc<Pass>,
-        visit: Option<Arc<Visit>>,
-    ) -> Examination;
+        permit: Arc<PreAuthPermit>,
+        tracked: Option<Arc<TrackedRequest>>,
+    ) -> AuthFuture;
 }
 
-/// The listener at which a connection comes.
+/// Properties of the listener that accepted a connection.
 #[derive(Debug, Clone, Copy)]
 pub struct Port {
-    /// Whether it is for clients, and not for members alone.
+    /// Whether the port serves clients rather than only peers.
     pub serves_clients: bool,
-    /// Whether those need no certificate.
-    pub serves_anybody: bool,
-    /// Whether it accepts nobody else while a newcomer waits, and no member can be behind that one.
+    /// Whether clients can connect without a certificate.
+    pub allows_anonymous: bool,
+    /// Whether a new connection may wait for a descriptor: the listener accepts nothing else meanwhile, and
+    /// no peer can be queued behind it.
     pub may_wait: bool,
 }
 
-/// The places for connections, of all listeners together.
+/// Connection limiter shared by all listeners.
 #[derive(Debug)]
 pub struct Connections {
-    shares: Shares,
+    fd_budget: FdBudget,
     descriptors: Arc<Semaphore>,
     clients: Mutex<Clients>,
-    strangers: Strangers,
-    /// When descriptors became short, and when they last were.
+    preauth: PreAuthPools,
+    /// When the current descriptor shortage began, and when it was last observed.
     shortage: Mutex<Option<(Instant, Instant)>>,
-    /// Everybody may call until there is one.
-    keeper: OnceLock<(Weak<dyn Doorkeeper>, Refusals)>,
-    begun: Instant,
-    next: AtomicU64,
-    refused: AtomicU64,
-    warned: Mutex<Option<Instant>>,
+    /// Until this is set, every caller is allowed.
+    authenticator: OnceLock<(Weak<dyn Authenticator>, OverloadReporter)>,
+    started: Instant,
+    next_id: AtomicU64,
+    rejected: AtomicU64,
+    last_warning: Mutex<Option<Instant>>,
 }
 
-/// The pool, by its kinds.
+/// The pre-auth pools, one per resource.
 #[derive(Debug)]
-struct Strangers {
-    newcomers: Arc<Crowd>,
-    /// The newcomers at a port that is for members alone.
-    at_members_port: Arc<Crowd>,
-    calls: Arc<Crowd>,
-    unread: Arc<Crowd>,
+struct PreAuthPools {
+    client_port: Arc<PreAuthPool>,
+    /// New connections on a peer-only port.
+    peer_port: Arc<PreAuthPool>,
+    requests: Arc<PreAuthPool>,
+    buffered: Arc<PreAuthPool>,
 }
 
-/// The connections of proven clients.
+/// The connections of authenticated clients.
 #[derive(Debug, Default)]
 struct Clients {
-    by_number: HashMap<u64, Arc<Link>>,
-    /// Those that were idle at the last look, as the time of their last use and their number; the longest
-    /// idle is last. One look at all of them so serves many newcomers.
+    by_id: HashMap<u64, Arc<ConnectionState>>,
+    /// Connections that were idle at the last scan, as (last use, id), with the longest idle last. One scan
+    /// can thus serve many evictions.
     idle: Vec<(u64, u64)>,
 }
 
 impl Connections {
-    /// As many places as `shares` has.
-    pub fn new(shares: Shares) -> Arc<Self> {
+    /// Creates a limiter with the connection slots of `fd_budget`.
+    pub fn new(fd_budget: FdBudget) -> Arc<Self> {
         Arc::new(Self {
-            shares,
-            descriptors: Arc::new(Semaphore::new(shares.clients + shares.spare)),
+            fd_budget,
+            descriptors: Arc::new(Semaphore::new(fd_budget.clients + fd_budget.spare)),
             clients: Mutex::default(),
-            strangers: Strangers {
-                newcomers: Crowd::new(STRANGERS_CONNECTIONS),
-                at_members_port: Crowd::new(MEMBERS_HANDSHAKES),
-                calls: Crowd::new(STRANGERS_BYTES),
-                unread: Crowd::new(UNREAD_BYTES),
+            preauth: PreAuthPools {
+                client_port: PreAuthPool::new(MAX_PREAUTH_CONNECTIONS),
+                peer_port: PreAuthPool::new(MAX_PEER_HANDSHAKES),
+                requests: PreAuthPool::new(MAX_PREAUTH_REQUEST_BYTES),
+                buffered: PreAuthPool::new(MAX_PREAUTH_BUFFERED_BYTES),
             },
             shortage: Mutex::new(None),
-            keeper: OnceLock::new(),
-            begun: Instant::now(),
-            next: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
-            warned: Mutex::new(None),
+            authenticator: OnceLock::new(),
+            started: Instant::now(),
+            next_id: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
+            last_warning: Mutex::new(None),
         })
     }
 
-    /// Has `keeper` tell who is a stranger from now on. Strangers who make room count among `refusals`.
-    pub fn keep_by(&self, keeper: &Arc<impl Doorkeeper + 'static>, refusals: Refusals) {
-        let keeper = Arc::downgrade(keeper);
-        self.keeper.get_or_init(|| (keeper, refusals));
+    /// Installs the authenticator. Evictions of unauthenticated clients are counted in `overload`.
+    pub fn set_authenticator(
+        &self,
+        authenticator: &Arc<impl Authenticator + 'static>,
+        overload: OverloadReporter,
+    ) {
+        let authenticator = Arc::downgrade(authenticator);
+        self.authenticator.get_or_init(|| (authenticator, overload));
     }
 
-    /// A place for a connection that has just come from `address` to `port`; `None`, and
-    /// counted, if nobody makes room.
-    pub async fn admit(self: &Arc<Self>, address: Holder, port: Port) -> Option<ConnectionPermit> {
-        let is_open = port.serves_anybody && self.asking().is_none();
-        let Some(descriptor) = self.descriptor(is_open, port.may_wait).await else {
-            self.refuse();
+    /// Admits a new connection from `address` to `port`. Returns `None`, and counts a rejection, if there is
+    /// no free slot and nothing to evict.
+    pub async fn admit(self: &Arc<Self>, address: FlowKey, port: Port) -> Option<ConnectionPermit> {
+        let is_unsecured = port.allows_anonymous && self.active_authenticator().is_none();
+        let Some(descriptor_permit) = self.acquire_descriptor(is_unsecured, port.may_wait).await else {
+            self.record_rejection();
             return None;
         };
-        let cut = CancellationToken::new();
-        let Strangers { newcomers, at_members_port, .. } = &self.strangers;
-        let crowd = if port.serves_clients { newcomers } else { at_members_port };
-        let link = Arc::new(Link {
-            of: Arc::clone(self),
-            number: self.next.fetch_add(1, Relaxed),
+        let close = CancellationToken::new();
+        let PreAuthPools { client_port, peer_port, .. } = &self.preauth;
+        let pool = if port.serves_clients { client_port } else { peer_port };
+        let connection = Arc::new(ConnectionState {
+            limiter: Arc::clone(self),
+            id: self.next_id.fetch_add(1, Relaxed),
             address,
-            ticket: crowd.enter((address, 0), 1, self.ending(&cut)),
-            unread: Mutex::default(),
-            cut,
-            is_proven: AtomicBool::new(false),
-            is_member: AtomicBool::new(false),
+            slot: pool.enter((address, 0), 1, self.eviction_callback(&close)),
+            buffered: Mutex::default(),
+            close,
+            is_authenticated: AtomicBool::new(false),
+            is_peer: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
             is_blocked: AtomicBool::new(false),
-            used: AtomicU64::new(0),
+            last_used: AtomicU64::new(0),
         });
-        // It may be silent for long before its first byte tells what it speaks. No client makes room for it
-        // until then, for it may be a member's.
-        if is_open && self.clients.lock().by_number.len() < self.shares.clients {
-            link.prove();
+        // The connection may stay silent for a long time before its first byte reveals the protocol. No
+        // client is evicted for it until then, because it may be a peer's.
+        if is_unsecured && self.clients.lock().by_id.len() < self.fd_budget.clients {
+            connection.mark_authenticated();
         }
-        Some(ConnectionPermit { link, _descriptor: descriptor })
+        Some(ConnectionPermit { connection, _descriptor: descriptor_permit })
     }
 
-    /// A free descriptor, or that of a connection that is closed for it.
+    /// Acquires a free descriptor, evicting a connection if necessary.
     ///
-    /// Where the port `is_open`, newcomers are clients too, and an idle one goes first. A newcomer that has
-    /// only just come or whose login is being checked will soon be proven, and is waited for if this one
-    /// `may_wait`.
-    async fn descriptor(&self, is_open: bool, may_wait: bool) -> Option<OwnedSemaphorePermit> {
+    /// If the port `is_unsecured`, new connections are clients too, so an idle client is evicted first. A
+    /// connection that has just arrived, or whose login is being checked, is likely to authenticate soon, and
+    /// is waited for if `may_wait` is set.
+    async fn acquire_descriptor(&self, is_unsecured: bool, may_wait: bool) -> Option<OwnedSemaphorePermit> {
         loop {
             {
-                // In line before anybody is closed, or another listener could take what that frees.
+                // Join the semaphore's queue before evicting, or another listener could take the freed
+                // descriptor.
                 let mut freed = pin!(unconstrained(Arc::clone(&self.descriptors).acquire_owned()));
                 if let Some(free) = freed.as_mut().now_or_never() {
                     return free.ok();
                 }
-                let is_patient = may_wait && self.is_shortage_new();
-                let (crowd, an_idle_one) =
-                    (self.fuller_crowd(), || self.close_an_idle_one(&mut self.clients.lock()));
-                if ((is_open || crowd.weight() == 0) && an_idle_one())
-                    || if is_patient { crowd.make_room_of_older(REST) } else { crowd.make_room() }
+                let should_wait = may_wait && self.is_shortage_new();
+                let (pool, evict_idle) =
+                    (self.pool_to_evict_from(), || self.evict_idle_client(&mut self.clients.lock()));
+                if ((is_unsecured || pool.weight() == 0) && evict_idle())
+                    || if should_wait { pool.evict_one_older_than(MIN_IDLE_TIME) } else { pool.evict_one() }
                 {
-                    // Until the other one is closed, or a flood could take the descriptors of the files.
+                    // Wait until the evicted connection is closed, or a flood could use up the descriptors
+                    // reserved for files.
                     return freed.await.ok();
                 }
-                if !is_patient {
+                if !should_wait {
                     return None;
                 }
             }
-            tokio::time::sleep(REST / 10).await;
+            tokio::time::sleep(MIN_IDLE_TIME / 10).await;
         }
     }
 
-    /// Notes that descriptors are short; true during the first [`PATIENCE`] of that. A flood so delays those
-    /// behind it once, however long it lasts.
+    /// Records a descriptor shortage, and returns `true` during its first [`SHORTAGE_WAIT_TIMEOUT`]. A flood
+    /// thus delays the connections queued behind it only once, however long it lasts.
     fn is_shortage_new(&self) -> bool {
         let (now, mut shortage) = (Instant::now(), self.shortage.lock());
-        let began = shortage.filter(|(_, last)| now - *last < CALM).map_or(now, |(began, _)| began);
+        let began = shortage
+            .filter(|(_, last)| now - *last < SHORTAGE_RESET_INTERVAL)
+            .map_or(now, |(began, _)| began);
         *shortage = Some((began, now));
-        now - began < PATIENCE
+        now - began < SHORTAGE_WAIT_TIMEOUT
     }
 
-    /// The newcomers of whom one gives its descriptor. Those at the members' port may keep half the spare.
-    fn fuller_crowd(&self) -> &Crowd {
-        let Strangers { newcomers, at_members_port, .. } = &self.strangers;
-        let is_over = at_members_port.weight() > self.shares.spare / 2 || newcomers.weight() == 0;
-        if is_over { at_members_port } else { newcomers }
+    /// Returns the pool to evict from. Connections on the peer port may keep half of the spare descriptors.
+    fn pool_to_evict_from(&self) -> &PreAuthPool {
+        let PreAuthPools { client_port, peer_port, .. } = &self.preauth;
+        let is_over = peer_port.weight() > self.fd_budget.spare / 2 || client_port.weight() == 0;
+        if is_over { peer_port } else { client_port }
     }
 
-    /// Counts a connection that was refused, and warns of it now and then.
-    pub fn refuse(&self) {
-        let refused = self.refused.fetch_add(1, Relaxed) + 1;
-        let mut warned = self.warned.lock();
-        if warned.is_none_or(|at| at.elapsed() >= WARNING_PAUSE) {
-            *warned = Some(Instant::now());
+    /// Counts a rejected connection and logs a rate-limited warning.
+    pub fn record_rejection(&self) {
+        let rejected = self.rejected.fetch_add(1, Relaxed) + 1;
+        let mut last_warning = self.last_warning.lock();
+        if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *last_warning = Some(Instant::now());
             tracing::warn!(
-                limit = self.shares.clients,
-                rejected = refused,
-                "connections are refused, as clients have used up the limit on open files; raise `ulimit -n`"
+                limit = self.fd_budget.clients,
+                rejected = rejected,
+                "rejecting connections: clients have exhausted the file descriptor limit; raise `ulimit -n`"
             );
         }
     }
 
-    /// The most connections that may be open.
-    pub fn most(&self) -> usize {
-        self.shares.clients + self.shares.spare
+    /// Returns the maximum number of open connections.
+    pub fn max_connections(&self) -> usize {
+        self.fd_budget.clients + self.fd_budget.spare
     }
 
-    /// Adds what is counted here to the node's figures.
-    pub fn figures(&self, out: &mut Figures) {
-        let open = self.most() - self.descriptors.available_permits();
-        out.gauge("connections", "Connections that clients and peers have made", open);
-        out.gauge("connections_max", "The most connections before further ones are refused", self.most());
-        let refused = "Connections that were refused because there were too many";
-        out.counter("connections_rejected", refused, self.refused.load(Relaxed));
-        out.process_gauge("open_fds", "Files that the process has open", fd_limit::open_files());
-        out.process_gauge("max_fds", "Files that the process may have open", fd_limit::limit());
+    /// Adds the connection metrics to `out`.
+    pub fn collect_metrics(&self, out: &mut MetricSet) {
+        let open = self.max_connections() - self.descriptors.available_permits();
+        out.gauge("connections", "Open inbound connections from clients and peers", open);
+        out.gauge("connections_max", "Maximum number of inbound connections", self.max_connections());
+        let rejected = "Connections rejected because of the connection limit";
+        out.counter("connections_rejected", rejected, self.rejected.load(Relaxed));
+        out.process_gauge("open_fds", "Number of open file descriptors", fd_limit::open_files());
+        out.process_gauge("max_fds", "Maximum number of open file descriptors", fd_limit::limit());
     }
 
-    /// The doorkeeper, while authentication is enabled.
-    fn asking(&self) -> Option<Arc<dyn Doorkeeper>> {
-        self.keeper.get()?.0.upgrade().filter(|keeper| keeper.asks())
+    /// Returns the authenticator if authentication is enabled.
+    fn active_authenticator(&self) -> Option<Arc<dyn Authenticator>> {
+        self.authenticator.get()?.0.upgrade().filter(|authenticator| authenticator.auth_enabled())
     }
 
-    /// The way in which a stranger makes room, whose connection or call ends with `end`.
-    fn ending(&self, end: &CancellationToken) -> impl FnOnce() + Send + use<> {
-        let (end, refusals) = (end.clone(), self.keeper.get().map(|(_, refusals)| refusals.clone()));
+    /// Returns the eviction callback for an unauthenticated connection or request, which cancels `cancel`.
+    fn eviction_callback(&self, cancel: &CancellationToken) -> impl FnOnce() + Send + use<> {
+        let (cancel, overload) =
+            (cancel.clone(), self.authenticator.get().map(|(_, overload)| overload.clone()));
         move || {
-            end.cancel();
-            if let Some(refusals) = refusals {
-                refusals.count(Bound::Strangers, None);
+            cancel.cancel();
+            if let Some(overload) = overload {
+                overload.record(LimitKind::Unauthenticated, None);
             }
         }
     }
 
-    /// Closes the one of `clients` that has been idle longest; false if none is.
-    fn close_an_idle_one(&self, Clients { by_number, idle }: &mut Clients) -> bool {
+    /// Closes the client connection that has been idle longest. Returns `false` if none is idle.
+    fn evict_idle_client(&self, Clients { by_id, idle }: &mut Clients) -> bool {
         let now = self.now();
-        let idle_since = |link: &Arc<Link>| {
-            let used = link.used.load(Relaxed);
-            let is_at_work = link.requests.load(Relaxed) > 0 || link.is_blocked();
-            (!is_at_work && used + REST.as_micros() as u64 <= now).then_some((used, link.number))
+        let idle_since = |connection: &Arc<ConnectionState>| {
+            let last_used = connection.last_used.load(Relaxed);
+            let is_active = connection.requests.load(Relaxed) > 0 || connection.is_blocked();
+            (!is_active && last_used + MIN_IDLE_TIME.as_micros() as u64 <= now)
+                .then_some((last_used, connection.id))
         };
-        while idle.pop_if(|seen| by_number.get(&seen.1).and_then(idle_since) != Some(*seen)).is_some() {}
+        while idle.pop_if(|seen| by_id.get(&seen.1).and_then(idle_since) != Some(*seen)).is_some() {}
         if idle.is_empty() {
-            idle.extend(by_number.values().filter_map(idle_since));
+            idle.extend(by_id.values().filter_map(idle_since));
             idle.sort_unstable_by(|one, other| other.cmp(one));
         }
-        idle.pop().and_then(|(_, number)| by_number.remove(&number)).inspect(|link| link.cut()).is_some()
+        idle.pop().and_then(|(_, id)| by_id.remove(&id)).inspect(|connection| connection.close()).is_some()
     }
 
-    /// Microseconds since the start.
+    /// Returns the microseconds elapsed since this limiter was created.
     fn now(&self) -> u64 {
-        self.begun.elapsed().as_micros() as u64
+        self.started.elapsed().as_micros() as u64
     }
 }
 
-/// A connection's descriptor, to be dropped when it is closed.
+/// A connection's descriptor permit. Drop it when the connection is closed.
 #[derive(Debug)]
 pub struct ConnectionPermit {
-    link: Arc<Link>,
+    connection: Arc<ConnectionState>,
     _descriptor: OwnedSemaphorePermit,
 }
 
 impl Deref for ConnectionPermit {
-    type Target = Arc<Link>;
+    type Target = Arc<ConnectionState>;
 
-    fn deref(&self) -> &Arc<Link> {
-        &self.link
+    fn deref(&self) -> &Arc<ConnectionState> {
+        &self.connection
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.cut();
-        self.leave_strangers();
-        self.of.clients.lock().by_number.remove(&self.number);
+        self.close();
+        self.leave_preauth();
+        self.limiter.clients.lock().by_id.remove(&self.id);
     }
 }
 
-/// A connection, as the edge knows it.
-pub struct Link {
-    of: Arc<Connections>,
-    number: u64,
-    address: Holder,
-    /// Its place among strangers.
-    ticket: Ticket,
-    unread: Mutex<Unread>,
-    cut: CancellationToken,
-    is_proven: AtomicBool,
-    is_member: AtomicBool,
-    /// Its requests that are [`Busy`].
+/// Admission state of one connection.
+pub struct ConnectionState {
+    limiter: Arc<Connections>,
+    id: u64,
+    address: FlowKey,
+    /// The connection's slot in the pre-auth pool.
+    slot: PreAuthSlot,
+    buffered: Mutex<BufferedBytes>,
+    close: CancellationToken,
+    is_authenticated: AtomicBool,
+    is_peer: AtomicBool,
+    /// Number of requests holding an [`ActiveRequest`] guard.
     requests: AtomicUsize,
     is_blocked: AtomicBool,
-    /// When it was proven, or its last request ended.
-    used: AtomicU64,
+    /// When the connection was authenticated or its last request completed.
+    last_used: AtomicU64,
 }
 
-/// The bytes that a library may hold for a stranger's connection.
+/// Accounts for the bytes that an HTTP library may have buffered for an unauthenticated connection.
 #[derive(Default)]
-struct Unread {
-    /// Those that have come since no request was open.
+struct BufferedBytes {
+    /// Bytes received since the connection last had no open request.
     bytes: usize,
-    /// The most that they have been, for buffers do not shrink.
+    /// High-water mark of `bytes`, since buffers do not shrink.
     counted: usize,
-    ticket: Option<Ticket>,
-    /// The requests that are [`Open`].
+    slot: Option<PreAuthSlot>,
+    /// Number of live [`OpenRequest`] guards.
     open: usize,
 }
 
-/// A request on a stranger's connection, of which a library may hold bytes until this is dropped.
+/// Guard for a request on an unauthenticated connection. An HTTP library may buffer the request's bytes until
+/// it is dropped.
 #[derive(Debug)]
-pub struct Open(Arc<Link>);
+pub struct OpenRequest(Arc<ConnectionState>);
 
-impl Drop for Open {
+impl Drop for OpenRequest {
     fn drop(&mut self) {
-        let mut unread = self.0.unread.lock();
-        unread.open -= 1;
-        if unread.open == 0 {
-            unread.bytes = 0;
+        let mut buffered = self.0.buffered.lock();
+        buffered.open -= 1;
+        if buffered.open == 0 {
+            buffered.bytes = 0;
         }
     }
 }
 
-impl std::fmt::Debug for Link {
+impl std::fmt::Debug for ConnectionState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Link").field("number", &self.number).finish_non_exhaustive()
+        f.debug_struct("ConnectionState").field("id", &self.id).finish_non_exhaustive()
     }
 }
 
-impl Link {
-    /// Has its front close it, whatever it is doing.
-    pub fn cut(&self) {
-        self.cut.cancel();
+impl ConnectionState {
+    /// Signals the API server to close the connection, even if it is in use.
+    pub fn close(&self) {
+        self.close.cancel();
     }
 
-    /// Does `work` until the connection is cut; `None` then. Its front serves it within this.
-    pub async fn until_cut<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    /// Runs `work`, or returns `None` if the connection is closed first. The API server serves the connection
+    /// inside this call.
+    pub async fn until_closed<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            () = self.cut.cancelled() => None,
+            () = self.close.cancelled() => None,
             done = work => Some(done),
         }
     }
 
-    /// Notes that its handshake is over, in which it `is_certified` or not. False if it needs a client's
-    /// place at once and there is none.
-    pub async fn settle(self: &Arc<Self>, is_certified: bool, is_for_clients: bool) -> bool {
-        if is_certified && !is_for_clients {
-            self.prove_member();
+    /// Records that the handshake has finished, with or without a client certificate. Returns `false` if the
+    /// connection needs a client slot right away and none is available.
+    pub async fn finish_handshake(self: &Arc<Self>, has_certificate: bool, is_for_clients: bool) -> bool {
+        if has_certificate && !is_for_clients {
+            self.mark_peer_authenticated();
         }
-        let is_client = is_for_clients && (is_certified || self.of.asking().is_none());
-        if !is_client || self.prove() {
+        let is_client = is_for_clients && (has_certificate || self.limiter.active_authenticator().is_none());
+        if !is_client || self.mark_authenticated() {
             return true;
         }
-        // Those that have only just become idle can make room then.
-        tokio::time::sleep(REST).await;
-        self.prove()
+        // By then, connections that have only just become idle can be evicted.
+        tokio::time::sleep(MIN_IDLE_TIME).await;
+        self.mark_authenticated()
     }
 
-    /// Whether it has left the strangers.
-    pub fn is_proven(&self) -> bool {
-        self.is_proven.load(Relaxed)
+    /// Returns whether the connection has left the pre-auth pool.
+    pub fn is_authenticated(&self) -> bool {
+        self.is_authenticated.load(Relaxed)
     }
 
-    /// Notes that a member speaks on it.
-    pub fn prove_member(&self) {
-        if !self.is_member.load(Relaxed) {
-            self.is_member.store(true, Relaxed);
-            self.is_proven.store(true, Relaxed);
-            self.leave_strangers();
-            self.of.clients.lock().by_number.remove(&self.number);
+    /// Marks the connection as belonging to an authenticated peer.
+    pub fn mark_peer_authenticated(&self) {
+        if !self.is_peer.load(Relaxed) {
+            self.is_peer.store(true, Relaxed);
+            self.is_authenticated.store(true, Relaxed);
+            self.leave_preauth();
+            self.limiter.clients.lock().by_id.remove(&self.id);
         }
     }
 
-    /// Gives it a place among clients, unless it has one; false if there is none.
-    fn prove(self: &Arc<Self>) -> bool {
-        if self.is_proven() {
+    /// Moves the connection to a client slot, unless it is already authenticated. Returns `false` if no slot
+    /// is available.
+    fn mark_authenticated(self: &Arc<Self>) -> bool {
+        if self.is_authenticated() {
             return true;
         }
-        let mut clients = self.of.clients.lock();
-        if self.is_proven() {
+        let mut clients = self.limiter.clients.lock();
+        if self.is_authenticated() {
             return true;
         }
-        if self.cut.is_cancelled()
-            || (clients.by_number.len() >= self.of.shares.clients && !self.of.close_an_idle_one(&mut clients))
+        if self.close.is_cancelled()
+            || (clients.by_id.len() >= self.limiter.fd_budget.clients
+                && !self.limiter.evict_idle_client(&mut clients))
         {
             return false;
         }
-        self.used.store(self.of.now(), Relaxed);
-        self.is_proven.store(true, Relaxed);
-        self.leave_strangers();
-        clients.by_number.insert(self.number, Arc::clone(self));
+        self.last_used.store(self.limiter.now(), Relaxed);
+        self.is_authenticated.store(true, Relaxed);
+        self.leave_preauth();
+        clients.by_id.insert(self.id, Arc::clone(self));
         true
     }
 
-    fn leave_strangers(&self) {
-        self.ticket.leave();
-        self.unread.lock().ticket = None;
+    fn leave_preauth(&self) {
+        self.slot.leave();
+        self.buffered.lock().slot = None;
     }
 
-    /// Counts `bytes` of memory for what its socket has read, while it is a stranger's. It is cut when it has
-    /// to make room for such bytes. Requests that come `one_by_one`, as over HTTP/1.1, are read only so far
-    /// ahead.
-    pub fn note_read(&self, bytes: usize, one_by_one: bool) {
-        if bytes == 0 || self.is_proven() {
+    /// Charges `bytes` read from the socket while the connection is unauthenticated. The connection is closed
+    /// if it is evicted from that budget. If requests are `sequential`, as with HTTP/1.1, read-ahead is
+    /// bounded and so is the charge.
+    pub fn record_read(&self, bytes: usize, sequential: bool) {
+        if bytes == 0 || self.is_authenticated() {
             return;
         }
-        let mut unread = self.unread.lock();
-        let most = if one_by_one { READ_AHEAD_BYTES } else { usize::MAX };
-        unread.bytes = unread.bytes.saturating_add(bytes).min(most);
-        // Another thread may have proven it meanwhile.
-        if unread.bytes > unread.counted.max(UNCOUNTED_BYTES) && !self.is_proven() {
-            let more = unread.bytes - unread.counted;
-            unread.counted = unread.bytes;
-            let enter = || self.of.strangers.unread.enter((self.address, 0), 0, self.of.ending(&self.cut));
-            unread.ticket.get_or_insert_with(enter).grow(more, usize::MAX);
+        let mut buffered = self.buffered.lock();
+        let max = if sequential { READ_AHEAD_BYTES } else { usize::MAX };
+        buffered.bytes = buffered.bytes.saturating_add(bytes).min(max);
+        // Another thread may have authenticated the connection in the meantime.
+        if buffered.bytes > buffered.counted.max(UNCOUNTED_BYTES) && !self.is_authenticated() {
+            let more = buffered.bytes - buffered.counted;
+            buffered.counted = buffered.bytes;
+            let enter = || {
+                self.limiter.preauth.buffered.enter(
+                    (self.address, 0),
+                    0,
+                    self.limiter.eviction_callback(&self.close),
+                )
+            };
+            buffered.slot.get_or_insert_with(enter).grow(more, usize::MAX);
         }
     }
 
-    /// Notes a request whose head has come, if it is a stranger's connection.
-    pub fn open(self: &Arc<Self>) -> Option<Open> {
-        (!self.is_proven()).then(|| {
-            self.unread.lock().open += 1;
-            Open(Arc::clone(self))
+    /// Records that a request's headers have arrived. Returns `None` on an authenticated connection.
+    pub fn open(self: &Arc<Self>) -> Option<OpenRequest> {
+        (!self.is_authenticated()).then(|| {
+            self.buffered.lock().open += 1;
+            OpenRequest(Arc::clone(self))
         })
     }
 
-    /// Whether bytes wait for the other side to take them.
+    /// Returns whether writes are blocked because the remote side is not reading.
     pub fn is_blocked(&self) -> bool {
         self.is_blocked.load(Relaxed)
     }
 
-    /// Notes whether they do.
+    /// Records whether writes are blocked.
     pub fn set_blocked(&self, is_blocked: bool) {
         self.is_blocked.store(is_blocked, Relaxed);
     }
 
-    /// Notes a request, during which the connection is not idle.
-    pub fn busy(self: &Arc<Self>) -> Busy {
+    /// Returns a guard that keeps the connection from counting as idle during a request.
+    pub fn busy(self: &Arc<Self>) -> ActiveRequest {
         self.requests.fetch_add(1, Relaxed);
-        Busy(Arc::clone(self))
+        ActiveRequest(Arc::clone(self))
     }
 
-    /// Looks at the head of a call of `client`; `None` if its connection needs a place and finds none.
+    /// Classifies a request from `client` by its headers. Returns `None` if the connection needs a client
+    /// slot and none is available.
     ///
-    /// `header` finds a field of the head, and `sizes` are the bytes of each. A call that `is_alone` on its
-    /// connection, as over HTTP/1.1, makes room together with it.
+    /// `header` looks up a header, and `sizes` yields the size of each header in bytes. If the request
+    /// `is_exclusive` on its connection, as with HTTP/1.1, evicting it also closes the connection.
     pub fn receive<'a>(
         self: &Arc<Self>,
         client: &Client,
         header: impl Fn(&'static str) -> Option<&'a [u8]>,
         sizes: impl Iterator<Item = usize>,
-        is_alone: bool,
-    ) -> Option<Standing> {
-        let author =
-            self.of.asking().map_or(Some(Author::Anonymous), |keeper| keeper.knows(shown(header), client));
-        if let Some(author) = author {
-            return self.prove().then(|| Standing::Known { author, _busy: self.busy() });
+        is_exclusive: bool,
+    ) -> Option<AuthState> {
+        let principal =
+            self.limiter.active_authenticator().map_or(Some(Principal::Anonymous), |authenticator| {
+                authenticator.authenticate_cached(presented_credentials(header), client)
+            });
+        if let Some(principal) = principal {
+            return self
+                .mark_authenticated()
+                .then(|| AuthState::Authenticated { principal, _busy: self.busy() });
         }
-        let end = if is_alone { self.cut.clone() } else { CancellationToken::new() };
-        let weight = CALL_BYTES + sizes.map(|bytes| bytes + FIELD_BYTES).sum::<usize>();
-        let ticket = self.of.strangers.calls.enter((self.address, self.number), weight, self.of.ending(&end));
-        Some(Standing::Stranger(Arc::new(Pass {
-            link: Arc::clone(self),
-            ticket,
-            end,
+        let cancel = if is_exclusive { self.close.clone() } else { CancellationToken::new() };
+        let weight = REQUEST_OVERHEAD_BYTES + sizes.map(|bytes| bytes + HEADER_OVERHEAD_BYTES).sum::<usize>();
+        let slot = self.limiter.preauth.requests.enter(
+            (self.address, self.id),
+            weight,
+            self.limiter.eviction_callback(&cancel),
+        );
+        Some(AuthState::Pending(Arc::new(PreAuthPermit {
+            connection: Arc::clone(self),
+            slot,
+            cancel,
             busy: OnceLock::new(),
         })))
     }
 
-    /// Counts it as refused.
-    pub fn refuse(&self) {
-        self.of.refuse();
+    /// Counts the connection as rejected.
+    pub fn record_rejection(&self) {
+        self.limiter.record_rejection();
     }
 }
 
-/// A request that keeps its connection from making room, until the last clone is dropped.
+/// Guard that protects a connection from eviction until its last clone is dropped.
 #[derive(Debug)]
-pub struct Busy(Arc<Link>);
+pub struct ActiveRequest(Arc<ConnectionState>);
 
-impl Clone for Busy {
+impl Clone for ActiveRequest {
     fn clone(&self) -> Self {
         self.0.busy()
     }
 }
 
-impl Drop for Busy {
+impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        self.0.used.store(self.0.of.now(), Relaxed);
+        self.0.last_used.store(self.0.limiter.now(), Relaxed);
         self.0.requests.fetch_sub(1, Relaxed);
     }
 }
 
-/// The caller of a call, as far as its head tells. Its front keeps this until the answer has left.
+/// The authentication state of a request, based on its headers. The API server holds it until the response is
+/// sent.
 #[derive(Debug, Clone)]
-pub enum Standing {
-    /// Somebody who may call.
-    Known {
-        /// Who it is.
-        author: Author,
-        /// Keeps its connection open.
-        _busy: Busy,
+pub enum AuthState {
+    /// The caller is authenticated, or authentication is disabled.
+    Authenticated {
+        /// The caller's identity.
+        principal: Principal,
+        /// Protects the connection from eviction.
+        _busy: ActiveRequest,
     },
-    /// Somebody who has proven nothing so far.
-    Stranger(Arc<Pass>),
+    /// The caller has not authenticated yet.
+    Pending(Arc<PreAuthPermit>),
 }
 
-impl Standing {
-    /// The place of the call among those of strangers, if it has one.
-    pub fn pass(&self) -> Option<&Arc<Pass>> {
+impl AuthState {
+    /// Returns the request's pre-auth permit, if it has one.
+    pub fn permit(&self) -> Option<&Arc<PreAuthPermit>> {
         match self {
-            Self::Known { .. } => None,
-            Self::Stranger(pass) => Some(pass),
+            Self::Authenticated { .. } => None,
+            Self::Pending(permit) => Some(permit),
         }
     }
 }
 
-/// The place of a stranger's call, until it is dropped or its caller is proven.
+/// An unauthenticated request's slot in the pre-auth pool, held until it is dropped or the caller
+/// authenticates.
 #[derive(Debug)]
-pub struct Pass {
-    link: Arc<Link>,
-    ticket: Ticket,
-    end: CancellationToken,
-    busy: OnceLock<Busy>,
+pub struct PreAuthPermit {
+    connection: Arc<ConnectionState>,
+    slot: PreAuthSlot,
+    cancel: CancellationToken,
+    busy: OnceLock<ActiveRequest>,
 }
 
-impl Pass {
-    /// Waits until the call has to make room.
-    pub async fn displaced(&self) {
-        self.end.cancelled().await;
+impl PreAuthPermit {
+    /// Waits until the request is evicted.
+    pub async fn evicted(&self) {
+        self.cancel.cancelled().await;
     }
 
-    /// Counts `bytes` more, of its request or its answer, up to a quarter of the pool: one large call is no
-    /// flood.
+    /// Charges `bytes` more of the request or response, up to a quarter of the pool: a single large request
+    /// is not a flood.
     pub fn grow(&self, bytes: usize) {
         if self.busy.get().is_none() {
-            self.ticket.grow(bytes, STRANGERS_BYTES / 4);
+            self.slot.grow(bytes, MAX_PREAUTH_REQUEST_BYTES / 4);
         }
     }
 
-    /// The check of the credentials in the head of the call, whose fields `header` finds; `None` without any.
-    pub fn examination<'a>(
+    /// Returns the check for the credentials in the headers that `header` looks up, or `None` if there are
+    /// none.
+    pub fn auth_future<'a>(
         self: &Arc<Self>,
         client: &Client,
         header: impl Fn(&'static str) -> Option<&'a [u8]>,
-        visit: Option<Arc<Visit>>,
-    ) -> Option<Examination> {
-        Some(self.link.of.asking()?.examine(shown(header)?, client.clone(), Arc::clone(self), visit))
+        tracked: Option<Arc<TrackedRequest>>,
+    ) -> Option<AuthFuture> {
+        Some(self.connection.limiter.active_authenticator()?.authenticate(
+            presented_credentials(header)?,
+            client.clone(),
+            Arc::clone(self),
+            tracked,
+        ))
     }
 
-    /// Keeps the call and its connection from making room while `check` looks at a login. Both are proven if
-    /// that ends well.
+    /// Protects the request and its connection from eviction while `check` verifies a login. Marks both as
+    /// authenticated on success.
     ///
     /// # Errors
-    /// Those of `check`.
+    /// Any error returned by `check`.
     pub async fn log_in<T, E>(
-        pass: Option<&Self>,
+        permit: Option<&Self>,
         check: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        let checking = pass.map(Checking::begin);
+        let guard = permit.map(LoginGuard::begin);
         let found = check.await?;
-        if let Some(Checking { pass, .. }) = &checking {
-            pass.prove();
+        if let Some(LoginGuard { permit, .. }) = &guard {
+            permit.mark_authenticated();
         }
         Ok(found)
     }
 
-    /// Notes that the caller has turned out to be known. A connection that finds no place stays a stranger's,
-    /// and its next call is refused.
-    pub fn prove(&self) {
+    /// Marks the caller as authenticated. If no client slot is available, the connection stays in the
+    /// pre-auth pool and its next request is rejected.
+    pub fn mark_authenticated(&self) {
         self.busy.get_or_init(|| {
-            self.ticket.leave();
-            let busy = self.link.busy();
-            self.link.prove();
+            self.slot.leave();
+            let busy = self.connection.busy();
+            self.connection.mark_authenticated();
             busy
         });
     }
 }
 
-/// The time during which a login is checked.
-struct Checking<'a> {
-    pass: &'a Pass,
-    _busy: Busy,
+/// Guard held while a login is being verified.
+struct LoginGuard<'a> {
+    permit: &'a PreAuthPermit,
+    _busy: ActiveRequest,
 }
 
-impl<'a> Checking<'a> {
-    fn begin(pass: &'a Pass) -> Self {
-        pass.ticket.check(true);
-        pass.link.ticket.check(true);
-        Self { pass, _busy: pass.link.busy() }
+impl<'a> LoginGuard<'a> {
+    fn begin(permit: &'a PreAuthPermit) -> Self {
+        permit.slot.set_verifying(true);
+        permit.connection.slot.set_verifying(true);
+        Self { permit, _busy: permit.connection.busy() }
     }
 }
 
-impl Drop for Checking<'_> {
+impl Drop for LoginGuard<'_> {
     fn drop(&mut self) {
-        self.pass.ticket.check(false);
-        self.pass.link.ticket.check(false);
+        self.permit.slot.set_verifying(false);
+        self.permit.connection.slot.set_verifying(false);
     }
 }
 
@@ -663,182 +711,200 @@ impl Drop for Checking<'_> {
 mod tests {
     use super::*;
 
-    const CLIENTS: Port = Port { serves_clients: true, serves_anybody: true, may_wait: true };
+    const CLIENTS: Port = Port { serves_clients: true, allows_anonymous: true, may_wait: true };
 
-    /// Knows those who show the word "right".
-    struct Keeper;
+    /// Accepts only the credential "right".
+    struct FakeAuthenticator;
 
-    impl Doorkeeper for Keeper {
-        fn asks(&self) -> bool {
+    impl Authenticator for FakeAuthenticator {
+        fn auth_enabled(&self) -> bool {
             true
         }
 
-        fn knows(self: Arc<Self>, authorization: Option<&str>, _: &Client) -> Option<Author> {
-            (authorization == Some("right")).then_some(Author::Operator)
+        fn authenticate_cached(
+            self: Arc<Self>,
+            authorization: Option<&str>,
+            _: &Client,
+        ) -> Option<Principal> {
+            (authorization == Some("right")).then_some(Principal::Operator)
         }
 
-        fn examine(self: Arc<Self>, _: &str, _: Client, _: Arc<Pass>, _: Option<Arc<Visit>>) -> Examination {
+        fn authenticate(
+            self: Arc<Self>,
+            _: &str,
+            _: Client,
+            _: Arc<PreAuthPermit>,
+            _: Option<Arc<TrackedRequest>>,
+        ) -> AuthFuture {
             Box::pin(std::future::pending())
         }
     }
 
-    fn places(clients: usize, spare: usize) -> Arc<Connections> {
-        Connections::new(Shares { state: 0, log: 0, clients, spare })
+    fn limiter(clients: usize, spare: usize) -> Arc<Connections> {
+        Connections::new(FdBudget { state: 0, log: 0, clients, spare })
     }
 
     fn admit(connections: &Arc<Connections>) -> ConnectionPermit {
-        connections.admit(Holder::default(), CLIENTS).now_or_never().unwrap().unwrap()
+        connections.admit(FlowKey::default(), CLIENTS).now_or_never().unwrap().unwrap()
     }
 
-    /// Places at which callers are asked who they are, for as long as the keeper lives.
-    fn kept(clients: usize, spare: usize) -> (Arc<Connections>, Arc<Keeper>) {
-        let (connections, keeper) = (places(clients, spare), Arc::new(Keeper));
-        connections.keep_by(&keeper, Refusals::new(1));
-        (connections, keeper)
+    /// Returns a limiter that requires authentication for as long as the returned authenticator lives.
+    fn secured_limiter(clients: usize, spare: usize) -> (Arc<Connections>, Arc<FakeAuthenticator>) {
+        let (connections, authenticator) = (limiter(clients, spare), Arc::new(FakeAuthenticator));
+        connections.set_authenticator(&authenticator, OverloadReporter::new(1));
+        (connections, authenticator)
     }
 
-    fn call(link: &Arc<Link>, shown: &str, is_alone: bool) -> Option<Standing> {
-        link.receive(&Client::default(), |_| Some(shown.as_bytes()), [].into_iter(), is_alone)
+    fn request(connection: &Arc<ConnectionState>, credential: &str, is_exclusive: bool) -> Option<AuthState> {
+        connection.receive(&Client::default(), |_| Some(credential.as_bytes()), [].into_iter(), is_exclusive)
     }
 
-    fn is_cut(link: &Link) -> bool {
-        link.until_cut(async {}).now_or_never().unwrap().is_none()
+    fn is_closed(connection: &ConnectionState) -> bool {
+        connection.until_closed(async {}).now_or_never().unwrap().is_none()
     }
 
     #[tokio::test]
-    async fn only_strangers_make_room_and_their_descriptors_count_until_they_are_closed() {
-        let (connections, _keeper) = kept(2, 4);
-        let all @ [member, certified, user, logging_in, ..] = &[(); 4].map(|()| admit(&connections));
+    async fn eviction_spares_authenticated_connections_and_waits_for_close() {
+        let (connections, _authenticator) = secured_limiter(2, 4);
+        let all @ [peer, certified, user, logging_in, ..] = &[(); 4].map(|()| admit(&connections));
         let [oldest, other] = [(); 2].map(|()| admit(&connections));
-        assert!(member.settle(true, false).await && certified.settle(true, true).await);
-        assert!(oldest.settle(false, true).await);
-        let _at_work = [certified, user].map(|link| call(link, "right", true).unwrap());
-        assert!(call(&other, "right", true).is_none(), "clients have no more places");
-        let login = call(logging_in, "", true).unwrap();
+        assert!(peer.finish_handshake(true, false).await && certified.finish_handshake(true, true).await);
+        assert!(oldest.finish_handshake(false, true).await);
+        let _active = [certified, user].map(|connection| request(connection, "right", true).unwrap());
+        assert!(request(&other, "right", true).is_none(), "no client slot is left");
+        let login = request(logging_in, "", true).unwrap();
         let check = std::future::pending::<Result<(), ()>>();
-        let mut check = Box::pin(Pass::log_in(login.pass().map(Arc::as_ref), check));
+        let mut check = Box::pin(PreAuthPermit::log_in(login.permit().map(Arc::as_ref), check));
         assert!((&mut check).now_or_never().is_none());
 
-        tokio::time::sleep(REST).await;
-        let mut next = Box::pin(connections.admit(Holder::default(), CLIENTS));
-        assert!((&mut next).now_or_never().is_none() && is_cut(&oldest));
+        tokio::time::sleep(MIN_IDLE_TIME).await;
+        let mut next_connection = Box::pin(connections.admit(FlowKey::default(), CLIENTS));
+        assert!((&mut next_connection).now_or_never().is_none() && is_closed(&oldest));
         drop(oldest);
-        assert!(next.await.is_some() && !is_cut(&other) && !all.iter().any(|link| is_cut(link)));
+        assert!(
+            next_connection.await.is_some()
+                && !is_closed(&other)
+                && !all.iter().any(|connection| is_closed(connection))
+        );
     }
 
     #[tokio::test]
-    async fn where_everybody_may_call_the_connection_that_is_idle_longest_makes_room() {
-        let connections = places(3, 1);
-        let [at_work, idle, later, new] = [(); 4].map(|()| admit(&connections));
-        let _request = call(&at_work, "", true).unwrap();
-        for link in [&idle, &later, &new] {
-            assert!(link.settle(false, true).await);
+    async fn unsecured_port_evicts_longest_idle_connection() {
+        let connections = limiter(3, 1);
+        let [active, idle, later, new] = [(); 4].map(|()| admit(&connections));
+        let _request = request(&active, "", true).unwrap();
+        for connection in [&idle, &later, &new] {
+            assert!(connection.finish_handshake(false, true).await);
         }
-        assert_eq!([&at_work, &idle, &later].map(|link| is_cut(link)), [false, true, false]);
+        assert_eq!([&active, &idle, &later].map(|connection| is_closed(connection)), [false, true, false]);
     }
 
     #[test]
-    fn strangers_connections_are_bounded_however_many_descriptors_there_are() {
-        let (connections, _keeper) = kept(2 * STRANGERS_CONNECTIONS, 0);
-        let all: Vec<_> = (0..STRANGERS_CONNECTIONS + 2).map(|_| admit(&connections)).collect();
-        assert_eq!(all.iter().position(|link| !is_cut(link)), Some(2));
+    fn preauth_connections_are_limited_despite_free_descriptors() {
+        let (connections, _authenticator) = secured_limiter(2 * MAX_PREAUTH_CONNECTIONS, 0);
+        let all: Vec<_> = (0..MAX_PREAUTH_CONNECTIONS + 2).map(|_| admit(&connections)).collect();
+        assert_eq!(all.iter().position(|connection| !is_closed(connection)), Some(2));
     }
 
     #[test]
-    fn strangers_calls_are_bounded_on_proven_connections_too() {
-        let (connections, _keeper) = kept(2, 0);
+    fn preauth_requests_are_limited_on_authenticated_connections() {
+        let (connections, _authenticator) = secured_limiter(2, 0);
         let [single, shared] = [(); 2].map(|()| admit(&connections));
-        let _known = [&single, &shared].map(|link| call(link, "right", false));
-        let _alone = call(&single, "wrong", true);
-        let calls: Vec<_> =
-            (0..STRANGERS_BYTES / CALL_BYTES).map(|_| call(&shared, "wrong", false)).collect();
-        let passes: Vec<_> = calls.iter().flatten().filter_map(Standing::pass).collect();
-        passes[1].prove();
-        passes[9].grow(2 * CALL_BYTES);
-        let ended = passes[..4].iter().map(|pass| pass.displaced().now_or_never().is_some());
-        assert_eq!(ended.collect::<Vec<_>>(), [true, false, true, false]);
-        assert!(!is_cut(&single) && !is_cut(&shared));
+        let _known = [&single, &shared].map(|connection| request(connection, "right", false));
+        let _alone = request(&single, "wrong", true);
+        let requests: Vec<_> = (0..MAX_PREAUTH_REQUEST_BYTES / REQUEST_OVERHEAD_BYTES)
+            .map(|_| request(&shared, "wrong", false))
+            .collect();
+        let permits: Vec<_> = requests.iter().flatten().filter_map(AuthState::permit).collect();
+        permits[1].mark_authenticated();
+        permits[9].grow(2 * REQUEST_OVERHEAD_BYTES);
+        let evicted = permits[..4].iter().map(|permit| permit.evicted().now_or_never().is_some());
+        assert_eq!(evicted.collect::<Vec<_>>(), [true, false, true, false]);
+        assert!(!is_closed(&single) && !is_closed(&shared));
     }
 
     #[tokio::test]
-    async fn a_connection_that_was_idle_and_is_used_again_stays() {
-        let connections = places(3, 2);
-        let [first, used, third, new, newer] = [(); 5].map(|()| admit(&connections));
-        for link in [&first, &used, &third] {
-            drop(call(link, "", true));
+    async fn reused_connection_is_not_evicted() {
+        let connections = limiter(3, 2);
+        let [first, last_used, third, new, newer] = [(); 5].map(|()| admit(&connections));
+        for connection in [&first, &last_used, &third] {
+            drop(request(connection, "", true));
         }
-        tokio::time::sleep(REST).await;
-        assert!(new.settle(false, true).await);
-        drop(call(&used, "", true));
-        assert!(newer.settle(false, true).await);
-        assert_eq!([&first, &used, &third].map(|link| is_cut(link)), [true, false, true]);
+        tokio::time::sleep(MIN_IDLE_TIME).await;
+        assert!(new.finish_handshake(false, true).await);
+        drop(request(&last_used, "", true));
+        assert!(newer.finish_handshake(false, true).await);
+        assert_eq!([&first, &last_used, &third].map(|connection| is_closed(connection)), [true, false, true]);
     }
 
     #[tokio::test]
-    async fn a_flood_at_clients_ports_ends_no_handshake_at_the_members_own() {
-        let for_members = Port { serves_clients: false, serves_anybody: false, may_wait: false };
-        // Short of places in the pool, and short of descriptors.
-        for (clients, flood) in [(2 * STRANGERS_CONNECTIONS, STRANGERS_CONNECTIONS), (0, 3)] {
-            let (connections, _keeper) = kept(clients, 4);
-            let member = connections.admit(Holder::default(), for_members).await.unwrap();
+    async fn client_port_flood_does_not_evict_peer_handshake() {
+        let peer_port = Port { serves_clients: false, allows_anonymous: false, may_wait: false };
+        // First the pool runs out of slots, then the process runs out of descriptors.
+        for (clients, flood) in [(2 * MAX_PREAUTH_CONNECTIONS, MAX_PREAUTH_CONNECTIONS), (0, 3)] {
+            let (connections, _authenticator) = secured_limiter(clients, 4);
+            let peer = connections.admit(FlowKey::default(), peer_port).await.unwrap();
             let flood: Vec<_> = (0..flood).map(|_| admit(&connections)).collect();
-            tokio::time::sleep(REST).await;
-            drop(connections.admit(Holder::default(), CLIENTS).now_or_never());
-            assert!(is_cut(&flood[0]) && !is_cut(&member));
+            tokio::time::sleep(MIN_IDLE_TIME).await;
+            drop(connections.admit(FlowKey::default(), CLIENTS).now_or_never());
+            assert!(is_closed(&flood[0]) && !is_closed(&peer));
         }
     }
 
     #[test]
-    fn where_everybody_may_call_silent_connections_are_no_strangers() {
-        let connections = places(2 * STRANGERS_CONNECTIONS, 0);
-        let all: Vec<_> = (0..STRANGERS_CONNECTIONS + 2).map(|_| admit(&connections)).collect();
-        assert!(!all.iter().any(|link| is_cut(link)));
+    fn unsecured_port_keeps_silent_connections_out_of_preauth_pool() {
+        let connections = limiter(2 * MAX_PREAUTH_CONNECTIONS, 0);
+        let all: Vec<_> = (0..MAX_PREAUTH_CONNECTIONS + 2).map(|_| admit(&connections)).collect();
+        assert!(!all.iter().any(|connection| is_closed(connection)));
     }
 
     #[tokio::test]
-    async fn where_everybody_may_call_an_idle_client_gives_its_descriptor_before_a_newcomer() {
-        let connections = places(1, 1);
-        let [idle, newcomer] = [(); 2].map(|()| admit(&connections));
-        tokio::time::sleep(REST).await;
-        assert!(connections.admit(Holder::default(), CLIENTS).now_or_never().is_none());
-        assert!(is_cut(&idle) && !is_cut(&newcomer));
+    async fn unsecured_port_evicts_idle_client_before_new_connection() {
+        let connections = limiter(1, 1);
+        let [idle, new_connection] = [(); 2].map(|()| admit(&connections));
+        tokio::time::sleep(MIN_IDLE_TIME).await;
+        assert!(connections.admit(FlowKey::default(), CLIENTS).now_or_never().is_none());
+        assert!(is_closed(&idle) && !is_closed(&new_connection));
     }
 
     #[tokio::test]
-    async fn a_login_that_is_being_checked_is_waited_for_while_the_shortage_is_new() {
-        let (connections, _keeper) = kept(0, 1);
+    async fn login_in_progress_is_awaited_early_in_shortage() {
+        let (connections, _authenticator) = secured_limiter(0, 1);
         let logging_in = admit(&connections);
-        let login = call(&logging_in, "", true).unwrap();
-        let _checking = Checking::begin(login.pass().unwrap());
-        let mut next = pin!(connections.admit(Holder::default(), CLIENTS));
-        assert!(next.as_mut().now_or_never().is_none() && !is_cut(&logging_in));
-        connections.shortage.lock().as_mut().unwrap().0 -= PATIENCE;
+        let login = request(&logging_in, "", true).unwrap();
+        let _guard = LoginGuard::begin(login.permit().unwrap());
+        let mut next_connection = pin!(connections.admit(FlowKey::default(), CLIENTS));
+        assert!(next_connection.as_mut().now_or_never().is_none() && !is_closed(&logging_in));
+        connections.shortage.lock().as_mut().unwrap().0 -= SHORTAGE_WAIT_TIMEOUT;
         tokio::select! {
-            _ = next => panic!("the login has its descriptor still"),
-            () = logging_in.cut.cancelled() => {}
+            _ = next_connection => panic!("the login still holds its descriptor"),
+            () = logging_in.close.cancelled() => {}
         }
     }
 
     #[test]
-    fn unread_bytes_of_strangers_are_bounded_and_those_of_ended_requests_do_not_add_up() {
-        let (connections, _keeper) = kept(5, 0);
+    fn preauth_buffers_are_limited_and_reset_between_requests() {
+        let (connections, _authenticator) = secured_limiter(5, 0);
         let all @ [probe, user, upload, older, newer] = &[(); 5].map(|()| admit(&connections));
-        for _ in 0..=UNREAD_BYTES / UNCOUNTED_BYTES {
-            probe.note_read(UNCOUNTED_BYTES, false);
+        for _ in 0..=MAX_PREAUTH_BUFFERED_BYTES / UNCOUNTED_BYTES {
+            probe.record_read(UNCOUNTED_BYTES, false);
             drop(probe.open());
         }
-        user.note_read(UNREAD_BYTES, false);
-        drop(call(user, "right", false));
-        older.note_read(UNREAD_BYTES / 2, false);
-        upload.note_read(UNREAD_BYTES, true);
-        assert!(!all.iter().any(|link| is_cut(link)));
+        user.record_read(MAX_PREAUTH_BUFFERED_BYTES, false);
+        drop(request(user, "right", false));
+        older.record_read(MAX_PREAUTH_BUFFERED_BYTES / 2, false);
+        upload.record_read(MAX_PREAUTH_BUFFERED_BYTES, true);
+        assert!(!all.iter().any(|connection| is_closed(connection)));
         let _open = newer.open();
         for _ in 0..2 {
-            newer.note_read(UNREAD_BYTES / 4, false);
+            newer.record_read(MAX_PREAUTH_BUFFERED_BYTES / 4, false);
             drop(newer.open());
         }
-        assert_eq!(all.each_ref().map(|link| is_cut(link)), [false, false, false, true, false]);
-        newer.note_read(UNREAD_BYTES, false);
-        assert!(is_cut(newer) && !is_cut(probe));
+        assert_eq!(
+            all.each_ref().map(|connection| is_closed(connection)),
+            [false, false, false, true, false]
+        );
+        newer.record_read(MAX_PREAUTH_BUFFERED_BYTES, false);
+        assert!(is_closed(newer) && !is_closed(probe));
     }
 }

@@ -1,19 +1,21 @@
-//! The gate that every call of a client passes, whichever front it came through.
+//! The admission controller, which every client request passes through on either API.
 //!
-//! A call is asked twice, because little is known of it at first:
+//! Admission has two stages, because little is known about a request at first:
 //!
-//! 1. [`Gate::admit`], before its body is read: is there room for one more request at its front? From then on
-//!    its bytes count in [`Gate::memory_of`] its caller.
-//! 2. `Gate::enter`, once user and request are known: each kind of calls has places that no other kind can take,
-//!    a caller who has most of them gets no more (`places`), and the configuration may say how often somebody
-//!    calls (`rates`). A write that would be answered after its caller has gone is refused (`too_late`).
+//! 1. [`AdmissionController::admit_headers`], before the body is read, applies the API's limit on requests in
+//!    flight. From then on the request's bytes count against its caller's [`AdmissionController::memory_of`].
+//! 2. `AdmissionController::acquire`, once the user and the request are known, applies the concurrency limit,
+//!    with reserved permits per request class and a fair share per caller (`concurrency`), and the configured
+//!    rate limits (`rate_limit`). A write that would complete after its deadline is rejected
+//!    (`deadline_error`).
 //!
-//! Nobody waits here, for a request that waits would hold its bytes and only time out later. No check takes a
-//! lock that all share. A refusal names its [`Bound`].
+//! Requests never queue here, because a queued request would hold its memory only to time out later. No check
+//! takes a global lock. Every rejection names its [`LimitKind`].
 //!
-//! Some room is always left for calls that others live by: renewals have a queue of their own, health and
-//! metrics take no place, and `LIVED_BY` lists those that have spare places. Members' calls don't pass here
-//! at all (`service/peers.rs`). A stream that has begun to answer can't be refused any more (`Caller::lasting`).
+//! Some capacity is always left for requests that other clients depend on: lease renewals have their own
+//! queue, health checks and metrics need no permit, and `EXEMPT_ROUTES` may use spare permits. Peer RPCs
+//! bypass admission entirely (`service/peers.rs`). A stream that has started responding can no longer be
+//! rejected (`Caller::for_stream`).
 
 use std::fmt;
 use std::net::IpAddr;
@@ -23,30 +25,30 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-pub(crate) use super::concurrency::CallPermit;
-use super::concurrency::{NoPlace, Places};
-pub(crate) use super::fair_queue::{Line, Turn};
-use super::overload::Refusals;
-use super::rate_limit::{Rates, TooFast};
-use super::request_tracker::{VisitOptions, Visits};
-use super::semaphore::{Permit, Pool};
+pub(crate) use super::concurrency::ConcurrencyPermit;
+use super::concurrency::{AcquireError, ConcurrencyLimiter};
+pub(crate) use super::fair_queue::{FairQueue, FairQueuePermit};
+use super::overload::OverloadReporter;
+use super::rate_limit::{RateLimited, RateLimiter};
+use super::request_tracker::{RequestTracker, TrackerOptions};
+use super::semaphore::{Permit, TrySemaphore};
 use crate::NodeId;
-use crate::auth::Author;
-use crate::config::{CallKind, Limits};
+use crate::auth::Principal;
+use crate::config::{Limits, RequestClass};
 use crate::error::{Error, RETRY_AFTER, StorageError};
-use crate::limit::Bound;
-use crate::memory_budget::{Holder, InflightBytes, SharedBytes};
-use crate::metrics::Figures;
+use crate::limit::LimitKind;
+use crate::memory_budget::{FairShareBudget, FlowKey, MemoryBudget};
+use crate::metrics::MetricSet;
 
-/// The longest time that a refused caller is told to wait: by then the pace may be another one.
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
+/// Upper bound on the retry delay suggested to a rejected client, since the load may have changed by then.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// The requests that a front takes on beyond its bound, of those that others live by.
+/// Number of exempt requests that each API admits above its limit.
 const SPARE_REQUESTS: usize = 64;
 
-/// The calls that others live by: they end leases and turns, give room back, or mend the cluster. Each is
-/// told by the beginning and the end of its path. So is every `DELETE`.
-pub(crate) const LIVED_BY: [(&str, &str); 19] = [
+/// Requests admitted above the limit, because they renew or release leases and locks, free disk space, or
+/// repair the cluster. Each is matched by path prefix and suffix. Every `DELETE` is exempt too.
+pub(crate) const EXEMPT_ROUTES: [(&str, &str); 19] = [
     ("/add-learner", ""),
     ("/change-membership", ""),
     ("/v1/alarms", ""),
@@ -68,181 +70,189 @@ pub(crate) const LIVED_BY: [(&str, &str); 19] = [
     ("/v3lockpb.Lock/", "Unlock"),
 ];
 
-/// The largest message of a stream of requests: to watch or to keep a lease alive. There is room
-/// for two of the longest keys.
+/// Maximum size of a message on a watch or lease keep-alive request stream. Fits two keys of the maximum
+/// length.
 pub const MAX_STREAMED_BYTES: usize = 256 << 10;
 
-/// The part of the bytes in flight that requests of streams may hold besides.
-const STREAMED_SHARE: usize = 4;
+/// Streamed requests get a separate budget: the memory budget divided by this.
+const STREAMED_BUDGET_DIVISOR: usize = 4;
 
-/// The API by which a call came. Each has `max_inflight_requests` places, so that slow clients of the one
-/// don't keep those of the other out.
+/// The API on which a request arrived. Each has its own `max_inflight_requests` permits, so that slow clients
+/// of one cannot starve the other.
 #[derive(Debug, Clone, Copy)]
 pub enum Api {
-    /// Kvorum's own.
+    /// Kvorum's HTTP API.
     Http,
-    /// etcd's, over gRPC or in JSON.
+    /// The etcd API, over gRPC or the JSON gateway.
     Etcd,
 }
 
-/// Somebody who asks.
+/// The originator of a request, for the purposes of admission.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Asker<'a> {
-    pub(crate) author: &'a Author,
-    /// The address that it calls from, if it came by a connection.
+pub(crate) struct Requester<'a> {
+    pub(crate) principal: &'a Principal,
+    /// The source address, if the request came over the network.
     pub(crate) from: Option<IpAddr>,
-    pub(crate) holder: Holder,
+    pub(crate) flow_key: FlowKey,
 }
 
-impl fmt::Display for Asker<'_> {
+impl fmt::Display for Requester<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.author, self.from) {
-            (Author::User { name, at: _ }, _) => write!(f, "the user {name:?}"),
-            (Author::Operator | Author::Anonymous, Some(from)) => write!(f, "the client at {from}"),
-            (Author::Operator | Author::Anonymous, None) => f.write_str("this caller"),
+        match (self.principal, self.from) {
+            (Principal::User { name, at: _ }, _) => write!(f, "user {name:?}"),
+            (Principal::Operator | Principal::Anonymous, Some(from)) => write!(f, "client {from}"),
+            (Principal::Operator | Principal::Anonymous, None) => f.write_str("this caller"),
         }
     }
 }
 
-/// The gate of a node.
-pub struct Gate {
-    http: Arc<Pool>,
-    etcd: Arc<Pool>,
-    /// The places of calls that wait for what others do, and are not in flight meanwhile.
-    pub waiting: Arc<Pool>,
-    memory: SharedBytes,
-    /// The bytes of streams' requests, which may wait for their ends for as long as they like, and so must
-    /// not count with the others.
-    pub streamed: Arc<InflightBytes>,
-    places: Places,
-    rates: Rates,
-    /// Users' limits and the access log, if there are any.
-    pub visits: Option<Visits>,
-    /// Words and counts refusals, also those of the queues behind the gate.
-    pub refusals: Refusals,
+/// A node's admission controller.
+pub struct AdmissionController {
+    http: Arc<TrySemaphore>,
+    etcd: Arc<TrySemaphore>,
+    /// Permits for requests that block on other clients, and do not count as in flight meanwhile.
+    pub waiting: Arc<TrySemaphore>,
+    memory: FairShareBudget,
+    /// Memory budget for streamed request messages. A client can leave one incomplete indefinitely, so they
+    /// must not count against the main budget.
+    pub streamed: Arc<MemoryBudget>,
+    concurrency: ConcurrencyLimiter,
+    rate_limiter: RateLimiter,
+    /// Per-user limits and the access log, if either is configured.
+    pub tracker: Option<RequestTracker>,
+    /// Builds and counts overload errors, including those of downstream queues.
+    pub overload: OverloadReporter,
 }
 
-impl Gate {
-    /// The gate of `node`, with the bytes in flight of `memory`.
+impl AdmissionController {
+    /// Creates the admission controller for `node`, with `memory` as its memory budget.
     ///
     /// # Errors
-    /// When the access log can't be opened.
+    /// [`StorageError`] if the access log cannot be opened.
     pub fn open(
         node: NodeId,
         limits: &Limits,
-        memory: &Arc<InflightBytes>,
+        memory: &Arc<MemoryBudget>,
         access_log: Option<&Path>,
     ) -> Result<Arc<Self>, StorageError> {
-        let refusals = Refusals::new(node);
-        let visits = VisitOptions {
+        let overload = OverloadReporter::new(node);
+        let options = TrackerOptions {
             max_user_requests: limits.max_user_inflight_requests,
             max_user_bytes: limits.max_user_inflight_bytes,
             log: access_log,
         };
-        let [http, etcd, waiting] = [limits.max_inflight_requests; 3].map(Pool::new);
+        let [http, etcd, waiting] = [limits.max_inflight_requests; 3].map(TrySemaphore::new);
         Ok(Arc::new(Self {
             http,
             etcd,
             waiting,
-            memory: SharedBytes::new(memory),
-            // Room for one at least, and its compressed form.
-            streamed: InflightBytes::new((memory.max() / STREAMED_SHARE).max(2 * MAX_STREAMED_BYTES)),
-            places: Places::new(limits.max_inflight_requests),
-            rates: Rates::new(&limits.rates, Instant::now()),
-            visits: Visits::open(&visits, memory, &refusals)?,
-            refusals,
+            memory: FairShareBudget::new(memory),
+            // Fit at least one message together with its compressed form.
+            streamed: MemoryBudget::new((memory.max() / STREAMED_BUDGET_DIVISOR).max(2 * MAX_STREAMED_BYTES)),
+            concurrency: ConcurrencyLimiter::new(limits.max_inflight_requests),
+            rate_limiter: RateLimiter::new(&limits.rates, Instant::now()),
+            tracker: RequestTracker::open(&options, memory, &overload)?,
+            overload,
         }))
     }
 
-    /// The places of the requests in flight that came by `api`.
-    pub fn requests(&self, api: Api) -> &Arc<Pool> {
+    /// Returns the permits for requests in flight on `api`.
+    pub fn requests(&self, api: Api) -> &Arc<TrySemaphore> {
         match api {
             Api::Http => &self.http,
             Api::Etcd => &self.etcd,
         }
     }
 
-    /// Takes a place for a request, of which no more than its head is known.
+    /// Admits a request of which only the headers are known.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] when there is none.
-    pub fn admit(&self, api: Api, method: &str, path: &str) -> Result<Permit, Error> {
+    /// [`Error::Overloaded`] if no permit is available.
+    pub fn admit_headers(&self, api: Api, method: &str, path: &str) -> Result<Permit, Error> {
         let requests = self.requests(api);
         let spare = || {
-            let is_listed =
-                LIVED_BY.iter().any(|(begin, end)| path.starts_with(begin) && path.ends_with(end));
-            (method == "DELETE" || is_listed).then(|| requests.take_with_spare(SPARE_REQUESTS))?
+            let is_exempt = EXEMPT_ROUTES
+                .iter()
+                .any(|(prefix, suffix)| path.starts_with(prefix) && path.ends_with(suffix));
+            (method == "DELETE" || is_exempt).then(|| requests.try_acquire_with_spare(SPARE_REQUESTS))?
         };
-        requests.take().or_else(spare).ok_or_else(|| self.refusals.by(Bound::Requests))
+        requests.try_acquire().or_else(spare).ok_or_else(|| self.overload.reject(LimitKind::InflightRequests))
     }
 
-    /// The bytes in flight, of all callers together.
-    pub fn memory(&self) -> &Arc<InflightBytes> {
-        self.memory.whole()
+    /// Returns the memory budget shared by all callers.
+    pub fn memory(&self) -> &Arc<MemoryBudget> {
+        self.memory.total()
     }
 
-    /// The bytes that requests and answers of `caller` count among.
-    pub fn memory_of(&self, caller: Holder) -> &Arc<InflightBytes> {
-        self.memory.of(caller)
+    /// Returns the budget that `caller`'s requests and responses count against.
+    pub fn memory_of(&self, caller: FlowKey) -> &Arc<MemoryBudget> {
+        self.memory.share_of(caller)
     }
 
-    /// Takes a place for a call that is carried out, until what this gives is dropped.
+    /// Acquires a concurrency permit, to be held while the request executes.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] when there is none, or its caller has too many or calls too often.
-    pub(crate) fn enter(&self, calls: CallKind, asker: Asker<'_>) -> Result<CallPermit<'_>, Error> {
-        let node = self.refusals.node;
-        let place = self.places.take(calls, asker.holder).map_err(|reason| match reason {
-            NoPlace::Taken => {
-                self.refusals.count(Bound::Places, Some(calls));
-                Error::overloaded(node, Bound::Places)
+    /// [`Error::Overloaded`] if no permit is available, or the caller exceeds its fair share or a rate limit.
+    pub(crate) fn acquire(
+        &self,
+        class: RequestClass,
+        requester: Requester<'_>,
+    ) -> Result<ConcurrencyPermit<'_>, Error> {
+        let node = self.overload.node;
+        let permit = self.concurrency.try_acquire(class, requester.flow_key).map_err(|reason| match reason {
+            AcquireError::Exhausted => {
+                self.overload.record(LimitKind::Concurrency, Some(class));
+                Error::overloaded(node, LimitKind::Concurrency)
             }
-            NoPlace::Held(held) => {
+            AcquireError::OverFairShare(held) => {
                 let reason = format!(
-                    "{asker} has {held} calls of the kind \"{}\" in progress on node {node}, and has to leave room for others",
-                    calls.name()
+                    "{requester} exceeds its fair share on node {node}, with {held} requests of class \"{}\" in flight",
+                    class.name()
                 );
-                self.refusals.because(Bound::Share, Some(calls), reason, RETRY_AFTER)
+                self.overload.reject_with(LimitKind::FairShare, Some(class), reason, RETRY_AFTER)
             }
         })?;
-        if self.rates.are_limited() {
-            self.rates.take(calls, asker, Instant::now()).map_err(|TooFast { limit, wait }| {
-                let reason = format!("{asker} calls node {node} more often than its limit allows ({limit})");
-                self.refusals.because(Bound::Rate, Some(calls), reason, wait)
-            })?;
+        if self.rate_limiter.is_enabled() {
+            self.rate_limiter.try_acquire(class, requester, Instant::now()).map_err(
+                |RateLimited { limit, wait }| {
+                    let reason = format!("{requester} exceeds its rate limit on node {node} ({limit})");
+                    self.overload.reject_with(LimitKind::Rate, Some(class), reason, wait)
+                },
+            )?;
         }
-        Ok(place)
+        Ok(permit)
     }
 
-    /// The place of a call that goes on with what another one has begun, and must not break off.
-    pub(crate) fn go_on(&self, calls: CallKind) -> CallPermit<'_> {
-        self.places.take_anyhow(calls).0
+    /// Acquires a permit regardless of the limit, for a request that continues earlier work and must not be
+    /// interrupted.
+    pub(crate) fn acquire_exempt(&self, class: RequestClass) -> ConcurrencyPermit<'_> {
+        self.concurrency.force_acquire(class).0
     }
 
-    /// The refusal of a write that would wait as long as `expected`, by a caller who has no more `patience`.
-    pub(crate) fn too_late(&self, expected: Duration, patience: Duration) -> Error {
+    /// Returns the rejection for a write whose `expected` latency exceeds the caller's `timeout`.
+    pub(crate) fn deadline_error(&self, expected: Duration, timeout: Duration) -> Error {
         let reason = format!(
-            "node {} answers a write in {:.1} s now, and its caller waits for {:.1} s",
-            self.refusals.node,
+            "estimated write latency on node {} is {:.1} s, which exceeds the {:.1} s deadline",
+            self.overload.node,
             expected.as_secs_f64(),
-            patience.as_secs_f64()
+            timeout.as_secs_f64()
         );
-        let retry_after = expected.saturating_sub(patience).clamp(RETRY_AFTER, LONGEST_WAIT);
-        self.refusals.because(Bound::Time, Some(CallKind::Writes), reason, retry_after)
+        let retry_after = expected.saturating_sub(timeout).clamp(RETRY_AFTER, MAX_RETRY_AFTER);
+        self.overload.reject_with(LimitKind::Deadline, Some(RequestClass::Writes), reason, retry_after)
     }
 
-    /// Adds the bytes in flight, the calls in progress, and those that were refused.
-    pub(crate) fn figures(&self, out: &mut Figures) {
-        let inflight = "Bytes of requests and answers that count against max_inflight_bytes";
-        out.gauge("inflight_bytes", inflight, self.memory().held());
-        let taken = CallKind::ALL.map(|calls| {
-            let label = vec![("class", calls.name().to_owned())];
-            (label, self.places.taken(calls))
+    /// Adds the metrics for bytes in flight, requests in flight and rejections to `out`.
+    pub(crate) fn collect_metrics(&self, out: &mut MetricSet) {
+        let inflight = "Request and response bytes counted against max_inflight_bytes";
+        out.gauge("inflight_bytes", inflight, self.memory().reserved());
+        let taken = RequestClass::ALL.map(|class| {
+            let label = vec![("class", class.name().to_owned())];
+            (label, self.concurrency.in_use(class))
         });
-        out.gauges("requests_in_flight", "Calls that are carried out, by their kind", taken);
-        self.refusals.figures(out);
-        if let Some(visits) = &self.visits {
-            visits.figures(out);
+        out.gauges("requests_in_flight", "Requests currently executing, by class", taken);
+        self.overload.collect_metrics(out);
+        if let Some(tracker) = &self.tracker {
+            tracker.collect_metrics(out);
         }
     }
 }
@@ -251,20 +261,23 @@ impl Gate {
 mod tests {
     use super::*;
 
-    fn open(limits: &Limits) -> Arc<Gate> {
-        Gate::open(7, limits, &InflightBytes::new(1), None).unwrap()
+    fn open(limits: &Limits) -> Arc<AdmissionController> {
+        AdmissionController::open(7, limits, &MemoryBudget::new(1), None).unwrap()
     }
 
     #[test]
-    fn requests_beyond_the_bound_are_refused_unless_others_live_by_them() {
-        let gate = open(&Limits { max_inflight_requests: 2, ..Limits::default() });
-        let put = || gate.admit(Api::Http, "PUT", "/v1/kv/k");
+    fn requests_above_limit_are_rejected_unless_exempt() {
+        let admission = open(&Limits { max_inflight_requests: 2, ..Limits::default() });
+        let put = || admission.admit_headers(Api::Http, "PUT", "/v1/kv/k");
         let (first, _second) = (put().unwrap(), put().unwrap());
-        assert!(matches!(put(), Err(Error::Overloaded { bound: Bound::Requests, .. })));
-        gate.admit(Api::Http, "GET", "/v1/leases/7").unwrap_err();
-        gate.admit(Api::Etcd, "POST", "/etcdserverpb.KV/Put").expect("the other front has its own places");
+        assert!(matches!(put(), Err(Error::Overloaded { limit: LimitKind::InflightRequests, .. })));
+        admission.admit_headers(Api::Http, "GET", "/v1/leases/7").unwrap_err();
+        admission
+            .admit_headers(Api::Etcd, "POST", "/etcdserverpb.KV/Put")
+            .expect("each API has its own permits");
         for (method, path) in [("DELETE", "/v1/kv/k"), ("POST", "/v1/leases/7/keep-alive")] {
-            let spare: Vec<_> = std::iter::from_fn(|| gate.admit(Api::Http, method, path).ok()).collect();
+            let spare: Vec<_> =
+                std::iter::from_fn(|| admission.admit_headers(Api::Http, method, path).ok()).collect();
             assert_eq!(spare.len(), SPARE_REQUESTS);
         }
         drop(first);
@@ -272,41 +285,49 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_who_is_limited_by_what_and_until_when() {
+    fn rejection_names_caller_limit_and_retry_delay() {
         let rates = vec!["user=ci,class=writes,per_second=2".parse().unwrap()];
-        let gate = open(&Limits { max_inflight_requests: 256, rates, ..Limits::default() });
-        let ci = Author::User { name: "ci".to_owned(), at: 1 };
-        let user = Asker { author: &ci, from: None, holder: Holder::user("ci") };
+        let admission = open(&Limits { max_inflight_requests: 256, rates, ..Limits::default() });
+        let ci = Principal::User { name: "ci".to_owned(), at: 1 };
+        let user = Requester { principal: &ci, from: None, flow_key: FlowKey::user("ci") };
         let from = [10, 0, 0, 1].into();
-        let client = Asker { author: &Author::Anonymous, from: Some(from), holder: Holder::at(from) };
-        let told = |refused: Result<CallPermit<'_>, Error>| refused.err().unwrap().to_string();
+        let client = Requester {
+            principal: &Principal::Anonymous,
+            from: Some(from),
+            flow_key: FlowKey::from_addr(from),
+        };
+        let message = |rejected: Result<ConcurrencyPermit<'_>, Error>| rejected.err().unwrap().to_string();
 
-        let _two = [gate.enter(CallKind::Writes, user).unwrap(), gate.enter(CallKind::Writes, user).unwrap()];
-        let refused = told(gate.enter(CallKind::Writes, user));
-        assert!(refused.starts_with("the user \"ci\" calls node 7 more often"), "{refused}");
-        assert!(refused.contains("(user=ci,class=writes,per_second=2)"), "{refused}");
-        assert!(refused.ends_with("it was not carried out, try again in 1 s"), "{refused}");
+        let _two = [
+            admission.acquire(RequestClass::Writes, user).unwrap(),
+            admission.acquire(RequestClass::Writes, user).unwrap(),
+        ];
+        let rejected = message(admission.acquire(RequestClass::Writes, user));
+        assert!(rejected.starts_with("user \"ci\" exceeds its rate limit on node 7"), "{rejected}");
+        assert!(rejected.contains("(user=ci,class=writes,per_second=2)"), "{rejected}");
+        assert!(rejected.ends_with("not executed, retry in 1 s"), "{rejected}");
 
         let mut held = Vec::new();
-        let refused = loop {
-            match gate.enter(CallKind::Ranges, client) {
-                Ok(place) => held.push(place),
-                refused @ Err(_) => break told(refused),
+        let rejected = loop {
+            match admission.acquire(RequestClass::Ranges, client) {
+                Ok(permit) => held.push(permit),
+                rejected @ Err(_) => break message(rejected),
             }
         };
-        let expected = "the client at 10.0.0.1 has 180 calls of the kind \"ranges\"";
-        assert!(refused.starts_with(expected), "{refused}");
-        assert!(gate.enter(CallKind::Ranges, user).is_ok());
+        let expected =
+            "client 10.0.0.1 exceeds its fair share on node 7, with 180 requests of class \"ranges\"";
+        assert!(rejected.starts_with(expected), "{rejected}");
+        assert!(admission.acquire(RequestClass::Ranges, user).is_ok());
 
-        let late = gate.too_late(Duration::from_millis(12_300), Duration::from_secs(5));
+        let late = admission.deadline_error(Duration::from_millis(12_300), Duration::from_secs(5));
         assert_eq!(
             late.to_string(),
-            "node 7 answers a write in 12.3 s now, and its caller waits for 5.0 s (limit: deadline); it was not carried out, try again in 8 s"
+            "estimated write latency on node 7 is 12.3 s, which exceeds the 5.0 s deadline (limit: deadline); not executed, retry in 8 s"
         );
         assert_eq!(late.code(), "overloaded");
-        let mut figures = Figures::default();
-        gate.figures(&mut figures);
-        let text = figures.encode(crate::metrics::Form::Classic);
+        let mut metrics = MetricSet::default();
+        admission.collect_metrics(&mut metrics);
+        let text = metrics.encode(crate::metrics::ExpositionFormat::Classic);
         for labels in
             [r#""writes",reason="deadline""#, r#""writes",reason="rate""#, r#""ranges",reason="fair_share""#]
         {

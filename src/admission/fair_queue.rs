@@ -1,7 +1,7 @@
-//! A line for few places, in which callers take turns.
+//! Fair queue for a small number of permits.
 //!
-//! Somebody with a hundred scans that wait is served as often as somebody with one. A place that is given
-//! back goes to the next in line, so that nobody comes in between.
+//! Callers are served round-robin, so one with a hundred queued scans is served as often as one with a single
+//! scan. A released permit goes directly to the next waiter, so new arrivals cannot barge in.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,40 +9,40 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::memory_budget::Holder;
+use crate::memory_budget::FlowKey;
 
-/// The places, and who waits for them.
-pub(crate) struct Line {
+/// A semaphore that serves waiting callers round-robin.
+pub(crate) struct FairQueue {
     state: Mutex<State>,
 }
 
 struct State {
     free: usize,
-    /// The callers who wait, the next one first, each with its calls in their order. Calls that have given
-    /// up go when their turn comes, which a scan can't hold up for longer than its own time.
-    callers: VecDeque<(Holder, VecDeque<oneshot::Sender<Turn>>)>,
+    /// Waiting callers, next first, each with its requests in FIFO order. Cancelled requests are removed when
+    /// they reach the front, which a scan can delay by no more than its own timeout.
+    waiters: VecDeque<(FlowKey, VecDeque<oneshot::Sender<FairQueuePermit>>)>,
 }
 
-/// A place, given on when dropped.
-pub(crate) struct Turn(Arc<Line>);
+/// A permit, passed to the next waiter on drop.
+pub(crate) struct FairQueuePermit(Arc<FairQueue>);
 
-impl Drop for Turn {
+impl Drop for FairQueuePermit {
     fn drop(&mut self) {
         let next = self.0.state.lock().next();
         if let Some(next) = next {
-            // A call that gives up just now drops its turn, which so goes on to the next.
+            // If the waiter has just cancelled, the permit is dropped again and so passes to the next one.
             drop(next.send(Self(Arc::clone(&self.0))));
         }
     }
 }
 
 impl State {
-    /// The call whose turn it is; without one the place is free.
-    fn next(&mut self) -> Option<oneshot::Sender<Turn>> {
-        while let Some((caller, mut calls)) = self.callers.pop_front() {
-            let next = std::iter::from_fn(|| calls.pop_front()).find(|call| !call.is_closed());
-            if !calls.is_empty() {
-                self.callers.push_back((caller, calls));
+    /// Returns the next waiter, or frees the permit if there is none.
+    fn next(&mut self) -> Option<oneshot::Sender<FairQueuePermit>> {
+        while let Some((caller, mut requests)) = self.waiters.pop_front() {
+            let next = std::iter::from_fn(|| requests.pop_front()).find(|request| !request.is_closed());
+            if !requests.is_empty() {
+                self.waiters.push_back((caller, requests));
             }
             if next.is_some() {
                 return next;
@@ -52,35 +52,35 @@ impl State {
         None
     }
 
-    fn wait(&mut self, caller: Holder) -> oneshot::Receiver<Turn> {
-        let (call, turn) = oneshot::channel();
-        match self.callers.iter_mut().find(|(other, _)| *other == caller) {
-            Some((_, calls)) => calls.push_back(call),
-            None => self.callers.push_back((caller, VecDeque::from([call]))),
+    fn wait(&mut self, caller: FlowKey) -> oneshot::Receiver<FairQueuePermit> {
+        let (request, permit) = oneshot::channel();
+        match self.waiters.iter_mut().find(|(other, _)| *other == caller) {
+            Some((_, requests)) => requests.push_back(request),
+            None => self.waiters.push_back((caller, VecDeque::from([request]))),
         }
-        turn
+        permit
     }
 }
 
-impl Line {
-    /// A line for so many places, which are all free.
-    pub(crate) fn new(places: usize) -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(State { free: places, callers: VecDeque::new() }) })
+impl FairQueue {
+    /// Creates a queue with `permits` free permits.
+    pub(crate) fn new(permits: usize) -> Arc<Self> {
+        Arc::new(Self { state: Mutex::new(State { free: permits, waiters: VecDeque::new() }) })
     }
 
-    /// Takes a place if one is free.
-    pub(crate) fn try_take(self: &Arc<Self>) -> Option<Turn> {
+    /// Acquires a permit if one is free.
+    pub(crate) fn try_acquire(self: &Arc<Self>) -> Option<FairQueuePermit> {
         let mut state = self.state.lock();
         state.free = state.free.checked_sub(1)?;
-        Some(Turn(Arc::clone(self)))
+        Some(FairQueuePermit(Arc::clone(self)))
     }
 
-    /// Takes a place once it is the turn of `caller`.
+    /// Acquires a permit, waiting in round-robin order with other callers.
     ///
     /// # Cancel safety
-    /// A call that is dropped leaves the line.
-    pub(crate) async fn take(self: &Arc<Self>, caller: Holder) -> Turn {
-        let turn = {
+    /// Cancel safe: dropping the future leaves the queue.
+    pub(crate) async fn acquire(self: &Arc<Self>, caller: FlowKey) -> FairQueuePermit {
+        let permit = {
             let mut state = self.state.lock();
             match state.free.checked_sub(1) {
                 Some(free) => {
@@ -90,9 +90,9 @@ impl Line {
                 None => Some(state.wait(caller)),
             }
         };
-        match turn {
-            None => Turn(Arc::clone(self)),
-            Some(turn) => turn.await.expect("a line lasts as long as somebody waits in it"),
+        match permit {
+            None => FairQueuePermit(Arc::clone(self)),
+            Some(permit) => permit.await.expect("the queue outlives its waiters"),
         }
     }
 }
@@ -104,22 +104,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn callers_take_turns_however_many_calls_each_has() {
-        let line = Line::new(1);
-        let [greedy, modest] = [1, 2].map(|last| Holder::at([10, 0, 0, last].into()));
-        let held = line.take(greedy).await;
-        let mut calls = [greedy, greedy, greedy, modest].map(|caller| Box::pin(line.take(caller)));
-        for call in &mut calls {
-            assert!(call.as_mut().now_or_never().is_none());
+    async fn callers_are_served_round_robin() {
+        let queue = FairQueue::new(1);
+        let [greedy, modest] = [1, 2].map(|last| FlowKey::from_addr([10, 0, 0, last].into()));
+        let held = queue.acquire(greedy).await;
+        let mut requests = [greedy, greedy, greedy, modest].map(|caller| Box::pin(queue.acquire(caller)));
+        for request in &mut requests {
+            assert!(request.as_mut().now_or_never().is_none());
         }
-        let [first, given_up, mut last, modest] = calls;
-        drop(given_up);
+        let [first, cancelled, mut last, modest] = requests;
+        drop(cancelled);
         drop(held);
         drop(first.await);
-        let turn = modest.await;
-        assert!(last.as_mut().now_or_never().is_none() && line.try_take().is_none());
-        drop(turn);
+        let permit = modest.await;
+        assert!(last.as_mut().now_or_never().is_none() && queue.try_acquire().is_none());
+        drop(permit);
         drop(last.await);
-        assert!(line.try_take().is_some());
+        assert!(queue.try_acquire().is_some());
     }
 }

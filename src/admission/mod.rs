@@ -1,12 +1,17 @@
-//! The edge: the bounds and counts around a call, whichever front it comes through.
+//! Admission control: the limits and accounting applied to every request, on either API.
 //!
-//! In the order in which a call meets them: [`connections`] share the [`descriptors`] and keep strangers to a
-//! `crowd`, `sockets` sets each up and finds its [`client`], [`origins`] says which web pages may call,
-//! [`tally`] counts the call, and [`visits`] has users' limits and the access log. The [`gate`] gives it a
-//! place out of a [`pool`] and room in memory ([`inflight`]), or else one of the [`refusals`], which names
-//! its [`bound`]. [`stall`] cuts a client off that takes no answer.
+//! In the order in which a request meets them:
 //!
-//! Each front accepts its connections, times their heads, reads their bodies and writes refusals itself.
+//! 1. [`connections`] allocates the file descriptor budget (`fd_limit`) and confines unauthenticated clients
+//!    to the `preauth_pool`. `sockets` configures each connection and identifies its [`client`].
+//! 2. `cors` decides which web origins may send requests.
+//! 3. `request_metrics` counts the request, and `request_tracker` applies per-user limits and writes the
+//!    access log.
+//! 4. The `controller` grants a `semaphore` permit and a share of the memory budget, or sheds the request
+//!    with an `overload` error that names the limit.
+//! 5. `slow_client` disconnects a client that stops reading responses.
+//!
+//! Each API server accepts connections, times out headers, reads bodies and encodes rejections itself.
 
 mod access_log;
 mod concurrency;

@@ -1,93 +1,100 @@
-//! The refusals of a node: each is worded and counted here, under the name of its [`Bound`].
+//! Load-shedding errors: builds each one and counts it under the name of its [`LimitKind`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::NodeId;
-use crate::config::CallKind;
+use crate::config::RequestClass;
 use crate::error::Error;
-use crate::limit::Bound;
-use crate::metrics::{Counter, Figures};
+use crate::limit::LimitKind;
+use crate::metrics::{Counter, MetricSet};
 
-/// The bounds that a call meets when its kind is known.
-const BY_KIND: [Bound; 4] = [Bound::Places, Bound::Share, Bound::Time, Bound::Rate];
+/// The limits that are checked once the request class is known, and so are counted per class.
+const PER_CLASS_LIMITS: [LimitKind; 4] =
+    [LimitKind::Concurrency, LimitKind::FairShare, LimitKind::Deadline, LimitKind::Rate];
 
-/// Makes and counts refusals; clones count together.
+/// Builds and counts overload errors. Clones share the counters.
 #[derive(Debug, Clone)]
-pub struct Refusals {
-    /// The node that refuses.
+pub struct OverloadReporter {
+    /// The node that rejects the requests.
     pub node: NodeId,
-    counts: Arc<[(Bound, Option<CallKind>, Counter)]>,
+    counts: Arc<[(LimitKind, Option<RequestClass>, Counter)]>,
 }
 
-impl Refusals {
-    /// None yet on `node`.
+impl OverloadReporter {
+    /// Creates a reporter for `node`, with all counters at zero.
     pub fn new(node: NodeId) -> Self {
-        let kinds =
-            |bound| if BY_KIND.contains(&bound) { CallKind::ALL.map(Some).to_vec() } else { vec![None] };
-        let counts = |bound| kinds(bound).into_iter().map(move |calls| (bound, calls, Counter::default()));
-        Self { node, counts: Bound::ALL.into_iter().flat_map(counts).collect() }
+        let classes = |limit| {
+            if PER_CLASS_LIMITS.contains(&limit) { RequestClass::ALL.map(Some).to_vec() } else { vec![None] }
+        };
+        let counts = |limit| classes(limit).into_iter().map(move |class| (limit, class, Counter::default()));
+        Self { node, counts: LimitKind::ALL.into_iter().flat_map(counts).collect() }
     }
 
-    /// Refuses a call in the usual words of `bound`.
-    pub fn by(&self, bound: Bound) -> Error {
-        self.count(bound, None);
-        Error::overloaded(self.node, bound)
+    /// Counts a rejection and returns an error with the default message of `limit`.
+    pub fn reject(&self, limit: LimitKind) -> Error {
+        self.record(limit, None);
+        Error::overloaded(self.node, limit)
     }
 
-    /// Refuses a call for this `reason`. `calls` is its kind, if the bound looks at that.
-    pub fn because(
+    /// Counts a rejection and returns an error with a custom `reason`. Pass `class` if the limit is counted
+    /// per class.
+    pub fn reject_with(
         &self,
-        bound: Bound,
-        calls: Option<CallKind>,
+        limit: LimitKind,
+        class: Option<RequestClass>,
         reason: String,
         retry_after: Duration,
     ) -> Error {
-        self.count(bound, calls);
-        Error::Overloaded { bound, reason, retry_after }
+        self.record(limit, class);
+        Error::Overloaded { limit, reason, retry_after }
     }
 
-    /// Counts a refusal that its front words itself.
-    pub fn count(&self, bound: Bound, calls: Option<CallKind>) {
-        if let Some((.., count)) = self.counts.iter().find(|of| (of.0, of.1) == (bound, calls)) {
+    /// Counts a rejection whose error the API server builds itself.
+    pub fn record(&self, limit: LimitKind, class: Option<RequestClass>) {
+        if let Some((.., count)) = self.counts.iter().find(|entry| (entry.0, entry.1) == (limit, class)) {
             count.increment();
         }
     }
 
-    /// Adds the counts.
-    pub fn figures(&self, out: &mut Figures) {
-        let counts = self.counts.iter().map(|(bound, calls, count)| {
-            let calls = calls.map_or("requests", CallKind::name);
-            let labels = vec![("class", calls.to_owned()), ("reason", bound.name().to_owned())];
+    /// Adds the rejection counters to `out`.
+    pub fn collect_metrics(&self, out: &mut MetricSet) {
+        let counts = self.counts.iter().map(|(limit, class, count)| {
+            let class = class.map_or("requests", RequestClass::name);
+            let labels = vec![("class", class.to_owned()), ("reason", limit.name().to_owned())];
             (labels, count.get())
         });
-        out.counters("requests_rejected", "Calls refused for the sake of others, by kind and bound", counts);
+        out.counters(
+            "requests_rejected",
+            "Requests rejected because of overload, by class and limit",
+            counts,
+        );
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::Form;
+    use crate::metrics::ExpositionFormat;
 
     #[test]
-    fn a_bound_has_one_name_in_the_error_the_metric_and_the_manual() {
-        let refusals = Refusals::new(7);
+    fn limit_names_match_in_error_metric_and_manual() {
+        let overload = OverloadReporter::new(7);
         let manual = include_str!("../../docs/how-to/operations.md");
         let (_, table) = manual.split_once("| Limit | Meaning | Action |\n| --- | --- | --- |\n").unwrap();
         let rows = table.lines().map_while(|row| row.split('`').nth(1));
-        assert_eq!(rows.collect::<Vec<_>>(), Bound::ALL.map(Bound::name));
-        for bound in Bound::ALL {
-            let name = bound.name();
-            let error = if BY_KIND.contains(&bound) {
-                refusals.because(bound, Some(CallKind::Writes), "no".to_owned(), Duration::ZERO)
+        assert_eq!(rows.collect::<Vec<_>>(), LimitKind::ALL.map(LimitKind::name));
+        for limit in LimitKind::ALL {
+            let name = limit.name();
+            let error = if PER_CLASS_LIMITS.contains(&limit) {
+                overload.reject_with(limit, Some(RequestClass::Writes), "no".to_owned(), Duration::ZERO)
             } else {
-                refusals.by(bound)
+                overload.reject(limit)
             };
             assert!(error.to_string().contains(&format!("(limit: {name})")), "{error}");
-            let mut figures = Figures::default();
-            refusals.figures(&mut figures);
-            let text = figures.encode(Form::Classic);
+            let mut metrics = MetricSet::default();
+            overload.collect_metrics(&mut metrics);
+            let text = metrics.encode(ExpositionFormat::Classic);
             assert_eq!(text.matches(&format!(",reason=\"{name}\"}} 1\n")).count(), 1, "{name}\n{text}");
         }
     }

@@ -1,13 +1,15 @@
-//! A pool that refuses nobody: the oldest of the address that has most makes room.
+//! Pre-auth pool: limits unauthenticated connections or requests. It never rejects; when full, it evicts the
+//! oldest entry of the busiest source address.
 //!
-//! An honest caller proves who it is within moments and leaves. So a flood displaces its own entries first,
-//! and those of callers who share its address only after the whole pool has turned over. Where one address
-//! has calls on several connections, the connection with most of them gives first. Addresses with a small
-//! part of the pool count as equal, or a flood from many addresses would make an honest host the fullest.
+//! A legitimate client authenticates quickly and leaves the pool. A flood therefore evicts its own entries
+//! first, and those of clients sharing its address only once the whole pool has turned over. Within an
+//! address, the connection with the most entries loses one first. Addresses that each hold only a small
+//! fraction of the pool are treated as equal; otherwise a distributed flood would make a legitimate host the
+//! busiest.
 //!
-//! Logins that are being checked take their time and make no room. That ends when they hold three quarters of
-//! the pool, or wrong passwords could keep everybody else out: the newest of them goes then, which has waited
-//! least.
+//! Entries whose login is being verified take longer, and are exempt from eviction. The exemption ends when
+//! they hold three quarters of the pool, or wrong passwords could lock out all other clients. The newest of
+//! them, which has waited least, is then evicted.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -17,28 +19,28 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::memory_budget::Holder;
+use crate::memory_budget::FlowKey;
 
-/// An address has a small part of the pool up to one in so many.
-const SMALL_PART: usize = 16;
+/// An address's share counts as small up to one part in this many.
+const SMALL_SHARE_DIVISOR: usize = 16;
 
-/// Entries that weigh no more than `most` together.
-pub(super) struct Crowd {
-    most: usize,
+/// A set of weighted entries whose total weight is at most `capacity`.
+pub(super) struct PreAuthPool {
+    capacity: usize,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    next: u64,
+    next_seq: u64,
     waiting: Group,
-    checked: Group,
+    verifying: Group,
 }
 
 #[derive(Default)]
 struct Group {
     weight: usize,
-    by_address: HashMap<Holder, Address>,
+    by_address: HashMap<FlowKey, Address>,
 }
 
 #[derive(Default)]
@@ -49,114 +51,116 @@ struct Address {
 
 struct Entry {
     weight: usize,
-    /// Its logins that are being checked.
+    /// Number of the entry's logins that are being verified.
     checks: usize,
-    came: Instant,
-    displace: Box<dyn FnOnce() + Send>,
+    created: Instant,
+    evict: Box<dyn FnOnce() + Send>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Key {
-    address: Holder,
+    address: FlowKey,
     connection: u64,
-    /// The lower, the older.
-    number: u64,
+    /// Sequence number; lower is older.
+    seq: u64,
 }
 
-/// An entry's place in a crowd, until it is dropped or has made room.
+/// An entry's slot in the pool, held until it is dropped or evicted.
 #[derive(Debug)]
-pub(super) struct Ticket {
-    of: Arc<Crowd>,
+pub(super) struct PreAuthSlot {
+    pool: Arc<PreAuthPool>,
     key: Key,
 }
 
-impl Crowd {
-    /// An empty one.
-    pub(super) fn new(most: usize) -> Arc<Self> {
-        Arc::new(Self { most, state: Mutex::default() })
+impl PreAuthPool {
+    /// Creates an empty pool.
+    pub(super) fn new(capacity: usize) -> Arc<Self> {
+        Arc::new(Self { capacity, state: Mutex::default() })
     }
 
-    /// Takes in an entry of `weight`, which came by `connection` from `address`. `displace` is called if it
-    /// has to make room, and must end what it stands for.
+    /// Adds an entry of `weight` for `connection` from `address`. `evict` is called if the entry is evicted,
+    /// and must cancel the corresponding connection or request.
     pub(super) fn enter(
         self: &Arc<Self>,
-        (address, connection): (Holder, u64),
+        (address, connection): (FlowKey, u64),
         weight: usize,
-        displace: impl FnOnce() + Send + 'static,
-    ) -> Ticket {
+        evict: impl FnOnce() + Send + 'static,
+    ) -> PreAuthSlot {
         let mut state = self.state.lock();
-        let key = Key { address, connection, number: state.next };
-        state.next += 1;
-        state.insert(key, Entry { weight, checks: 0, came: Instant::now(), displace: Box::new(displace) });
+        let key = Key { address, connection, seq: state.next_seq };
+        state.next_seq += 1;
+        state.insert(key, Entry { weight, checks: 0, created: Instant::now(), evict: Box::new(evict) });
         drop(state);
-        while self.displace_beyond(self.most) {}
-        Ticket { of: Arc::clone(self), key }
+        while self.evict_if_above(self.capacity) {}
+        PreAuthSlot { pool: Arc::clone(self), key }
     }
 
-    /// The weight of all entries.
+    /// Returns the total weight of all entries.
     pub(super) fn weight(&self) -> usize {
         let state = self.state.lock();
-        state.waiting.weight + state.checked.weight
+        state.waiting.weight + state.verifying.weight
     }
 
-    /// Has one entry make room for something that is scarcer than the pool's own; false if there is none.
-    pub(super) fn make_room(&self) -> bool {
-        self.displace_beyond(0)
+    /// Evicts one entry to free a resource that is scarcer than pool capacity. Returns `false` if the pool is
+    /// empty.
+    pub(super) fn evict_one(&self) -> bool {
+        self.evict_if_above(0)
     }
 
-    /// The same, but only if the entry whose turn it is came `age` ago and is not being checked.
-    pub(super) fn make_room_of_older(&self, age: Duration) -> bool {
+    /// Evicts the next candidate only if it is at least `age` old and has no login being verified. Returns
+    /// whether it did.
+    pub(super) fn evict_one_older_than(&self, age: Duration) -> bool {
         let mut state = self.state.lock();
         let group = &mut state.waiting;
-        let is_older = |key: &Key| group.get(*key).is_some_and(|entry| entry.came.elapsed() >= age);
-        let displaced = group.choose(false).filter(is_older).and_then(|key| group.remove(key));
+        let is_older = |key: &Key| group.get(*key).is_some_and(|entry| entry.created.elapsed() >= age);
+        let evicted = group.choose(false).filter(is_older).and_then(|key| group.remove(key));
         drop(state);
-        displaced.map(|entry| (entry.displace)()).is_some()
+        evicted.map(|entry| (entry.evict)()).is_some()
     }
 
-    fn displace_beyond(&self, most: usize) -> bool {
+    fn evict_if_above(&self, max: usize) -> bool {
         let mut state = self.state.lock();
-        let State { waiting, checked, .. } = &mut *state;
-        if waiting.weight + checked.weight <= most {
+        let State { waiting, verifying, .. } = &mut *state;
+        if waiting.weight + verifying.weight <= max {
             return false;
         }
-        let is_clogged = checked.weight > 3 * waiting.weight;
-        let group = if is_clogged { checked } else { waiting };
-        let displaced = group.choose(is_clogged).and_then(|key| group.remove(key));
+        let is_clogged = verifying.weight > 3 * waiting.weight;
+        let group = if is_clogged { verifying } else { waiting };
+        let evicted = group.choose(is_clogged).and_then(|key| group.remove(key));
         drop(state);
-        displaced.map(|entry| (entry.displace)()).is_some()
+        evicted.map(|entry| (entry.evict)()).is_some()
     }
 }
 
-impl fmt::Debug for Crowd {
+impl fmt::Debug for PreAuthPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Crowd").field("most", &self.most).finish_non_exhaustive()
+        f.debug_struct("PreAuthPool").field("capacity", &self.capacity).finish_non_exhaustive()
     }
 }
 
 impl State {
     fn insert(&mut self, key: Key, entry: Entry) {
-        let group = if entry.checks > 0 { &mut self.checked } else { &mut self.waiting };
+        let group = if entry.checks > 0 { &mut self.verifying } else { &mut self.waiting };
         let address = group.by_address.entry(key.address).or_default();
         group.weight += entry.weight;
         address.weight += entry.weight;
-        address.by_connection.entry(key.connection).or_default().insert(key.number, entry);
+        address.by_connection.entry(key.connection).or_default().insert(key.seq, entry);
     }
 
     fn remove(&mut self, key: Key) -> Option<Entry> {
-        self.waiting.remove(key).or_else(|| self.checked.remove(key))
+        self.waiting.remove(key).or_else(|| self.verifying.remove(key))
     }
 }
 
 impl Group {
     fn get(&self, key: Key) -> Option<&Entry> {
-        self.by_address.get(&key.address)?.by_connection.get(&key.connection)?.get(&key.number)
+        self.by_address.get(&key.address)?.by_connection.get(&key.connection)?.get(&key.seq)
     }
 
     fn remove(&mut self, key: Key) -> Option<Entry> {
         let address = self.by_address.get_mut(&key.address)?;
         let entries = address.by_connection.get_mut(&key.connection)?;
-        let entry = entries.remove(&key.number)?;
+        let entry = entries.remove(&key.seq)?;
         self.weight -= entry.weight;
         address.weight -= entry.weight;
         if entries.is_empty() {
@@ -168,43 +172,43 @@ impl Group {
         Some(entry)
     }
 
-    /// The oldest or the `newest` entry of the fullest connection of the address that has most.
+    /// Selects the oldest (or `newest`) entry on the busiest connection of the busiest address.
     fn choose(&self, newest: bool) -> Option<Key> {
-        let most = self.by_address.values().map(|of| of.weight).max()?;
-        let are_equal = most <= self.weight / SMALL_PART;
-        let heaviest = self.by_address.iter().filter(|(_, of)| are_equal || of.weight == most);
-        let candidates = heaviest.flat_map(|(&address, of)| {
-            of.by_connection.iter().filter_map(move |(&connection, entries)| {
-                let (&number, _) = if newest { entries.last_key_value() } else { entries.first_key_value() }?;
-                Some((if are_equal { 0 } else { entries.len() }, Key { address, connection, number }))
+        let max = self.by_address.values().map(|usage| usage.weight).max()?;
+        let are_equal = max <= self.weight / SMALL_SHARE_DIVISOR;
+        let heaviest = self.by_address.iter().filter(|(_, usage)| are_equal || usage.weight == max);
+        let candidates = heaviest.flat_map(|(&address, usage)| {
+            usage.by_connection.iter().filter_map(move |(&connection, entries)| {
+                let (&seq, _) = if newest { entries.last_key_value() } else { entries.first_key_value() }?;
+                Some((if are_equal { 0 } else { entries.len() }, Key { address, connection, seq }))
             })
         });
-        let order = |key: &Key| (newest.then_some(key.number), Reverse(key.number));
+        let order = |key: &Key| (newest.then_some(key.seq), Reverse(key.seq));
         candidates.max_by_key(|(entries, key)| (*entries, order(key))).map(|(_, key)| key)
     }
 }
 
-impl Ticket {
-    /// Leaves the crowd before it is dropped.
+impl PreAuthSlot {
+    /// Releases the slot early.
     pub(super) fn leave(&self) {
-        let left = self.of.state.lock().remove(self.key);
-        // Not under the lock: it may own other tickets.
-        drop(left);
+        let removed = self.pool.state.lock().remove(self.key);
+        // Drop the entry outside the lock, because it may own other slots.
+        drop(removed);
     }
 
-    /// Weighs `more`, up to `most` in all.
-    pub(super) fn grow(&self, more: usize, most: usize) {
-        self.change(|entry| entry.weight = entry.weight.saturating_add(more).min(most));
-        while self.of.displace_beyond(self.of.most) {}
+    /// Increases the entry's weight by `more`, up to a total of `max`.
+    pub(super) fn grow(&self, more: usize, max: usize) {
+        self.change(|entry| entry.weight = entry.weight.saturating_add(more).min(max));
+        while self.pool.evict_if_above(self.pool.capacity) {}
     }
 
-    /// Notes that the check of a login `begins`, or has ended.
-    pub(super) fn check(&self, begins: bool) {
-        self.change(|entry| entry.checks = if begins { entry.checks + 1 } else { entry.checks - 1 });
+    /// Records that a login check has started (`true`) or finished (`false`).
+    pub(super) fn set_verifying(&self, is_verifying: bool) {
+        self.change(|entry| entry.checks = if is_verifying { entry.checks + 1 } else { entry.checks - 1 });
     }
 
     fn change(&self, change: impl FnOnce(&mut Entry)) {
-        let mut state = self.of.state.lock();
+        let mut state = self.pool.state.lock();
         if let Some(mut entry) = state.remove(self.key) {
             change(&mut entry);
             state.insert(self.key, entry);
@@ -212,7 +216,7 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for PreAuthSlot {
     fn drop(&mut self) {
         self.leave();
     }
@@ -222,80 +226,82 @@ impl Drop for Ticket {
 mod tests {
     use super::*;
 
-    /// A crowd, and the names of the entries that have made room.
-    struct Watched(Arc<Crowd>, Arc<Mutex<String>>);
+    /// A pool, and the names of the entries that it has evicted.
+    struct TestPool(Arc<PreAuthPool>, Arc<Mutex<String>>);
 
-    impl Watched {
-        fn new(most: usize) -> Self {
-            Self(Crowd::new(most), Arc::default())
+    impl TestPool {
+        fn new(capacity: usize) -> Self {
+            Self(PreAuthPool::new(capacity), Arc::default())
         }
 
-        /// An entry for each of `names`, from 10.0.0.`host`.
-        fn enter(&self, host: u8, connection: u64, names: &str) -> Vec<Ticket> {
-            let from = (Holder::at([10, 0, 0, host].into()), connection);
+        /// Adds one entry per character of `names`, from 10.0.0.`host`.
+        fn enter(&self, host: u8, connection: u64, names: &str) -> Vec<PreAuthSlot> {
+            let from = (FlowKey::from_addr([10, 0, 0, host].into()), connection);
             let each = names.chars().map(|name| (name, Arc::clone(&self.1)));
-            each.map(|(name, gone)| self.0.enter(from, 1, move || gone.lock().push(name))).collect()
+            each.map(|(name, evicted)| self.0.enter(from, 1, move || evicted.lock().push(name))).collect()
         }
 
-        fn gone(&self) -> String {
+        fn evicted(&self) -> String {
             self.1.lock().clone()
         }
     }
 
     #[test]
-    fn the_oldest_of_the_address_that_has_most_makes_room() {
-        let crowd = Watched::new(4);
-        let _few = crowd.enter(1, 0, "a");
-        drop(crowd.enter(2, 0, "xyz"));
-        let _many = crowd.enter(2, 0, "bcdef");
-        assert_eq!(crowd.gone(), "bc");
-        let _others = [crowd.enter(3, 0, "g"), crowd.enter(4, 0, "h"), crowd.enter(5, 0, "i")];
-        assert_eq!(crowd.gone(), "bcdea", "of addresses that have as many, the oldest goes");
-        assert!(!crowd.0.make_room_of_older(Duration::MAX) && crowd.0.make_room_of_older(Duration::ZERO));
-        while crowd.0.make_room() {}
-        assert_eq!(crowd.gone(), "bcdeafghi");
-        assert!(crowd.0.state.lock().waiting.by_address.is_empty());
+    fn evicts_oldest_entry_of_busiest_address() {
+        let pool = TestPool::new(4);
+        let _few = pool.enter(1, 0, "a");
+        drop(pool.enter(2, 0, "xyz"));
+        let _many = pool.enter(2, 0, "bcdef");
+        assert_eq!(pool.evicted(), "bc");
+        let _others = [pool.enter(3, 0, "g"), pool.enter(4, 0, "h"), pool.enter(5, 0, "i")];
+        assert_eq!(pool.evicted(), "bcdea", "ties between addresses go to the oldest entry");
+        assert!(!pool.0.evict_one_older_than(Duration::MAX) && pool.0.evict_one_older_than(Duration::ZERO));
+        while pool.0.evict_one() {}
+        assert_eq!(pool.evicted(), "bcdeafghi");
+        assert!(pool.0.state.lock().waiting.by_address.is_empty());
     }
 
     #[test]
-    fn behind_one_address_the_fullest_connection_makes_room() {
-        let crowd = Watched::new(4);
-        let _all = [crowd.enter(1, 1, "a"), crowd.enter(1, 2, "bcdefg")];
-        assert_eq!(crowd.gone(), "bcd");
+    fn evicts_from_busiest_connection_of_an_address() {
+        let pool = TestPool::new(4);
+        let _all = [pool.enter(1, 1, "a"), pool.enter(1, 2, "bcdefg")];
+        assert_eq!(pool.evicted(), "bcd");
     }
 
     #[test]
-    fn logins_that_are_being_checked_make_room_only_when_they_hold_nearly_all() {
-        let crowd = Watched::new(8);
-        let check = |tickets: &[Ticket], begins| tickets.iter().for_each(|ticket| ticket.check(begins));
-        let logins = [crowd.enter(1, 0, "a"), crowd.enter(2, 0, "bcdef")];
+    fn logins_in_progress_are_evicted_only_when_dominating_pool() {
+        let pool = TestPool::new(8);
+        let check = |slots: &[PreAuthSlot], is_verifying| {
+            slots.iter().for_each(|slot| slot.set_verifying(is_verifying))
+        };
+        let logins = [pool.enter(1, 0, "a"), pool.enter(2, 0, "bcdef")];
         check(&logins[0], true);
         check(&logins[1], true);
-        let flood = crowd.enter(2, 0, "ghijk");
-        assert_eq!(crowd.gone(), "ghi");
+        let flood = pool.enter(2, 0, "ghijk");
+        assert_eq!(pool.evicted(), "ghi");
         check(&flood, true);
-        let _member = crowd.enter(3, 0, "l");
-        assert_eq!(crowd.gone(), "ghik");
-        // Wrong passwords have their age again.
+        let _member = pool.enter(3, 0, "l");
+        assert_eq!(pool.evicted(), "ghik");
+        // After a failed login, the entries are evicted by their original age.
         check(&logins[1], false);
-        let _next = crowd.enter(3, 0, "m");
-        assert_eq!(crowd.gone(), "ghikb");
+        let _next = pool.enter(3, 0, "m");
+        assert_eq!(pool.evicted(), "ghikb");
     }
 
     #[test]
-    fn an_entry_that_grows_displaces_others_and_never_fills_the_pool_alone() {
-        let crowd = Watched::new(8);
-        let entries = crowd.enter(1, 0, "abcdefgh");
+    fn growing_entry_evicts_others_but_is_capped() {
+        let pool = TestPool::new(8);
+        let entries = pool.enter(1, 0, "abcdefgh");
         entries[7].grow(usize::MAX, 2);
-        assert_eq!(crowd.gone(), "a");
+        assert_eq!(pool.evicted(), "a");
     }
 
     #[test]
-    fn a_flood_from_many_addresses_does_not_make_a_host_with_a_few_the_fullest() {
-        let crowd = Watched::new(64);
+    fn distributed_flood_does_not_single_out_small_host() {
+        let pool = TestPool::new(64);
         let flood =
-            |hosts: std::ops::Range<u8>| hosts.map(|host| crowd.enter(host, 0, "x")).collect::<Vec<_>>();
-        let _all = (flood(10..74), crowd.enter(1, 0, "abc"), flood(80..90));
-        assert_eq!(crowd.gone(), "x".repeat(13));
+            |hosts: std::ops::Range<u8>| hosts.map(|host| pool.enter(host, 0, "x")).collect::<Vec<_>>();
+        let _all = (flood(10..74), pool.enter(1, 0, "abc"), flood(80..90));
+        assert_eq!(pool.evicted(), "x".repeat(13));
     }
 }

@@ -1,73 +1,78 @@
-//! Limits of rate: who may call how often, as the configuration says.
+//! Configured per-caller rate limits.
 //!
-//! Each limit is a bucket of tokens that fills evenly and holds as many as come in a second. It is kept as
-//! one number, the time up to which its tokens are spent, so that it needs no lock.
+//! Each limit is a token bucket that refills continuously and holds one second's worth of tokens. It is
+//! stored as a single timestamp, up to which its tokens are spent, so it needs no lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::controller::Asker;
-use crate::auth::Author;
-use crate::config::{CallKind, EACH, RateLimit};
+use super::controller::Requester;
+use crate::auth::Principal;
+use crate::config::{EACH_USER, RateLimit, RequestClass};
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// Buckets of a limit that each caller has for itself. Two callers in so many share one.
+/// Number of buckets for a per-caller limit. Callers that hash to the same bucket share it.
 const BUCKETS: usize = 16_384;
 
-/// All limits of rate.
-pub(crate) struct Rates {
+/// Enforces all configured rate limits.
+pub(crate) struct RateLimiter {
     since: Instant,
     limits: Vec<Limit>,
 }
 
 struct Limit {
-    of: RateLimit,
+    config: RateLimit,
     buckets: Box<[AtomicU64]>,
 }
 
-/// A call that comes too early.
+/// A request exceeded a rate limit.
 #[derive(Debug)]
-pub(crate) struct TooFast<'a> {
-    /// The limit that it would exceed.
+pub(crate) struct RateLimited<'a> {
+    /// The limit that was exceeded.
     pub(crate) limit: &'a RateLimit,
-    /// When the next call may come.
+    /// Time until the next request is allowed.
     pub(crate) wait: Duration,
 }
 
-impl Rates {
-    /// The limits, of which nobody has used anything.
+impl RateLimiter {
+    /// Creates a limiter with all buckets full.
     pub(crate) fn new(limits: &[RateLimit], now: Instant) -> Self {
-        let limit = |of: &RateLimit| {
-            let count = if of.user == EACH { BUCKETS } else { 1 };
-            Limit { of: of.clone(), buckets: (0..count).map(|_| AtomicU64::new(0)).collect() }
+        let limit = |config: &RateLimit| {
+            let count = if config.user == EACH_USER { BUCKETS } else { 1 };
+            Limit { config: config.clone(), buckets: (0..count).map(|_| AtomicU64::new(0)).collect() }
         };
         Self { since: now, limits: limits.iter().map(limit).collect() }
     }
 
-    /// Whether there is any limit.
-    pub(crate) fn are_limited(&self) -> bool {
+    /// Returns whether any limit is configured.
+    pub(crate) fn is_enabled(&self) -> bool {
         !self.limits.is_empty()
     }
 
-    /// Counts a call.
+    /// Takes a token from every bucket that applies to the request.
     ///
     /// # Errors
-    /// When a limit does not let it through now.
-    pub(crate) fn take(&self, calls: CallKind, asker: Asker<'_>, now: Instant) -> Result<(), TooFast<'_>> {
+    /// [`RateLimited`] if one of the buckets is empty.
+    pub(crate) fn try_acquire(
+        &self,
+        class: RequestClass,
+        requester: Requester<'_>,
+        now: Instant,
+    ) -> Result<(), RateLimited<'_>> {
         let now_ns = now.duration_since(self.since).as_nanos() as u64;
         for limit in &self.limits {
-            let Some(bucket) = limit.bucket(calls, asker) else { continue };
-            let each_ns = SECOND_NS / u64::from(limit.of.per_second.max(1));
+            let Some(bucket) = limit.bucket(class, requester) else { continue };
+            let interval_ns = SECOND_NS / u64::from(limit.config.per_second.max(1));
             let mut wait_ns = 0;
             let taken = bucket.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |spent| {
-                let spent = spent.max(now_ns) + each_ns;
+                let spent = spent.max(now_ns) + interval_ns;
                 wait_ns = spent.saturating_sub(now_ns + SECOND_NS);
                 (wait_ns == 0).then_some(spent)
             });
             if taken.is_err() {
-                return Err(TooFast { limit: &limit.of, wait: Duration::from_nanos(wait_ns) });
+                return Err(RateLimited { limit: &limit.config, wait: Duration::from_nanos(wait_ns) });
             }
         }
         Ok(())
@@ -75,17 +80,17 @@ impl Rates {
 }
 
 impl Limit {
-    /// The bucket that a call takes its token from, if it counts.
-    fn bucket(&self, calls: CallKind, asker: Asker<'_>) -> Option<&AtomicU64> {
-        if self.of.class.is_some_and(|counted| counted != calls) {
+    /// Returns the bucket that applies to the request, if any.
+    fn bucket(&self, class: RequestClass, requester: Requester<'_>) -> Option<&AtomicU64> {
+        if self.config.class.is_some_and(|counted| counted != class) {
             return None;
         }
-        match asker.author {
-            Author::User { name, at: _ } if self.of.user == *name => self.buckets.first(),
-            Author::User { .. } | Author::Anonymous if self.of.user == EACH => {
-                asker.holder.cell(&self.buckets)
+        match requester.principal {
+            Principal::User { name, at: _ } if self.config.user == *name => self.buckets.first(),
+            Principal::User { .. } | Principal::Anonymous if self.config.user == EACH_USER => {
+                requester.flow_key.bucket(&self.buckets)
             }
-            Author::User { .. } | Author::Anonymous | Author::Operator => None,
+            Principal::User { .. } | Principal::Anonymous | Principal::Operator => None,
         }
     }
 }
@@ -93,54 +98,60 @@ impl Limit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory_budget::Holder;
+    use crate::memory_budget::FlowKey;
 
     fn limit(text: &str) -> RateLimit {
         text.parse().unwrap()
     }
 
-    fn user(name: &str) -> Author {
-        Author::User { name: name.to_owned(), at: 1 }
+    fn user(name: &str) -> Principal {
+        Principal::User { name: name.to_owned(), at: 1 }
     }
 
-    fn asker(author: &Author, last: u8) -> Asker<'_> {
+    fn requester(principal: &Principal, last: u8) -> Requester<'_> {
         let from = [10, 0, 0, last].into();
-        Asker { author, from: Some(from), holder: Holder::at(from) }
+        Requester { principal, from: Some(from), flow_key: FlowKey::from_addr(from) }
     }
 
     #[test]
-    fn a_user_has_as_many_calls_as_its_limit_says_and_others_have_theirs() {
-        let begun = Instant::now();
+    fn user_limit_applies_only_to_that_user() {
+        let start = Instant::now();
         let limits = ["user=ci,class=writes,per_second=100", "user=ci,per_second=150"].map(limit);
-        let rates = Rates::new(&limits, begun);
+        let limiter = RateLimiter::new(&limits, start);
         let (ci, other) = (user("ci"), user("other"));
-        let take = |calls, millis| rates.take(calls, asker(&ci, 1), begun + Duration::from_millis(millis));
+        let acquire = |class, millis| {
+            limiter.try_acquire(class, requester(&ci, 1), start + Duration::from_millis(millis))
+        };
         for _ in 0..100 {
-            take(CallKind::Writes, 0).unwrap();
+            acquire(RequestClass::Writes, 0).unwrap();
         }
-        let refused = take(CallKind::Writes, 0).unwrap_err();
-        assert_eq!((refused.limit, refused.wait), (&limits[0], Duration::from_millis(10)));
-        take(CallKind::Writes, 10).unwrap();
-        assert!(take(CallKind::Writes, 10).is_err());
-        // All calls together have another limit.
-        let reads = (0..100).take_while(|_| take(CallKind::Reads, 10).is_ok()).count();
+        let rejected = acquire(RequestClass::Writes, 0).unwrap_err();
+        assert_eq!((rejected.limit, rejected.wait), (&limits[0], Duration::from_millis(10)));
+        acquire(RequestClass::Writes, 10).unwrap();
+        assert!(acquire(RequestClass::Writes, 10).is_err());
+        // A second limit covers all classes together.
+        let reads = (0..100).take_while(|_| acquire(RequestClass::Reads, 10).is_ok()).count();
         assert_eq!(reads, 50);
         for _ in 0..1_000 {
-            rates.take(CallKind::Writes, asker(&other, 1), begun).unwrap();
+            limiter.try_acquire(RequestClass::Writes, requester(&other, 1), start).unwrap();
         }
-        // A long pause makes up for a second, and no more.
-        let writes = (0..1_000).take_while(|_| take(CallKind::Writes, 3_600_000).is_ok()).count();
+        // A long idle period accumulates only one second's worth of tokens.
+        let writes = (0..1_000).take_while(|_| acquire(RequestClass::Writes, 3_600_000).is_ok()).count();
         assert_eq!(writes, 100);
     }
 
     #[test]
-    fn each_caller_has_a_limit_for_itself_and_operators_have_none() {
-        let begun = Instant::now();
-        let rates = Rates::new(&[limit("user=*,per_second=1")], begun);
+    fn wildcard_limit_is_per_caller_and_exempts_operators() {
+        let start = Instant::now();
+        let limiter = RateLimiter::new(&[limit("user=*,per_second=1")], start);
         for last in [1, 2] {
-            rates.take(CallKind::Reads, asker(&Author::Anonymous, last), begun).unwrap();
-            assert!(rates.take(CallKind::Ranges, asker(&Author::Anonymous, last), begun).is_err());
-            rates.take(CallKind::Ranges, asker(&Author::Operator, last), begun).unwrap();
+            limiter.try_acquire(RequestClass::Reads, requester(&Principal::Anonymous, last), start).unwrap();
+            assert!(
+                limiter
+                    .try_acquire(RequestClass::Ranges, requester(&Principal::Anonymous, last), start)
+                    .is_err()
+            );
+            limiter.try_acquire(RequestClass::Ranges, requester(&Principal::Operator, last), start).unwrap();
         }
     }
 }

@@ -1,102 +1,110 @@
-//! The count of calls by their outcome, and of the time that they took.
+//! Request metrics: counts by outcome, and latency.
 //!
-//! A front has a [`Tally`] for each of its routes or methods. A call then costs a few atomic additions.
+//! An API server keeps one [`RequestMetrics`] per route or method, so a request costs only a few atomic
+//! additions.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::metrics::{Buckets, Counter, Figures, Histogram, Labels};
+use crate::metrics::{Buckets, Counter, Histogram, Labels, MetricSet};
 
-/// The calls of one route or method.
+/// The metrics of one route or method.
 #[derive(Debug)]
-pub struct Tally {
-    /// The calls that have begun.
-    pub begun: Counter,
-    /// Those that have ended, by the name of their outcome.
-    ended: Box<[(&'static str, Counter)]>,
-    times: Histogram,
+pub struct RequestMetrics {
+    /// Requests started.
+    pub started: Counter,
+    /// Requests completed, by outcome.
+    completed: Box<[(&'static str, Counter)]>,
+    latency: Histogram,
 }
 
-/// A call on its way, which is counted when this is dropped: once, also if its client has gone.
+/// Times a request and records it on drop, exactly once, even if the client has disconnected.
 #[derive(Debug)]
-pub struct Passage {
-    tally: Arc<Tally>,
-    begun: Instant,
-    took: Option<Duration>,
-    /// The outcome so far.
+pub struct RequestTimer {
+    metrics: Arc<RequestMetrics>,
+    started_at: Instant,
+    elapsed: Option<Duration>,
+    /// The outcome to record.
     pub outcome: &'static str,
 }
 
-/// The name and the help of a figure.
-pub type Named = (&'static str, &'static str);
+/// The name and help text of a metric.
+pub type MetricName = (&'static str, &'static str);
 
-impl Tally {
-    /// No calls yet, which will end with one of `outcomes`, the most frequent one first.
+impl RequestMetrics {
+    /// Creates metrics for the given `outcomes`. List the most frequent first.
     pub fn new(outcomes: &[&'static str]) -> Arc<Self> {
-        let ended = outcomes.iter().map(|outcome| (*outcome, Counter::default())).collect();
-        Arc::new(Self { begun: Counter::default(), ended, times: Histogram::default() })
+        let completed = outcomes.iter().map(|outcome| (*outcome, Counter::default())).collect();
+        Arc::new(Self { started: Counter::default(), completed, latency: Histogram::default() })
     }
 
-    /// A call begins. `gone` is its outcome if its client goes away before there is another one.
-    pub fn begin(self: &Arc<Self>, gone: &'static str) -> Passage {
-        self.begun.increment();
-        Passage { tally: Arc::clone(self), begun: Instant::now(), took: None, outcome: gone }
+    /// Starts timing a request. `cancelled` is the outcome recorded if the client disconnects before another
+    /// is set.
+    pub fn begin(self: &Arc<Self>, cancelled: &'static str) -> RequestTimer {
+        self.started.increment();
+        RequestTimer {
+            metrics: Arc::clone(self),
+            started_at: Instant::now(),
+            elapsed: None,
+            outcome: cancelled,
+        }
     }
 
-    /// How long the calls took that have ended.
-    pub fn times(&self) -> Buckets {
-        self.times.read()
+    /// Returns the latency histogram of completed requests.
+    pub fn latency(&self) -> Buckets {
+        self.latency.read()
     }
 
-    /// Each outcome, and how often calls have had it.
-    pub fn ended(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.ended.iter().map(|(outcome, count)| (*outcome, count.get()))
+    /// Returns the number of completed requests for each outcome.
+    pub fn completed(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        self.completed.iter().map(|(outcome, count)| (*outcome, count.get()))
     }
 }
 
-impl Passage {
-    /// Stops the clock: the answer is made, and leaves at its client's pace.
-    pub fn answered(&mut self) {
-        self.took = Some(self.begun.elapsed());
+impl RequestTimer {
+    /// Stops the timer once the response is ready, since sending it depends on the client's speed.
+    pub fn stop(&mut self) {
+        self.elapsed = Some(self.started_at.elapsed());
     }
 
-    /// Ends the call with `outcome`.
-    pub fn end(mut self, outcome: &'static str) {
+    /// Completes the request with `outcome`.
+    pub fn finish(mut self, outcome: &'static str) {
         self.outcome = outcome;
     }
 }
 
-impl Drop for Passage {
+impl Drop for RequestTimer {
     fn drop(&mut self) {
-        if let Some((_, count)) = self.tally.ended.iter().find(|(outcome, _)| *outcome == self.outcome) {
+        if let Some((_, count)) = self.metrics.completed.iter().find(|(outcome, _)| *outcome == self.outcome)
+        {
             count.increment();
         }
-        self.tally.times.observe(self.took.unwrap_or_else(|| self.begun.elapsed()));
+        self.metrics.latency.observe(self.elapsed.unwrap_or_else(|| self.started_at.elapsed()));
     }
 }
 
-/// The names under which tallies are shown.
+/// The names under which request metrics are exported.
 #[derive(Debug)]
-pub struct TallyNames {
-    /// The figure of the calls that have ended.
-    pub counts: Named,
-    /// Its label for the outcome.
+pub struct RequestMetricNames {
+    /// The counter of completed requests.
+    pub counts: MetricName,
+    /// That counter's label for the outcome.
     pub outcome: &'static str,
-    /// The figure of their times.
-    pub times: Named,
+    /// The latency histogram.
+    pub latency: MetricName,
 }
 
-impl TallyNames {
-    /// Adds `tallies`, each with the labels that tell it from the others.
-    pub fn figures(&self, tallies: &[(Labels, &Tally)], out: &mut Figures) {
-        let counts = tallies.iter().flat_map(|(labels, tally)| {
-            let shown = tally.ended().filter(|(_, count)| *count > 0);
-            shown.map(|(outcome, count)| {
+impl RequestMetricNames {
+    /// Adds `series` to `out`, each with its identifying labels.
+    pub fn collect_metrics(&self, series: &[(Labels, &RequestMetrics)], out: &mut MetricSet) {
+        let counts = series.iter().flat_map(|(labels, metrics)| {
+            let nonzero = metrics.completed().filter(|(_, count)| *count > 0);
+            nonzero.map(|(outcome, count)| {
                 ([&labels[..], &[(self.outcome, outcome.to_owned())]].concat(), count)
             })
         });
         out.counters(self.counts.0, self.counts.1, counts);
-        let times = tallies.iter().map(|(labels, tally)| (labels.clone(), tally.times.read()));
-        out.times_by(self.times.0, self.times.1, times.filter(|(_, times)| times.count() > 0));
+        let latency = series.iter().map(|(labels, metrics)| (labels.clone(), metrics.latency.read()));
+        out.histograms(self.latency.0, self.latency.1, latency.filter(|(_, latency)| latency.count() > 0));
     }
 }

@@ -1,9 +1,10 @@
-//! Clients' requests on their way, where users have limits, an access log is kept or the log is at `debug`.
+//! Tracks client requests in flight, for per-user limits, the access log and `debug` logging.
 //!
-//! A front begins a [`Visit`] with each request and ends it with the outcome. Between the two the
-//! service tells who asks and for which keys. So one place knows all of a request, also of one that
-//! was refused before anybody looked at it. Without any of the three there are no
-//! visits, and requests cost what they did. Peers' messages are none. `slow.rs` needs no visits.
+//! The API server creates a [`TrackedRequest`] for each request and finishes it with the outcome. In between,
+//! the service layer records the principal and the keys. Everything about a request is thus known in one
+//! place, even if it was rejected before reaching the service. If none of the three features is enabled,
+//! nothing is tracked and there is no overhead. Peer RPCs are never tracked, and `slow_log.rs` works without
+//! tracking.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -13,48 +14,48 @@ use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 
-use super::access_log::{AccessLog, Line, cut};
-use super::overload::Refusals;
-pub(crate) use super::slow_log::{SlowRequests, Timed};
-use super::user_limits::{Shares, UserPermit};
-use crate::auth::{Author, Request};
+use super::access_log::{AccessLog, LogEntry, truncate};
+use super::overload::OverloadReporter;
+pub(crate) use super::slow_log::{SlowRequestTimer, SlowRequests};
+use super::user_limits::{UserLimits, UserPermit};
+use crate::auth::{Principal, Request};
 use crate::error::{Error, StorageError};
-use crate::memory_budget::InflightBytes;
-use crate::metrics::Figures;
+use crate::memory_budget::MemoryBudget;
+use crate::metrics::MetricSet;
 
-/// The outcome of a request whose client went away before there was one.
+/// The outcome of a request whose client disconnected before it completed.
 const CANCELED: &str = "canceled";
 
-/// Users' limits and the access log.
+/// Settings for per-user limits and the access log.
 #[derive(Debug, Clone, Default)]
-pub struct VisitOptions<'a> {
-    /// The requests that a user may have in flight; zero is no bound.
+pub struct TrackerOptions<'a> {
+    /// Maximum requests in flight per user, or zero for no limit.
     pub max_user_requests: usize,
-    /// The bytes that they may hold; zero is no bound.
+    /// Maximum bytes in flight per user, or zero for no limit.
     pub max_user_bytes: usize,
-    /// The file of the access log, if one is kept; `-` is standard error.
+    /// Path of the access log, if enabled. `-` means standard error.
     pub log: Option<&'a Path>,
 }
 
-/// Begins visits; clones share limits and log.
+/// Creates tracked requests. Clones share the limits and the log.
 #[derive(Debug, Clone)]
-pub struct Visits(Arc<Inner>);
+pub struct RequestTracker(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    shares: Option<Shares>,
+    user_limits: Option<UserLimits>,
     log: Option<AccessLog>,
-    /// Whether the node's own log tells of each request.
-    is_debugged: bool,
+    /// Whether each request is logged at `debug` level.
+    debug_enabled: bool,
 }
 
 impl Inner {
-    /// Whether requests get a line anywhere.
-    fn has_lines(&self) -> bool {
-        self.log.is_some() || self.is_debugged
+    /// Returns whether requests are logged anywhere.
+    fn is_logging(&self) -> bool {
+        self.log.is_some() || self.debug_enabled
     }
 
-    fn write(&self, line: &Line, outcome: &str, took: Duration) {
+    fn write(&self, line: &LogEntry, outcome: &str, took: Duration) {
         if let Some(log) = &self.log {
             log.write(line, outcome, took);
         }
@@ -71,223 +72,242 @@ impl Inner {
     }
 }
 
-impl Visits {
-    /// `None` if nothing is to be kept of requests. `inflight` counts the bytes of all users together.
+impl RequestTracker {
+    /// Creates a tracker, or returns `None` if nothing needs tracking. `budget` is the memory budget shared
+    /// by all users.
     ///
     /// # Errors
-    /// When the log can't be opened.
+    /// [`StorageError`] if the access log cannot be opened.
     pub fn open(
-        options: &VisitOptions<'_>,
-        inflight: &Arc<InflightBytes>,
-        refusals: &Refusals,
+        options: &TrackerOptions<'_>,
+        budget: &Arc<MemoryBudget>,
+        overload: &OverloadReporter,
     ) -> Result<Option<Self>, StorageError> {
-        let shares =
-            Shares::new(options.max_user_requests, options.max_user_bytes, inflight, refusals.clone());
+        let user_limits =
+            UserLimits::new(options.max_user_requests, options.max_user_bytes, budget, overload.clone());
         let log = options.log.map(AccessLog::open).transpose()?;
-        let inner = Inner { shares, log, is_debugged: tracing::enabled!(tracing::Level::DEBUG) };
-        Ok((inner.shares.is_some() || inner.has_lines()).then(|| Self(Arc::new(inner))))
+        let inner = Inner { user_limits, log, debug_enabled: tracing::enabled!(tracing::Level::DEBUG) };
+        Ok((inner.user_limits.is_some() || inner.is_logging()).then(|| Self(Arc::new(inner))))
     }
 
-    /// A request begins; `call` is its name, which is a method and a path over HTTP.
+    /// Starts tracking a request. `name` returns its RPC name, or its HTTP method and path.
     pub fn begin(
         &self,
-        front: Front,
-        call: impl FnOnce() -> Cow<'static, str>,
+        source: RequestSource,
+        name: impl FnOnce() -> Cow<'static, str>,
         from: Option<SocketAddr>,
-    ) -> Arc<Visit> {
-        let of = Arc::clone(&self.0);
-        // No clock but the wall's tells others when something happened; nothing is decided by it.
-        #[expect(clippy::disallowed_methods, reason = "the line of a log tells when something happened")]
-        let time = of.log.as_ref().map(|_| SystemTime::now());
-        let call = if of.has_lines() { call() } else { Cow::default() };
-        let call = if cut(&call).len() < call.len() { Cow::Owned(cut(&call).to_owned()) } else { call };
-        let line = Line { time, from, front: front.name, call, ..Line::default() };
+    ) -> Arc<TrackedRequest> {
+        let tracker = Arc::clone(&self.0);
+        // Log timestamps need the wall clock. No decision depends on it.
+        #[expect(clippy::disallowed_methods, reason = "log timestamps need the wall clock")]
+        let time = tracker.log.as_ref().map(|_| SystemTime::now());
+        let name = if tracker.is_logging() { name() } else { Cow::default() };
+        let name =
+            if truncate(&name).len() < name.len() { Cow::Owned(truncate(&name).to_owned()) } else { name };
+        let line = LogEntry { time, from, front: source.name, call: name, ..LogEntry::default() };
         let state = State {
             line,
-            place: None,
+            permit: None,
             uploaded: 0,
-            takes_place: !front.streams,
-            goes_on: false,
-            is_over: false,
+            needs_permit: !source.is_streaming,
+            stream_pending: false,
+            is_finished: false,
         };
         let state = Mutex::new(state);
-        Arc::new(Visit { of, begun: Instant::now(), streams: front.streams, state })
+        Arc::new(TrackedRequest {
+            tracker,
+            started: Instant::now(),
+            is_streaming: source.is_streaming,
+            state,
+        })
     }
 
-    /// Waits until all lines so far are written, but not for long.
+    /// Waits briefly for all pending access log lines to be written.
     pub fn flush(&self) {
         if let Some(log) = &self.0.log {
             log.flush();
         }
     }
 
-    /// Adds the lines that were lost.
-    pub fn figures(&self, out: &mut Figures) {
+    /// Adds the count of dropped access log lines to `out`.
+    pub fn collect_metrics(&self, out: &mut MetricSet) {
         if let Some(log) = &self.0.log {
-            out.counter("access_log_lost_lines", "Lines of the access log that found no room", log.lost());
+            out.counter(
+                "access_log_lost_lines",
+                "Access log lines dropped because the buffer was full or a write failed",
+                log.lost(),
+            );
         }
     }
 }
 
-/// The way by which a request came.
+/// How a request arrived.
 #[derive(Debug, Clone, Copy)]
-pub struct Front {
-    /// The name in the log.
+pub struct RequestSource {
+    /// The protocol name shown in the log.
     pub name: &'static str,
-    /// Whether it asks for things until it ends, and is not in flight meanwhile.
-    pub streams: bool,
+    /// Whether the request is a long-lived stream, which does not count as in flight.
+    pub is_streaming: bool,
 }
 
-/// One request on its way.
+/// A request in progress.
 #[derive(Debug)]
-pub struct Visit {
-    of: Arc<Inner>,
-    begun: Instant,
-    streams: bool,
+pub struct TrackedRequest {
+    tracker: Arc<Inner>,
+    started: Instant,
+    is_streaming: bool,
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    line: Line,
-    /// The user's place, until the answer is made.
-    place: Option<UserPermit>,
-    /// The bytes that the place holds for a body on its way.
+    line: LogEntry,
+    /// The per-user permit, held until the response is ready.
+    permit: Option<UserPermit>,
+    /// Bytes that the permit holds for a body still being uploaded.
     uploaded: usize,
-    /// Whether it takes a place: neither a stream does nor what waits for others.
-    takes_place: bool,
-    /// Whether its answer is a stream that has yet to begin.
-    goes_on: bool,
-    is_over: bool,
+    /// Whether the request needs a permit. Streams and blocked requests do not.
+    needs_permit: bool,
+    /// Whether the response is a stream that has not started yet.
+    stream_pending: bool,
+    is_finished: bool,
 }
 
-impl Visit {
-    /// Takes note of somebody who was found to be allowed to ask for this, or not.
+impl TrackedRequest {
+    /// Records the principal and keys of `request`, whether or not it was authorized, and applies the
+    /// per-user limits.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] when the user has too much in flight.
-    pub fn note(&self, author: Option<&Author>, request: Request<'_>) -> Result<(), Error> {
+    /// [`Error::Overloaded`] if the user exceeds its in-flight limits.
+    pub fn record(&self, principal: Option<&Principal>, request: Request<'_>) -> Result<(), Error> {
         let mut state = self.state.lock();
-        if self.of.has_lines() {
-            state.line.touch(author, request);
+        if self.tracker.is_logging() {
+            state.line.record_request(principal, request);
         }
-        if self.of.shares.is_none() {
+        if self.tracker.user_limits.is_none() {
             return Ok(());
         }
-        // The request itself counts now, instead of the form in which it came.
+        // From now on, count the decoded request instead of its wire encoding.
         if std::mem::take(&mut state.uploaded) > 0
-            && let Some(place) = &mut state.place
+            && let Some(permit) = &mut state.permit
         {
-            place.release();
+            permit.release();
         }
-        self.hold(&mut state, author, request.bytes())
+        self.reserve(&mut state, principal, request.bytes())
     }
 
-    /// Takes note of `bytes` more of a body that `author` sends, so that an upload counts while it stalls.
+    /// Charges `principal` for `bytes` more of a request body, so that even a stalled upload counts.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] when the user has too much in flight.
-    pub fn note_upload(&self, author: &Author, bytes: usize) -> Result<(), Error> {
+    /// [`Error::Overloaded`] if the user exceeds its in-flight limits.
+    pub fn record_upload(&self, principal: &Principal, bytes: usize) -> Result<(), Error> {
         let mut state = self.state.lock();
-        if self.of.has_lines() {
-            state.line.name(Some(author));
+        if self.tracker.is_logging() {
+            state.line.record_principal(Some(principal));
         }
-        let Some(shares) = &self.of.shares else { return Ok(()) };
-        // In JSON, a request that fits may take more on its way.
-        state.uploaded = state.uploaded.saturating_add(bytes).min(shares.max_bytes);
+        let Some(user_limits) = &self.tracker.user_limits else { return Ok(()) };
+        // A request that fits may be larger than the limit while encoded as JSON.
+        state.uploaded = state.uploaded.saturating_add(bytes).min(user_limits.max_bytes);
         let uploaded = state.uploaded;
-        self.hold(&mut state, Some(author), uploaded)
+        self.reserve(&mut state, Some(principal), uploaded)
     }
 
-    /// Has the request hold a place of its user, and `bytes` at least.
-    fn hold(&self, state: &mut State, author: Option<&Author>, bytes: usize) -> Result<(), Error> {
-        if let (Some(shares), Some(Author::User { name, at: _ })) = (&self.of.shares, author)
-            && state.takes_place
-            && !state.is_over
+    /// Ensures that the request holds a per-user permit covering at least `bytes`.
+    fn reserve(&self, state: &mut State, principal: Option<&Principal>, bytes: usize) -> Result<(), Error> {
+        if let (Some(user_limits), Some(Principal::User { name, at: _ })) =
+            (&self.tracker.user_limits, principal)
+            && state.needs_permit
+            && !state.is_finished
         {
-            match &mut state.place {
-                Some(place) => {
-                    if !place.holds(bytes) {
-                        return Err(shares.refuse(name));
+            match &mut state.permit {
+                Some(permit) => {
+                    if !permit.grow_to(bytes) {
+                        return Err(user_limits.reject(name));
                     }
                 }
-                place @ None => *place = Some(shares.enter(name, bytes)?),
+                permit @ None => *permit = Some(user_limits.acquire(name, bytes)?),
             }
         }
         Ok(())
     }
 
-    /// The request waits for what others do, perhaps its own user: it gives its place to them.
-    pub fn wait(&self) {
+    /// Releases the permit while the request blocks on other requests, which may be the same user's.
+    pub fn mark_blocked(&self) {
         let mut state = self.state.lock();
-        state.takes_place = false;
-        state.place = None;
+        state.needs_permit = false;
+        state.permit = None;
     }
 
-    /// Its answer is a stream, which may go on for days. So it has a line when the stream begins, and
-    /// another one at its end.
-    pub fn go_on(&self) {
-        self.wait();
-        self.state.lock().goes_on = true;
+    /// Marks the response as a stream. A stream can last for days, so it is logged both when it starts and
+    /// when it ends.
+    pub fn mark_streaming(&self) {
+        self.mark_blocked();
+        self.state.lock().stream_pending = true;
     }
 
-    /// Takes note of a name that somebody wants to log in by.
-    pub fn note_login(&self, name: &str) {
-        if self.of.has_lines() {
-            self.state.lock().line.login = Some(cut(name).to_owned());
+    /// Records the user name of a login attempt.
+    pub fn record_login(&self, name: &str) {
+        if self.tracker.is_logging() {
+            self.state.lock().line.login = Some(truncate(name).to_owned());
         }
     }
 
-    /// Writes a line at once for what a stream has asked for, which may go on for days. Other requests
-    /// have one when they end.
-    pub fn note_opened(&self, author: Option<&Author>, request: Request<'_>, outcome: &'static str) {
-        if self.streams && self.of.has_lines() {
+    /// Logs a request made on a stream immediately, since the stream can last for days. Other requests are
+    /// logged when they finish.
+    pub fn log_stream_request(
+        &self,
+        principal: Option<&Principal>,
+        request: Request<'_>,
+        outcome: &'static str,
+    ) {
+        if self.is_streaming && self.tracker.is_logging() {
             let mut line = self.state.lock().line.clone();
-            line.touched.clear();
-            line.touch(author, request);
+            line.accesses.clear();
+            line.record_request(principal, request);
             line.is_open = true;
-            self.of.write(&line, outcome, self.begun.elapsed());
+            self.tracker.write(&line, outcome, self.started.elapsed());
         }
     }
 
-    /// The bytes that answers to it count among: those of its user, if these have a bound.
-    pub fn inflight(&self) -> Option<Arc<InflightBytes>> {
-        self.state.lock().place.as_ref().and_then(UserPermit::inflight)
+    /// Returns the user's memory budget for responses, if per-user bytes are limited.
+    pub fn user_budget(&self) -> Option<Arc<MemoryBudget>> {
+        self.state.lock().permit.as_ref().and_then(UserPermit::budget)
     }
 
-    /// Why there is no room for an answer of at least `bytes`, if that is because of its user's bound.
-    pub fn no_room(&self, bytes: usize) -> Option<Error> {
+    /// Returns the error for a response of at least `bytes` that does not fit, if the per-user limit is the
+    /// cause.
+    pub fn user_limit_error(&self, bytes: usize) -> Option<Error> {
         let state = self.state.lock();
-        let place = state.place.as_ref()?;
-        let own = place.inflight()?;
-        if bytes > own.max() {
-            return Some(Error::AnswerTooLarge { limit: own.max() });
+        let permit = state.permit.as_ref()?;
+        let budget = permit.budget()?;
+        if bytes > budget.max() {
+            return Some(Error::ResponseTooLarge { limit: budget.max() });
         }
-        let shares = self.of.shares.as_ref().filter(|_| own.is_fuller_than_whole())?;
-        Some(shares.refuse(place.user()))
+        let user_limits = self.tracker.user_limits.as_ref().filter(|_| budget.is_tighter_than_parent())?;
+        Some(user_limits.reject(permit.user()))
     }
 
-    /// The request has ended, or the stream has begun with which it [goes on](Self::go_on). The first
-    /// outcome counts.
-    pub fn end(&self, outcome: &str) {
-        let (line, place) = {
+    /// Logs the end of the request, or the start of its [response stream](Self::mark_streaming). Only the
+    /// first final outcome is logged.
+    pub fn finish(&self, outcome: &str) {
+        let (line, permit) = {
             let mut state = self.state.lock();
-            if std::mem::take(&mut state.goes_on) {
-                (Line { is_open: true, ..state.line.clone() }, None)
-            } else if std::mem::replace(&mut state.is_over, true) {
+            if std::mem::take(&mut state.stream_pending) {
+                (LogEntry { is_open: true, ..state.line.clone() }, None)
+            } else if std::mem::replace(&mut state.is_finished, true) {
                 return;
             } else {
-                (std::mem::take(&mut state.line), state.place.take())
+                (std::mem::take(&mut state.line), state.permit.take())
             }
         };
-        drop(place);
-        self.of.write(&line, outcome, self.begun.elapsed());
+        drop(permit);
+        self.tracker.write(&line, outcome, self.started.elapsed());
     }
 }
 
-impl Drop for Visit {
+impl Drop for TrackedRequest {
     fn drop(&mut self) {
-        self.end(CANCELED);
+        self.finish(CANCELED);
     }
 }
 

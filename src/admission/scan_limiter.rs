@@ -1,12 +1,12 @@
-//! Places for reads that may scan: few at once, for they hold memory and share a disk.
+//! Concurrency limiter for range scans, which hold memory and compete for the disk.
 //!
-//! How long a scan is shows only as it goes. Each begins in a place for short ones, of which
-//! there are many; one that has looked at many thousand keys goes on in a place for long ones.
-//! If none of these is free, it ends, and begins anew once one is. So whoever lists a few keys,
-//! as a lock does, waits for short scans alone, however many count everything. Callers take turns,
-//! so that somebody who lists everything in a loop holds up nobody else's lists for long.
+//! A scan's length is not known in advance. Every scan starts with one of the many short-scan permits, and
+//! needs a long-scan permit once it has visited several thousand keys. If none is free, the scan aborts and
+//! restarts when one is. A small listing, such as a lock's, therefore waits only for short scans, however
+//! many full scans are running. Permits are granted round-robin by caller, so a client that lists everything
+//! in a loop cannot starve others.
 //!
-//! A scan that nobody waits for any more ends within a few thousand keys.
+//! A cancelled scan stops within a few thousand keys.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,98 +14,98 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio::task::JoinError;
 
-use crate::admission::controller::{Line, Turn};
-use crate::memory_budget::Holder;
-use crate::mvcc::{Meter, ReadError};
+use crate::admission::controller::{FairQueue, FairQueuePermit};
+use crate::memory_budget::FlowKey;
+use crate::mvcc::{ReadError, ScanBudget};
 use crate::tasks::Handle;
 
-/// Scans at once that are short so far.
-const SHORT_AT_ONCE: usize = 16;
-/// Scans at once that are long: no more than leave short ones a part of the processors.
-const LONG_AT_ONCE: usize = 4;
-/// How often a short scan is asked whether it may go on, every few thousand keys, before it is
-/// a long one.
-const QUESTIONS_OF_SHORT: u32 = 3;
+/// Maximum number of concurrent short scans.
+const MAX_SHORT_SCANS: usize = 16;
+/// Maximum number of concurrent long scans. Kept low to leave CPU for short scans.
+const MAX_LONG_SCANS: usize = 4;
+/// Number of checks, one every few thousand keys, after which a scan counts as long.
+const SHORT_SCAN_CHECKS: u32 = 3;
 
-/// All places.
-pub(crate) struct Scans {
-    short: Arc<Line>,
-    long: Arc<Line>,
+/// The permit queues for short and long scans.
+pub(crate) struct ScanLimiter {
+    short: Arc<FairQueue>,
+    long: Arc<FairQueue>,
 }
 
-impl Default for Scans {
+impl Default for ScanLimiter {
     fn default() -> Self {
-        Self { short: Line::new(SHORT_AT_ONCE), long: Line::new(LONG_AT_ONCE) }
+        Self { short: FairQueue::new(MAX_SHORT_SCANS), long: FairQueue::new(MAX_LONG_SCANS) }
     }
 }
 
-impl Scans {
-    /// Runs `read` for `caller` on a thread that may block, twice if it is long and has to wait for that.
+impl ScanLimiter {
+    /// Runs `read` for `caller` on the blocking pool. Runs it a second time if it turns out to be long and
+    /// has to wait for a permit.
     ///
     /// # Errors
-    /// When it panicked.
+    /// [`JoinError`] if `read` panicked.
     ///
     /// # Cancel safety
-    /// When dropped, the read ends soon and gives its place back.
+    /// If the future is dropped, the read stops soon and releases its permit.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         runtime: &Handle,
-        caller: Holder,
-        read: Arc<impl Fn(&Meter<'_>) -> Result<T, ReadError> + Send + Sync + 'static>,
+        caller: FlowKey,
+        read: Arc<impl Fn(&ScanBudget<'_>) -> Result<T, ReadError> + Send + Sync + 'static>,
     ) -> Result<Result<T, ReadError>, JoinError> {
-        let place = ScanPermit::of(self.short.take(caller).await, Some(Arc::clone(&self.long)));
-        let found = run_in(place, runtime, Arc::clone(&read)).await;
-        if !matches!(found, Ok(Err(ReadError::Stopped))) {
-            return found;
+        let permit = ScanPermit::new(self.short.acquire(caller).await, Some(Arc::clone(&self.long)));
+        let result = run_with_permit(permit, runtime, Arc::clone(&read)).await;
+        if !matches!(result, Ok(Err(ReadError::Stopped))) {
+            return result;
         }
-        run_in(ScanPermit::of(self.long.take(caller).await, None), runtime, read).await
+        run_with_permit(ScanPermit::new(self.long.acquire(caller).await, None), runtime, read).await
     }
 }
 
-/// The place in which a scan runs.
+/// The permit held by a running scan.
 struct ScanPermit {
-    held: Turn,
-    /// The places for long ones, if this is none and the scan has to move there later.
-    wanted: Option<Arc<Line>>,
-    questions: u32,
+    held: FairQueuePermit,
+    /// The long-scan queue, while the scan still holds a short-scan permit.
+    upgrade_queue: Option<Arc<FairQueue>>,
+    checks: u32,
 }
 
 impl ScanPermit {
-    fn of(held: Turn, wanted: Option<Arc<Line>>) -> Self {
-        Self { held, wanted, questions: 0 }
+    fn new(held: FairQueuePermit, upgrade_queue: Option<Arc<FairQueue>>) -> Self {
+        Self { held, upgrade_queue, checks: 0 }
     }
 
-    /// Answers whether the scan may go on here, or in a place that it gets now.
-    fn may_go_on(&mut self) -> bool {
-        self.questions = self.questions.saturating_add(1);
-        let Some(long) = self.wanted.as_ref().filter(|_| self.questions > QUESTIONS_OF_SHORT) else {
+    /// Returns whether the scan may continue, upgrading to a long-scan permit if it needs one.
+    fn may_continue(&mut self) -> bool {
+        self.checks = self.checks.saturating_add(1);
+        let Some(long) = self.upgrade_queue.as_ref().filter(|_| self.checks > SHORT_SCAN_CHECKS) else {
             return true;
         };
-        let Some(taken) = long.try_take() else { return false };
-        (self.held, self.wanted) = (taken, None);
+        let Some(taken) = long.try_acquire() else { return false };
+        (self.held, self.upgrade_queue) = (taken, None);
         true
     }
 }
 
-async fn run_in<T: Send + 'static>(
-    place: ScanPermit,
+async fn run_with_permit<T: Send + 'static>(
+    permit: ScanPermit,
     runtime: &Handle,
-    read: Arc<impl Fn(&Meter<'_>) -> Result<T, ReadError> + Send + Sync + 'static>,
+    read: Arc<impl Fn(&ScanBudget<'_>) -> Result<T, ReadError> + Send + Sync + 'static>,
 ) -> Result<Result<T, ReadError>, JoinError> {
-    let abandoned = Arc::new(AtomicBool::new(false));
-    let _abandon = Abandon(Arc::clone(&abandoned));
+    let cancelled = Arc::new(AtomicBool::new(false));
+    let _cancel = CancelOnDrop(Arc::clone(&cancelled));
     let scan = move || {
-        // Kept until the scan has ended, also when nobody waits for it any more.
-        let place = Mutex::new(place);
-        read(&Meter::asking(&|| !abandoned.load(Ordering::Relaxed) && place.lock().may_go_on()))
+        // The permit is held until the scan stops, even if the caller has gone.
+        let permit = Mutex::new(permit);
+        read(&ScanBudget::polled(&|| !cancelled.load(Ordering::Relaxed) && permit.lock().may_continue()))
     };
     runtime.spawn_blocking(scan).await
 }
 
-/// Tells a scan that nobody waits for it any more.
-struct Abandon(Arc<AtomicBool>);
+/// Cancels the scan when dropped.
+struct CancelOnDrop(Arc<AtomicBool>);
 
-impl Drop for Abandon {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -118,46 +118,46 @@ mod tests {
 
     use super::*;
 
-    /// A scan that goes on until it is told to end; says that it is long, and that it ended.
+    /// Returns a scan that runs until it is stopped, and reports when it becomes long and when it stops.
     fn endless(
-        said: &mpsc::SyncSender<&'static str>,
-    ) -> Arc<impl Fn(&Meter<'_>) -> Result<(), ReadError> + Send + Sync + use<>> {
-        let said = Mutex::new(said.clone());
-        Arc::new(move |meter: &Meter<'_>| {
+        sender: &mpsc::SyncSender<&'static str>,
+    ) -> Arc<impl Fn(&ScanBudget<'_>) -> Result<(), ReadError> + Send + Sync + use<>> {
+        let sender = Mutex::new(sender.clone());
+        Arc::new(move |budget: &ScanBudget<'_>| {
             let mut keys = 0;
             loop {
-                if let Err(error) = meter.count(0) {
-                    let _ = said.lock().send("ended");
+                if let Err(error) = budget.count(0) {
+                    let _ = sender.lock().send("ended");
                     return Err(error);
                 }
                 keys += 1;
                 if keys == 100_000 {
-                    let _ = said.lock().send("long");
+                    let _ = sender.lock().send("long");
                 }
             }
         })
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn long_scans_keep_no_short_one_waiting_and_end_when_nobody_waits_for_them() {
-        let scans = Arc::new(Scans::default());
+    async fn long_scans_do_not_block_short_ones_and_stop_when_cancelled() {
+        let scans = Arc::new(ScanLimiter::default());
         let runtime = Handle::current();
-        let (said, heard) = mpsc::sync_channel(16 * SHORT_AT_ONCE);
-        let running: Vec<_> = (0..3 * SHORT_AT_ONCE)
+        let (sender, receiver) = mpsc::sync_channel(16 * MAX_SHORT_SCANS);
+        let running: Vec<_> = (0..3 * MAX_SHORT_SCANS)
             .map(|_| {
-                let (scans, read) = (Arc::clone(&scans), endless(&said));
-                tokio::spawn(async move { scans.run(&Handle::current(), Holder::default(), read).await })
+                let (scans, read) = (Arc::clone(&scans), endless(&sender));
+                tokio::spawn(async move { scans.run(&Handle::current(), FlowKey::default(), read).await })
             })
             .collect();
-        // Scans that found no place for long ones have ended and wait; the others go on.
-        let mut news = Vec::new();
-        while news.len() < 3 * SHORT_AT_ONCE {
-            news.push(heard.recv_timeout(Duration::from_secs(60)).unwrap());
+        // Scans that got no long-scan permit have stopped and are queued. The others keep running.
+        let mut events = Vec::new();
+        while events.len() < 3 * MAX_SHORT_SCANS {
+            events.push(receiver.recv_timeout(Duration::from_secs(60)).unwrap());
         }
-        assert_eq!(news.iter().filter(|news| **news == "long").count(), LONG_AT_ONCE);
-        for _ in 0..SHORT_AT_ONCE {
-            let few = Arc::new(|meter: &Meter<'_>| (0..1_000).try_for_each(|_| meter.count(100)));
-            scans.run(&runtime, Holder::default(), few).await.unwrap().unwrap();
+        assert_eq!(events.iter().filter(|events| **events == "long").count(), MAX_LONG_SCANS);
+        for _ in 0..MAX_SHORT_SCANS {
+            let few = Arc::new(|budget: &ScanBudget<'_>| (0..1_000).try_for_each(|_| budget.count(100)));
+            scans.run(&runtime, FlowKey::default(), few).await.unwrap().unwrap();
         }
         for task in &running {
             task.abort();
@@ -165,11 +165,11 @@ mod tests {
         for task in running {
             assert!(task.await.unwrap_err().is_cancelled());
         }
-        // All places are free again.
-        for (line, places) in [(&scans.long, LONG_AT_ONCE), (&scans.short, SHORT_AT_ONCE)] {
+        // All permits have been released.
+        for (queue, permits) in [(&scans.long, MAX_LONG_SCANS), (&scans.short, MAX_SHORT_SCANS)] {
             let mut taken = Vec::new();
-            while taken.len() < places {
-                taken.push(line.take(Holder::default()).await);
+            while taken.len() < permits {
+                taken.push(queue.acquire(FlowKey::default()).await);
             }
         }
     }

@@ -1,43 +1,43 @@
-//! A pool of places, of which a connection or a request holds one while it lasts.
+//! A non-blocking semaphore that limits concurrent connections or requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::memory_budget::take;
+use crate::memory_budget::try_add;
 
-/// So many places. Nobody waits for one: who finds none is refused.
+/// A counting semaphore without a wait queue: acquiring fails immediately if no permit is free.
 #[derive(Debug)]
-pub struct Pool {
-    taken: AtomicUsize,
+pub struct TrySemaphore {
+    in_use: AtomicUsize,
     max: usize,
 }
 
-/// A place, given back when dropped.
+/// A permit, released on drop.
 #[derive(Debug)]
-pub struct Permit(Arc<Pool>);
+pub struct Permit(Arc<TrySemaphore>);
 
-impl Pool {
-    /// A pool of `max` places, which are all free.
+impl TrySemaphore {
+    /// Creates a semaphore with `max` free permits.
     pub fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { taken: AtomicUsize::new(0), max })
+        Arc::new(Self { in_use: AtomicUsize::new(0), max })
     }
 
-    /// Takes a place, if one is free.
-    pub fn take(self: &Arc<Self>) -> Option<Permit> {
-        self.take_with_spare(0)
+    /// Acquires a permit if one is free.
+    pub fn try_acquire(self: &Arc<Self>) -> Option<Permit> {
+        self.try_acquire_with_spare(0)
     }
 
-    /// The same as if there were `spare` places more.
-    pub fn take_with_spare(self: &Arc<Self>, spare: usize) -> Option<Permit> {
-        take(&self.taken, 1, self.max.saturating_add(spare)).then(|| Permit(Arc::clone(self)))
+    /// Acquires a permit, exceeding the limit by up to `spare`.
+    pub fn try_acquire_with_spare(self: &Arc<Self>, spare: usize) -> Option<Permit> {
+        try_add(&self.in_use, 1, self.max.saturating_add(spare)).then(|| Permit(Arc::clone(self)))
     }
 
-    /// The places that are taken.
-    pub fn taken(&self) -> usize {
-        self.taken.load(Ordering::Relaxed)
+    /// Returns the number of permits in use.
+    pub fn in_use(&self) -> usize {
+        self.in_use.load(Ordering::Relaxed)
     }
 
-    /// All places.
+    /// Returns the total number of permits.
     pub fn max(&self) -> usize {
         self.max
     }
@@ -45,6 +45,6 @@ impl Pool {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.0.taken.fetch_sub(1, Ordering::Relaxed);
+        self.0.in_use.fetch_sub(1, Ordering::Relaxed);
     }
 }

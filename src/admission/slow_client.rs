@@ -1,4 +1,4 @@
-//! The watch on clients that take no answers. A few of them could otherwise hold all that may be in flight.
+//! Disconnects slow clients, which could otherwise hold the whole memory budget.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,29 +6,30 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-/// The bytes of a long answer that leave at a time, so that the others are still counted.
-pub const SLICE: usize = 64 << 10;
+/// Large responses are sent in chunks of this size, so that the unsent remainder is still counted.
+pub const CHUNK_BYTES: usize = 64 << 10;
 
-/// How long a client may take for one slice.
-pub const STALL: Duration = Duration::from_secs(30);
+/// How long a client may take to read one chunk.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How far a client has come with the answers that wait for it.
+/// A client's progress in reading its pending responses.
 #[derive(Debug, Default)]
-pub struct Progress {
-    /// Grows whenever it has taken something.
+pub struct ClientProgress {
+    /// Incremented whenever the client reads something.
     pub steps: AtomicUsize,
-    /// The answers that wait for it.
-    pub waiting: AtomicUsize,
+    /// Number of responses waiting to be read.
+    pub pending: AtomicUsize,
 }
 
-impl Progress {
-    /// Waits until answers have waited for all of `patience`, and the client took nothing of them.
-    pub async fn stalled(&self, patience: Duration) {
-        let look = || (self.waiting.load(Ordering::Relaxed) > 0).then(|| self.steps.load(Ordering::Relaxed));
-        let mut before = look();
+impl ClientProgress {
+    /// Waits until responses have been pending for a full `timeout` without the client reading any.
+    pub async fn stalled(&self, timeout: Duration) {
+        let sample =
+            || (self.pending.load(Ordering::Relaxed) > 0).then(|| self.steps.load(Ordering::Relaxed));
+        let mut before = sample();
         loop {
-            tokio::time::sleep(patience).await;
-            let now = look();
+            tokio::time::sleep(timeout).await;
+            let now = sample();
             if now.is_some() && now == before {
                 return;
             }
@@ -37,39 +38,39 @@ impl Progress {
     }
 }
 
-/// Watches over one answer, until it is dropped.
+/// Monitors one response for a stall, until dropped.
 #[derive(Debug)]
 pub struct StallGuard {
-    progress: Arc<Progress>,
+    progress: Arc<ClientProgress>,
     _watched: oneshot::Receiver<()>,
 }
 
 impl StallGuard {
-    /// A guard, and the task that calls `cut` if the client takes no slice within `patience`. The front spawns
-    /// the task on its own runtime.
-    pub fn new(patience: Duration, cut: impl FnOnce()) -> (Self, impl Future<Output = ()>) {
-        let progress = Arc::new(Progress { steps: AtomicUsize::new(0), waiting: AtomicUsize::new(1) });
+    /// Returns a guard, and a task that calls `disconnect` if the client reads no chunk within `timeout`. The
+    /// API server spawns the task on its own runtime.
+    pub fn new(timeout: Duration, disconnect: impl FnOnce()) -> (Self, impl Future<Output = ()>) {
+        let progress = Arc::new(ClientProgress { steps: AtomicUsize::new(0), pending: AtomicUsize::new(1) });
         let (mut guarded, watched) = oneshot::channel();
         let guard = Self { progress: Arc::clone(&progress), _watched: watched };
         let watch = async move {
             tokio::select! {
                 biased;
                 () = guarded.closed() => {}
-                () = progress.stalled(patience) => cut(),
+                () = progress.stalled(timeout) => disconnect(),
             }
         };
         (guard, watch)
     }
 
-    /// Notes that the client asks for the next slice.
+    /// Records that the client is ready for the next chunk.
     pub fn step(&self) {
         self.progress.steps.fetch_add(1, Ordering::Relaxed);
-        self.progress.waiting.store(1, Ordering::Relaxed);
+        self.progress.pending.store(1, Ordering::Relaxed);
     }
 
-    /// Notes that there is none yet, so that it is not the client who is waited for.
+    /// Records that no chunk is ready yet, so the delay is not the client's.
     pub fn pause(&self) {
-        self.progress.waiting.store(0, Ordering::Relaxed);
+        self.progress.pending.store(0, Ordering::Relaxed);
     }
 }
 
@@ -78,19 +79,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_client_is_cut_off_only_while_something_waits_for_it() {
-        let soon = Duration::from_millis(1);
-        let (done, of_done) = StallGuard::new(soon, || panic!("it had its answer"));
+    async fn client_is_disconnected_only_while_response_is_pending() {
+        let timeout = Duration::from_millis(1);
+        let (done, done_task) = StallGuard::new(timeout, || panic!("the response was complete"));
         drop(done);
-        of_done.await;
-        let (paused, of_paused) = StallGuard::new(soon, || panic!("there was nothing to take"));
+        done_task.await;
+        let (paused, paused_task) = StallGuard::new(timeout, || panic!("no chunk was pending"));
         paused.pause();
-        let mut was_cut = false;
-        let (_stalled, of_stalled) = StallGuard::new(50 * soon, || was_cut = true);
+        let mut was_disconnected = false;
+        let (_stalled, stalled_task) = StallGuard::new(50 * timeout, || was_disconnected = true);
         tokio::select! {
-            () = of_paused => panic!("its guard is still there"),
-            () = of_stalled => {}
+            () = paused_task => panic!("the guard is still alive"),
+            () = stalled_task => {}
         }
-        assert!(was_cut);
+        assert!(was_disconnected);
     }
 }

@@ -1,8 +1,8 @@
-//! Lines in the log for reads and writes that took too long, in the words that etcd has for them.
+//! Slow request log: warns about slow reads and writes, with etcd's messages.
 //!
-//! The service times each read and each write, whichever front it came through. A call that waits for a lock
-//! or for changes does so between them, and is not slow. A line names keys as the access log does, and never
-//! a value. A request that is not slow costs two looks at the clock.
+//! The service layer times every read and write, on either API. Time spent waiting for a lock or for events
+//! falls between them and does not count. Keys are logged as in the access log, and values never are. A fast
+//! request costs only two clock reads.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,111 +10,122 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::access_log::Line;
+use super::access_log::LogEntry;
 use crate::auth::Request;
 use crate::command::Write;
 use crate::config::LoggingConfig;
 use crate::metrics::Counter;
 
-/// The most lines with one message in [`WINDOW`]: an overloaded node is slow with everything.
-const MOST_LINES: u64 = 10;
+/// Maximum number of lines per message in each [`WINDOW`], because every request is slow on an overloaded
+/// node.
+const MAX_LINES: u64 = 10;
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Times requests, and tells of the slow ones.
+/// Times requests and logs the slow ones.
 #[derive(Debug)]
 pub(crate) struct SlowRequests {
-    /// The warning that every node gives.
-    applies: Warning,
-    /// The second one that etcd has, which has a bound of its own.
-    calls: Option<Warning>,
+    /// The warning that is always enabled.
+    apply_warning: Warning,
+    /// etcd's second warning, which has its own threshold.
+    request_warning: Option<Warning>,
 }
 
-/// A request whose time is taken when this is dropped, also if its client has given up.
-pub(crate) struct Timed<'a> {
-    of: &'a SlowRequests,
+/// Times a request until dropped, even if the client cancels it.
+pub(crate) struct SlowRequestTimer<'a> {
+    log: &'a SlowRequests,
     request: Request<'a>,
     from: Option<SocketAddr>,
-    begun: Instant,
+    started: Instant,
 }
 
 #[derive(Debug)]
 struct Warning {
     message: &'static str,
-    bound: Duration,
-    /// The requests that took longer.
+    threshold: Duration,
+    /// Number of requests that exceeded the threshold.
     count: Counter,
-    ration: Mutex<Ration>,
+    rate_limit: Mutex<LogRateLimit>,
 }
 
-/// The lines of the present window.
+/// Limits the number of lines logged per window.
 #[derive(Debug, Default)]
-struct Ration {
+struct LogRateLimit {
     until: Option<Instant>,
     lines: u64,
-    left_out: u64,
+    suppressed: u64,
 }
 
-impl Ration {
-    /// Takes a line if one is left, and tells how many were left out since the one before.
-    fn take(&mut self, now: Instant) -> Option<u64> {
+impl LogRateLimit {
+    /// If a line may be logged now, returns how many were suppressed since the previous one.
+    fn try_acquire(&mut self, now: Instant) -> Option<u64> {
         if self.until.is_none_or(|until| now >= until) {
             (self.until, self.lines) = (Some(now + WINDOW), 0);
         }
-        if self.lines == MOST_LINES {
-            self.left_out += 1;
+        if self.lines == MAX_LINES {
+            self.suppressed += 1;
             return None;
         }
         self.lines += 1;
-        Some(std::mem::take(&mut self.left_out))
+        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
 impl SlowRequests {
     pub(crate) fn new(config: &LoggingConfig) -> Self {
-        let warning =
-            |message, bound| Warning { message, bound, count: Counter::default(), ration: Mutex::default() };
+        let warning = |message, threshold| Warning {
+            message,
+            threshold,
+            count: Counter::default(),
+            rate_limit: Mutex::default(),
+        };
         Self {
-            applies: warning("apply request took too long", config.slow_request),
-            calls: config.slow_call.map(|bound| warning("request stats", bound)),
+            apply_warning: warning("apply request took too long", config.slow_request),
+            request_warning: config.slow_unary_request.map(|threshold| warning("request stats", threshold)),
         }
     }
 
-    /// Begins to time a request of the client at `from`.
-    pub(crate) fn time<'a>(&'a self, request: Request<'a>, from: Option<SocketAddr>) -> Timed<'a> {
+    /// Starts timing a request from the client at `from`.
+    pub(crate) fn time<'a>(&'a self, request: Request<'a>, from: Option<SocketAddr>) -> SlowRequestTimer<'a> {
         self.time_since(Instant::now(), request, from)
     }
 
-    /// The same for one that has `begun` earlier.
+    /// Times a request that began earlier, at `started`.
     pub(crate) fn time_since<'a>(
         &'a self,
-        begun: Instant,
+        started: Instant,
         request: Request<'a>,
         from: Option<SocketAddr>,
-    ) -> Timed<'a> {
-        Timed { of: self, request, from, begun }
+    ) -> SlowRequestTimer<'a> {
+        SlowRequestTimer { log: self, request, from, started }
     }
 
-    /// How many requests were slow, with a line or without.
+    /// Returns the number of slow requests, including those whose line was suppressed.
     pub(crate) fn count(&self) -> u64 {
-        self.applies.count.get()
+        self.apply_warning.count.get()
     }
 }
 
-impl Drop for Timed<'_> {
+impl Drop for SlowRequestTimer<'_> {
     fn drop(&mut self) {
-        let took = self.begun.elapsed();
-        for warning in [&self.of.applies].into_iter().chain(&self.of.calls).filter(|it| took > it.bound) {
+        let took = self.started.elapsed();
+        for warning in [&self.log.apply_warning]
+            .into_iter()
+            .chain(&self.log.request_warning)
+            .filter(|it| took > it.threshold)
+        {
             warning.count.increment();
-            let Some(left_out) = warning.ration.lock().take(self.begun + took) else { continue };
-            let mut line = Line::default();
-            line.touch(None, self.request);
+            let Some(suppressed) = warning.rate_limit.lock().try_acquire(self.started + took) else {
+                continue;
+            };
+            let mut entry = LogEntry::default();
+            entry.record_request(None, self.request);
             tracing::warn!(
                 ?took,
-                "expected-duration" = ?warning.bound,
-                request = kind_of(self.request),
-                keys = line.keys(),
+                "expected-duration" = ?warning.threshold,
+                request = request_kind(self.request),
+                keys = entry.keys(),
                 remote = self.from.map(tracing::field::display),
-                left_out_before = (left_out > 0).then_some(left_out),
+                left_out_before = (suppressed > 0).then_some(suppressed),
                 "{}",
                 warning.message
             );
@@ -122,7 +133,7 @@ impl Drop for Timed<'_> {
     }
 }
 
-fn kind_of(request: Request<'_>) -> &'static str {
+fn request_kind(request: Request<'_>) -> &'static str {
     let Request::Write(command) = request else {
         return if matches!(request, Request::Txn(_)) { "read-only txn" } else { "read-only range" };
     };
@@ -147,21 +158,24 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn lines_are_rationed_and_the_next_one_tells_how_many_were_left_out() {
-        let (mut ration, now) = (Ration::default(), Instant::now());
-        assert_eq!((0..25).filter_map(|_| ration.take(now)).collect::<Vec<_>>(), [0; 10]);
-        assert_eq!(ration.take(now + WINDOW / 2), None);
-        assert_eq!([ration.take(now + WINDOW), ration.take(now + WINDOW)], [Some(16), Some(0)]);
+    fn rate_limit_reports_suppressed_lines() {
+        let (mut rate_limit, now) = (LogRateLimit::default(), Instant::now());
+        assert_eq!((0..25).filter_map(|_| rate_limit.try_acquire(now)).collect::<Vec<_>>(), [0; 10]);
+        assert_eq!(rate_limit.try_acquire(now + WINDOW / 2), None);
+        assert_eq!(
+            [rate_limit.try_acquire(now + WINDOW), rate_limit.try_acquire(now + WINDOW)],
+            [Some(16), Some(0)]
+        );
     }
 
     #[test]
-    fn only_requests_beyond_the_bound_are_slow() {
-        let usual = Config::with_defaults(1, "data").logging;
+    fn only_requests_above_threshold_are_slow() {
+        let defaults = Config::with_defaults(1, "data").logging;
         for (slow_request, count) in [(Duration::MAX, 0), (Duration::from_micros(1), 1)] {
-            let slow = SlowRequests::new(&LoggingConfig { slow_request, ..usual.clone() });
-            let mut timed = slow.time(Request::ReadKey(b"k"), None);
-            timed.begun -= Duration::from_millis(1);
-            drop(timed);
+            let slow = SlowRequests::new(&LoggingConfig { slow_request, ..defaults.clone() });
+            let mut timer = slow.time(Request::ReadKey(b"k"), None);
+            timer.started -= Duration::from_millis(1);
+            drop(timer);
             assert_eq!(slow.count(), count);
         }
     }

@@ -1,8 +1,7 @@
-//! The set-up of each connection that a front accepts.
+//! Socket setup for accepted connections: TCP options and the TLS handshake.
 //!
-//! A client that vanishes without a word, because its host lost power or its network went
-//! away, leaves a connection on which nothing will ever arrive. The system finds out: it asks
-//! a silent other side for a sign of life, and does not wait for receipts for ever.
+//! A client that loses power or network leaves a half-open connection on which nothing will ever arrive. The
+//! kernel detects this through TCP keepalive probes and a timeout on unacknowledged data.
 
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::sync::Arc;
@@ -15,50 +14,55 @@ use tokio::net::TcpStream;
 use super::client_info::Client;
 use super::connections::Port;
 
-/// How long a connection may be silent before its other side is asked for a sign of life.
-const SILENCE: Duration = Duration::from_secs(30);
-/// The time between two such questions.
-const INTERVAL: Duration = Duration::from_secs(10);
-/// How many of them may stay unanswered.
-const QUESTIONS: u32 = 3;
-/// How long a receipt for what was sent may take. It also replaces the number of questions: a
-/// shorter time would end a connection whose first question alone got lost.
+/// Idle time before the first keepalive probe.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+/// Interval between keepalive probes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of unacknowledged probes after which the connection is dropped.
+const KEEPALIVE_PROBES: u32 = 3;
+/// `TCP_USER_TIMEOUT`: how long sent data may remain unacknowledged. It overrides the probe count, so a
+/// shorter value would drop a connection after a single lost probe.
 #[cfg(target_os = "linux")]
-const RECEIPT_MS: u32 = (SILENCE.as_secs() as u32 + QUESTIONS * INTERVAL.as_secs() as u32) * 1_000;
+const USER_TIMEOUT_MS: u32 =
+    (KEEPALIVE_IDLE.as_secs() as u32 + KEEPALIVE_PROBES * KEEPALIVE_INTERVAL.as_secs() as u32) * 1_000;
 
-/// The port at which `acceptor` meets newcomers, who `may_wait` there or not.
+/// Describes the port served by `acceptor`. `may_wait` says whether new connections may wait for a
+/// descriptor.
 pub(crate) fn port(acceptor: &Acceptor, may_wait: bool) -> Port {
-    Port { serves_clients: acceptor.serves_clients(), serves_anybody: acceptor.serves_anybody(), may_wait }
+    Port {
+        serves_clients: acceptor.serves_clients(),
+        allows_anonymous: acceptor.serves_anonymous_clients(),
+        may_wait,
+    }
 }
 
-/// Sets an accepted connection up and shakes hands, if TLS is spoken; `None` if nothing comes of that.
-pub(crate) async fn meet(stream: TcpStream, acceptor: &Acceptor) -> Option<(Accepted, Client)> {
-    // It only makes small messages slower.
+/// Configures an accepted connection and performs the TLS handshake, if any. Returns `None` on failure.
+pub(crate) async fn handshake(stream: TcpStream, acceptor: &Acceptor) -> Option<(Accepted, Client)> {
+    // Nagle's algorithm only delays small messages.
     let _ = stream.set_nodelay(true);
     keep_alive(stream.as_fd());
-    // One that was reset has no address any more, and what it has sent must not pass for a local call.
+    // A reset connection has no peer address, and what it has sent must not be mistaken for a local request.
     let addr = Some(stream.peer_addr().ok()?);
     let accepted = acceptor.accept(stream).await?;
-    let (names, speaks_tls) = (Arc::clone(&accepted.names), accepted.stream.is_encrypted());
-    Some((accepted, Client { addr, names, speaks_tls, reads_only: false }))
+    let (names, uses_tls) = (Arc::clone(&accepted.names), accepted.stream.is_encrypted());
+    Some((accepted, Client { addr, names, uses_tls, is_read_only: false }))
 }
 
-/// Has the system watch over the connection of `socket`.
+/// Enables TCP keepalive on `socket`.
 pub fn keep_alive(socket: BorrowedFd<'_>) {
-    // Without any of them the connection works all the same.
+    // Best effort: the connection works without these options.
     let _ = sockopt::set_socket_keepalive(socket, true);
-    let _ = sockopt::set_tcp_keepidle(socket, SILENCE);
-    let _ = sockopt::set_tcp_keepintvl(socket, INTERVAL);
-    let _ = sockopt::set_tcp_keepcnt(socket, QUESTIONS);
+    let _ = sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE);
+    let _ = sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL);
+    let _ = sockopt::set_tcp_keepcnt(socket, KEEPALIVE_PROBES);
     #[cfg(target_os = "linux")]
-    let _ = sockopt::set_tcp_user_timeout(socket, RECEIPT_MS);
+    let _ = sockopt::set_tcp_user_timeout(socket, USER_TIMEOUT_MS);
 }
 
-/// Whether the system watches over the connection that a server has accepted from a client,
-/// both of which have addresses of IPv4.
+/// Returns whether the server side of an IPv4 connection has a keepalive timer running.
 #[cfg(all(test, target_os = "linux"))]
 pub(crate) fn is_kept_alive(server: std::net::SocketAddr, client: std::net::SocketAddr) -> bool {
-    let connections = std::fs::read_to_string("/proc/net/tcp").expect("the system lists connections");
+    let connections = std::fs::read_to_string("/proc/net/tcp").expect("/proc/net/tcp is readable");
     let [server, client] = [server, client].map(|addr| format!(":{:04X}", addr.port()));
     connections.lines().any(|line| {
         let fields: Vec<_> = line.split_whitespace().collect();
@@ -75,7 +79,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_is_met_only_while_it_has_an_address() {
+    async fn handshake_fails_on_reset_connection() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         for is_reset in [false, true] {
             let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -85,22 +89,22 @@ mod tests {
                 drop(client);
                 accepted.readable().await.unwrap();
             }
-            let met = meet(accepted, &Acceptor::default()).await;
-            assert_eq!(met.map(|(_, client)| client.addr), (!is_reset).then_some(Some(addr)));
+            let result = handshake(accepted, &Acceptor::default()).await;
+            assert_eq!(result.map(|(_, client)| client.addr), (!is_reset).then_some(Some(addr)));
         }
     }
 
     #[test]
-    fn a_silent_connection_is_asked_three_times() {
+    fn keep_alive_sets_socket_options() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (accepted, _) = listener.accept().unwrap();
         assert!(!sockopt::socket_keepalive(&accepted).unwrap());
         keep_alive(accepted.as_fd());
         assert!(sockopt::socket_keepalive(&accepted).unwrap());
-        assert_eq!(sockopt::tcp_keepidle(&accepted).unwrap(), SILENCE);
-        assert_eq!(sockopt::tcp_keepintvl(&accepted).unwrap(), INTERVAL);
-        assert_eq!(sockopt::tcp_keepcnt(&accepted).unwrap(), QUESTIONS);
+        assert_eq!(sockopt::tcp_keepidle(&accepted).unwrap(), KEEPALIVE_IDLE);
+        assert_eq!(sockopt::tcp_keepintvl(&accepted).unwrap(), KEEPALIVE_INTERVAL);
+        assert_eq!(sockopt::tcp_keepcnt(&accepted).unwrap(), KEEPALIVE_PROBES);
         #[cfg(target_os = "linux")]
         assert_eq!(sockopt::tcp_user_timeout(&accepted).unwrap(), 60_000);
     }

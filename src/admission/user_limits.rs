@@ -1,122 +1,128 @@
-//! The shares of users in what may be in flight.
+//! Per-user limits on requests and bytes in flight.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::admission::overload::Refusals;
-use crate::admission::semaphore::{Permit, Pool};
+use crate::admission::overload::OverloadReporter;
+use crate::admission::semaphore::{Permit, TrySemaphore};
 use crate::error::{Error, RETRY_AFTER};
-use crate::limit::Bound;
-use crate::memory_budget::InflightBytes;
+use crate::limit::LimitKind;
+use crate::memory_budget::MemoryBudget;
 
-/// Users from whose number on those who ask for nothing are forgotten.
-const MANY_USERS: usize = 1_024;
+/// Number of tracked users at which idle ones are removed.
+const PRUNE_THRESHOLD: usize = 1_024;
 
-/// The limits of each user, and who uses how much of them.
+/// The per-user limits, and each user's current usage.
 #[derive(Debug)]
-pub(crate) struct Shares {
+pub(crate) struct UserLimits {
     max_requests: usize,
     pub(crate) max_bytes: usize,
-    all: Arc<InflightBytes>,
-    users: Mutex<HashMap<String, Arc<Share>>>,
-    refusals: Refusals,
+    global_budget: Arc<MemoryBudget>,
+    users: Mutex<HashMap<String, Arc<UserUsage>>>,
+    overload: OverloadReporter,
 }
 
 #[derive(Debug)]
-struct Share {
+struct UserUsage {
     user: String,
-    requests: Arc<Pool>,
-    /// `None` without a bound.
-    bytes: Option<Arc<InflightBytes>>,
+    requests: Arc<TrySemaphore>,
+    /// `None` if bytes are not limited.
+    bytes: Option<Arc<MemoryBudget>>,
 }
 
-impl Shares {
-    /// `None` if both bounds are zero, which is none.
+impl UserLimits {
+    /// Returns `None` if both limits are zero, which means unlimited.
     pub(crate) fn new(
         max_requests: usize,
         max_bytes: usize,
-        all: &Arc<InflightBytes>,
-        refusals: Refusals,
+        global_budget: &Arc<MemoryBudget>,
+        overload: OverloadReporter,
     ) -> Option<Self> {
-        let shares =
-            || Self { max_requests, max_bytes, all: Arc::clone(all), users: Mutex::default(), refusals };
-        (max_requests > 0 || max_bytes > 0).then(shares)
+        let limits = || Self {
+            max_requests,
+            max_bytes,
+            global_budget: Arc::clone(global_budget),
+            users: Mutex::default(),
+            overload,
+        };
+        (max_requests > 0 || max_bytes > 0).then(limits)
     }
 
-    /// A place for a request of the user `name` that holds `bytes`.
+    /// Acquires a permit for a request of `bytes` from the user `name`.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] when there is none.
-    pub(crate) fn enter(&self, name: &str, bytes: usize) -> Result<UserPermit, Error> {
-        let share = self.share(name);
-        let place = share.requests.take().map(|place| UserPermit { _place: place, share, bytes: 0 });
-        let place = place.and_then(|mut place| place.holds(bytes).then_some(place));
-        place.ok_or_else(|| self.refuse(name))
+    /// [`Error::Overloaded`] if the user is at either limit.
+    pub(crate) fn acquire(&self, name: &str, bytes: usize) -> Result<UserPermit, Error> {
+        let usage = self.usage(name);
+        let permit =
+            usage.requests.try_acquire().map(|permit| UserPermit { _permit: permit, usage, bytes: 0 });
+        let permit = permit.and_then(|mut permit| permit.grow_to(bytes).then_some(permit));
+        permit.ok_or_else(|| self.reject(name))
     }
 
-    /// That the user has too much in flight.
-    pub(crate) fn refuse(&self, name: &str) -> Error {
+    /// Counts a rejection and returns the error for a user that is at its limit.
+    pub(crate) fn reject(&self, name: &str) -> Error {
         let reason = format!(
-            "the user {name:?} has too many requests in flight, or they hold too much \
-             (max_user_inflight_requests, max_user_inflight_bytes)"
+            "user {name:?} has too many requests or bytes in flight (max_user_inflight_requests, \
+             max_user_inflight_bytes)"
         );
-        self.refusals.because(Bound::User, None, reason, RETRY_AFTER)
+        self.overload.reject_with(LimitKind::UserInflight, None, reason, RETRY_AFTER)
     }
 
-    fn share(&self, name: &str) -> Arc<Share> {
+    fn usage(&self, name: &str) -> Arc<UserUsage> {
         let mut users = self.users.lock();
-        if let Some(share) = users.get(name) {
-            return Arc::clone(share);
+        if let Some(usage) = users.get(name) {
+            return Arc::clone(usage);
         }
-        if users.len() >= MANY_USERS {
-            users.retain(|_, share| Arc::strong_count(share) > 1);
+        if users.len() >= PRUNE_THRESHOLD {
+            users.retain(|_, usage| Arc::strong_count(usage) > 1);
         }
-        let bytes = (self.max_bytes > 0).then(|| self.all.part(self.max_bytes));
-        let requests = Pool::new(if self.max_requests == 0 { usize::MAX } else { self.max_requests });
-        let share = Arc::new(Share { user: name.to_owned(), requests, bytes });
-        users.insert(name.to_owned(), Arc::clone(&share));
-        share
+        let bytes = (self.max_bytes > 0).then(|| self.global_budget.child(self.max_bytes));
+        let requests = TrySemaphore::new(if self.max_requests == 0 { usize::MAX } else { self.max_requests });
+        let usage = Arc::new(UserUsage { user: name.to_owned(), requests, bytes });
+        users.insert(name.to_owned(), Arc::clone(&usage));
+        usage
     }
 }
 
-/// The place of one request among those of its user, given back when dropped.
+/// A request's permit under its user's limits, released on drop.
 #[derive(Debug)]
 pub(crate) struct UserPermit {
-    // Before the share, which may be forgotten once nobody has it.
-    _place: Permit,
-    share: Arc<Share>,
+    // Declared first so that it is released before `usage`, which may be removed once unreferenced.
+    _permit: Permit,
+    usage: Arc<UserUsage>,
     bytes: usize,
 }
 
 impl UserPermit {
-    /// Whether the request may hold `bytes` in all.
-    pub(crate) fn holds(&mut self, bytes: usize) -> bool {
+    /// Grows the reservation to `bytes` in total. Returns whether they fit.
+    pub(crate) fn grow_to(&mut self, bytes: usize) -> bool {
         let more = bytes.saturating_sub(self.bytes);
-        // The front has counted them among those of all.
-        let fits = more == 0 || self.share.bytes.as_ref().is_none_or(|own| own.take_alone(more));
+        // The API server has already counted these bytes against the global budget.
+        let fits = more == 0 || self.usage.bytes.as_ref().is_none_or(|budget| budget.reserve_local(more));
         if fits {
             self.bytes += more;
         }
         fits
     }
 
-    /// Gives its bytes back.
+    /// Releases the reserved bytes.
     pub(crate) fn release(&mut self) {
-        if let Some(own) = &self.share.bytes {
-            own.leave_alone(std::mem::take(&mut self.bytes));
+        if let Some(budget) = &self.usage.bytes {
+            budget.release_local(std::mem::take(&mut self.bytes));
         }
     }
 
-    /// The name of the user.
+    /// Returns the user name.
     pub(crate) fn user(&self) -> &str {
-        &self.share.user
+        &self.usage.user
     }
 
-    /// The user's bytes, if they have a bound.
-    pub(crate) fn inflight(&self) -> Option<Arc<InflightBytes>> {
-        self.share.bytes.clone()
+    /// Returns the user's memory budget, if bytes are limited.
+    pub(crate) fn budget(&self) -> Option<Arc<MemoryBudget>> {
+        self.usage.bytes.clone()
     }
 }
 

@@ -1,138 +1,139 @@
-//! Backups: all of this node's state in one file, sent while requests go on.
+//! Online backups: this node's entire state, streamed as one file while it keeps serving.
 //!
-//! A backup is a copy of the state's files at one revision. They are linked, so that it takes no room
-//! until the state gives files up. A thread that may block reads them, no faster than they are taken,
-//! and the copy goes with the end of that, or at the next start. Raft's log and snapshots have no
-//! part in it.
+//! A backup is a checkpoint of the state's files at one revision. They are hard links, so they take no extra
+//! space until the live state deletes files. A blocking thread reads them with backpressure from the client.
+//! The checkpoint is removed when that ends, or at the next start. The Raft log and snapshots are not
+//! involved.
 //!
-//! The file's header (`crates/backup`) is read out of the copy. On a disk that runs short, a backup ends as
-//! soon as it keeps what the state has given up.
+//! The file header (`crates/backup`) is read from the checkpoint. When disk space is low, a backup is aborted
+//! as soon as it pins files that the live state has deleted.
 
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvorum_backup_format::{Header, LARGEST_PIECE};
+use kvorum_backup_format::{Header, MAX_CHUNK_BYTES};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::Backups;
-use super::etcd_export::SPARED_BYTES;
+use super::etcd_export::MIN_FREE_DISK_BYTES;
 use super::revision_times::unix_ms;
 use crate::NodeId;
 use crate::error::{Error, StorageError};
 use crate::mvcc::Store;
-use crate::store::apply::{stored_rules, with_rules};
-use crate::store::disk_space::Room;
+use crate::store::apply::{load_auth_store, with_auth_hash};
+use crate::store::disk_space::DiskUsage;
 use crate::store::snapshot::StateCopy;
-use crate::store::{Level, Space, StateMachineStore};
+use crate::store::{DiskSpace, Level, StateMachineStore};
 
-/// Pieces that may wait to be taken.
-const PIECES_AHEAD: usize = 2;
+/// Maximum number of chunks queued for the client.
+const CHUNK_QUEUE_LEN: usize = 2;
 
-/// The most bytes of a backup that are in memory at a time: besides the pieces that wait, one is being
-/// read and one has been taken.
-pub const BACKUP_HELD_BYTES: usize = (PIECES_AHEAD + 2) * LARGEST_PIECE;
+/// Maximum bytes of a backup in memory at once: the queued chunks, one being read and one being sent.
+pub const BACKUP_BUFFER_BYTES: usize = (CHUNK_QUEUE_LEN + 2) * MAX_CHUNK_BYTES;
 
-/// A piece, the end, or why there is none.
-type Next = Result<Option<Bytes>, String>;
+/// A chunk, the end of the stream (`None`), or an error message.
+type ChunkResult = Result<Option<Bytes>, String>;
 
-/// A backup on its way.
+/// A backup being streamed.
 pub struct Backup {
     node: NodeId,
     revision: i64,
-    pieces: mpsc::Receiver<Next>,
+    chunks: mpsc::Receiver<ChunkResult>,
 }
 
 impl Backups {
-    /// Copies the state, whose pieces then come as they are taken. The `place` is kept until the copy is
-    /// gone.
-    pub(crate) async fn make(&self, place: OwnedSemaphorePermit) -> Result<Backup, Error> {
+    /// Checkpoints the state and starts streaming it. `permit` is held until the checkpoint is removed.
+    pub(crate) async fn create(&self, permit: OwnedSemaphorePermit) -> Result<Backup, Error> {
         let (node, cluster) = (self.node.id(), self.node.cluster_id().unwrap_or_default());
         let (store, space) = (self.node.store.clone(), Arc::clone(&self.node.space));
-        let (begun, beginning) = oneshot::channel();
-        let (next, pieces) = mpsc::channel(PIECES_AHEAD);
+        let (started, started_rx) = oneshot::channel();
+        let (sender, chunks) = mpsc::channel(CHUNK_QUEUE_LEN);
         self.node.runtime.spawn_blocking(move || {
-            // Given back once the copy is gone.
-            let _place = place;
+            // Released once the checkpoint is removed.
+            let _permit = permit;
             let copied = copy(&store, node, cluster);
-            // It can be closed while somebody reads slowly.
+            // Let the store close even while a slow client is reading.
             drop(store);
             match copied {
                 Ok((header, copy)) => {
-                    if begun.send(Ok(header.revision)).is_ok() {
-                        send(&header, &copy, &space, &next);
+                    if started.send(Ok(header.revision)).is_ok() {
+                        send(&header, &copy, &space, &sender);
                     }
                 }
-                // Nobody hears it if the client is gone.
-                Err(error) => drop(begun.send(Err(error))),
+                // The send fails only if the client has disconnected.
+                Err(error) => drop(started.send(Err(error))),
             }
         });
-        let begun = beginning.await.unwrap_or_else(|_| Err(failed(node, "its thread has ended")));
-        let revision = begun?;
-        Ok(Backup { node, revision, pieces })
+        let started =
+            started_rx.await.unwrap_or_else(|_| Err(backup_error(node, "the backup thread exited")));
+        let revision = started?;
+        Ok(Backup { node, revision, chunks })
     }
 }
 
 impl Backup {
-    /// The revision of the data in it.
+    /// Returns the revision of the backup.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// The next piece; `None` at the end, after which nothing may be asked for.
+    /// Returns the next chunk, or `None` at the end. Must not be called again after that.
     ///
     /// # Errors
-    /// [`Error::Internal`] when the backup breaks off.
-    pub async fn piece(&mut self) -> Result<Option<Bytes>, Error> {
-        let next = self.pieces.recv().await.unwrap_or_else(|| Err("its thread has ended".to_owned()));
-        next.map_err(|reason| failed(self.node, &reason))
+    /// [`Error::Internal`] if the backup fails midway.
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Error> {
+        let next = self.chunks.recv().await.unwrap_or_else(|| Err("the backup thread exited".to_owned()));
+        next.map_err(|reason| backup_error(self.node, &reason))
     }
 }
 
-fn failed(node: NodeId, reason: &str) -> Error {
-    Error::Internal { node, reason: format!("making a backup: {reason}") }
+fn backup_error(node: NodeId, reason: &str) -> Error {
+    Error::Internal { node, reason: format!("creating a backup: {reason}") }
 }
 
-/// Copies the state, and reads out of the copy what a backup tells of itself.
+/// Checkpoints the state and reads the backup header from the checkpoint.
 fn copy(store: &StateMachineStore, node: NodeId, cluster_id: String) -> Result<(Header, StateCopy), Error> {
-    let broken = |error: StorageError| failed(node, &error.to_string());
-    // The copy flushes what is in memory, and a node that can't write any more stops.
-    let Room { free, total } = Room::of(store.snapshots().folder()).map_err(broken)?;
-    if total > 0 && free < SPARED_BYTES {
+    let internal = |error: StorageError| backup_error(node, &error.to_string());
+    // A checkpoint flushes the memtables, and a failed write would stop the node.
+    let DiskUsage { free, total } = DiskUsage::query(store.snapshots().dir()).map_err(internal)?;
+    if total > 0 && free < MIN_FREE_DISK_BYTES {
         let reason = format!(
-            "no backup is made on node {node}: its disk has {free} bytes free, and {SPARED_BYTES} are needed; ask another node"
+            "cannot create a backup on node {node}: its disk has {free} bytes free, and {MIN_FREE_DISK_BYTES} are needed; try another node"
         );
         return Err(Error::unavailable(reason));
     }
-    let copy = store.copy().map_err(broken)?;
+    let copy = store.copy().map_err(internal)?;
     let created_ms = unix_ms();
-    let header = copy.files.look().and_then(|state| header_of(&state, node, cluster_id, created_ms));
-    Ok((header.map_err(broken)?, copy))
+    let header =
+        copy.files.open_read_only().and_then(|state| backup_header(&state, node, cluster_id, created_ms));
+    Ok((header.map_err(internal)?, copy))
 }
 
-/// The header of a backup of `store`, which is a copy that nobody writes to.
-pub(super) fn header_of(
+/// Builds the backup header for `store`, which must be a checkpoint that is not being written to.
+pub(super) fn backup_header(
     store: &Store,
     node_id: NodeId,
     cluster_id: String,
     created_ms: u64,
 ) -> Result<Header, StorageError> {
-    let (revision, state_hash) = with_rules(store.state_hash(), stored_rules(store)?.hash());
+    let (revision, state_hash) = with_auth_hash(store.state_hash(), load_auth_store(store)?.hash());
     let (compacted, release) = (store.compacted_revision(), env!("CARGO_PKG_VERSION").to_owned());
     Ok(Header { cluster_id, node_id, revision, compacted, state_hash, created_ms, release })
 }
 
-/// Sends all of the copy, unless nobody takes it any more, or the cluster needs the room that it keeps.
-fn send(header: &Header, copy: &StateCopy, space: &Space, next: &mpsc::Sender<Next>) {
-    let packed = copy.pack(header, |piece| {
-        let is_short = matches!(space.level(), Level::Critical | Level::Short);
-        if is_short && copy.keeps_room() {
-            return Err(io::Error::other("the disk runs short, and the backup keeps room there"));
+/// Streams the checkpoint. Stops early if the client disconnects or the cluster needs the disk space that it
+/// pins.
+fn send(header: &Header, copy: &StateCopy, space: &DiskSpace, sender: &mpsc::Sender<ChunkResult>) {
+    let result = copy.pack(header, |chunk| {
+        let is_disk_low = matches!(space.level(), Level::Critical | Level::Low);
+        if is_disk_low && copy.pins_disk_space() {
+            return Err(io::Error::other("disk space is low, and the backup pins deleted files"));
         }
-        next.blocking_send(Ok(Some(piece.into()))).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        sender.blocking_send(Ok(Some(chunk.into()))).map_err(|_| io::ErrorKind::BrokenPipe.into())
     });
-    // Nobody hears it if the client is gone.
-    let _ = next.blocking_send(packed.map(|()| None).map_err(|error| error.to_string()));
+    // The send fails only if the client has disconnected.
+    let _ = sender.blocking_send(result.map(|()| None).map_err(|error| error.to_string()));
 }
 
 #[cfg(test)]

@@ -1,9 +1,8 @@
-//! All of the store as a snapshot file of etcd's, made while requests go on.
+//! Online export of the whole store as an etcd snapshot file.
 //!
-//! The file is written from one moment of the store: what was there at the compacted
-//! revision, the changes since, and the leases. Memory does not grow with the store.
-//! Files here have no name, so that nothing is left of them when the node ends or
-//! nobody wants them any more, and their number is bounded.
+//! The file is written from one consistent dump: the records at the compacted revision, the changes since,
+//! and the leases. Memory use is independent of the store's size. The temporary files are limited in number,
+//! and unlinked so that nothing is left behind if the node exits or the client disconnects.
 
 use std::fs::File;
 use std::path::Path;
@@ -16,37 +15,36 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use self::sorter::Sorter;
 use super::Backups;
 use crate::LogId;
-use crate::command::{Alarm, AlarmKind, MemberCard};
+use crate::command::{Alarm, AlarmKind, MemberAttributes};
 use crate::error::{Error, StorageError};
 use crate::keyspace::KeyValue;
-use crate::mvcc::{KeptChange, Lease, Moment, ReadError};
-use crate::store::apply::rules_at;
+use crate::mvcc::{Dump, DumpedChange, Lease, ReadError};
+use crate::store::apply::auth_store_in_dump;
 
 mod sorter;
 
-/// Bytes of keys and values that are sorted in memory.
-const SORTED_IN_MEMORY_BYTES: usize = 16 << 20;
+/// Maximum bytes of keys and values sorted in memory.
+const SORT_BUFFER_BYTES: usize = 16 << 20;
 
-/// Free disk that a snapshot leaves to the node, which stops when it can't write any more.
-pub(super) const SPARED_BYTES: u64 = 64 << 20;
-/// Items that are written between two looks at how much of the disk is free: few enough that
-/// large ones don't take what is spared.
-const ITEMS_BETWEEN_LOOKS: u32 = 16;
+/// Disk space that an export leaves free, because the node stops if a write fails.
+pub(super) const MIN_FREE_DISK_BYTES: u64 = 64 << 20;
+/// Items written between free-space checks: few enough that large items cannot use up the margin.
+const ITEMS_PER_DISK_CHECK: u32 = 16;
 
-/// A place for a snapshot that is to be made.
+/// A reserved slot for an export that has not started yet.
 pub struct EtcdExport {
     backups: Arc<Backups>,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 /// A finished snapshot.
 pub struct EtcdSnapshot {
-    /// Its file, which has no name.
+    /// The snapshot, as an unlinked file.
     pub file: File,
-    /// Its size in bytes, including the 32 of the checksum at its end.
+    /// Size in bytes, including the trailing 32-byte checksum.
     pub size: u64,
-    /// Given back with the file.
-    _place: OwnedSemaphorePermit,
+    /// Released when the file is dropped.
+    _permit: OwnedSemaphorePermit,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -57,32 +55,32 @@ enum ExportError {
     Storage(#[from] StorageError),
     #[error(transparent)]
     Write(#[from] etcd::WriteError),
-    #[error("a temporary file: {0}")]
+    #[error("temporary file: {0}")]
     File(#[from] io::Error),
-    #[error("its disk has {free} bytes free, and {wanted} are needed")]
-    Full { free: u64, wanted: u64 },
-    #[error("it is not wanted any more")]
-    Abandoned,
+    #[error("its disk has {free} bytes free, and {needed} are needed")]
+    Full { free: u64, needed: u64 },
+    #[error("the export was cancelled")]
+    Cancelled,
 }
 
 impl Backups {
-    /// Takes a place for a snapshot of this node's state.
+    /// Reserves a slot for exporting this node's state.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] when there is none.
+    /// [`Error::Overloaded`] if no slot is free.
     pub(crate) fn etcd_export(self: &Arc<Self>) -> Result<EtcdExport, Error> {
-        Ok(EtcdExport { backups: Arc::clone(self), place: self.reserve()? })
+        Ok(EtcdExport { backups: Arc::clone(self), permit: self.reserve()? })
     }
 
     fn etcd_members(&self) -> Vec<etcd::Member> {
         let members = self.members.known_members().into_iter().map(|member| {
-            let card = member.card.unwrap_or_else(|| MemberCard {
+            let attributes = member.attributes.unwrap_or_else(|| MemberAttributes {
                 name: format!("node-{}", member.id),
                 peer_urls: vec![self.node.peer_url(&member.addr)],
                 client_urls: member.client_addr.iter().map(|addr| self.node.client_url(addr)).collect(),
                 will_vote: None,
             });
-            let MemberCard { name, peer_urls, client_urls, will_vote: _ } = card;
+            let MemberAttributes { name, peer_urls, client_urls, will_vote: _ } = attributes;
             etcd::Member { id: member.id, peer_urls, is_learner: member.is_learner, name, client_urls }
         });
         members.collect()
@@ -90,41 +88,42 @@ impl Backups {
 }
 
 impl EtcdExport {
-    /// Makes the snapshot.
+    /// Creates the snapshot.
     ///
     /// # Errors
-    /// [`Error::Conflict`] when the disk has too little room, [`Error::Internal`] when it fails.
+    /// [`Error::Conflict`] if there is not enough disk space, and [`Error::Internal`] on any other failure.
     ///
     /// # Cancel safety
-    /// When dropped, the making ends soon and leaves nothing.
-    pub async fn make(self) -> Result<EtcdSnapshot, Error> {
-        let Self { backups, place } = self;
+    /// Dropping the future stops the export promptly and leaves nothing behind.
+    pub async fn create(self) -> Result<EtcdSnapshot, Error> {
+        let Self { backups, permit } = self;
         let node = backups.node.id();
-        // Dropped with this call, which tells the writer that nobody waits for it any more.
+        // Dropping this future drops the receiver, which cancels the writer.
         let (waiter, _waiting) = oneshot::channel::<()>();
         let members = backups.etcd_members();
         let store = backups.node.store.clone();
-        let making = backups.node.runtime.spawn_blocking(move || {
-            let dir = store.snapshots().folder();
+        let task = backups.node.runtime.spawn_blocking(move || {
+            let dir = store.snapshots().dir();
             let file =
-                |purpose: &str| unnamed_file(dir, &format!("{purpose}-{}", store.snapshots().next_name()));
+                |purpose: &str| unlinked_file(dir, &format!("{purpose}-{}", store.snapshots().next_name()));
             let (snapshot, scratch) = (file("etcd")?, file("etcd-sort")?);
             let current = store.store();
-            // Its size is not known, but hardly less than what is compressed now.
-            has_free(dir, current.disk_bytes().saturating_add(SPARED_BYTES))?;
-            let moment = current.moment()?;
-            let info = snapshot_info(&moment, store.applied_log_id(), members);
-            let brakes = brakes(dir, SPARED_BYTES, || waiter.is_closed());
-            let sealed = write(&moment, info, snapshot, scratch, brakes)?;
-            // The place is kept until here, also when nobody waits for it any more.
-            Ok(EtcdSnapshot { file: sealed.file, size: sealed.size, _place: place })
+            // The snapshot's size is unknown, but hardly smaller than the compressed store.
+            ensure_free_space(dir, current.disk_bytes().saturating_add(MIN_FREE_DISK_BYTES))?;
+            let dump = current.dump()?;
+            let info = snapshot_info(&dump, store.applied_log_id(), members);
+            let abort_check = abort_check(dir, MIN_FREE_DISK_BYTES, || waiter.is_closed());
+            let finished = write(&dump, info, snapshot, scratch, abort_check)?;
+            // The permit is held until here even if the caller has gone.
+            Ok(EtcdSnapshot { file: finished.file, size: finished.size, _permit: permit })
         });
         let failed =
-            |reason: String| Error::Internal { node, reason: format!("making a snapshot: {reason}") };
-        match making.await {
-            Ok(made) => made.map_err(|error: ExportError| {
+            |reason: String| Error::Internal { node, reason: format!("creating a snapshot: {reason}") };
+        match task.await {
+            Ok(result) => result.map_err(|error: ExportError| {
                 if let ExportError::Full { .. } = error {
-                    let message = format!("no snapshot is made on node {node}: {error}; ask another node");
+                    let message =
+                        format!("cannot create a snapshot on node {node}: {error}; try another node");
                     return Error::Conflict { code: "disk_full", message };
                 }
                 failed(error.to_string())
@@ -134,85 +133,79 @@ impl EtcdExport {
     }
 }
 
-/// A file without a name. A crash in the moment in which it has one leaves an empty
-/// file, which the next one of that name takes the place of.
-fn unnamed_file(dir: &Path, name: &str) -> io::Result<File> {
+/// Creates an unlinked file. A crash before the unlink leaves an empty file, which the next one of that name
+/// replaces.
+fn unlinked_file(dir: &Path, name: &str) -> io::Result<File> {
     let path = dir.join(name);
     let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
     fs::remove_file(&path)?;
     Ok(file)
 }
 
-/// Ends the making of a snapshot when nobody waits for it any more, and before less than
-/// `spared` bytes of the disk of `dir` are free. To be asked before each item.
-fn brakes(
+/// Returns a check to run before each item. It fails once the export is cancelled, or if the disk of `dir`
+/// has less than `min_free` bytes free.
+fn abort_check(
     dir: &Path,
-    spared: u64,
-    is_abandoned: impl Fn() -> bool,
+    min_free: u64,
+    is_cancelled: impl Fn() -> bool,
 ) -> impl FnMut() -> Result<(), ExportError> {
     let mut items = 0_u32;
     move || {
-        if is_abandoned() {
-            return Err(ExportError::Abandoned);
+        if is_cancelled() {
+            return Err(ExportError::Cancelled);
         }
-        if items.is_multiple_of(ITEMS_BETWEEN_LOOKS) {
-            has_free(dir, spared)?;
+        if items.is_multiple_of(ITEMS_PER_DISK_CHECK) {
+            ensure_free_space(dir, min_free)?;
         }
         items = items.wrapping_add(1);
         Ok(())
     }
 }
 
-/// Fails if less than `wanted` bytes of the disk of `dir` are free. A disk that does not tell its
-/// size is taken to have room.
-fn has_free(dir: &Path, wanted: u64) -> Result<(), ExportError> {
+/// Fails if the disk of `dir` has less than `needed` bytes free. A file system that reports no size is
+/// assumed to have space.
+fn ensure_free_space(dir: &Path, needed: u64) -> Result<(), ExportError> {
     let disk = rustix::fs::statvfs(dir).map_err(io::Error::from)?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    if disk.f_blocks > 0 && free < wanted { Err(ExportError::Full { free, wanted }) } else { Ok(()) }
+    if disk.f_blocks > 0 && free < needed { Err(ExportError::Full { free, needed }) } else { Ok(()) }
 }
 
-fn snapshot_info(
-    moment: &Moment<'_>,
-    applied: Option<LogId>,
-    members: Vec<etcd::Member>,
-) -> etcd::SnapshotInfo {
+fn snapshot_info(dump: &Dump<'_>, applied: Option<LogId>, members: Vec<etcd::Member>) -> etcd::SnapshotInfo {
     etcd::SnapshotInfo {
-        // They start at 1 at etcd, which begins them anew in a cluster that is restored.
+        // etcd's terms and indexes start at 1, and are reset on restore.
         term: applied.map_or(1, |applied| applied.committed_leader_id().term.max(1)),
         applied_index: applied.map_or(1, |applied| applied.index.max(1)),
-        compact_revision: Some(moment.compacted()).filter(|revision| *revision > 0),
+        compact_revision: Some(dump.compacted()).filter(|revision| *revision > 0),
         cluster_version: None,
         members,
     }
 }
 
-/// Writes all of `moment` into `snapshot`, with `scratch` for what has to be sorted, for as
-/// long as `check` has no objections.
+/// Writes `dump` to `snapshot`, using `scratch` for sorting. Stops at the first error from `check`.
 fn write(
-    moment: &Moment<'_>,
+    dump: &Dump<'_>,
     info: etcd::SnapshotInfo,
     snapshot: File,
     scratch: File,
     mut check: impl FnMut() -> Result<(), ExportError>,
-) -> Result<etcd::Sealed, ExportError> {
+) -> Result<etcd::FinishedSnapshot, ExportError> {
     let mut writer = etcd::Writer::new(snapshot, info)?;
-    writer.auth(rules_at(moment)?.to_etcd())?;
-    writer.alarms(moment.alarms()?.into_iter().map(alarm).collect());
-    moment.leases(|lease, left_ms| {
+    writer.auth(auth_store_in_dump(dump)?.to_etcd())?;
+    writer.alarms(dump.alarms()?.into_iter().map(alarm).collect());
+    dump.leases(|lease, remaining_ms| {
         check()?;
-        if let Some(lease) = exported(lease, left_ms) {
+        if let Some(lease) = etcd_lease(lease, remaining_ms) {
             writer.lease(&lease)?;
         }
         Ok::<_, ExportError>(())
     })?;
-    // A snapshot is in the order of revisions, the store in that of keys.
-    let mut sorter = Sorter::new(scratch, SORTED_IN_MEMORY_BYTES);
-    moment.base(|item| {
+    // A snapshot is ordered by revision, but the store is ordered by key.
+    let mut sorter = Sorter::new(scratch, SORT_BUFFER_BYTES);
+    dump.base(|item| {
         check()?;
         Ok::<_, ExportError>(sorter.push(item)?)
     })?;
-    // The place of a write among the changes of its command is not known any more, and of no
-    // importance: it is numbered anew.
+    // Sub-revisions of compacted writes are no longer known, and do not matter, so renumber them.
     let mut last = etcd::Revision { main: 0, sub: 0 };
     sorter.finish(|item| {
         check()?;
@@ -220,9 +213,9 @@ fn write(
         last = etcd::Revision { main, sub: if last.main == main { last.sub + 1 } else { 0 } };
         Ok::<_, ExportError>(writer.push(last, &put(item))?)
     })?;
-    moment.changes(|change| {
+    dump.changes(|change| {
         check()?;
-        let KeptChange { main, sub, key, record } = change;
+        let DumpedChange { main, sub, key, record } = change;
         let event = match record {
             Some(record) => put(KeyValue { key, record }),
             None => etcd::Event::Delete { key },
@@ -241,12 +234,12 @@ fn put(item: KeyValue) -> etcd::Event {
         mod_revision: record.mod_revision,
         version: record.version,
         value: record.value,
-        // A lease that can't be carried over leaves its keys behind.
+        // Keys are detached from a lease that cannot be exported.
         lease: record.lease.max(0),
     })
 }
 
-/// A raised alarm as etcd keeps it. A disk that is nearly full is etcd's lack of space.
+/// Converts an alarm to etcd's format. `LowDisk` becomes `NOSPACE`.
 fn alarm(raised: Alarm) -> etcd::Alarm {
     let kind = match raised.kind {
         AlarmKind::NoSpace | AlarmKind::LowDisk => etcd::Alarm::NOSPACE,
@@ -255,15 +248,15 @@ fn alarm(raised: Alarm) -> etcd::Alarm {
     etcd::Alarm { member_id: raised.member, kind }
 }
 
-/// A lease as etcd keeps it; its ids are above zero. One that has ended, but not all of
-/// whose keys are gone, ends there at once.
-fn exported(lease: Lease, left_ms: u64) -> Option<etcd::Lease> {
+/// Converts a lease to etcd's format; `None` if its id is not positive, as etcd requires. An expired lease
+/// whose keys are still being deleted gets the minimum TTL, so that it expires promptly in etcd.
+fn etcd_lease(lease: Lease, remaining_ms: u64) -> Option<etcd::Lease> {
     if lease.id <= 0 {
         return None;
     }
     let ttl = lease.ttl.max(1);
-    let left = if lease.ending { 0 } else { i64::try_from(left_ms / 1_000).unwrap_or(i64::MAX) };
-    Some(etcd::Lease { id: lease.id, ttl, remaining_ttl: left.clamp(1, ttl) })
+    let remaining = if lease.ending { 0 } else { i64::try_from(remaining_ms / 1_000).unwrap_or(i64::MAX) };
+    Some(etcd::Lease { id: lease.id, ttl, remaining_ttl: remaining.clamp(1, ttl) })
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! Backups: all that takes the state out of a cluster, and brings it back.
+//! Backup and restore: everything that exports a cluster's state or brings it back.
 //!
-//! A running node makes a `backup` in one file or an `etcd_export`, and its `archivist` ships the log
-//! continuously, which `test_restore` proves by restoring it. None of it holds up a request.
-//! [`offline`] makes data folders of what these have left, on which no node runs yet.
+//! A running node can write a single-file `backup` or an `etcd_export`. Its archiver ships the Raft log
+//! continuously for point-in-time recovery, and `test_restore` verifies the archive by restoring from it.
+//! None of this blocks client requests. The offline tools build data directories from these outputs before
+//! any node runs on them.
 
 pub(crate) mod archiver;
 pub mod backup;
@@ -23,42 +24,43 @@ use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::archiver::progress::Progress;
-use self::catalog_cache::Surveys;
-use self::revision_times::Moments;
-use crate::admission::overload::Refusals;
+use self::catalog_cache::CatalogCache;
+use self::revision_times::RevisionTimes;
+use crate::admission::overload::OverloadReporter;
 use crate::consensus::Consensus;
-use crate::context::LocalNode;
+use crate::context::NodeContext;
 use crate::error::Error;
-use crate::limit::Bound;
+use crate::limit::LimitKind;
 use crate::members::Members;
 
-/// Snapshots that are made or read at once, and backups: each takes as much disk as the store.
-const EXPORTS_AT_ONCE: usize = 2;
+/// Maximum number of concurrent backups and snapshot exports or imports. Each uses as much disk space as the
+/// store.
+const MAX_CONCURRENT_EXPORTS: usize = 2;
 
-/// This node's part in backups.
+/// The backup subsystem of a node.
 pub(crate) struct Backups {
-    node: Arc<LocalNode>,
+    node: Arc<NodeContext>,
     consensus: Arc<Consensus>,
-    /// The members, whom a snapshot for etcd lists.
+    /// Supplies the member list of a snapshot for etcd.
     members: Arc<Members>,
-    /// When this node had reached which revision.
-    pub(crate) moments: Moments,
-    /// How far the archive has come, if there is one.
-    pub(crate) archivist: Arc<Progress>,
-    /// Looks at the archive.
-    surveys: Arc<Surveys>,
-    /// The places of copies that are being made or read.
+    /// When this node reached each revision.
+    pub(crate) revision_times: RevisionTimes,
+    /// Progress of the archiver, if an archive is configured.
+    pub(crate) archiver: Arc<Progress>,
+    /// Cached listings of the archive.
+    catalog_cache: Arc<CatalogCache>,
+    /// Permits for exports and imports in progress.
     exports: Arc<Semaphore>,
-    refusals: Refusals,
+    overload: OverloadReporter,
     started: Instant,
 }
 
 impl Backups {
-    /// Takes a place for a copy of the state, until what this gives is dropped.
+    /// Acquires a permit for one export or import. Dropping it releases the permit.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] when there is none.
+    /// [`Error::Overloaded`] if no permit is free.
     pub(crate) fn reserve(&self) -> Result<OwnedSemaphorePermit, Error> {
-        Arc::clone(&self.exports).try_acquire_owned().map_err(|_| self.refusals.by(Bound::Exports))
+        Arc::clone(&self.exports).try_acquire_owned().map_err(|_| self.overload.reject(LimitKind::Exports))
     }
 }

@@ -1,8 +1,8 @@
-//! Notes of the revision that this node had reached at a time, by which people name moments.
+//! Maps wall-clock times to revisions, so that users can name a point in history by its time.
 //!
-//! One is taken in each second in which the revision has changed, and those that grow old are thinned. They
-//! are in the order of revisions whatever the wall clock does. Nothing that has to be right rests on them,
-//! so that a file which is missing or damaged only means fewer of them.
+//! The node records one sample in each second in which the revision changed, and thins samples as they age.
+//! They are ordered by revision, whatever the wall clock does. Correctness never depends on them, so a
+//! missing or corrupt file only means fewer samples.
 
 use std::collections::VecDeque;
 use std::fs::{self, OpenOptions};
@@ -18,233 +18,237 @@ use crate::deadline::millis;
 use crate::store::data_dir::{ClusterId, write_atomically};
 use crate::tasks;
 
-/// The time between two notes at least.
-const PAUSE: Duration = Duration::from_secs(1);
-/// The most notes that there are. Thinned, those of two months take fewer.
-const MOST: usize = 10_000;
-/// The notes that thinning leaves at most, so that it is rarely done.
-const THINNED: usize = 8_500;
-/// Two notes that are left are apart by one part in so many of their age at least.
-const FINENESS: u64 = 800;
-/// The most marks that are given at once.
-const MOST_MARKS: usize = 4_096;
+/// Minimum interval between samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of samples. After thinning, two months of them fit.
+const MAX_SAMPLES: usize = 10_000;
+/// Maximum number of samples left by thinning, so that it runs rarely.
+const MAX_SAMPLES_AFTER_THINNING: usize = 8_500;
+/// After thinning, adjacent samples are at least their age divided by this apart.
+const AGE_TO_GAP_RATIO: u64 = 800;
+/// Maximum number of marks returned at once.
+const MAX_MARKS: usize = 4_096;
 
-/// The file in the data folder.
+/// Name of the file in the data directory.
 const FILE: &str = "revision-times";
 const MAGIC: [u8; 8] = *b"KVMOMENT";
 const HEADER_BYTES: usize = MAGIC.len() + 8;
-const NOTE_BYTES: usize = 8 + 8 + 4;
-/// From so many notes in the file on, it is written anew.
-const MOST_IN_FILE: usize = 2 * MOST;
+const SAMPLE_BYTES: usize = 8 + 8 + 4;
+/// The file is rewritten once it would hold more samples than this.
+const MAX_SAMPLES_IN_FILE: usize = 2 * MAX_SAMPLES;
 
-/// This node's notes of the revision that it had reached at a time, kept in the data folder; clones share
-/// them.
+/// Samples of this node's revision over time, persisted in the data directory. Clones share them.
 #[derive(Debug, Clone)]
-pub(crate) struct Moments {
-    folder: Arc<Path>,
-    notes: Arc<Mutex<Notes>>,
+pub(crate) struct RevisionTimes {
+    dir: Arc<Path>,
+    samples: Arc<Mutex<Samples>>,
 }
 
 #[derive(Debug, Default)]
-struct Notes {
-    /// The cluster whose revisions they are.
+struct Samples {
+    /// The cluster that the revisions belong to.
     cluster: Option<ClusterId>,
-    /// In the order of their revisions, each of which is there once.
-    taken: VecDeque<Mark>,
-    /// How many of the last ones are not in the file yet.
+    /// Samples in strictly increasing revision order.
+    entries: VecDeque<Mark>,
+    /// Number of trailing samples not yet written to the file.
     unsaved: usize,
-    /// How many notes the file has; `None` if it has to be written anew.
+    /// Number of samples in the file; `None` if it must be rewritten.
     in_file: Option<usize>,
 }
 
-impl Moments {
-    /// The notes in the data folder `folder`, or none.
-    pub(super) fn open(folder: &Path) -> Self {
-        let notes = match fs::read(folder.join(FILE)) {
-            Ok(bytes) => Notes::read(&bytes),
+impl RevisionTimes {
+    /// Loads the samples from the data directory `dir`, or starts empty.
+    pub(super) fn open(dir: &Path) -> Self {
+        let samples = match fs::read(dir.join(FILE)) {
+            Ok(bytes) => Samples::read(&bytes),
             Err(error) => {
                 if error.kind() != io::ErrorKind::NotFound {
-                    tracing::warn!(%error, dir = %folder.display(), "the notes of times can't be read; new ones are taken");
+                    tracing::warn!(%error, dir = %dir.display(), "failed to read revision times; starting empty");
                 }
-                Notes::default()
+                Samples::default()
             }
         };
-        Self { folder: folder.into(), notes: Arc::new(Mutex::new(notes)) }
+        Self { dir: dir.into(), samples: Arc::new(Mutex::new(samples)) }
     }
 
-    /// The last revision that had been reached by a Unix time in milliseconds; `None` if the notes do not
-    /// reach back so far. Of a time that the clock has shown more than once, the last one counts.
+    /// Returns the last revision reached by `time_ms` (Unix milliseconds), or `None` if the samples do not go
+    /// back that far. If the clock passed that time more than once, the last pass counts.
     pub(crate) fn revision_at(&self, time_ms: u64) -> Option<i64> {
-        let notes = self.notes.lock();
-        notes.taken.iter().rev().find(|note| note.time_ms <= time_ms).map(|note| note.revision)
+        let samples = self.samples.lock();
+        samples.entries.iter().rev().find(|sample| sample.time_ms <= time_ms).map(|sample| sample.revision)
     }
 
-    /// The first Unix time in milliseconds at which `revision` is known to have been there; `None` for one
-    /// from before the first note, or that is not noted yet.
+    /// Returns the earliest time, in Unix milliseconds, at which `revision` is known to have existed; `None`
+    /// if it predates the first sample or has not been sampled yet.
     pub(crate) fn time_of(&self, revision: i64) -> Option<u64> {
-        let notes = self.notes.lock();
-        notes.taken.front().filter(|first| first.revision <= revision)?;
-        let at = notes.taken.partition_point(|note| note.revision < revision);
-        notes.taken.get(at).map(|note| note.time_ms)
+        let samples = self.samples.lock();
+        samples.entries.front().filter(|first| first.revision <= revision)?;
+        let at = samples.entries.partition_point(|sample| sample.revision < revision);
+        samples.entries.get(at).map(|sample| sample.time_ms)
     }
 
-    /// The first note of `revision` or a later one.
+    /// Returns the first sample at or after `revision`.
     pub(crate) fn first_from(&self, revision: i64) -> Option<Mark> {
-        self.notes.lock().taken.iter().find(|note| note.revision >= revision).copied()
+        self.samples.lock().entries.iter().find(|sample| sample.revision >= revision).copied()
     }
 
-    /// The notes of times after `after_ms` and of revisions up to `up_to_revision`, in the order of both: at
-    /// most 4,096, evenly thinned. If the clock was set back, only notes from after that are left.
+    /// Returns the samples after `after_ms` and up to `up_to_revision`, ordered by both time and revision,
+    /// and evenly thinned to at most 4,096. If the clock was set back, samples that would break the order are
+    /// dropped.
     pub(super) fn marks(&self, after_ms: u64, up_to_revision: i64) -> Vec<Mark> {
-        let notes = self.notes.lock();
-        let is_wanted = |note: &&Mark| note.time_ms > after_ms && note.revision <= up_to_revision;
+        let samples = self.samples.lock();
+        let is_wanted = |sample: &&Mark| sample.time_ms > after_ms && sample.revision <= up_to_revision;
         let mut marks: Vec<Mark> = Vec::new();
-        for note in notes.taken.iter().rev().filter(is_wanted) {
-            if marks.last().is_none_or(|later| note.time_ms <= later.time_ms) {
-                marks.push(*note);
+        for sample in samples.entries.iter().rev().filter(is_wanted) {
+            if marks.last().is_none_or(|later| sample.time_ms <= later.time_ms) {
+                marks.push(*sample);
             }
         }
-        let step = marks.len().div_ceil(MOST_MARKS).max(1);
+        let step = marks.len().div_ceil(MAX_MARKS).max(1);
         let mut marks: Vec<Mark> = marks.into_iter().step_by(step).collect();
         marks.reverse();
         marks
     }
 
-    /// Takes note that `cluster` had reached a revision by a time; false if that is nothing new.
-    fn take(&self, cluster: ClusterId, note: Mark) -> bool {
-        let mut notes = self.notes.lock();
-        if notes.cluster != Some(cluster) {
-            // The notes of another cluster say nothing of this one.
-            *notes = Notes { cluster: Some(cluster), ..Notes::default() };
+    /// Records a sample for `cluster`. Returns false if the revision has not advanced.
+    fn record(&self, cluster: ClusterId, sample: Mark) -> bool {
+        let mut samples = self.samples.lock();
+        if samples.cluster != Some(cluster) {
+            // Another cluster's samples do not apply to this one.
+            *samples = Samples { cluster: Some(cluster), ..Samples::default() };
         }
-        // After a crash, a state begins somewhat earlier than it had ended.
-        if notes.taken.back().is_some_and(|last| last.revision >= note.revision) {
+        // After a crash, the state restarts from a slightly earlier revision.
+        if samples.entries.back().is_some_and(|last| last.revision >= sample.revision) {
             return false;
         }
-        notes.taken.push_back(note);
-        notes.unsaved += 1;
-        if notes.taken.len() > MOST {
-            notes.taken = thinned(&notes.taken, note.time_ms);
+        samples.entries.push_back(sample);
+        samples.unsaved += 1;
+        if samples.entries.len() > MAX_SAMPLES {
+            samples.entries = thinned(&samples.entries, sample.time_ms);
         }
         true
     }
 
-    /// Writes what is not in the file yet, without the sync that a power loss would ask for. One call at a
-    /// time.
+    /// Writes the unsaved samples. Appends are not fsynced, so a power loss may drop them. Must not be called
+    /// concurrently.
     fn save(&self) -> io::Result<()> {
-        let Self { folder, notes } = self;
-        let (bytes, in_file) = notes.lock().take_unsaved();
+        let Self { dir, samples } = self;
+        let (bytes, in_file) = samples.lock().take_unsaved();
         let saved = if in_file.is_some() {
-            let file = OpenOptions::new().append(true).open(folder.join(FILE));
+            let file = OpenOptions::new().append(true).open(dir.join(FILE));
             file.and_then(|mut file| file.write_all(&bytes))
         } else {
-            write_atomically(folder, FILE, &bytes).map_err(io::Error::other)
+            write_atomically(dir, FILE, &bytes).map_err(io::Error::other)
         };
         if saved.is_err() {
-            notes.lock().in_file = None;
+            samples.lock().in_file = None;
         }
         saved
     }
 }
 
-impl Notes {
-    /// Reads a file, as far as it is whole.
+impl Samples {
+    /// Decodes a file up to its first corrupt or truncated record.
     fn read(file: &[u8]) -> Self {
-        let Some((header, notes)) = file.split_at_checked(HEADER_BYTES) else { return Self::default() };
+        let Some((header, samples)) = file.split_at_checked(HEADER_BYTES) else { return Self::default() };
         let Some(cluster) = header.strip_prefix(&MAGIC).and_then(number) else { return Self::default() };
-        let mut taken: VecDeque<Mark> = VecDeque::new();
-        let (mut left, mut count) = (notes, 0);
-        while let Some((note, rest)) = left.split_at_checked(NOTE_BYTES)
-            && let Some(note) = decode(note)
-            && taken.back().is_none_or(|last| last.revision < note.revision)
+        let mut entries: VecDeque<Mark> = VecDeque::new();
+        let (mut left, mut count) = (samples, 0);
+        while let Some((sample, rest)) = left.split_at_checked(SAMPLE_BYTES)
+            && let Some(sample) = decode(sample)
+            && entries.back().is_none_or(|last| last.revision < sample.revision)
         {
-            taken.push_back(note);
+            entries.push_back(sample);
             (left, count) = (rest, count + 1);
         }
-        // Nothing can be added behind what is damaged.
+        // Appending after a corrupt record would be useless, so rewrite the file.
         let in_file = left.is_empty().then_some(count);
-        Self { cluster: Some(ClusterId(cluster)), taken, unsaved: 0, in_file }
+        Self { cluster: Some(ClusterId(cluster)), entries, unsaved: 0, in_file }
     }
 
-    /// The bytes that are to be written: behind those of the file, or without one all of a new file.
+    /// Returns the bytes to write and the file's sample count: `Some` if they are to be appended, `None` if
+    /// they replace the file.
     fn take_unsaved(&mut self) -> (Vec<u8>, Option<usize>) {
-        let in_file = self.in_file.filter(|count| count + self.unsaved <= MOST_IN_FILE);
+        let in_file = self.in_file.filter(|count| count + self.unsaved <= MAX_SAMPLES_IN_FILE);
         let mut bytes = Vec::new();
         let skipped = if in_file.is_some() {
-            self.taken.len().saturating_sub(self.unsaved)
+            self.entries.len().saturating_sub(self.unsaved)
         } else {
             bytes.extend_from_slice(&MAGIC);
             bytes.extend_from_slice(&self.cluster.map_or(0, |cluster| cluster.0).to_le_bytes());
             0
         };
-        for note in self.taken.iter().skip(skipped) {
-            encode(&mut bytes, note);
+        for sample in self.entries.iter().skip(skipped) {
+            encode(&mut bytes, sample);
         }
-        self.in_file = Some(in_file.unwrap_or(0) + self.taken.len() - skipped);
+        self.in_file = Some(in_file.unwrap_or(0) + self.entries.len() - skipped);
         self.unsaved = 0;
         (bytes, in_file)
     }
 }
 
-/// Takes notes for as long as `state` tells a cluster, if there is one yet, and its revision here. It is
-/// asked anew each time, so that a task which waits keeps nothing open.
-pub(super) async fn run(moments: Moments, state: impl Fn() -> Option<(Option<ClusterId>, i64)> + Send) {
+/// Samples the revision until `state` returns `None`. `state` returns the cluster id, if any, and the local
+/// revision. It is called for each sample, so that the sleeping task keeps nothing open.
+pub(super) async fn run(
+    revision_times: RevisionTimes,
+    state: impl Fn() -> Option<(Option<ClusterId>, i64)> + Send,
+) {
     let mut is_saved = true;
     loop {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
         let Some((cluster, revision)) = state() else { return };
         let Some(cluster) = cluster else { continue };
-        // The clock after the state, which had been reached by then.
-        if !moments.take(cluster, Mark { time_ms: unix_ms(), revision }) {
+        // Read the clock after the state, so that the revision was reached by that time.
+        if !revision_times.record(cluster, Mark { time_ms: unix_ms(), revision }) {
             continue;
         }
-        let notes = moments.clone();
-        // The disk may take its time.
-        let Ok(saved) = tasks::spawn_blocking(move || notes.save()).await else { return };
+        let samples = revision_times.clone();
+        // Disk I/O may block.
+        let Ok(saved) = tasks::spawn_blocking(move || samples.save()).await else { return };
         if let Err(error) = &saved
             && is_saved
         {
-            tracing::warn!(%error, "the notes of times can't be written; a restart forgets them");
+            tracing::warn!(%error, "failed to write revision times; unsaved ones are lost on restart");
         }
         is_saved = saved.is_ok();
     }
 }
 
-/// Unix time in milliseconds, by a clock that may jump.
-#[expect(clippy::disallowed_methods, reason = "it is told to people, and no command depends on it")]
+/// Returns the Unix time in milliseconds. The clock may jump.
+#[expect(clippy::disallowed_methods, reason = "only reported to users; no command depends on it")]
 pub(crate) fn unix_ms() -> u64 {
     millis(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
 }
 
-/// The notes of which each is far enough from the one before for its age, and the last.
-fn thinned(taken: &VecDeque<Mark>, now_ms: u64) -> VecDeque<Mark> {
-    let mut kept: VecDeque<Mark> = VecDeque::with_capacity(MOST + 1);
-    for note in taken {
-        let apart = now_ms.abs_diff(note.time_ms) / FINENESS;
-        if kept.back().is_none_or(|last| last.time_ms.abs_diff(note.time_ms) >= apart) {
-            kept.push_back(*note);
+/// Returns the samples that are far enough from their predecessor for their age, including the newest.
+fn thinned(entries: &VecDeque<Mark>, now_ms: u64) -> VecDeque<Mark> {
+    let mut kept: VecDeque<Mark> = VecDeque::with_capacity(MAX_SAMPLES + 1);
+    for sample in entries {
+        let gap = now_ms.abs_diff(sample.time_ms) / AGE_TO_GAP_RATIO;
+        if kept.back().is_none_or(|last| last.time_ms.abs_diff(sample.time_ms) >= gap) {
+            kept.push_back(*sample);
         }
     }
-    // A clock that jumps can make all of them seem far apart.
-    let excess = kept.len().saturating_sub(THINNED);
+    // A jumping clock can make all samples look far apart.
+    let excess = kept.len().saturating_sub(MAX_SAMPLES_AFTER_THINNING);
     kept.drain(..excess);
     kept
 }
 
-fn encode(out: &mut Vec<u8>, note: &Mark) {
+fn encode(out: &mut Vec<u8>, sample: &Mark) {
     let start = out.len();
-    out.extend_from_slice(&note.time_ms.to_le_bytes());
-    out.extend_from_slice(&note.revision.to_le_bytes());
+    out.extend_from_slice(&sample.time_ms.to_le_bytes());
+    out.extend_from_slice(&sample.revision.to_le_bytes());
     let sum = crc32c::crc32c(out.get(start..).unwrap_or_default());
     out.extend_from_slice(&sum.to_le_bytes());
 }
 
-fn decode(note: &[u8]) -> Option<Mark> {
-    let (content, sum) = note.split_at_checked(16)?;
+fn decode(sample: &[u8]) -> Option<Mark> {
+    let (content, sum) = sample.split_at_checked(16)?;
     let (time, revision) = content.split_at_checked(8)?;
-    let is_whole = crc32c::crc32c(content).to_le_bytes() == sum;
+    let is_intact = crc32c::crc32c(content).to_le_bytes() == sum;
     let mark = Mark { time_ms: number(time)?, revision: number(revision)?.cast_signed() };
-    is_whole.then_some(mark)
+    is_intact.then_some(mark)
 }
 
 fn number(bytes: &[u8]) -> Option<u64> {
@@ -259,101 +263,105 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId(7);
 
-    fn empty() -> (TempDir, Moments) {
-        let folder = tempfile::tempdir().unwrap();
-        let moments = Moments::open(folder.path());
-        (folder, moments)
+    fn empty() -> (TempDir, RevisionTimes) {
+        let dir = tempfile::tempdir().unwrap();
+        let revision_times = RevisionTimes::open(dir.path());
+        (dir, revision_times)
     }
 
-    fn take(moments: &Moments, notes: &[(u64, i64)]) {
-        for (time_ms, revision) in notes {
-            moments.take(CLUSTER, Mark { time_ms: *time_ms, revision: *revision });
+    fn record(revision_times: &RevisionTimes, samples: &[(u64, i64)]) {
+        for (time_ms, revision) in samples {
+            revision_times.record(CLUSTER, Mark { time_ms: *time_ms, revision: *revision });
         }
     }
 
     #[test]
-    fn a_time_names_the_last_revision_by_then_and_a_revision_its_first_time() {
-        let (_folder, moments) = empty();
-        assert_eq!((moments.revision_at(u64::MAX), moments.time_of(1)), (None, None));
-        take(&moments, &[(1_000, 5), (2_000, 5), (3_000, 9)]);
-        let at = [999, 1_000, 2_999, 3_000, u64::MAX].map(|time| moments.revision_at(time));
+    fn lookup_by_time_and_by_revision() {
+        let (_dir, revision_times) = empty();
+        assert_eq!((revision_times.revision_at(u64::MAX), revision_times.time_of(1)), (None, None));
+        record(&revision_times, &[(1_000, 5), (2_000, 5), (3_000, 9)]);
+        let at = [999, 1_000, 2_999, 3_000, u64::MAX].map(|time| revision_times.revision_at(time));
         assert_eq!(at, [None, Some(5), Some(5), Some(9), Some(9)]);
-        let times = [4, 5, 6, 9, 10].map(|revision| moments.time_of(revision));
+        let times = [4, 5, 6, 9, 10].map(|revision| revision_times.time_of(revision));
         assert_eq!(times, [None, Some(1_000), Some(3_000), Some(3_000), None]);
-        let oldest = [0, 6, 10].map(|compacted| moments.first_from(compacted).map(|note| note.time_ms));
+        let oldest =
+            [0, 6, 10].map(|compacted| revision_times.first_from(compacted).map(|sample| sample.time_ms));
         assert_eq!(oldest, [Some(1_000), Some(3_000), None]);
-        assert_eq!(moments.marks(1_000, 9), [Mark { time_ms: 3_000, revision: 9 }]);
-        assert_eq!(moments.marks(0, 8), [Mark { time_ms: 1_000, revision: 5 }]);
+        assert_eq!(revision_times.marks(1_000, 9), [Mark { time_ms: 3_000, revision: 9 }]);
+        assert_eq!(revision_times.marks(0, 8), [Mark { time_ms: 1_000, revision: 5 }]);
     }
 
     #[test]
-    fn a_clock_that_jumps_leaves_notes_in_the_order_of_revisions() {
-        let (_folder, moments) = empty();
-        // Back, and once far ahead.
-        take(&moments, &[(9_000, 1), (10_000, 2), (5_000, 3), (900_000, 4), (6_000, 5), (11_000, 6)]);
-        let at = [5_500, 6_000, 10_500, 11_000].map(|time| moments.revision_at(time));
+    fn clock_jumps_keep_samples_in_revision_order() {
+        let (_dir, revision_times) = empty();
+        // The clock jumps back, and once far ahead.
+        record(
+            &revision_times,
+            &[(9_000, 1), (10_000, 2), (5_000, 3), (900_000, 4), (6_000, 5), (11_000, 6)],
+        );
+        let at = [5_500, 6_000, 10_500, 11_000].map(|time| revision_times.revision_at(time));
         assert_eq!(at, [Some(3), Some(5), Some(5), Some(6)]);
-        assert_eq!(moments.time_of(3), Some(5_000));
-        let revisions = moments.marks(0, 6).iter().map(|mark| mark.revision).collect::<Vec<_>>();
+        assert_eq!(revision_times.time_of(3), Some(5_000));
+        let revisions = revision_times.marks(0, 6).iter().map(|mark| mark.revision).collect::<Vec<_>>();
         assert_eq!(revisions, [3, 5, 6], "times are in order too");
     }
 
     #[test]
-    fn notes_of_weeks_are_few_and_the_fresh_ones_fine() {
-        let (_folder, moments) = empty();
+    fn thinning_bounds_count_and_keeps_recent_samples_precise() {
+        let (_dir, revision_times) = empty();
         let weeks = 3 * 7 * 24 * 3_600;
-        (1..=weeks).for_each(|second| take(&moments, &[(second * 1_000, second as i64)]));
-        let count = moments.notes.lock().taken.len();
-        assert!(count <= MOST, "{count}");
+        (1..=weeks).for_each(|second| record(&revision_times, &[(second * 1_000, second as i64)]));
+        let count = revision_times.samples.lock().entries.len();
+        assert!(count <= MAX_SAMPLES, "{count}");
         for age in [0, 1, 60, 600, 3_600, 24 * 3_600, 20 * 24 * 3_600] {
             let second = weeks - age;
-            let found = moments.revision_at(second * 1_000).unwrap() as u64;
-            // Thinned again and again, they are a few times as far apart as they need be.
-            let apart = 4 * age / FINENESS + 2;
-            assert!((second - apart.min(second)..=second).contains(&found), "{age} seconds ago: {found}");
+            let found = revision_times.revision_at(second * 1_000).unwrap() as u64;
+            // Repeated thinning can leave gaps several times the minimum.
+            let gap = 4 * age / AGE_TO_GAP_RATIO + 2;
+            assert!((second - gap.min(second)..=second).contains(&found), "{age} seconds ago: {found}");
         }
-        assert!(moments.marks(0, i64::MAX).len() <= MOST_MARKS);
+        assert!(revision_times.marks(0, i64::MAX).len() <= MAX_MARKS);
     }
 
     #[test]
-    fn notes_outlive_a_restart_as_far_as_their_file_is_whole() {
-        let (folder, moments) = empty();
-        let path = folder.path().join(FILE);
+    fn samples_survive_restart_up_to_first_corruption() {
+        let (dir, revision_times) = empty();
+        let path = dir.path().join(FILE);
         for (time, revision) in [(1_000, 1), (2_000, 2), (3_000, 3)] {
-            take(&moments, &[(time, revision)]);
-            moments.save().unwrap();
+            record(&revision_times, &[(time, revision)]);
+            revision_times.save().unwrap();
         }
-        let whole = fs::read(&path).unwrap();
-        assert_eq!(whole.len(), HEADER_BYTES + 3 * NOTE_BYTES);
-        let known = || Moments::open(folder.path()).revision_at(u64::MAX);
+        let intact = fs::read(&path).unwrap();
+        assert_eq!(intact.len(), HEADER_BYTES + 3 * SAMPLE_BYTES);
+        let known = || RevisionTimes::open(dir.path()).revision_at(u64::MAX);
         assert_eq!(known(), Some(3));
 
-        for (damage, last) in [(whole.len() - 1, Some(2)), (HEADER_BYTES + 3, None), (3, None)] {
-            let mut damaged = whole.clone();
-            damaged[damage] ^= 1;
-            fs::write(&path, &damaged).unwrap();
-            assert_eq!(known(), last, "byte {damage}");
-            // Later notes are found again.
-            let moments = Moments::open(folder.path());
-            take(&moments, &[(9_000, 9)]);
-            moments.save().unwrap();
-            assert_eq!(known(), Some(9), "byte {damage}");
+        for (offset, last) in [(intact.len() - 1, Some(2)), (HEADER_BYTES + 3, None), (3, None)] {
+            let mut corrupt = intact.clone();
+            corrupt[offset] ^= 1;
+            fs::write(&path, &corrupt).unwrap();
+            assert_eq!(known(), last, "byte {offset}");
+            // Samples saved afterwards are readable again.
+            let revision_times = RevisionTimes::open(dir.path());
+            record(&revision_times, &[(9_000, 9)]);
+            revision_times.save().unwrap();
+            assert_eq!(known(), Some(9), "byte {offset}");
         }
         fs::remove_file(&path).unwrap();
         assert_eq!(known(), None);
-        take(&moments, &[(4_000, 4)]);
-        assert!(moments.save().is_err(), "there is no file to add to");
-        take(&moments, &[(5_000, 5)]);
-        moments.save().unwrap();
-        let again = Moments::open(folder.path());
+        record(&revision_times, &[(4_000, 4)]);
+        assert!(revision_times.save().is_err(), "there is no file to append to");
+        record(&revision_times, &[(5_000, 5)]);
+        revision_times.save().unwrap();
+        let again = RevisionTimes::open(dir.path());
         assert_eq!((again.revision_at(1_500), again.revision_at(4_500)), (Some(1), Some(4)));
     }
 
     #[test]
-    fn another_cluster_has_notes_of_its_own() {
-        let (_folder, moments) = empty();
-        take(&moments, &[(1_000, 500)]);
-        assert!(moments.take(ClusterId(8), Mark { time_ms: 2_000, revision: 3 }));
-        assert_eq!((moments.revision_at(1_500), moments.revision_at(2_000)), (None, Some(3)));
+    fn cluster_change_resets_samples() {
+        let (_dir, revision_times) = empty();
+        record(&revision_times, &[(1_000, 500)]);
+        assert!(revision_times.record(ClusterId(8), Mark { time_ms: 2_000, revision: 3 }));
+        assert_eq!((revision_times.revision_at(1_500), revision_times.revision_at(2_000)), (None, Some(3)));
     }
 }

@@ -1,4 +1,4 @@
-//! The start of what backups do by themselves: the notes of times, the archive, and its test restores.
+//! Starts the background tasks of backups: revision time sampling, the archiver and test restores.
 
 #[cfg(not(feature = "simulation"))]
 use super::test_restore;
@@ -7,58 +7,58 @@ use std::time::Instant;
 
 use tokio::sync::Semaphore;
 
-use super::archiver::{Desk, Parts};
-use super::revision_times::Moments;
-use super::{Backups, EXPORTS_AT_ONCE};
+use super::archiver::{ArchiverState, NodeHandles};
+use super::revision_times::RevisionTimes;
+use super::{Backups, MAX_CONCURRENT_EXPORTS};
 use super::{archiver, revision_times};
-use crate::admission::overload::Refusals;
+use crate::admission::overload::OverloadReporter;
 use crate::config::ArchiveConfig;
 use crate::members::Members;
 
 impl Backups {
-    /// Begins tasks that end with Raft, and keep nothing open while they wait.
-    pub(crate) fn start(members: &Arc<Members>, refusals: Refusals) -> Arc<Self> {
+    /// Spawns the tasks. They exit with Raft, and hold only weak references while they sleep.
+    pub(crate) fn start(members: &Arc<Members>, overload: OverloadReporter) -> Arc<Self> {
         let (node, consensus) = (&members.node, &members.consensus);
         let backups = Arc::new(Self {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),
             members: Arc::clone(members),
-            moments: Moments::open(node.data.root()),
-            archivist: Arc::default(),
-            surveys: Arc::default(),
-            exports: Arc::new(Semaphore::new(EXPORTS_AT_ONCE)),
-            refusals,
+            revision_times: RevisionTimes::open(node.data.root()),
+            archiver: Arc::default(),
+            catalog_cache: Arc::default(),
+            exports: Arc::new(Semaphore::new(MAX_CONCURRENT_EXPORTS)),
+            overload,
             started: Instant::now(),
         });
-        // All of it looks at the wall clock, which a simulation does not have.
+        // All of these read the wall clock, which the simulation does not have.
         if cfg!(feature = "simulation") {
             return backups;
         }
         let weak = Arc::downgrade(node);
         let state = move || {
             let node = weak.upgrade()?;
-            Some((node.data.belonging().map(|it| it.cluster_id), node.revision()))
+            Some((node.data.cluster_state().map(|it| it.cluster_id), node.revision()))
         };
-        node.runtime.spawn(revision_times::run(backups.moments.clone(), state));
+        node.runtime.spawn(revision_times::run(backups.revision_times.clone(), state));
         if let Some(options) = &node.config.archive {
-            archiver::worker::start(backups.desk(options.clone()));
+            archiver::worker::start(backups.archiver_state(options.clone()));
             #[cfg(not(feature = "simulation"))]
             node.runtime.spawn(test_restore::run(
                 Arc::downgrade(&backups),
                 options.check_interval,
-                consensus.view.clone(),
+                consensus.raft_status.clone(),
             ));
         }
         backups
     }
 
-    /// The desk of an archivist of this node, who keeps nothing of it open.
-    pub(crate) fn desk(&self, options: ArchiveConfig) -> Desk {
+    /// Builds the archiver's state, which holds only a weak reference to the node.
+    pub(crate) fn archiver_state(&self, options: ArchiveConfig) -> ArchiverState {
         let weak = Arc::downgrade(&self.consensus);
-        let parts = move || {
+        let node_handles = move || {
             let consensus = weak.upgrade()?;
             let node = &consensus.node;
-            Some(Parts {
+            Some(NodeHandles {
                 node_id: node.id(),
                 cluster_id: node.cluster_id(),
                 log: node.log.clone(),
@@ -68,13 +68,13 @@ impl Backups {
                 runtime: node.runtime.clone(),
             })
         };
-        Desk {
+        ArchiverState {
             node_id: self.node.id(),
             options,
-            progress: Arc::clone(&self.archivist),
-            moments: self.moments.clone(),
-            view: self.consensus.view.clone(),
-            node: Box::new(parts),
+            progress: Arc::clone(&self.archiver),
+            revision_times: self.revision_times.clone(),
+            raft_status: self.consensus.raft_status.clone(),
+            node: Box::new(node_handles),
         }
     }
 }

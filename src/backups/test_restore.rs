@@ -1,70 +1,73 @@
-//! Test restores: each day one node makes the newest state out of the archive, to prove that it can be done.
+//! Test restores: once a day, one node restores the latest state from the archive to verify it.
 //!
-//! It goes the way that an operator goes after a disaster: the last copy of the state is read, the log that
-//! follows is applied, and hashes of the state are compared along that way. At its end all of it is read, and
-//! the hash of each change computed anew. A node that does not lead does it, as the leader has enough to do;
-//! a cluster of one has no other. The nodes agree by the archive itself: the first one to write there that
-//! the test of the day has begun makes it. `restore.rs` has the work itself.
+//! It follows the same path as disaster recovery: read the latest base backup, replay the log after it, and
+//! compare state hashes along the way. Finally it reads the whole state and recomputes the hash of every
+//! change. A follower does this to spare the leader, except in a single-node cluster. Nodes coordinate
+//! through the archive: the first to write a claim for the day's test runs it. `restore.rs` does the work.
 //!
-//! Checksums prove that objects are as they were written; only a restore proves that they make a state.
+//! Checksums show only that objects are unchanged; only a restore shows that they add up to a state.
 
 mod restore;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use kvorum_archive::{ArchiveError, Check};
+use kvorum_archive::{ArchiveError, TestRestoreRecord};
 use openraft::ServerState;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::restore::{Proven, Trial};
+use self::restore::{RestoreJob, Verified};
 use super::Backups;
-use super::catalog_cache::Surveys;
+use super::catalog_cache::CatalogCache;
 use super::revision_times::unix_ms;
 use crate::NodeId;
-use crate::consensus::raft_status::View;
+use crate::consensus::raft_status::RaftStatus;
 use crate::deadline::millis;
 use crate::tasks::Handle;
 
-/// How often it is looked whether a test is due, in the time from one to the next.
-const LOOKS: u32 = 144;
-/// The pause before a look as long as there is nothing to restore yet.
-const SOON: Duration = Duration::from_secs(10);
-/// The shortest pause.
-const LEAST_PAUSE: Duration = Duration::from_millis(100);
-/// How old the figures of the archive may be while nobody asks for the status.
-const OLDEST_FIGURES: Duration = Duration::from_secs(3_600);
+/// Number of polls per test interval for whether a test is due.
+const POLLS_PER_INTERVAL: u32 = 144;
+/// Poll interval while there is nothing to restore yet.
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum poll interval.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum age of the archive listing behind the metrics, if no status request refreshes it.
+const MAX_LISTING_AGE: Duration = Duration::from_secs(3_600);
 
-/// Tests the archive, once in each `interval`, until Raft ends or the node has gone.
-pub(super) async fn run(backups: Weak<Backups>, interval: Duration, mut view: watch::Receiver<View>) {
-    let usual = (interval / LOOKS).max(LEAST_PAUSE);
-    let mut pause = usual.min(SOON);
+/// Runs a test restore once per `interval`, until Raft or the node shuts down.
+pub(super) async fn run(
+    backups: Weak<Backups>,
+    interval: Duration,
+    mut raft_status: watch::Receiver<RaftStatus>,
+) {
+    let poll_interval = (interval / POLLS_PER_INTERVAL).max(MIN_POLL_INTERVAL);
+    let mut delay = poll_interval.min(INITIAL_POLL_INTERVAL);
     loop {
-        if tokio::time::timeout(pause, ended(&mut view)).await.is_ok() {
+        if tokio::time::timeout(delay, raft_shutdown(&mut raft_status)).await.is_ok() {
             return;
         }
-        let Some(tester) = backups.upgrade().map(|backups| Tester::of(&backups)) else { return };
+        let Some(tester) = backups.upgrade().map(|backups| Tester::new(&backups)) else { return };
         let is_settled = match &tester {
-            // It belongs to no cluster yet.
+            // The node belongs to no cluster yet.
             None => false,
             Some(tester) => tokio::select! {
                 biased;
-                () = ended(&mut view) => return,
-                is_settled = tester.take() => is_settled,
+                () = raft_shutdown(&mut raft_status) => return,
+                is_settled = tester.run_if_due() => is_settled,
             },
         };
-        pause = if is_settled { usual } else { usual.min(SOON) };
+        delay = if is_settled { poll_interval } else { poll_interval.min(INITIAL_POLL_INTERVAL) };
     }
 }
 
-/// Waits until Raft ends.
-async fn ended(view: &mut watch::Receiver<View>) {
-    let _ = view.wait_for(|_| false).await;
+/// Waits until Raft shuts down.
+async fn raft_shutdown(raft_status: &mut watch::Receiver<RaftStatus>) {
+    let _ = raft_status.wait_for(|_| false).await;
 }
 
-/// Whether a member in this state makes the tests, in a cluster of so many.
-fn makes_tests(state: ServerState, members: usize) -> bool {
+/// Returns whether a member in `state` runs test restores in a cluster of `members` nodes.
+fn runs_tests(state: ServerState, members: usize) -> bool {
     match state {
         ServerState::Follower | ServerState::Learner => true,
         ServerState::Leader => members == 1,
@@ -72,56 +75,59 @@ fn makes_tests(state: ServerState, members: usize) -> bool {
     }
 }
 
-/// The parts of a node that one look needs.
+/// The node components needed for one poll.
 struct Tester {
     node: NodeId,
-    trial: Trial,
-    /// Whether this node is one that makes tests.
-    makes_tests: bool,
-    surveys: Arc<Surveys>,
+    job: RestoreJob,
+    /// Whether this node is eligible to run test restores.
+    runs_tests: bool,
+    catalog_cache: Arc<CatalogCache>,
     runtime: Handle,
 }
 
 impl Tester {
-    /// `None` if the node belongs to no cluster.
-    fn of(backups: &Backups) -> Option<Self> {
-        let (view, node) = (backups.consensus.view(), backups.node.id());
-        let is_member = view.membership.get_node(&node).is_some();
+    /// Returns `None` if the node belongs to no cluster.
+    fn new(backups: &Backups) -> Option<Self> {
+        let (raft_status, node) = (backups.consensus.raft_status(), backups.node.id());
+        let is_member = raft_status.membership.get_node(&node).is_some();
         Some(Self {
             node,
-            trial: Trial {
-                site: backups.archive_site()?,
-                folder: backups.node.data.root().to_owned(),
+            job: RestoreJob {
+                source: backups.archive_location()?,
+                data_dir: backups.node.data.root().to_owned(),
                 space: Arc::clone(&backups.node.space),
             },
-            makes_tests: is_member && makes_tests(view.state, view.membership.nodes().count()),
-            surveys: Arc::clone(&backups.surveys),
+            runs_tests: is_member && runs_tests(raft_status.state, raft_status.membership.nodes().count()),
+            catalog_cache: Arc::clone(&backups.catalog_cache),
             runtime: backups.node.runtime.clone(),
         })
     }
 
-    /// Tests the archive if that is due; false as long as there is nothing to restore.
-    async fn take(&self) -> bool {
-        let tested = if self.makes_tests { self.test().await } else { Ok(true) };
-        // For metrics, which wait for nobody.
-        self.surveys.look(&self.trial.site, OLDEST_FIGURES, Instant::now(), &self.runtime).await;
+    /// Runs a test restore if one is due. Returns false while there is nothing to restore.
+    async fn run_if_due(&self) -> bool {
+        let tested = if self.runs_tests { self.test().await } else { Ok(true) };
+        // Refresh the listing for metrics, which never wait for one.
+        self.catalog_cache.get(&self.job.source, MAX_LISTING_AGE, Instant::now(), &self.runtime).await;
         tested.unwrap_or_else(|error| {
-            tracing::warn!(%error, "the archive can't be tested now; retrying");
+            tracing::warn!(%error, "failed to run a test restore; retrying");
             true
         })
     }
 
-    /// Makes the test of the day, unless somebody has begun it; false if there is nothing to restore.
+    /// Runs the day's test restore unless another node has claimed it. Returns false if there is nothing to
+    /// restore.
     async fn test(&self) -> Result<bool, ArchiveError> {
-        let archive = self.trial.site.open().await?;
+        let archive = self.job.source.open().await?;
         let Some(newest) = archive.bases().await?.pop() else { return Ok(false) };
-        // Nodes get a key one after the other, and the first sealed copy comes with a leader that has it.
-        let is_unsealed = matches!(archive.check_seal(&newest).await, Err(ArchiveError::Unsealed { .. }));
-        if is_unsealed && archive.own_bases().await?.is_empty() {
+        // Encryption keys are rolled out node by node, and the first encrypted base backup appears only once
+        // a leader has the key.
+        let is_unencrypted =
+            matches!(archive.authenticate_base(&newest).await, Err(ArchiveError::Unencrypted { .. }));
+        if is_unencrypted && archive.authenticated_bases().await?.is_empty() {
             return Ok(false);
         }
         let started_ms = unix_ms();
-        let mut check = Check {
+        let mut check = TestRestoreRecord {
             node_id: self.node,
             started_ms,
             finished_ms: None,
@@ -131,41 +137,42 @@ impl Tester {
             bytes: 0,
             error: None,
         };
-        let day = started_ms / millis(self.trial.site.config.check_interval).max(1);
-        let Some(place) = archive.claim_check(day, &check).await? else { return Ok(true) };
-        tracing::info!("the archive is being restored on this node, to prove it");
+        let day = started_ms / millis(self.job.source.config.check_interval).max(1);
+        let Some(claim) = archive.claim_test_restore(day, &check).await? else { return Ok(true) };
+        tracing::info!("starting a test restore");
         match self.restore(newest.bytes).await {
-            Ok(Proven { replayed, keys }) => {
+            Ok(Verified { replayed, keys }) => {
                 (check.base, check.end) = (Some(replayed.base), Some(replayed.newest));
                 (check.keys, check.bytes) = (keys, replayed.bytes);
-                tracing::info!(revision = replayed.revision, keys, "the archive is proven");
+                tracing::info!(revision = replayed.revision, keys, "test restore succeeded");
             }
             Err(reason) => {
-                tracing::warn!(%reason, "the archive is not proven: it could not be restored");
+                tracing::warn!(%reason, "test restore failed");
                 check.error = Some(reason);
             }
         }
         check.finished_ms = Some(unix_ms());
-        archive.report_check(&place, &check).await?;
-        self.surveys.note_check(check);
+        archive.report_test_restore(&claim, &check).await?;
+        self.catalog_cache.record_test_restore(check);
         Ok(true)
     }
 
-    /// Restores the newest state, whose copy in the archive has so many bytes.
-    async fn restore(&self, base_bytes: u64) -> Result<Proven, String> {
-        // Files are merged while the log is applied, which takes room for the new ones beside the old.
-        let space = &self.trial.space;
-        let (needed, room, reserve) = (base_bytes.saturating_mul(2), space.room(), space.reserve());
-        // The test ends before the reserve is touched, for then the cluster refuses writes.
-        let free = room.free.saturating_sub(reserve.saturating_add(reserve / 2));
+    /// Restores the latest state, whose base backup has `base_bytes` bytes.
+    async fn restore(&self, base_bytes: u64) -> Result<Verified, String> {
+        // Compaction during replay needs space for new files next to the old ones.
+        let space = &self.job.space;
+        let (needed, disk, reserve) = (base_bytes.saturating_mul(2), space.usage(), space.reserve());
+        // Stay clear of the disk reserve, because the cluster rejects writes once it is reached.
+        let free = disk.free.saturating_sub(reserve.saturating_add(reserve / 2));
         if free < needed {
             let node = self.node;
             return Err(format!(
-                "node {node} has no room for it: it needs {needed} bytes on the disk of the data folder, and \
-                 {free} can be spared besides the reserve; make room there, or enlarge the disk"
+                "node {node} has too little disk space for a test restore: it needs {needed} bytes on the \
+                 data directory's disk, and {free} are available above the reserve; free some space or \
+                 enlarge the disk"
             ));
         }
-        self.trial.clone().carry_out().await
+        self.job.clone().execute().await
     }
 }
 

@@ -1,4 +1,4 @@
-//! The archive of continuous backups: where it is, how often it grows, and with which key it is sealed.
+//! Settings for continuous archiving: target, interval, retention and encryption key.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,33 +9,34 @@ use super::{ConfigError, Options, UNSET, named};
 
 const DAY_SECONDS: u64 = 24 * 3_600;
 
-/// How the cluster is archived.
+/// Settings for continuous archiving.
 #[derive(Debug, Clone)]
 pub struct ArchiveConfig {
-    /// The bucket or folder, which all nodes reach.
+    /// The bucket or directory, which all nodes must be able to reach.
     pub target: String,
-    /// The time between two segments of the log.
+    /// Interval between log segments.
     pub interval: Duration,
-    /// Every moment within this time can be restored.
-    pub keep: Duration,
-    /// The time from one test restore to the next: a day, but where a test has no time for that. No option.
+    /// Retention: any point within this period can be restored.
+    pub retention: Duration,
+    /// Interval between test restores: a day, except in tests. Not an option.
     pub check_interval: Duration,
-    /// The file with the key, if all of it is to be sealed.
+    /// Path of the encryption key, if the archive is encrypted.
     pub key_file: Option<PathBuf>,
-    /// The key in it.
+    /// The key read from that file.
     pub key: Option<Key>,
 }
 
 impl ArchiveConfig {
-    /// The archive that the options ask for, if they do. Reads the key, and nothing of the target.
+    /// Returns the archive settings, or `None` if archiving is off. Reads the key file, but does not access
+    /// the target.
     pub(super) fn from_options(options: &Options) -> Result<Option<Self>, ConfigError> {
         let seconds = named!(options.archive_interval_seconds).within(1..=3_600)?;
         let days = named!(options.archive_retention_days).within(1..=36_500)?;
         let Some(target) = &options.archive_url else {
             return match &options.archive_key_file {
                 Some(path) => {
-                    let bound = "archive_url is not set, so there is nothing to seal; set it too";
-                    Err(ConfigError::value("archive_key_file", path.display(), bound))
+                    let requirement = "archive_url is not set, so there is nothing to encrypt; set it too";
+                    Err(ConfigError::value("archive_key_file", path.display(), requirement))
                 }
                 None => Ok(None),
             };
@@ -49,7 +50,7 @@ impl ArchiveConfig {
         Ok(Some(Self {
             target: target.clone(),
             interval: Duration::from_secs(seconds),
-            keep: Duration::from_secs(days * DAY_SECONDS),
+            retention: Duration::from_secs(days * DAY_SECONDS),
             check_interval: Duration::from_secs(DAY_SECONDS),
             key: key_file.as_ref().map(read).transpose()?,
             key_file,
@@ -68,35 +69,36 @@ impl ArchiveConfig {
         [
             ("archive_url", Target::redact(&target)),
             ("archive_key_file", key.unwrap_or_else(|| UNSET.to_owned())),
-            ("archive_retention_days", (self.keep.as_secs() / DAY_SECONDS).to_string()),
+            ("archive_retention_days", (self.retention.as_secs() / DAY_SECONDS).to_string()),
             ("archive_interval_seconds", self.interval.as_secs().to_string()),
         ]
     }
 }
 
-/// Refuses what can be neither a bucket nor a folder. Whether it can be written is found out later.
+/// Rejects a target that is neither a bucket nor a directory. Write access is checked later.
 fn check_target(target: &str) -> Result<(), ConfigError> {
-    let is_right = match target.split_once("://") {
-        Some(("s3", place)) => !place.is_empty() && !place.starts_with('/'),
+    let is_valid = match target.split_once("://") {
+        Some(("s3", bucket)) => !bucket.is_empty() && !bucket.starts_with('/'),
         Some(("file", path)) => path.starts_with('/'),
         Some(_) => false,
         None => !target.trim().is_empty(),
     };
-    let bound =
-        "must be a bucket, as in s3://backups/kv, or a folder that all nodes share, as in /mnt/backups";
-    if is_right {
+    let requirement =
+        "must be a bucket, as in s3://backups/kv, or a directory that all nodes share, as in /mnt/backups";
+    if is_valid {
         Ok(())
     } else {
-        Err(ConfigError::value("archive_url", format!("{:?}", Target::redact(target)), bound))
+        Err(ConfigError::value("archive_url", format!("{:?}", Target::redact(target)), requirement))
     }
 }
 
-/// The file stands for the key that was read from it.
+/// Compares the key by the path of its file.
 impl PartialEq for ArchiveConfig {
     fn eq(&self, other: &Self) -> bool {
-        let Self { target, interval, keep, check_interval, key_file, key: _ } = self;
+        let Self { target, interval, retention, check_interval, key_file, key: _ } = self;
         (target, key_file) == (&other.target, &other.key_file)
-            && (interval, keep, check_interval) == (&other.interval, &other.keep, &other.check_interval)
+            && (interval, retention, check_interval)
+                == (&other.interval, &other.retention, &other.check_interval)
     }
 }
 

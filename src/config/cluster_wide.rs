@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{ByteSize, Config, KeptHistory};
+use super::{ByteSize, Config, HistoryRetention};
 
 /// The value of an option that is not set.
 pub(crate) const UNSET: &str = "unset";
@@ -17,7 +17,7 @@ impl Config {
     pub(crate) fn shared_settings(&self) -> BTreeMap<String, String> {
         let mut settings = vec![
             ("auth_token", token_kind(&self.security.auth_token)),
-            ("auto_compaction_retention", retention(self.storage.kept_history)),
+            ("auto_compaction_retention", retention(self.storage.history_retention)),
             ("idempotency_ttl_ms", self.serving.idempotency_ttl.as_millis().to_string()),
             ("quota_bytes", ByteSize(self.storage.quota_bytes).to_string()),
         ];
@@ -37,12 +37,12 @@ fn token_kind(option: &str) -> String {
     }
 }
 
-fn retention(kept: Option<KeptHistory>) -> String {
+fn retention(kept: Option<HistoryRetention>) -> String {
     match kept {
         None => "0".to_owned(),
-        Some(KeptHistory::MILD) => UNSET.to_owned(),
-        Some(KeptHistory { time, revisions: 0 }) => duration(time),
-        Some(KeptHistory { revisions, .. }) => format!("{revisions} revisions"),
+        Some(HistoryRetention::DEFAULT) => UNSET.to_owned(),
+        Some(HistoryRetention { time, revisions: 0 }) => duration(time),
+        Some(HistoryRetention { revisions, .. }) => format!("{revisions} revisions"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! The history that stays when a cluster compacts by itself, as etcd's options of these names say.
+//! Auto-compaction settings, with the same options as etcd.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,59 +10,59 @@ use super::{ConfigError, Options};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// The history that is kept: what is younger than a time, and the last revisions besides.
+/// History retained by auto-compaction: everything newer than `time`, and at least the last `revisions`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KeptHistory {
-    /// The state of each moment within this time can be read.
+pub struct HistoryRetention {
+    /// Any state within this period stays readable.
     pub time: Duration,
-    /// So many revisions back can be read, however old they are.
+    /// This many revisions stay readable, regardless of age.
     pub revisions: i64,
 }
 
-impl KeptHistory {
-    /// The history of a cluster of which nothing else is asked: a small one never loses what anybody
-    /// misses, and a busy one gets its disk back.
-    pub const MILD: Self = Self { time: Duration::from_secs(24 * 3_600), revisions: 1_000_000 };
+impl HistoryRetention {
+    /// The default retention: a small cluster never loses useful history, and a busy one still reclaims disk
+    /// space.
+    pub const DEFAULT: Self = Self { time: Duration::from_secs(24 * 3_600), revisions: 1_000_000 };
     const NONE: Self = Self { time: Duration::ZERO, revisions: 0 };
 
-    /// The history that the options ask for; `None` if nothing is to compact by itself.
+    /// Returns the configured retention, or `None` if auto-compaction is disabled.
     pub(super) fn from_options(options: &Options) -> Result<Option<Self>, ConfigError> {
         let mode = options.auto_compaction_mode;
         let Some(CompactionRetention(given)) = &options.auto_compaction_retention else {
-            // By etcd's defaults nothing would be compacted, which is not what a mode is set for.
-            let bound = "auto_compaction_retention is not set; set it too, to 0 for no compaction";
+            // With etcd's default retention nothing would be compacted, which cannot be why a mode was set.
+            let requirement = "auto_compaction_retention is not set; set it too, to 0 for no compaction";
             return match mode {
-                Some(_) => Err(ConfigError::value("auto_compaction_mode", "set", bound)),
-                None => Ok(Some(Self::MILD)),
+                Some(_) => Err(ConfigError::value("auto_compaction_mode", "set", requirement)),
+                None => Ok(Some(Self::DEFAULT)),
             };
         };
-        let (kept, bound) = match mode.unwrap_or_default() {
+        let (retention, requirement) = match mode.unwrap_or_default() {
             CompactionMode::Periodic => (
                 kvorum_units::duration(given, HOUR).ok().map(|time| Self { time, ..Self::NONE }),
                 "must be a time such as 8h or 30m, a number of hours, or 0 for no compaction",
             ),
             CompactionMode::Revision => (
                 number(given).map(|revisions| Self { revisions, ..Self::NONE }),
-                "must be a number of revisions, as auto_compaction_mode is revision, or 0 for no compaction",
+                "must be a number of revisions, since auto_compaction_mode is revision, or 0 for no compaction",
             ),
         };
-        let refused = || ConfigError::value("auto_compaction_retention", format!("{given:?}"), bound);
-        Ok(Some(kept.ok_or_else(refused)?).filter(|kept| *kept != Self::NONE))
+        let invalid = || ConfigError::value("auto_compaction_retention", format!("{given:?}"), requirement);
+        Ok(Some(retention.ok_or_else(invalid)?).filter(|retention| *retention != Self::NONE))
     }
 }
 
-/// How the retention is meant.
+/// How the retention is interpreted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CompactionMode {
-    /// As the time for which history is kept.
+    /// Retention is a duration.
     #[default]
     Periodic,
-    /// As the number of revisions that are kept.
+    /// Retention is a number of revisions.
     Revision,
 }
 
-/// The retention as it was written; the mode says how it is read.
+/// The unparsed retention; its meaning depends on the mode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, derive_more::From)]
 #[serde(transparent)]
 pub struct CompactionRetention(String);

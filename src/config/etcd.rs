@@ -1,79 +1,79 @@
-//! The parts of a node's configuration that etcd's options have and Kvorum's own have not: several places to
-//! listen at, names and URLs to be told by, and a cluster that forms by itself.
+//! Settings that only etcd's flags provide: multiple listeners, advertised names and URLs, and the initial
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::NodeId;
-use crate::command::MemberCard;
+use crate::command::MemberAttributes;
 
-/// The release of etcd whose options and interface are served.
-pub const LEVEL: &str = "3.7.0";
-/// The same without its last number, as etcd tells the version of a cluster.
-pub const MINOR_LEVEL: &str = LEVEL.split_at(LEVEL.len() - ".0".len()).0;
+/// The etcd release whose options and API are supported.
+pub const ETCD_VERSION: &str = "3.7.0";
+/// The same version without its patch number, as etcd reports the cluster version.
+pub const ETCD_CLUSTER_VERSION: &str = ETCD_VERSION.split_at(ETCD_VERSION.len() - ".0".len()).0;
 
-/// The folder in which an etcd keeps everything, within its data folder.
-pub const ETCD_FILES: &str = "member";
-/// The name of that folder from when a node takes a restored one over until the node is a member.
-pub const ETCD_FILES_TAKEN: &str = "member.restored";
-/// Its name from then on. Nothing reads it any more.
-pub const ETCD_FILES_KEPT: &str = "member.imported";
+/// The subdirectory of its data directory in which etcd keeps everything.
+pub const ETCD_MEMBER_DIR: &str = "member";
+/// Name of that subdirectory while a node imports it after a restore, until the node is a member.
+pub const ETCD_RESTORED_DIR: &str = "member.restored";
+/// Its name after the import. It is never read again.
+pub const ETCD_IMPORTED_DIR: &str = "member.imported";
 
-/// A node that was started by etcd's options.
+/// Settings of a node started with etcd's flags.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdNode {
-    /// How it is told to those who list members.
-    pub card: MemberCard,
-    /// The cluster that it forms with others, unless it belongs to one; `None` if it waits to be taken in.
-    pub plan: Option<Plan>,
-    /// The places at which clients are served.
-    pub clients: Vec<Entrance>,
-    /// The places at which health and figures are told, and nothing else.
-    pub probes: Vec<Entrance>,
-    /// The addresses at which other members are served.
+    /// The attributes shown in the member list.
+    pub attributes: MemberAttributes,
+    /// The cluster to bootstrap if the node has none yet; `None` if it waits to be added to an existing one.
+    pub initial_cluster: Option<InitialCluster>,
+    /// Listeners for clients.
+    pub clients: Vec<ClientListener>,
+    /// Listeners that serve only health checks and metrics.
+    pub probes: Vec<ClientListener>,
+    /// Listen addresses for peers.
     pub peers: Vec<String>,
-    /// Whether Kvorum's own API has a port. etcd has none that it could take.
+    /// Whether Kvorum's own API has a port. None of etcd's flags provides one.
     pub serves_http: bool,
-    /// How often watchers that ask for it are told that nothing has changed, if not as usual.
+    /// Interval of watch progress notifications, if not the default.
     pub progress_interval: Option<Duration>,
 }
 
-/// A place at which clients of etcd call.
+/// A listener for etcd clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entrance {
-    /// The place.
-    pub place: ListenAddr,
-    /// Whether TLS is spoken there.
-    pub speaks_tls: bool,
+pub struct ClientListener {
+    /// The listen address.
+    pub addr: ListenAddr,
+    /// Whether the listener uses TLS.
+    pub uses_tls: bool,
 }
 
-/// An address, or a socket of this machine.
+/// A TCP address or a Unix socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListenAddr {
     /// `host:port`.
     Port(String),
-    /// The file of a Unix socket.
+    /// Path of a Unix socket.
     Socket(PathBuf),
 }
 
-/// The members that form a cluster together. Each of them was told the same when it was started.
+/// The members that bootstrap a cluster together. All must be started with the same list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Plan {
-    /// The members, by their ids.
-    pub members: BTreeMap<NodeId, Founder>,
-    /// Names the cluster: 16 hexadecimal digits, which are others for other members or another token.
+pub struct InitialCluster {
+    /// The members, by id.
+    pub members: BTreeMap<NodeId, InitialMember>,
+    /// Identifies the cluster: 16 hexadecimal digits derived from the members and the cluster token.
     pub key: String,
-    /// Names the data with which it begins, by revision and digest, if `etcdutl snapshot restore` made the
-    /// members' folders. The key depends on it.
+    /// Revision and digest of the initial data, if `etcdutl snapshot restore` created the members' data
+    /// directories. The key depends on it.
     pub restored: Option<String>,
 }
 
-/// A member of a cluster that is to be formed.
+/// A member of the initial cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Founder {
-    /// The name that its operator gave it.
+pub struct InitialMember {
+    /// The name given by the operator.
     pub name: String,
-    /// The address at which the others reach it.
+    /// The advertised peer address.
     pub addr: String,
 }

@@ -1,4 +1,4 @@
-//! The configuration file: TOML, with faults that name line and key.
+//! The TOML configuration file, with errors that name the line and key.
 
 use std::borrow::Cow;
 use std::fs;
@@ -10,14 +10,14 @@ use toml::de::{DeTable, DeValue, Deserializer};
 
 use super::{ConfigError, Options};
 
-/// Tables that may hold the options whose names begin with theirs: `url` in `[archive]` is `archive_url`.
+/// TOML tables that group options by name prefix: `url` in `[archive]` is `archive_url`.
 const TABLES: [&str; 1] = ["archive"];
 
-/// The byte at which the file is wrong, and why.
-type Fault = (usize, String);
+/// Byte offset and message of a parse error.
+type ParseError = (usize, String);
 
-/// Reads the options that are set in the file `path`. A secret or certificate that it names by a relative path
-/// lies beside it, so that a node's folder works wherever it is copied.
+/// Reads the options in the file `path`. Relative paths of secrets and certificates are resolved against its
+/// directory, so that the directory can be copied anywhere.
 pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
     let text = fs::read_to_string(path).map_err(|source| ConfigError::Unreadable {
         option: "config",
@@ -26,7 +26,7 @@ pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
     })?;
     let mut options = parse(&text).map_err(|(start, message)| {
         let line = 1 + text.get(..start).unwrap_or_default().matches('\n').count();
-        // The list of all options would bury the key that is wrong.
+        // The list of all options would bury the unknown key.
         let reason = match message.split_once(", expected one of") {
             Some((unknown, _)) => format!("{unknown}; --help lists the options"),
             None => match text.lines().nth(line - 1) {
@@ -55,15 +55,15 @@ pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
     Ok(options)
 }
 
-fn parse(text: &str) -> Result<Options, Fault> {
-    let fault = |error: toml::de::Error| {
+fn parse(text: &str) -> Result<Options, ParseError> {
+    let parse_error = |error: toml::de::Error| {
         let start = error.span().map_or(0, |span| span.start);
         (start, error.message().to_owned())
     };
-    let mut root = DeTable::parse(text).map_err(fault)?;
+    let mut root = DeTable::parse(text).map_err(parse_error)?;
     let options = root.get_mut();
     for table in TABLES {
-        // Another value of that name is refused below, as each key that is no option.
+        // A non-table value of that name is rejected below, like any unknown key.
         let is_table = options.get(table).is_some_and(|value| value.get_ref().is_table());
         let found = if is_table { options.remove(table) } else { None };
         let Some(DeValue::Table(entries)) = found.map(Spanned::into_inner) else { continue };
@@ -75,5 +75,5 @@ fn parse(text: &str) -> Result<Options, Fault> {
             options.insert(Spanned::new(key.span(), Cow::Owned(name)), value);
         }
     }
-    Options::deserialize(Deserializer::from(root)).map_err(fault)
+    Options::deserialize(Deserializer::from(root)).map_err(parse_error)
 }

@@ -1,4 +1,4 @@
-//! Limits: how much requests may take, and how often a user may call, as the option `rate_limit` says.
+//! Request size and concurrency limits, and per-user rate limits (the option `rate_limit`).
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,41 +8,41 @@ use serde::{Deserialize, Serialize};
 
 use super::named_value::HOUR_MS;
 use super::{ConfigError, Options, named};
-use crate::limit::CallKind;
+use crate::limit::RequestClass;
 
-/// Largest request that nodes can pass on: in a message, among others or in the log.
-pub const MOST_REQUEST_BYTES: usize = 62 << 20;
-/// Longest key that a node can be told to take.
-pub const MOST_KEY_BYTES: usize = 64 << 10;
-/// Largest value that a node can be told to take.
-pub const MOST_VALUE_BYTES: usize = 32 << 20;
+/// Ceiling for `max_request_bytes`: the largest request that fits in a peer message, a batch and the log.
+pub const REQUEST_BYTES_CEILING: usize = 62 << 20;
+/// Ceiling for `max_key_bytes`.
+pub const KEY_BYTES_CEILING: usize = 64 << 10;
+/// Ceiling for `max_value_bytes`.
+pub const VALUE_BYTES_CEILING: usize = 32 << 20;
 
-/// Bounds on what one request, and all of them together, may take.
+/// Limits on individual requests and on all requests in flight.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// Longest key, in bytes.
+    /// Maximum key size in bytes.
     pub max_key_bytes: usize,
-    /// Longest value, in bytes.
+    /// Maximum value size in bytes.
     pub max_value_bytes: usize,
-    /// Longest body of a request, in bytes; a longest key and value fit in.
+    /// Maximum request body size in bytes; large enough for a maximum key and value.
     pub max_request_bytes: usize,
-    /// Most operations in one transaction.
+    /// Maximum number of operations in a transaction.
     pub max_txn_ops: usize,
-    /// Most keys in one page of a listing.
+    /// Maximum number of keys in one page of a listing.
     pub max_page_keys: usize,
-    /// Most bytes in one page of a listing.
+    /// Maximum bytes in one page of a listing.
     pub max_page_bytes: usize,
-    /// Requests in progress at once.
+    /// Maximum number of requests in flight.
     pub max_inflight_requests: usize,
-    /// Bytes of request bodies and large answers in memory at once; at least one longest request.
+    /// Memory budget for request bodies and large responses, in bytes; at least `max_request_bytes`.
     pub max_inflight_bytes: usize,
-    /// Requests of one user in progress at once; zero is no bound.
+    /// Maximum requests in flight per user; zero means unlimited.
     pub max_user_inflight_requests: usize,
-    /// Bytes that they may hold; zero is no bound, and another one is at least one longest request.
+    /// Maximum bytes in flight per user; either zero for unlimited, or at least `max_request_bytes`.
     pub max_user_inflight_bytes: usize,
-    /// How often users may call.
+    /// Per-user rate limits.
     pub rates: Vec<RateLimit>,
-    /// Time after which a request is answered with a time-out.
+    /// Timeout of a request.
     pub request_timeout: Duration,
 }
 
@@ -55,9 +55,9 @@ impl Default for Limits {
 impl Limits {
     pub(super) fn from_options(options: &Options) -> Result<Self, ConfigError> {
         let limits = Self {
-            max_key_bytes: named!(options.max_key_bytes).size(1..=MOST_KEY_BYTES as u64)?,
-            max_value_bytes: named!(options.max_value_bytes).size(1..=MOST_VALUE_BYTES as u64)?,
-            max_request_bytes: named!(options.max_request_bytes).size(1..=MOST_REQUEST_BYTES as u64)?,
+            max_key_bytes: named!(options.max_key_bytes).size(1..=KEY_BYTES_CEILING as u64)?,
+            max_value_bytes: named!(options.max_value_bytes).size(1..=VALUE_BYTES_CEILING as u64)?,
+            max_request_bytes: named!(options.max_request_bytes).size(1..=REQUEST_BYTES_CEILING as u64)?,
             max_txn_ops: named!(options.max_txn_ops).count(1..=65_536)?,
             max_page_keys: named!(options.max_page_keys).count(1..=1_000_000)?,
             max_page_bytes: named!(options.max_page_bytes).size(1..=256 << 20)?,
@@ -71,56 +71,61 @@ impl Limits {
         limits.validate().map(|()| limits)
     }
 
-    /// Checks how they go together.
+    /// Checks that the limits are consistent with each other.
     fn validate(&self) -> Result<(), ConfigError> {
         let (entry, request) = (self.max_key_bytes + self.max_value_bytes, self.max_request_bytes);
         if request < entry {
-            let bound = format!("must be at least max_key_bytes and max_value_bytes together ({entry})");
-            return Err(ConfigError::value("max_request_bytes", request, bound));
+            let requirement =
+                format!("must be at least max_key_bytes and max_value_bytes together ({entry})");
+            return Err(ConfigError::value("max_request_bytes", request, requirement));
         }
         if self.max_inflight_bytes < request {
-            let bound = format!("must be at least max_request_bytes ({request})");
-            return Err(ConfigError::value("max_inflight_bytes", self.max_inflight_bytes, bound));
+            let requirement = format!("must be at least max_request_bytes ({request})");
+            return Err(ConfigError::value("max_inflight_bytes", self.max_inflight_bytes, requirement));
         }
         if (1..request).contains(&self.max_user_inflight_bytes) {
-            let bound = format!("must be 0 (no bound) or at least max_request_bytes ({request})");
-            return Err(ConfigError::value("max_user_inflight_bytes", self.max_user_inflight_bytes, bound));
+            let requirement = format!("must be 0 (unlimited) or at least max_request_bytes ({request})");
+            return Err(ConfigError::value(
+                "max_user_inflight_bytes",
+                self.max_user_inflight_bytes,
+                requirement,
+            ));
         }
         self.rates.iter().try_for_each(RateLimit::validate)
     }
 }
 
-/// The user of a limit that each caller has for itself.
-pub const EACH: &str = "*";
+/// Wildcard user of a rate limit that applies to each caller separately.
+pub const EACH_USER: &str = "*";
 
-/// The most calls of a user that a node carries out in a second.
+/// A per-node limit on a user's requests per second.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct RateLimit {
-    /// The user's name; [`EACH`] is every caller, of whom each has the limit for itself.
+    /// User name; [`EACH_USER`] applies the limit to each caller separately.
     pub user: String,
-    /// The calls that count; without it all do, together.
+    /// The request class that counts; if absent, all classes count together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub class: Option<CallKind>,
-    /// The calls in a second. After a pause, as many may come at once.
+    pub class: Option<RequestClass>,
+    /// Requests per second, which is also the burst size.
     pub per_second: u32,
 }
 
 impl RateLimit {
     fn validate(&self) -> Result<(), ConfigError> {
-        let refused = |bound: &str| Err(ConfigError::value("rate_limit", self, bound));
+        let invalid = |requirement: &str| Err(ConfigError::value("rate_limit", self, requirement));
         if self.user.is_empty() {
-            return refused("user must be a name, or * for each caller");
+            return invalid("user must be a name, or * for each caller");
         }
         if !(1..=1_000_000).contains(&self.per_second) {
-            return refused("per_second must be from 1 to 1000000");
+            return invalid("per_second must be from 1 to 1000000");
         }
         Ok(())
     }
 }
 
 impl fmt::Display for RateLimit {
-    /// As it is written on the command line.
+    /// Formats the limit in command-line syntax.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "user={}", self.user)?;
         if let Some(calls) = self.class {
@@ -140,7 +145,7 @@ impl FromStr for RateLimit {
             let is_known = match name.trim() {
                 "user" => user.replace(value.trim().to_owned()).is_none(),
                 "class" => {
-                    let kind = CallKind::ALL.into_iter().find(|kind| kind.name() == value.trim());
+                    let kind = RequestClass::ALL.into_iter().find(|kind| kind.name() == value.trim());
                     kind.is_some() && std::mem::replace(&mut calls, kind).is_none()
                 }
                 "per_second" => {
@@ -150,7 +155,7 @@ impl FromStr for RateLimit {
                 _ => false,
             };
             if !is_known {
-                let kinds = CallKind::ALL.map(CallKind::name).join(", ");
+                let kinds = RequestClass::ALL.map(RequestClass::name).join(", ");
                 return Err(format!(
                     "{part:?} is not part of a limit; write user=ci,class=writes,per_second=100, where class is one of {kinds}, or left out for all"
                 ));
@@ -168,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_is_read_as_it_is_written() {
+    fn rate_limit_round_trips_and_rejects_invalid_input() {
         for text in ["user=ci,class=writes,per_second=100", "user=*,per_second=5"] {
             assert_eq!(text.parse::<RateLimit>().unwrap().to_string(), text);
         }
@@ -185,9 +190,11 @@ mod tests {
         ] {
             assert!(wrong.parse::<RateLimit>().unwrap_err().contains("per_second="), "{wrong}");
         }
-        for (wrong, bound) in [("user=,per_second=1", "be a name"), ("user=a,per_second=0", "from 1 to")] {
+        for (wrong, requirement) in
+            [("user=,per_second=1", "be a name"), ("user=a,per_second=0", "from 1 to")]
+        {
             let limit: RateLimit = wrong.parse().unwrap();
-            assert!(limit.validate().unwrap_err().to_string().contains(bound), "{wrong}");
+            assert!(limit.validate().unwrap_err().to_string().contains(requirement), "{wrong}");
         }
     }
 }

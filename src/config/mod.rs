@@ -1,12 +1,12 @@
-//! The configuration of a node: its sources, their precedence, and its checks.
+//! Node configuration: sources, precedence and validation.
 //!
-//! Flags win over environment variables, these over the configuration file, and
-//! that over the defaults. A [`Config`] is whole and checked: its holder
-//! need not look again. Each of its parts reads and checks its own options.
+//! Flags override environment variables, which override the configuration file, which overrides the defaults.
+//! A [`Config`] is complete and validated, so its users need no further checks. Each section reads and
+//! validates its own options.
 //!
-//! Nothing here opens a socket or the data folder; of files
-//! it reads only the configuration, the cluster secret, the keys of tokens and of the
-//! archive and, if nobody gives the node an id, that in its folder.
+//! This module opens no socket and does not open the data directory. The only files it reads are the
+//! configuration, the cluster secret, the JWT and archive keys and, if no node id is given, the data
+//! directory's `IDENTITY`.
 
 mod archive;
 mod cluster_wide;
@@ -36,16 +36,18 @@ use twox_hash::XxHash3_64;
 
 use crate::NodeId;
 use crate::command::FEATURE_LEVEL;
-pub use crate::limit::CallKind;
+pub use crate::limit::RequestClass;
 pub use archive::ArchiveConfig;
 pub(crate) use cluster_wide::UNSET;
-pub use compaction::{CompactionMode, CompactionRetention, KeptHistory};
+pub use compaction::{CompactionMode, CompactionRetention, HistoryRetention};
 pub use etcd::{
-    ETCD_FILES, ETCD_FILES_KEPT, ETCD_FILES_TAKEN, Entrance, EtcdNode, Founder, LEVEL, ListenAddr,
-    MINOR_LEVEL, Plan,
+    ClientListener, ETCD_CLUSTER_VERSION, ETCD_IMPORTED_DIR, ETCD_MEMBER_DIR, ETCD_RESTORED_DIR,
+    ETCD_VERSION, EtcdNode, InitialCluster, InitialMember, ListenAddr,
 };
 use file::read_file;
-pub use limits::{EACH, Limits, MOST_KEY_BYTES, MOST_REQUEST_BYTES, MOST_VALUE_BYTES, RateLimit};
+pub use limits::{
+    EACH_USER, KEY_BYTES_CEILING, Limits, REQUEST_BYTES_CEILING, RateLimit, VALUE_BYTES_CEILING,
+};
 use named_value::{HOUR_MS, Named, named};
 pub use network::{NetworkConfig, ServingConfig};
 pub use options::{
@@ -54,178 +56,184 @@ pub use options::{
 };
 pub use raft::RaftConfig;
 pub use security::SecurityConfig;
-pub use storage::{LEAST_QUOTA_BYTES, StorageConfig};
+pub use storage::{MIN_QUOTA_BYTES, StorageConfig};
 pub use tls::{Tls, TlsIdentity, TlsSide};
 
-/// Why a node cannot start as it was told to.
+/// An invalid or incomplete configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A file that the configuration names cannot be read.
-    #[error("{option} names {path}, which can't be read: {source}", path = path.display())]
+    /// A file named in the configuration cannot be read.
+    #[error("{option}: failed to read {path}: {source}", path = path.display())]
     Unreadable {
         /// The option that names the file.
         option: &'static str,
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// The system's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// The configuration file holds something that is not an option's value.
+    /// The configuration file has a syntax error, an unknown key or a value of the wrong type.
     #[error("{path}, line {line}: {reason}", path = path.display())]
     File {
-        /// The configuration file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// The line, counted from 1.
+        /// Line number, starting at 1.
         line: usize,
-        /// The fault, with the key.
+        /// The error, including the key.
         reason: String,
     },
-    /// An option without a default is set nowhere.
-    #[error("{option} is not set: give --{}, KVORUM_{}, or {option} in the configuration file",
+    /// A required option is not set.
+    #[error("{option} is not set: use --{}, KVORUM_{}, or {option} in the configuration file",
         option.replace('_', "-"), option.to_uppercase())]
     Missing {
-        /// The option.
+        /// Name of the option.
         option: &'static str,
     },
-    /// Neither of the two options without a default is set.
+    /// Neither of the two required options is set.
     #[error(
-        "id and data_dir are not set: give --id and --data-dir, KVORUM_ID and KVORUM_DATA_DIR, or both \
+        "id and data_dir are not set: use --id and --data-dir, KVORUM_ID and KVORUM_DATA_DIR, or both \
          in the configuration file; to try Kvorum out, run `kvorum local`"
     )]
     Unconfigured,
-    /// An option's value cannot be used.
-    #[error("{option} is {value}: {bound}")]
+    /// An option has an invalid value.
+    #[error("{option} is {value}: {requirement}")]
     Value {
-        /// The option.
+        /// Name of the option.
         option: &'static str,
-        /// The value it has.
+        /// The rejected value.
         value: String,
-        /// The values that are accepted.
-        bound: String,
+        /// What the value must satisfy.
+        requirement: String,
     },
 }
 
 impl ConfigError {
-    fn value(option: &'static str, value: impl fmt::Display, bound: impl Into<String>) -> Self {
-        Self::Value { option, value: value.to_string(), bound: bound.into() }
+    fn value(option: &'static str, value: impl fmt::Display, requirement: impl Into<String>) -> Self {
+        Self::Value { option, value: value.to_string(), requirement: requirement.into() }
     }
 }
 
-/// How one node is to run.
+/// The validated configuration of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// This node's id.
     pub id: NodeId,
-    /// Folder of this node's log and state.
+    /// Directory of this node's Raft log and state.
     pub data_dir: PathBuf,
-    /// The addresses at which it is called, and those that it calls to join.
+    /// Listen, advertise and join addresses.
     pub network: NetworkConfig,
-    /// How it serves clients.
+    /// Client-facing server settings.
     pub serving: ServingConfig,
-    /// How callers are known.
+    /// Authentication and TLS.
     pub security: SecurityConfig,
-    /// Its log lines.
+    /// Logging settings.
     pub logging: LoggingConfig,
-    /// Bounds on requests.
+    /// Request limits.
     pub limits: Limits,
-    /// Its part in Raft.
+    /// Raft settings.
     pub raft: RaftConfig,
-    /// Its memory and disk, and the care for what lies there.
+    /// Memory, disk and storage maintenance settings.
     pub storage: StorageConfig,
-    /// The archive of all that the cluster does, if there is one.
+    /// Continuous archiving, if enabled.
     pub archive: Option<ArchiveConfig>,
-    /// The settings that only etcd's options have, if the node was started by these. No option.
+    /// Settings that only etcd's flags provide, if the node was started with them. Not an option.
     pub etcd: Option<EtcdNode>,
-    /// The highest feature level that the node understands: [`FEATURE_LEVEL`], but where a
-    /// test plays an upgrade. No option.
+    /// The highest feature level that the node supports: [`FEATURE_LEVEL`], except in upgrade tests. Not an
+    /// option.
     pub feature_level: u8,
 }
 
-/// The log lines of a node.
+/// Logging settings of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoggingConfig {
-    /// Form of the log lines.
+    /// Log output format.
     pub log_format: LogFormat,
-    /// Which events are logged; known to parse.
+    /// Filter for log events; already validated.
     pub log_filter: String,
-    /// File of the access log, if one is kept; `-` is standard error.
+    /// Path of the access log, if enabled; `-` is standard error.
     pub access_log: Option<PathBuf>,
-    /// The time beyond which a read or a write is slow.
+    /// Latency above which a read or write is logged as slow.
     pub slow_request: Duration,
-    /// The time beyond which it gets etcd's second warning too. Only etcd's options set it.
-    pub slow_call: Option<Duration>,
+    /// Latency above which etcd's second slow-request warning is also logged. Only etcd's flags set it.
+    pub slow_unary_request: Option<Duration>,
 }
 
 impl LoggingConfig {
     fn from_options(options: &Options) -> Result<Self, ConfigError> {
         Ok(Self {
             log_format: named!(options.log_format).required()?,
-            log_filter: named!(options.log_filter).parsing(|filter| EnvFilter::builder().parse(filter))?,
+            log_filter: named!(options.log_filter)
+                .validated_by(|filter| EnvFilter::builder().parse(filter))?,
             access_log: options.access_log.clone(),
             slow_request: named!(options.slow_request_ms).millis(1..=HOUR_MS)?,
-            slow_call: None,
+            slow_unary_request: None,
         })
     }
 }
 
 impl Config {
-    /// Gathers every source and checks the result.
+    /// Merges all sources and validates the result.
     ///
     /// # Errors
-    /// Names the option, its value and what would be accepted; for the
-    /// configuration file also the line.
+    /// A [`ConfigError`] that names the option, its value and the accepted values, or the line of the
+    /// configuration file.
     pub fn load(args: ServeArgs) -> Result<Self, ConfigError> {
         Self::from_options(&effective(args, rust_log())?)
     }
 
-    /// The defaults for a node of this id and folder.
+    /// Returns the default configuration for this id and data directory.
     pub fn with_defaults(id: NodeId, data_dir: impl Into<PathBuf>) -> Self {
         let options = Options { id: Some(id), data_dir: Some(data_dir.into()), ..Options::default() };
         Self::from_options(&options.or(Options::defaults())).expect("the defaults are valid")
     }
 
-    /// The configuration that [`Config::load`] would use, as a file without the secret.
+    /// Renders the configuration that [`Config::load`] would use as TOML, with secrets redacted.
     ///
     /// # Errors
-    /// As [`Config::load`].
+    /// The same [`ConfigError`] as [`Config::load`].
     pub fn print(args: ServeArgs) -> Result<String, ConfigError> {
         let mut options = effective(args, rust_log())?;
         let config = Self::from_options(&options)?;
         options.id = Some(config.id);
         options.advertise_addr = Some(config.network.advertise_addr);
         options.peer_addr = config.network.peer_addr;
-        Ok(toml::to_string(&options).expect("checked options are within what TOML can write"))
+        Ok(toml::to_string(&options).expect("validated options are representable in TOML"))
     }
 
-    /// Names the cluster that this node forms with others by itself, in 16 hexadecimal digits; `None` if it
-    /// forms none.
+    /// Returns the key (16 hexadecimal digits) of the cluster that this node bootstraps with others, or
+    /// `None` if it bootstraps none.
     ///
-    /// `join` must have the node's address letter by letter. A name that only happens to lead here, as that of
-    /// a load balancer does, would have each node take itself for the whole list.
-    pub fn plan_key(&self) -> Option<String> {
+    /// `join` must contain the node's advertised address verbatim. If any name that resolves to this node
+    /// counted, such as a load balancer's, each node would take itself for the whole list.
+    pub fn initial_cluster_key(&self) -> Option<String> {
         if let Some(etcd) = &self.etcd {
-            return etcd.plan.as_ref().map(|plan| plan.key.clone());
+            return etcd.initial_cluster.as_ref().map(|initial_cluster| initial_cluster.key.clone());
         }
         let list: BTreeSet<_> = self.network.join.iter().map(String::as_str).collect();
         let key = || XxHash3_64::oneshot(list.iter().copied().collect::<Vec<_>>().join(",").as_bytes());
         list.contains(self.network.advertise_addr.as_str()).then(|| format!("{:016x}", key()))
     }
 
-    /// The cluster that this node was restored for by etcd's tools, if it was no member yet at its start.
-    pub fn restored_plan(&self) -> Option<&Plan> {
-        self.etcd.as_ref()?.plan.as_ref().filter(|plan| plan.restored.is_some())
+    /// Returns the initial cluster that etcd's tools restored this node for, if it was not yet a member at
+    /// startup.
+    pub fn restored_cluster(&self) -> Option<&InitialCluster> {
+        self.etcd
+            .as_ref()?
+            .initial_cluster
+            .as_ref()
+            .filter(|initial_cluster| initial_cluster.restored.is_some())
     }
 
-    /// The name of the data with which that cluster begins: see [`Plan::restored`].
+    /// Returns the identity of that cluster's initial data: see [`InitialCluster::restored`].
     pub fn restored_data(&self) -> Option<&str> {
-        self.restored_plan()?.restored.as_deref()
+        self.restored_cluster()?.restored.as_deref()
     }
 
     fn from_options(options: &Options) -> Result<Self, ConfigError> {
         if options.id.is_none() && options.data_dir.is_none() {
             return Err(ConfigError::Unconfigured);
         }
-        let (id, data_dir) = (own_id(options)?, named!(options.data_dir).required()?);
+        let (id, data_dir) = (node_id(options)?, named!(options.data_dir).required()?);
         let network = NetworkConfig::from_options(options)?;
         let cores = thread::available_parallelism().map_or(1, usize::from);
         Ok(Self {
@@ -249,61 +257,61 @@ fn rust_log() -> Option<String> {
     std::env::var("RUST_LOG").ok().filter(|filter| !filter.is_empty())
 }
 
-/// The options of all sources together.
+/// Merges the options from all sources.
 fn effective(args: ServeArgs, rust_log: Option<String>) -> Result<Options, ConfigError> {
-    let mut upper = args.options;
-    if upper.log_filter.is_none() {
-        upper.log_filter = rust_log;
+    let mut overrides = args.options;
+    if overrides.log_filter.is_none() {
+        overrides.log_filter = rust_log;
     }
     let mut file = match &args.config {
         Some(path) => read_file(path)?,
         None => Options::default(),
     };
-    // The secret and its file are two ways to give one thing: a secret from the
-    // environment replaces a file that is named in the configuration.
-    if upper.cluster_secret.is_some() || upper.cluster_secret_file.is_some() {
+    // The secret and its file are two spellings of one setting, so a flag or environment variable for either
+    // overrides both in the configuration file.
+    if overrides.cluster_secret.is_some() || overrides.cluster_secret_file.is_some() {
         file.cluster_secret = None;
         file.cluster_secret_file = None;
     }
-    // So are the two names of one list.
-    if upper.peer_client_crl_file.is_some() || upper.peer_crl_file.is_some() {
+    // The same goes for the two names of the peer CRL file.
+    if overrides.peer_client_crl_file.is_some() || overrides.peer_crl_file.is_some() {
         file.peer_client_crl_file = None;
         file.peer_crl_file = None;
     }
-    Ok(upper.or(file).or(Options::defaults()))
+    Ok(overrides.or(file).or(Options::defaults()))
 }
 
-/// The node's id, which is always an operator's choice. If the cluster gave one to nodes that join, the
-/// answer could be lost, and the next would be another; and a folder is a node's for good before it
-/// has asked anybody.
-fn own_id(options: &Options) -> Result<NodeId, ConfigError> {
-    let id = options.id.map_or_else(|| id_of_folder(options), |id| Ok(Some(id)))?;
+/// Returns the node's id, which the operator always chooses. If the cluster assigned ids to joining nodes, a
+/// lost response would lead to a second id. Also, a data directory is bound to its id before the node
+/// contacts anyone.
+fn node_id(options: &Options) -> Result<NodeId, ConfigError> {
+    let id = options.id.map_or_else(|| id_from_data_dir(options), |id| Ok(Some(id)))?;
     if id.is_none() && options.join.is_some() {
-        let bound = "a node that joins needs an id that no member has; see theirs with `kvorum member list`, and give \
-                     it one with --id";
-        return Err(ConfigError::value("id", "not set", bound));
+        let requirement = "a joining node needs an id that no member has; see theirs with `kvorum member list`, \
+                     and set one with --id";
+        return Err(ConfigError::value("id", "not set", requirement));
     }
-    // TOML's integers end there.
+    // TOML integers are signed 64-bit.
     Named { option: "id", value: id }.within(1..=i64::MAX as u64)
 }
 
-/// The id of the node that the data folder belongs to, if it is one's already.
-fn id_of_folder(options: &Options) -> Result<Option<NodeId>, ConfigError> {
+/// Returns the node id stored in the data directory, if any.
+fn id_from_data_dir(options: &Options) -> Result<Option<NodeId>, ConfigError> {
     #[derive(serde::Deserialize)]
     struct Identity {
         node_id: NodeId,
     }
-    let Some(folder) = &options.data_dir else { return Ok(None) };
-    let path = folder.join("IDENTITY");
+    let Some(dir) = &options.data_dir else { return Ok(None) };
+    let path = dir.join("IDENTITY");
     let unreadable = |source| ConfigError::Unreadable { option: "data_dir", path: path.clone(), source };
     match fs::read(&path) {
         Ok(text) => match serde_json::from_slice(&text) {
             Ok(Identity { node_id }) => Ok(Some(node_id)),
             Err(error) => Err(unreadable(error.into())),
         },
-        Err(error) if error.kind() == io::ErrorKind::NotFound && folder.join("restoring").exists() => {
-            let bound = "a restore into it has not ended: wait for it, or repeat `kvorum restore`";
-            Err(ConfigError::value("data_dir", folder.display(), bound))
+        Err(error) if error.kind() == io::ErrorKind::NotFound && dir.join("restoring").exists() => {
+            let requirement = "a restore into it has not finished: wait for it, or rerun `kvorum restore`";
+            Err(ConfigError::value("data_dir", dir.display(), requirement))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(unreadable(error)),

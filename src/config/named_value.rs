@@ -1,5 +1,5 @@
-//! The value of an option together with its name, so that it is read and checked in one step, and a refusal
-//! names it.
+//! An option's value paired with its name, so that it is read and validated in one step and errors can name
+//! it.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use super::{ByteSize, ConfigError};
 
-/// An hour in milliseconds, in which bounds of times are written.
+/// One hour in milliseconds, for writing the ranges of duration options.
 pub(super) const HOUR_MS: u64 = 3_600_000;
 
-/// An option, which may be set.
+/// A named option that may be unset.
 pub(super) struct Named<T> {
     pub(super) option: &'static str,
     pub(super) value: Option<T>,
 }
 
-/// The option in a field of [`Options`](super::Options), which is called as the field is.
+/// Wraps a field of [`Options`](super::Options), using the field's name as the option name.
 macro_rules! named {
     ($options:ident.$name:ident) => {
         $crate::config::Named { option: stringify!($name), value: $options.$name.clone() }
@@ -31,8 +31,8 @@ impl<T> Named<T> {
 }
 
 impl Named<String> {
-    /// The text, if `parse` takes it.
-    pub(super) fn parsing<T, E: Display>(
+    /// Returns the text if `parse` accepts it.
+    pub(super) fn validated_by<T, E: Display>(
         self,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<String, ConfigError> {
@@ -44,25 +44,25 @@ impl Named<String> {
 
 impl<T: Into<u64>> Named<T> {
     pub(super) fn within(self, bounds: RangeInclusive<u64>) -> Result<u64, ConfigError> {
-        self.between(bounds, |bound| bound)
+        self.between(bounds, |requirement| requirement)
     }
 
-    /// The same for a number of things in memory.
+    /// Returns a count within `bounds`, as a `usize`.
     pub(super) fn count(self, bounds: RangeInclusive<u64>) -> Result<usize, ConfigError> {
         self.within(bounds).map(saturated)
     }
 
-    /// The same for milliseconds.
+    /// Returns a duration within `bounds`, given in milliseconds.
     pub(super) fn millis(self, bounds: RangeInclusive<u64>) -> Result<Duration, ConfigError> {
         self.within(bounds).map(Duration::from_millis)
     }
 
-    /// The same for bytes, whose bounds are told with their units.
+    /// Returns a byte size within `bounds`. Errors show the bounds with units.
     pub(super) fn bytes(self, bounds: RangeInclusive<u64>) -> Result<u64, ConfigError> {
         self.between(bounds, ByteSize)
     }
 
-    /// The same for bytes in memory.
+    /// Returns a byte size within `bounds`, as a `usize`.
     pub(super) fn size(self, bounds: RangeInclusive<u64>) -> Result<usize, ConfigError> {
         self.bytes(bounds).map(saturated)
     }
@@ -70,18 +70,23 @@ impl<T: Into<u64>> Named<T> {
     fn between<S: Display>(
         self,
         bounds: RangeInclusive<u64>,
-        shown: fn(u64) -> S,
+        display: fn(u64) -> S,
     ) -> Result<u64, ConfigError> {
         let (option, value) = (self.option, self.required()?.into());
-        let bound = || format!("must be from {} to {}", shown(*bounds.start()), shown(*bounds.end()));
-        if bounds.contains(&value) { Ok(value) } else { Err(ConfigError::value(option, value, bound())) }
+        let requirement =
+            || format!("must be from {} to {}", display(*bounds.start()), display(*bounds.end()));
+        if bounds.contains(&value) {
+            Ok(value)
+        } else {
+            Err(ConfigError::value(option, value, requirement()))
+        }
     }
 }
 
 impl Named<u64> {
-    /// Lets zero stand for the number `chosen`.
-    pub(super) fn zero_is(self, chosen: usize) -> Self {
-        Self { value: self.value.map(|value| if value == 0 { chosen as u64 } else { value }), ..self }
+    /// Replaces a value of zero with `default`.
+    pub(super) fn zero_is(self, default: usize) -> Self {
+        Self { value: self.value.map(|value| if value == 0 { default as u64 } else { value }), ..self }
     }
 }
 

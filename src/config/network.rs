@@ -1,4 +1,4 @@
-//! The addresses of a node, and how it serves the clients that call there.
+//! A node's addresses and client-facing server settings.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -7,20 +7,21 @@ use super::named_value::HOUR_MS;
 use super::{ConfigError, ConsoleMode, JoinAs, Options, named};
 use crate::admission::cors::ANY;
 
-/// The addresses at which a node is called, and those that it calls to join.
+/// A node's listen, advertise and join addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkConfig {
-    /// The address that serves clients.
+    /// Listen address for clients.
     pub http_addr: String,
-    /// The address that serves peers, when it is not `http_addr`.
+    /// Listen address for peers, if different from `http_addr`.
     pub peer_addr: Option<String>,
-    /// The address that the other nodes are told to call; never a wildcard.
+    /// Address advertised to peers; never a wildcard.
     pub advertise_addr: String,
-    /// The address that serves clients of etcd over gRPC, if the node does.
+    /// Listen address for etcd's gRPC API, if enabled.
     pub grpc_addr: Option<String>,
-    /// The nodes whose cluster it joins as long as it has none, or forms with them if it is on the list.
+    /// Nodes whose cluster this node joins if it has none. If it is on the list itself, it bootstraps a
+    /// cluster with them.
     pub join: Vec<String>,
-    /// The role that it is to have there.
+    /// The role in which it joins.
     pub join_as: JoinAs,
 }
 
@@ -54,15 +55,19 @@ impl NetworkConfig {
         }
         for addr in &self.join {
             if split_addr("join", addr)?.1 == 0 {
-                return Err(ConfigError::value("join", format!("{addr:?}"), "nobody listens on port 0"));
+                return Err(ConfigError::value(
+                    "join",
+                    format!("{addr:?}"),
+                    "port 0 is not a valid peer port",
+                ));
             }
         }
         let (host, port) = split_addr("advertise_addr", &self.advertise_addr)?;
         let host = host.trim_start_matches('[').trim_end_matches(']');
         if port == 0 || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
-            let bound = "the other nodes can't call this; set advertise_addr to the host and port at which they \
-                         reach this node";
-            return Err(ConfigError::value("advertise_addr", &self.advertise_addr, bound));
+            let requirement = "other nodes cannot connect to this address; set advertise_addr to the host and \
+                         port at which they reach this node";
+            return Err(ConfigError::value("advertise_addr", &self.advertise_addr, requirement));
         }
         Ok(())
     }
@@ -86,22 +91,22 @@ fn split_addr<'a>(option: &'static str, addr: &'a str) -> Result<(&'a str, u16),
     }
 }
 
-/// How a node serves its clients.
+/// Client-facing server settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServingConfig {
-    /// Hosts besides its own names by which clients call it; `*` is any.
+    /// Host names that clients may use besides the node's own; `*` allows any.
     pub allowed_hosts: Vec<String>,
-    /// Origins of foreign web pages that may call it; `*` is any.
+    /// Origins allowed to make cross-origin requests (CORS); `*` allows any.
     pub allowed_origins: Vec<String>,
-    /// The rights of its own web pages.
+    /// What the node's own web pages may do.
     pub console: ConsoleMode,
-    /// Time to finish running requests and hand over leadership.
+    /// Time allowed at shutdown for draining requests and transferring leadership.
     pub shutdown_timeout: Duration,
     /// How long the outcome of a write with an idempotency key is remembered.
     pub idempotency_ttl: Duration,
-    /// Threads that serve HTTP, at least one.
+    /// Number of HTTP worker threads; at least one.
     pub http_workers: usize,
-    /// Whether the metrics on etcd's port have the times of calls.
+    /// Whether the metrics on etcd's port include request latencies.
     pub extensive_metrics: bool,
 }
 
@@ -113,7 +118,9 @@ impl ServingConfig {
             console: named!(options.console).required()?,
             shutdown_timeout: named!(options.shutdown_timeout_ms).millis(1..=HOUR_MS)?,
             idempotency_ttl: named!(options.idempotency_ttl_ms).millis(1..=30 * 24 * HOUR_MS)?,
-            http_workers: named!(options.http_workers).zero_is(clients_share(cores)).count(1..=1_024)?,
+            http_workers: named!(options.http_workers)
+                .zero_is(default_http_workers(cores))
+                .count(1..=1_024)?,
             extensive_metrics: named!(options.extensive_metrics).required()?,
         };
         serving.validate_origins().map(|()| serving)
@@ -124,24 +131,24 @@ impl ServingConfig {
             |name: &str| !name.is_empty() && !name.contains(|c: char| c.is_whitespace() || c == '/');
         for host in &self.allowed_hosts {
             if !is_name(host) || host.contains(':') {
-                let bound = "must be a name without port, such as kv.example.com, or *";
-                return Err(ConfigError::value("allowed_hosts", format!("{host:?}"), bound));
+                let requirement = "must be a name without port, such as kv.example.com, or *";
+                return Err(ConfigError::value("allowed_hosts", format!("{host:?}"), requirement));
             }
         }
         for origin in self.allowed_origins.iter().filter(|origin| *origin != ANY) {
             let authority = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
             if !authority.is_some_and(is_name) {
-                let bound =
+                let requirement =
                     "must be scheme and host as browsers send them, such as https://app.example.com, or *";
-                return Err(ConfigError::value("allowed_origins", format!("{origin:?}"), bound));
+                return Err(ConfigError::value("allowed_origins", format!("{origin:?}"), requirement));
             }
         }
         Ok(())
     }
 }
 
-/// The threads that serve clients on a machine with so many cores. Threads that wake one another cost
-/// more than they bring, and Raft needs a core of its own.
-pub(super) fn clients_share(cores: usize) -> usize {
+/// Returns the default number of client-serving threads for `cores` cores. Extra threads cost more in wakeups
+/// than they gain, and Raft needs a core of its own.
+pub(super) fn default_http_workers(cores: usize) -> usize {
     cores.saturating_sub(1).max(1)
 }

@@ -1,9 +1,8 @@
-//! Every option, declared once: name, meaning, type, environment variable and
-//! default.
+//! The single declaration of every option: name, help text, type, environment variable and default.
 //!
-//! The same struct is the command line, the environment and the configuration
-//! file, so the three cannot drift apart. Options carry what was written, in the
-//! units of the edge; what they mean together is [`super::Config`]'s business.
+//! One struct serves as the command line, the environment and the configuration file, so the three cannot
+//! drift apart. It holds raw values in the units that users write; [`super::Config`] interprets and validates
+//! them.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -26,10 +25,10 @@ const BACKUPS: &str = "Continuous backups";
 /// The arguments of `kvorum serve`.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct ServeArgs {
-    /// Configuration file (TOML); flags and environment variables win over it
+    /// Configuration file (TOML); flags and environment variables override it
     #[arg(long, env = "KVORUM_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Prints the configuration that would be used, as TOML and without the secret, and exits
+    /// Print the effective configuration as TOML, with secrets redacted, and exit
     #[arg(long)]
     pub print_config: bool,
     /// The options themselves.
@@ -37,10 +36,10 @@ pub struct ServeArgs {
     pub options: Options,
 }
 
-/// Declares [`Options`], how one source falls back to another, and the defaults.
+/// Declares [`Options`], their defaults, and the fallback from one source to another.
 macro_rules! options {
     ($($(#[$attribute:meta])* $name:ident: $type:ty = $default:expr;)+) => {
-        /// The options of one source (flags and environment, file, defaults); `None` where it is silent.
+        /// The options from one source (flags and environment, file, or defaults); `None` where unset.
         #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args, Deserialize, Serialize)]
         #[serde(deny_unknown_fields, default)]
         pub struct Options {
@@ -48,12 +47,12 @@ macro_rules! options {
         }
 
         impl Options {
-            /// The value of every option that has a default.
+            /// Returns the default of every option that has one.
             pub fn defaults() -> Self {
                 Self { $($name: $default,)+ }
             }
 
-            /// Each option as `self` has it, or else as `fallback` has it.
+            /// Returns these options, with unset ones taken from `fallback`.
             #[must_use]
             pub fn or(self, fallback: Self) -> Self {
                 Self { $($name: self.$name.or(fallback.$name),)+ }
@@ -63,231 +62,240 @@ macro_rules! options {
 }
 
 options! {
-    /// This node's id, at least 1; no other member has it. Required, unless the data folder has one already
+    /// Node id, at least 1 and unique in the cluster. Required, unless the data directory already has one
     #[arg(env = "KVORUM_ID", value_name = "N", help_heading = NODE)]
     id: u64 = None;
 
-    /// Folder of this node's log and state. Required
+    /// Data directory for this node's Raft log and state. Required
     #[arg(env = "KVORUM_DATA_DIR", value_name = "DIR", help_heading = NODE)]
     data_dir: PathBuf = None;
 
-    /// Address that clients call (default 127.0.0.1:21001)
+    /// Listen address for clients (default 127.0.0.1:21001)
     #[arg(env = "KVORUM_HTTP_ADDR", value_name = "HOST:PORT", help_heading = NODE)]
     http_addr: String = Some("127.0.0.1:21001".into());
 
-    /// Address that the other nodes call, when it is not to be the HTTP address
+    /// Listen address for peers, if different from the HTTP address
     #[arg(env = "KVORUM_PEER_ADDR", value_name = "HOST:PORT", help_heading = NODE)]
     peer_addr: String = None;
 
-    /// Address that the other nodes are told to call (default: the peer or else the HTTP address)
+    /// Address advertised to peers (default: the peer address, or else the HTTP address)
     #[arg(env = "KVORUM_ADVERTISE_ADDR", value_name = "HOST:PORT", help_heading = NODE)]
     advertise_addr: String = None;
 
-    /// The cluster's nodes by their advertised addresses, separated by commas. A new node joins them; nodes that are all new and all on the same list form a cluster. Ignored by a node that has one
+    /// Comma-separated advertised addresses of the cluster's nodes. A new node joins them; new nodes that are
+    /// all on the same list bootstrap a cluster. Ignored once the node belongs to a cluster
     #[arg(env = "KVORUM_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',', help_heading = NODE)]
     join: Vec<String> = None;
 
-    /// How it joins: as a voter, once it has everything, or as a learner, which has no vote (default voter)
+    /// Role in which to join: voter, once it has caught up, or non-voting learner (default voter)
     #[arg(env = "KVORUM_JOIN_AS", value_name = "ROLE", help_heading = NODE)]
     join_as: JoinAs = Some(JoinAs::Voter);
 
-    /// Address of etcd's API over gRPC and in JSON; none is served without it
+    /// Listen address for etcd's v3 API (gRPC and JSON); disabled if unset
     #[arg(env = "KVORUM_GRPC_ADDR", value_name = "HOST:PORT", help_heading = NODE)]
     grpc_addr: String = None;
 
-    /// Hosts besides its own names by which clients call the node, separated by commas; * is any
+    /// Comma-separated host names that clients may use besides the node's own; * allows any
     #[arg(env = "KVORUM_ALLOWED_HOSTS", value_name = "HOST,…", value_delimiter = ',', help_heading = NODE)]
     allowed_hosts: Vec<String> = None;
 
-    /// Origins of foreign web pages that may call the node, separated by commas; * is any
+    /// Comma-separated origins allowed to make cross-origin requests (CORS); * allows any
     #[arg(env = "KVORUM_ALLOWED_ORIGINS", value_name = "ORIGIN,…", value_delimiter = ',', help_heading = NODE)]
     allowed_origins: Vec<String> = None;
 
-    /// Console for browsers at /console/: off, read-only, or full, with which the web pages of a node may also write (default read-only)
+    /// Web console at /console/: off, read-only, or full, which also lets the node's web pages write (default
+    /// read-only)
     #[arg(env = "KVORUM_CONSOLE", value_name = "MODE", help_heading = NODE)]
     console: ConsoleMode = Some(ConsoleMode::ReadOnly);
 
-    /// Encoding of what this node sends to others; both are always understood (default binary)
+    /// Encoding of outgoing peer messages; both are always accepted (default binary)
     #[arg(env = "KVORUM_PEER_ENCODING", value_name = "ENCODING", help_heading = NODE)]
     peer_encoding: PeerEncoding = Some(PeerEncoding::Binary);
 
-    /// Secret that nodes prove to each other and management calls show, of 128 random bits or more; visible in the list of processes, so prefer the file
+    /// Shared secret that authenticates peers and management requests, with at least 128 random bits; visible
+    /// in the process list, so prefer the file
     #[arg(env = "KVORUM_CLUSTER_SECRET", value_name = "SECRET", hide_env_values = true, help_heading = NODE)]
     cluster_secret: Secret = None;
 
-    /// File that holds the cluster secret, or two on a line each while one replaces the other (default: `secret` in the data folder, if it is there)
+    /// File with the cluster secret, or with two on separate lines during rotation (default: `secret` in the
+    /// data directory, if it exists)
     #[arg(env = "KVORUM_CLUSTER_SECRET_FILE", value_name = "FILE", help_heading = NODE)]
     cluster_secret_file: PathBuf = None;
 
-    /// Takes nodes without a secret for members too, while a running cluster is given one (default false)
+    /// Also accept peers without a secret, while rolling one out to a running cluster (default false)
     #[arg(env = "KVORUM_CLUSTER_SECRET_OPTIONAL", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = NODE)]
     cluster_secret_optional: bool = Some(false);
 
-    /// Bcrypt hash of root's first password. The node turns authentication on with it in any cluster that has never had it on, and serves no stranger before. Needs a cluster secret
+    /// Bcrypt hash of root's initial password. The node enables authentication with it in any cluster that
+    /// has never had it enabled, and serves no unauthenticated client until then. Requires a cluster secret
     #[arg(env = "KVORUM_INITIAL_ROOT_PASSWORD_HASH", value_name = "HASH", hide_env_values = true, help_heading = NODE)]
     initial_root_password_hash: Secret = None;
 
-    /// Time to finish running requests and hand over leadership when stopped (default 8000)
+    /// Time allowed at shutdown for draining requests and transferring leadership (default 8000)
     #[arg(env = "KVORUM_SHUTDOWN_TIMEOUT_MS", value_name = "MS", help_heading = NODE)]
     shutdown_timeout_ms: Millis = Some(Millis(8_000));
 
-    /// Certificate that clients are shown (PEM), followed by those of its authorities; switches TLS on
+    /// Server certificate for clients (PEM), followed by its CA chain; enables TLS
     #[arg(env = "KVORUM_CERT_FILE", value_name = "FILE", help_heading = TLS)]
     cert_file: PathBuf = None;
 
-    /// Private key of that certificate (PEM)
+    /// Private key of the server certificate (PEM)
     #[arg(env = "KVORUM_KEY_FILE", value_name = "FILE", help_heading = TLS)]
     key_file: PathBuf = None;
 
-    /// Authorities whose certificates clients must show (PEM); without it they need none
+    /// CA certificates for verifying clients (PEM); if set, clients must present a certificate (mTLS)
     #[arg(env = "KVORUM_TRUSTED_CA_FILE", value_name = "FILE", help_heading = TLS)]
     trusted_ca_file: PathBuf = None;
 
-    /// Takes the common name in a client's certificate for its user's name (default false)
+    /// Use the common name of a client certificate as the user name (default false)
     #[arg(env = "KVORUM_CLIENT_CERT_AUTH", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = TLS)]
     client_cert_auth: bool = Some(false);
 
-    /// Certificates of clients that were revoked (PEM)
+    /// Certificate revocation list for clients (PEM)
     #[arg(env = "KVORUM_CLIENT_CRL_FILE", value_name = "FILE", help_heading = TLS)]
     client_crl_file: PathBuf = None;
 
-    /// Host names of which a client's certificate must bear one, separated by commas
+    /// Comma-separated host names, one of which a client certificate must contain
     #[arg(env = "KVORUM_CLIENT_CERT_ALLOWED_HOSTNAME", value_name = "HOST,…", value_delimiter = ',', help_heading = TLS)]
     client_cert_allowed_hostname: Vec<String> = None;
 
-    /// Speaks TLS with clients by a certificate that the node makes itself, unless `cert_file` names one (default false)
+    /// Serve clients over TLS with a self-signed certificate, unless `cert_file` is set (default false)
     #[arg(env = "KVORUM_AUTO_TLS", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = TLS)]
     auto_tls: bool = Some(false);
 
-    /// Certificate that this node shows to other nodes (PEM); on a common port it is that for clients otherwise
+    /// Certificate presented to peers (PEM); on a shared port it defaults to the one for clients
     #[arg(env = "KVORUM_PEER_CERT_FILE", value_name = "FILE", help_heading = TLS)]
     peer_cert_file: PathBuf = None;
 
-    /// Private key of that certificate (PEM)
+    /// Private key of the peer certificate (PEM)
     #[arg(env = "KVORUM_PEER_KEY_FILE", value_name = "FILE", help_heading = TLS)]
     peer_key_file: PathBuf = None;
 
-    /// Authorities whose certificates the other nodes must show (PEM)
+    /// CA certificates for verifying peers (PEM); if set, peers must present a certificate (mTLS)
     #[arg(env = "KVORUM_PEER_TRUSTED_CA_FILE", value_name = "FILE", help_heading = TLS)]
     peer_trusted_ca_file: PathBuf = None;
 
-    /// Demands a certificate of nodes that call, as `peer_trusted_ca_file` does by itself (default false)
+    /// Require a certificate from connecting peers; implied by `peer_trusted_ca_file` (default false)
     #[arg(env = "KVORUM_PEER_CLIENT_CERT_AUTH", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = TLS)]
     peer_client_cert_auth: bool = Some(false);
 
-    /// Certificates of nodes that were revoked (PEM)
+    /// Certificate revocation list for peers (PEM)
     #[arg(env = "KVORUM_PEER_CLIENT_CRL_FILE", value_name = "FILE", help_heading = TLS)]
     peer_client_crl_file: PathBuf = None;
 
-    /// The same file by the name that etcd has for it
+    /// etcd's name for `peer_client_crl_file`
     #[arg(env = "KVORUM_PEER_CRL_FILE", value_name = "FILE", help_heading = TLS)]
     peer_crl_file: PathBuf = None;
 
-    /// Common names of which a node's certificate must bear one, separated by commas
+    /// Comma-separated common names, one of which a peer certificate must have
     #[arg(env = "KVORUM_PEER_CERT_ALLOWED_CN", value_name = "NAME,…", value_delimiter = ',', help_heading = TLS)]
     peer_cert_allowed_cn: Vec<String> = None;
 
-    /// Host names of which a node's certificate must bear one, separated by commas
+    /// Comma-separated host names, one of which a peer certificate must contain
     #[arg(env = "KVORUM_PEER_CERT_ALLOWED_HOSTNAME", value_name = "HOST,…", value_delimiter = ',', help_heading = TLS)]
     peer_cert_allowed_hostname: Vec<String> = None;
 
-    /// Encrypts what nodes tell each other by certificates that they make themselves, and verifies nobody (default false)
+    /// Encrypt peer traffic with self-signed certificates, without verifying peers (default false)
     #[arg(env = "KVORUM_PEER_AUTO_TLS", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = TLS)]
     peer_auto_tls: bool = Some(false);
 
-    /// Lowest version of TLS that is spoken (default TLS1.2)
+    /// Minimum TLS version (default TLS1.2)
     #[arg(env = "KVORUM_TLS_MIN_VERSION", value_name = "VERSION", help_heading = TLS)]
     tls_min_version: TlsVersion = Some(TlsVersion::Tls12);
 
-    /// Years for which certificates are valid that the node makes itself (default 1)
+    /// Validity of self-signed certificates, in years (default 1)
     #[arg(env = "KVORUM_SELF_SIGNED_CERT_VALIDITY", value_name = "YEARS", help_heading = TLS)]
     self_signed_cert_validity: Years = Some(Years(1));
 
-    /// Serves clients without TLS as well, until all of them speak it (default false)
+    /// Also accept plaintext clients, while migrating them to TLS (default false)
     #[arg(env = "KVORUM_ALLOW_PLAINTEXT", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = TLS)]
     allow_plaintext: bool = Some(false);
 
-    /// Speaks plain text with nodes that have no TLS yet, while a cluster changes over to it (default false)
+    /// Use plaintext with peers that have no TLS yet, while migrating the cluster to TLS (default false)
     #[arg(env = "KVORUM_PEER_ALLOW_PLAINTEXT", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = TLS)]
     peer_allow_plaintext: bool = Some(false);
 
-    /// Form of the log lines on standard error (default text)
+    /// Format of the log on standard error (default text)
     #[arg(env = "KVORUM_LOG_FORMAT", value_name = "FORMAT", help_heading = LOGGING)]
     log_format: LogFormat = Some(LogFormat::Text);
 
-    /// Least level of events that are logged, in general and by target (default `info,openraft=error,openraft::raft::raft_inner=off,actix=warn,actix_http=off,object_store=warn`)
+    /// Minimum log level, globally and per target (default
+    /// `info,openraft=error,openraft::raft::raft_inner=off,actix=warn,actix_http=off,object_store=warn`)
     #[arg(env = "KVORUM_LOG_FILTER", value_name = "FILTER", help_heading = LOGGING)]
     log_filter: String = Some("info,openraft=error,openraft::raft::raft_inner=off,actix=warn,actix_http=off,object_store=warn".into());
 
-    /// File of the access log, to which each request adds a line of JSON; - is standard error, and none is kept without it
+    /// Access log file, with one JSON line per request; - is standard error; disabled if unset
     #[arg(env = "KVORUM_ACCESS_LOG", value_name = "FILE", help_heading = LOGGING)]
     access_log: PathBuf = None;
 
-    /// Time beyond which a read or a write is slow, and gets a warning with its keys (default 100)
+    /// Latency above which a read or write is logged as slow, with its keys (default 100)
     #[arg(env = "KVORUM_SLOW_REQUEST_MS", value_name = "MS", help_heading = LOGGING)]
     slow_request_ms: Millis = Some(Millis(100));
 
-    /// Adds the times of calls to the metrics on etcd's port, as etcd's --metrics=extensive does (default false)
+    /// Add request latencies to the metrics on etcd's port, like etcd's --metrics=extensive (default false)
     #[arg(env = "KVORUM_EXTENSIVE_METRICS", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = LOGGING)]
     extensive_metrics: bool = Some(false);
 
-    /// Longest key (default 4096)
+    /// Maximum key size (default 4096)
     #[arg(env = "KVORUM_MAX_KEY_BYTES", value_name = "BYTES", help_heading = LIMITS)]
     max_key_bytes: ByteSize = Some(ByteSize(4_096));
 
-    /// Longest value (default 1536KiB)
+    /// Maximum value size (default 1536KiB)
     #[arg(env = "KVORUM_MAX_VALUE_BYTES", value_name = "BYTES", help_heading = LIMITS)]
     max_value_bytes: ByteSize = Some(ByteSize(1_572_864));
 
-    /// Longest body of a request (default 8MiB)
+    /// Maximum request body size (default 8MiB)
     #[arg(env = "KVORUM_MAX_REQUEST_BYTES", value_name = "BYTES", help_heading = LIMITS)]
     max_request_bytes: ByteSize = Some(ByteSize(8 << 20));
 
-    /// Most operations in one transaction (default 128)
+    /// Maximum number of operations in a transaction (default 128)
     #[arg(env = "KVORUM_MAX_TXN_OPS", value_name = "N", help_heading = LIMITS)]
     max_txn_ops: u64 = Some(128);
 
-    /// Most keys in one page of a listing (default 10000)
+    /// Maximum number of keys in one page of a listing (default 10000)
     #[arg(env = "KVORUM_MAX_PAGE_KEYS", value_name = "N", help_heading = LIMITS)]
     max_page_keys: u64 = Some(10_000);
 
-    /// Most bytes in one page of a listing (default 4MiB)
+    /// Maximum size of one page of a listing (default 4MiB)
     #[arg(env = "KVORUM_MAX_PAGE_BYTES", value_name = "BYTES", help_heading = LIMITS)]
     max_page_bytes: ByteSize = Some(ByteSize(4 << 20));
 
-    /// Requests in progress at once; further ones are refused as overload (default 16384)
+    /// Maximum number of requests in flight; further ones are rejected as overload (default 16384)
     #[arg(env = "KVORUM_MAX_INFLIGHT_REQUESTS", value_name = "N", help_heading = LIMITS)]
     max_inflight_requests: u64 = Some(16_384);
 
-    /// Bytes of request bodies and large answers in memory at once, of all ports; further ones are refused as overload (default 256MiB)
+    /// Memory budget for request bodies and large responses across all ports; requests beyond it are rejected
+    /// as overload (default 256MiB)
     #[arg(env = "KVORUM_MAX_INFLIGHT_BYTES", value_name = "BYTES", help_heading = LIMITS)]
     max_inflight_bytes: ByteSize = Some(ByteSize(256 << 20));
 
-    /// Requests that one user may have in progress at once; 0 is no bound (default 0)
+    /// Maximum number of requests in flight per user; 0 is unlimited (default 0)
     #[arg(env = "KVORUM_MAX_USER_INFLIGHT_REQUESTS", value_name = "N", help_heading = LIMITS)]
     max_user_inflight_requests: u64 = Some(0);
 
-    /// Bytes that the requests and large answers of one user may hold at once; 0 is no bound (default 0)
+    /// Memory budget per user for request bodies and large responses; 0 is unlimited (default 0)
     #[arg(env = "KVORUM_MAX_USER_INFLIGHT_BYTES", value_name = "BYTES", help_heading = LIMITS)]
     max_user_inflight_bytes: ByteSize = Some(ByteSize(0));
 
-    /// Calls of one user that the node carries out in a second, such as `user=ci,class=writes,per_second=100`; separated by semicolons, `*` is each caller by itself, and none are limited without it
+    /// Per-user request rate limits on this node, separated by semicolons, such as
+    /// `user=ci,class=writes,per_second=100`; user `*` applies to each caller separately; unlimited if unset
     #[arg(env = "KVORUM_RATE_LIMIT", value_name = "LIMIT;…", value_delimiter = ';', help_heading = LIMITS)]
     rate_limit: Vec<RateLimit> = None;
 
-    /// Time after which a request is answered with a time-out (default 5000)
+    /// Request timeout (default 5000)
     #[arg(env = "KVORUM_REQUEST_TIMEOUT_MS", value_name = "MS", help_heading = LIMITS)]
     request_timeout_ms: Millis = Some(Millis(5_000));
 
-    /// Tokens of logins: simple, or jwt,priv-key=FILE,pub-key=FILE,sign-method=RS256,ttl=5m as etcd has it (default simple)
+    /// Auth token type, as in etcd: simple, or jwt,priv-key=FILE,pub-key=FILE,sign-method=RS256,ttl=5m
+    /// (default simple)
     #[arg(env = "KVORUM_AUTH_TOKEN", value_name = "KIND", help_heading = LIMITS)]
     auth_token: String = Some("simple".into());
 
-    /// Seconds for which the token of a login is valid that nobody uses (default 300)
+    /// Idle timeout of an auth token, in seconds (default 300)
     #[arg(env = "KVORUM_AUTH_TOKEN_TTL", value_name = "S", help_heading = LIMITS)]
     auth_token_ttl: Seconds = Some(Seconds(300));
 
-    /// Cost of a password's hash; each step doubles the time that a login takes (default 10)
+    /// Bcrypt cost of password hashes; each step doubles the time of a login (default 10)
     #[arg(env = "KVORUM_BCRYPT_COST", value_name = "N", help_heading = LIMITS)]
     bcrypt_cost: u32 = Some(10);
 
@@ -299,63 +307,67 @@ options! {
     #[arg(env = "KVORUM_LEARNER_CATCH_UP_TIMEOUT_MS", value_name = "MS", help_heading = LIMITS)]
     learner_catch_up_timeout_ms: Millis = Some(Millis(60_000));
 
-    /// Time between two heartbeats of the leader (default 100)
+    /// Interval between leader heartbeats (default 100)
     #[arg(env = "KVORUM_HEARTBEAT_INTERVAL_MS", value_name = "MS", help_heading = RAFT)]
     heartbeat_interval_ms: Millis = Some(Millis(100));
 
-    /// Shortest silence of the leader after which a node stands for election (default 400)
+    /// Minimum election timeout: time without hearing from the leader before a node campaigns (default 400)
     #[arg(env = "KVORUM_ELECTION_TIMEOUT_MIN_MS", value_name = "MS", help_heading = RAFT)]
     election_timeout_min_ms: Millis = Some(Millis(400));
 
-    /// Longest such silence; each node picks one in between (default 600)
+    /// Maximum election timeout; each node picks a random one in the range (default 600)
     #[arg(env = "KVORUM_ELECTION_TIMEOUT_MAX_MS", value_name = "MS", help_heading = RAFT)]
     election_timeout_max_ms: Millis = Some(Millis(600));
 
-    /// Applied log entries after which a node builds its next snapshot (default 100000)
+    /// Number of applied log entries that triggers a snapshot (default 100000)
     #[arg(env = "KVORUM_SNAPSHOT_LOG_ENTRIES", value_name = "N", help_heading = RAFT)]
     snapshot_log_entries: u64 = Some(100_000);
 
-    /// Log entries kept behind a snapshot, so that a node that was away briefly needs none (default 20000)
+    /// Number of log entries retained before a snapshot, so that a briefly absent node can catch up from the
+    /// log (default 20000)
     #[arg(env = "KVORUM_RAFT_LOG_ENTRIES_TO_KEEP", value_name = "N", help_heading = RAFT)]
     raft_log_entries_to_keep: u64 = Some(20_000);
 
-    /// Bytes of the log after which a node builds its next snapshot, if its entries are large (default 128MiB)
+    /// Log size that triggers a snapshot, for workloads with large entries (default 128MiB)
     #[arg(env = "KVORUM_SNAPSHOT_LOG_BYTES", value_name = "BYTES", help_heading = RAFT)]
     snapshot_log_bytes: ByteSize = Some(ByteSize(128 << 20));
 
-    /// Bytes of the log kept behind a snapshot at most (default 64MiB)
+    /// Maximum size of the log retained before a snapshot (default 64MiB)
     #[arg(env = "KVORUM_RAFT_LOG_BYTES_TO_KEEP", value_name = "BYTES", help_heading = RAFT)]
     raft_log_bytes_to_keep: ByteSize = Some(ByteSize(64 << 20));
 
-    /// Bytes per second that sending snapshots may take; 0 is no bound (default 32MiB)
+    /// Bandwidth limit for sending snapshots, per second; 0 is unlimited (default 32MiB)
     #[arg(env = "KVORUM_SNAPSHOT_RATE_BYTES_PER_SECOND", value_name = "BYTES", help_heading = RAFT)]
     snapshot_rate_bytes_per_second: ByteSize = Some(ByteSize(32 << 20));
 
-    /// Memory for the newest log entries, which replication and apply read (default 8MiB)
+    /// Cache size for recent Raft log entries, used by replication and apply (default 8MiB)
     #[arg(env = "KVORUM_RAFT_LOG_CACHE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
     raft_log_cache_bytes: ByteSize = Some(ByteSize(8 << 20));
 
-    /// Memory for blocks of the state that were read, a quarter of it for records that were written lately (default 128MiB)
+    /// Read cache size for the state; a quarter of it holds recently written records (default 128MiB)
     #[arg(env = "KVORUM_BLOCK_CACHE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
     block_cache_bytes: ByteSize = Some(ByteSize(128 << 20));
 
-    /// Memory for writes to the state that are not yet in its files (default 32MiB)
+    /// Write buffer (memtable) size for the state (default 32MiB)
     #[arg(env = "KVORUM_WRITE_BUFFER_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
     write_buffer_bytes: ByteSize = Some(ByteSize(32 << 20));
 
-    /// Free space that is kept on the disk of the data folder, an eighth of the disk at most; below it the cluster refuses what adds data (default 2GiB)
+    /// Space kept free on the data directory's disk, at most an eighth of the disk; below it the cluster
+    /// rejects writes that add data (default 2GiB)
     #[arg(env = "KVORUM_DISK_RESERVE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
     disk_reserve_bytes: ByteSize = Some(ByteSize(2 << 30));
 
-    /// Bytes that the state may take before the cluster refuses what adds data; 0 is no bound but the disk (default 0)
+    /// State size above which the cluster rejects writes that add data; 0 is limited only by the disk
+    /// (default 0)
     #[arg(env = "KVORUM_QUOTA_BYTES", alias = "quota-backend-bytes", value_name = "BYTES", help_heading = RESOURCES)]
     quota_bytes: ByteSize = Some(ByteSize(0));
 
-    /// How `auto_compaction_retention` is meant: as a time, or as a number of revisions (a time if only that is set)
+    /// Whether `auto_compaction_retention` is a duration or a number of revisions (a duration if unset)
     #[arg(env = "KVORUM_AUTO_COMPACTION_MODE", value_name = "MODE", help_heading = RESOURCES)]
     auto_compaction_mode: CompactionMode = None;
 
-    /// History that the cluster keeps when it compacts by itself: 8h, 30m, a number of hours or of revisions; 0 is no compaction (default: 24h, and at least 1000000 revisions)
+    /// History retained by auto-compaction: 8h, 30m, a number of hours or of revisions; 0 disables it
+    /// (default: 24h, and at least 1000000 revisions)
     #[arg(env = "KVORUM_AUTO_COMPACTION_RETENTION", value_name = "TIME|N", help_heading = RESOURCES)]
     auto_compaction_retention: CompactionRetention = None;
 
@@ -367,72 +379,76 @@ options! {
     #[arg(env = "KVORUM_CORRUPT_CHECK_INTERVAL_MS", value_name = "MS", help_heading = RESOURCES)]
     corrupt_check_interval_ms: Millis = Some(Millis(30_000));
 
-    /// Seconds between two readings of all the state's files, by which damage is found while others have good copies; 0 is none (default 86400)
+    /// Seconds between scrubs, which read all state files to detect corruption while other members still have
+    /// intact copies; 0 disables them (default 86400)
     #[arg(env = "KVORUM_SCRUB_INTERVAL_SECONDS", value_name = "S", help_heading = RESOURCES)]
     scrub_interval_seconds: Seconds = Some(Seconds(86_400));
 
-    /// Threads that serve HTTP, and as many again for etcd's port; 0 is one for each core but one (default 0)
+    /// Number of HTTP worker threads, with as many again for etcd's port; 0 is the number of cores minus one
+    /// (default 0)
     #[arg(env = "KVORUM_HTTP_WORKERS", value_name = "N", help_heading = RESOURCES)]
     http_workers: u64 = Some(0);
 
-    /// Threads that run Raft, apart from those that serve clients; 0 is one, and two from three cores on (default 0)
+    /// Number of Raft threads, separate from those that serve clients; 0 is one, or two with three or more
+    /// cores (default 0)
     #[arg(env = "KVORUM_RAFT_WORKERS", value_name = "N", help_heading = RESOURCES)]
     raft_workers: u64 = Some(0);
 
-    /// Archive of all that the cluster does, from which any moment can be restored: a bucket (`s3://BUCKET/PREFIX`), or a folder that all nodes share; none without it
+    /// Target of continuous archiving for point-in-time recovery: a bucket (`s3://BUCKET/PREFIX`) or a
+    /// directory that all nodes share; disabled if unset
     #[arg(env = "KVORUM_ARCHIVE_URL", value_name = "TARGET", help_heading = BACKUPS)]
     archive_url: String = None;
 
-    /// Seconds between two additions to the archive, which is what is lost with the cluster (default 5)
+    /// Seconds between uploads to the archive, which is how much data is lost if the cluster is (default 5)
     #[arg(env = "KVORUM_ARCHIVE_INTERVAL_SECONDS", value_name = "S", help_heading = BACKUPS)]
     archive_interval_seconds: Seconds = Some(Seconds(5));
 
-    /// Days within which every moment can be restored from the archive (default 14)
+    /// Days for which point-in-time recovery from the archive stays possible (default 14)
     #[arg(env = "KVORUM_ARCHIVE_RETENTION_DAYS", value_name = "DAYS", help_heading = BACKUPS)]
     archive_retention_days: Days = Some(Days(14));
 
-    /// File with the key with which the archive is sealed, 64 hexadecimal digits; keep a copy of it outside of the cluster
+    /// File with the archive's encryption key, as 64 hexadecimal digits; keep a copy outside the cluster
     #[arg(env = "KVORUM_ARCHIVE_KEY_FILE", value_name = "FILE", help_heading = BACKUPS)]
     archive_key_file: PathBuf = None;
 }
 
-/// How a node encodes what it sends to its peers.
+/// Encoding of outgoing peer messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PeerEncoding {
-    /// Compact, and the faster one.
+    /// Compact and faster.
     Binary,
-    /// Readable, and understood by any client of the Raft calls.
+    /// Readable, and usable by any client of the Raft endpoints.
     Json,
 }
 
-/// The rights of the web pages that a node serves: its console, and the page to try the API with.
+/// What the node's web pages may do: the console and the API explorer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ConsoleMode {
-    /// There is no console, and other pages only read.
+    /// No console; other pages are read-only.
     Off,
-    /// They only read.
+    /// All pages are read-only.
     #[default]
     ReadOnly,
-    /// They may do what their users may.
+    /// Pages may do whatever their user may.
     Full,
 }
 
-/// The role that a node is to have in the cluster that it joins.
+/// The role in which a node joins a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum JoinAs {
-    /// Counts for majorities once it has everything.
+    /// Counts towards the quorum once it has caught up.
     Voter,
-    /// Receives all data and has no vote.
+    /// Replicates all data but does not vote.
     Learner,
 }
 
-/// The lowest version of TLS that a node speaks.
+/// Minimum TLS version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, Deserialize, Serialize)]
 pub enum TlsVersion {
-    /// TLS 1.2, and 1.3 with those who know it.
+    /// TLS 1.2, or 1.3 where supported.
     #[default]
     #[value(name = "TLS1.2")]
     #[serde(rename = "TLS1.2")]
@@ -443,28 +459,28 @@ pub enum TlsVersion {
     Tls13,
 }
 
-/// The form of log lines.
+/// Log output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// One readable line for each event.
+    /// One human-readable line per event.
     Text,
-    /// One JSON object for each event.
+    /// One JSON object per event.
     Json,
-    /// The same with the names that etcd has for time, level and message.
+    /// JSON with etcd's field names for time, level and message.
     Etcd,
 }
 
-/// A secret that no log line, error or printed configuration shows.
+/// A secret that is redacted in logs, errors and printed configuration.
 #[derive(Clone, PartialEq, Eq, Deserialize, derive_more::From)]
 #[serde(transparent)]
 pub struct Secret(String);
 
 impl Secret {
-    /// The text that takes the place of a secret that must not be shown.
+    /// The placeholder shown instead of a secret.
     pub const REDACTED: &str = "<redacted>";
 
-    /// The secret itself; the caller keeps it out of whatever is shown.
+    /// Returns the secret; the caller must keep it out of any output.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -482,7 +498,7 @@ impl Serialize for Secret {
     }
 }
 
-/// A number of bytes as people write it: plain, or with KiB, MiB or GiB.
+/// A byte size, written as a plain number or with KiB, MiB or GiB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Into)]
 pub struct ByteSize(pub u64);
 
@@ -497,9 +513,9 @@ impl FromStr for ByteSize {
 }
 
 impl fmt::Display for ByteSize {
-    /// Writes the largest unit that loses nothing.
+    /// Uses the largest unit that is exact.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Below 8 KiB the plain number is the one that people know.
+        // Below 8 KiB the plain number is more familiar.
         let unit = UNITS.iter().find(|(_, factor)| self.0 >= 8 << 10 && self.0.is_multiple_of(*factor));
         match unit {
             Some((name, factor)) => write!(f, "{}{name}", self.0 / factor),
@@ -600,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_size_refuses_what_it_cannot_read_exactly() {
+    fn byte_size_rejects_invalid_input() {
         for text in
             ["", "MiB", "-1", "+1", "1.5MiB", "1MB", "64mib", "1 0", "18446744073709551616", "17179869184GiB"]
         {
@@ -610,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_size_shown_is_read_back_the_same() {
+    fn byte_size_display_round_trips() {
         for bytes in
             [0, 1, 1023, 4096, 8192, 8193, 1_572_864, 1 << 20, (1 << 20) + 1, 256 << 20, 3 << 30, u64::MAX]
         {
@@ -619,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn secret_is_shown_nowhere() {
+    fn secret_is_redacted_in_debug_and_toml() {
         let options =
             Options { cluster_secret: Some(Secret::from("hunter2".to_owned())), ..Options::default() };
         assert!(!format!("{options:?}").contains("hunter2"));

@@ -1,4 +1,4 @@
-//! A node's part in Raft: its times, its snapshots, and how much of its log stays.
+//! Raft settings: timeouts, snapshots and log retention.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -6,30 +6,30 @@ use std::time::Duration;
 use super::named_value::HOUR_MS;
 use super::{ConfigError, Options, PeerEncoding, named};
 
-/// A node's part in Raft.
+/// Raft settings of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftConfig {
-    /// Encoding of what this node sends to its peers.
+    /// Encoding of outgoing peer messages.
     pub peer_encoding: PeerEncoding,
     /// How long adding a learner waits for it to catch up.
     pub learner_catch_up_timeout: Duration,
-    /// Time between two heartbeats of the leader.
+    /// Interval between leader heartbeats.
     pub heartbeat_interval: Duration,
-    /// Shortest silence of the leader after which a node stands for election.
+    /// Minimum time without hearing from the leader before a node campaigns.
     pub election_timeout_min: Duration,
-    /// Longest such silence.
+    /// Maximum election timeout.
     pub election_timeout_max: Duration,
-    /// Applied log entries after which the next snapshot is built.
+    /// Number of applied log entries that triggers a snapshot.
     pub snapshot_log_entries: u64,
-    /// Log entries kept behind a snapshot.
+    /// Number of log entries retained before a snapshot.
     pub raft_log_entries_to_keep: u64,
-    /// Bytes of the log after which the next snapshot is built.
+    /// Log size in bytes that triggers a snapshot.
     pub snapshot_log_bytes: u64,
-    /// Bytes of the log kept behind a snapshot at most.
+    /// Maximum bytes of log retained before a snapshot.
     pub raft_log_bytes_to_keep: u64,
-    /// Bytes per second that sending snapshots may take; `None` is no bound.
+    /// Bandwidth limit for sending snapshots; `None` means unlimited.
     pub snapshot_rate_bytes_per_second: Option<NonZeroU64>,
-    /// Threads that run Raft, at least one.
+    /// Number of Raft threads; at least one.
     pub raft_workers: usize,
 }
 
@@ -37,20 +37,20 @@ impl RaftConfig {
     pub(super) fn from_options(options: &Options, cores: usize) -> Result<Self, ConfigError> {
         let heartbeat = named!(options.heartbeat_interval_ms).within(10..=60_000)?;
         let min = named!(options.election_timeout_min_ms).required()?.0;
-        // With less, one late heartbeat already starts an election.
+        // Otherwise a single late heartbeat would trigger an election.
         if min < 2 * heartbeat {
-            let bound = format!("must be at least twice heartbeat_interval_ms ({heartbeat})");
-            return Err(ConfigError::value("election_timeout_min_ms", min, bound));
+            let requirement = format!("must be at least twice heartbeat_interval_ms ({heartbeat})");
+            return Err(ConfigError::value("election_timeout_min_ms", min, requirement));
         }
-        // A spread of nothing would let all nodes stand at the same moment.
+        // Without jitter, all nodes would campaign at the same time.
         if let Some(max) = options.election_timeout_max_ms.map(u64::from).filter(|max| *max <= min) {
-            let bound = format!("must be more than election_timeout_min_ms ({min})");
-            return Err(ConfigError::value("election_timeout_max_ms", max, bound));
+            let requirement = format!("must be more than election_timeout_min_ms ({min})");
+            return Err(ConfigError::value("election_timeout_max_ms", max, requirement));
         }
         let rate = named!(options.snapshot_rate_bytes_per_second).required()?.0;
         if rate != 0 && !(64 << 10..=1 << 40).contains(&rate) {
-            let bound = "must be 0 (no bound) or from 64KiB to 1024GiB";
-            return Err(ConfigError::value("snapshot_rate_bytes_per_second", rate, bound));
+            let requirement = "must be 0 (unlimited) or from 64KiB to 1024GiB";
+            return Err(ConfigError::value("snapshot_rate_bytes_per_second", rate, requirement));
         }
         Ok(Self {
             peer_encoding: named!(options.peer_encoding).required()?,
@@ -63,12 +63,13 @@ impl RaftConfig {
             snapshot_log_bytes: named!(options.snapshot_log_bytes).bytes(1 << 20..=1 << 40)?,
             raft_log_bytes_to_keep: named!(options.raft_log_bytes_to_keep).bytes(0..=1 << 40)?,
             snapshot_rate_bytes_per_second: NonZeroU64::new(rate),
-            raft_workers: named!(options.raft_workers).zero_is(rafts_share(cores)).count(1..=256)?,
+            raft_workers: named!(options.raft_workers).zero_is(default_raft_workers(cores)).count(1..=256)?,
         })
     }
 }
 
-/// The threads that run Raft on so many cores: a second one applies what is large while the first goes on.
-pub(super) fn rafts_share(cores: usize) -> usize {
+/// Returns the default number of Raft threads for `cores` cores. A second thread lets Raft continue while a
+/// large entry is applied.
+pub(super) fn default_raft_workers(cores: usize) -> usize {
     if cores > 2 { 2 } else { 1 }
 }

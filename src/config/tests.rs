@@ -1,5 +1,5 @@
-//! The sources agree on what can be set, fall back in the right order, and
-//! refuse what cannot work with a message that names it.
+//! Tests that all sources accept the same options, take precedence in the right order, and reject invalid
+//! values with a message that names them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,8 +8,8 @@ use std::time::Duration;
 use clap::builder::Resettable;
 use clap::{Args, Command, FromArgMatches};
 
-use super::network::clients_share;
-use super::raft::rafts_share;
+use super::network::default_http_workers;
+use super::raft::default_raft_workers;
 use super::*;
 
 const SAMPLE: &str = include_str!("../../config/kvorum.toml");
@@ -19,14 +19,14 @@ fn command() -> Command {
     ServeArgs::augment_args(Command::new("serve"))
 }
 
-/// Parses flags as the binary does, but without the environment of whoever runs the tests.
+/// Parses flags as the binary does, ignoring the test process's environment.
 fn args(flags: &[&str]) -> ServeArgs {
     let command = command().mut_args(|argument| argument.env(Resettable::Reset));
     let matches = command.get_matches_from([&["serve"], flags].concat());
     ServeArgs::from_arg_matches(&matches).expect("the flags are valid")
 }
 
-/// The flags that every start needs, and `flags`.
+/// Parses `flags` plus the required ones.
 fn node(flags: &[&str]) -> ServeArgs {
     args(&[&["--id", "1", "--data-dir", "/data"], flags].concat())
 }
@@ -35,12 +35,12 @@ fn load(flags: &[&str]) -> Result<Config, ConfigError> {
     Config::from_options(&effective(node(flags), None)?)
 }
 
-fn refusal(flags: &[&str]) -> String {
-    load(flags).expect_err("the configuration must be refused").to_string()
+fn load_error(flags: &[&str]) -> String {
+    load(flags).expect_err("the configuration must be rejected").to_string()
 }
 
 fn file(text: &str) -> (tempfile::TempDir, String) {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("kvorum.toml");
     fs::write(&path, text).expect("a file is written");
     let path = path.to_str().expect("the path is UTF-8").to_owned();
@@ -48,7 +48,7 @@ fn file(text: &str) -> (tempfile::TempDir, String) {
 }
 
 #[test]
-fn secrets_and_certificates_that_a_file_names_lie_beside_it() {
+fn relative_paths_resolve_against_config_file() {
     let (dir, path) =
         file("cluster_secret_file = 'secret'\ncert_file = 'node.crt'\nkey_file = '/keys/node.key'");
     fs::write(dir.path().join("secret"), "correct-horse-battery-staple").expect("a file is written");
@@ -60,23 +60,23 @@ fn secrets_and_certificates_that_a_file_names_lie_beside_it() {
 }
 
 #[test]
-fn roots_first_password_is_given_as_a_hash_and_only_where_no_stranger_can_be_a_node() {
+fn initial_root_password_requires_hash_and_peer_auth() {
     let hash = bcrypt::hash("first", 4).expect("a hash");
-    assert!(refusal(&["--initial-root-password-hash", &hash]).contains("set cluster_secret_file too"));
+    assert!(load_error(&["--initial-root-password-hash", &hash]).contains("set cluster_secret_file too"));
     load(&["--initial-root-password-hash", &hash, "--cluster-secret", "correct-horse-battery-staple"])
         .expect("valid");
-    let message = refusal(&["--initial-root-password-hash", "hunter2"]);
-    assert!(message.contains("as bcrypt writes it") && !message.contains("hunter2"), "{message}");
+    let message = load_error(&["--initial-root-password-hash", "hunter2"]);
+    assert!(message.contains("bcrypt password hash") && !message.contains("hunter2"), "{message}");
 }
 
-/// The keys of the file, as its parser names them when it meets an unknown one.
+/// Returns the valid file keys, taken from the parser's error for an unknown one.
 fn file_keys() -> BTreeSet<String> {
     let error = toml::from_str::<Options>("no_such_option = 1").expect_err("the key is unknown");
     let (_, keys) = error.message().split_once("expected one of ").expect("the known keys are listed");
     keys.split(", ").map(|key| key.trim_matches('`').to_owned()).collect()
 }
 
-/// The sample with its commented-out options (`#` and no space) made effective.
+/// Returns the sample with its commented-out options (`#` without a space) enabled.
 fn uncommented_sample() -> String {
     let lines = SAMPLE.lines().filter(|line| !line.starts_with("# "));
     lines.map(|line| line.trim_start_matches('#')).collect::<Vec<_>>().join("\n")
@@ -122,7 +122,7 @@ fn help_and_manual_name_every_default() {
             MANUAL.lines().find(|line| line.starts_with(&flag)).unwrap_or_else(|| panic!("no row {flag}"));
         let Some(default) = defaults.get(id) else { continue };
         let default = default.as_str().map_or_else(|| default.to_string(), str::to_owned);
-        // A default with underscores stands in backticks, as the lints on comments want it.
+        // Clippy requires backticks around a default that contains underscores.
         let help = argument.get_help().map(|help| help.to_string().replace('`', "")).unwrap_or_default();
         assert!(help.ends_with(&format!("(default {default})")), "{id}: {help}");
         assert!(row.contains(&format!("| `{default}` |")), "{row}");
@@ -139,11 +139,11 @@ fn durations_take_a_bare_number_or_units_in_flags_and_in_the_file() {
     assert_eq!(load(&["--config", &path]).expect("valid"), expected);
 
     let (_dir, path) = file("auth_token_ttl = \"1.5s\"\n");
-    assert!(refusal(&["--config", &path]).contains("not a whole number of seconds"));
+    assert!(load_error(&["--config", &path]).contains("not a whole number of seconds"));
 }
 
 #[test]
-fn defaults_make_a_whole_configuration() {
+fn defaults_form_a_valid_configuration() {
     let config = load(&[]).expect("the defaults are valid");
     assert_eq!(config, Config::with_defaults(1, "/data"));
     assert_eq!(config.network.advertise_addr, "127.0.0.1:21001");
@@ -152,9 +152,9 @@ fn defaults_make_a_whole_configuration() {
 }
 
 #[test]
-fn threads_are_chosen_by_the_cores() {
-    let shares = |cores| (clients_share(cores), rafts_share(cores));
-    assert_eq!([1, 2, 3, 8].map(shares), [(1, 1), (1, 1), (2, 2), (7, 2)]);
+fn default_thread_counts_follow_core_count() {
+    let workers = |cores| (default_http_workers(cores), default_raft_workers(cores));
+    assert_eq!([1, 2, 3, 8].map(workers), [(1, 1), (1, 1), (2, 2), (7, 2)]);
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn flag_wins_over_file_and_file_over_default() {
 
 #[test]
 fn environment_wins_over_file_and_loses_to_flag() {
-    // A process of its own, because the environment belongs to all tests of this one.
+    // Use a child process, because the environment is shared by all tests in this one.
     let (_dir, path) = file("id = 9\ndata_dir = \"/file\"\nmax_page_keys = 9\n");
     let child = std::process::Command::new(std::env::current_exe().expect("the test binary has a path"))
         .args(["--exact", "--ignored", "config::tests::environment_in_child"])
@@ -182,7 +182,7 @@ fn environment_wins_over_file_and_loses_to_flag() {
 }
 
 #[test]
-#[ignore = "runs as the child of the test before"]
+#[ignore = "runs as a child process of the previous test"]
 fn environment_in_child() {
     let matches = command().get_matches_from(["serve", "--data-dir", "/flag"]);
     let config = Config::load(ServeArgs::from_arg_matches(&matches).expect("valid")).expect("valid");
@@ -200,63 +200,63 @@ fn rust_log_wins_over_file_and_loses_to_flag() {
 }
 
 #[test]
-fn unknown_key_is_refused_with_file_line_and_key() {
+fn unknown_key_error_names_file_line_and_key() {
     let (_dir, path) = file("# comment\nid = 1\n\nblok_cache_bytes = 1\n");
-    let message = refusal(&["--config", &path]);
+    let message = load_error(&["--config", &path]);
     assert!(message.contains(&format!("{path}, line 4: unknown field `blok_cache_bytes`")), "{message}");
 }
 
 #[test]
-fn wrong_type_in_file_is_refused_with_line_and_key() {
+fn wrong_type_error_names_line_and_key() {
     let (_dir, path) = file("id = 1\nmax_key_bytes = \"4 kilobytes\"\n");
-    let message = refusal(&["--config", &path]);
+    let message = load_error(&["--config", &path]);
     assert!(message.contains("line 2: max_key_bytes: \"4 kilobytes\" is not a number of bytes"), "{message}");
 }
 
 #[test]
-fn broken_line_that_holds_the_secret_does_not_show_it() {
+fn syntax_error_does_not_leak_secret() {
     let (_dir, path) = file("cluster_secret = \"hunter2\n");
-    let message = refusal(&["--config", &path]);
+    let message = load_error(&["--config", &path]);
     assert!(message.contains("line 1: cluster_secret") && !message.contains("hunter2"), "{message}");
 }
 
 #[test]
-fn unreadable_file_is_refused_with_its_name() {
-    let message = refusal(&["--config", "/no/such/kvorum.toml"]);
-    assert!(message.starts_with("config names /no/such/kvorum.toml, which can't be read"), "{message}");
+fn unreadable_file_error_names_path() {
+    let message = load_error(&["--config", "/no/such/kvorum.toml"]);
+    assert!(message.starts_with("config: failed to read /no/such/kvorum.toml"), "{message}");
 }
 
 #[test]
 fn missing_id_names_flag_variable_and_key() {
     let message = Config::load(args(&["--data-dir", "/data"])).expect_err("no id").to_string();
-    assert_eq!(message, "id is not set: give --id, KVORUM_ID, or id in the configuration file");
-    let message = Config::load(args(&["--id", "1"])).expect_err("no folder").to_string();
+    assert_eq!(message, "id is not set: use --id, KVORUM_ID, or id in the configuration file");
+    let message = Config::load(args(&["--id", "1"])).expect_err("no data directory").to_string();
     assert!(message.contains("--data-dir, KVORUM_DATA_DIR, or data_dir"), "{message}");
     let message = Config::load(args(&[])).expect_err("neither").to_string();
     assert!(message.contains("--id and --data-dir"), "{message}");
 }
 
 #[test]
-fn a_data_folder_knows_the_id_of_its_node() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+fn node_id_is_read_from_data_dir() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let identity = dir.path().join("IDENTITY");
-    let folder = dir.path().to_str().expect("the path is UTF-8");
+    let data_dir = dir.path().to_str().expect("the path is UTF-8");
     let id = |flags: &[&str]| {
-        Config::load(args(&[&["--data-dir", folder], flags].concat())).map(|config| config.id)
+        Config::load(args(&[&["--data-dir", data_dir], flags].concat())).map(|config| config.id)
     };
     assert!(matches!(id(&[]), Err(ConfigError::Missing { option: "id" })));
     fs::write(&identity, r#"{"format":1,"node_id":7,"force_new_cluster":true}"#).expect("a file is written");
-    assert_eq!(id(&[]).expect("the folder has one"), 7);
+    assert_eq!(id(&[]).expect("the data directory has an id"), 7);
     assert_eq!(id(&["--id", "8"]).expect("valid"), 8);
-    let printed = Config::print(args(&["--data-dir", folder])).expect("valid");
+    let printed = Config::print(args(&["--data-dir", data_dir])).expect("valid");
     assert!(printed.starts_with("id = 7\n"), "{printed}");
     fs::write(&identity, "{").expect("a file is written");
-    let refusal = id(&[]).expect_err("it can't be read").to_string();
-    assert!(refusal.contains("IDENTITY, which can't be read"), "{refusal}");
+    let load_error = id(&[]).expect_err("the file is unreadable").to_string();
+    assert!(load_error.contains("failed to read") && load_error.contains("IDENTITY"), "{load_error}");
 }
 
 #[test]
-fn a_node_that_joins_is_told_to_choose_an_id_that_is_free() {
+fn joining_node_without_id_gets_hint() {
     let join = ["--data-dir", "/data", "--join", "kv1:21001,kv2:21001"];
     let message = Config::load(args(&join)).expect_err("no id").to_string();
     assert!(message.starts_with("id is not set: ") && message.contains("kvorum member list"), "{message}");
@@ -278,7 +278,7 @@ fn value_out_of_bounds_names_option_value_and_bound() {
         ("--request-timeout-ms", "0", "request_timeout_ms is 0: must be from 1 to 3600000"),
         ("--raft-workers", "257", "raft_workers is 257: must be from 1 to 256"),
         ("--raft-log-cache-bytes", "1KiB", "raft_log_cache_bytes is 1024: must be from 1MiB to 1024GiB"),
-        ("--snapshot-rate-bytes-per-second", "1", "must be 0 (no bound) or from 64KiB to 1024GiB"),
+        ("--snapshot-rate-bytes-per-second", "1", "must be 0 (unlimited) or from 64KiB to 1024GiB"),
         ("--http-addr", "21001", "http_addr is \"21001\": must be HOST:PORT"),
         ("--http-addr", "::1:21001", "must be HOST:PORT"),
         ("--peer-addr", "host:70000", "peer_addr is \"host:70000\": must be HOST:PORT"),
@@ -318,14 +318,14 @@ fn related_options_are_checked_together() {
             "max_inflight_bytes is 4194304: must be at least max_request_bytes (8388608)",
         ),
     ] {
-        assert_eq!(refusal(flags), expected);
+        assert_eq!(load_error(flags), expected);
     }
 }
 
 #[test]
 fn wildcard_address_needs_an_address_to_advertise() {
     for wildcard in ["0.0.0.0:21001", "[::]:21001", "127.0.0.1:0"] {
-        let message = refusal(&["--http-addr", wildcard]);
+        let message = load_error(&["--http-addr", wildcard]);
         assert!(message.contains(wildcard) && message.contains("set advertise_addr"), "{message}");
         let config = load(&["--http-addr", wildcard, "--advertise-addr", "node1:21001"]).expect("valid");
         assert_eq!(
@@ -338,56 +338,60 @@ fn wildcard_address_needs_an_address_to_advertise() {
 }
 
 #[test]
-fn files_for_clients_cover_peers_on_the_same_port() {
+fn client_tls_files_apply_to_peers_on_shared_port() {
     let files = ["--cert-file", "/c", "--key-file", "/k", "--trusted-ca-file", "/ca", "--client-cert-auth"];
     let identity = TlsIdentity::Files { cert_file: "/c".into(), key_file: "/k".into() };
     let tls = load(&files).expect("valid").security.tls;
-    assert!(tls.clients.names_users && !tls.peers.names_users);
+    assert!(tls.clients.cert_auth && !tls.peers.cert_auth);
     for side in [&tls.clients, &tls.peers] {
         assert_eq!((&side.identity, side.trusted_ca_file.as_deref()), (&identity, Some(Path::new("/ca"))));
     }
-    let apart = [&files[..], &["--peer-addr", "10.0.0.1:21002"]].concat();
-    assert!(!load(&apart).expect("valid").security.tls.peers.is_on());
+    let separate_ports = [&files[..], &["--peer-addr", "10.0.0.1:21002"]].concat();
+    assert!(!load(&separate_ports).expect("valid").security.tls.peers.is_enabled());
     let secret = ["--cluster-secret", "hush-hush-of-the-cluster"];
     let own = [&files[..], &secret, &["--peer-cert-file", "/pc", "--peer-key-file", "/pk"]].concat();
     let peers = load(&own).expect("valid").security.tls.peers;
     assert_eq!(peers.identity, TlsIdentity::Files { cert_file: "/pc".into(), key_file: "/pk".into() });
-    assert_eq!(peers.trusted_ca_file, None, "an authority for clients signs no members");
-    let made = [&["--auto-tls", "--trusted-ca-file", "/ca"][..], &secret].concat();
-    let made = load(&made).expect("valid").security.tls;
-    assert_eq!((made.peers.identity, made.peers.trusted_ca_file), (TlsIdentity::Own, None));
+    assert_eq!(peers.trusted_ca_file, None, "the client CA does not apply to peers");
+    let self_signed = [&["--auto-tls", "--trusted-ca-file", "/ca"][..], &secret].concat();
+    let self_signed = load(&self_signed).expect("valid").security.tls;
+    assert_eq!(
+        (self_signed.peers.identity, self_signed.peers.trusted_ca_file),
+        (TlsIdentity::SelfSigned, None)
+    );
 }
 
 #[test]
-fn where_clients_need_certificates_nobody_speaks_as_a_node_without() {
+fn client_mtls_on_shared_port_requires_peer_auth() {
     let files = ["--cert-file", "/c", "--key-file", "/k", "--trusted-ca-file", "/ca"];
     let own = ["--peer-cert-file", "/pc", "--peer-key-file", "/pk"];
-    let anybody = "anybody may speak as a node; set peer_trusted_ca_file or a cluster secret";
+    let open_port =
+        "anyone can connect to the same port as a peer; set peer_trusted_ca_file or a cluster secret";
     for (flags, expected) in [
-        ([&files[..], &own].concat(), anybody),
-        (vec!["--auto-tls", "--trusted-ca-file", "/ca"], anybody),
+        ([&files[..], &own].concat(), open_port),
+        (vec!["--auto-tls", "--trusted-ca-file", "/ca"], open_port),
         ([&files[..], &["--peer-allow-plaintext"]].concat(), "peer_allow_plaintext is set"),
     ] {
-        let message = refusal(&flags);
+        let message = load_error(&flags);
         assert!(message.contains(expected), "{message}");
         for remedy in [
             &["--cluster-secret", "hush-hush-of-the-cluster"][..],
             &["--peer-addr", "10.0.0.1:21002"],
             &["--allow-plaintext"],
         ] {
-            load(&[&flags[..], remedy].concat()).expect("nobody is let in who is not to be");
+            load(&[&flags[..], remedy].concat()).expect("the remedy closes the gap");
         }
     }
     load(&[&files[..], &own, &["--peer-trusted-ca-file", "/pca"]].concat()).expect("both need certificates");
 }
 
 #[test]
-fn switches_are_given_alone_or_with_a_value() {
+fn boolean_flags_take_an_optional_value() {
     for (flag, is_on) in [("--auto-tls", true), ("--auto-tls=true", true), ("--auto-tls=false", false)] {
-        assert_eq!(load(&[flag]).expect("valid").security.tls.clients.is_on(), is_on, "{flag}");
+        assert_eq!(load(&[flag]).expect("valid").security.tls.clients.is_enabled(), is_on, "{flag}");
     }
     let given = load(&["--auto-tls", "--cert-file", "/c", "--key-file", "/k"]).expect("valid").security.tls;
-    assert_ne!(given.clients.identity, TlsIdentity::Own, "a certificate that is given counts");
+    assert_ne!(given.clients.identity, TlsIdentity::SelfSigned, "an explicit certificate takes precedence");
     assert_eq!(
         load(&["--tls-min-version", "TLS1.3"]).expect("valid").security.tls.min_version,
         TlsVersion::Tls13
@@ -395,7 +399,7 @@ fn switches_are_given_alone_or_with_a_value() {
 }
 
 #[test]
-fn options_of_tls_that_lack_another_one_name_it() {
+fn tls_option_errors_name_missing_prerequisite() {
     let tls = ["--cert-file", "/c", "--key-file", "/k"];
     for (flags, expected) in [
         (&["--cert-file", "/c"][..], "cert_file is /c: key_file is not set"),
@@ -404,13 +408,16 @@ fn options_of_tls_that_lack_another_one_name_it() {
         (&["--client-cert-auth"], "client_cert_auth is set: it needs TLS; set cert_file"),
         (&["--trusted-ca-file", "/ca"], "trusted_ca_file is set: it needs TLS"),
         (&["--peer-trusted-ca-file", "/ca"], "peer_trusted_ca_file is set: it needs TLS between nodes"),
-        (&["--peer-auto-tls", "--peer-trusted-ca-file", "/ca"], "no authority signs"),
-        (&["--peer-auto-tls", "--peer-crl-file", "/r"], "peer_crl_file is set: it is about certificates"),
+        (&["--peer-auto-tls", "--peer-trusted-ca-file", "/ca"], "no CA signs"),
+        (
+            &["--peer-auto-tls", "--peer-crl-file", "/r"],
+            "peer_crl_file is set: it applies to peer certificates",
+        ),
         (&["--peer-crl-file", "/r"], "peer_crl_file is set: it needs TLS between nodes"),
         (&["--peer-client-crl-file", "/r"], "peer_client_crl_file is set: it needs TLS between nodes"),
         (&["--self-signed-cert-validity", "0"], "self_signed_cert_validity is 0: must be from 1 to 100"),
     ] {
-        let message = refusal(flags);
+        let message = load_error(flags);
         assert!(message.contains(expected), "{message}");
     }
     for (flags, expected) in [
@@ -431,13 +438,13 @@ fn options_of_tls_that_lack_another_one_name_it() {
             "peer_cert_allowed_cn is kv: peer_cert_allowed_hostname is set too; set one of the two",
         ),
     ] {
-        let message = refusal(&[&tls[..], flags].concat());
+        let message = load_error(&[&tls[..], flags].concat());
         assert!(message.contains(expected), "{message}");
     }
 }
 
 #[test]
-fn the_list_of_revoked_nodes_has_two_names_and_is_given_by_one() {
+fn peer_crl_aliases_are_equivalent_and_exclusive() {
     let tls = ["--peer-cert-file", "/c", "--peer-key-file", "/k", "--peer-trusted-ca-file", "/ca"];
     let list = |flags: &[&str]| load(&[&tls[..], flags].concat()).expect("valid").security.tls.peers.crl_file;
     let names = ["peer_client_crl_file", "peer_crl_file"];
@@ -449,7 +456,7 @@ fn the_list_of_revoked_nodes_has_two_names_and_is_given_by_one() {
         }
     }
     let both = [&tls[..], &["--peer-client-crl-file", "/a", "--peer-crl-file", "/b"]].concat();
-    let message = refusal(&both);
+    let message = load_error(&both);
     assert!(message.contains("peer_crl_file is /b: peer_client_crl_file is set too"), "{message}");
 }
 
@@ -460,16 +467,16 @@ fn peer_address_equal_to_http_address_is_the_same_as_none() {
 }
 
 #[test]
-fn snapshot_rate_of_zero_is_no_bound() {
+fn snapshot_rate_of_zero_is_unlimited() {
     let config = load(&["--snapshot-rate-bytes-per-second", "0"]).expect("valid");
     assert_eq!(config.raft.snapshot_rate_bytes_per_second, None);
 }
 
 #[test]
-fn history_is_kept_as_etcds_options_say_and_mildly_without_them() {
-    let kept = |flags: &[&str]| load(flags).expect("valid").storage.kept_history;
-    assert_eq!(kept(&[]), Some(KeptHistory::MILD));
-    let time = |seconds| Some(KeptHistory { time: Duration::from_secs(seconds), revisions: 0 });
+fn auto_compaction_follows_etcd_options_or_default() {
+    let kept = |flags: &[&str]| load(flags).expect("valid").storage.history_retention;
+    assert_eq!(kept(&[]), Some(HistoryRetention::DEFAULT));
+    let time = |seconds| Some(HistoryRetention { time: Duration::from_secs(seconds), revisions: 0 });
     for (retention, expected) in [
         ("8", time(28_800)),
         ("8h", time(28_800)),
@@ -487,7 +494,7 @@ fn history_is_kept_as_etcds_options_say_and_mildly_without_them() {
         assert_eq!(kept(&with_mode), expected, "{retention}");
     }
     let revisions = |number| ["--auto-compaction-mode", "revision", "--auto-compaction-retention", number];
-    assert_eq!(kept(&revisions("1000")), Some(KeptHistory { time: Duration::ZERO, revisions: 1_000 }));
+    assert_eq!(kept(&revisions("1000")), Some(HistoryRetention { time: Duration::ZERO, revisions: 1_000 }));
     assert_eq!(kept(&revisions("0")), None);
 
     let (_dir, path) = file("auto_compaction_mode = \"revision\"\nauto_compaction_retention = 1000\n");
@@ -496,9 +503,9 @@ fn history_is_kept_as_etcds_options_say_and_mildly_without_them() {
 }
 
 #[test]
-fn retention_that_says_nothing_in_its_mode_is_refused() {
+fn retention_invalid_for_its_mode_is_rejected() {
     for retention in ["", "h", "-8", "-8h", "8h5", "1.2.3h", "99999999999999999999h"] {
-        let message = refusal(&[&format!("--auto-compaction-retention={retention}")]);
+        let message = load_error(&[&format!("--auto-compaction-retention={retention}")]);
         let expected = format!("auto_compaction_retention is {retention:?}: must be a time such as 8h");
         assert!(message.starts_with(&expected), "{message}");
     }
@@ -507,18 +514,18 @@ fn retention_that_says_nothing_in_its_mode_is_refused() {
         (&["--auto-compaction-retention", "8h"][..], "must be a number of revisions"),
         (&[], "auto_compaction_mode is set: auto_compaction_retention is not set"),
     ] {
-        let message = refusal(&[&mode[..], flags].concat());
+        let message = load_error(&[&mode[..], flags].concat());
         assert!(message.contains(expected), "{message}");
     }
 }
 
 #[test]
-fn an_archive_is_asked_for_by_one_option_also_in_a_table() {
+fn archive_options_work_flat_and_in_a_table() {
     let archive = |flags: &[&str]| load(flags).expect("valid").archive;
     assert_eq!(archive(&[]), None);
     let found = archive(&["--archive-url", "s3://backups/kv"]).expect("there is one");
     assert_eq!(found.target, "s3://backups/kv");
-    assert_eq!((found.interval, found.keep), (Duration::from_secs(5), Duration::from_secs(14 * 86_400)));
+    assert_eq!((found.interval, found.retention), (Duration::from_secs(5), Duration::from_secs(14 * 86_400)));
     assert!(found.key.is_none());
     for text in [
         "archive_url = \"/mnt/backups\"\narchive_retention_days = 30\n",
@@ -527,9 +534,13 @@ fn an_archive_is_asked_for_by_one_option_also_in_a_table() {
     ] {
         let (_dir, path) = file(text);
         let found = archive(&["--config", &path]).expect("there is one");
-        assert_eq!((found.target.as_str(), found.keep.as_secs()), ("/mnt/backups", 30 * 86_400), "{text}");
+        assert_eq!(
+            (found.target.as_str(), found.retention.as_secs()),
+            ("/mnt/backups", 30 * 86_400),
+            "{text}"
+        );
         let other = archive(&["--config", &path, "--archive-url", "s3://b"]).expect("there is one");
-        assert_eq!((other.target.as_str(), other.keep), ("s3://b", found.keep), "{text}");
+        assert_eq!((other.target.as_str(), other.retention), ("s3://b", found.retention), "{text}");
     }
     for (text, expected) in [
         ("id = 1\n[archive]\ntoo = 1\n", ", line 3: unknown field `archive_too`"),
@@ -538,32 +549,32 @@ fn an_archive_is_asked_for_by_one_option_also_in_a_table() {
         ("archive = 1\n", ", line 1: unknown field `archive`"),
     ] {
         let (_dir, path) = file(text);
-        let message = refusal(&["--config", &path]);
+        let message = load_error(&["--config", &path]);
         assert!(message.contains(&format!("{path}{expected}")), "{message}");
     }
 }
 
 #[test]
-fn an_archive_that_can_not_be_is_refused() {
+fn invalid_archive_options_are_rejected() {
     for target in ["", "s3://", "s3:///kv", "gs://backups", "file://mnt/backups"] {
-        let message = refusal(&[&format!("--archive-url={target}")]);
+        let message = load_error(&[&format!("--archive-url={target}")]);
         assert!(message.starts_with(&format!("archive_url is {target:?}: must be a bucket")), "{message}");
     }
-    let message = refusal(&["--archive-key-file", "/k"]);
+    let message = load_error(&["--archive-key-file", "/k"]);
     assert!(message.contains("archive_key_file is /k: archive_url is not set"), "{message}");
-    let message = refusal(&["--archive-url", "/b", "--archive-key-file", "/no/such/file"]);
+    let message = load_error(&["--archive-url", "/b", "--archive-key-file", "/no/such/file"]);
     assert!(message.starts_with("archive_key_file is /no/such/file: "), "{message}");
 
     let (_dir, path) = file(&format!("{}\n", "0af1".repeat(16)));
-    let sealed = load(&["--archive-url", "/b", "--archive-key-file", &path]).expect("valid").archive;
-    assert!(sealed.as_ref().is_some_and(|archive| archive.key.is_some()));
-    assert!(!format!("{sealed:?}").contains("0af1"));
+    let encrypted = load(&["--archive-url", "/b", "--archive-key-file", &path]).expect("valid").archive;
+    assert!(encrypted.as_ref().is_some_and(|archive| archive.key.is_some()));
+    assert!(!format!("{encrypted:?}").contains("0af1"));
 }
 
 #[test]
-fn limits_of_rate_are_tables_in_the_file_and_texts_elsewhere() {
-    let writes = RateLimit { user: "ci".to_owned(), class: Some(CallKind::Writes), per_second: 100 };
-    let expected = [writes, RateLimit { user: EACH.to_owned(), class: None, per_second: 5 }];
+fn rate_limits_parse_from_toml_tables_and_flags() {
+    let writes = RateLimit { user: "ci".to_owned(), class: Some(RequestClass::Writes), per_second: 100 };
+    let expected = [writes, RateLimit { user: EACH_USER.to_owned(), class: None, per_second: 5 }];
     let given = ["--rate-limit", "user=ci,class=writes,per_second=100;user=*,per_second=5"];
     assert_eq!(load(&given).expect("valid").limits.rates, expected);
     let (_dir, path) = file(
@@ -573,7 +584,7 @@ fn limits_of_rate_are_tables_in_the_file_and_texts_elsewhere() {
     let (_dir, printed) = file(&Config::print(node(&given)).expect("valid"));
     let read = Config::load(args(&["--config", &printed])).expect("the printed file is valid");
     assert_eq!(read.limits.rates, expected);
-    let message = refusal(&["--rate-limit", "user=ci,per_second=0"]);
+    let message = load_error(&["--rate-limit", "user=ci,per_second=0"]);
     assert_eq!(message, "rate_limit is user=ci,per_second=0: per_second must be from 1 to 1000000");
 }
 
@@ -586,16 +597,16 @@ fn secret_is_read_from_its_file_without_the_newline() {
 }
 
 #[test]
-fn secret_in_the_data_folder_is_found_and_loses_to_every_other() {
+fn secret_in_data_dir_is_the_fallback() {
     let (dir, _) = file("");
-    fs::write(dir.path().join("secret"), "a-secret-of-the-folder\n").expect("a file is written");
-    let folder = dir.path().to_str().expect("the path is UTF-8");
+    fs::write(dir.path().join("secret"), "a-secret-of-the-data-dir\n").expect("a file is written");
+    let data_dir = dir.path().to_str().expect("the path is UTF-8");
     let secret = |flags: &[&str]| {
-        let flags = [&["--id", "1", "--data-dir", folder], flags].concat();
+        let flags = [&["--id", "1", "--data-dir", data_dir], flags].concat();
         let secret = Config::load(args(&flags)).expect("valid").security.cluster_secret;
         secret.map(|secret| secret.expose().to_owned())
     };
-    assert_eq!(secret(&[]).as_deref(), Some("a-secret-of-the-folder"));
+    assert_eq!(secret(&[]).as_deref(), Some("a-secret-of-the-data-dir"));
     assert_eq!(
         secret(&["--cluster-secret", "a-secret-that-is-given"]).as_deref(),
         Some("a-secret-that-is-given")
@@ -616,13 +627,13 @@ fn hosts_and_origins_are_lists_and_checked() {
         ("--allowed-origins", "app.example.com"),
         ("--allowed-origins", "https://app.example.com/"),
     ] {
-        assert!(refusal(&[option, value]).contains("such as"), "{value}");
+        assert!(load_error(&[option, value]).contains("such as"), "{value}");
     }
 }
 
 #[test]
-fn secret_and_secret_file_together_are_refused_but_a_flag_replaces_the_file_key() {
-    let message = refusal(&["--cluster-secret", "a", "--cluster-secret-file", "/b"]);
+fn secret_conflicts_with_secret_file_but_flag_overrides_config_file() {
+    let message = load_error(&["--cluster-secret", "a", "--cluster-secret-file", "/b"]);
     assert!(message.contains("set one of the two"), "{message}");
 
     let (_dir, path) = file("cluster_secret_file = \"/no/such/file\"\n");
@@ -631,7 +642,7 @@ fn secret_and_secret_file_together_are_refused_but_a_flag_replaces_the_file_key(
 }
 
 #[test]
-fn two_secrets_count_and_the_first_is_the_one_to_show() {
+fn two_secrets_are_accepted_and_first_is_sent() {
     let (old, new) = ("0123456789abcdef0123456789abcdef", "Zm9yIGEgdGVzdCBhbG9uZQ");
     let (_dir, path) = file(&format!("{old}\r\n{new}\n"));
     let security = load(&["--cluster-secret-file", &path]).expect("valid").security;
@@ -639,20 +650,20 @@ fn two_secrets_count_and_the_first_is_the_one_to_show() {
 }
 
 #[test]
-fn secret_that_can_be_guessed_or_stand_in_no_header_is_refused_without_showing_it() {
+fn weak_or_malformed_secret_is_rejected_without_leaking_it() {
     let good = "Zm9yIGEgdGVzdCBhbG9uZQ";
-    let (second, three, dull) = (format!("{good} hunter2"), [good; 3].join(" "), "xyz".repeat(20));
+    let (second, three, repetitive) = (format!("{good} hunter2"), [good; 3].join(" "), "xyz".repeat(20));
     let short = ["0123456789abcdef0123456789abcde", "Zm9yIGEgdGVzdCBhbG9uZ"];
-    let others = ["", "schlüssel-des-ganzen-verbunds", &second, &three, &dull, Secret::REDACTED];
+    let others = ["", "schlüssel-des-ganzen-verbunds", &second, &three, &repetitive, Secret::REDACTED];
     for secret in short.into_iter().chain(others) {
-        let message = refusal(&["--cluster-secret", secret]);
+        let message = load_error(&["--cluster-secret", secret]);
         assert!(message.starts_with("cluster_secret is "), "{message}");
         assert!(secret.is_empty() || secret == Secret::REDACTED || !message.contains(secret), "{message}");
     }
 }
 
 #[test]
-fn printed_configuration_is_read_back_as_the_same_one() {
+fn printed_configuration_round_trips() {
     let flags = ["--max-value-bytes", "1MiB", "--http-addr", "0.0.0.0:1", "--advertise-addr", "n:1"];
     let printed = Config::print(node(&flags)).expect("valid");
     let (_dir, path) = file(&printed);

@@ -1,4 +1,4 @@
-//! The backlog: writes that wait for their outcome on this node, and how long another one would wait.
+//! The write backlog: limits the writes awaiting their outcome on this node, and estimates their latency.
 
 mod permits;
 
@@ -9,70 +9,70 @@ use std::time::Duration;
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
-use self::latency_estimate::Pace;
-use self::permits::{NoPlace, WritePlaces};
-use crate::admission::overload::Refusals;
+use self::latency_estimate::LatencyEstimator;
+use self::permits::{AcquireError, WritePermits};
+use crate::admission::overload::OverloadReporter;
 use crate::error::Error;
-use crate::limit::Bound;
+use crate::limit::LimitKind;
 
-/// The writes that wait.
+/// The writes awaiting their outcome.
 pub(crate) struct Backlog {
-    refusals: Refusals,
-    /// Writes that came through this node.
-    own: WritePlaces,
-    /// Writes that other nodes have handed to this one, apart so that neither takes the places of the other.
-    forwarded: WritePlaces,
-    pace: Pace,
+    overload: OverloadReporter,
+    /// Permits for writes from this node's clients.
+    local: WritePermits,
+    /// Permits for writes forwarded by other nodes; separate, so that neither kind starves the other.
+    forwarded: WritePermits,
+    latency: LatencyEstimator,
 }
 
 impl Backlog {
-    /// An empty one, for `most` writes of this node and as many of other nodes.
-    pub(super) fn new(refusals: Refusals, most: usize) -> Self {
-        let [own, forwarded] = [most; 2].map(WritePlaces::new);
-        Self { refusals, own, forwarded, pace: Pace::new(Instant::now()) }
+    /// Creates a backlog that allows `max` local writes and as many forwarded ones.
+    pub(super) fn new(overload: OverloadReporter, max: usize) -> Self {
+        let [local, forwarded] = [max; 2].map(WritePermits::new);
+        Self { overload, local, forwarded, latency: LatencyEstimator::new(Instant::now()) }
     }
 
-    /// Counts a write of this node's among them, until what this gives is dropped.
+    /// Acquires a permit for one local write.
     ///
     /// # Errors
-    /// When there are too many, or the node is stopping.
-    pub(crate) fn add_own(&self) -> Result<SemaphorePermit<'_>, Error> {
-        self.own.take(1).map_err(|reason| match reason {
-            NoPlace::Taken => self.refusals.by(Bound::Backlog),
-            NoPlace::Stopping => self.stopping(),
+    /// [`Error::Overloaded`] if the backlog is full, and [`Error::Unavailable`] if the node is stopping.
+    pub(crate) fn acquire_local(&self) -> Result<SemaphorePermit<'_>, Error> {
+        self.local.try_acquire(1).map_err(|reason| match reason {
+            AcquireError::Full => self.overload.reject(LimitKind::PendingProposals),
+            AcquireError::Stopping => self.stopping(),
         })
     }
 
-    /// The same for writes that another node has handed to this one. That node tries again, so that no call
-    /// counts as refused here.
-    pub(super) fn add_forwarded(&self, writes: usize) -> Result<SemaphorePermit<'_>, Error> {
-        self.forwarded.take(u32::try_from(writes).unwrap_or(u32::MAX)).map_err(|reason| match reason {
-            NoPlace::Taken => Error::overloaded(self.refusals.node, Bound::Backlog),
-            NoPlace::Stopping => self.stopping(),
+    /// Acquires permits for forwarded writes. The forwarding node retries, so a failure does not count as a
+    /// rejected request here.
+    pub(super) fn acquire_forwarded(&self, writes: usize) -> Result<SemaphorePermit<'_>, Error> {
+        self.forwarded.try_acquire(u32::try_from(writes).unwrap_or(u32::MAX)).map_err(|reason| match reason {
+            AcquireError::Full => Error::overloaded(self.overload.node, LimitKind::PendingProposals),
+            AcquireError::Stopping => self.stopping(),
         })
     }
 
     fn stopping(&self) -> Error {
-        Error::unavailable(format!("node {} is stopping", self.refusals.node))
+        Error::unavailable(format!("node {} is stopping", self.overload.node))
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.own.taken() + self.forwarded.taken()
+        self.local.in_use() + self.forwarded.in_use()
     }
 
-    /// Counts writes that were answered.
-    pub(crate) fn count_answered(&self, writes: usize) {
-        self.pace.count(writes);
+    /// Records completed writes.
+    pub(crate) fn record_completed(&self, writes: usize) {
+        self.latency.record_completed(writes);
     }
 
-    /// How long a write waits that comes now; `None` if nobody can tell. `leaders` is how many leaders there
-    /// have been.
-    pub(super) fn expected_wait(&self, leaders: u64) -> Option<Duration> {
-        self.pace.expected(self.len(), leaders, Instant::now())
+    /// Estimates how long a new write would wait; `None` if unknown. `leader_changes` is the number of leader
+    /// changes so far.
+    pub(super) fn expected_wait(&self, leader_changes: u64) -> Option<Duration> {
+        self.latency.estimate(self.len(), leader_changes, Instant::now())
     }
 
-    /// Waits until all are answered, but no longer than `patience`. New ones are refused from now on.
-    pub(super) async fn finish(&self, patience: Duration) {
-        tokio::join!(self.own.finish(patience), self.forwarded.finish(patience));
+    /// Rejects new writes and waits up to `timeout` for the pending ones.
+    pub(super) async fn drain(&self, timeout: Duration) {
+        tokio::join!(self.local.drain(timeout), self.forwarded.drain(timeout));
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps local reads and watches away from a node that is empty or being refilled.
+//! Blocks local reads and watches on a node that is empty or catching up after losing its data.
 
 use std::time::Duration;
 
@@ -8,21 +8,22 @@ use super::Consensus;
 use crate::deadline::Deadline;
 use crate::error::Error;
 
-/// How long a request waits for a node that has its log and only needs to apply it.
+/// How long a request waits on a node that already has the log and only needs to apply it.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Consensus {
-    /// Checks that the local state may be served without asking the leader.
+    /// Checks that the local state may be served without contacting the leader.
     ///
-    /// `/init` and `/add-learner` return once a member has the log. A request that follows at once waits
-    /// briefly for the member to apply it. Any other fails at once, so that its client tries another node.
+    /// `/init` and `/add-learner` return as soon as a member has the log, so a request sent right afterwards
+    /// waits briefly for the member to apply it. Any other request fails immediately, so that the client can
+    /// try another node.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] while the node is empty or being refilled.
+    /// [`Error::Unavailable`] while the node is empty or catching up.
     pub(crate) async fn wait_caught_up(&self, deadline: Deadline) -> Result<(), Error> {
         let node = &self.node;
         let checked = node.ensure_caught_up();
-        if checked.is_ok() || node.data.belonging().is_none() || node.is_refilling_log() {
+        if checked.is_ok() || node.data.cluster_state().is_none() || node.is_refilling_log() {
             return checked;
         }
         let until = deadline.at.min(Instant::now() + APPLY_TIMEOUT);

@@ -1,4 +1,4 @@
-//! What readers demand.
+//! Consistency levels of reads.
 
 /// How up to date a read must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -6,10 +6,9 @@ pub enum Consistency {
     /// Sees every write that was acknowledged before the read began, whichever
     /// node serves it.
     Linearizable,
-    /// As recent as a leader's lease permits. Openraft does not restore the promise behind a lease
-    /// when a node restarts, so this is served as [`Self::Linearizable`]: never weaker than asked
-    /// for.
+    /// Requests a leader-lease read, but is served as [`Self::Linearizable`], which is never weaker. Openraft
+    /// does not restore the promise behind a leader lease when a node restarts.
     Lease,
-    /// As recent as what this node has applied, which may be behind.
+    /// Reads this node's applied state, which may be stale.
     Local,
 }

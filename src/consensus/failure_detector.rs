@@ -1,13 +1,14 @@
-//! Starts an election as soon as the leader's process is gone, without waiting for heartbeats to stay away.
+//! Failure detector for fast failover: starts an election as soon as the leader's process exits, without
+//! waiting for the election timeout.
 //!
-//! When a process ends, its system closes its connections and refuses new ones. A voter that sees both ends
-//! its own lease on that leader and asks for pre-votes. It ends nobody else's lease and never skips the
-//! pre-vote, so a leader that a majority still reaches keeps its term. A machine that loses its power or its
-//! network says nothing, and the election timeout applies as ever. After a false alarm the voter refuses
-//! pre-votes again as soon as it hears the leader (`openraft_network/inbound.rs`).
+//! When a process exits, the OS closes its connections and refuses new ones. A voter that observes both
+//! expires its own lease on that leader and requests pre-votes. It never expires another node's lease and
+//! never skips the pre-vote, so a leader that a quorum can still reach keeps its term. A machine that loses
+//! power or network sends nothing, so the usual election timeout applies. After a false alarm, the voter
+//! rejects pre-votes again as soon as it hears from the leader (`openraft_network/inbound.rs`).
 //!
-//! No read and no lease of a client rests on Raft's lease (`leadership.rs`), so ending it early risks an
-//! election and nothing else.
+//! Neither reads nor client leases depend on Raft's leader lease (`quorum_check.rs`), so expiring it early
+//! risks only an unnecessary election.
 
 use std::time::Duration;
 
@@ -15,88 +16,88 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::raft_status::View;
+use super::raft_status::RaftStatus;
 use crate::openraft_network::Transport;
-use crate::openraft_network::transport::{ANY_NODE, Knock};
-use crate::openraft_network::vote_guard::Suffrage;
-use crate::raft_types::look_at;
+use crate::openraft_network::transport::{ANY_NODE, ProbeResult};
+use crate::openraft_network::vote_guard::VoteGuard;
+use crate::raft_types::with_raft_state;
 use crate::{Raft, Vote};
 
-/// How often a leader is called that neither answers nor refuses. A process that ends closes its connections
-/// and its listener one after the other.
-const KNOCKS: u32 = 20;
-const KNOCK_PAUSE: Duration = Duration::from_millis(2);
-/// The longest wait before a round of pre-votes, in milliseconds. Each wait is drawn by chance, so that voters
-/// seldom stand at once.
-const LONGEST_WAIT_MS: u64 = 30;
+/// Maximum number of probes of a leader that neither responds nor refuses the connection. An exiting process
+/// does not close its connections and its listener at the same instant.
+const MAX_PROBES: u32 = 20;
+const PROBE_INTERVAL: Duration = Duration::from_millis(2);
+/// Maximum jitter before each pre-vote round, in milliseconds, so that voters rarely campaign simultaneously.
+const MAX_JITTER_MS: u64 = 30;
 
-/// The parts that watch the leader.
-pub(super) struct Vigil {
+/// The background task that detects the exit of the leader's process.
+pub(super) struct LeaderFailureDetector {
     pub(super) raft: Raft,
     pub(super) transport: Transport,
-    pub(super) suffrage: Suffrage,
-    pub(super) view: watch::Receiver<View>,
-    /// How long it tries. After that Raft's own timer has begun an election.
-    pub(super) patience: Duration,
+    pub(super) vote_guard: VoteGuard,
+    pub(super) view: watch::Receiver<RaftStatus>,
+    /// How long to keep trying. By then, Raft's own timer has started an election.
+    pub(super) timeout: Duration,
 }
 
-impl Vigil {
-    /// Watches until Raft ends.
+impl LeaderFailureDetector {
+    /// Runs until Raft stops.
     pub(super) async fn run(self) {
         let mut view = self.view.clone();
         loop {
             tokio::select! {
                 biased;
                 _ = view.wait_for(|_| false) => return,
-                () = self.transport.contacts().hangup() => {}
+                () = self.transport.peer_status().hangup() => {}
             }
-            let now = view.borrow().clone();
+            let status = view.borrow().clone();
             let node = self.transport.node_id();
-            let is_voter = now.membership.voter_ids().any(|voter| voter == node);
-            let Some((leader, addr)) = now.leader_addr().filter(|(leader, _)| is_voter && *leader != node)
+            let is_voter = status.membership.voter_ids().any(|voter| voter == node);
+            let Some((leader, addr)) = status.leader_addr().filter(|(leader, _)| is_voter && *leader != node)
             else {
                 continue;
             };
-            let replacing = async {
+            let failover = async {
                 if self.is_gone(&addr).await {
-                    tracing::info!(leader, "the leader has closed its connections and refuses new ones");
-                    self.replace(now.vote, &addr).await;
+                    tracing::info!(leader, "leader closed its connections and refuses new ones");
+                    self.campaign(status.vote, &addr).await;
                 }
             };
             tokio::select! {
                 biased;
-                _ = view.wait_for(|view| view.vote != now.vote) => {}
-                _ = timeout(self.patience, replacing) => {}
+                _ = view.wait_for(|view| view.vote != status.vote) => {}
+                _ = timeout(self.timeout, failover) => {}
             }
         }
     }
 
-    /// True if nothing listens at `addr` any more.
+    /// Returns whether nothing is listening at `addr` any more.
     async fn is_gone(&self, addr: &str) -> bool {
-        for _ in 0..KNOCKS {
-            match self.transport.knock(addr).await {
-                Knock::Answered => return false,
-                Knock::Refused => return true,
-                Knock::Unclear => sleep(KNOCK_PAUSE).await,
+        for _ in 0..MAX_PROBES {
+            match self.transport.probe(addr).await {
+                ProbeResult::Responded => return false,
+                ProbeResult::Refused => return true,
+                ProbeResult::Inconclusive => sleep(PROBE_INTERVAL).await,
             }
         }
         false
     }
 
-    /// Ends this node's lease on the leader that has `vote`, and asks for pre-votes until an election begins or
-    /// something listens at its `addr` again.
-    async fn replace(&self, vote: Vote, addr: &str) {
-        // Openraft ends the lease of any node that is told of a handover. Naming this node as the successor
-        // would skip the pre-vote and override the others' leases, so it names nobody.
-        let handover = TransferLeaderRequest::new(vote, ANY_NODE, None);
-        let _ = self.raft.handle_transfer_leader(handover).await;
+    /// Expires this node's lease on the leader that holds `vote`, then requests pre-votes until an election
+    /// starts or `addr` accepts connections again.
+    async fn campaign(&self, vote: Vote, addr: &str) {
+        // Openraft expires the lease on any node that receives a leadership transfer. Naming this node as the
+        // target would skip the pre-vote and override the other nodes' leases, so the request names no node.
+        let transfer = TransferLeaderRequest::new(vote, ANY_NODE, None);
+        let _ = self.raft.handle_transfer_leader(transfer).await;
         loop {
-            // Each round, because the leader's last heartbeat may still have been on its way.
-            self.transport.contacts().note_doubt();
-            sleep(Duration::from_millis(1 + getrandom::u64().unwrap_or(0) % LONGEST_WAIT_MS)).await;
-            // The view is a little behind, and another round would disturb an election that has begun.
-            let is_unchanged = look_at(&self.raft, move |state| *state.vote_ref() == vote).await;
-            if !matches!(is_unchanged, Ok(true)) || !self.suffrage.stands() {
+            // Repeated every round, because the leader's last heartbeat may still have been in flight.
+            self.transport.peer_status().record_leader_suspected();
+            sleep(Duration::from_millis(1 + getrandom::u64().unwrap_or(0) % MAX_JITTER_MS)).await;
+            // The cached status lags slightly, and another round would disrupt an election that has already
+            // started.
+            let is_unchanged = with_raft_state(&self.raft, move |state| *state.vote_ref() == vote).await;
+            if !matches!(is_unchanged, Ok(true)) || !self.vote_guard.may_campaign() {
                 return;
             }
             let _ = self.raft.trigger().elect(true).await;

@@ -1,121 +1,124 @@
-//! The leader's end of forwarding: writes and questions that other nodes bring to this one.
+//! The leader's side of forwarding: handles writes and read index requests from other nodes.
 //!
-//! A node that is no member is refused, for it would never apply what is done for it.
+//! Requests from non-members are rejected, because such a node would never apply the result.
 
 use std::sync::atomic::Ordering;
 
 use openraft::ServerState;
 
-use super::{Consensus, unanswered};
+use super::{Consensus, timeout_error};
 use crate::LogId;
 use crate::command::{OpOutcome, Outcome, OutcomeResult, Proposal, Rejection, TxnOutcome};
 use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::inbound::Sender;
 
-/// Most bytes of answers to transactions that go back to another node in one
-/// message; the rest of what it may hold is for all other outcomes.
-const MAX_FORWARDED_ANSWERS: usize = 56 << 20;
+/// Maximum bytes of transaction responses in one reply to a forwarding node. The rest of the message limit is
+/// left for all other outcomes.
+const MAX_FORWARDED_RESPONSE_BYTES: usize = 56 << 20;
 
 impl Consensus {
-    /// Carries out what a peer forwarded. Never forwards again.
+    /// Executes a request forwarded by a peer. Never forwards it again.
     pub async fn handle_forwarded(&self, sender: Sender, request: ForwardRequest) -> ForwardResponse {
         match request {
             ForwardRequest::Write(proposals) => {
-                let results = if let Some(reason) = self.node.soundness.trouble() {
-                    // The outcomes would come from its own data.
+                let results = if let Some(reason) = self.node.health.quarantine_reason() {
+                    // The outcomes would be computed from this node's untrusted data.
                     vec![Err(ForwardError::Unavailable(reason)); proposals.len()]
-                } else if self.is_stranger(sender) {
+                } else if self.is_non_member(sender) {
                     vec![Err(ForwardError::NotMember); proposals.len()]
                 } else {
                     self.propose_forwarded(proposals).await
                 };
-                // Read when all of them have their outcome, which they get once applied.
+                // Read it after all outcomes are in, so that it covers all of these writes.
                 let applied_index = self.node.store.applied_index().load(Ordering::Acquire);
                 ForwardResponse::Write { results, applied_index }
             }
-            ForwardRequest::ReadLogId => ForwardResponse::ReadLogId(self.confirm_for(sender).await),
+            ForwardRequest::ReadLogId => ForwardResponse::ReadLogId(self.read_index_for(sender).await),
             ForwardRequest::Committed => {
-                let committed = self.read_index.committed_lately();
-                let is_stranger = committed.is_ok() && self.is_stranger(sender);
-                ForwardResponse::Committed(if is_stranger { Err(ForwardError::NotMember) } else { committed })
+                let committed = self.read_index.unconfirmed_commit_index();
+                let is_non_member = committed.is_ok() && self.is_non_member(sender);
+                ForwardResponse::Committed(if is_non_member {
+                    Err(ForwardError::NotMember)
+                } else {
+                    committed
+                })
             }
         }
     }
 
-    /// Confirms a read index for a peer.
-    async fn confirm_for(&self, sender: Sender) -> Result<LogId, ForwardError> {
+    /// Serves a peer's read index request.
+    async fn read_index_for(&self, sender: Sender) -> Result<LogId, ForwardError> {
         let confirmed = self.read_index.get_for_peer().await?;
-        // Only a leader that was confirmed knows who is a member.
-        if self.is_stranger(sender) { Err(ForwardError::NotMember) } else { Ok(confirmed) }
+        // Only a confirmed leader's membership is known to be current.
+        if self.is_non_member(sender) { Err(ForwardError::NotMember) } else { Ok(confirmed) }
     }
 
-    /// True if a node that calls this one, the leader, is no member. It is sent nothing, and would
-    /// wait in vain until it has applied what is done for it.
-    fn is_stranger(&self, sender: Sender) -> bool {
-        let view = self.view.borrow();
+    /// Returns whether this node is the leader and the sender is not a member. A non-member receives no
+    /// entries, so it would wait forever to apply the result.
+    fn is_non_member(&self, sender: Sender) -> bool {
+        let view = self.raft_status.borrow();
         view.state == ServerState::Leader
             && sender.node.is_some_and(|node| view.membership.get_node(&node).is_none())
     }
 
     async fn propose_forwarded(&self, proposals: Vec<Proposal>) -> Vec<Result<Outcome, ForwardError>> {
         let count = proposals.len();
-        // A newer node may forward what this one could not apply.
+        // A node of a newer release may forward a command that this one cannot apply.
         if let Some(error) = proposals.iter().find_map(|proposal| proposal.decode().err()) {
-            let reason = format!("node {} can't propose it: {error}", self.node.id());
+            let reason = format!("node {} cannot propose the command: {error}", self.node.id());
             return vec![Err(ForwardError::Unavailable(reason)); count];
         }
-        let _permit = match self.backlog.add_forwarded(count) {
+        let _permit = match self.backlog.acquire_forwarded(count) {
             Ok(permit) => permit,
-            Err(refusal) => return vec![Err(ForwardError::Unavailable(refusal.to_string())); count],
+            Err(error) => return vec![Err(ForwardError::Unavailable(error.to_string())); count],
         };
         let deadline = self.node.deadline();
         let mut pending = Vec::with_capacity(count);
         for proposal in proposals {
-            pending.push(self.proposer.put(proposal));
+            pending.push(self.proposer.enqueue(proposal));
         }
         let mut results = Vec::with_capacity(count);
-        let mut room = MAX_FORWARDED_ANSWERS;
+        let mut remaining = MAX_FORWARDED_RESPONSE_BYTES;
         for pending in pending {
-            let answer = match pending {
-                Ok(pending) => tokio::time::timeout_at(deadline.at, pending.answer())
+            let result = match pending {
+                Ok(pending) => tokio::time::timeout_at(deadline.at, pending.result())
                     .await
-                    .unwrap_or_else(|_| Err(unanswered(deadline))),
+                    .unwrap_or_else(|_| Err(timeout_error(deadline))),
                 Err(stopping) => Err(stopping),
             };
-            results.push(answer.map(|outcome| fit_in(outcome, &mut room)));
+            results.push(result.map(|outcome| limit_size(outcome, &mut remaining)));
         }
-        self.backlog.count_answered(results.iter().filter(|result| result.is_ok()).count());
+        self.backlog.record_completed(results.iter().filter(|result| result.is_ok()).count());
         results
     }
 }
 
-/// The outcome, or that it is too large for what is left of one message.
-fn fit_in(outcome: Outcome, room: &mut usize) -> Outcome {
-    let OutcomeResult::Txn(done) = &outcome.result else { return outcome };
-    let size = answer_bytes(done);
-    if let Some(left) = room.checked_sub(size) {
-        *room = left;
+/// Returns the outcome if it fits in the message's `remaining` bytes, else [`Rejection::ResponseUnavailable`].
+fn limit_size(outcome: Outcome, remaining: &mut usize) -> Outcome {
+    let OutcomeResult::Txn(txn) = &outcome.result else { return outcome };
+    let size = response_bytes(txn);
+    if let Some(left) = remaining.checked_sub(size) {
+        *remaining = left;
         return outcome;
     }
     let revision = outcome.revision;
     Outcome { revision, result: OutcomeResult::Rejected(Rejection::ResponseUnavailable { revision }) }
 }
 
-/// Bytes of an operation's answer in a message, and of a key's record, besides
-/// keys and values.
-const PER_ANSWER: usize = 32;
-const PER_ITEM: usize = 40;
+/// Encoded overhead in bytes of an operation's response and of a key's record, excluding keys and values.
+const RESPONSE_OVERHEAD: usize = 32;
+const ITEM_OVERHEAD: usize = 40;
 
-/// About how many bytes a message takes that carries the answer.
-fn answer_bytes(done: &TxnOutcome) -> usize {
-    fn answers(done: &TxnOutcome) -> usize {
+/// Estimates the encoded size of a transaction's response.
+fn response_bytes(txn: &TxnOutcome) -> usize {
+    fn count_responses(txn: &TxnOutcome) -> usize {
         let nested = |response: &OpOutcome| match response {
-            OpOutcome::Txn(nested) => answers(nested),
+            OpOutcome::Txn(nested) => count_responses(nested),
             OpOutcome::Put { .. } | OpOutcome::Deleted { .. } | OpOutcome::Range { .. } => 0,
         };
-        done.responses.iter().map(|response| 1 + nested(response)).sum()
+        txn.responses.iter().map(|response| 1 + nested(response)).sum()
     }
-    PER_ANSWER * answers(done) + done.item_bytes(PER_ITEM)
+    RESPONSE_OVERHEAD * count_responses(txn) + txn.item_bytes(ITEM_OVERHEAD)
 }
 
 #[cfg(test)]
@@ -126,7 +129,7 @@ mod tests {
     use crate::keyspace::{KeyValue, RangeResult, Record};
 
     #[test]
-    fn an_answer_is_weighed_as_it_is_sent() {
+    fn response_size_estimate_matches_encoding() {
         let record =
             Record { value: Bytes::new(), create_revision: 3, mod_revision: 7, version: 2, lease: 0 };
         let item = |size: usize| {
@@ -136,14 +139,14 @@ mod tests {
         let found = RangeResult { items: vec![item(100), item(0)], count: 2, ..RangeResult::default() };
         let outcome = |responses| TxnOutcome { succeeded: true, responses, ..TxnOutcome::default() };
         let inner = outcome(vec![OpOutcome::Range { revision: 1, found }]);
-        let done = outcome(vec![
+        let txn = outcome(vec![
             OpOutcome::Put { revision: 1, previous: Some(item(1_000)) },
             OpOutcome::Put { revision: 1, previous: None },
             OpOutcome::Deleted { revision: 1, count: 1, previous: vec![item(10_000)] },
             OpOutcome::Txn(inner),
         ]);
-        let weighed = answer_bytes(&done);
-        let sent = Outcome { revision: 1, result: OutcomeResult::Txn(done) }.encode().len();
-        assert!((sent..sent + 200).contains(&(weighed + 64)), "{weighed} for {sent}");
+        let estimated = response_bytes(&txn);
+        let sent = Outcome { revision: 1, result: OutcomeResult::Txn(txn) }.encode().len();
+        assert!((sent..sent + 200).contains(&(estimated + 64)), "{estimated} for {sent}");
     }
 }

@@ -1,9 +1,9 @@
-//! Carries writes to the leader, many in one request.
+//! Forwards writes to the leader in batches.
 //!
-//! A write is answered only once it is applied here too: a client that wrote through this node
-//! finds the write in this node's own state (I1).
+//! A write completes only once it is also applied locally, so a client that wrote through this node reads its
+//! write from this node's state (I1).
 //!
-//! A request has up to 512 writes or 1 MiB. At the leader they gather with its own.
+//! A request holds up to 512 writes or 1 MiB. The leader batches them with its own.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -11,91 +11,99 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::raft_status::View;
-use super::write_queue::{Bounds, Fate, Waiting, WriteQueue};
+use super::raft_status::RaftStatus;
+use super::write_queue::{BatchLimits, ProposalResult, Responders, WriteQueue};
 use crate::NodeId;
 use crate::command::Proposal;
-use crate::memory_budget::InflightBytes;
+use crate::memory_budget::MemoryBudget;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
-use crate::openraft_network::transport::{CallError, Purpose};
+use crate::openraft_network::transport::{PeerError, Purpose};
 use crate::tasks::{Handle, spawn};
 
-/// No request is larger than what the leader should read and propose at once.
-const BOUNDS: Bounds = Bounds { enough: 512, writes: 512, bytes: 1 << 20 };
+/// Limits a request to what the leader should read and propose at once.
+const BATCH_LIMITS: BatchLimits = BatchLimits { eager_writes: 512, writes: 512, bytes: 1 << 20 };
 
-/// How long a leader that was replaced has for answers that it still owes.
-const GRACE: Duration = Duration::from_millis(500);
+/// How long a deposed leader still has to send its outstanding responses.
+const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(500);
 
-/// The way of writes to the leader, from a node that does not lead.
+/// Starts the queue that forwards this node's writes to the leader.
 pub(super) fn start(
     transport: Transport,
-    view: watch::Receiver<View>,
+    raft_status: watch::Receiver<RaftStatus>,
     applied: watch::Receiver<u64>,
     runtime: &Handle,
-    deadline: Duration,
-    inflight: Arc<InflightBytes>,
+    timeout: Duration,
+    budget: Arc<MemoryBudget>,
 ) -> WriteQueue {
-    WriteQueue::start(runtime, BOUNDS, move |proposals, waiting| {
-        let (transport, inflight) = (transport.clone(), Arc::clone(&inflight));
-        send(proposals, waiting, view.clone(), transport, applied.clone(), deadline, inflight)
+    WriteQueue::start(runtime, BATCH_LIMITS, move |proposals, waiters| {
+        let (transport, budget) = (transport.clone(), Arc::clone(&budget));
+        send(proposals, waiters, raft_status.clone(), transport, applied.clone(), timeout, budget)
     })
 }
 
 async fn send(
     proposals: Vec<Proposal>,
-    waiting: Waiting,
-    view: watch::Receiver<View>,
+    waiters: Responders,
+    raft_status: watch::Receiver<RaftStatus>,
     transport: Transport,
     applied: watch::Receiver<u64>,
-    deadline: Duration,
-    inflight: Arc<InflightBytes>,
+    timeout: Duration,
+    budget: Arc<MemoryBudget>,
 ) {
-    let leader = view.borrow().leader_addr();
-    let answer = match leader {
+    let leader = raft_status.borrow().leader_addr();
+    let response = match leader {
         Some((id, _)) if id == transport.node_id() => {
-            // Elected meanwhile: the caller tries again and proposes by itself.
+            // This node has been elected meanwhile; the caller retries and proposes locally.
             Err(ForwardError::NotLeader { leader: None })
         }
         Some((id, addr)) => {
-            let exchange = exchange(proposals, id, &addr, &transport, deadline);
-            unless_deposed(view, id, exchange).await.unwrap_or_else(|| {
-                Err(ForwardError::Unknown(format!("node {id} was replaced as the leader before it answered")))
+            let exchange = exchange(proposals, id, &addr, &transport, timeout);
+            unless_deposed(raft_status, id, exchange).await.unwrap_or_else(|| {
+                Err(ForwardError::Unknown(format!(
+                    "node {id} was replaced as the leader before it responded"
+                )))
             })
         }
         None => Err(ForwardError::NotLeader { leader: None }),
     };
-    match answer {
-        // Apart, since the next batch need not wait for this node to catch up.
+    match response {
+        // Use a separate task, so that the next batch does not wait for this node to catch up.
         Ok((results, index)) => {
-            // Here, where this node begins to hold what the leader held until now.
-            let results = results.into_iter().map(|result| result.map(|it| it.counted_in(&inflight)));
-            drop(spawn(answer_once_applied((results.collect(), index), waiting, applied, deadline)));
+            // Reserve memory now that this node holds the responses instead of the leader.
+            let results = results.into_iter().map(|result| result.map(|it| it.reserve_in(&budget)));
+            drop(spawn(respond_once_applied((results.collect(), index), waiters, applied, timeout)));
         }
-        Err(error) => waiting.fail(&error),
+        Err(error) => waiters.fail(&error),
     }
 }
 
-/// The leader's answer: the results, and how far it had applied then.
-type Answered = (Vec<Fate>, u64);
+/// The leader's response: the results, and its applied index at that time.
+type LeaderResponse = (Vec<ProposalResult>, u64);
 
-async fn answer_once_applied(
-    (results, index): Answered,
-    mut waiting: Waiting,
+async fn respond_once_applied(
+    (results, index): LeaderResponse,
+    mut waiters: Responders,
     mut applied: watch::Receiver<u64>,
-    deadline: Duration,
+    timeout: Duration,
 ) {
     let reached = applied.wait_for(|applied| *applied >= index);
     let is_applied = results.iter().all(Result::is_err)
-        || matches!(tokio::time::timeout(deadline, reached).await, Ok(Ok(_)));
+        || matches!(tokio::time::timeout(timeout, reached).await, Ok(Ok(_)));
     for result in results {
-        waiting.answer(result.and_then(|outcome| if is_applied { Ok(outcome) } else { Err(late(deadline)) }));
+        waiters.respond(
+            result.and_then(
+                |outcome| {
+                    if is_applied { Ok(outcome) } else { Err(apply_timeout_error(timeout)) }
+                },
+            ),
+        );
     }
 }
 
-fn late(deadline: Duration) -> ForwardError {
+fn apply_timeout_error(timeout: Duration) -> ForwardError {
     ForwardError::Unknown(format!(
-        "the leader carried it out, but this node did not apply it within {deadline:?}"
+        "the leader executed the write, but this node did not apply it within {timeout:?}"
     ))
 }
 
@@ -104,52 +112,54 @@ async fn exchange(
     leader: NodeId,
     addr: &str,
     transport: &Transport,
-    deadline: Duration,
-) -> Result<Answered, ForwardError> {
+    timeout: Duration,
+) -> Result<LeaderResponse, ForwardError> {
     let expected = proposals.len();
     let body = ForwardRequest::Write(proposals).encode();
-    let answer = transport
-        .call_as(Purpose::Forward, leader, addr, "/forward", FORWARD, body, deadline)
+    let response = transport
+        .call_as(Purpose::Forward, leader, addr, "/forward", FORWARD, body, timeout)
         .await
         .map_err(|error| to_forward_error(&error))?;
-    match ForwardResponse::decode(answer) {
+    match ForwardResponse::decode(response) {
         Ok(ForwardResponse::Write { results, applied_index }) if results.len() == expected => {
             Ok((results, applied_index))
         }
-        Ok(_) => Err(ForwardError::Unknown(format!("node {leader} answered something else"))),
-        Err(error) => Err(ForwardError::Unknown(format!("node {leader} answered nonsense: {error}"))),
+        Ok(_) => Err(ForwardError::Unknown(format!("node {leader} sent an unexpected response"))),
+        Err(error) => Err(ForwardError::Unknown(format!("node {leader} sent a malformed response: {error}"))),
     }
 }
 
-/// Waits for what `call` gets from `leader`; gives up once another leader is known. One
-/// that lost its power says nothing on connections that are there, and would be waited for
-/// much longer than it takes to replace it.
+/// Awaits `call` to `leader`, but returns `None` shortly after another leader is known. A leader that lost
+/// power leaves its connections open but silent, and the timeout is much longer than a failover.
 pub(super) async fn unless_deposed<T>(
-    mut view: watch::Receiver<View>,
+    mut raft_status: watch::Receiver<RaftStatus>,
     leader: NodeId,
     call: impl Future<Output = T>,
 ) -> Option<T> {
     let deposed = async {
-        let replaced = view.wait_for(|view| view.leader.is_some_and(|id| id != leader)).await.is_ok();
+        let replaced = raft_status
+            .wait_for(|raft_status| raft_status.leader.is_some_and(|id| id != leader))
+            .await
+            .is_ok();
         if !replaced {
-            // Raft has stopped, and there will be no other leader.
+            // Raft has stopped, so no new leader will be reported.
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(GRACE).await;
+        tokio::time::sleep(DEPOSED_LEADER_GRACE).await;
     };
     tokio::select! {
         biased;
-        answer = call => Some(answer),
+        response = call => Some(response),
         () = deposed => None,
     }
 }
 
-/// The fate of what a failed call carried.
-pub(super) fn to_forward_error(error: &CallError) -> ForwardError {
+/// Classifies a failed RPC as definitely not executed or of unknown outcome.
+pub(super) fn to_forward_error(error: &PeerError) -> ForwardError {
     match error {
-        CallError::Unreachable { .. } | CallError::Refused { .. } => {
+        PeerError::Unreachable { .. } | PeerError::Rejected { .. } => {
             ForwardError::Unavailable(error.to_string())
         }
-        CallError::Broken { .. } | CallError::Timeout { .. } => ForwardError::Unknown(error.to_string()),
+        PeerError::Broken { .. } | PeerError::Timeout { .. } => ForwardError::Unknown(error.to_string()),
     }
 }

@@ -1,14 +1,13 @@
-//! The time by which idempotency keys grow old: never faster than time itself.
+//! The replicated clock by which idempotency keys expire. It never runs faster than real time.
 //!
-//! The replicated clock stands at the latest time that an applied command carried. Only the
-//! leader gives commands a time, and only from when it has applied an entry of its own term:
-//! it then knows where all earlier leaders left the clock, and goes on from there by monotonic
-//! time. So between any two commands the clock moves by no more than passed between them.
+//! The clock's value is the highest timestamp of any applied command. Only the leader stamps commands, and
+//! only after applying an entry of its own term: it then knows where earlier leaders left the clock, and
+//! advances it from there using monotonic time. Between any two commands, the clock therefore advances by at
+//! most the time that really elapsed.
 //!
-//! A wall clock must not come into this: one that jumps forward would let all keys be forgotten
-//! at once, and writes that are retried happen twice. Nor must the time that another node
-//! believes it to be: one that has run on for long would do the same to keys that a younger
-//! one gave their time.
+//! Wall-clock time must not be used: a forward jump would expire all keys at once, and retried writes would
+//! be applied twice. Nor may another node's estimate be used: a node whose clock has kept running for a long
+//! time would do the same to keys stamped by a more recently started leader.
 
 use std::time::Instant;
 
@@ -16,34 +15,34 @@ use openraft::ServerState;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::raft_status::View;
+use super::raft_status::RaftStatus;
 use crate::store::StateMachineStore;
 
-/// The clock of a node, which runs while it leads.
+/// A node's idempotency clock, which runs only while the node is the leader.
 #[derive(Debug)]
-pub(super) struct TokenClock {
+pub(super) struct IdempotencyClock {
     store: StateMachineStore,
-    view: watch::Receiver<View>,
-    reign: Mutex<Option<Reign>>,
+    view: watch::Receiver<RaftStatus>,
+    leader_term: Mutex<Option<LeaderTerm>>,
 }
 
-/// From where the clock runs in a term of this node's as the leader.
+/// The clock's starting point for a term in which this node is the leader.
 #[derive(Debug, Clone, Copy)]
-struct Reign {
+struct LeaderTerm {
     term: u64,
-    /// Milliseconds.
+    /// The inherited clock value, in milliseconds.
     time: u64,
     since: Instant,
 }
 
-impl TokenClock {
-    /// The clock of the node whose state `store` is, and whose part `view` tells.
-    pub(super) fn new(store: StateMachineStore, view: watch::Receiver<View>) -> Self {
-        Self { store, view, reign: Mutex::default() }
+impl IdempotencyClock {
+    /// Creates the clock for the node with this state machine and Raft status.
+    pub(super) fn new(store: StateMachineStore, view: watch::Receiver<RaftStatus>) -> Self {
+        Self { store, view, leader_term: Mutex::default() }
     }
 
-    /// The time in milliseconds for what is proposed now; zero, which moves no clock, as long
-    /// as this node does not know that it leads and where the clock stands.
+    /// Returns the timestamp for a new proposal, in milliseconds. Returns zero, which does not advance the
+    /// clock, until this node is the leader and knows the inherited value.
     pub(super) fn read(&self) -> u64 {
         let term = {
             let view = self.view.borrow();
@@ -52,28 +51,28 @@ impl TokenClock {
         let Some(term) = term else { return 0 };
         let inherited = || {
             let applied = self.store.applied_log_id()?;
-            // A state that can't be read ends the node elsewhere.
-            let clock = self.store.token_clock().ok()?;
+            // A failure to read the state is handled elsewhere.
+            let clock = self.store.idempotency_clock().ok()?;
             (applied.leader_id.term == term).then_some(clock)
         };
-        read(&mut self.reign.lock(), term, inherited, Instant::now()).unwrap_or(0)
+        read(&mut self.leader_term.lock(), term, inherited, Instant::now()).unwrap_or(0)
     }
 }
 
-/// The time at `now` in `term`. The `inherited` time is asked for once in a term.
+/// Returns the clock value at `now` in `term`. Caches the `inherited` value for the rest of the term.
 fn read(
-    reign: &mut Option<Reign>,
+    leader_term: &mut Option<LeaderTerm>,
     term: u64,
     inherited: impl FnOnce() -> Option<u64>,
     now: Instant,
 ) -> Option<u64> {
-    let known = reign.filter(|reign| reign.term == term);
+    let known = leader_term.filter(|leader_term| leader_term.term == term);
     let current = match known {
         Some(current) => current,
-        None => *reign.insert(Reign { term, time: inherited()?, since: now }),
+        None => *leader_term.insert(LeaderTerm { term, time: inherited()?, since: now }),
     };
-    let passed = now.saturating_duration_since(current.since).as_millis();
-    Some(current.time.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX)))
+    let elapsed = now.saturating_duration_since(current.since).as_millis();
+    Some(current.time.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX)))
 }
 
 #[cfg(test)]
@@ -89,40 +88,43 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_goes_on_from_where_the_clock_was_left() {
-        let (start, mut reign) = (Instant::now(), None);
-        assert_eq!(read(&mut reign, 3, || None, start), None, "it has not applied its own term yet");
-        assert_eq!(read(&mut reign, 3, || Some(5_000), start + ms(10)), Some(5_000));
-        assert_eq!(read(&mut reign, 3, || panic!("it is known"), start + ms(610)), Some(5_600));
-        // In its next term it forgets what it believed, however long it has run on.
-        assert_eq!(read(&mut reign, 5, || Some(5_300), start + ms(9_000)), Some(5_300));
-        assert_eq!(read(&mut reign, 5, || None, start + ms(9_050)), Some(5_350));
+    fn leader_resumes_from_inherited_clock() {
+        let (start, mut leader_term) = (Instant::now(), None);
+        assert_eq!(read(&mut leader_term, 3, || None, start), None, "no entry of this term is applied yet");
+        assert_eq!(read(&mut leader_term, 3, || Some(5_000), start + ms(10)), Some(5_000));
+        assert_eq!(
+            read(&mut leader_term, 3, || panic!("the inherited value is cached"), start + ms(610)),
+            Some(5_600)
+        );
+        // A new term discards the old estimate, however far that has advanced.
+        assert_eq!(read(&mut leader_term, 5, || Some(5_300), start + ms(9_000)), Some(5_300));
+        assert_eq!(read(&mut leader_term, 5, || None, start + ms(9_050)), Some(5_350));
     }
 
     proptest! {
-        /// Between two commands the clock moves by no more than passed, whichever node leads,
-        /// restarts, or runs on for long without leading.
+        /// Between two commands the clock advances by at most the elapsed time, regardless of which node
+        /// leads, restarts, or spends a long time as a follower.
         #[test]
-        fn no_clock_runs_faster_than_time(
+        fn clock_never_outruns_real_time(
             steps in proptest::collection::vec((0..3_usize, 0..100_000_u64, 0..10_u8), 1..200),
         ) {
             let start = Instant::now();
             let mut nodes = [None; 3];
-            let (mut leader, mut term, mut replicated, mut passed) = (0, 1, 0, 0);
+            let (mut leader, mut term, mut replicated, mut elapsed) = (0, 1, 0, 0);
             let mut before: Option<(u64, u64)> = None;
-            for (node, pause, happening) in steps {
-                passed += pause;
-                match happening {
+            for (node, delay, event) in steps {
+                elapsed += delay;
+                match event {
                     0 => nodes[node] = None,
                     1 | 2 => (leader, term) = (node, term + 1),
                     _ => {
-                        let now = start + ms(passed);
+                        let now = start + ms(elapsed);
                         let time = read(&mut nodes[leader], term, || Some(replicated), now);
                         replicated = time.unwrap_or(0).max(replicated);
                         if let Some((clock, at)) = before {
-                            prop_assert!(replicated - clock <= passed - at);
+                            prop_assert!(replicated - clock <= elapsed - at);
                         }
-                        before = Some((replicated, passed));
+                        before = Some((replicated, elapsed));
                     }
                 }
             }

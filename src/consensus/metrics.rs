@@ -1,8 +1,8 @@
-//! Counts of the work that consensus has done on this node.
+//! Metrics of the consensus layer.
 
 use crate::metrics::Counter;
 
-/// They only go up.
+/// Monotonic counters of consensus activity on this node.
 #[derive(Debug, Default)]
 pub(crate) struct ConsensusCounters {
     pub(crate) writes_forwarded: Counter,

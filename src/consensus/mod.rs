@@ -1,11 +1,12 @@
-//! Consensus: commits a proposal, confirms a read, and knows the leader. It knows no caller.
+//! The consensus layer: commits proposals, confirms reads and tracks the leader. It knows nothing about
+//! callers.
 //!
-//! Its users need not know who leads. A proposal is put into the log here if this node leads, and
-//! carried to the leader if not. One that certainly was not carried out is tried again until its deadline,
-//! on whichever node leads by then. One whose fate is unknown never is: trying again could do it twice.
+//! Its users need not know which node leads. A proposal is appended locally on the leader, and forwarded to
+//! the leader otherwise. One that was definitely not executed is retried until its deadline, on whichever
+//! node then leads. One whose outcome is unknown is never retried, because it could be applied twice.
 //!
-//! A follower waits for the leader that it asked only as long as it knows of no other, and half a second
-//! more: a leader that lost its power says nothing on connections that are there.
+//! A follower waits for the leader that it forwarded to only until half a second after it learns of a new
+//! one, because a leader that lost power leaves its connections open but silent.
 
 pub(crate) mod consistency;
 pub(crate) mod metrics;
@@ -33,204 +34,206 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::backlog::Backlog;
-use self::failure_detector::Vigil;
-use self::idempotency_clock::TokenClock;
+use self::failure_detector::LeaderFailureDetector;
+use self::idempotency_clock::IdempotencyClock;
 use self::metrics::ConsensusCounters;
-use self::raft_status::{View, why_no_leader};
+use self::raft_status::{RaftStatus, no_leader_reason};
 use self::read_index::ReadIndex;
-use self::readiness::{Lookout, Readiness};
-use self::write_queue::{Fate, WriteQueue};
-use crate::admission::controller::Gate;
+use self::readiness::{Readiness, ReadinessProbe};
+use self::write_queue::{ProposalResult, WriteQueue};
+use crate::admission::controller::AdmissionController;
 use crate::command::{Command, Outcome, Proposal, Write};
-use crate::context::LocalNode;
+use crate::context::NodeContext;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::openraft_network::forward::ForwardError;
 
-/// The first pause before asking again when nothing new is known of the leader. It is short because a
-/// new leader refuses writes until a majority has answered it once, which the view does not show.
-const RETRY_PAUSE: Duration = Duration::from_millis(1);
-/// The longest one.
-const LONGEST_RETRY_PAUSE: Duration = Duration::from_millis(320);
-/// The pause before a write of the node's own, whose fate is unknown, is proposed again.
-const REPEAT_PAUSE: Duration = Duration::from_millis(20);
+/// Initial backoff before retrying while the Raft status is unchanged. It is short because a new leader
+/// rejects writes until a quorum has acknowledged it once, which the status does not show.
+const MIN_RETRY_BACKOFF: Duration = Duration::from_millis(1);
+/// Maximum retry backoff.
+const MAX_RETRY_BACKOFF: Duration = Duration::from_millis(320);
+/// Backoff before proposing an internal write again after an unknown outcome.
+const INTERNAL_RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
-/// The ways to a cluster for a node that has no list.
-const INIT: &str = "`kvorum init` (POST /init) makes a cluster of it, and `kvorum member add` adds it to one";
+/// Hint on how a node without a join list gets a cluster.
+const INIT_HINT: &str =
+    "`kvorum init` (POST /init) bootstraps a cluster on it, and `kvorum member add` adds it to one";
 
-/// This node's part in consensus.
+/// This node's handle on consensus.
 pub struct Consensus {
-    pub(crate) node: Arc<LocalNode>,
-    /// The cluster as this node sees it. It ends with Raft, and so do the tasks that follow it.
-    pub(crate) view: watch::Receiver<View>,
-    /// The way of writes into the log while this node leads.
+    pub(crate) node: Arc<NodeContext>,
+    /// This node's Raft status. The channel closes when Raft stops, which ends the tasks that watch it.
+    pub(crate) raft_status: watch::Receiver<RaftStatus>,
+    /// Queue of writes to append while this node is the leader.
     proposer: WriteQueue,
-    /// Their way to the leader while it does not.
+    /// Queue of writes to forward while it is not.
     forwarder: WriteQueue,
     pub(crate) read_index: ReadIndex,
     pub(crate) readiness: Readiness,
     pub(crate) backlog: Backlog,
     pub(crate) counters: Arc<ConsensusCounters>,
-    /// Why this node is not about to get a cluster, and what to do. It counts only while the node has none.
-    hindrance: Mutex<Option<String>>,
+    /// Why this node cannot bootstrap or join a cluster, and what to do. Only relevant while it has none.
+    blocker: Mutex<Option<String>>,
 }
 
 impl Consensus {
-    /// Begins to follow Raft on `node`. Answers that the leader sends count in the memory of `gate`.
-    pub(crate) fn start(node: &Arc<LocalNode>, gate: &Gate) -> Arc<Self> {
-        let LocalNode { config, raft, store, data, transport, runtime, .. } = &**node;
+    /// Starts the consensus tasks of `node`. Responses from the leader count against the memory budget of
+    /// `admission`.
+    pub(crate) fn start(node: &Arc<NodeContext>, admission: &AdmissionController) -> Arc<Self> {
+        let NodeContext { config, raft, store, data, transport, runtime, .. } = &**node;
         let counters = Arc::new(ConsensusCounters::default());
-        let view = raft_status::follow(raft, runtime, Arc::clone(&counters));
-        let clock = TokenClock::new(store.clone(), view.clone());
-        let proposer = proposer::start(raft.clone(), clock, runtime, node.patience());
+        let view = raft_status::watch_raft_status(raft, runtime, Arc::clone(&counters));
+        let clock = IdempotencyClock::new(store.clone(), view.clone());
+        let proposer = proposer::start(raft.clone(), clock, runtime, node.request_timeout());
         let forwarder = forwarder::start(
             transport.clone(),
             view.clone(),
             store.watch_applied(),
             runtime,
-            node.patience(),
-            Arc::clone(gate.memory()),
+            node.request_timeout(),
+            Arc::clone(admission.memory()),
         );
         let read_index = ReadIndex::new(node, view.clone(), Arc::clone(&counters));
-        let lookout = Lookout {
+        let probe = ReadinessProbe {
             node: data.node_id(),
             advertised: node.addrs.advertise.clone(),
             raft: raft.clone(),
             read_index: read_index.clone(),
-            suffrage: node.suffrage.clone(),
+            vote_guard: node.vote_guard.clone(),
             applied: store.watch_applied(),
             view: view.clone(),
             heartbeat_interval: config.raft.heartbeat_interval,
             started: tokio::time::Instant::now(),
         };
-        let readiness = Readiness::start(lookout, runtime);
-        let vigil = Vigil {
+        let readiness = Readiness::start(probe, runtime);
+        let failure_detector = LeaderFailureDetector {
             raft: raft.clone(),
             transport: transport.clone(),
-            suffrage: node.suffrage.clone(),
+            vote_guard: node.vote_guard.clone(),
             view: view.clone(),
-            patience: config.raft.election_timeout_max,
+            timeout: config.raft.election_timeout_max,
         };
-        runtime.spawn(vigil.run());
-        let backlog = Backlog::new(gate.refusals.clone(), config.limits.max_inflight_requests);
-        let has_list = config.etcd.is_some() || !config.network.join.is_empty();
-        let hindrance = Mutex::new((!has_list).then(|| INIT.to_owned()));
+        runtime.spawn(failure_detector.run());
+        let backlog = Backlog::new(admission.overload.clone(), config.limits.max_inflight_requests);
+        let has_join_list = config.etcd.is_some() || !config.network.join.is_empty();
+        let blocker = Mutex::new((!has_join_list).then(|| INIT_HINT.to_owned()));
         let node = Arc::clone(node);
         Arc::new(Self {
             node,
-            view,
+            raft_status: view,
             proposer,
             forwarder,
             read_index,
             readiness,
             backlog,
             counters,
-            hindrance,
+            blocker,
         })
     }
 
-    /// Notes why this node is not about to get a cluster, or that it is.
-    pub fn note_hindrance(&self, hindrance: Option<String>) {
-        *self.hindrance.lock() = hindrance;
+    /// Sets or clears the reason why this node cannot bootstrap or join a cluster.
+    pub fn set_bootstrap_blocker(&self, blocker: Option<String>) {
+        *self.blocker.lock() = blocker;
     }
 
-    /// Why this node has no cluster, and what to do; `None` if it has one or is about to get one.
-    pub(crate) fn why_no_cluster(&self) -> Option<String> {
-        let is_outside = self.view.borrow().leader.is_none()
-            && self.node.data.belonging().is_none()
-            && self.node.suffrage.claimed_by().is_none();
-        let hindrance = is_outside.then(|| self.hindrance.lock().clone())??;
-        Some(format!("node {} is not initialized: {hindrance}", self.node.id()))
+    /// Returns why this node has no cluster, and what to do; `None` if it has one or is about to.
+    pub(crate) fn bootstrap_blocker(&self) -> Option<String> {
+        let is_outside = self.raft_status.borrow().leader.is_none()
+            && self.node.data.cluster_state().is_none()
+            && self.node.vote_guard.claimed_by().is_none();
+        let blocker = is_outside.then(|| self.blocker.lock().clone())??;
+        Some(format!("node {} is not initialized: {blocker}", self.node.id()))
     }
 
-    pub(crate) fn view(&self) -> View {
-        self.view.borrow().clone()
+    pub(crate) fn raft_status(&self) -> RaftStatus {
+        self.raft_status.borrow().clone()
     }
 
-    /// True if this node leads, as far as it knows without asking anyone.
+    /// Returns whether this node believes it is the leader, without confirming that with a quorum.
     pub fn is_leader(&self) -> bool {
-        self.view.borrow().state == ServerState::Leader
+        self.raft_status.borrow().state == ServerState::Leader
     }
 
-    /// True if this node is a member without a vote.
+    /// Returns whether this node is a non-voting member.
     pub fn is_learner(&self) -> bool {
-        let membership = &self.view.borrow().membership;
+        let membership = &self.raft_status.borrow().membership;
         let node = self.node.id();
         membership.get_node(&node).is_some() && !membership.voter_ids().any(|voter| voter == node)
     }
 
     pub(crate) fn require_leadership(&self) -> Result<(), Error> {
-        let view = self.view.borrow();
+        let view = self.raft_status.borrow();
         if view.state == ServerState::Leader {
             return Ok(());
         }
         Err(Error::NotLeader { node: self.node.id(), leader: view.leader_addr() })
     }
 
-    /// How long a write would wait for those before it; `None` if nobody can tell. Without a leader they
-    /// all wait for the next one, who may be there soon.
+    /// Estimates how long a new write would wait behind the backlog; `None` if unknown. Without a leader
+    /// there is no estimate, since the next one may be elected at any time.
     pub(crate) fn expected_wait(&self) -> Option<Duration> {
         let expected = self.backlog.expected_wait(self.counters.leader_changes.get());
-        expected.filter(|_| self.view.borrow().leader.is_some())
+        expected.filter(|_| self.raft_status.borrow().leader.is_some())
     }
 
-    /// Waits until all writes that came through this node are answered, but no longer than `patience`. New
-    /// ones are refused from now on.
-    pub async fn finish_writes(&self, patience: Duration) {
-        self.backlog.finish(patience).await;
+    /// Rejects new writes and waits up to `timeout` for all pending ones to complete.
+    pub async fn drain_writes(&self, timeout: Duration) {
+        self.backlog.drain(timeout).await;
     }
 
-    /// Commits and applies `proposal`, wherever the leader is.
+    /// Commits and applies `proposal`, forwarding it if another node is the leader.
     pub(crate) async fn commit(&self, proposal: &Proposal, deadline: Deadline) -> Result<Outcome, Error> {
         self.on_leader(deadline, || async {
             if self.is_leader() {
                 self.propose(proposal.clone(), deadline).await
             } else {
                 self.counters.writes_forwarded.increment();
-                self.hand_over(&self.forwarder, proposal.clone(), deadline).await
+                self.enqueue(&self.forwarder, proposal.clone(), deadline).await
             }
         })
         .await
     }
 
-    /// Commits and applies a write of the node's own, which takes no client's place.
-    pub(crate) async fn commit_own(&self, write: Write) -> Result<Outcome, Error> {
-        let (is_repeated, deadline) = (write.traits().is_repeated, self.node.deadline());
-        let proposal = Command::of(write).encode();
+    /// Commits and applies an internal write, which bypasses the limits on client writes.
+    pub(crate) async fn commit_internal(&self, write: Write) -> Result<Outcome, Error> {
+        let (is_retryable, deadline) = (write.traits().is_retryable, self.node.deadline());
+        let proposal = Command::new(write).encode();
         loop {
             match self.commit(&proposal, deadline).await {
-                Err(Error::Unknown { .. }) if is_repeated && Instant::now() + REPEAT_PAUSE < deadline.at => {
-                    tokio::time::sleep(REPEAT_PAUSE).await;
+                Err(Error::Unknown { .. })
+                    if is_retryable && Instant::now() + INTERNAL_RETRY_BACKOFF < deadline.at =>
+                {
+                    tokio::time::sleep(INTERNAL_RETRY_BACKOFF).await;
                 }
                 committed => return committed,
             }
         }
     }
 
-    /// Tries `attempt` until it succeeds, its fate is unknown, or time is up.
-    /// Attempts that certainly did nothing are repeated, at once when another
-    /// leader is known and after a pause otherwise.
+    /// Calls `attempt` until it succeeds, its outcome is unknown, or the deadline passes. An attempt that
+    /// definitely had no effect is retried: immediately if a new leader is known, else after a backoff.
     async fn on_leader<T, F>(&self, deadline: Deadline, mut attempt: impl FnMut() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, ForwardError>>,
     {
-        let mut view = self.view.clone();
-        let (mut failure, mut pause) = (None, RETRY_PAUSE);
+        let mut view = self.raft_status.clone();
+        let (mut failure, mut backoff) = (None, MIN_RETRY_BACKOFF);
         loop {
-            // Others can serve the client, who would wait here in vain.
-            self.node.refuse_if_diverged()?;
-            self.readiness.refuse_if_left_out()?;
+            // Fail fast, so that the client can try another node.
+            self.node.ensure_not_diverged()?;
+            self.readiness.ensure_not_isolated()?;
             view.borrow_and_update();
-            let has_leader = self.view.borrow().leader.is_some();
-            if !has_leader && let Some(reason) = self.why_no_cluster() {
+            let has_leader = self.raft_status.borrow().leader.is_some();
+            if !has_leader && let Some(reason) = self.bootstrap_blocker() {
                 return Err(Error::unavailable(reason).without_cluster(true));
             }
-            // An attempt that begins too late to be answered could only turn
-            // "not carried out" into "unknown".
+            // An attempt that starts too late to get a response could only turn "not executed" into
+            // "unknown".
             if deadline.has_passed() {
-                let reason = failure.or_else(|| (!has_leader).then(|| self.why_no_leader()));
+                let reason = failure.or_else(|| (!has_leader).then(|| self.describe_missing_leader()));
                 return Err(Error::unavailable(
-                    reason.as_deref().unwrap_or("its time was up before it began"),
+                    reason.as_deref().unwrap_or("the deadline passed before the first attempt"),
                 ));
             }
             failure = Some(if has_leader {
@@ -238,7 +241,7 @@ impl Consensus {
                     Ok(value) => return Ok(value),
                     Err(ForwardError::Unknown(reason)) => return Err(Error::Unknown { reason }),
                     Err(ForwardError::NotLeader { .. }) if self.is_leader() => format!(
-                        "node {} leads but has lost its majority; a majority of the voters must be running and reachable",
+                        "node {} is the leader but has lost its quorum; a majority of the voters must be running and reachable",
                         self.node.id()
                     ),
                     Err(ForwardError::NotLeader { .. }) => "the leader is changing".to_owned(),
@@ -246,68 +249,67 @@ impl Consensus {
                     Err(ForwardError::Unavailable(reason)) => reason,
                 }
             } else {
-                self.why_no_leader()
+                self.describe_missing_leader()
             });
-            pause = wait_to_retry(&mut view, pause, deadline.at).await.ok_or_else(|| {
+            backoff = wait_to_retry(&mut view, backoff, deadline.at).await.ok_or_else(|| {
                 let reason = "the node is stopping".to_owned();
                 Error::unavailable(reason)
             })?;
         }
     }
 
-    fn why_no_leader(&self) -> String {
-        let Some(cluster) = self.node.suffrage.claimed_by() else {
-            return why_no_leader(&self.view.borrow(), self.node.id());
+    fn describe_missing_leader(&self) -> String {
+        let Some(cluster) = self.node.vote_guard.claimed_by() else {
+            return no_leader_reason(&self.raft_status.borrow(), self.node.id());
         };
         format!(
-            "node {} has lost its data folder; a leader of cluster {cluster} lets it in again once a majority of the other members runs",
+            "node {} has lost its data directory; a leader of cluster {cluster} readmits it once a quorum of the other members is running",
             self.node.id()
         )
     }
 
-    /// Proposes as the leader and waits until it is applied here.
+    /// Proposes as the leader and waits until the proposal is applied locally.
     pub(crate) async fn propose(
         &self,
         proposal: Proposal,
         deadline: Deadline,
     ) -> Result<Outcome, ForwardError> {
-        if self.node.store.is_void() {
-            // Nothing that rests on it may be asked for, by this node's own tasks either.
+        if self.node.store.has_no_state() {
+            // Nothing may be proposed on top of a lost state, not even by this node's own tasks.
             return Err(ForwardError::Unavailable(
-                "the leader has lost its state, and hands over".to_owned(),
+                "the leader has lost its state and is transferring leadership".to_owned(),
             ));
         }
-        self.hand_over(&self.proposer, proposal, deadline).await
+        self.enqueue(&self.proposer, proposal, deadline).await
     }
 
-    async fn hand_over(&self, to: &WriteQueue, proposal: Proposal, deadline: Deadline) -> Fate {
-        let handing_over = async { to.put(proposal)?.answer().await };
-        tokio::time::timeout_at(deadline.at, handing_over).await.unwrap_or_else(|_| Err(unanswered(deadline)))
+    async fn enqueue(&self, queue: &WriteQueue, proposal: Proposal, deadline: Deadline) -> ProposalResult {
+        let result = async { queue.enqueue(proposal)?.result().await };
+        tokio::time::timeout_at(deadline.at, result).await.unwrap_or_else(|_| Err(timeout_error(deadline)))
     }
 }
 
-/// Waits for `pause` before another attempt, but not past `deadline`, and no longer than until
-/// the view changes. Gives the pause after that attempt; `None` if Raft has stopped, for there
-/// will be no other view.
+/// Sleeps for `backoff`, waking early at `deadline` or when the Raft status changes. Returns the next
+/// backoff, or `None` if Raft has stopped.
 ///
-/// The pauses grow as long as the view stays the same. Thousands of writes that all ask again
-/// every few milliseconds would take time from a leader that has to find its majority again.
+/// The backoff grows exponentially while the status is unchanged. Otherwise thousands of writes retrying
+/// every few milliseconds would slow a leader that is trying to regain its quorum.
 pub(crate) async fn wait_to_retry(
-    view: &mut watch::Receiver<View>,
-    pause: Duration,
+    view: &mut watch::Receiver<RaftStatus>,
+    backoff: Duration,
     deadline: Instant,
 ) -> Option<Duration> {
-    let until = deadline.min(Instant::now() + pause);
+    let until = deadline.min(Instant::now() + backoff);
     match tokio::time::timeout_at(until, view.changed()).await {
-        Ok(Ok(())) => Some(RETRY_PAUSE),
+        Ok(Ok(())) => Some(MIN_RETRY_BACKOFF),
         Ok(Err(_)) => None,
-        Err(_) => Some(LONGEST_RETRY_PAUSE.min(pause * 2)),
+        Err(_) => Some(MAX_RETRY_BACKOFF.min(backoff * 2)),
     }
 }
 
-/// The fate of a write that had no answer by its deadline.
-fn unanswered(deadline: Deadline) -> ForwardError {
-    ForwardError::Unknown(format!("no answer within {:?}", deadline.patience))
+/// Returns the error for a write that got no response by its deadline.
+fn timeout_error(deadline: Deadline) -> ForwardError {
+    ForwardError::Unknown(format!("no response within {:?}", deadline.timeout))
 }
 
 #[cfg(test)]
@@ -315,7 +317,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::consensus::raft_status::View;
+    use crate::consensus::raft_status::RaftStatus;
     use crate::node::replica::testing::{NOWHERE, Node};
     use crate::{StoredMembership, Vote};
     use openraft::ServerState;
@@ -323,45 +325,52 @@ mod tests {
     use tokio::sync::watch;
 
     #[tokio::test]
-    async fn attempts_grow_rarer_until_the_view_changes() {
+    async fn retry_backoff_grows_until_status_changes() {
         let vote = Vote::new_committed(1, 1);
         let membership = Arc::new(StoredMembership::default());
-        let first = View { state: ServerState::Leader, vote, leader: Some(1), membership };
+        let first = RaftStatus { state: ServerState::Leader, vote, leader: Some(1), membership };
         let (sender, mut view) = watch::channel(first.clone());
         let deadline = Instant::now() + Duration::from_secs(60);
-        let mut pause = RETRY_PAUSE;
-        let mut pauses = Vec::new();
+        let mut backoff = MIN_RETRY_BACKOFF;
+        let mut backoffs = Vec::new();
         for _ in 0..11 {
-            pauses.push(pause.as_millis());
-            pause = wait_to_retry(&mut view, pause, deadline).await.unwrap();
+            backoffs.push(backoff.as_millis());
+            backoff = wait_to_retry(&mut view, backoff, deadline).await.unwrap();
         }
-        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 64, 128, 256, 320, 320]);
-        sender.send(View { leader: Some(2), ..first }).unwrap();
-        let begun = Instant::now();
-        assert_eq!(wait_to_retry(&mut view, Duration::from_secs(60), deadline).await, Some(RETRY_PAUSE));
-        // Nor does it wait past its time, or for a Raft that has stopped.
+        assert_eq!(backoffs, [1, 2, 4, 8, 16, 32, 64, 128, 256, 320, 320]);
+        sender.send(RaftStatus { leader: Some(2), ..first }).unwrap();
+        let started = Instant::now();
+        assert_eq!(
+            wait_to_retry(&mut view, Duration::from_secs(60), deadline).await,
+            Some(MIN_RETRY_BACKOFF)
+        );
+        // It also returns at the deadline, and when Raft has stopped.
         let soon = Instant::now() + Duration::from_millis(10);
         wait_to_retry(&mut view, Duration::from_secs(60), soon).await.unwrap();
         drop(sender);
         assert_eq!(wait_to_retry(&mut view, Duration::from_secs(60), deadline).await, None);
-        assert!(begun.elapsed() < Duration::from_secs(30));
+        assert!(started.elapsed() < Duration::from_secs(30));
     }
 
     #[test]
-    fn a_write_waits_for_a_cluster_only_if_one_is_coming_and_is_told_why_there_is_none() {
-        let refusal = |node: &Node, patience| {
-            let refused = node.run(node.anyone().within(patience).write(Command::put("k", "v"))).unwrap_err();
-            let Error::Unavailable { reason, has_no_cluster, .. } = refused else { panic!("{refused}") };
+    fn write_without_cluster_fails_fast_unless_bootstrap_is_pending() {
+        let write_error = |node: &Node, timeout| {
+            let error =
+                node.run(node.anonymous().with_timeout(timeout).write(Command::put("k", "v"))).unwrap_err();
+            let Error::Unavailable { reason, has_no_cluster, .. } = error else { panic!("{error}") };
             (reason, has_no_cluster)
         };
         let alone = Node::start(NOWHERE, |_| {});
-        assert_eq!(refusal(&alone, Duration::MAX), (format!("node 1 is not initialized: {INIT}"), true));
+        assert_eq!(
+            write_error(&alone, Duration::MAX),
+            (format!("node 1 is not initialized: {INIT_HINT}"), true)
+        );
 
         let listed = Node::start(NOWHERE, |config| config.network.join = vec!["kv2:1".to_owned()]);
-        assert_eq!(refusal(&listed, Duration::ZERO), ("node 1 is not initialized yet".to_owned(), false));
-        listed.replica.members.consensus.note_hindrance(Some("start kv2".to_owned()));
+        assert_eq!(write_error(&listed, Duration::ZERO), ("node 1 is not initialized yet".to_owned(), false));
+        listed.replica.members.consensus.set_bootstrap_blocker(Some("start kv2".to_owned()));
         assert_eq!(
-            refusal(&listed, Duration::MAX),
+            write_error(&listed, Duration::MAX),
             ("node 1 is not initialized: start kv2".to_owned(), true)
         );
     }

@@ -1,4 +1,4 @@
-//! Proposes writes as the leader, many at once.
+//! Proposes writes on the leader, in batches.
 
 use std::time::Duration;
 
@@ -7,72 +7,74 @@ use openraft::errors::{ClientWriteError, Fatal};
 use openraft::raft::WriteResult;
 use tokio::time::Instant;
 
-use super::idempotency_clock::TokenClock;
+use super::idempotency_clock::IdempotencyClock;
 use super::raft_status::leader_of;
-use super::write_queue::{Bounds, Waiting, WriteQueue};
+use super::write_queue::{BatchLimits, Responders, WriteQueue};
 use crate::command::Proposal;
 use crate::openraft_network::forward::ForwardError;
 use crate::tasks::Handle;
 use crate::{Raft, TypeConfig};
 
-/// While one batch is synced and replicated, the next one gathers: of those that the
-/// clients of this node and the other nodes send.
-const BOUNDS: Bounds = Bounds { enough: 1_024, writes: 4_096, bytes: 4 << 20 };
+/// While one batch is fsynced and replicated, the next accumulates from this node's clients and from
+/// forwarding nodes.
+const BATCH_LIMITS: BatchLimits = BatchLimits { eager_writes: 1_024, writes: 4_096, bytes: 4 << 20 };
 
-/// The way of writes into the log of the leader. On a node that does not lead they
-/// are refused.
-pub(super) fn start(raft: Raft, clock: TokenClock, runtime: &Handle, deadline: Duration) -> WriteQueue {
-    WriteQueue::start(runtime, BOUNDS, move |proposals, waiting| {
-        // As late as can be: what waited longer may have waited for another leader.
+/// Starts the queue that appends writes to the leader's log. On any other node they are rejected.
+pub(super) fn start(raft: Raft, clock: IdempotencyClock, runtime: &Handle, timeout: Duration) -> WriteQueue {
+    WriteQueue::start(runtime, BATCH_LIMITS, move |proposals, waiters| {
+        // Read the clock as late as possible: a write may have been queued under a previous leader.
         let now = clock.read();
         let proposals: Vec<_> = proposals.into_iter().map(|proposal| proposal.proposed_at(now)).collect();
-        propose(raft.clone(), Proposal::sharing_entries(proposals), waiting, deadline)
+        propose(raft.clone(), Proposal::batch_entries(proposals), waiters, timeout)
     })
 }
 
-async fn propose(raft: Raft, entries: Vec<(Proposal, usize)>, waiting: Waiting, deadline: Duration) {
-    let until = Instant::now() + deadline;
+async fn propose(raft: Raft, entries: Vec<(Proposal, usize)>, waiters: Responders, timeout: Duration) {
+    let until = Instant::now() + timeout;
     let (entries, counts): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
     match raft.client_write_many(entries).await {
-        Ok(written) => answer_all(written, &counts, waiting, until, deadline).await,
-        Err(fatal) => waiting.fail(&ForwardError::Unknown(fatal.to_string())),
+        Ok(written) => respond_all(written, &counts, waiters, until, timeout).await,
+        Err(fatal) => waiters.fail(&ForwardError::Unknown(fatal.to_string())),
     }
 }
 
-/// Passes on what becomes of the writes, until all are answered or Raft has ended. `counts` tells how
-/// many of them each entry has.
-async fn answer_all(
+/// Delivers each write's outcome, until all are delivered or Raft stops. `counts` gives the number of writes
+/// in each entry.
+async fn respond_all(
     mut written: impl Stream<Item = Result<WriteResult<TypeConfig>, Fatal<TypeConfig>>> + Unpin,
     counts: &[usize],
-    mut waiting: Waiting,
+    mut waiters: Responders,
     until: Instant,
-    deadline: Duration,
+    timeout: Duration,
 ) {
     for count in counts {
         match tokio::time::timeout_at(until, written.next()).await {
             Ok(Some(Ok(Ok(response)))) => {
                 let mut outcomes = response.response.0.into_iter();
                 for _ in 0..*count {
-                    let lost = || ForwardError::Unknown("the entry had no answer for it".to_owned());
-                    waiting.answer(outcomes.next().ok_or_else(lost));
+                    let lost =
+                        || ForwardError::Unknown("the log entry had no outcome for the write".to_owned());
+                    waiters.respond(outcomes.next().ok_or_else(lost));
                 }
             }
             Ok(Some(Ok(Err(error)))) => {
-                let refusal = refusal(error);
-                (0..*count).for_each(|_| waiting.answer(Err(refusal.clone())));
+                let failure = classify_error(error);
+                (0..*count).for_each(|_| waiters.respond(Err(failure.clone())));
             }
-            // Nothing follows either of these two, and the stream must not be asked again.
-            Ok(Some(Err(fatal))) => return waiting.fail(&ForwardError::Unknown(fatal.to_string())),
-            Ok(None) => return waiting.fail(&ForwardError::Unknown("the leader is stopping".to_owned())),
-            // Others may go on; these are not in the way of the next ones for ever.
-            Err(_) => return waiting.fail(&ForwardError::Unknown(format!("no answer within {deadline:?}"))),
+            // The stream has ended in both cases, and must not be polled again.
+            Ok(Some(Err(fatal))) => return waiters.fail(&ForwardError::Unknown(fatal.to_string())),
+            Ok(None) => return waiters.fail(&ForwardError::Unknown("the leader is stopping".to_owned())),
+            // Stop waiting, so that this batch does not block later ones forever.
+            Err(_) => {
+                return waiters.fail(&ForwardError::Unknown(format!("no response within {timeout:?}")));
+            }
         }
     }
 }
 
-/// The fate of a write that Openraft refuses. Only a redirect is certain; a discarded entry may
-/// survive on another node.
-fn refusal(error: ClientWriteError<TypeConfig>) -> ForwardError {
+/// Classifies an error from Openraft. Only a redirect means that the write was definitely not executed; a
+/// discarded entry may survive on another node.
+fn classify_error(error: ClientWriteError<TypeConfig>) -> ForwardError {
     match error {
         ClientWriteError::ForwardToLeader(forward) => ForwardError::NotLeader { leader: leader_of(forward) },
         other @ (ClientWriteError::LogEntryDiscarded(_)
@@ -86,8 +88,8 @@ mod tests {
     use super::*;
     use crate::command::Command;
 
-    /// As Raft's own streams do, this one panics when it is asked again after its end.
-    fn that_ends(
+    /// Returns a stream that, like Raft's, panics if polled after its end.
+    fn finite_stream(
         first: Option<Fatal<TypeConfig>>,
     ) -> impl Stream<Item = Result<WriteResult<TypeConfig>, Fatal<TypeConfig>>> + Unpin {
         let next = |left: Option<_>| async move { left.map(|fatal| (Err(fatal), None)) };
@@ -95,23 +97,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writes_that_raft_no_longer_answers_are_of_unknown_fate() {
+    async fn outcome_is_unknown_when_raft_stops() {
         for first in [None, Some(Fatal::Stopped)] {
-            let first = std::sync::Mutex::new(Some(that_ends(first)));
-            let queue = WriteQueue::start(&Handle::current(), BOUNDS, move |_, waiting| {
+            let first = std::sync::Mutex::new(Some(finite_stream(first)));
+            let queue = WriteQueue::start(&Handle::current(), BATCH_LIMITS, move |_, waiters| {
                 let written = first.lock().unwrap().take();
                 async move {
                     let until = Instant::now() + Duration::from_secs(60);
-                    answer_all(written.unwrap(), &[2], waiting, until, Duration::from_secs(60)).await;
+                    respond_all(written.unwrap(), &[2], waiters, until, Duration::from_secs(60)).await;
                 }
             });
             let key = |key: &str| Command::delete(key.to_owned()).encode();
-            let (one, other) = (queue.put(key("a")), queue.put(key("b")));
+            let (one, other) = (queue.enqueue(key("a")), queue.enqueue(key("b")));
             for pending in [one.unwrap(), other.unwrap()] {
-                let answer = pending.answer().await;
+                let result = pending.result().await;
                 assert!(
-                    matches!(&answer, Err(ForwardError::Unknown(reason)) if reason != "the node is stopping"),
-                    "{answer:?}"
+                    matches!(&result, Err(ForwardError::Unknown(reason)) if reason != "the node is stopping"),
+                    "{result:?}"
                 );
             }
         }

@@ -1,20 +1,17 @@
-//! Confirms with a majority that this node still leads.
+//! Quorum check: confirms that this node is still the leader before it serves a linearizable read.
 //!
-//! Openraft 0.10.0-alpha.37 offers to do this itself, but can take an answer for
-//! younger than it is: it matches answers to appends by their last log id, so that
-//! an old answer counts for an append that was sent later and ends at the same log
-//! id. A leader that stood still, was replaced, and then found old answers in its
-//! sockets served reads from its old state. So what a read rests on is a round of
-//! messages of our own: each is sent after the reader came, and its answer is the
-//! answer to it and to nothing else.
+//! Openraft 0.10.0-alpha.37 can do this itself, but may mistake an old response for a recent one. It matches
+//! responses to appends by their last log id, so an old response counts for a later append that ends at the
+//! same log id. A leader that stalled, was replaced, and then found old responses in its sockets served stale
+//! reads. So reads rely on our own round of messages: each is sent after the read arrived, and its response
+//! cannot be confused with any other.
 //!
-//! A message is an append without entries, which is what a heartbeat is: whoever
-//! takes it has voted for nobody newer by then, and so no newer leader had its
-//! vote when the reader came (Raft, section 6.4 of Ongaro's dissertation).
+//! Each message is an empty append, that is, a heartbeat. A voter that accepts it has not voted for a newer
+//! leader, so no newer leader had its vote when the read arrived (section 6.4 of Ongaro's Raft dissertation).
 //!
-//! No more voters are asked than a majority needs, those first that were quickest to
-//! answer lately; the others once one of them does not answer soon. Every message costs
-//! both sides more than the read that it is for.
+//! Only as many voters as a quorum needs are contacted at first, preferring those that have recently been
+//! fastest. The rest are contacted if one of them does not respond promptly. Each message costs both sides
+//! more than the read that it serves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -34,56 +31,56 @@ use crate::openraft_network::wire::Message;
 use crate::tasks::Handle;
 use crate::{Membership, NodeId, TypeConfig, Vote};
 
-/// How many rounds may have an answer outstanding that no longer matters to them.
+/// Maximum number of completed rounds that may still have responses outstanding.
 const MAX_STRAGGLERS: usize = 64;
 
-/// How long those who are asked first may take before the others are asked too. Long
-/// beside the way to a near voter; where all are far away, all are asked.
-const PATIENCE: Duration = Duration::from_millis(10);
-/// How often all are asked, which shows who is the quickest.
-const COMPARISON_PAUSE: Duration = Duration::from_secs(1);
+/// How long to wait for the first voters before also contacting the rest. It is long compared with a nearby
+/// voter's round trip; if all are far away, all are contacted.
+const HEDGE_DELAY: Duration = Duration::from_millis(10);
+/// How often all voters are contacted, to measure which are fastest.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why leadership is not confirmed.
+/// Why leadership could not be confirmed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Unconfirmed {
-    /// Somebody follows a newer leader or candidate.
+pub(super) enum QuorumCheckError {
+    /// A voter has seen a newer leader or candidate.
     Deposed,
-    /// Too few answered.
-    TooFew {
-        /// The voters that did, this node included.
+    /// Fewer than a quorum responded.
+    NoQuorum {
+        /// The voters that confirmed, including this node.
         confirmed: BTreeSet<NodeId>,
     },
 }
 
-/// Asks the other voters on behalf of this node.
-pub(super) struct Leadership {
+/// Confirms this node's leadership with the other voters.
+pub(super) struct QuorumCheck {
     transport: Transport,
     runtime: Handle,
     stragglers: Arc<Semaphore>,
-    pace: Arc<Mutex<Pace>>,
+    latencies: Arc<Mutex<VoterLatencies>>,
 }
 
-impl Leadership {
+impl QuorumCheck {
     pub(super) fn new(transport: Transport, runtime: Handle) -> Self {
         Self {
             transport,
             runtime,
             stragglers: Arc::new(Semaphore::new(MAX_STRAGGLERS)),
-            pace: Arc::default(),
+            latencies: Arc::default(),
         }
     }
 
-    /// Asks the voters of `membership` whether the leader of `vote`, this node, still
-    /// leads, until a majority has said so.
+    /// Sends heartbeats under `vote` to the voters of `membership` until a quorum has accepted one.
     ///
     /// # Errors
-    /// As soon as one says no, or when all have answered or failed within `deadline`.
+    /// [`QuorumCheckError::Deposed`] as soon as a voter has a higher vote, or [`QuorumCheckError::NoQuorum`]
+    /// once all have responded, failed or exceeded `timeout`.
     pub(super) async fn confirm(
         &self,
         vote: Vote,
         membership: &Membership,
-        deadline: Duration,
-    ) -> Result<(), Unconfirmed> {
+        timeout: Duration,
+    ) -> Result<(), QuorumCheckError> {
         let transport = &self.transport;
         let me = transport.node_id();
         let request = AppendEntriesRequest::<TypeConfig> {
@@ -94,36 +91,39 @@ impl Leadership {
         };
         let body = request.encode(transport.encoding());
         let mut confirmed = BTreeSet::from([me]);
-        let ask = |voter: NodeId| {
+        let send_heartbeat = |voter: NodeId| {
             let addr = membership.get_node(&voter).map(|node| node.addr.clone()).unwrap_or_default();
-            let (transport, body, pace) = (transport.clone(), body.clone(), Arc::clone(&self.pace));
+            let (transport, body, latencies) = (transport.clone(), body.clone(), Arc::clone(&self.latencies));
             async move {
-                let begun = Instant::now();
-                let answer =
-                    transport.call(Purpose::Confirmation, voter, &addr, "/append", body, deadline).await;
-                let answer = answer
-                    .map(|answer| AppendEntriesResponse::<TypeConfig>::decode(transport.encoding(), answer));
-                pace.lock().note(voter, matches!(answer, Ok(Ok(_))).then(|| begun.elapsed()));
-                (voter, answer)
+                let started = Instant::now();
+                let response =
+                    transport.call(Purpose::Confirmation, voter, &addr, "/append", body, timeout).await;
+                let response = response.map(|response| {
+                    AppendEntriesResponse::<TypeConfig>::decode(transport.encoding(), response)
+                });
+                latencies.lock().record(voter, matches!(response, Ok(Ok(_))).then(|| started.elapsed()));
+                (voter, response)
             }
         };
-        let (first, mut others) = self.pace.lock().part(membership, me);
-        let mut answers: FuturesUnordered<_> = first.iter().copied().map(ask).collect();
-        let mut patience = pin!(tokio::time::sleep(PATIENCE));
-        while !is_majority(membership, &confirmed) {
-            // None if those who were asked have answered or are silent.
+        let (first, mut others) = self.latencies.lock().partition(membership, me);
+        let mut responses: FuturesUnordered<_> = first.iter().copied().map(send_heartbeat).collect();
+        let mut hedge_timer = pin!(tokio::time::sleep(HEDGE_DELAY));
+        while !is_quorum(membership, &confirmed) {
+            // `None` if the contacted voters have all responded, or the hedge delay has passed.
             let next = tokio::select! {
                 biased;
-                next = answers.next() => next,
-                () = &mut patience, if !others.is_empty() => {
-                    // The next round does not wait for them; what they take shows once they answer.
+                next = responses.next() => next,
+                () = &mut hedge_timer, if !others.is_empty() => {
+                    // Deprioritize them for the next round; their latency is recorded if they respond.
                     let silent = first.iter().filter(|voter| !confirmed.contains(voter));
-                    silent.for_each(|voter| self.pace.lock().note(*voter, None));
+                    silent.for_each(|voter| self.latencies.lock().record(*voter, None));
                     None
                 }
             };
             match next {
-                Some((_, Ok(Ok(AppendEntriesResponse::HigherVote(_))))) => return Err(Unconfirmed::Deposed),
+                Some((_, Ok(Ok(AppendEntriesResponse::HigherVote(_))))) => {
+                    return Err(QuorumCheckError::Deposed);
+                }
                 Some((
                     voter,
                     Ok(Ok(
@@ -134,48 +134,50 @@ impl Leadership {
                 )) => {
                     confirmed.insert(voter);
                 }
-                None if others.is_empty() => return Err(Unconfirmed::TooFew { confirmed }),
-                // Nobody who is silent or talks nonsense confirms anything.
-                Some((_, Ok(Err(_)) | Err(_))) | None => answers.extend(others.drain(..).map(ask)),
+                None if others.is_empty() => return Err(QuorumCheckError::NoQuorum { confirmed }),
+                // A failed or malformed response confirms nothing, so contact the remaining voters.
+                Some((_, Ok(Err(_)) | Err(_))) | None => {
+                    responses.extend(others.drain(..).map(send_heartbeat))
+                }
             }
         }
-        // A call that is given up takes its connection with it, and the next round would
-        // have to make another. Only so many, for a voter that never answers.
-        if !answers.is_empty()
-            && let Ok(place) = Arc::clone(&self.stragglers).try_acquire_owned()
+        // Dropping a request closes its connection, which the next round would have to reopen. So let
+        // stragglers finish, but only a limited number, in case a voter never responds.
+        if !responses.is_empty()
+            && let Ok(permit) = Arc::clone(&self.stragglers).try_acquire_owned()
         {
             self.runtime.spawn(async move {
-                while answers.next().await.is_some() {}
-                drop(place);
+                while responses.next().await.is_some() {}
+                drop(permit);
             });
         }
         Ok(())
     }
 }
 
-/// How quickly voters answered lately.
+/// Recent response latencies of the voters.
 #[derive(Debug, Default)]
-struct Pace {
-    /// `None` for one that did not answer.
+struct VoterLatencies {
+    /// `None` for a voter that did not respond.
     last: BTreeMap<NodeId, Option<Duration>>,
-    compared: Option<Instant>,
+    measured_at: Option<Instant>,
 }
 
-impl Pace {
-    fn note(&mut self, voter: NodeId, took: Option<Duration>) {
+impl VoterLatencies {
+    fn record(&mut self, voter: NodeId, took: Option<Duration>) {
         self.last.insert(voter, took);
     }
 
-    /// The voters besides `me`: those to ask at once, and the others. All at once when it
-    /// is time to compare them, and while two sets of voters have to agree.
-    fn part(&mut self, membership: &Membership, me: NodeId) -> (Vec<NodeId>, Vec<NodeId>) {
+    /// Splits the voters other than `me` into those to contact first and the rest. All come first when it is
+    /// time to measure them, and during joint consensus.
+    fn partition(&mut self, membership: &Membership, me: NodeId) -> (Vec<NodeId>, Vec<NodeId>) {
         let mut voters: Vec<_> = membership.voter_ids().filter(|voter| *voter != me).collect();
         let now = Instant::now();
-        let is_time = self.compared.is_none_or(|then| now.duration_since(then) >= COMPARISON_PAUSE);
+        let is_time = self.measured_at.is_none_or(|then| now.duration_since(then) >= MEASURE_INTERVAL);
         let [set] = membership.get_joint_config().as_slice() else { return (voters, Vec::new()) };
         if is_time {
-            self.compared = Some(now);
-            // A node that is no voter any more is forgotten, and one that never answers comes last.
+            self.measured_at = Some(now);
+            // Forget former voters, and rank voters that never respond last.
             self.last = voters.iter().map(|voter| (*voter, None)).collect();
             return (voters, Vec::new());
         }
@@ -186,8 +188,8 @@ impl Pace {
     }
 }
 
-/// True if `nodes` are a majority of the voters, of both sets while these change.
-fn is_majority(membership: &Membership, nodes: &BTreeSet<NodeId>) -> bool {
+/// Returns whether `nodes` form a quorum, of both voter sets during joint consensus.
+fn is_quorum(membership: &Membership, nodes: &BTreeSet<NodeId>) -> bool {
     membership.get_joint_config().iter().all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
 }
 
@@ -205,58 +207,58 @@ mod tests {
         Membership::new(configs, nodes).unwrap()
     }
 
-    fn pace(answers: &[(NodeId, Option<u64>)]) -> Pace {
-        let mut pace = Pace { compared: Some(Instant::now()), ..Pace::default() };
-        for &(voter, millis) in answers {
-            pace.note(voter, millis.map(Duration::from_millis));
+    fn latencies(responses: &[(NodeId, Option<u64>)]) -> VoterLatencies {
+        let mut latencies = VoterLatencies { measured_at: Some(Instant::now()), ..VoterLatencies::default() };
+        for &(voter, millis) in responses {
+            latencies.record(voter, millis.map(Duration::from_millis));
         }
-        pace
+        latencies
     }
 
     #[test]
-    fn the_quickest_are_asked_first_and_no_more_than_a_majority_needs() {
+    fn fastest_voters_needed_for_quorum_are_contacted_first() {
         let five = membership(&[&[1, 2, 3, 4, 5]]);
-        let mut known = pace(&[(2, Some(9)), (3, None), (4, Some(1)), (5, Some(5))]);
-        assert_eq!(known.part(&five, 1), (vec![4, 5], vec![2, 3]));
-        known.note(4, None);
-        known.note(3, Some(Duration::from_millis(2)));
-        assert_eq!(known.part(&five, 1), (vec![3, 5], vec![2, 4]));
-        // A leader that is no voter needs one more.
-        assert_eq!(known.part(&membership(&[&[2, 3, 4]]), 1), (vec![3, 2], vec![4]));
-        assert_eq!(pace(&[]).part(&membership(&[&[1, 2]]), 1), (vec![2], vec![]));
-        assert_eq!(pace(&[]).part(&membership(&[&[1]]), 1), (vec![], vec![]));
+        let mut known = latencies(&[(2, Some(9)), (3, None), (4, Some(1)), (5, Some(5))]);
+        assert_eq!(known.partition(&five, 1), (vec![4, 5], vec![2, 3]));
+        known.record(4, None);
+        known.record(3, Some(Duration::from_millis(2)));
+        assert_eq!(known.partition(&five, 1), (vec![3, 5], vec![2, 4]));
+        // A leader that is not a voter needs one more.
+        assert_eq!(known.partition(&membership(&[&[2, 3, 4]]), 1), (vec![3, 2], vec![4]));
+        assert_eq!(latencies(&[]).partition(&membership(&[&[1, 2]]), 1), (vec![2], vec![]));
+        assert_eq!(latencies(&[]).partition(&membership(&[&[1]]), 1), (vec![], vec![]));
     }
 
     #[test]
-    fn all_are_asked_at_first_and_now_and_then_and_while_two_sets_decide() {
+    fn all_voters_are_contacted_periodically_and_in_joint_consensus() {
         let three = membership(&[&[1, 2, 3]]);
-        let mut pace = Pace::default();
-        assert_eq!(pace.part(&three, 1), (vec![2, 3], vec![]));
-        pace.note(3, Some(Duration::from_millis(1)));
-        assert_eq!(pace.part(&three, 1), (vec![3], vec![2]));
-        assert_eq!(pace.part(&membership(&[&[1, 2, 3], &[3, 4]]), 1), (vec![2, 3, 4], vec![]));
-        pace.compared = pace.compared.map(|then| then.checked_sub(COMPARISON_PAUSE).unwrap());
-        assert_eq!(pace.part(&three, 1), (vec![2, 3], vec![]));
-        assert_eq!(pace.part(&three, 1), (vec![2], vec![3]));
+        let mut latencies = VoterLatencies::default();
+        assert_eq!(latencies.partition(&three, 1), (vec![2, 3], vec![]));
+        latencies.record(3, Some(Duration::from_millis(1)));
+        assert_eq!(latencies.partition(&three, 1), (vec![3], vec![2]));
+        assert_eq!(latencies.partition(&membership(&[&[1, 2, 3], &[3, 4]]), 1), (vec![2, 3, 4], vec![]));
+        latencies.measured_at = latencies.measured_at.map(|then| then.checked_sub(MEASURE_INTERVAL).unwrap());
+        assert_eq!(latencies.partition(&three, 1), (vec![2, 3], vec![]));
+        assert_eq!(latencies.partition(&three, 1), (vec![2], vec![3]));
     }
 
     #[test]
-    fn a_majority_of_each_set_of_voters_is_needed() {
-        for (configs, nodes, is_enough) in [
+    fn quorum_requires_majority_of_each_voter_set() {
+        for (configs, nodes, expected) in [
             (&[&[1][..]][..], &[1][..], true),
             (&[&[1, 2]], &[1], false),
             (&[&[1, 2]], &[1, 2], true),
             (&[&[1, 2, 3]], &[1], false),
             (&[&[1, 2, 3]], &[1, 3], true),
             (&[&[1, 2, 3, 4]], &[1, 2], false),
-            // A leader that is no voter does not count for itself.
+            // A leader that is not a voter does not count itself.
             (&[&[2, 3, 4]], &[1, 2], false),
             (&[&[2, 3, 4]], &[1, 2, 3], true),
             (&[&[1, 2, 3], &[3, 4, 5]], &[1, 2, 3], false),
             (&[&[1, 2, 3], &[3, 4, 5]], &[2, 3, 4], true),
         ] {
             let nodes = nodes.iter().copied().collect();
-            assert_eq!(is_majority(&membership(configs), &nodes), is_enough, "{configs:?} {nodes:?}");
+            assert_eq!(is_quorum(&membership(configs), &nodes), expected, "{configs:?} {nodes:?}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The cluster as this node sees it, and what it says of it to those who find no leader.
+//! This node's Raft status (role, vote, leader, membership), and the explanation given when there is no
+//! leader.
 
 use std::sync::Arc;
 
@@ -13,17 +14,17 @@ use super::metrics::ConsensusCounters;
 use crate::tasks::Handle;
 use crate::{NodeId, Raft, StoredMembership, TypeConfig, Vote};
 
-/// The cluster as this node sees it.
+/// This node's role, vote, leader and membership, as last reported by Openraft.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct View {
+pub(crate) struct RaftStatus {
     pub(crate) state: ServerState,
     pub(crate) vote: Vote,
     pub(crate) leader: Option<NodeId>,
     pub(crate) membership: Arc<StoredMembership>,
 }
 
-impl View {
-    /// The leader's id and peer address, when both are known.
+impl RaftStatus {
+    /// Returns the leader's id and peer address, if both are known.
     pub(crate) fn leader_addr(&self) -> Option<(NodeId, String)> {
         let leader = self.leader?;
         let node = self.membership.get_node(&leader)?;
@@ -31,16 +32,17 @@ impl View {
     }
 }
 
-/// Follows Openraft's metrics, so that a request looks at one small value, and counts leaders.
-pub(super) fn follow(
+/// Mirrors Openraft's metrics into one small value that is cheap for requests to read, and counts leader
+/// changes.
+pub(super) fn watch_raft_status(
     raft: &Raft,
     runtime: &Handle,
     counters: Arc<ConsensusCounters>,
-) -> watch::Receiver<View> {
+) -> watch::Receiver<RaftStatus> {
     let mut metrics = raft.server_metrics();
     let read = |metrics: &WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>| {
         let metrics = metrics.borrow_watched();
-        View {
+        RaftStatus {
             state: metrics.state,
             vote: metrics.vote,
             leader: metrics.current_leader,
@@ -49,11 +51,11 @@ pub(super) fn follow(
     };
     let (sender, receiver) = watch::channel(read(&metrics));
     runtime.spawn(async move {
-        let mut reign = None;
+        let mut leader_vote = None;
         while metrics.changed().await.is_ok() {
             let now = read(&metrics);
-            // A leader that was elected again begins anew.
-            if now.leader.is_some() && reign.replace(now.vote) != Some(now.vote) {
+            // Re-election of the same leader counts as a change.
+            if now.leader.is_some() && leader_vote.replace(now.vote) != Some(now.vote) {
                 counters.leader_changes.increment();
             }
             sender.send_if_modified(|view| {
@@ -66,13 +68,13 @@ pub(super) fn follow(
     receiver
 }
 
-/// Why `node`, which sees the cluster as `view`, knows no leader.
-pub(super) fn why_no_leader(view: &View, node: NodeId) -> String {
+/// Explains why `node`, given its Raft status, has no leader.
+pub(super) fn no_leader_reason(view: &RaftStatus, node: NodeId) -> String {
     if view.membership.log_id().is_none() && view.membership.nodes().next().is_none() {
         return format!("node {node} is not initialized yet");
     }
     match view.state {
-        ServerState::Candidate => "no leader: an election is going on".to_owned(),
+        ServerState::Candidate => "no leader: an election is in progress".to_owned(),
         ServerState::Learner | ServerState::Follower | ServerState::Leader | ServerState::Shutdown => {
             "no leader is known; a majority of the voters must be running and reachable".to_owned()
         }

@@ -1,14 +1,13 @@
-//! Read index: the log index that a linearizable read must have applied.
+//! Read index: the log index that must be applied before a linearizable read is served.
 //!
-//! The leader takes its commit index, confirms with a majority that it still leads
-//! (`leadership.rs`), and answers with that index and its own leader id, as one log id. Readers share
-//! confirmations: while one is under way the next readers gather for the next
-//! one. They must not join the one under way, since it may have begun before a
-//! write that they have to see was acknowledged.
+//! The leader takes its commit index, confirms its leadership with a quorum (`quorum_check.rs`), and returns
+//! the index together with its leader id as one log id. Reads are batched: while one confirmation round is in
+//! flight, new readers queue for the next. They must not join the round in flight, because it may have
+//! started before a write they have to observe was acknowledged.
 //!
-//! A client's read that finds no round under way has one run on its own thread, because the way to Raft's
-//! thread and back would be a fifth of its time. All other rounds run on Raft's runtime, so that a busy
-//! thread holds other readers up for one round at most.
+//! If no round is in flight, a client read runs one on its own thread, because the hop to Raft's thread and
+//! back would be a fifth of its latency. All other rounds run on Raft's runtime, so a busy worker thread
+//! delays other readers by at most one round.
 
 use std::mem;
 use std::sync::Arc;
@@ -24,9 +23,9 @@ use tokio::time::Instant;
 
 use super::forwarder::{to_forward_error, unless_deposed};
 use super::metrics::ConsensusCounters;
-use super::quorum_check::{Leadership, Unconfirmed};
-use super::raft_status::View;
-use crate::context::LocalNode;
+use super::quorum_check::{QuorumCheck, QuorumCheckError};
+use super::raft_status::RaftStatus;
+use crate::context::NodeContext;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::transport::Purpose;
@@ -34,41 +33,42 @@ use crate::store::RocksLogStore;
 use crate::tasks::{self, Handle};
 use crate::{LogId, NodeId, Raft};
 
-/// Pause between looks whether followers have answered.
-const POLL: Duration = Duration::from_millis(5);
-/// How often readers may gather before a round goes without those that would still come.
-const MAX_TURNS: usize = 8;
-/// A round that takes longer counts as slow.
-const SLOW: Duration = Duration::from_millis(500);
+/// Interval at which a new leader polls for its first quorum acknowledgement.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum number of yields while collecting readers for a round.
+const MAX_YIELDS: usize = 8;
+/// Rounds that take longer than this are counted as slow.
+const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// How long ago a majority may have followed a leader that still counts as one, at least.
-const LATELY: Duration = Duration::from_secs(1);
-/// The same in heartbeats: an idle leader hears nothing between two of them.
-const LATE_HEARTBEATS: u32 = 3;
+/// Minimum window within which a quorum acknowledgement counts as recent.
+const MIN_QUORUM_ACK_WINDOW: Duration = Duration::from_secs(1);
+/// Minimum length of that window in heartbeat intervals: an idle leader receives no acknowledgements between
+/// heartbeats.
+const QUORUM_ACK_HEARTBEATS: u32 = 3;
 
-/// A read index with the id of the leader that has confirmed it.
+/// A read index, with the id of the leader that confirmed it.
 type Confirmation = Result<LogId, ForwardError>;
-/// A commit index that no quorum has confirmed.
+/// A commit index that has not been confirmed by a quorum.
 type Committed = Result<u64, ForwardError>;
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// True while a task is confirming.
+    /// Whether a task is running rounds for this queue.
     busy: bool,
-    /// Readers of the next confirmation.
+    /// Readers waiting for the next round.
     waiting: Vec<oneshot::Sender<Confirmation>>,
 }
 
-/// The thread on which a read waits.
+/// The kind of thread on which a read waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reader {
-    /// One that serves calls and never blocks, so others may wait for a round that runs there.
-    Front,
-    /// Any other.
-    Node,
+    /// An API worker thread. It never blocks, so other readers can safely wait for a round that runs on it.
+    ApiWorker,
+    /// Any other thread.
+    Other,
 }
 
-/// Confirms reads; clones share it.
+/// Batches and confirms read-index requests. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct ReadIndex {
     inner: Arc<Inner>,
@@ -78,297 +78,299 @@ struct Inner {
     raft: Raft,
     log: RocksLogStore,
     transport: Transport,
-    leadership: Leadership,
-    view: watch::Receiver<View>,
+    leadership: QuorumCheck,
+    view: watch::Receiver<RaftStatus>,
     runtime: Handle,
-    deadline: Duration,
-    /// How long ago a majority may have followed this node.
-    lately: Duration,
+    timeout: Duration,
+    /// Window within which a quorum acknowledgement counts as recent.
+    quorum_ack_window: Duration,
     counters: Arc<ConsensusCounters>,
-    /// Confirmations for this node's own readers, through the leader if need be.
-    own: Mutex<Queue>,
-    /// Confirmations that this node gives as the leader.
-    led: Mutex<Queue>,
+    /// Local readers whose read index has to be requested from the leader.
+    local_queue: Mutex<Queue>,
+    /// Readers whose read index this node confirms as the leader.
+    leader_queue: Mutex<Queue>,
 }
 
-/// The duty to confirm for those who wait. It passes to Raft's runtime when it is dropped, so also when the
-/// thread of a reader ends.
-struct Duty(ReadIndex, Which);
+/// Ownership of a queue's confirmation rounds. On drop, including when a reader's thread exits, any remaining
+/// rounds move to Raft's runtime.
+struct RoundOwner(ReadIndex, QueueKind);
 
-impl Duty {
-    async fn one_round(self) {
-        self.0.let_gather(self.1).await;
+impl RoundOwner {
+    async fn run_one_round(self) {
+        self.0.collect_readers(self.1).await;
         self.0.round(self.1).await;
     }
 }
 
-impl Drop for Duty {
+impl Drop for RoundOwner {
     fn drop(&mut self) {
-        let (this, which) = (self.0.clone(), self.1);
-        if !this.rests(which) {
-            self.0.inner.runtime.spawn(async move { this.serve(which).await });
+        let (this, kind) = (self.0.clone(), self.1);
+        if !this.try_go_idle(kind) {
+            self.0.inner.runtime.spawn(async move { this.run_rounds(kind).await });
         }
     }
 }
 
 impl ReadIndex {
     pub(super) fn new(
-        node: &LocalNode,
-        view: watch::Receiver<View>,
+        node: &NodeContext,
+        view: watch::Receiver<RaftStatus>,
         counters: Arc<ConsensusCounters>,
     ) -> Self {
-        let LocalNode { raft, log, transport, runtime, config, .. } = node;
+        let NodeContext { raft, log, transport, runtime, config, .. } = node;
         let inner = Inner {
             raft: raft.clone(),
             log: log.clone(),
-            leadership: Leadership::new(transport.clone(), runtime.clone()),
+            leadership: QuorumCheck::new(transport.clone(), runtime.clone()),
             transport: transport.clone(),
             view,
             runtime: runtime.clone(),
-            deadline: node.patience(),
-            lately: lately(config.raft.heartbeat_interval),
+            timeout: node.request_timeout(),
+            quorum_ack_window: quorum_ack_window(config.raft.heartbeat_interval),
             counters,
-            own: Mutex::default(),
-            led: Mutex::default(),
+            local_queue: Mutex::default(),
+            leader_queue: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }
 
-    /// Returns the index that a read which begins now must have applied.
+    /// Returns the index that must be applied before serving a read that starts now.
     pub(crate) async fn get(&self, reader: Reader) -> Confirmation {
         let committed = self.inner.log.committed();
-        let leads = self.inner.view.borrow().leader == Some(self.inner.transport.node_id());
-        let read = self.join(if leads { Which::Led } else { Which::Own }, reader).await?;
+        let is_leader = self.inner.view.borrow().leader == Some(self.inner.transport.node_id());
+        let read = self.join(if is_leader { QueueKind::Leader } else { QueueKind::Local }, reader).await?;
         // Once a later leader has committed an entry, only a quorum with a rolled-back node confirms this
         // one.
         if committed.is_some_and(|committed| committed.leader_id > read.leader_id) {
             return Err(ForwardError::Unavailable(format!(
-                "this node has committed entries of a later term than leader {} has; a node was rolled back",
+                "this node has committed entries from a later term than that of leader {}; a node was rolled back",
                 read.leader_id.node_id
             )));
         }
         Ok(read)
     }
 
-    /// The same, answered only if this node leads.
+    /// Returns the read index, or fails if this node is not the leader.
     pub(crate) async fn get_as_leader(&self) -> Confirmation {
-        self.join(Which::Led, Reader::Node).await
+        self.join(QueueKind::Leader, Reader::Other).await
     }
 
-    /// The same for a peer.
+    /// Returns the read index for a peer's request, or fails if this node is not the leader.
     pub(super) async fn get_for_peer(&self) -> Confirmation {
-        self.join(Which::Led, Reader::Front).await
+        self.join(QueueKind::Leader, Reader::ApiWorker).await
     }
 
-    async fn join(&self, which: Which, reader: Reader) -> Confirmation {
+    async fn join(&self, kind: QueueKind, reader: Reader) -> Confirmation {
         let (sender, receiver) = oneshot::channel();
         let was_busy = {
-            let mut queue = self.queue(which).lock();
+            let mut queue = self.queue(kind).lock();
             queue.waiting.push(sender);
             mem::replace(&mut queue.busy, true)
         };
         if !was_busy {
-            let duty = Duty(self.clone(), which);
+            let owner = RoundOwner(self.clone(), kind);
             match reader {
-                Reader::Front => drop(tasks::nearest(&self.inner.runtime).spawn(duty.one_round())),
-                Reader::Node => drop(duty),
+                Reader::ApiWorker => drop(tasks::nearest(&self.inner.runtime).spawn(owner.run_one_round())),
+                Reader::Other => drop(owner),
             }
         }
         receiver.await.unwrap_or_else(|_| Err(ForwardError::Unavailable("the node is stopping".to_owned())))
     }
 
-    fn queue(&self, which: Which) -> &Mutex<Queue> {
-        match which {
-            Which::Own => &self.inner.own,
-            Which::Led => &self.inner.led,
+    fn queue(&self, kind: QueueKind) -> &Mutex<Queue> {
+        match kind {
+            QueueKind::Local => &self.inner.local_queue,
+            QueueKind::Leader => &self.inner.leader_queue,
         }
     }
 
-    /// Confirms for all who wait, again and again until nobody does.
-    async fn serve(&self, which: Which) {
+    /// Runs rounds until the queue is empty.
+    async fn run_rounds(&self, kind: QueueKind) {
         loop {
-            self.let_gather(which).await;
-            if self.rests(which) {
+            self.collect_readers(kind).await;
+            if self.try_go_idle(kind) {
                 return;
             }
-            self.round(which).await;
+            self.round(kind).await;
         }
     }
 
-    /// Ends the confirming if nobody waits, and tells whether it did.
-    fn rests(&self, which: Which) -> bool {
-        let mut queue = self.queue(which).lock();
+    /// Marks the queue idle if no reader is waiting, and returns whether it did.
+    fn try_go_idle(&self, kind: QueueKind) -> bool {
+        let mut queue = self.queue(kind).lock();
         queue.busy = !queue.waiting.is_empty();
         !queue.busy
     }
 
-    /// Confirms once, for all who wait.
-    async fn round(&self, which: Which) {
-        let waiting = mem::take(&mut self.queue(which).lock().waiting);
-        let (counters, begun) = (&self.inner.counters, Instant::now());
+    /// Runs one confirmation round for all queued readers.
+    async fn round(&self, kind: QueueKind) {
+        let waiting = mem::take(&mut self.queue(kind).lock().waiting);
+        let (counters, started) = (&self.inner.counters, Instant::now());
         counters.read_index_rounds.increment();
-        let answer = match which {
-            Which::Own => self.ask_leader().await,
-            Which::Led => self.confirm().await,
+        let result = match kind {
+            QueueKind::Local => self.request_from_leader().await,
+            QueueKind::Leader => self.confirm().await,
         };
-        if begun.elapsed() > SLOW {
+        if started.elapsed() > SLOW_THRESHOLD {
             counters.read_index_slow.increment();
         }
-        if answer.is_err() {
+        if result.is_err() {
             counters.read_index_failed.increment();
         }
         for reader in waiting {
-            let _ = reader.send(answer.clone());
+            let _ = reader.send(result.clone());
         }
     }
 
-    /// Lets the tasks that are ready run, as long as readers come with each turn. A round of
-    /// answers makes many readers ready together, and what they make ready are the next readers.
-    async fn let_gather(&self, which: Which) {
-        let mut gathered = 0;
-        for _ in 0..MAX_TURNS {
+    /// Yields to runnable tasks for as long as each yield adds readers. A completed round wakes many readers
+    /// at once, and the work they unblock produces the next readers.
+    async fn collect_readers(&self, kind: QueueKind) {
+        let mut collected = 0;
+        for _ in 0..MAX_YIELDS {
             tokio::task::yield_now().await;
-            let waiting = self.queue(which).lock().waiting.len();
-            if waiting <= gathered {
+            let waiting = self.queue(kind).lock().waiting.len();
+            if waiting <= collected {
                 return;
             }
-            gathered = waiting;
+            collected = waiting;
         }
     }
 
-    /// The index of what is committed, once a majority confirms that this node led
-    /// when it was taken.
+    /// Returns the commit index, once a quorum has confirmed that this node was the leader when it was taken.
     async fn confirm(&self) -> Confirmation {
-        let until = Instant::now() + self.inner.deadline;
+        let deadline = Instant::now() + self.inner.timeout;
         let before = self.inner.raft.metrics().borrow_watched().vote;
-        let index = self.committed(until).await?;
+        let index = self.committed(deadline).await?;
         let (vote, membership) = {
             let metrics = self.inner.raft.metrics();
             let metrics = metrics.borrow_watched();
             (metrics.vote, Arc::clone(&metrics.membership_config))
         };
         let transport = &self.inner.transport;
-        // Another's, if this node has just been deposed: it must not speak for that one.
-        // Nor may a later vote of its own confirm an index that an earlier one left behind.
+        // If this node was just deposed, the vote is the new leader's, on whose behalf it must not confirm.
+        // Nor may a later vote of its own confirm an index taken under an earlier one.
         if vote != before || !vote.is_committed() || vote.leader_id().node_id != transport.node_id() {
             return Err(ForwardError::NotLeader { leader: None });
         }
-        let left = until.saturating_duration_since(Instant::now());
-        match self.inner.leadership.confirm(vote, membership.membership(), left).await {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        match self.inner.leadership.confirm(vote, membership.membership(), remaining).await {
             Ok(()) => Ok(LogId::new(vote.leader_id, index)),
-            Err(Unconfirmed::Deposed) => Err(ForwardError::NotLeader { leader: None }),
-            Err(Unconfirmed::TooFew { confirmed }) => Err(too_few(transport.node_id(), confirmed)),
+            Err(QuorumCheckError::Deposed) => Err(ForwardError::NotLeader { leader: None }),
+            Err(QuorumCheckError::NoQuorum { confirmed }) => {
+                Err(no_quorum_error(transport.node_id(), confirmed))
+            }
         }
     }
 
-    /// The index that a leader has committed, all of earlier terms included.
+    /// Returns the leader's commit index, which covers all entries of earlier terms.
     ///
-    /// Openraft answers if a majority has followed not long ago, and waits for it
-    /// otherwise; that is no proof, but a reason not to ask.
-    async fn committed(&self, until: Instant) -> Committed {
-        if let Some(index) = self.idle_end() {
+    /// Openraft returns at once if a quorum acknowledged recently, and otherwise waits for one. That does not
+    /// prove leadership, but it avoids a round that would fail.
+    async fn committed(&self, deadline: Instant) -> Committed {
+        if let Some(index) = self.idle_last_index() {
             return Ok(index);
         }
-        let recently_followed = LinearizerOption::new(None, true);
-        let taking = self.inner.raft.get_read_linearizer(recently_followed);
-        match tokio::time::timeout_at(until, taking).await {
+        let options = LinearizerOption::new(None, true);
+        let linearizer_future = self.inner.raft.get_read_linearizer(options);
+        match tokio::time::timeout_at(deadline, linearizer_future).await {
             Ok(Ok(linearizer)) => Ok(linearizer.read_log_id().index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
                 let addr = forward.leader_node.map(|node| node.addr);
                 Err(ForwardError::NotLeader { leader: forward.leader_id.zip(addr) })
             }
             Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(missing)))) => {
-                Err(too_few(self.inner.transport.node_id(), missing.got))
+                Err(no_quorum_error(self.inner.transport.node_id(), missing.got))
             }
             Ok(Err(RaftError::Fatal(fatal))) => Err(ForwardError::Unavailable(fatal.to_string())),
             Err(_) => Err(ForwardError::Unavailable(format!(
-                "no majority confirmed the leader within {:?}",
-                self.inner.deadline
+                "no quorum confirmed the leader within {:?}",
+                self.inner.timeout
             ))),
         }
     }
 
-    /// The end of the log, if this node leads, a majority has followed it lately, and it has applied all of its
-    /// log. A leader's log has all that is committed, so Raft need not be woken to tell how much that is.
-    fn idle_end(&self) -> Option<u64> {
-        self.committed_lately().ok()?;
-        let end = self.inner.log.end()?.index;
+    /// Returns the last log index if this node is the leader, has a recent quorum acknowledgement, and has
+    /// applied its whole log. A leader's log holds every committed entry, so there is no need to wake Raft
+    /// for the commit index.
+    fn idle_last_index(&self) -> Option<u64> {
+        self.unconfirmed_commit_index().ok()?;
+        let last_index = self.inner.log.end()?.index;
         let voted = self.inner.log.vote()?.leader_id;
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        // The round takes its vote and its voters from the metrics, so they must not lag behind the log.
-        (metrics.vote.leader_id == voted && metrics.last_applied?.index == end).then_some(end)
+        // The round reads its vote and voters from the metrics, so these must not lag behind the log.
+        (metrics.vote.leader_id == voted && metrics.last_applied?.index == last_index).then_some(last_index)
     }
 
-    async fn ask_leader(&self) -> Confirmation {
+    async fn request_from_leader(&self) -> Confirmation {
         let leader = self.inner.view.borrow().leader_addr();
         let Some((id, addr)) = leader else {
             return Err(ForwardError::NotLeader { leader: None });
         };
         if id == self.inner.transport.node_id() {
-            // Elected since the readers came.
+            // This node was elected after the readers queued.
             return self.confirm().await;
         }
-        self.ask(id, &addr).await
+        self.request_read_index(id, &addr).await
     }
 
-    /// The index of what is committed, if this node leads and a majority has followed it lately. It
-    /// costs no message, and a leader that has just been deposed may say so too: nothing may be
-    /// read by it.
-    pub(super) fn committed_lately(&self) -> Committed {
+    /// Returns the commit index if this node is the leader and has a recent quorum acknowledgement. Sends no
+    /// messages, so a leader that was just deposed may succeed too: never serve a read based on the result.
+    pub(super) fn unconfirmed_commit_index(&self) -> Committed {
         let me = self.inner.transport.node_id();
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         if metrics.state != ServerState::Leader {
-            // Raft must not wait for this lock while another one is waited for here.
+            // Release this lock before taking another, so that Raft is not blocked on it meanwhile.
             drop(metrics);
             let leader = self.inner.view.borrow().leader_addr().filter(|(id, _)| *id != me);
             return Err(ForwardError::NotLeader { leader });
         }
-        let is_alone = metrics.membership_config.voter_ids().all(|voter| voter == me);
-        let silence = metrics.last_quorum_acked.as_ref().map(|acked| acked.elapsed());
-        if !is_alone && silence.is_none_or(|silence| silence > self.inner.lately) {
+        let is_sole_voter = metrics.membership_config.voter_ids().all(|voter| voter == me);
+        let since_ack = metrics.last_quorum_acked.as_ref().map(|acked| acked.elapsed());
+        if !is_sole_voter && since_ack.is_none_or(|since_ack| since_ack > self.inner.quorum_ack_window) {
             return Err(ForwardError::Unavailable(format!(
-                "no majority follows node {me}; a majority of the voters must be running and reachable"
+                "leader {me} has no quorum; a majority of the voters must be running and reachable"
             )));
         }
         Ok(metrics.local_committed.map_or(0, |committed| committed.index))
     }
 
-    /// The same, of a leader that was just elected once its followers have had time to answer.
-    pub(super) async fn committed_lately_or_soon(&self) -> Committed {
-        let has_begun = || {
+    /// Like [`Self::unconfirmed_commit_index`], but gives a newly elected leader time to hear from its
+    /// followers.
+    pub(super) async fn wait_unconfirmed_commit_index(&self) -> Committed {
+        let is_established = || {
             let metrics = self.inner.raft.metrics();
             let metrics = metrics.borrow_watched();
             metrics.state != ServerState::Leader || metrics.last_quorum_acked.is_some()
         };
-        let until = Instant::now() + self.inner.lately;
+        let deadline = Instant::now() + self.inner.quorum_ack_window;
         loop {
-            let answer = self.committed_lately();
-            if answer.is_ok() || has_begun() || Instant::now() >= until {
-                return answer;
+            let result = self.unconfirmed_commit_index();
+            if result.is_ok() || is_established() || Instant::now() >= deadline {
+                return result;
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Asks `leader` the same.
-    pub(super) async fn ask_committed(&self, leader: NodeId, addr: &str) -> Committed {
-        match self.ask_for(&ForwardRequest::Committed, leader, addr).await? {
+    /// Requests the unconfirmed commit index from `leader`.
+    pub(super) async fn request_commit_index(&self, leader: NodeId, addr: &str) -> Committed {
+        match self.send_request(&ForwardRequest::Committed, leader, addr).await? {
             ForwardResponse::Committed(index) => index,
-            ForwardResponse::ReadLogId(_) | ForwardResponse::Write { .. } => Err(misunderstood(leader)),
+            ForwardResponse::ReadLogId(_) | ForwardResponse::Write { .. } => Err(unexpected_response(leader)),
         }
     }
 
-    async fn ask(&self, leader: NodeId, addr: &str) -> Confirmation {
-        match self.ask_for(&ForwardRequest::ReadLogId, leader, addr).await? {
+    async fn request_read_index(&self, leader: NodeId, addr: &str) -> Confirmation {
+        match self.send_request(&ForwardRequest::ReadLogId, leader, addr).await? {
             ForwardResponse::ReadLogId(read) => read,
-            ForwardResponse::Committed(_) | ForwardResponse::Write { .. } => Err(misunderstood(leader)),
+            ForwardResponse::Committed(_) | ForwardResponse::Write { .. } => Err(unexpected_response(leader)),
         }
     }
 
     /// Sends `request` to `leader` and decodes the response.
-    async fn ask_for(
+    async fn send_request(
         &self,
         request: &ForwardRequest,
         leader: NodeId,
@@ -383,40 +385,40 @@ impl ReadIndex {
             "/forward",
             FORWARD,
             body,
-            self.inner.deadline,
+            self.inner.timeout,
         );
-        let Some(answer) = unless_deposed(self.inner.view.clone(), leader, call).await else {
+        let Some(result) = unless_deposed(self.inner.view.clone(), leader, call).await else {
             return Err(ForwardError::NotLeader { leader: None });
         };
-        let answer = answer.map_err(|error| to_forward_error(&error))?;
-        ForwardResponse::decode(answer).map_err(|_| misunderstood(leader))
+        let result = result.map_err(|error| to_forward_error(&error))?;
+        ForwardResponse::decode(result).map_err(|_| unexpected_response(leader))
     }
 }
 
-fn misunderstood(leader: NodeId) -> ForwardError {
-    ForwardError::Unavailable(format!("node {leader} answered something else"))
+fn unexpected_response(leader: NodeId) -> ForwardError {
+    ForwardError::Unavailable(format!("unexpected response from node {leader}"))
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Which {
-    Own,
-    Led,
+enum QueueKind {
+    Local,
+    Leader,
 }
 
-/// How long ago a majority may have followed a leader that sends heartbeats so often.
-fn lately(heartbeat_interval: Duration) -> Duration {
-    LATELY.max(LATE_HEARTBEATS * heartbeat_interval)
+/// Returns the window within which a quorum acknowledgement counts as recent, for this heartbeat interval.
+fn quorum_ack_window(heartbeat_interval: Duration) -> Duration {
+    MIN_QUORUM_ACK_WINDOW.max(QUORUM_ACK_HEARTBEATS * heartbeat_interval)
 }
 
-/// The refusal of a `leader` that only these nodes have `answered`.
-fn too_few(leader: NodeId, answered: impl IntoIterator<Item = NodeId>) -> ForwardError {
-    let others: Vec<_> = answered.into_iter().filter(|id| *id != leader).map(|id| id.to_string()).collect();
-    let told = match others.as_slice() {
-        [] => "no other node answered".to_owned(),
-        [one] => format!("only node {one} answered"),
-        [first @ .., last] => format!("only nodes {} and {last} answered", first.join(", ")),
+/// Returns the error for a `leader` that heard only from the nodes in `responded`.
+fn no_quorum_error(leader: NodeId, responded: impl IntoIterator<Item = NodeId>) -> ForwardError {
+    let others: Vec<_> = responded.into_iter().filter(|id| *id != leader).map(|id| id.to_string()).collect();
+    let detail = match others.as_slice() {
+        [] => "no other node responded".to_owned(),
+        [one] => format!("only node {one} responded"),
+        [first @ .., last] => format!("only nodes {} and {last} responded", first.join(", ")),
     };
-    ForwardError::Unavailable(format!("no majority confirms that node {leader} leads: {told}"))
+    ForwardError::Unavailable(format!("no quorum confirmed node {leader} as leader: {detail}"))
 }
 
 #[cfg(test)]
@@ -424,24 +426,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_keeps_its_majority_between_two_heartbeats() {
+    fn quorum_ack_window_spans_two_heartbeats() {
         for heartbeat in [10, 100, 1_000, 60_000].map(Duration::from_millis) {
-            assert!(lately(heartbeat) >= 2 * heartbeat, "{heartbeat:?}");
+            assert!(quorum_ack_window(heartbeat) >= 2 * heartbeat, "{heartbeat:?}");
         }
-        assert_eq!(lately(Duration::from_millis(100)), LATELY);
+        assert_eq!(quorum_ack_window(Duration::from_millis(100)), MIN_QUORUM_ACK_WINDOW);
     }
 
     #[test]
-    fn the_nodes_that_answered_are_named_in_words() {
-        for (answered, words) in [
-            (&[1][..], "leads: no other node answered"),
-            (&[1, 2], "leads: only node 2 answered"),
-            (&[1, 2, 4, 7], "leads: only nodes 2, 4 and 7 answered"),
+    fn no_quorum_error_lists_responding_nodes() {
+        for (responded, suffix) in [
+            (&[1][..], "leader: no other node responded"),
+            (&[1, 2], "leader: only node 2 responded"),
+            (&[1, 2, 4, 7], "leader: only nodes 2, 4 and 7 responded"),
         ] {
-            let refusal = too_few(1, answered.iter().copied());
+            let error = no_quorum_error(1, responded.iter().copied());
             assert!(
-                matches!(&refusal, ForwardError::Unavailable(told) if told.ends_with(words)),
-                "{refusal:?}"
+                matches!(&error, ForwardError::Unavailable(detail) if detail.ends_with(suffix)),
+                "{error:?}"
             );
         }
     }

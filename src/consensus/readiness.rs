@@ -1,15 +1,15 @@
-//! The readiness of this node: whether a linearizable read would be answered here now.
+//! Readiness: whether this node could serve a linearizable read right now.
 //!
-//! One task finds out, for all who want to know. It asks the leader what is committed, which
-//! answers if a majority has followed it lately, waits until that is applied here, and looks
-//! whether the leader's heartbeats arrive, for the way to the leader may be open while the way
-//! back is not. Metrics, the status and streams go by what it found last. Probes have it look
-//! again, and then do what a read does.
+//! A single background task runs the probe for all consumers. It requests the commit index from the leader,
+//! which responds only if it has a recent quorum acknowledgement, waits until that index is applied locally,
+//! and checks that the leader's heartbeats arrive, since a partition may be asymmetric. Metrics, the status
+//! and streams use the latest result. Health checks trigger a fresh probe and then take the same path as a
+//! read.
 //!
-//! Openraft names as the leader who led last, also when nobody follows that one any more. Here
-//! a node has a leader as long as one is confirmed.
+//! Openraft keeps reporting the last leader even after it has lost its quorum. In this module, a node has a
+//! leader only while one is confirmed.
 //!
-//! The task looks about once a second, and sends the voters no message for it.
+//! The task probes about once a second, without a round of messages to the voters.
 
 mod logging;
 mod state;
@@ -22,292 +22,304 @@ use openraft::async_runtime::Instant as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use self::logging::Chronicle;
-use self::state::Standing;
-use super::raft_status::{View, why_no_leader};
+use self::logging::LeaderChangeLogger;
+use self::state::ReadinessState;
+use super::raft_status::{RaftStatus, no_leader_reason};
 use super::read_index::ReadIndex;
 use crate::error::Error;
-use crate::openraft_network::Suffrage;
+use crate::openraft_network::VoteGuard;
 use crate::openraft_network::forward::ForwardError;
-use crate::raft_types::look_at;
+use crate::raft_types::with_raft_state;
 use crate::tasks::Handle;
 use crate::{NodeId, Raft, Vote};
 
-/// How long a look may take. A read that takes longer is no service.
-pub(super) const PATIENCE: Duration = Duration::from_secs(1);
-/// Pause between looks while the node is ready.
-const PAUSE: Duration = Duration::from_secs(1);
-/// Pause between looks while it is not.
-const SHORT_PAUSE: Duration = Duration::from_millis(200);
-/// How many heartbeats in a row may be missed.
-const MISSED_HEARTBEATS: u32 = 10;
-/// Pause between questions for the last heartbeat.
-const POLL: Duration = Duration::from_millis(20);
-/// How long a node may be without a leader before streams end; elections are shorter.
-const LOST_AFTER: Duration = Duration::from_secs(3);
+/// Timeout of one probe. A node whose reads take longer is not considered ready.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between probes while the node is ready.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between probes while the node is not ready.
+const NOT_READY_PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// Number of consecutive heartbeats that may be missed.
+const MAX_MISSED_HEARTBEATS: u32 = 10;
+/// Interval at which the time of the last heartbeat is polled.
+const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a node may be leaderless before its streams are closed. Elections take less than this.
+const LEADER_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How a node has stood to its cluster for some time, from good to bad.
+/// A node's sustained connectivity to its cluster, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Contact {
-    /// It has a leader.
-    Kept,
+pub enum Connectivity {
+    /// The node has a leader.
+    Connected,
     /// No leader is confirmed.
     Leaderless,
-    /// The others go on without it.
-    LeftOut,
+    /// The cluster is making progress without this node.
+    Isolated,
 }
 
 #[derive(Debug, Clone)]
-struct Look {
-    standing: Standing,
-    /// The vote that this node followed meanwhile.
+struct ProbeReport {
+    state: ReadinessState,
+    /// The node's vote during the probe.
     vote: Vote,
-    began: Instant,
+    started_at: Instant,
 }
 
-/// The finding of the latest look; clones share it.
+/// Handle to the latest probe result. Clones share the same state.
 #[derive(Debug, Clone)]
 pub(crate) struct Readiness {
     node: NodeId,
-    looks: watch::Receiver<Look>,
-    /// Apart from the looks, for it changes rarely and very many streams wait for it.
-    pub(super) contact: watch::Receiver<Contact>,
-    wanted: Arc<Notify>,
-    view: watch::Receiver<View>,
+    reports: watch::Receiver<ProbeReport>,
+    /// Separate from the probe results, because it rarely changes and a large number of streams wait on it.
+    pub(super) connectivity: watch::Receiver<Connectivity>,
+    probe_requested: Arc<Notify>,
+    view: watch::Receiver<RaftStatus>,
 }
 
-/// The parts that looks are made with.
-pub(super) struct Lookout {
+/// The background task that probes readiness.
+pub(super) struct ReadinessProbe {
     pub(super) node: NodeId,
-    /// The address at which others are to call this node.
+    /// This node's advertised peer address.
     pub(super) advertised: String,
     pub(super) raft: Raft,
     pub(super) read_index: ReadIndex,
-    pub(super) suffrage: Suffrage,
+    pub(super) vote_guard: VoteGuard,
     pub(super) applied: watch::Receiver<u64>,
-    pub(super) view: watch::Receiver<View>,
+    pub(super) view: watch::Receiver<RaftStatus>,
     pub(super) heartbeat_interval: Duration,
     pub(super) started: Instant,
 }
 
 impl Readiness {
-    /// Begins to look; it ends with Raft.
-    pub(super) fn start(lookout: Lookout, runtime: &Handle) -> Self {
-        let (node, view) = (lookout.node, lookout.view.clone());
-        let standing = Standing::NoLeader("the node has just started".to_owned());
-        let first = Look { standing, vote: view.borrow().vote, began: lookout.started };
-        let (sender, looks) = watch::channel(first);
-        let (contact_sender, contact) = watch::channel(Contact::Kept);
-        let wanted = Arc::new(Notify::new());
-        runtime.spawn(lookout.run(sender, contact_sender, Arc::clone(&wanted)));
-        Self { node, looks, contact, wanted, view }
+    /// Spawns the probe task, which exits when Raft stops.
+    pub(super) fn start(probe: ReadinessProbe, runtime: &Handle) -> Self {
+        let (node, view) = (probe.node, probe.view.clone());
+        let state = ReadinessState::NoLeader("the node has just started".to_owned());
+        let first = ProbeReport { state, vote: view.borrow().vote, started_at: probe.started };
+        let (sender, reports) = watch::channel(first);
+        let (connectivity_sender, connectivity) = watch::channel(Connectivity::Connected);
+        let probe_requested = Arc::new(Notify::new());
+        runtime.spawn(probe.run(sender, connectivity_sender, Arc::clone(&probe_requested)));
+        Self { node, reports, connectivity, probe_requested, view }
     }
 
-    /// The leader, unless it is known to lead no longer or to have lost this node. One that was
-    /// elected or heard of for the first time since the latest look has just been confirmed.
+    /// Returns the leader, unless it is known to have lost its leadership or its connection to this node. A
+    /// leader that was elected or first seen since the latest probe counts as confirmed.
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        // One after the other: whoever held both could wait for himself by way of a writer.
+        // Take the two read locks one at a time: holding both could deadlock with a waiting writer.
         let (vote, has_leader) = {
-            let look = self.looks.borrow();
-            (look.vote, look.standing.has_leader())
+            let report = self.reports.borrow();
+            (report.vote, report.state.has_leader())
         };
         let view = self.view.borrow();
         view.leader.filter(|_| has_leader || view.vote != vote)
     }
 
-    /// Why the node was not ready at the latest look.
-    pub(super) fn trouble(&self) -> Option<String> {
-        self.looks.borrow().standing.trouble(self.node)
+    /// Returns why the node was not ready at the latest probe.
+    pub(super) fn not_ready_reason(&self) -> Option<String> {
+        self.reports.borrow().state.not_ready_reason(self.node)
     }
 
-    /// Refuses what others can serve and this node can't.
-    pub(super) fn refuse_if_left_out(&self) -> Result<(), Error> {
-        self.refuse_if(|standing| matches!(standing, Standing::Unreached(_) | Standing::Removed))
+    /// Rejects a request that other nodes can serve but this one cannot.
+    pub(super) fn ensure_not_isolated(&self) -> Result<(), Error> {
+        self.reject_if(|state| matches!(state, ReadinessState::Isolated(_) | ReadinessState::Removed))
     }
 
-    /// Refuses what a node answers by itself: one that was removed would do so for ever, from
-    /// what it knew then.
-    pub(super) fn refuse_if_removed(&self) -> Result<(), Error> {
-        self.refuse_if(|standing| *standing == Standing::Removed)
+    /// Rejects locally served requests on a removed node, which would otherwise serve stale data forever.
+    pub(super) fn ensure_not_removed(&self) -> Result<(), Error> {
+        self.reject_if(|state| *state == ReadinessState::Removed)
     }
 
-    fn refuse_if(&self, is_bad: impl FnOnce(&Standing) -> bool) -> Result<(), Error> {
+    fn reject_if(&self, is_bad: impl FnOnce(&ReadinessState) -> bool) -> Result<(), Error> {
         let vote = self.view.borrow().vote;
-        let look = self.looks.borrow();
-        // Another leader may do better.
-        if !is_bad(&look.standing) || look.vote != vote {
+        let report = self.reports.borrow();
+        // The result does not apply to a new leader.
+        if !is_bad(&report.state) || report.vote != vote {
             return Ok(());
         }
-        let reason = look.standing.trouble(self.node).unwrap_or_default();
+        let reason = report.state.not_ready_reason(self.node).unwrap_or_default();
         Err(Error::unavailable(reason))
     }
 
-    /// The finding of the next look, which is that of all who ask meanwhile. One that is under way
-    /// may have begun before what the caller wants to know of.
-    pub(super) async fn now(&self) -> Standing {
-        let asked = Instant::now();
-        let mut looks = self.looks.clone();
-        self.wanted.notify_one();
-        let next = looks.wait_for(|look| look.began >= asked);
-        match tokio::time::timeout(3 * PATIENCE, next).await {
-            Ok(Ok(look)) => look.standing.clone(),
-            Ok(Err(_)) => Standing::NoLeader("the node is stopping".to_owned()),
-            Err(_) => Standing::NoLeader("the leader is changing".to_owned()),
+    /// Triggers a probe and returns its result, which concurrent callers share. A probe already in flight is
+    /// not used, because it may have started before the event the caller is interested in.
+    pub(super) async fn probe_now(&self) -> ReadinessState {
+        let requested_at = Instant::now();
+        let mut reports = self.reports.clone();
+        self.probe_requested.notify_one();
+        let next = reports.wait_for(|report| report.started_at >= requested_at);
+        match tokio::time::timeout(3 * PROBE_TIMEOUT, next).await {
+            Ok(Ok(report)) => report.state.clone(),
+            Ok(Err(_)) => ReadinessState::NoLeader("the node is stopping".to_owned()),
+            Err(_) => ReadinessState::NoLeader("the leader is changing".to_owned()),
         }
     }
 }
 
-impl Lookout {
-    async fn run(self, looks: watch::Sender<Look>, contact: watch::Sender<Contact>, wanted: Arc<Notify>) {
+impl ReadinessProbe {
+    async fn run(
+        self,
+        reports: watch::Sender<ProbeReport>,
+        connectivity: watch::Sender<Connectivity>,
+        probe_requested: Arc<Notify>,
+    ) {
         let mut view = self.view.clone();
-        let mut served = self.started;
-        let mut chronicle = Chronicle::new(self.node, self.advertised.clone());
+        let mut last_had_leader = self.started;
+        let mut logger = LeaderChangeLogger::new(self.node, self.advertised.clone());
         loop {
-            let now = view.borrow_and_update().clone();
-            chronicle.tell_members(&now.membership);
-            let began = Instant::now();
-            let was_removed = looks.borrow().standing == Standing::Removed;
-            let standing = tokio::select! {
+            let status = view.borrow_and_update().clone();
+            logger.log_membership(&status.membership);
+            let started_at = Instant::now();
+            let was_removed = reports.borrow().state == ReadinessState::Removed;
+            let state = tokio::select! {
                 biased;
                 changed = view.changed() => match changed {
-                    // The answer of a leader says nothing once there is another.
+                    // A leader change makes the result of this probe meaningless.
                     Ok(()) => continue,
                     Err(_) => return,
                 },
-                standing = self.look(&now, was_removed) => standing,
+                state = self.probe(&status, was_removed) => state,
             };
-            let ended = Instant::now();
-            chronicle.tell_standing(&standing, &now, ended.duration_since(served));
-            if standing.has_leader() {
-                served = ended;
+            let finished_at = Instant::now();
+            logger.log_readiness(&state, &status, finished_at.duration_since(last_had_leader));
+            if state.has_leader() {
+                last_had_leader = finished_at;
             }
-            let kept = match standing {
-                // Its watchers would stay silent for ever, at revisions that are not the cluster's.
-                _ if self.suffrage.refuse_if_diverged().is_err() => Contact::LeftOut,
-                _ if ended.duration_since(served) < LOST_AFTER => Contact::Kept,
-                Standing::Unreached(_) | Standing::Removed => Contact::LeftOut,
-                Standing::Ready | Standing::Behind { .. } | Standing::NoLeader(_) => Contact::Leaderless,
+            let current = match state {
+                // Its watchers would receive no more events, stuck at revisions that diverge from the
+                // cluster's.
+                _ if self.vote_guard.ensure_not_diverged().is_err() => Connectivity::Isolated,
+                _ if finished_at.duration_since(last_had_leader) < LEADER_LOSS_TIMEOUT => {
+                    Connectivity::Connected
+                }
+                ReadinessState::Isolated(_) | ReadinessState::Removed => Connectivity::Isolated,
+                ReadinessState::Ready | ReadinessState::Behind { .. } | ReadinessState::NoLeader(_) => {
+                    Connectivity::Leaderless
+                }
             };
-            contact.send_if_modified(|contact| std::mem::replace(contact, kept) != kept);
-            let pause = if standing == Standing::Ready { PAUSE } else { SHORT_PAUSE };
-            looks.send_replace(Look { standing, vote: now.vote, began });
+            connectivity.send_if_modified(|connectivity| std::mem::replace(connectivity, current) != current);
+            let interval =
+                if state == ReadinessState::Ready { PROBE_INTERVAL } else { NOT_READY_PROBE_INTERVAL };
+            reports.send_replace(ProbeReport { state, vote: status.vote, started_at });
             tokio::select! {
                 biased;
                 changed = view.changed() => if changed.is_err() { return },
-                () = wanted.notified() => {}
-                () = tokio::time::sleep(pause) => {}
+                () = probe_requested.notified() => {}
+                () = tokio::time::sleep(interval) => {}
             }
         }
     }
 
-    /// Finds out how this node stands to the leader of `view`.
-    async fn look(&self, view: &View, was_removed: bool) -> Standing {
-        let deadline = Instant::now() + PATIENCE;
+    /// Determines this node's readiness with respect to the leader in `view`.
+    async fn probe(&self, view: &RaftStatus, was_removed: bool) -> ReadinessState {
+        let deadline = Instant::now() + PROBE_TIMEOUT;
         let Some(leader) = view.leader else {
-            // A node that was removed is one until a leader speaks to it again.
-            let is_removed = was_removed || self.is_no_member_elsewhere(view).await;
-            let reason = || why_no_leader(view, self.node);
-            return if is_removed { Standing::Removed } else { Standing::NoLeader(reason()) };
+            // A removed node stays removed until a leader contacts it again.
+            let is_removed = was_removed || self.is_removed_according_to_peers(view).await;
+            let reason = || no_leader_reason(view, self.node);
+            return if is_removed { ReadinessState::Removed } else { ReadinessState::NoLeader(reason()) };
         };
-        let behind = |committed| Standing::Behind { applied: *self.applied.borrow(), committed };
-        let asked = tokio::time::timeout_at(deadline, self.committed(view)).await;
-        if let Ok(Ok(index)) = asked {
-            let (is_applied, is_heard) =
-                join(self.applies(index, deadline), self.comes_to_hear(leader)).await;
-            return match (is_applied, is_heard) {
-                (_, false) => Standing::Unreached(leader),
-                (true, true) => Standing::Ready,
+        let behind = |committed| ReadinessState::Behind { applied: *self.applied.borrow(), committed };
+        let request = tokio::time::timeout_at(deadline, self.committed(view)).await;
+        if let Ok(Ok(index)) = request {
+            let (is_applied, hears_leader) =
+                join(self.wait_applied(index, deadline), self.wait_for_heartbeat(leader)).await;
+            return match (is_applied, hears_leader) {
+                (_, false) => ReadinessState::Isolated(leader),
+                (true, true) => ReadinessState::Ready,
                 (false, true) => behind(Some(index)),
             };
         }
-        let is_heard = self.hears(leader).await;
-        match asked {
-            Ok(Err(ForwardError::NotMember)) if !is_heard => Standing::Removed,
-            // The nodes that know better may be gone by now.
-            _ if was_removed && !is_heard => Standing::Removed,
-            _ if !is_heard && self.is_no_member_elsewhere(view).await => Standing::Removed,
-            // A newcomer hears of the members one after the other.
+        let hears_leader = self.has_recent_heartbeat(leader).await;
+        match request {
+            Ok(Err(ForwardError::NotMember)) if !hears_leader => ReadinessState::Removed,
+            // The nodes that knew of the removal may be gone by now.
+            _ if was_removed && !hears_leader => ReadinessState::Removed,
+            _ if !hears_leader && self.is_removed_according_to_peers(view).await => ReadinessState::Removed,
+            // A joining node learns of the members one by one.
             Ok(Err(ForwardError::NotMember)) => behind(None),
-            _ if is_heard && view.leader_addr().is_none() => behind(None),
+            _ if hears_leader && view.leader_addr().is_none() => behind(None),
             Ok(Err(ForwardError::Unavailable(reason) | ForwardError::Unknown(reason))) => {
-                Standing::NoLeader(reason)
+                ReadinessState::NoLeader(reason)
             }
             Ok(Ok(_) | Err(ForwardError::NotLeader { .. })) => {
-                Standing::NoLeader("the leader is changing".to_owned())
+                ReadinessState::NoLeader("the leader is changing".to_owned())
             }
-            Err(_) => Standing::NoLeader(format!("node {leader} did not do so within {PATIENCE:?}")),
+            Err(_) => {
+                ReadinessState::NoLeader(format!("node {leader} did not respond within {PROBE_TIMEOUT:?}"))
+            }
         }
     }
 
-    /// The index of what is committed, also according to a leader that could not make itself known here.
-    async fn committed(&self, view: &View) -> Result<u64, ForwardError> {
+    /// Returns the leader's commit index, following one redirect in case a new leader cannot reach this node.
+    async fn committed(&self, view: &RaftStatus) -> Result<u64, ForwardError> {
         let Some((known, addr)) = view.leader_addr() else {
             return Err(ForwardError::NotLeader { leader: None });
         };
         if known == self.node {
-            return self.read_index.committed_lately_or_soon().await;
+            return self.read_index.wait_unconfirmed_commit_index().await;
         }
-        match self.read_index.ask_committed(known, &addr).await {
+        match self.read_index.request_commit_index(known, &addr).await {
             Err(ForwardError::NotLeader { leader: Some((id, addr)) }) if id != known && id != self.node => {
-                self.read_index.ask_committed(id, &addr).await
+                self.read_index.request_commit_index(id, &addr).await
             }
-            answer => answer,
+            result => result,
         }
     }
 
-    /// True if another node knows a leader that does not count this one among the members. Whoever
-    /// leads since this node was removed says nothing to it.
-    async fn is_no_member_elsewhere(&self, view: &View) -> bool {
+    /// Returns whether a peer knows a leader whose membership excludes this node. A leader elected after the
+    /// removal never contacts this node.
+    async fn is_removed_according_to_peers(&self, view: &RaftStatus) -> bool {
         let others = view.membership.nodes().filter(|(id, _)| **id != self.node);
-        let asked = others.map(|(id, member)| async move {
-            let asked = async {
-                match self.read_index.ask_committed(*id, &member.addr).await {
+        let request = others.map(|(id, member)| async move {
+            let request = async {
+                match self.read_index.request_commit_index(*id, &member.addr).await {
                     Err(ForwardError::NotLeader { leader: Some((leader, addr)) }) if leader != self.node => {
-                        self.read_index.ask_committed(leader, &addr).await
+                        self.read_index.request_commit_index(leader, &addr).await
                     }
-                    answer => answer,
+                    result => result,
                 }
             };
-            let answer = tokio::time::timeout(PATIENCE / 2, asked).await;
-            matches!(answer, Ok(Err(ForwardError::NotMember)))
+            let result = tokio::time::timeout(PROBE_TIMEOUT / 2, request).await;
+            matches!(result, Ok(Err(ForwardError::NotMember)))
         });
-        join_all(asked).await.contains(&true)
+        join_all(request).await.contains(&true)
     }
 
-    async fn applies(&self, index: u64, deadline: Instant) -> bool {
+    async fn wait_applied(&self, index: u64, deadline: Instant) -> bool {
         let mut applied = self.applied.clone();
         let reached = applied.wait_for(|applied| *applied >= index);
         matches!(tokio::time::timeout_at(deadline, reached).await, Ok(Ok(_)))
     }
 
-    /// True if the leader has spoken to this node lately, or does so before long.
-    async fn comes_to_hear(&self, leader: NodeId) -> bool {
-        let deadline = Instant::now() + PATIENCE;
-        // One that stood still finds in its sockets what came meanwhile.
-        while !self.hears(leader).await {
+    /// Returns whether a message from the leader arrived recently, or arrives within the probe timeout.
+    async fn wait_for_heartbeat(&self, leader: NodeId) -> bool {
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        // A process that was paused still has the messages from that time in its socket buffers.
+        while !self.has_recent_heartbeat(leader).await {
             if Instant::now() >= deadline {
                 return false;
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(HEARTBEAT_POLL_INTERVAL).await;
         }
         true
     }
 
-    /// True if the leader has spoken to this node lately.
-    async fn hears(&self, leader: NodeId) -> bool {
+    /// Returns whether a message from the leader arrived recently.
+    async fn has_recent_heartbeat(&self, leader: NodeId) -> bool {
         if leader == self.node {
             return true;
         }
-        // Openraft notes with the vote when its leader last spoke.
-        let asking = look_at(&self.raft, openraft::RaftState::vote_last_modified);
-        match tokio::time::timeout(PATIENCE, asking).await {
+        // Openraft updates the vote's timestamp on every message from the leader.
+        let last_heard = with_raft_state(&self.raft, openraft::RaftState::vote_last_modified);
+        match tokio::time::timeout(PROBE_TIMEOUT, last_heard).await {
             Ok(Ok(heard)) => {
-                // Before this node started it heard nothing.
+                // Count silence only from this node's startup.
                 let silence =
                     heard.map_or(Duration::MAX, |heard| heard.elapsed()).min(self.started.elapsed());
-                silence <= MISSED_HEARTBEATS * self.heartbeat_interval
+                silence <= MAX_MISSED_HEARTBEATS * self.heartbeat_interval
             }
-            // Raft is busy or stops, which says nothing of the leader.
+            // Raft is busy or stopping, which says nothing about the leader.
             Ok(Err(_)) | Err(_) => true,
         }
     }

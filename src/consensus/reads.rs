@@ -1,9 +1,10 @@
-//! Waits until the local state is as recent as a read demands, and tells whether it would be.
+//! Read consistency and readiness: waits until the local state is fresh enough for a read, and reports
+//! whether a read could be served.
 
 use super::Consensus;
 use super::consistency::Consistency;
 use super::read_index::Reader;
-use super::readiness::{Contact, PATIENCE};
+use super::readiness::{Connectivity, PROBE_TIMEOUT};
 use crate::LogId;
 use crate::deadline::Deadline;
 use crate::error::Error;
@@ -11,30 +12,30 @@ use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;
 
 impl Consensus {
-    /// Waits until the local state is as recent as `consistency` demands.
+    /// Waits until the local state is fresh enough for `consistency`.
     pub(crate) async fn wait_for(&self, consistency: Consistency, deadline: Deadline) -> Result<(), Error> {
-        self.wait_on(Reader::Node, consistency, deadline).await
+        self.wait_on(Reader::Other, consistency, deadline).await
     }
 
-    /// The same, for a `reader` that may be a front.
+    /// Like [`Self::wait_for`], but lets an API worker thread identify itself through `reader`.
     pub(crate) async fn wait_on(
         &self,
         reader: Reader,
         consistency: Consistency,
         deadline: Deadline,
     ) -> Result<(), Error> {
-        self.node.refuse_if_diverged()?;
+        self.node.ensure_not_diverged()?;
         match consistency {
-            Consistency::Linearizable | Consistency::Lease if Mutant::ReadWithoutIndex.is_awake() => Ok(()),
+            Consistency::Linearizable | Consistency::Lease if Mutant::ReadWithoutIndex.is_active() => Ok(()),
             Consistency::Local => {
                 self.counters.reads_local.increment();
                 self.wait_caught_up(deadline).await?;
-                self.readiness.refuse_if_removed()
+                self.readiness.ensure_not_removed()
             }
             Consistency::Linearizable | Consistency::Lease => {
                 self.counters.reads_linearizable.increment();
-                // Confirming has no effect, so an attempt whose fate is unknown
-                // may be repeated, unlike a write's.
+                // A read-index request has no side effects, so unlike a write it can be retried when its
+                // outcome is unknown.
                 let confirm = || async {
                     self.read_index.get(reader).await.map_err(|error| match error {
                         ForwardError::Unknown(reason) => ForwardError::Unavailable(reason),
@@ -44,17 +45,18 @@ impl Consensus {
                     })
                 };
                 let confirmed = tokio::time::timeout_at(deadline.at, self.on_leader(deadline, confirm)).await;
-                let index = confirmed.unwrap_or_else(|_| Err(self.too_late(deadline)))?;
+                let index = confirmed.unwrap_or_else(|_| Err(self.read_timeout_error(deadline)))?;
                 self.wait_applied(index, deadline).await
             }
         }
     }
 
-    /// Waits until this node has applied the log up to the read index `read`, which names the leader that gave it.
+    /// Waits until this node has applied the log up to the read index `read`, which includes the id of the
+    /// leader that issued it.
     ///
-    /// The index alone proves nothing: a state that has come as far under an earlier leader may hold entries that
-    /// this leader's log contradicts. One that ends with an entry of this leader or a later one does not
-    /// (`openraft_network/inbound.rs`).
+    /// The index alone is not enough: a state that reached it under an earlier leader may include entries
+    /// that conflict with this leader's log. A state whose last entry is from this leader or a later one
+    /// cannot (`openraft_network/inbound.rs`).
     pub(crate) async fn wait_applied(&self, read: LogId, deadline: Deadline) -> Result<(), Error> {
         let is_applied = || {
             let applied = self.node.store.applied_log_id();
@@ -68,66 +70,72 @@ impl Consensus {
         match tokio::time::timeout_at(deadline.at, reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(self.node.state_machine_stopped()),
-            Err(_) => Err(self.too_late(deadline)),
+            Err(_) => Err(self.read_timeout_error(deadline)),
         }
     }
 
-    /// The answer to a read whose time is up: with the reason, if this node is known to serve none.
-    fn too_late(&self, deadline: Deadline) -> Error {
-        match self.readiness.trouble() {
+    /// Returns the error for a read that missed its deadline, with the cause if this node is known not to be
+    /// ready.
+    fn read_timeout_error(&self, deadline: Deadline) -> Error {
+        match self.readiness.not_ready_reason() {
             Some(reason) => Error::unavailable(reason),
-            None => Error::ReadTimeout(deadline.patience),
+            None => Error::ReadTimeout(deadline.timeout),
         }
     }
 
-    /// Returns if the node is ready, which is to say that it would answer a linearizable read now.
+    /// Checks that the node is ready, meaning that it could serve a linearizable read now.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] with the reason when it would not.
+    /// [`Error::Unavailable`], with the reason, if it is not ready.
     pub async fn ready(&self) -> Result<(), Error> {
-        if let Some(reason) = self.local_trouble() {
+        if let Some(reason) = self.local_not_ready_reason() {
             return Err(Error::unavailable(reason));
         }
-        let trouble = self.readiness.now().await.trouble(self.node.id());
-        if let Some(reason) = trouble.or_else(|| self.node.why_cannot_vote()) {
+        let not_ready = self.readiness.probe_now().await.not_ready_reason(self.node.id());
+        if let Some(reason) = not_ready.or_else(|| self.node.vote_blocker()) {
             return Err(Error::unavailable(reason));
         }
         if self.node.awaits_root() {
-            return Err(Error::unavailable("authentication is being enabled, which takes all first members"));
+            return Err(Error::unavailable(
+                "authentication is being enabled, which requires all initial members",
+            ));
         }
-        // A majority that was there a moment ago may be gone.
-        let reading = self.wait_for(Consistency::Linearizable, Deadline::after(PATIENCE));
-        reading
-            .await
-            .map_err(|error| Error::unavailable(format!("no leader confirms that it leads: {error}")))
+        // The quorum may have been lost since its last acknowledgement.
+        let read = self.wait_for(Consistency::Linearizable, Deadline::after(PROBE_TIMEOUT));
+        read.await.map_err(|error| Error::unavailable(format!("no confirmed leader: {error}")))
     }
 
-    /// Why the node is not ready, as far as it knows without asking anybody.
-    pub(crate) fn trouble(&self) -> Option<String> {
-        self.local_trouble().or_else(|| self.readiness.trouble()).or_else(|| self.node.why_cannot_vote())
+    /// Returns why the node is not ready, from cached state and without contacting any peer.
+    pub(crate) fn not_ready_reason(&self) -> Option<String> {
+        self.local_not_ready_reason()
+            .or_else(|| self.readiness.not_ready_reason())
+            .or_else(|| self.node.vote_blocker())
     }
 
-    /// Returns why the node is not ready, whoever leads.
-    fn local_trouble(&self) -> Option<String> {
-        self.node.divergence().or_else(|| self.node.soundness.trouble()).or_else(|| self.why_no_cluster())
+    /// Returns a reason for not being ready that does not depend on the leader.
+    fn local_not_ready_reason(&self) -> Option<String> {
+        self.node
+            .divergence()
+            .or_else(|| self.node.health.quarantine_reason())
+            .or_else(|| self.bootstrap_blocker())
     }
 
-    /// Whether the cluster has removed this node from its members, as far as the node knows.
+    /// Returns whether this node knows that it was removed from the cluster.
     pub fn is_removed(&self) -> bool {
-        self.readiness.refuse_if_removed().is_err()
+        self.readiness.ensure_not_removed().is_err()
     }
 
-    /// Whether a leader is confirmed, as far as this node knows.
+    /// Returns whether this node knows a confirmed leader.
     pub fn has_leader(&self) -> bool {
         self.readiness.leader().is_some()
     }
 
-    /// Waits until this node's contact to its cluster has been as bad as `limit` for some time.
-    pub fn lost(&self, limit: Contact) -> impl Future<Output = ()> + Send + use<> {
-        let mut contact = self.readiness.contact.clone();
+    /// Waits until this node's connectivity has been at least as bad as `limit` for a sustained period.
+    pub fn connectivity_lost(&self, limit: Connectivity) -> impl Future<Output = ()> + Send + use<> {
+        let mut connectivity = self.readiness.connectivity.clone();
         async move {
-            // It ends only with the node, which ends the streams by itself.
-            if contact.wait_for(|contact| *contact >= limit).await.is_err() {
+            // The channel closes only on shutdown, which closes the streams anyway.
+            if connectivity.wait_for(|connectivity| *connectivity >= limit).await.is_err() {
                 std::future::pending::<()>().await;
             }
         }

@@ -1,12 +1,11 @@
-//! Gathers writes into batches on their way into the log.
+//! Group commit: batches writes on their way to the Raft log.
 //!
-//! While a batch is under way the next writes gather, so that the work that each
-//! batch costs (a message, a sync of the log, a round of answers) is shared by the
-//! more writes the busier the node is, and an idle one sends each write at once. The
-//! batches that end set the pace, unless enough writes have gathered to be worth a
-//! batch of their own, or the peers are so far away that each takes long.
+//! While one batch is in flight, new writes accumulate for the next. The fixed cost of a batch (a message, an
+//! fsync, a round of responses) is thus amortized over more writes as load grows, while an idle node sends
+//! each write immediately. The next batch normally starts when the previous one completes. It starts earlier
+//! if enough writes have accumulated, or if peer latency makes each batch slow.
 //!
-//! Writes wait for a batch 20 ms at most, and wake no thread while they gather.
+//! A write waits at most 20 ms for its batch, and wakes no thread while the batch accumulates.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -21,172 +20,171 @@ use crate::command::{Outcome, Proposal};
 use crate::openraft_network::forward::ForwardError;
 use crate::tasks::{self, Handle};
 
-/// How long writes gather at most. Little beside the way to a peer that is so far away
-/// that a batch takes longer, and longer than a batch takes to one that is near.
-const LONGEST_GATHERING: Duration = Duration::from_millis(20);
-/// Bytes of waiting writes from which on those are looked for whose callers have gone.
-const MANY_BYTES: usize = 64 << 20;
-/// The memory of a waiting write besides its proposal, roughly.
-const JOB_BYTES: usize = 256;
-/// Batches under way at once, all together.
-const BATCHES: usize = 16;
+/// Maximum time for which writes accumulate. Longer than a batch takes with nearby peers, and small compared
+/// with the round trip to peers for which it takes longer.
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(20);
+/// Queue size in bytes above which cancelled writes are purged.
+const PURGE_THRESHOLD_BYTES: usize = 64 << 20;
+/// Approximate memory overhead of a queued write, excluding its proposal.
+const JOB_OVERHEAD_BYTES: usize = 256;
+/// Maximum number of batches in flight.
+const MAX_INFLIGHT_BATCHES: usize = 16;
 
-/// The fate of a write.
-pub(super) type Fate = Result<Outcome, ForwardError>;
+/// The result of a proposed write.
+pub(super) type ProposalResult = Result<Outcome, ForwardError>;
 
-/// The bounds of a batch.
+/// Size limits of a batch.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Bounds {
-    /// So many writes do not wait for the batch that is under way, nor does a batch that is full.
-    pub(super) enough: usize,
-    /// Most writes.
+pub(super) struct BatchLimits {
+    /// Number of writes at which a batch starts without waiting for the one in flight. A full batch does not
+    /// wait either.
+    pub(super) eager_writes: usize,
+    /// Maximum number of writes.
     pub(super) writes: usize,
-    /// Most bytes of proposals, apart from the last write.
+    /// Maximum total proposal bytes, not counting the last write.
     pub(super) bytes: usize,
 }
 
-/// The way of writes to whoever carries them on, in the order in which they came. How many may wait
-/// is bounded by those who hand them over: each has a place (`backlog/places.rs`). Writes whose callers
-/// have given up, and have no place any more, go when they are many.
+/// FIFO queue that passes writes to a consumer in batches. Producers bound its length, since each holds a
+/// permit (`backlog/permits.rs`). Cancelled writes no longer hold one, and are purged once they take much
+/// memory.
 #[derive(Debug, Clone)]
 pub(super) struct WriteQueue {
-    door: Arc<Door>,
+    shared: Arc<CloseOnDrop>,
 }
 
-/// Closes the queue when nobody can write to it any more.
+/// Closes the queue when the last producer is dropped.
 #[derive(Debug)]
-struct Door(Arc<Gathering>);
+struct CloseOnDrop(Arc<PendingBatch>);
 
-impl Drop for Door {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         self.0.state.lock().is_closed = true;
-        self.0.arrival.notify_one();
+        self.0.notify.notify_one();
     }
 }
 
-/// The writes that wait for a batch.
+/// The writes waiting to be batched.
 #[derive(Debug)]
-struct Gathering {
-    bounds: Bounds,
+struct PendingBatch {
+    limits: BatchLimits,
     state: Mutex<State>,
-    /// Wakes the task that makes batches, and only if there is something to do for it: waking a thread
-    /// costs more than a write.
-    arrival: Notify,
+    /// Wakes the batching task, but only when it has work to do: waking a thread costs more than a write.
+    notify: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     jobs: VecDeque<Job>,
-    /// Bytes of their proposals.
+    /// Total size of the queued proposals.
     bytes: usize,
-    /// The memory that they took when those whose callers have gone were last removed.
-    kept: usize,
-    /// The number of writes that is waited for.
+    /// Memory used by the queue after the last purge of cancelled writes.
+    memory_after_purge: usize,
+    /// The number of writes that the batching task is waiting for.
     awaited: usize,
-    /// Nobody can write any more.
+    /// All producers were dropped.
     is_closed: bool,
-    /// Nobody makes batches any more.
-    has_ended: bool,
+    /// The batching task has exited.
+    is_stopped: bool,
 }
 
 #[derive(Debug)]
 struct Job {
     proposal: Proposal,
-    answer: oneshot::Sender<Fate>,
+    responder: oneshot::Sender<ProposalResult>,
 }
 
-/// A write that was handed over.
+/// A write that has been enqueued.
 #[derive(Debug)]
-pub(super) struct Pending(oneshot::Receiver<Fate>);
+pub(super) struct Pending(oneshot::Receiver<ProposalResult>);
 
 impl Pending {
-    /// Waits for what becomes of it.
-    pub(super) async fn answer(self) -> Fate {
+    /// Waits for the result of the write.
+    pub(super) async fn result(self) -> ProposalResult {
         self.0.await.unwrap_or_else(|_| Err(ForwardError::Unknown("the node is stopping".to_owned())))
     }
 }
 
-/// The callers that wait for the writes of a batch, in its order.
+/// The response channels for the writes of a batch, in batch order.
 #[derive(Debug)]
-pub(super) struct Waiting(std::vec::IntoIter<oneshot::Sender<Fate>>);
+pub(super) struct Responders(std::vec::IntoIter<oneshot::Sender<ProposalResult>>);
 
-impl Waiting {
-    /// Answers the next one. It may have given up.
-    pub(super) fn answer(&mut self, answer: Fate) {
+impl Responders {
+    /// Sends the result of the next write. Its caller may have cancelled.
+    pub(super) fn respond(&mut self, result: ProposalResult) {
         if let Some(next) = self.0.next() {
-            let _ = next.send(answer);
+            let _ = next.send(result);
         }
     }
 
-    /// Answers all that are left alike.
+    /// Fails all remaining writes with `error`.
     pub(super) fn fail(self, error: &ForwardError) {
-        for left in self.0 {
-            let _ = left.send(Err(error.clone()));
+        for responder in self.0 {
+            let _ = responder.send(Err(error.clone()));
         }
     }
 }
 
 impl State {
-    /// Removes the writes whose callers have gone, once all take twice the memory that they took after
-    /// the last time.
-    fn forget_the_gone(&mut self) {
-        let memory = |state: &Self| state.bytes + state.jobs.len() * JOB_BYTES;
-        if memory(self) < MANY_BYTES.max(2 * self.kept) {
+    /// Removes cancelled writes, once the queue's memory use has doubled since the last purge.
+    fn purge_cancelled(&mut self) {
+        let memory = |state: &Self| state.bytes + state.jobs.len() * JOB_OVERHEAD_BYTES;
+        if memory(self) < PURGE_THRESHOLD_BYTES.max(2 * self.memory_after_purge) {
             return;
         }
-        self.jobs.retain(|job| !job.answer.is_closed());
+        self.jobs.retain(|job| !job.responder.is_closed());
         self.bytes = self.jobs.iter().map(|job| job.proposal.as_bytes().len()).sum();
-        self.kept = memory(self);
+        self.memory_after_purge = memory(self);
     }
 }
 
 impl WriteQueue {
-    /// A queue whose batches go to `carry`. It ends once nobody can write to it any more.
+    /// Starts a queue that passes its batches to `submit`. Its task exits when the last producer is dropped.
     pub(super) fn start<F>(
         runtime: &Handle,
-        bounds: Bounds,
-        carry: impl Fn(Vec<Proposal>, Waiting) -> F + Send + 'static,
+        limits: BatchLimits,
+        submit: impl Fn(Vec<Proposal>, Responders) -> F + Send + 'static,
     ) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let gathering = Arc::new(Gathering { bounds, state: Mutex::default(), arrival: Notify::new() });
-        runtime.spawn(run(Batches(Arc::clone(&gathering)), carry));
-        Self { door: Arc::new(Door(gathering)) }
+        let pending = Arc::new(PendingBatch { limits, state: Mutex::default(), notify: Notify::new() });
+        runtime.spawn(run(Batches(Arc::clone(&pending)), submit));
+        Self { shared: Arc::new(CloseOnDrop(pending)) }
     }
 
-    /// Hands `proposal` over.
+    /// Enqueues `proposal`.
     ///
     /// # Errors
-    /// The node is stopping.
-    pub(super) fn put(&self, proposal: Proposal) -> Result<Pending, ForwardError> {
-        let (answer, outcome) = oneshot::channel();
-        let Gathering { bounds, state, arrival } = &*self.door.0;
+    /// [`ForwardError::Unavailable`] if the node is stopping.
+    pub(super) fn enqueue(&self, proposal: Proposal) -> Result<Pending, ForwardError> {
+        let (responder, outcome) = oneshot::channel();
+        let PendingBatch { limits, state, notify } = &*self.shared.0;
         let is_awaited = {
             let mut state = state.lock();
-            if state.has_ended {
+            if state.is_stopped {
                 return Err(ForwardError::Unavailable("the node is stopping".to_owned()));
             }
-            state.forget_the_gone();
+            state.purge_cancelled();
             state.bytes += proposal.as_bytes().len();
-            state.jobs.push_back(Job { proposal, answer });
-            state.jobs.len() == state.awaited || state.bytes >= bounds.bytes
+            state.jobs.push_back(Job { proposal, responder });
+            state.jobs.len() == state.awaited || state.bytes >= limits.bytes
         };
         if is_awaited {
-            arrival.notify_one();
+            notify.notify_one();
         }
         Ok(Pending(outcome))
     }
 }
 
-/// The other end of a queue. What still waits when it goes is not carried out.
-struct Batches(Arc<Gathering>);
+/// The consumer side of the queue. Writes still queued when it is dropped are not executed.
+struct Batches(Arc<PendingBatch>);
 
 impl Drop for Batches {
     fn drop(&mut self) {
         let jobs = {
             let mut state = self.0.state.lock();
-            state.has_ended = true;
+            state.is_stopped = true;
             std::mem::take(&mut state.jobs)
         };
         drop(jobs);
@@ -194,12 +192,12 @@ impl Drop for Batches {
 }
 
 impl Batches {
-    /// Waits until `count` writes are there, or a full batch; false if there will be none any more.
-    async fn gather(&self, count: usize) -> bool {
+    /// Waits for `count` writes or a full batch. Returns `false` if the queue is closed and empty.
+    async fn wait_for_writes(&self, count: usize) -> bool {
         loop {
             {
                 let mut state = self.0.state.lock();
-                if state.jobs.len() >= count || state.bytes >= self.0.bounds.bytes {
+                if state.jobs.len() >= count || state.bytes >= self.0.limits.bytes {
                     return true;
                 }
                 if state.is_closed {
@@ -207,62 +205,62 @@ impl Batches {
                 }
                 state.awaited = count;
             }
-            self.0.arrival.notified().await;
+            self.0.notify.notified().await;
         }
     }
 
-    /// The writes that came first, as many as a batch may have.
-    fn next(&self) -> (Vec<Proposal>, Vec<oneshot::Sender<Fate>>) {
-        let Gathering { bounds, state, .. } = &*self.0;
+    /// Dequeues the oldest writes, up to the batch limits.
+    fn next(&self) -> (Vec<Proposal>, Vec<oneshot::Sender<ProposalResult>>) {
+        let PendingBatch { limits, state, .. } = &*self.0;
         let mut state = state.lock();
-        let expected = state.jobs.len().min(bounds.writes);
-        let (mut proposals, mut answers) = (Vec::with_capacity(expected), Vec::with_capacity(expected));
+        let expected = state.jobs.len().min(limits.writes);
+        let (mut proposals, mut responders) = (Vec::with_capacity(expected), Vec::with_capacity(expected));
         let mut bytes = 0;
-        while proposals.len() < bounds.writes
-            && bytes < bounds.bytes
-            && let Some(Job { proposal, answer }) = state.jobs.pop_front()
+        while proposals.len() < limits.writes
+            && bytes < limits.bytes
+            && let Some(Job { proposal, responder }) = state.jobs.pop_front()
         {
             let size = proposal.as_bytes().len();
             state.bytes -= size;
-            // A caller that gave up while it waited must not be surprised later.
-            if !answer.is_closed() {
+            // A write that was cancelled while queued must not take effect later.
+            if !responder.is_closed() {
                 bytes += size;
                 proposals.push(proposal);
-                answers.push(answer);
+                responders.push(responder);
             }
         }
-        (proposals, answers)
+        (proposals, responders)
     }
 }
 
-async fn run<F>(batches: Batches, carry: impl Fn(Vec<Proposal>, Waiting) -> F)
+async fn run<F>(batches: Batches, submit: impl Fn(Vec<Proposal>, Responders) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let places = Arc::new(Semaphore::new(BATCHES));
-    // A batch that is too small to go beside another one goes alone.
-    let alone = Arc::new(Semaphore::new(1));
-    let mut last_began = Instant::now();
+    let permits = Arc::new(Semaphore::new(MAX_INFLIGHT_BATCHES));
+    // Small batches run one at a time.
+    let small_batch_permits = Arc::new(Semaphore::new(1));
+    let mut last_started = Instant::now();
     loop {
-        let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
-        let turn = tokio::select! {
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
+        let small_batch_permit = tokio::select! {
             biased;
-            turn = Arc::clone(&alone).acquire_owned() => turn.ok(),
-            _ = batches.gather(batches.0.bounds.enough) => None,
-            () = tokio::time::sleep_until(last_began + LONGEST_GATHERING) => None,
+            small_batch_permit = Arc::clone(&small_batch_permits).acquire_owned() => small_batch_permit.ok(),
+            _ = batches.wait_for_writes(batches.0.limits.eager_writes) => None,
+            () = tokio::time::sleep_until(last_started + MAX_BATCH_DELAY) => None,
         };
-        if !batches.gather(1).await {
+        if !batches.wait_for_writes(1).await {
             return;
         }
-        let (proposals, answers) = batches.next();
+        let (proposals, responders) = batches.next();
         if proposals.is_empty() {
             continue;
         }
-        last_began = Instant::now();
-        let carried = carry(proposals, Waiting(answers.into_iter()));
+        last_started = Instant::now();
+        let submitted = submit(proposals, Responders(responders.into_iter()));
         tasks::spawn(async move {
-            carried.await;
-            drop((turn, place));
+            submitted.await;
+            drop((small_batch_permit, permit));
         });
     }
 }
@@ -274,18 +272,18 @@ mod tests {
     use super::*;
     use crate::command::{Command, OutcomeResult};
 
-    const WIDE: Bounds = Bounds { enough: 100, writes: 100, bytes: 1 << 20 };
+    const WIDE: BatchLimits = BatchLimits { eager_writes: 100, writes: 100, bytes: 1 << 20 };
 
-    type Carried = mpsc::Receiver<(Vec<Proposal>, Waiting, oneshot::Sender<()>)>;
+    type Submitted = mpsc::Receiver<(Vec<Proposal>, Responders, oneshot::Sender<()>)>;
 
-    /// A queue whose batches the test receives, and ends itself.
-    fn queue(bounds: Bounds) -> (WriteQueue, Carried) {
+    /// Returns a queue whose batches the test receives and completes by hand.
+    fn queue(limits: BatchLimits) -> (WriteQueue, Submitted) {
         let (sender, batches) = mpsc::channel(100);
-        let queue = WriteQueue::start(&Handle::current(), bounds, move |proposals, waiting| {
+        let queue = WriteQueue::start(&Handle::current(), limits, move |proposals, responders| {
             let sender = sender.clone();
             async move {
                 let (end, ended) = oneshot::channel();
-                let _ = sender.send((proposals, waiting, end)).await;
+                let _ = sender.send((proposals, responders, end)).await;
                 let _ = ended.await;
             }
         });
@@ -301,105 +299,105 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writes_gather_while_a_batch_is_under_way_and_keep_their_order() {
+    async fn writes_batch_in_order_behind_inflight_batch() {
         let (queue, mut batches) = queue(WIDE);
-        let first = queue.put(write("a")).unwrap();
-        let (proposals, mut waiting, end) = batches.recv().await.unwrap();
+        let first = queue.enqueue(write("a")).unwrap();
+        let (proposals, mut responders, end) = batches.recv().await.unwrap();
         assert_eq!(proposals, [write("a")]);
-        let second = queue.put(write("b")).unwrap();
-        let third = queue.put(write("c")).unwrap();
-        waiting.answer(Ok(done(1)));
-        assert_eq!(first.answer().await, Ok(done(1)));
+        let second = queue.enqueue(write("b")).unwrap();
+        let third = queue.enqueue(write("c")).unwrap();
+        responders.respond(Ok(done(1)));
+        assert_eq!(first.result().await, Ok(done(1)));
         end.send(()).unwrap();
-        let (proposals, mut waiting, _end) = batches.recv().await.unwrap();
+        let (proposals, mut responders, _end) = batches.recv().await.unwrap();
         assert_eq!(proposals, [write("b"), write("c")]);
-        waiting.answer(Ok(done(2)));
-        waiting.answer(Ok(done(3)));
-        assert_eq!((second.answer().await, third.answer().await), (Ok(done(2)), Ok(done(3))));
+        responders.respond(Ok(done(2)));
+        responders.respond(Ok(done(3)));
+        assert_eq!((second.result().await, third.result().await), (Ok(done(2)), Ok(done(3))));
     }
 
     #[tokio::test]
-    async fn a_batch_that_takes_long_does_not_hold_up_the_next_one() {
+    async fn slow_batch_does_not_block_next_batch() {
         let (queue, mut batches) = queue(WIDE);
-        let _first = queue.put(write("a")).unwrap();
-        let under_way = batches.recv().await.unwrap();
-        let _second = queue.put(write("b")).unwrap();
+        let _first = queue.enqueue(write("a")).unwrap();
+        let in_flight = batches.recv().await.unwrap();
+        let _second = queue.enqueue(write("b")).unwrap();
         assert_eq!(batches.recv().await.unwrap().0, [write("b")]);
-        drop(under_way);
+        drop(in_flight);
     }
 
     #[tokio::test]
-    async fn enough_writes_do_not_wait_for_the_batch_under_way() {
-        let (queue, mut batches) = queue(Bounds { enough: 2, ..WIDE });
-        let _first = queue.put(write("a")).unwrap();
-        let _under_way = batches.recv().await.unwrap();
-        let (_second, _third) = (queue.put(write("b")), queue.put(write("c")));
+    async fn large_batch_does_not_wait_for_inflight_batch() {
+        let (queue, mut batches) = queue(BatchLimits { eager_writes: 2, ..WIDE });
+        let _first = queue.enqueue(write("a")).unwrap();
+        let _in_flight = batches.recv().await.unwrap();
+        let (_second, _third) = (queue.enqueue(write("b")), queue.enqueue(write("c")));
         assert_eq!(batches.recv().await.unwrap().0, [write("b"), write("c")]);
     }
 
     #[tokio::test]
-    async fn what_nobody_waits_for_any_more_is_not_carried_on() {
+    async fn cancelled_write_is_not_submitted() {
         let (queue, mut batches) = queue(WIDE);
-        let _first = queue.put(write("a")).unwrap();
-        let under_way = batches.recv().await.unwrap();
-        drop(queue.put(write("given up")).unwrap());
-        let _third = queue.put(write("c")).unwrap();
-        drop(under_way);
+        let _first = queue.enqueue(write("a")).unwrap();
+        let in_flight = batches.recv().await.unwrap();
+        drop(queue.enqueue(write("cancelled")).unwrap());
+        let _third = queue.enqueue(write("c")).unwrap();
+        drop(in_flight);
         assert_eq!(batches.recv().await.unwrap().0, [write("c")]);
     }
 
     #[tokio::test]
-    async fn many_writes_that_nobody_waits_for_take_no_memory() {
+    async fn cancelled_writes_do_not_accumulate_memory() {
         let (queue, mut batches) = queue(WIDE);
-        // As many batches as may be under way.
-        let mut under_way = Vec::new();
-        for _ in 0..BATCHES {
-            let _first = queue.put(write("a")).unwrap();
-            under_way.push(batches.recv().await.unwrap());
+        // Reach the limit on batches in flight.
+        let mut in_flight = Vec::new();
+        for _ in 0..MAX_INFLIGHT_BATCHES {
+            let _first = queue.enqueue(write("a")).unwrap();
+            in_flight.push(batches.recv().await.unwrap());
         }
         let large = Command::put("k", vec![0; 1 << 20]).encode();
-        let waiting = queue.put(write("b")).unwrap();
+        let pending = queue.enqueue(write("b")).unwrap();
         for _ in 0..300 {
-            drop(queue.put(large.clone()).unwrap());
-            assert!(queue.door.0.state.lock().bytes <= MANY_BYTES + (2 << 20));
+            drop(queue.enqueue(large.clone()).unwrap());
+            assert!(queue.shared.0.state.lock().bytes <= PURGE_THRESHOLD_BYTES + (2 << 20));
         }
-        drop(under_way);
+        drop(in_flight);
         assert_eq!(batches.recv().await.unwrap().0, [write("b")]);
-        drop(waiting);
+        drop(pending);
     }
 
     #[tokio::test]
-    async fn a_batch_keeps_its_bounds() {
+    async fn batch_respects_limits() {
         let size = write("a").as_bytes().len();
-        for bounds in [Bounds { writes: 2, ..WIDE }, Bounds { bytes: size + 1, ..WIDE }] {
-            let (queue, mut batches) = queue(bounds);
-            let _first = queue.put(write("a")).unwrap();
-            let under_way = batches.recv().await.unwrap();
+        for limits in [BatchLimits { writes: 2, ..WIDE }, BatchLimits { bytes: size + 1, ..WIDE }] {
+            let (queue, mut batches) = queue(limits);
+            let _first = queue.enqueue(write("a")).unwrap();
+            let in_flight = batches.recv().await.unwrap();
             let mut pending = Vec::new();
             for key in ["b", "c", "d"] {
-                pending.push(queue.put(write(key)).unwrap());
+                pending.push(queue.enqueue(write(key)).unwrap());
             }
-            drop(under_way);
+            drop(in_flight);
             assert_eq!(batches.recv().await.unwrap().0, [write("b"), write("c")]);
             assert_eq!(batches.recv().await.unwrap().0, [write("d")]);
         }
     }
 
     #[tokio::test]
-    async fn a_batch_that_fails_answers_all_that_wait() {
+    async fn failed_batch_fails_all_its_writes() {
         let (queue, mut batches) = queue(WIDE);
-        let first = queue.put(write("a")).unwrap();
-        let (_, waiting, _end) = batches.recv().await.unwrap();
-        let error = ForwardError::Unavailable("no majority".to_owned());
-        waiting.fail(&error);
-        assert_eq!(first.answer().await, Err(error));
+        let first = queue.enqueue(write("a")).unwrap();
+        let (_, responders, _end) = batches.recv().await.unwrap();
+        let error = ForwardError::Unavailable("no quorum".to_owned());
+        responders.fail(&error);
+        assert_eq!(first.result().await, Err(error));
     }
 
     #[tokio::test]
-    async fn a_batch_that_is_dropped_leaves_the_fate_of_its_writes_unknown() {
+    async fn dropped_batch_reports_unknown_outcome() {
         let (queue, mut batches) = queue(WIDE);
-        let first = queue.put(write("a")).unwrap();
+        let first = queue.enqueue(write("a")).unwrap();
         drop(batches.recv().await.unwrap());
-        assert!(matches!(first.answer().await, Err(ForwardError::Unknown(_))));
+        assert!(matches!(first.result().await, Err(ForwardError::Unknown(_))));
     }
 }

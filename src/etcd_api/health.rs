@@ -1,8 +1,8 @@
-//! How the node does: for gRPC health checks, for probes and scrapers over HTTP, and with it
-//! the version that clients ask for first.
+//! Health endpoints: gRPC health checks, HTTP probes, metrics scraping, and the version that clients request
+//! first.
 //!
-//! Supervisors kill nodes whose `/livez` fails. So that asks nothing of other nodes: a cluster without
-//! a leader must not lose its nodes to its probes.
+//! Supervisors kill a node whose `/livez` fails, so that check never contacts other nodes: a leaderless
+//! cluster must not lose its nodes to liveness probes.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -22,61 +22,67 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{self, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::ETCD_LEVEL;
-use super::grpc::metrics::Traffic;
-use super::grpc::request_context::Envelope;
-use crate::admission::connections::Pass;
+use super::ETCD_VERSION;
+use super::grpc::metrics::GrpcMetrics;
+use super::grpc::request_context::RequestContext;
+use crate::admission::connections::PreAuthPermit;
 use crate::command::{Alarm, AlarmKind};
-use crate::metrics::{Figures, Form};
+use crate::metrics::{ExpositionFormat, MetricSet};
 use crate::service::Credentials;
 
-/// A node that is probed.
+/// The node state that probes report.
 #[tonic::async_trait]
-pub trait Condition: Send + Sync + 'static {
-    /// Tells whether a linearizable read is answered now, and if not, why. Asks other nodes, and not
-    /// for long.
-    async fn confirmed(&self) -> Result<(), String>;
+pub trait HealthSource: Send + Sync + 'static {
+    /// Checks that a linearizable read can be served now, or returns why not. Contacts other nodes, with a
+    /// short timeout.
+    async fn check_linearizable(&self) -> Result<(), String>;
 
-    /// Tells whether what the node holds can be read, and if not, why. Asks nobody.
-    async fn readable(&self) -> Result<(), String>;
+    /// Checks that the local data is readable, or returns why not. Contacts no other node.
+    async fn check_serializable(&self) -> Result<(), String>;
 
-    /// Tells whether a leader is confirmed, as far as the node knows. Asks nobody, for calls wait for it.
+    /// Returns whether this node knows a confirmed leader. Contacts no other node, because it is on the
+    /// request path.
     fn has_leader(&self) -> bool;
 
-    /// Tells whether it is a member without a vote.
+    /// Returns whether this node is a learner.
     fn is_learner(&self) -> bool;
 
-    /// The raised alarms that it knows of.
+    /// Returns the active alarms known to this node.
     fn alarms(&self) -> Vec<Alarm>;
 
-    /// Adds its figures under the names that etcd has for them, as far as a scraper may see them that has
-    /// `shown` these credentials, and has this `pass` if it came as a stranger.
-    async fn scrape(self: Arc<Self>, shown: Credentials, pass: Option<Arc<Pass>>, out: &mut Figures);
+    /// Adds the node's metrics under etcd's names, limited to those that a scraper with these `credentials`
+    /// may see. `preauth_permit` is set if the request is not yet authenticated.
+    async fn scrape(
+        self: Arc<Self>,
+        credentials: Credentials,
+        preauth_permit: Option<Arc<PreAuthPermit>>,
+        out: &mut MetricSet,
+    );
 }
 
-/// How often a watched health is looked at.
-const LOOK: Duration = Duration::from_secs(1);
+/// Polling interval for health watches.
+const WATCH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// gRPC's health service. All services of the node are as healthy as the node.
+/// The gRPC health service. Every service reports the health of the whole node.
 pub(super) struct Health {
-    condition: Arc<dyn Condition>,
+    source: Arc<dyn HealthSource>,
 }
 
 impl Health {
-    pub(super) fn server(condition: Arc<dyn Condition>) -> HealthServer<Self> {
-        HealthServer::new(Self { condition })
+    pub(super) fn server(source: Arc<dyn HealthSource>) -> HealthServer<Self> {
+        HealthServer::new(Self { source })
     }
 }
 
-async fn status(condition: &dyn Condition) -> ServingStatus {
-    if condition.confirmed().await.is_ok() { ServingStatus::Serving } else { ServingStatus::NotServing }
+async fn status(source: &dyn HealthSource) -> ServingStatus {
+    if source.check_linearizable().await.is_ok() { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 
-/// Tells whether `service` is one of ours; the empty name stands for the whole node.
+/// Returns whether `service` is served here. The empty name stands for the whole node.
 fn is_known(service: &str) -> bool {
-    let of = |path: &'static str| path.strip_prefix('/').and_then(|path| path.split_once('/'));
+    let split = |path: &'static str| path.strip_prefix('/').and_then(|path| path.split_once('/'));
     service.is_empty()
-        || METHODS.iter().any(|method| of(method.path).is_some_and(|(name, _)| name == service))
+        || METHODS.iter().any(|method| split(method.path).is_some_and(|(name, _)| name == service))
 }
 
 #[tonic::async_trait]
@@ -90,7 +96,7 @@ impl health_server::Health for Health {
         if !is_known(&request.get_ref().service) {
             return Err(Status::not_found("unknown service"));
         }
-        Ok(tonic::Response::new(response(status(&*self.condition).await)))
+        Ok(tonic::Response::new(response(status(&*self.source).await)))
     }
 
     async fn watch(
@@ -98,9 +104,9 @@ impl health_server::Health for Health {
         request: Request<HealthCheckRequest>,
     ) -> Result<tonic::Response<Self::WatchStream>, Status> {
         let changes = if is_known(&request.get_ref().service) {
-            changes(Arc::clone(&self.condition)).boxed()
+            changes(Arc::clone(&self.source)).boxed()
         } else {
-            // As the protocol has it: the service may come to be known one day.
+            // The protocol requires keeping the stream open, since the service might appear later.
             stream::iter([ServingStatus::ServiceUnknown]).chain(stream::pending()).boxed()
         };
         Ok(tonic::Response::new(changes.map(|status| Ok(response(status))).boxed()))
@@ -111,16 +117,16 @@ fn response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-/// The health now, and each time it has changed.
-fn changes(condition: Arc<dyn Condition>) -> impl Stream<Item = ServingStatus> {
-    let mut looks = tokio::time::interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    stream::unfold((looks, None, condition), |(mut looks, before, condition)| async move {
+/// Streams the current health status and every change to it.
+fn changes(source: Arc<dyn HealthSource>) -> impl Stream<Item = ServingStatus> {
+    let mut ticks = tokio::time::interval(WATCH_POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    stream::unfold((ticks, None, source), |(mut ticks, before, source)| async move {
         loop {
-            looks.tick().await;
-            let now = status(&*condition).await;
+            ticks.tick().await;
+            let now = status(&*source).await;
             if before != Some(now) {
-                return Some((now, (looks, Some(now), condition)));
+                return Some((now, (ticks, Some(now), source)));
             }
         }
     })
@@ -139,7 +145,7 @@ struct HealthBody<'a> {
     reason: &'a str,
 }
 
-/// The checks that there are, in the order in which they are told.
+/// The available checks, in reporting order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Check {
     DataCorruption,
@@ -155,7 +161,7 @@ impl Check {
     const READY: &[Self] =
         &[Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead, Self::NonLearner];
 
-    /// The name by which it is asked for and left out.
+    /// Returns the name by which the check is selected or excluded.
     fn name(self) -> &'static str {
         match self {
             Self::DataCorruption => "data_corruption",
@@ -165,21 +171,21 @@ impl Check {
         }
     }
 
-    async fn run(self, condition: &dyn Condition) -> Result<(), String> {
+    async fn run(self, source: &dyn HealthSource) -> Result<(), String> {
         match self {
             Self::DataCorruption => {
-                let is_raised = condition.alarms().iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
+                let is_raised = source.alarms().iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
                 if is_raised { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
             }
-            Self::SerializableRead => condition.readable().await,
-            Self::LinearizableRead => condition.confirmed().await,
-            Self::NonLearner if condition.is_learner() => Err("not supported for learner".to_owned()),
+            Self::SerializableRead => source.check_serializable().await,
+            Self::LinearizableRead => source.check_linearizable().await,
+            Self::NonLearner if source.is_learner() => Err("not supported for learner".to_owned()),
             Self::NonLearner => Ok(()),
         }
     }
 }
 
-/// A question over HTTP that is no call.
+/// An HTTP request for health, version or metrics, rather than an RPC.
 pub(super) enum Probe {
     Version,
     Health {
@@ -190,14 +196,14 @@ pub(super) enum Probe {
         checks: Vec<Check>,
         is_verbose: bool,
     },
-    Metrics(Credentials, Option<Arc<Pass>>),
-    /// It was asked by a method that asks nothing.
-    Refused,
+    Metrics(Credentials, Option<Arc<PreAuthPermit>>),
+    /// A probe path requested with a method other than `GET` or `HEAD`.
+    MethodNotAllowed,
 }
 
 impl Probe {
-    /// The probe that `request` is, if it is one.
-    pub(super) fn of<B>(request: &HttpRequest<B>) -> Option<Self> {
+    /// Parses `request` as a probe, if it is one.
+    pub(super) fn from_request<B>(request: &HttpRequest<B>) -> Option<Self> {
         let uri = request.uri();
         let query = || form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
         let excluded = || -> BTreeSet<String> {
@@ -207,7 +213,7 @@ impl Probe {
             let checks: Vec<_> = match rest.strip_prefix('/') {
                 Some(one) => vec![*all.iter().find(|check| check.name() == one)?],
                 None if rest.is_empty() => {
-                    // Names that only other versions have are left out in vain, as in etcd.
+                    // As in etcd, unknown names, which other versions may have, are ignored.
                     let excluded = excluded();
                     all.iter().copied().filter(|check| !excluded.contains(check.name())).collect()
                 }
@@ -219,12 +225,14 @@ impl Probe {
         let probe = match uri.path() {
             "/version" => Self::Version,
             "/metrics" => {
-                let envelope = Envelope::of(request.extensions());
-                let shown = request.headers().get(header::AUTHORIZATION);
-                let shown =
-                    shown.map(|shown| Credentials::of_authorization(shown.to_str().unwrap_or_default()));
-                let shown = Credentials { client: envelope.client.clone(), ..shown.unwrap_or_default() };
-                Self::Metrics(shown, envelope.pass().cloned())
+                let request_context = RequestContext::from_extensions(request.extensions());
+                let credentials = request.headers().get(header::AUTHORIZATION);
+                let credentials = credentials.map(|credentials| {
+                    Credentials::from_authorization(credentials.to_str().unwrap_or_default())
+                });
+                let credentials =
+                    Credentials { client: request_context.client.clone(), ..credentials.unwrap_or_default() };
+                Self::Metrics(credentials, request_context.preauth_permit().cloned())
             }
             "/health" => {
                 let is_serializable = query().any(|(name, value)| name == "serializable" && value == "true");
@@ -236,33 +244,37 @@ impl Probe {
                 (None, None) => return None,
             },
         };
-        let may_ask = [Method::GET, Method::HEAD].contains(request.method());
-        Some(if may_ask { probe } else { Self::Refused })
+        let is_allowed = [Method::GET, Method::HEAD].contains(request.method());
+        Some(if is_allowed { probe } else { Self::MethodNotAllowed })
     }
 
-    /// The same without the password or token that it shows. A port for probes is often open to those whom
-    /// the clients' port keeps out, and must not let them guess passwords.
+    /// Strips the password or token. A probe port is often reachable from networks that the client port is
+    /// not, and must not allow password guessing.
     pub(super) fn without_secrets(self) -> Self {
-        let Self::Metrics(shown, pass) = self else { return self };
-        Self::Metrics(Credentials { client: shown.client, ..Credentials::default() }, pass)
+        let Self::Metrics(credentials, preauth_permit) = self else { return self };
+        Self::Metrics(Credentials { client: credentials.client, ..Credentials::default() }, preauth_permit)
     }
 
-    pub(super) async fn answer(self, node: Arc<dyn Condition>, traffic: &Traffic) -> Response<Body> {
-        let condition = &*node;
+    pub(super) async fn respond(self, node: Arc<dyn HealthSource>, traffic: &GrpcMetrics) -> Response<Body> {
+        let source = &*node;
         match self {
-            Self::Metrics(shown, pass) => {
-                let mut figures = Figures::plain();
-                node.scrape(shown, pass, &mut figures).await;
-                // etcd serves no other form, and some of its names break the rules of OpenMetrics.
-                with_body(StatusCode::OK, Form::Classic.content_type(), traffic.etcd_text(figures))
+            Self::Metrics(credentials, preauth_permit) => {
+                let mut metrics = MetricSet::unprefixed();
+                node.scrape(credentials, preauth_permit, &mut metrics).await;
+                // etcd serves only this format, and some of its metric names are not valid OpenMetrics.
+                with_body(
+                    StatusCode::OK,
+                    ExpositionFormat::Classic.content_type(),
+                    traffic.etcd_text(metrics),
+                )
             }
             Self::Version => {
                 let version =
-                    Version { etcdserver: ETCD_LEVEL, etcdcluster: ETCD_LEVEL, storage: ETCD_LEVEL };
+                    Version { etcdserver: ETCD_VERSION, etcdcluster: ETCD_VERSION, storage: ETCD_VERSION };
                 json(StatusCode::OK, &version)
             }
             Self::Health { excluded, is_serializable } => {
-                match why_unhealthy(condition, &excluded, is_serializable).await {
+                match check_health(source, &excluded, is_serializable).await {
                     Ok(()) => {
                         traffic.healthy.increment();
                         json(StatusCode::OK, &HealthBody { health: "true", reason: "" })
@@ -275,53 +287,54 @@ impl Probe {
                 }
             }
             Self::Checks { checks, is_verbose } => {
-                let mut told = String::new();
+                let mut report = String::new();
                 let mut failed = false;
                 for check in checks {
                     let name = check.name();
-                    let line = match check.run(condition).await {
-                        Ok(()) => writeln!(told, "[+]{name} ok"),
+                    let line = match check.run(source).await {
+                        Ok(()) => writeln!(report, "[+]{name} ok"),
                         Err(reason) => {
                             failed = true;
-                            writeln!(told, "[-]{name} failed: {reason}")
+                            writeln!(report, "[-]{name} failed: {reason}")
                         }
                     };
-                    line.expect("strings take whatever is written");
+                    line.expect("writing to a String cannot fail");
                 }
                 if failed {
-                    return text(StatusCode::SERVICE_UNAVAILABLE, told);
+                    return text(StatusCode::SERVICE_UNAVAILABLE, report);
                 }
-                text(StatusCode::OK, if is_verbose { told + "ok\n" } else { "ok\n".to_owned() })
+                text(StatusCode::OK, if is_verbose { report + "ok\n" } else { "ok\n".to_owned() })
             }
-            Self::Refused => {
-                let mut refusal = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed".to_owned());
-                refusal.headers_mut().insert(header::ALLOW, header::HeaderValue::from_static("GET, HEAD"));
-                refusal
+            Self::MethodNotAllowed => {
+                let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed".to_owned());
+                response.headers_mut().insert(header::ALLOW, header::HeaderValue::from_static("GET, HEAD"));
+                response
             }
         }
     }
 }
 
-/// As etcd's `/health` has it: no raised alarm but those `excluded`, and a read is answered. The reasons are
-/// etcd's too, because scripts compare them; `/readyz` tells more.
-async fn why_unhealthy(
-    condition: &dyn Condition,
+/// Implements etcd's `/health`: no active alarm except those `excluded`, and a read succeeds. The reasons
+/// match etcd's, because scripts compare them. `/readyz` gives more detail.
+async fn check_health(
+    source: &dyn HealthSource,
     excluded: &BTreeSet<String>,
     is_serializable: bool,
 ) -> Result<(), String> {
-    let mut raised = condition.alarms().into_iter().map(|alarm| alarm.kind.to_string());
+    let mut raised = source.alarms().into_iter().map(|alarm| alarm.kind.to_string());
     if let Some(kind) = raised.find(|kind| !excluded.contains(kind)) {
         return Err(format!("ALARM {kind}"));
     }
-    if !is_serializable && !condition.has_leader() {
+    if !is_serializable && !source.has_leader() {
         return Err("RAFT NO LEADER".to_owned());
     }
-    let read = if is_serializable { condition.readable().await } else { condition.confirmed().await };
+    let read =
+        if is_serializable { source.check_serializable().await } else { source.check_linearizable().await };
     read.map_err(|reason| format!("RANGE ERROR:{reason}"))
 }
 
 fn json(status: StatusCode, body: &impl Serialize) -> Response<Body> {
-    let body = serde_json::to_string(body).expect("strings can be written");
+    let body = serde_json::to_string(body).expect("serializing strings cannot fail");
     with_body(status, "application/json", body)
 }
 

@@ -1,22 +1,23 @@
-//! The etcd front: tonic in, gRPC or JSON out.
+//! The etcd v3 API server, over gRPC and the JSON gateway.
 //!
-//! [`EtcdApi`] is what answers, wherever a call came from: the listener of this module
-//! ([`GrpcServer`]) or the HTTP front, which hands JSON in. Every call passes the same
-//! `interceptor`, so that all are counted and limited alike.
+//! [`EtcdApi`] handles every request, whether it arrives on this module's listener ([`GrpcServer`]) or is
+//! passed in as JSON by the HTTP server. All requests go through the same `interceptor`, so they are counted
+//! and limited alike.
 //!
-//! Three things hold whatever a client sends:
+//! Three guarantees hold whatever a client sends:
 //!
-//! 1. A connection that says nothing or garbage is dropped, and so is one whose client has
-//!    vanished; their number is bounded, and so are streams and headers of each.
-//! 2. Memory is bounded by the messages under way: nothing is read ahead of them, and a client
-//!    that does not read its answers stops them being made.
-//! 3. Stopping waits for simple calls and ends streams with a status that clients go elsewhere
-//!    for. The rest is cut at the deadline.
+//! 1. Connections that send nothing or garbage are dropped, as are those whose client has vanished. The
+//!    number of connections is limited, and so are the streams and headers of each.
+//! 2. Memory is bounded by the messages in flight: nothing is read ahead of them, and a client that does not
+//!    read its responses exerts backpressure.
+//! 3. Shutdown waits for unary requests, and ends streams with a status that makes clients fail over.
+//!    Whatever remains is closed at the deadline.
 //!
-//! A call runs `server` → `interceptor` (let in by `edge/gate.rs`, counted by `traffic`, its bytes by `arriving`
-//! and `leaving`) → `dispatch` → `services`. `authority` and `inflate.rs` of `crates/etcd-proto` make usual
-//! requests of unusual ones before anybody else sees them. The interface, its JSON form, the routes and the
-//! table of methods are generated from the definitions in that crate.
+//! A request passes through `server` → `interceptor` (admitted by `admission/controller.rs`, counted by
+//! `metrics`, its bytes metered by `request_body` and `response_body`) → `dispatch` → `services`. Before
+//! that, `h2_authority_fix` and `inflate.rs` in `crates/etcd-proto` normalize unusual requests. The service
+//! traits, their JSON mapping, the routes and the method table are generated from the definitions in that
+//! crate.
 
 mod grpc;
 mod health;
@@ -39,7 +40,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Body as _;
 use hyper::header::{self, HeaderValue};
 use hyper::{Request, Response, StatusCode, Version};
-use kvorum_etcd_proto::gateway::{self, Gateway, GatewayLimits, Unfinished};
+use kvorum_etcd_proto::gateway::{self, Gateway, GatewayLimits, PartialRequestHook};
 use kvorum_etcd_proto::{FILE_DESCRIPTOR_SET, method_at};
 use tonic::Status;
 use tonic::body::Body;
@@ -47,121 +48,122 @@ use tonic::codegen::{Service as _, StdError};
 
 pub use grpc::dispatch::Dispatch;
 use grpc::interceptor::Interceptor;
-pub use grpc::listener::Door;
+pub use grpc::listener::Listener;
 use grpc::metered_body::Metered;
-pub use grpc::metrics::Traffic;
-use grpc::request_body::{Arriving, CallBytes, Upload, examined};
-use grpc::request_context::Envelope;
-use grpc::response_body::Leaving;
+pub use grpc::metrics::GrpcMetrics;
+use grpc::request_body::{RequestBytes, RequestMeter, UploadMeter, authenticate_body};
+use grpc::request_context::RequestContext;
+use grpc::response_body::MeteredResponse;
 pub use grpc::server::{GrpcServer, ServerOptions};
-pub use health::Condition;
+pub use health::HealthSource;
 use health::{Health, Probe};
 
 use crate::admission::client_info::Client;
-use crate::admission::controller::Gate;
+use crate::admission::controller::AdmissionController;
 pub use crate::admission::controller::MAX_STREAMED_BYTES;
-use crate::admission::cors::{Origin, Origins};
+use crate::admission::cors::{Origin, OriginPolicy};
 
-/// The version of etcd whose interface is served, as `/version` and `Status` tell it.
-pub const ETCD_LEVEL: &str = crate::config::LEVEL;
+/// The etcd version whose API is served, as reported by `/version` and `Status`.
+pub const ETCD_VERSION: &str = crate::config::ETCD_VERSION;
 
-/// The bytes that a message may have beyond the request that it carries: field heads, headers, keys
-/// of the operations.
+/// Allowance for a message's encoding overhead on top of the request size: field tags, headers, and the keys
+/// of operations.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
-/// The largest message that a service has to decode, so that a request somewhat above
-/// `max_request_bytes` is refused in etcd's words rather than by the decoder.
+/// Returns the largest message that a service must decode, so that a request slightly above
+/// `max_request_bytes` gets etcd's error rather than the decoder's.
 ///
-/// Services are given it by `max_decoding_message_size`.
+/// Pass it to each service's `max_decoding_message_size`.
 pub fn max_message_bytes(max_request_bytes: usize) -> usize {
     max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES)
 }
 
-/// The costs that calls may cause, and the web pages that may call.
+/// Resource limits and the CORS policy of the etcd API.
 #[derive(Clone)]
 pub struct EtcdOptions {
-    /// The largest request.
+    /// Maximum request size.
     pub max_request_bytes: usize,
-    /// The bounds of the node.
-    pub gate: Arc<Gate>,
-    /// How long each 64 KiB of a simple call's body may take to arrive.
-    pub body_patience: Duration,
-    /// The web pages that may call.
-    pub origins: Arc<Origins>,
-    /// Whether `/metrics` has the times of calls.
+    /// The node's admission controller.
+    pub admission: Arc<AdmissionController>,
+    /// Timeout for receiving each 64 KiB of a unary request body.
+    pub body_timeout: Duration,
+    /// The CORS policy.
+    pub origins: Arc<OriginPolicy>,
+    /// Whether `/metrics` includes request latency histograms.
     pub extensive_metrics: bool,
 }
 
-/// A body of a call that another front carries.
-type CarriedBody = UnsyncBoxBody<Bytes, io::Error>;
+/// The body of a request or response carried by the HTTP server.
+type GatewayBody = UnsyncBoxBody<Bytes, io::Error>;
 
-/// Answers calls in JSON, in the vocabulary of HTTP alone.
-pub type JsonCalls = Arc<
-    dyn Fn(Client, Request<CarriedBody>) -> Pin<Box<dyn Future<Output = Response<CarriedBody>> + Send>>
+/// Handler for JSON gateway requests, expressed in plain HTTP types.
+pub type JsonHandler = Arc<
+    dyn Fn(Client, Request<GatewayBody>) -> Pin<Box<dyn Future<Output = Response<GatewayBody>> + Send>>
         + Send
         + Sync,
 >;
 
-/// An answer on its way.
+/// A pending response.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
-/// Everything that is served to clients of etcd. Cheap to clone; clones share the interceptor.
+/// Everything served to etcd clients. Cheap to clone; clones share the interceptor.
 #[derive(Clone)]
 pub struct EtcdApi {
-    calls: Interceptor,
+    interceptor: Interceptor,
     gateway: Gateway<Interceptor>,
-    condition: Arc<dyn Condition>,
-    origins: Arc<Origins>,
+    health: Arc<dyn HealthSource>,
+    origins: Arc<OriginPolicy>,
 }
 
 impl EtcdApi {
-    /// Serves `services`, and beside them health checks by the node's `condition`, and reflection.
-    pub fn new(services: Dispatch, condition: Arc<dyn Condition>, options: EtcdOptions) -> Self {
+    /// Serves `services`, together with reflection and health checks based on `health`.
+    pub fn new(services: Dispatch, health: Arc<dyn HealthSource>, options: EtcdOptions) -> Self {
         let (v1, v1alpha) = (reflection(), reflection());
         let services = services
-            .with(Health::server(Arc::clone(&condition)))
+            .with(Health::server(Arc::clone(&health)))
             .with(v1.build_v1().expect("the descriptors were compiled with this crate"))
             .with(v1alpha.build_v1alpha().expect("the descriptors were compiled with this crate"));
-        let node = Arc::clone(&condition);
+        let node = Arc::clone(&health);
         let limit = max_message_bytes(options.max_request_bytes);
-        let (traffic, has_leader) =
-            (Traffic::new(&options.gate, options.extensive_metrics), move || node.has_leader());
-        let calls =
-            Interceptor::new(services, options.gate, traffic, limit, options.body_patience, has_leader);
+        let (metrics, has_leader) =
+            (GrpcMetrics::new(&options.admission, options.extensive_metrics), move || node.has_leader());
+        let interceptor =
+            Interceptor::new(services, options.admission, metrics, limit, options.body_timeout, has_leader);
         let limits = GatewayLimits {
             max_streamed_bytes: 2 * MAX_STREAMED_BYTES,
-            // Base64 takes four bytes for three, and names and quotes take some.
+            // Base64 expands three bytes to four, and field names and quotes add more.
             max_document_bytes: limit.saturating_mul(2),
-            body_patience: options.body_patience,
+            body_timeout: options.body_timeout,
         };
-        let gateway = Gateway::new(calls.inner(), limits);
-        Self { calls, gateway, condition, origins: options.origins }
+        let gateway = Gateway::new(interceptor.for_gateway(), limits);
+        Self { interceptor, gateway, health, origins: options.origins }
     }
 
-    /// Answers one request: a gRPC call, a call in JSON, or a question for health or version.
+    /// Handles one request: gRPC, JSON gateway, or a health or version probe.
     ///
-    /// The future lies on the heap, for connections move what they are given several times.
-    fn answer<B>(&self, request: Request<B>) -> ResponseFuture
+    /// The future is boxed because the connection moves it several times.
+    fn handle<B>(&self, request: Request<B>) -> ResponseFuture
     where
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError>,
     {
-        // Browsers speak no HTTP/2 without TLS, and other clients may call the node by any name.
+        // No origin check is needed: browsers do not use HTTP/2 without TLS, and other clients may use any
+        // host name.
         if request.version() >= Version::HTTP_2 && is_grpc(&request) {
-            return self.calls.clone().call(request.map(Body::new));
+            return self.interceptor.clone().call(request.map(Body::new));
         }
         let header = |name: &'static str| request.headers().get(name).map(HeaderValue::as_bytes);
-        match self.origins.judge(request.method().as_str(), request.uri().path(), header) {
-            Ok(Origin::Program | Origin::Own) => self.admitted(request),
-            Ok(Origin::Foreign(page)) => {
-                let answer = if page.is_question { None } else { Some(self.admitted(request)) };
+        match self.origins.check(request.method().as_str(), request.uri().path(), header) {
+            Ok(Origin::Direct | Origin::SameOrigin) => self.route(request),
+            Ok(Origin::CrossOrigin(cors)) => {
+                let future = if cors.is_preflight { None } else { Some(self.route(request)) };
                 Box::pin(async move {
-                    let mut response = match answer {
-                        Some(answer) => answer.await?,
+                    let mut response = match future {
+                        Some(future) => future.await?,
                         None => Response::new(Body::empty()),
                     };
-                    for (name, value) in page.headers() {
-                        // Browsers send what they ask for in this form, or it would not have been read.
+                    for (name, value) in cors.headers() {
+                        // The values echo request headers, so they are always valid.
                         if let Ok(value) = HeaderValue::from_str(&value) {
                             response.headers_mut().append(name, value);
                         }
@@ -169,42 +171,42 @@ impl EtcdApi {
                     Ok(response)
                 })
             }
-            Err(refusal) => {
-                let refusal = gateway::failed(&Status::permission_denied(refusal.to_string()));
-                Box::pin(async move { Ok(refusal) })
+            Err(error) => {
+                let error = gateway::error_response(&Status::permission_denied(error.to_string()));
+                Box::pin(async move { Ok(error) })
             }
         }
     }
 
-    /// Answers a request over HTTP/1.1 or one that is no gRPC call, once it may come in.
-    fn admitted<B>(&self, request: Request<B>) -> ResponseFuture
+    /// Handles an HTTP/1.1 or non-gRPC request that has passed the origin check.
+    fn route<B>(&self, request: Request<B>) -> ResponseFuture
     where
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError>,
     {
         if is_grpc(&request) {
-            return self.calls.clone().call(request.map(Body::new));
+            return self.interceptor.clone().call(request.map(Body::new));
         }
-        match Probe::of(&request) {
+        match Probe::from_request(&request) {
             Some(probe) => {
-                let (condition, traffic) = (Arc::clone(&self.condition), Arc::clone(self.traffic()));
-                Box::pin(async move { Ok(probe.answer(condition, &traffic).await) })
+                let (health, metrics) = (Arc::clone(&self.health), Arc::clone(self.metrics()));
+                Box::pin(async move { Ok(probe.respond(health, &metrics).await) })
             }
             None => self.json(request),
         }
     }
 
-    /// Answers a request at a place where probes alone are served.
+    /// Handles a request on a listener that serves only probes.
     fn probe<B>(&self, request: &Request<B>) -> ResponseFuture {
-        let (condition, traffic) = (Arc::clone(&self.condition), Arc::clone(self.traffic()));
-        let probe = Probe::of(request).map(Probe::without_secrets);
+        let (health, metrics) = (Arc::clone(&self.health), Arc::clone(self.metrics()));
+        let probe = Probe::from_request(request).map(Probe::without_secrets);
         Box::pin(async move {
             let Some(probe) = probe else { return Ok(unknown_path()) };
-            Ok(probe.answer(condition, &traffic).await)
+            Ok(probe.respond(health, &metrics).await)
         })
     }
 
-    /// Answers one call in JSON, whatever its content type says.
+    /// Handles a JSON gateway request, regardless of its content type.
     fn json<B>(&self, mut request: Request<B>) -> ResponseFuture
     where
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
@@ -215,30 +217,37 @@ impl EtcdApi {
             return Box::pin(async { Ok(unknown_path()) });
         }
         let method = method_at(path);
-        let envelope: &mut Envelope = request.extensions_mut().get_mut().expect("each call has an envelope");
-        let meter = match method.map_or(Ok(Upload::default()), |method| self.calls.expect(method, envelope)) {
+        let request_context: &mut RequestContext =
+            request.extensions_mut().get_mut().expect("every request has a context");
+        let meter = match method.map_or(Ok(UploadMeter::default()), |method| {
+            self.interceptor.admit_json_body(method, request_context)
+        }) {
             Ok(upload) => upload,
-            Err(status) => return Box::pin(async move { Ok(gateway::failed(&status)) }),
+            Err(status) => return Box::pin(async move { Ok(gateway::error_response(&status)) }),
         };
-        let Envelope { client, connection, visit, .. } = &*envelope;
-        let visit = visit.clone();
-        let (gate, connection) = (self.calls.gate(), connection.clone());
-        let bytes = CallBytes::of(gate.memory_of(client.holder()), &gate.refusals);
+        let RequestContext { client, connection, tracked, .. } = &*request_context;
+        let tracked = tracked.clone();
+        let (admission, connection) = (self.interceptor.admission(), connection.clone());
+        let bytes = RequestBytes::new(admission.memory_of(client.flow_key()), &admission.overload);
         let counted = method.is_some_and(|method| !method.client_streaming).then(|| bytes.clone());
         let mut gateway = self.gateway.clone();
         if counted.is_none() {
-            let unfinished = CallBytes::of(&gate.streamed, &gate.refusals);
-            gateway = gateway.counting(Unfinished(Arc::new(move |bytes| unfinished.reach(bytes))));
+            let unfinished = RequestBytes::new(&admission.streamed, &admission.overload);
+            gateway = gateway
+                .with_partial_hook(PartialRequestHook(Arc::new(move |bytes| unfinished.grow_to(bytes))));
         }
         let name = method.map_or("", |method| method.path);
-        let examination = meter.pass().and(counted.as_ref()).and_then(|_| Envelope::examination(&request));
+        let auth =
+            meter.preauth_permit().and(counted.as_ref()).and_then(|_| RequestContext::auth_future(&request));
         Box::pin(async move {
-            let request = request
-                .map(|body| Metered { body: Arriving::json(examined(body, examination), counted), meter });
-            let response = gateway.answer(request).await;
-            // One whose body was refused has not come to the interceptor.
-            if let Some(visit) = visit {
-                visit.end(response.status().as_str());
+            let request = request.map(|body| Metered {
+                body: RequestMeter::json(authenticate_body(body, auth), counted),
+                meter,
+            });
+            let response = gateway.handle(request).await;
+            // A request whose body was rejected never reached the interceptor.
+            if let Some(tracked) = tracked {
+                tracked.finish(response.status().as_str());
             }
             let Some(size) =
                 response.body().size_hint().exact().filter(|size| grpc::response_body::is_counted(*size))
@@ -246,19 +255,19 @@ impl EtcdApi {
                 return Ok(response);
             };
             Ok(if bytes.grow(usize::try_from(size).unwrap_or(usize::MAX)) {
-                response.map(|body| Body::new(Leaving::counted(body, name, bytes, connection)))
+                response.map(|body| Body::new(MeteredResponse::precharged(body, name, bytes, connection)))
             } else {
-                gateway::failed(&grpc::response_body::unanswered(name, &bytes))
+                gateway::error_response(&grpc::response_body::over_budget_status(name, &bytes))
             })
         })
     }
 
-    /// Calls in JSON for a front that brings connections of its own.
-    pub fn json_calls(&self) -> JsonCalls {
+    /// Returns the JSON gateway handler, for a server that manages its own connections.
+    pub fn json_handler(&self) -> JsonHandler {
         let api = self.clone();
         Arc::new(move |client, mut request| {
-            let standing = request.extensions_mut().remove().flatten();
-            request.extensions_mut().insert(Envelope::new(client, None, standing));
+            let auth_state = request.extensions_mut().remove().flatten();
+            request.extensions_mut().insert(RequestContext::new(client, None, auth_state));
             let api = api.clone();
             Box::pin(async move {
                 let Ok(response) = api.json(request).await;
@@ -267,23 +276,24 @@ impl EtcdApi {
         })
     }
 
-    /// Counts all calls.
-    pub fn traffic(&self) -> &Arc<Traffic> {
-        self.calls.traffic()
+    /// Returns the request metrics.
+    pub fn metrics(&self) -> &Arc<GrpcMetrics> {
+        self.interceptor.metrics()
     }
 
-    /// Ends all streams, those of the HTTP front too, and takes no new ones.
+    /// Ends all streams, including those carried by the HTTP server, and rejects new ones.
     pub fn close(&self) {
-        self.calls.close();
+        self.interceptor.close();
     }
 }
 
-/// Marks the response to a path that is not etcd's. The server adds which port the caller has reached.
+/// Marks the response to a path that is not part of etcd's API. The server adds which port the client has
+/// reached.
 #[derive(Debug, Clone, Copy)]
 struct UnknownPath;
 
-/// Builds etcd's response to a path outside of `/v3/`. It is plain text, because clients of API version 2
-/// take a 404 in JSON for an absent key.
+/// Builds etcd's response to a path outside `/v3/`. It is plain text, because v2 API clients would take a
+/// JSON 404 for a missing key.
 fn unknown_path() -> Response<Body> {
     let mut response = Response::new(Body::new(Full::new(Bytes::from_static(b"404 page not found\n"))));
     *response.status_mut() = StatusCode::NOT_FOUND;

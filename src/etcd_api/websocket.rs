@@ -1,7 +1,7 @@
-//! Streams in JSON over WebSocket, for clients that can't read an answer while they send.
+//! JSON streams over WebSocket, for clients that cannot read an HTTP response while still sending.
 //!
-//! Each message of the client is a request, and each response a message of the server, as it
-//! would be a line over plain HTTP. The call itself is the same, and passes the same interceptor.
+//! Each client message is a request and each server message a response, corresponding to one line over plain
+//! HTTP. The RPC itself is the same, and passes through the same interceptor.
 
 use std::future::Future;
 use std::io;
@@ -27,40 +27,40 @@ use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 use tokio_util::io::InspectReader;
 use tonic::body::Body;
 
-use super::grpc::request_context::Envelope;
+use super::grpc::request_context::RequestContext;
 use super::{EtcdApi, MAX_STREAMED_BYTES};
-use crate::admission::connections::Standing;
-use crate::admission::cors::Origins;
+use crate::admission::connections::AuthState;
+use crate::admission::cors::OriginPolicy;
 
-/// Requests that may wait to be taken.
-const REQUESTS_AHEAD: usize = 1;
+/// Number of requests buffered for the service.
+const BUFFERED_REQUESTS: usize = 1;
 const READ_BYTES: usize = 4 << 10;
 
-/// The WebSocket that a connection becomes, once its client has asked for it.
+/// A connection's pending WebSocket upgrade, once the client has requested one.
 #[derive(Clone, Default)]
-pub(super) struct Upgrade(Arc<Mutex<Option<Asked>>>);
+pub(super) struct Upgrade(Arc<Mutex<Option<PendingUpgrade>>>);
 
-struct Asked {
-    call: Request<()>,
+struct PendingUpgrade {
+    rpc: Request<()>,
     upgrade: OnUpgrade,
 }
 
 impl Upgrade {
-    /// Answers a request for a WebSocket; `None` if it is another one.
-    pub(super) fn answer(
+    /// Responds to a WebSocket handshake. Returns `None` for any other request.
+    pub(super) fn handshake(
         &self,
         request: &mut Request<Incoming>,
-        origins: &Origins,
+        origins: &OriginPolicy,
     ) -> Option<Response<Body>> {
         let key = request.headers().get(header::SEC_WEBSOCKET_KEY)?;
-        let streams = method_at(request.uri().path()).is_some_and(|method| method.client_streaming);
-        if request.method() != Method::GET || !streams || !names(request.headers(), "websocket") {
+        let is_streaming = method_at(request.uri().path()).is_some_and(|method| method.client_streaming);
+        if request.method() != Method::GET || !is_streaming || !upgrades_to(request.headers(), "websocket") {
             return None;
         }
         let mut response = Response::new(Body::empty());
-        // Browsers let any page open a WebSocket to any host, and say whose page it is.
-        let said = |name: &'static str| request.headers().get(name).map(header::HeaderValue::as_bytes);
-        if origins.judge("GET", request.uri().path(), said).is_err() {
+        // Browsers let any page open a WebSocket to any host, but they send its origin.
+        let get_header = |name: &'static str| request.headers().get(name).map(header::HeaderValue::as_bytes);
+        if origins.check("GET", request.uri().path(), get_header).is_err() {
             *response.status_mut() = StatusCode::FORBIDDEN;
             return Some(response);
         }
@@ -72,7 +72,7 @@ impl Upgrade {
             return Some(response);
         }
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-        let accepted = derive_accept_key(key.as_bytes()).parse().expect("Base64 is a header's value");
+        let accepted = derive_accept_key(key.as_bytes()).parse().expect("Base64 is a valid header value");
         let websocket = header::HeaderValue::from_static("websocket");
         let upgrade = header::HeaderValue::from_static("upgrade");
         response.headers_mut().extend([
@@ -82,45 +82,45 @@ impl Upgrade {
         ]);
 
         let upgrade = hyper::upgrade::on(&mut *request);
-        let mut call = Request::new(());
-        *call.method_mut() = Method::POST;
-        *call.uri_mut() = request.uri().clone();
-        *call.headers_mut() = request.headers().clone();
-        *call.extensions_mut() = request.extensions().clone();
-        *self.0.lock() = Some(Asked { call, upgrade });
+        let mut rpc = Request::new(());
+        *rpc.method_mut() = Method::POST;
+        *rpc.uri_mut() = request.uri().clone();
+        *rpc.headers_mut() = request.headers().clone();
+        *rpc.extensions_mut() = request.extensions().clone();
+        *self.0.lock() = Some(PendingUpgrade { rpc, upgrade });
         Some(response)
     }
 
-    /// Serves the connection after its last request over HTTP, if that asked for a WebSocket.
+    /// Returns the WebSocket session, if the connection's last HTTP request asked for an upgrade.
     pub(super) fn session(&self, api: EtcdApi) -> Option<impl Future<Output = ()> + Send + use<>> {
-        let asked = self.0.lock().take()?;
-        Some(serve(asked, api))
+        let pending = self.0.lock().take()?;
+        Some(serve(pending, api))
     }
 }
 
-/// Carries one call, until it has ended or its client has gone.
-async fn serve(Asked { call, upgrade }: Asked, api: EtcdApi) {
-    // The connection may have broken off before.
+/// Serves one RPC until it ends or the client disconnects.
+async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
+    // The connection may already have failed.
     let Ok(stream) = upgrade.await else { return };
-    let standing = Envelope::of(call.extensions()).standing.clone();
-    // The call sees only complete messages, so an unauthenticated client's bytes are counted on arrival.
+    let auth_state = RequestContext::from_extensions(rpc.extensions()).auth_state.clone();
+    // The RPC sees only complete messages, so an unauthenticated client's bytes are counted on arrival.
     let stream = InspectReader::new(TokioIo::new(stream), |bytes: &[u8]| {
-        if let Some(pass) = standing.as_ref().and_then(Standing::pass) {
-            pass.grow(bytes.len());
+        if let Some(preauth_permit) = auth_state.as_ref().and_then(AuthState::permit) {
+            preauth_permit.grow(bytes.len());
         }
     });
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BYTES)
-        // Each message is sent at once.
+        // Send each message immediately.
         .write_buffer_size(0)
         .max_message_size(Some(2 * MAX_STREAMED_BYTES))
         .max_frame_size(Some(2 * MAX_STREAMED_BYTES));
     let mut socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
 
-    let (taken, body) = mpsc::channel(REQUESTS_AHEAD);
-    let call = call.map(|()| StreamBody::new(ReceiverStream::new(body)));
-    let answer = stream::once(api.json(call));
-    let mut lines = pin!(answer.flat_map(|Ok(answer)| BodyDataStream::new(answer.into_body())));
+    let (requests, body) = mpsc::channel(BUFFERED_REQUESTS);
+    let rpc = rpc.map(|()| StreamBody::new(ReceiverStream::new(body)));
+    let response = stream::once(api.json(rpc));
+    let mut lines = pin!(response.flat_map(|Ok(response)| BodyDataStream::new(response.into_body())));
 
     // Every write is awaited before the next read, so a client that does not read cannot fill the write
     // buffer with responses or pongs.
@@ -134,10 +134,10 @@ async fn serve(Asked { call, upgrade }: Asked, api: EtcdApi) {
                 Some(Ok(_)) => if socket.flush().await.is_err() { break },
                 Some(Err(_)) | None => break,
             },
-            place = taken.reserve(), if request.is_some() => {
-                // A call that takes no more requests may still have responses.
-                if let (Ok(place), Some(request)) = (place, request.take()) {
-                    place.send(Ok::<_, io::Error>(Frame::data(request)));
+            slot = requests.reserve(), if request.is_some() => {
+                // An RPC that accepts no more requests may still have responses.
+                if let (Ok(slot), Some(request)) = (slot, request.take()) {
+                    slot.send(Ok::<_, io::Error>(Frame::data(request)));
                 }
             }
             line = lines.next() => {
@@ -155,8 +155,8 @@ async fn serve(Asked { call, upgrade }: Asked, api: EtcdApi) {
     let _ = socket.get_mut().shutdown().await;
 }
 
-/// Tells whether `Upgrade` names `protocol`.
-fn names(headers: &HeaderMap, protocol: &str) -> bool {
-    let named = headers.get_all(header::UPGRADE).iter().filter_map(|value| value.to_str().ok());
-    named.flat_map(|value| value.split(',')).any(|name| name.trim().eq_ignore_ascii_case(protocol))
+/// Returns whether the `Upgrade` header lists `protocol`.
+fn upgrades_to(headers: &HeaderMap, protocol: &str) -> bool {
+    let values = headers.get_all(header::UPGRADE).iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).any(|name| name.trim().eq_ignore_ascii_case(protocol))
 }

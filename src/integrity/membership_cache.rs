@@ -1,49 +1,52 @@
-//! Keeps the notes of who the members are (`store/roster.rs`), and of their key.
+//! Keeps the cached membership (`store/data_dir/membership_cache.rs`) and the peer key on disk up to date.
 
 use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
 
-use crate::consensus::raft_status::View;
-use crate::context::LocalNode;
+use crate::consensus::raft_status::RaftStatus;
+use crate::context::NodeContext;
 use crate::openraft_network::peer_key;
-use crate::store::data_dir::membership_cache::Roster;
+use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::tasks;
 
-/// Notes who the members are whenever that changes in `view`. Ends when Raft does, or when the node has gone.
-pub(super) async fn keep(node: Weak<LocalNode>, mut view: watch::Receiver<View>) {
-    let mut noted = Roster::default();
+/// Saves the membership whenever it changes. Exits when Raft stops or the node is dropped.
+pub(super) async fn persist_membership(
+    node: Weak<NodeContext>,
+    mut raft_status: watch::Receiver<RaftStatus>,
+) {
+    let mut saved = CachedMembership::default();
     loop {
-        let now = Roster::of(&view.borrow_and_update().membership);
-        // A node that joins knows nobody at first.
-        if now != noted && !now.addrs.is_empty() {
+        let current = CachedMembership::from_membership(&raft_status.borrow_and_update().membership);
+        // A joining node knows no members at first.
+        if current != saved && !current.addrs.is_empty() {
             let Some(node) = node.upgrade() else { return };
-            let (data, roster) = (Arc::clone(&node.data), now.clone());
+            let (data, cached_membership) = (Arc::clone(&node.data), current.clone());
             drop(node);
-            match tasks::spawn_blocking(move || roster.store(&data)).await {
-                Ok(Ok(())) => noted = now,
-                Ok(Err(error)) => tracing::warn!(%error, "the list of members can't be saved"),
+            match tasks::spawn_blocking(move || cached_membership.save(&data)).await {
+                Ok(Ok(())) => saved = current,
+                Ok(Err(error)) => tracing::warn!(%error, "failed to save the cached membership"),
                 Err(_) => return,
             }
         }
-        if view.changed().await.is_err() {
+        if raft_status.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Notes the key of the members once the `rules` have one. Ends then, or when the node has gone.
-pub(super) async fn keep_key(node: Weak<LocalNode>, mut rules: watch::Receiver<u64>) {
+/// Saves the peer key once the auth store has one, then exits. Also exits when the node is dropped.
+pub(super) async fn persist_peer_key(node: Weak<NodeContext>, mut auth_changes: watch::Receiver<u64>) {
     while let Some(node) = node.upgrade() {
-        let (data, key) = (Arc::clone(&node.data), node.store.rules().members_key().map(str::to_owned));
+        let (data, key) = (Arc::clone(&node.data), node.store.auth_store().peer_key().map(str::to_owned));
         drop(node);
         if let Some(key) = key {
-            match tasks::spawn_blocking(move || peer_key::note(&data, &key)).await {
-                Ok(Err(error)) => tracing::warn!(%error, "the members' key can't be saved"),
+            match tasks::spawn_blocking(move || peer_key::save(&data, &key)).await {
+                Ok(Err(error)) => tracing::warn!(%error, "failed to save the peer key"),
                 Ok(Ok(())) | Err(_) => return,
             }
         }
-        if rules.changed().await.is_err() {
+        if auth_changes.changed().await.is_err() {
             return;
         }
     }

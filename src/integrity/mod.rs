@@ -1,15 +1,14 @@
-//! Finds out whether this node's data is what it should be, and has it sent anew if it is not.
+//! Corruption detection and automatic repair of this node's data.
 //!
-//! Two things can be wrong. A replica may have applied something else than the others, by a fault of its
-//! memory or of the program: its hash shows that, which every node compares with the others' now and then.
-//! Or files are not what was written to them any more: their checksums show that when they are read, by
-//! whoever needs them, or by a reading of everything once a day.
+//! There are two kinds of corruption. A replica may have diverged from the others through a memory fault or a
+//! bug; the periodic comparison of state hashes between members detects that. Or a file may no longer contain
+//! what was written to it; checksums detect that on any read, and in the daily scrub.
 //!
-//! A node judges itself alone, and never by one look. It is damaged if a majority of all voters agrees on
-//! another hash, or if damage was met twice. Then it withdraws; see `withdrawal`. Its state is rebuilt
-//! from its own log, or of what another member sends; see `supply`. Its log goes only if all other voters
-//! have everything; see `others`. If copies differ and no majority says which is right, all nodes say so
-//! and go on.
+//! A node only ever declares itself corrupt, and never on a single observation: a quorum of voters must agree
+//! on a different hash, or corruption must have been hit twice. The node then quarantines itself (see
+//! `quarantine`). Its state is rebuilt from its own log or from a peer's snapshot (see `state_transfer`). Its
+//! log is discarded only if all other voters have every entry (see `safe_to_wipe`). If hashes differ and no
+//! quorum agrees on one, all nodes report the mismatch and keep serving.
 
 mod hash_check;
 mod hash_verdict;
@@ -27,13 +26,13 @@ use tokio::sync::watch;
 
 use self::hash_check::Comparison;
 use self::hash_verdict::Verdict;
-pub use self::quarantine::start_again_over;
-pub use self::safe_to_wipe::{Call, Waiting};
+pub use self::quarantine::restart_for_repair;
+pub use self::safe_to_wipe::{PeerRequest, QuarantinedNode};
 use crate::auth::Request;
 use crate::backups::revision_times::unix_ms;
 use crate::consensus::Consensus;
-use crate::consensus::raft_status::View;
-use crate::context::LocalNode;
+use crate::consensus::raft_status::RaftStatus;
+use crate::context::NodeContext;
 use crate::error::Error;
 use crate::members::Members;
 use crate::store::Level;
@@ -41,84 +40,92 @@ use crate::store::recovery::marker::remove_old_copy;
 use crate::tasks;
 use crate::watch::WatchHub;
 
-/// The time between a look that finds something and the one that confirms it.
-const SECOND_LOOK: Duration = Duration::from_secs(3);
-/// How long damaged data stays beside the new one, for those who look for the cause.
-const COPY_STAYS: Duration = Duration::from_secs(7 * 24 * 3_600);
-/// The time from one look whether it has to go to the next, and to one after it could not be removed.
-const COPY_LOOK: Duration = Duration::from_secs(5);
-const COPY_RETRY: Duration = Duration::from_secs(60);
+/// Delay between detecting a problem and the check that confirms it.
+const RECHECK_DELAY: Duration = Duration::from_secs(3);
+/// How long the copy of corrupt data is kept for root cause analysis.
+const CORRUPT_COPY_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// Interval between checks whether to remove that copy, and the backoff after a failed removal.
+const CORRUPT_COPY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CORRUPT_COPY_RETRY_BACKOFF: Duration = Duration::from_secs(60);
 
-/// This node's care for the soundness of its data.
+/// Detects corruption of this node's data and triggers its repair.
 pub struct Integrity {
-    node: Arc<LocalNode>,
+    node: Arc<NodeContext>,
     consensus: Arc<Consensus>,
-    /// A damaged leader hands over by these.
+    /// Used by a corrupt leader to transfer leadership.
     members: Arc<Members>,
-    /// A node that withdraws ends its watches.
+    /// Used to cancel all watches on quarantine.
     watch: WatchHub,
 }
 
 /// Checks the state hash every `interval`, if there is one, and reacts whenever the store reports
 /// corruption. Returns when Raft stops or the node is dropped.
-async fn run(integrity: Weak<Integrity>, interval: Option<Duration>, mut view: watch::Receiver<View>) {
-    let begun = integrity
+async fn run(
+    integrity: Weak<Integrity>,
+    interval: Option<Duration>,
+    mut raft_status: watch::Receiver<RaftStatus>,
+) {
+    let initial = integrity
         .upgrade()
-        .map(|integrity| (integrity.node.store.watch_damage(), integrity.node.soundness.is_damaged()));
-    let Some((mut damage, is_damaged)) = begun else { return };
+        .map(|integrity| (integrity.node.store.watch_corruption(), integrity.node.health.is_corrupt()));
+    let Some((mut corruption, is_corrupt)) = initial else { return };
     // Tokio treats a sleep of `Duration::MAX` as a deadline in the far future.
     let interval = interval.unwrap_or(Duration::MAX);
-    let mut pause = if is_damaged { SECOND_LOOK.min(interval) } else { interval };
+    let mut delay = if is_corrupt { RECHECK_DELAY.min(interval) } else { interval };
     loop {
         tokio::select! {
-            _ = view.wait_for(|_| false) => return,
-            _ = damage.changed() => {}
-            () = tokio::time::sleep(pause) => {}
+            _ = raft_status.wait_for(|_| false) => return,
+            _ = corruption.changed() => {}
+            () = tokio::time::sleep(delay) => {}
         }
-        let is_certain = damage.borrow_and_update().times > 1;
+        let is_confirmed = corruption.borrow_and_update().count > 1;
         let Some(integrity) = integrity.upgrade() else { return };
-        if is_certain || integrity.node.soundness.is_damaged() {
-            integrity.withdraw_over_known_damage().await;
-            // It may lead again at any time.
-            pause = SECOND_LOOK.min(interval);
+        if is_confirmed || integrity.node.health.is_corrupt() {
+            integrity.quarantine_if_corrupt().await;
+            // The node may become leader again at any time.
+            delay = RECHECK_DELAY.min(interval);
         } else {
-            integrity.look_at_copies(SECOND_LOOK.min(interval)).await;
-            pause = interval;
+            integrity.check_hashes(RECHECK_DELAY.min(interval)).await;
+            delay = interval;
         }
     }
 }
 
-/// Removes the damaged data beside this node's own when that is due. Ends once there is none, as only a start
-/// sets data aside; and when Raft does, or the node has gone.
-async fn give_up_copy(integrity: Weak<Integrity>, mut view: watch::Receiver<View>) {
+/// Removes the retained copy of corrupt data when that is due. Exits once there is no copy, since only
+/// startup creates one, or when Raft stops or the node is dropped.
+async fn remove_corrupt_copy(integrity: Weak<Integrity>, mut raft_status: watch::Receiver<RaftStatus>) {
     loop {
         let Some(integrity) = integrity.upgrade() else { return };
-        let Some(pause) = integrity.give_up_copy().await else { return };
+        let Some(delay) = integrity.remove_corrupt_copy().await else { return };
         drop(integrity);
         tokio::select! {
-            _ = view.wait_for(|_| false) => return,
-            () = tokio::time::sleep(pause) => {}
+            _ = raft_status.wait_for(|_| false) => return,
+            () = tokio::time::sleep(delay) => {}
         }
     }
 }
 
 impl Integrity {
-    /// Begins what the options ask for, in tasks that end with Raft and keep nothing open while they wait.
+    /// Starts the configured background tasks. They exit with Raft and hold only weak references while they
+    /// wait.
     pub(crate) fn start(members: &Arc<Members>, watch: WatchHub) -> Arc<Self> {
         let (node, consensus) = (&members.node, &members.consensus);
-        let view = || consensus.view.clone();
+        let raft_status = || consensus.raft_status.clone();
         let integrity = Arc::new(Self {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),
             members: Arc::clone(members),
             watch,
         });
-        node.runtime.spawn(give_up_copy(Arc::downgrade(&integrity), view()));
+        node.runtime.spawn(remove_corrupt_copy(Arc::downgrade(&integrity), raft_status()));
         if node.config.storage.auto_repair {
             let interval = node.config.storage.corrupt_check_interval;
-            node.runtime.spawn(run(Arc::downgrade(&integrity), interval, view()));
-            node.runtime.spawn(membership_cache::keep(Arc::downgrade(node), view()));
-            node.runtime.spawn(membership_cache::keep_key(Arc::downgrade(node), node.store.watch_rules()));
+            node.runtime.spawn(run(Arc::downgrade(&integrity), interval, raft_status()));
+            node.runtime.spawn(membership_cache::persist_membership(Arc::downgrade(node), raft_status()));
+            node.runtime.spawn(membership_cache::persist_peer_key(
+                Arc::downgrade(node),
+                node.store.watch_auth_store(),
+            ));
         }
         if let Some(interval) = node.config.storage.scrub_interval {
             node.runtime.spawn(scrub::run(Arc::downgrade(node), interval));
@@ -126,133 +133,130 @@ impl Integrity {
         integrity
     }
 
-    /// Withdraws for damage that is certain, or tries again what was in the way then.
-    async fn withdraw_over_known_damage(&self) {
-        let met = || self.node.store.damage().map(|error| error.to_string());
-        if let Some(damage) = self.node.soundness.damage().or_else(met) {
-            self.withdraw(&damage).await;
+    /// Quarantines the node for confirmed corruption, or retries a repair that was blocked.
+    async fn quarantine_if_corrupt(&self) {
+        let reported = || self.node.store.corruption().map(|error| error.to_string());
+        if let Some(corruption) = self.node.health.corruption().or_else(reported) {
+            self.quarantine(&corruption).await;
         }
     }
 
-    /// Compares this node's data with the others', and once more after a `pause` if there is a difference.
-    async fn look_at_copies(&self, pause: Duration) {
+    /// Compares this node's state hash with those of its peers, and rechecks a mismatch after `delay`.
+    async fn check_hashes(&self, delay: Duration) {
         let me = self.node.id();
-        let Some(found) = self.compare().await else { return };
-        let first = found.verdict(me);
+        let Some(comparison) = self.compare_hashes().await else { return };
+        let first = comparison.verdict(me);
         if first == Verdict::Unknown {
             return;
         }
         if first == Verdict::Same {
-            self.node.soundness.note_difference(None, false);
-            if self.node.store.is_copy()
-                && found.confirms(me)
-                && let Err(error) = self.node.store.confirm_copy()
+            self.node.health.set_hash_mismatch(None, false);
+            if self.node.store.is_unverified()
+                && comparison.confirms(me)
+                && let Err(error) = self.node.store.mark_verified()
             {
-                tracing::warn!(%error, "can't record that this node's data is confirmed");
+                tracing::warn!(%error, "failed to mark this node's state as verified");
             }
             return;
         }
-        tokio::time::sleep(pause).await;
-        let Some(second) = self.compare().await else { return };
+        tokio::time::sleep(delay).await;
+        let Some(second) = self.compare_hashes().await else { return };
         let verdict = second.verdict(me);
         if std::mem::discriminant(&verdict) == std::mem::discriminant(&first) {
-            self.conclude(&second, verdict).await;
+            self.handle_mismatch(&second, verdict).await;
         } else {
-            tracing::info!(
-                ?first,
-                ?verdict,
-                "members seemed to differ, and another look does not confirm it"
-            );
+            tracing::info!(?first, ?verdict, "hash mismatch not reproduced on recheck");
         }
     }
 
-    /// Acts on a difference that is confirmed.
-    async fn conclude(&self, found: &Comparison, verdict: Verdict) {
-        let (revision, camps) = (found.revision, found.camps());
+    /// Handles a confirmed hash mismatch.
+    async fn handle_mismatch(&self, comparison: &Comparison, verdict: Verdict) {
+        let (revision, groups) = (comparison.revision, comparison.groups());
         let is_undecided = verdict == Verdict::Split;
-        let difference = match verdict {
+        let mismatch = match verdict {
             Verdict::Unknown | Verdict::Same => return,
-            Verdict::Damaged { right: _ } => {
-                let damage =
-                    format!("at revision {revision} its state hash is not that of a majority ({camps})");
-                self.withdraw(&damage).await;
+            Verdict::Corrupt { expected: _ } => {
+                let corruption =
+                    format!("at revision {revision} its state hash differs from the quorum's ({groups})");
+                self.quarantine(&corruption).await;
                 return;
             }
-            Verdict::Others(nodes) => format!(
-                "the data of nodes {nodes:?} is damaged: at revision {revision} it differs from that of a majority ({camps})"
+            Verdict::OthersDiffer(nodes) => format!(
+                "the data of nodes {nodes:?} is corrupt: at revision {revision} it differs from the quorum's ({groups})"
             ),
             Verdict::Split => format!(
-                "the members' data differs at revision {revision}, and no majority says which is right ({camps})"
+                "the members' data differs at revision {revision}, and no quorum agrees on one version ({groups})"
             ),
         };
-        tracing::error!("{difference}");
-        self.node.soundness.note_difference(Some(difference), is_undecided);
+        tracing::error!(detail = %mismatch, "state hash mismatch between members");
+        self.node.health.set_hash_mismatch(Some(mismatch), is_undecided);
     }
 
-    /// Removes the damaged data beside this node's own, if it is old or its room is wanted. Answers when to
-    /// look again; `None` if there is none.
-    async fn give_up_copy(&self) -> Option<Duration> {
-        let stays = if self.node.space.level() == Level::Ample { COPY_STAYS } else { Duration::ZERO };
+    /// Removes the retained copy of corrupt data if it has expired or disk space is low. Returns the delay
+    /// until the next check, or `None` if no copy remains.
+    async fn remove_corrupt_copy(&self) -> Option<Duration> {
+        let retention =
+            if self.node.space.level() == Level::Ample { CORRUPT_COPY_RETENTION } else { Duration::ZERO };
         let data = Arc::clone(&self.node.data);
-        match tasks::spawn_blocking(move || remove_old_copy(&data, unix_ms(), stays)).await {
-            Ok(Ok(is_there)) => is_there.then_some(COPY_LOOK),
+        match tasks::spawn_blocking(move || remove_old_copy(&data, unix_ms(), retention)).await {
+            Ok(Ok(exists)) => exists.then_some(CORRUPT_COPY_CHECK_INTERVAL),
             Ok(Err(error)) => {
-                tracing::warn!(%error, "the damaged data beside this node's own can't be removed");
-                Some(COPY_RETRY)
+                tracing::warn!(%error, "failed to remove the retained copy of corrupt data");
+                Some(CORRUPT_COPY_RETRY_BACKOFF)
             }
-            // The node is stopping.
+            // The node is shutting down.
             Err(_) => None,
         }
     }
 
-    /// Refuses a request that rests on this node's data if that is damaged.
+    /// Rejects a request that depends on this node's data while the node is quarantined.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] then: other nodes serve it.
-    pub(crate) fn refuse_if_damaged(&self, request: Request<'_>) -> Result<(), Error> {
-        if !self.node.soundness.has_withdrawn() || !rests_on_data(request) {
+    /// [`Error::Unavailable`] in that case; another node can serve the request.
+    pub(crate) fn ensure_not_quarantined(&self, request: Request<'_>) -> Result<(), Error> {
+        if !self.node.health.is_quarantined() || !depends_on_data(request) {
             return Ok(());
         }
-        let reason = self.node.soundness.trouble().unwrap_or_default();
+        let reason = self.node.health.quarantine_reason().unwrap_or_default();
         Err(Error::unavailable(reason))
     }
 
-    /// How this node's data is damaged, or differs from that of others, as far as it knows.
-    pub fn damage(&self) -> Option<String> {
-        let soundness = &self.node.soundness;
-        soundness.trouble().or_else(|| soundness.difference())
+    /// Describes the known corruption of this node's data, or a hash mismatch between members.
+    pub fn corruption(&self) -> Option<String> {
+        let health = &self.node.health;
+        health.quarantine_reason().or_else(|| health.hash_mismatch())
     }
 
-    /// Waits until the node is to be started again, as only its next start can rebuild its data folder.
-    pub fn rebuilds(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut rebuilds = self.node.soundness.rebuilds.subscribe();
+    /// Waits until the node must restart, because only startup can repair its data directory.
+    pub fn restart_requested(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut restart_requested = self.node.health.repair_scheduled.subscribe();
         async move {
-            // It ends only with the node, which is stopped by others then.
-            if rebuilds.wait_for(|rebuilds| *rebuilds).await.is_err() {
+            // The sender is only dropped with the node, and then something else is stopping it.
+            if restart_requested.wait_for(|restart_requested| *restart_requested).await.is_err() {
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// Whether the node is to start again by itself once a part of it has failed, as damage may have ended
-    /// it.
-    pub fn starts_again_after_failure(&self) -> bool {
-        let met = self.node.store.damage().or_else(|| self.node.log.damage());
-        let Some(damage) = met.filter(|_| self.node.config.storage.auto_repair) else {
+    /// Returns whether the node should restart itself after a component has failed, because corruption may be
+    /// the cause.
+    pub fn should_restart_after_failure(&self) -> bool {
+        let reported = self.node.store.corruption().or_else(|| self.node.log.corruption());
+        let Some(corruption) = reported.filter(|_| self.node.config.storage.auto_repair) else {
             return false;
         };
-        match start_again_over(&self.node.data, &damage) {
+        match restart_for_repair(&self.node.data, &corruption) {
             Ok(purpose) => {
                 tracing::warn!(
                     event = "storage_corrupt",
-                    "this node's data is damaged ({damage}); it starts again {purpose}"
+                    corruption = %corruption, purpose, "this node's data is corrupt; restarting"
                 );
                 true
             }
-            Err(obstacle) => {
+            Err(blocker) => {
                 tracing::error!(
                     event = "storage_corrupt",
-                    "this node's data is damaged ({damage}), and stays as it is: {obstacle}"
+                    corruption = %corruption, reason = %blocker, "this node's data is corrupt; cannot repair it"
                 );
                 false
             }
@@ -260,8 +264,8 @@ impl Integrity {
     }
 }
 
-/// Whether the answer to a request depends on what the node has stored.
-fn rests_on_data(request: Request<'_>) -> bool {
+/// Returns whether the response to `request` depends on this node's stored data.
+fn depends_on_data(request: Request<'_>) -> bool {
     match request {
         Request::Write(_)
         | Request::ReadKey(_)
@@ -270,11 +274,13 @@ fn rests_on_data(request: Request<'_>) -> bool {
         | Request::LeaseKeys(_)
         | Request::User(_)
         | Request::Role(_)
-        | Request::Operate
+        | Request::ListAuth
         | Request::Passwords
-        | Request::BackUp => true,
-        // How the cluster is, and who takes part in it, is said and changed where something is wrong.
-        Request::Renew(_) | Request::Greet | Request::Look | Request::Measure | Request::Manage => false,
+        | Request::Backup => true,
+        // Cluster status and membership changes must stay available on a corrupt node.
+        Request::Renew(_) | Request::AuthStatus | Request::ClusterInfo | Request::Hash | Request::Manage => {
+            false
+        }
     }
 }
 
@@ -289,47 +295,51 @@ mod tests {
     use crate::error::StorageError;
     use crate::keyspace::KeyRange;
     use crate::node::replica::testing::{NOWHERE, Node};
-    use crate::service::{Consistency, NotWatched};
+    use crate::service::{Consistency, WatchCallError};
     use crate::watch::WatchRequest;
 
     #[test]
-    fn damaged_data_that_was_set_aside_goes_when_it_is_due_though_nothing_is_compared() {
+    fn corrupt_copy_is_removed_when_due_with_hash_checks_disabled() {
         let dir = tempfile::tempdir().unwrap();
         let (data, copy) = (dir.path().join("data"), dir.path().join("data/corrupt"));
-        let change = |config: &mut Config| {
+        let configure = |config: &mut Config| {
             config.data_dir.clone_from(&data);
             config.storage.auto_repair = false;
         };
-        drop(Node::start_alone(NOWHERE, change));
-        // Nobody knows any more when that was.
+        drop(Node::start_single_voter(NOWHERE, configure));
+        // A copy without a marker file has an unknown age.
         fs::create_dir(&copy).unwrap();
         fs::write(copy.join("000007.sst"), "a flipped bit").unwrap();
-        let _node = Node::start(NOWHERE, change);
-        let until = Instant::now() + Duration::from_secs(60);
+        let _node = Node::start(NOWHERE, configure);
+        let deadline = Instant::now() + Duration::from_secs(60);
         while copy.exists() {
-            assert!(Instant::now() < until, "it stays");
+            assert!(Instant::now() < deadline, "the copy was not removed");
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// As a client meets it.
-    fn damage() -> StorageError {
+    /// Returns the error that a client's read would hit.
+    fn corruption() -> StorageError {
         let reason = "Corruption: block checksum mismatch".to_owned();
         StorageError::Database { action: "reading a key", reason }
     }
 
     #[test]
-    fn the_only_node_serves_on_and_has_its_next_start_make_the_state_anew_of_its_log() {
-        let node = Node::start_alone(NOWHERE, |config| {
+    fn single_node_keeps_serving_and_schedules_rebuild_from_log() {
+        let node = Node::start_single_voter(NOWHERE, |config| {
             config.storage.corrupt_check_interval = Some(Duration::from_millis(20));
             config.storage.scrub_interval = None;
         });
-        let (caller, service) = (node.anyone(), &node.replica.service);
+        let (caller, service) = (node.anonymous(), &node.replica.service);
         node.run(caller.write(Command::put("k", "v"))).unwrap();
-        let until = Instant::now() + Duration::from_secs(60);
-        while !*service.node.soundness.rebuilds.borrow() {
-            assert!(Instant::now() < until, "it does nothing: {:?}", service.upkeep.integrity.damage());
-            node.replica.store.note_damage(&damage());
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !*service.node.health.repair_scheduled.borrow() {
+            assert!(
+                Instant::now() < deadline,
+                "no repair was scheduled: {:?}",
+                service.upkeep.integrity.corruption()
+            );
+            node.replica.store.record_corruption(&corruption());
             std::thread::sleep(Duration::from_millis(10));
         }
         node.run(caller.write(Command::put("k", "w"))).unwrap();
@@ -338,15 +348,15 @@ mod tests {
 
     #[test]
     fn auto_repair_works_without_the_periodic_hash_check() {
-        let node = Node::start_alone(NOWHERE, |config| {
+        let node = Node::start_single_voter(NOWHERE, |config| {
             config.storage.corrupt_check_interval = None;
             config.storage.scrub_interval = None;
         });
-        node.run(node.anyone().write(Command::put("k", "v"))).unwrap();
+        node.run(node.anonymous().write(Command::put("k", "v"))).unwrap();
         let deadline = Instant::now() + Duration::from_secs(60);
-        while !*node.replica.service.node.soundness.rebuilds.borrow() {
+        while !*node.replica.service.node.health.repair_scheduled.borrow() {
             assert!(Instant::now() < deadline, "no repair was scheduled");
-            node.replica.store.note_damage(&damage());
+            node.replica.store.record_corruption(&corruption());
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -354,30 +364,30 @@ mod tests {
     #[test]
     fn auto_repair_decides_whether_a_node_restarts_after_corruption() {
         for auto_repair in [true, false] {
-            let node = Node::start_alone(NOWHERE, |config| config.storage.auto_repair = auto_repair);
-            node.replica.store.note_damage(&damage());
-            assert_eq!(node.replica.service.upkeep.integrity.starts_again_after_failure(), auto_repair);
+            let node = Node::start_single_voter(NOWHERE, |config| config.storage.auto_repair = auto_repair);
+            node.replica.store.record_corruption(&corruption());
+            assert_eq!(node.replica.service.upkeep.integrity.should_restart_after_failure(), auto_repair);
         }
     }
 
     #[test]
-    fn a_node_that_withdraws_serves_nobody() {
-        // As if there were others, which nobody looks for.
-        let node = Node::start_alone(NOWHERE, |config| config.storage.auto_repair = false);
-        let (caller, service) = (node.anyone(), &node.replica.service);
-        service.node.soundness.note_damage(&damage().to_string());
+    fn quarantined_node_serves_no_clients() {
+        // Disable checks, so that the node stays quarantined as if it had peers.
+        let node = Node::start_single_voter(NOWHERE, |config| config.storage.auto_repair = false);
+        let (caller, service) = (node.anonymous(), &node.replica.service);
+        service.node.health.record_corruption(&corruption().to_string());
         let mut watches = caller.watches();
-        let created = node.run(watches.create(WatchRequest::of(KeyRange::all())));
+        let created = node.run(watches.create(WatchRequest::new(KeyRange::all())));
         let created = created.map(drop).map_err(|error| match error {
-            NotWatched::Failed(error) => error,
-            NotWatched::Refused(refusal) => panic!("{refusal}"),
+            WatchCallError::Failed(error) => error,
+            WatchCallError::Rejected(rejection) => panic!("{rejection}"),
         });
         let written = node.run(caller.write(Command::put("k", "x"))).map(drop);
         let read = node.run(caller.get(b"k", None, Consistency::Local)).map(drop);
-        for refused in [created, written, read, node.run(service.ready())] {
-            let refused = refused.unwrap_err();
-            assert!(matches!(refused, Error::Unavailable { .. }), "{refused:?}");
-            assert!(refused.to_string().contains("block checksum mismatch"), "{refused}");
+        for rejected in [created, written, read, node.run(service.ready())] {
+            let rejected = rejected.unwrap_err();
+            assert!(matches!(rejected, Error::Unavailable { .. }), "{rejected:?}");
+            assert!(rejected.to_string().contains("block checksum mismatch"), "{rejected}");
         }
         let status = node.run(caller.status()).unwrap();
         assert!(!status.ready && status.not_ready_reason == status.corruption, "{status:?}");

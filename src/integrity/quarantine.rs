@@ -1,13 +1,14 @@
-//! The withdrawal of a node that knows its data to be damaged: it serves nobody, and gets sound data.
+//! Quarantine: a node that knows its data is corrupt stops serving clients and arranges a repair.
 //!
-//! Its log is whole, as far as it knows, so it keeps that and its vote. The next start makes the state anew
-//! out of the log and the newest snapshot that can be read; if there is none from which the log leads on,
-//! another member sends one first (`supply.rs`). Only where the log is damaged too, which the start finds
-//! out, do the others have to suffice without the node (`others.rs`).
+//! Its log is intact as far as it knows, so it keeps the log and its vote. The next startup rebuilds the
+//! state from the log and the latest readable snapshot. If the log continues from no local snapshot, a peer
+//! sends one first (`state_transfer.rs`). Only if startup finds the log corrupt too must the other members do
+//! without this node (`safe_to_wipe.rs`).
 //!
-//! Meanwhile it sends no snapshots and hands leadership over; it still votes, and stands for election only
-//! while nobody leads. If all others are damaged too, or behind what its log has purged, it goes on serving
-//! what it can read. Data is made anew three times within an hour at most: copying mends no broken hardware.
+//! In the meantime it sends no snapshots and transfers leadership. It still votes, but campaigns only while
+//! there is no leader. If all other voters are corrupt too, or are behind its purged log, it keeps serving
+//! what it can read. Data is repaired at most three times per hour, because a fresh copy cannot fix broken
+//! hardware.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,149 +17,159 @@ use super::Integrity;
 use crate::backups::revision_times::unix_ms;
 use crate::error::StorageError;
 use crate::store::data_dir::DataDir;
-use crate::store::data_dir::membership_cache::Roster;
-use crate::store::recovery::marker::{Rebuilding, Stage};
+use crate::store::data_dir::membership_cache::CachedMembership;
+use crate::store::recovery::marker::{RepairMarker, Stage};
 use crate::tasks;
 
-/// How long it may take to hand leadership over, and to end watches.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for transferring leadership, and for canceling watches.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between repair attempts when the periodic hash check, whose interval they follow, is disabled.
 const REPAIR_RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// Damage that shows in two starts so shortly after each other is no error on the way from the disk.
-const SOON: Duration = Duration::from_secs(3_600);
+/// Corruption seen at two startups within this window is not a transient read error.
+const CONFIRMATION_WINDOW: Duration = Duration::from_secs(3_600);
 
-/// Refuses to rebuild a folder again that was damaged several times lately.
-fn refuse_if_in_vain(note: &Rebuilding) -> Result<(), String> {
-    if note.is_in_vain() {
+/// Fails if the data directory has been repaired too often recently.
+fn check_repair_limit(marker: &RepairMarker) -> Result<(), String> {
+    if marker.repair_limit_reached() {
         return Err(
-            "it was rebuilt several times within an hour, so look for what is broken in this machine (disk, memory, their log in `dmesg`), and replace the node"
+            "it was repaired several times within an hour; check this machine's hardware (disk, memory, `dmesg`), and replace the node"
                 .to_owned(),
         );
     }
     Ok(())
 }
 
-/// Takes note that `damage` in the folder has ended the node, and answers for what it is to start again by
-/// itself: first to look once more, for that may have been an error on the way from the disk.
+/// Records that `corruption` has stopped the node, and returns the purpose of the restart. The first restart
+/// only rechecks, because the read error may have been transient.
 ///
 /// # Errors
-/// The obstacle, and what to do.
-pub fn start_again_over(data: &DataDir, damage: &StorageError) -> Result<&'static str, String> {
-    let is_certain = match Rebuilding::last(data).filter(|last| last.concerns(data)) {
+/// The reason why a restart would not help, with advice for the operator.
+pub fn restart_for_repair(data: &DataDir, corruption: &StorageError) -> Result<&'static str, String> {
+    let is_confirmed = match RepairMarker::load(data).filter(|last| last.applies_to(data)) {
         Some(last) if last.stage == Stage::Confirmed => {
-            return Err("it could not be repaired when it started, as its log says; each start tries again"
-                .to_owned());
+            return Err("the repair at startup failed (see the log); it is retried at every start".to_owned());
         }
         Some(last) => {
             let since = unix_ms().abs_diff(last.time_ms);
-            last.stage == Stage::Suspected && u128::from(since) < SOON.as_millis()
+            last.stage == Stage::Suspected && u128::from(since) < CONFIRMATION_WINDOW.as_millis()
         }
         None => false,
     };
-    let (stage, purpose) =
-        if is_certain { (Stage::Confirmed, "to mend it") } else { (Stage::Suspected, "to look once more") };
-    let log_corrupt = matches!(damage, StorageError::DamagedLog { .. } | StorageError::LogBehindState { .. });
-    let note = Rebuilding { log_corrupt, ..Rebuilding::over(data, stage, &damage.to_string(), unix_ms()) };
-    refuse_if_in_vain(&note)?;
-    note.note(data).map(|()| purpose).map_err(|error| format!("its folder can't be marked: {error}"))
+    let (stage, purpose) = if is_confirmed {
+        (Stage::Confirmed, "to repair it")
+    } else {
+        (Stage::Suspected, "to check it again")
+    };
+    let log_corrupt =
+        matches!(corruption, StorageError::CorruptLog { .. } | StorageError::LogBehindState { .. });
+    let marker =
+        RepairMarker { log_corrupt, ..RepairMarker::new(data, stage, &corruption.to_string(), unix_ms()) };
+    check_repair_limit(&marker)?;
+    marker.save(data).map(|()| purpose).map_err(|error| format!("failed to write the repair marker: {error}"))
 }
 
 impl Integrity {
-    /// Withdraws the node, whose data is damaged, and has the next start mend its folder. If something is in
-    /// the way, that is worth another try later.
-    pub(super) async fn withdraw(&self, damage: &str) {
-        let soundness = &self.node.soundness;
-        if *soundness.rebuilds.borrow() {
+    /// Quarantines the node and schedules a repair of its data directory for the next startup. If the repair
+    /// is blocked, call this again later.
+    pub(super) async fn quarantine(&self, corruption: &str) {
+        let health = &self.node.health;
+        if *health.repair_scheduled.borrow() {
             return;
         }
-        let roster = Roster::of(&self.consensus.view().membership);
+        let cached_membership = CachedMembership::from_membership(&self.consensus.raft_status().membership);
         self.node.transport.withhold_snapshots();
-        let is_news = soundness.note_damage(damage);
-        // Data that differs is another matter, for its node would tell what is wrong.
-        let is_legible = !self.node.store.is_void() && self.has_damaged_files();
-        let is_last = is_legible && (self.is_alone(&roster) || self.is_needed(&roster).await);
-        let was_last = soundness.note_last(is_last);
-        if !is_last && (is_news || was_last) {
+        let is_new = health.record_corruption(corruption);
+        // A diverged state is not readable in this sense: the node would serve wrong data.
+        let is_readable = !self.node.store.has_no_state() && self.has_corrupt_files();
+        let is_last_copy = is_readable
+            && (self.is_only_voter(&cached_membership) || self.is_irreplaceable(&cached_membership).await);
+        let was_last_copy = health.set_last_resort(is_last_copy);
+        if !is_last_copy && (is_new || was_last_copy) {
             tracing::error!(
                 event = "storage_corrupt",
-                corruption = damage,
-                "this node's data is damaged; it serves no clients from now on"
+                corruption = corruption,
+                "this node's data is corrupt; no longer serving clients"
             );
-            // The clients go on elsewhere; one that does not take the message is not waited for.
-            let _ = tokio::time::timeout(PATIENCE, self.watch.stop()).await;
+            // Clients resume on another node. Do not wait for one that is not reading its stream.
+            let _ = tokio::time::timeout(STEP_TIMEOUT, self.watch.stop()).await;
         }
-        // Its log is whole. As long as nobody leads, the others may need what only that one has.
-        let may_lead = if is_last {
-            !self.node.store.stands_still()
+        // The log is intact. While there is no leader, the others may need entries that only this node has.
+        let may_lead = if is_last_copy {
+            !self.node.store.apply_halted()
         } else {
             self.consensus.readiness.leader().is_none()
         };
-        self.node.suffrage.renounce(!may_lead);
+        self.node.vote_guard.forbid_leadership(!may_lead);
         if !may_lead && self.consensus.is_leader() {
-            match tokio::time::timeout(PATIENCE, self.members.transfer_here(None)).await {
-                Ok(Ok(leader)) => tracing::info!(leader, "handed leadership over"),
-                Ok(Err(error)) => tracing::warn!(%error, "no other node has taken over as leader yet"),
-                Err(_) => tracing::warn!("no other node took over as leader in time"),
+            match tokio::time::timeout(STEP_TIMEOUT, self.members.transfer_local(None)).await {
+                Ok(Ok(leader)) => tracing::info!(leader, "transferred leadership"),
+                Ok(Err(error)) => tracing::warn!(%error, "failed to transfer leadership"),
+                Err(_) => tracing::warn!("leadership transfer timed out"),
             }
         }
-        // The node may be needed meanwhile, and each attempt reads and sends a whole state.
-        if !soundness
-            .asks_again(self.node.config.storage.corrupt_check_interval.unwrap_or(REPAIR_RETRY_INTERVAL))
-        {
+        // Back off: the node may be needed for serving, and each attempt reads and sends a whole state.
+        if !health.peer_check_is_due(
+            self.node.config.storage.corrupt_check_interval.unwrap_or(REPAIR_RETRY_INTERVAL),
+        ) {
             return;
         }
-        match self.prepare_to_mend(damage, &roster).await {
+        match self.prepare_repair(corruption, &cached_membership).await {
             Ok(()) => {
-                soundness.rebuilds.send_replace(true);
+                health.repair_scheduled.send_replace(true);
             }
-            Err(obstacle) if is_last => self.serve_all_the_same(damage, &obstacle),
-            Err(obstacle) => {
-                if soundness.note_obstacle(&obstacle) {
-                    tracing::error!("this node's damaged data stays as it is: {obstacle}");
+            Err(blocker) if is_last_copy => self.serve_degraded(corruption, &blocker),
+            Err(blocker) => {
+                if health.set_repair_blocker(&blocker) {
+                    tracing::error!(reason = %blocker, "cannot repair corrupt data; leaving it untouched");
                 }
             }
         }
     }
 
-    /// True if no other member votes.
-    fn is_alone(&self, roster: &Roster) -> bool {
-        roster.voters_besides(self.node.id()).is_empty()
+    /// Returns whether there is no other voter.
+    fn is_only_voter(&self, cached_membership: &CachedMembership) -> bool {
+        cached_membership.other_voters(self.node.id()).is_empty()
     }
 
-    /// True if files hold something else than what was written to them, rather than what others don't have.
-    fn has_damaged_files(&self) -> bool {
-        self.node.store.damage().is_some() || self.node.store.tolerates_damage()
+    /// Returns whether files are corrupt on disk, as opposed to a state that has diverged from the peers'.
+    fn has_corrupt_files(&self) -> bool {
+        self.node.store.corruption().is_some() || self.node.store.is_degraded()
     }
 
-    /// Says that the data is damaged, and goes on: nobody could serve in this node's place, and most of the
-    /// data can still be read.
-    fn serve_all_the_same(&self, damage: &str, obstacle: &str) {
-        let told = format!(
-            "this node's data is damaged, and no other voter has all of it: {damage}; it serves what it can read, and {obstacle}. Stop all nodes and make one sound state of their folders (`kvorum recover`); if that fails, export what can be read (`kvorum export`), and restore a backup (`kvorum restore`)"
+    /// Reports the corruption and keeps serving: no other node could take over, and most of the data is still
+    /// readable.
+    fn serve_degraded(&self, corruption: &str, blocker: &str) {
+        let message = format!(
+            "this node's data is corrupt, and no other voter has a complete copy: {corruption}; it serves what it can read, and {blocker}. Stop all nodes and merge their data directories into one intact state (`kvorum recover`); if that fails, export what is readable (`kvorum export`), and restore a backup (`kvorum restore`)"
         );
-        if self.node.soundness.note_difference(Some(told.clone()), false) {
-            tracing::error!("{told}");
+        if self.node.health.set_hash_mismatch(Some(message.clone()), false) {
+            tracing::error!(detail = %message, "serving in degraded mode");
         }
     }
 
-    /// Sees to it that the next start can make the state anew, and notes that it is to.
-    async fn prepare_to_mend(&self, damage: &str, roster: &Roster) -> Result<(), String> {
-        if !roster.addrs.contains_key(&self.node.id()) {
-            return Err("it is no longer a member of the cluster, so stop it".to_owned());
+    /// Ensures that the next startup can rebuild the state, and writes the repair marker.
+    async fn prepare_repair(
+        &self,
+        corruption: &str,
+        cached_membership: &CachedMembership,
+    ) -> Result<(), String> {
+        if !cached_membership.addrs.contains_key(&self.node.id()) {
+            return Err("it is no longer a member of the cluster; stop it".to_owned());
         }
-        let mut note = Rebuilding::over(&self.node.data, Stage::Confirmed, damage, unix_ms());
-        refuse_if_in_vain(&note)?;
-        // Changes that were applied wrongly are in this node's own snapshots too.
-        let differs = !self.has_damaged_files();
-        if differs || !self.has_ground().await {
-            if differs && !self.do_others_agree(roster).await {
-                return Err("the others do not all have the same data yet; retrying".to_owned());
+        let mut marker = RepairMarker::new(&self.node.data, Stage::Confirmed, corruption, unix_ms());
+        check_repair_limit(&marker)?;
+        // Wrongly applied changes are in this node's own snapshots too.
+        let has_diverged = !self.has_corrupt_files();
+        if has_diverged || !self.has_recovery_base().await {
+            if has_diverged && !self.peers_agree(cached_membership).await {
+                return Err("the other voters do not all have the same data yet; retrying".to_owned());
             }
-            note.snapshot = Some(self.fetch_state(roster).await?);
+            marker.snapshot = Some(self.fetch_state(cached_membership).await?);
         }
         let data = Arc::clone(&self.node.data);
-        let noted =
-            tasks::spawn_blocking(move || note.note(&data)).await.map_err(|_| "the node is stopping")?;
-        noted.map_err(|error| format!("its folder can't be marked: {error}"))
+        let saved = tasks::spawn_blocking(move || marker.save(&data))
+            .await
+            .map_err(|_| "the node is shutting down")?;
+        saved.map_err(|error| format!("failed to write the repair marker: {error}"))
     }
 }

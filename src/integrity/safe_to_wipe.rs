@@ -1,15 +1,15 @@
-//! The question whether the other members suffice without this node, so that its data may go.
+//! Decides whether this node's data can be wiped without losing acknowledged writes.
 //!
-//! A majority that runs is not enough. The node may have confirmed entries that a voter which was behind then
-//! still lacks: without the node, only one copy may be left of what was acknowledged. So all other voters
-//! that have a log have to answer, be sound and a majority, and to have applied all that any of them had in
-//! its log a moment ago. An entry that was committed with this node's help was in one of these logs. They
-//! also have to know the members as the node does, for others may count by now, and to follow a leader, for
-//! only a leader lets the node in again.
+//! A running quorum is not enough. This node may have acknowledged entries that a lagging voter still lacks,
+//! so that only one copy of them would remain. Therefore all other voters that have a log must respond, be
+//! healthy, form a quorum, and have applied everything that any of them had in its log shortly before. An
+//! entry committed with this node's help was in one of those logs. They must also have the same membership as
+//! this node, since the voters may have changed, and follow a leader, since only a leader can readmit the
+//! node.
 //!
-//! The answers hold for what the node had confirmed by then. So the last word is that of the next start, at
-//! which nothing of the node runs. A node that waits for that refuses everybody, and one that knows itself to
-//! be damaged says so. Of two that ask at the same time, neither counts on the other.
+//! The responses only cover what this node had acknowledged by then, so the final decision is made at the
+//! next startup, before Raft runs. While it waits, the node rejects all requests, and a node that knows it is
+//! corrupt reports that. Two nodes that check at the same time therefore never rely on each other.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,310 +18,345 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
-use super::hash_verdict::is_majority;
+use super::hash_verdict::is_quorum;
 use crate::NodeId;
-use crate::members::handshake::{Holding, Introduction, greet};
+use crate::members::handshake::{HandshakeResponse, LogProgress, send_handshake};
 use crate::openraft_network::Transport;
-use crate::openraft_network::inbound::Refusal;
-use crate::openraft_network::transport::CallError;
+use crate::openraft_network::inbound::PeerRejection;
+use crate::openraft_network::transport::PeerError;
 use crate::openraft_network::wire::{HEADER_ADDR, HEADER_CLUSTER, HEADER_FROM};
 use crate::store::data_dir::DataDir;
-use crate::store::data_dir::membership_cache::Roster;
-use crate::store::recovery::inspect::lets_anybody_in;
+use crate::store::data_dir::membership_cache::CachedMembership;
+use crate::store::recovery::inspect::is_auth_disabled;
 
-/// The pause between two rounds of questions.
-const RETRY: Duration = Duration::from_secs(1);
+/// Interval between rounds of checks.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The way out where no leader can be elected any more.
-const RECOVER: &str = "stop all nodes and make a new cluster of their folders (`kvorum recover`)";
+/// Advice for when no leader can be elected any more.
+const RECOVERY_ADVICE: &str =
+    "stop all nodes and build a new cluster from their data directories (`kvorum recover`)";
 
-/// A node whose log is damaged, at a start that waits until the other members suffice without it.
+/// A node with a corrupt Raft log, waiting at startup until its data can be wiped safely.
 #[derive(Debug)]
-pub struct Waiting {
+pub struct QuarantinedNode {
     data: Arc<DataDir>,
     transport: Transport,
-    /// True if a caller has to prove nothing to count as a member.
-    believes_anybody: bool,
-    /// The reason to wait, and what to do.
-    obstacle: Mutex<String>,
-    /// The leader that called last, and its address.
-    caller: Mutex<Option<(NodeId, String)>>,
+    /// Whether peers are accepted without authentication.
+    accepts_unauthenticated_peers: bool,
+    /// Why the node is waiting, with advice for the operator.
+    blocker: Mutex<String>,
+    /// The ID and address of the last leader that contacted this node.
+    last_leader: Mutex<Option<(NodeId, String)>>,
 }
 
-/// A peer's call, by its headers.
+/// The headers of a peer's request.
 #[derive(Debug, Clone, Copy)]
-pub struct Call<'a> {
+pub struct PeerRequest<'a> {
     from: NodeId,
     cluster: Option<&'a str>,
     addr: Option<&'a str>,
     knows_secret: bool,
 }
 
-impl<'a> Call<'a> {
-    /// The call whose headers `header` looks up, and whose caller `knows_secret` or does not; `None` if no
-    /// node makes it.
-    pub fn of(header: impl Fn(&str) -> Option<&'a str>, knows_secret: bool) -> Option<Self> {
+impl<'a> PeerRequest<'a> {
+    /// Reads the headers through `header`. `knows_secret` is whether the sender presented the cluster secret.
+    /// Returns `None` if the sender is not a node.
+    pub fn from_headers(header: impl Fn(&str) -> Option<&'a str>, knows_secret: bool) -> Option<Self> {
         let from = header(HEADER_FROM)?.parse().ok()?;
         Some(Self { from, cluster: header(HEADER_CLUSTER), addr: header(HEADER_ADDR), knows_secret })
     }
 }
 
-/// The answer of another voter, as far as it counts here.
+/// The health of another voter, derived from its handshake response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    Sound(Holding),
-    /// Its state is damaged, or differs.
-    Unsound,
-    /// Its log is damaged or was lost, so it does not vote either.
-    Abstains,
-    /// It belongs to another cluster, as after a recovery.
-    Gone,
-    Silent,
+enum VoterHealth {
+    Healthy(LogProgress),
+    /// Its state is corrupt or has diverged.
+    Unhealthy,
+    /// Its log is corrupt or lost, so it does not vote either.
+    CannotVote,
+    /// It belongs to another cluster, for example after disaster recovery.
+    OtherCluster,
+    Unreachable,
 }
 
-impl Waiting {
-    /// The node that owns `data`, calls the others by `transport`, and `demands_secret` of them or does not.
-    pub fn new(data: Arc<DataDir>, transport: Transport, demands_secret: bool) -> Self {
+impl QuarantinedNode {
+    /// Creates the waiting state of the node that owns `data`. `requires_secret` is whether peers must
+    /// present the cluster secret.
+    pub fn new(data: Arc<DataDir>, transport: Transport, requires_secret: bool) -> Self {
         Self {
-            // Members of a cluster with users prove themselves by a key, which is not at hand here.
-            believes_anybody: !demands_secret && lets_anybody_in(&data),
+            // With authentication enabled, members authenticate with the peer key, which is not available
+            // here.
+            accepts_unauthenticated_peers: !requires_secret && is_auth_disabled(&data),
             data,
             transport,
-            obstacle: Mutex::new("it asks the others whether they can do without it".to_owned()),
-            caller: Mutex::default(),
+            blocker: Mutex::new("checking whether the other members can do without it".to_owned()),
+            last_leader: Mutex::default(),
         }
     }
 
-    /// The code and the words by which a call is refused, that of a peer if it is given. They name no file
-    /// and no address, for anybody may ask.
-    pub fn refuse(&self, call: Option<Call<'_>>) -> (&'static str, String) {
-        if let Some(Call { from, addr: Some(addr), .. }) = call.filter(|call| self.is_of_member(call)) {
-            *self.caller.lock() = Some((from, addr.to_owned()));
+    /// Returns the error code and message for rejecting a request; `request` is set if it came from a peer.
+    /// The message names no file or address, because the client is unauthenticated.
+    pub fn reject(&self, request: Option<PeerRequest<'_>>) -> (&'static str, String) {
+        if let Some(PeerRequest { from, addr: Some(addr), .. }) =
+            request.filter(|request| self.is_from_member(request))
+        {
+            *self.last_leader.lock() = Some((from, addr.to_owned()));
         }
-        let (node, obstacle) = (self.data.node_id(), self.obstacle.lock());
-        let code = if call.is_some() { Refusal::DAMAGED_LOG } else { "unavailable" };
+        let (node, blocker) = (self.data.node_id(), self.blocker.lock());
+        let code = if request.is_some() { PeerRejection::CORRUPT_LOG } else { "unavailable" };
         (
             code,
-            format!("node {node} serves no clients and does not vote because its log is damaged; {obstacle}"),
+            format!("node {node} serves no clients and does not vote because its log is corrupt; {blocker}"),
         )
     }
 
-    fn is_of_member(&self, call: &Call<'_>) -> bool {
-        call.cluster == self.cluster().as_deref() && (self.believes_anybody || call.knows_secret)
+    fn is_from_member(&self, request: &PeerRequest<'_>) -> bool {
+        request.cluster == self.cluster().as_deref()
+            && (self.accepts_unauthenticated_peers || request.knows_secret)
     }
 
     fn cluster(&self) -> Option<String> {
-        self.data.belonging().map(|it| it.cluster_id.to_string())
+        self.data.cluster_state().map(|it| it.cluster_id.to_string())
     }
 
-    /// Waits until the other members suffice without this node. Within `pause` a leader notices that it has
-    /// lost its majority.
+    /// Waits until this node's data can be wiped safely. `detection_time` is how long a leader needs to
+    /// notice that it has lost quorum.
     ///
     /// # Errors
-    /// When there is nobody to wait for, with what to do.
-    pub async fn until_others_suffice(&self, pause: Duration) -> Result<(), String> {
+    /// Advice for the operator if the membership is unknown or there is no other voter.
+    pub async fn wait_until_safe_to_wipe(&self, detection_time: Duration) -> Result<(), String> {
         let node = self.data.node_id();
-        let mut roster = Roster::stored(&self.data).ok_or("it has no note of who the members are")?;
-        if roster.voters_besides(node).is_empty() {
-            return Err("nobody else has the data, so restore a backup (`kvorum restore`)".to_owned());
+        let mut cached_membership =
+            CachedMembership::load(&self.data).ok_or("it has no cached membership")?;
+        if cached_membership.other_voters(node).is_empty() {
+            return Err("no other node has the data, so restore a backup (`kvorum restore`)".to_owned());
         }
         loop {
-            while let Some(newer) = self.newer_roster(&roster).await {
-                roster = newer;
+            while let Some(newer) = self.newer_membership(&cached_membership).await {
+                cached_membership = newer;
             }
-            let Err(obstacle) = self.suffice(&roster, pause).await else { return Ok(()) };
-            if std::mem::replace(&mut *self.obstacle.lock(), obstacle.clone()) != obstacle {
-                tracing::error!("this node's log is damaged, and stays as it is: {obstacle}");
+            let Err(blocker) = self.check_safe_to_wipe(&cached_membership, detection_time).await else {
+                return Ok(());
+            };
+            if std::mem::replace(&mut *self.blocker.lock(), blocker.clone()) != blocker {
+                tracing::error!(reason = %blocker, "cannot repair the corrupt Raft log; leaving it untouched");
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Whether the members of `roster` suffice, by two looks that are a `pause` apart.
-    async fn suffice(&self, roster: &Roster, pause: Duration) -> Result<(), String> {
+    /// Checks whether the other voters make wiping safe, by polling them twice, `detection_time` apart.
+    async fn check_safe_to_wipe(
+        &self,
+        cached_membership: &CachedMembership,
+        detection_time: Duration,
+    ) -> Result<(), String> {
         let node = self.data.node_id();
-        let end = holdings(node, roster, &self.ask(roster).await)?.iter().map(|it| it.log_end).max();
-        tokio::time::sleep(pause).await;
-        let holdings = holdings(node, roster, &self.ask(roster).await)?;
-        if holdings.iter().any(|it| Some(it.applied) < end) {
-            return Err("another voter still lacks some of the log; retrying".to_owned());
+        let end = progress(node, cached_membership, &self.poll_voters(cached_membership).await)?
+            .iter()
+            .map(|it| it.log_end)
+            .max();
+        tokio::time::sleep(detection_time).await;
+        let progress = progress(node, cached_membership, &self.poll_voters(cached_membership).await)?;
+        if progress.iter().any(|it| Some(it.applied) < end) {
+            return Err("another voter has not caught up with the log yet; retrying".to_owned());
         }
-        let leaders: BTreeSet<_> = holdings.iter().map(|it| it.leader).collect();
+        let leaders: BTreeSet<_> = progress.iter().map(|it| it.leader).collect();
         if leaders.len() != 1 || leaders.contains(&None) || leaders.contains(&Some(node)) {
-            return Err("the others follow no leader among them yet; retrying".to_owned());
+            return Err("the other voters have not agreed on a leader yet; retrying".to_owned());
         }
         Ok(())
     }
 
-    async fn greet(&self, id: NodeId, addr: &str) -> Result<Introduction, CallError> {
-        greet(&self.transport, id, addr, None).await
+    async fn handshake(&self, id: NodeId, addr: &str) -> Result<HandshakeResponse, PeerError> {
+        send_handshake(&self.transport, id, addr, None).await
     }
 
-    /// The members as one of `roster` knows them, or a leader that has called, if they have changed since and
-    /// this node still is one.
-    async fn newer_roster(&self, roster: &Roster) -> Option<Roster> {
+    /// Returns a newer membership that still includes this node, as reported by a known member or by a leader
+    /// that has contacted this node.
+    async fn newer_membership(&self, cached_membership: &CachedMembership) -> Option<CachedMembership> {
         let node = self.data.node_id();
-        let ask = async |(id, addr): (NodeId, String)| {
-            self.greet(id, &addr).await.ok().filter(|known| known.cluster_id == self.cluster())
+        let query = async |(id, addr): (NodeId, String)| {
+            self.handshake(id, &addr).await.ok().filter(|response| response.cluster_id == self.cluster())
         };
-        let mut told: Vec<_> =
-            join_all(roster.members_besides(node).into_iter().map(ask)).await.into_iter().flatten().collect();
-        // A member keeps them to itself if users have to say who they are by now, and a caller may be anybody
-        // then.
-        let caller =
-            self.caller.lock().take().filter(|_| told.iter().all(|known| known.membership.is_some()));
-        if let Some(caller) = caller {
-            told.extend(ask(caller).await);
+        let mut responses: Vec<_> =
+            join_all(cached_membership.other_voter_addrs(node).into_iter().map(query))
+                .await
+                .into_iter()
+                .flatten()
+                .collect();
+        // A member withholds the membership if authentication has been enabled since, and then the sender
+        // cannot be trusted.
+        let leader = self
+            .last_leader
+            .lock()
+            .take()
+            .filter(|_| responses.iter().all(|response| response.membership.is_some()));
+        if let Some(leader) = leader {
+            responses.extend(query(leader).await);
         }
-        let told = told.into_iter().filter_map(|known| known.membership);
-        let newest = told.max_by_key(|roster| roster.index)?;
-        (newest.index > roster.index && newest.addrs.contains_key(&node)).then_some(newest)
+        let responses = responses.into_iter().filter_map(|response| response.membership);
+        let newest = responses.max_by_key(|cached_membership| cached_membership.index)?;
+        (newest.index > cached_membership.index && newest.addrs.contains_key(&node)).then_some(newest)
     }
 
-    /// The answers of all other voters.
-    async fn ask(&self, roster: &Roster) -> Vec<(NodeId, Standing)> {
-        let asked = roster.voters_besides(self.data.node_id()).into_iter().map(|id| async move {
-            let Some(addr) = roster.addrs.get(&id) else { return (id, Standing::Silent) };
-            let standing = match self.greet(id, addr).await {
-                Ok(known) if known.cluster_id.is_some() && known.cluster_id != self.cluster() => {
-                    Standing::Gone
+    /// Returns the health of all other voters.
+    async fn poll_voters(&self, cached_membership: &CachedMembership) -> Vec<(NodeId, VoterHealth)> {
+        let requests = cached_membership.other_voters(self.data.node_id()).into_iter().map(|id| async move {
+            let Some(addr) = cached_membership.addrs.get(&id) else { return (id, VoterHealth::Unreachable) };
+            let health = match self.handshake(id, addr).await {
+                Ok(response) if response.cluster_id.is_some() && response.cluster_id != self.cluster() => {
+                    VoterHealth::OtherCluster
                 }
-                Ok(Introduction { log_progress: Some(holding), .. }) => Standing::Sound(holding),
-                Ok(Introduction { cannot_vote: true, .. }) => Standing::Abstains,
-                Ok(_) => Standing::Unsound,
-                Err(error) if error.code() == Some(Refusal::DAMAGED_LOG) => Standing::Abstains,
-                Err(_) => Standing::Silent,
+                Ok(HandshakeResponse { log_progress: Some(progress), .. }) => VoterHealth::Healthy(progress),
+                Ok(HandshakeResponse { cannot_vote: true, .. }) => VoterHealth::CannotVote,
+                Ok(_) => VoterHealth::Unhealthy,
+                Err(error) if error.code() == Some(PeerRejection::CORRUPT_LOG) => VoterHealth::CannotVote,
+                Err(_) => VoterHealth::Unreachable,
             };
-            (id, standing)
+            (id, health)
         });
-        join_all(asked).await
+        join_all(requests).await
     }
 }
 
-/// The holdings of the voters of `roster` besides `node`, if all of them have `told` any, or all of a
-/// majority while the rest has no log either.
+/// Returns the log progress of the voters other than `node`, if all of them reported it, or a quorum did and
+/// the rest have no log.
 ///
 /// # Errors
-/// The obstacle, and what to do.
-fn holdings(node: NodeId, roster: &Roster, told: &[(NodeId, Standing)]) -> Result<Vec<Holding>, String> {
-    let those =
-        |standing| told.iter().filter(|(_, it)| *it == standing).map(|(id, _)| *id).collect::<Vec<_>>();
-    let (unsound, abstaining, silent) =
-        (those(Standing::Unsound), those(Standing::Abstains), those(Standing::Silent));
-    let gone = those(Standing::Gone);
-    let silent = [silent, gone.clone()].concat();
-    let holdings =
-        told.iter().filter_map(|(_, it)| if let Standing::Sound(it) = it { Some(*it) } else { None });
-    let holdings: Vec<_> = holdings.collect();
-    let has_leader = holdings.iter().any(|it| it.leader.is_some_and(|leader| leader != node));
-    let mut voting = roster.voters_besides(node);
-    voting.retain(|id| !abstaining.contains(id));
-    if !gone.is_empty() && !has_leader {
+/// The reason why wiping is unsafe, with advice for the operator.
+fn progress(
+    node: NodeId,
+    cached_membership: &CachedMembership,
+    responses: &[(NodeId, VoterHealth)],
+) -> Result<Vec<LogProgress>, String> {
+    let voters_with =
+        |health| responses.iter().filter(|(_, it)| *it == health).map(|(id, _)| *id).collect::<Vec<_>>();
+    let (unhealthy, non_voting, unreachable) = (
+        voters_with(VoterHealth::Unhealthy),
+        voters_with(VoterHealth::CannotVote),
+        voters_with(VoterHealth::Unreachable),
+    );
+    let other_cluster = voters_with(VoterHealth::OtherCluster);
+    let unreachable = [unreachable, other_cluster.clone()].concat();
+    let progress = responses
+        .iter()
+        .filter_map(|(_, it)| if let VoterHealth::Healthy(it) = it { Some(*it) } else { None });
+    let progress: Vec<_> = progress.collect();
+    let has_leader = progress.iter().any(|it| it.leader.is_some_and(|leader| leader != node));
+    let mut voting = cached_membership.other_voters(node);
+    voting.retain(|id| !non_voting.contains(id));
+    if !other_cluster.is_empty() && !has_leader {
         Err(format!(
-            "voters {gone:?} belong to another cluster. If that was recovered from this one, let this node join it with an empty data folder"
+            "voters {other_cluster:?} belong to another cluster. If it was recovered from this one, join this node to it with an empty data directory"
         ))
-    } else if has_leader && holdings.iter().any(|it| it.members > roster.index) {
-        Err("the members have changed since it heard of them last; if it stays so, move its data folder away and start it with an empty one".to_owned())
-    } else if !has_leader && !is_majority(&roster.voters, &voting) {
+    } else if has_leader && progress.iter().any(|it| it.members > cached_membership.index) {
+        Err("the membership has changed since this node last saw it; if this persists, move its data directory aside and start it with an empty one".to_owned())
+    } else if !has_leader && !is_quorum(&cached_membership.voters, &voting) {
         Err(format!(
-            "the voters that have their logs, {:?}, are not a majority: {RECOVER}",
+            "the voters with intact logs, {:?}, are not a quorum: {RECOVERY_ADVICE}",
             Vec::from_iter(voting)
         ))
-    } else if !silent.is_empty() {
-        // Members change only under a leader.
-        let instead = if has_leader { "replace them (`kvorum member replace`)" } else { RECOVER };
+    } else if !unreachable.is_empty() {
+        // A membership change needs a leader.
+        let advice = if has_leader { "replace them (`kvorum member replace`)" } else { RECOVERY_ADVICE };
         Err(format!(
-            "voters {silent:?} do not answer; start them, and it gets a full copy automatically. If they are gone for good, {instead}"
+            "voters {unreachable:?} are unreachable; start them, and this node gets a full copy automatically. If they are permanently lost, {advice}"
         ))
-    } else if !unsound.is_empty() || !abstaining.is_empty() && !is_majority(&roster.voters, &voting) {
-        Err(format!("voters {:?} lack data themselves; retrying", [unsound, abstaining].concat()))
-    } else if holdings.iter().any(|it| it.members != roster.index) {
-        Err("another voter knows other members; retrying".to_owned())
-    } else if !is_majority(&roster.voters, &voting) {
-        Err("there is no majority without it yet; retrying".to_owned())
+    } else if !unhealthy.is_empty()
+        || !non_voting.is_empty() && !is_quorum(&cached_membership.voters, &voting)
+    {
+        Err(format!("voters {:?} are missing data too; retrying", [unhealthy, non_voting].concat()))
+    } else if progress.iter().any(|it| it.members != cached_membership.index) {
+        Err("another voter has a different membership; retrying".to_owned())
+    } else if !is_quorum(&cached_membership.voters, &voting) {
+        Err("there is no quorum without this node yet; retrying".to_owned())
     } else {
-        Ok(holdings)
+        Ok(progress)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Standing::{Abstains, Silent, Sound, Unsound};
+    use super::VoterHealth::{CannotVote, Healthy, Unhealthy, Unreachable};
     use super::*;
     use crate::openraft_network::wire::Encoding;
     use crate::store::data_dir::ClusterId;
 
-    fn sound(leader: Option<NodeId>) -> Standing {
-        Sound(Holding { log_end: 9, applied: 9, members: 0, leader })
+    fn healthy(leader: Option<NodeId>) -> VoterHealth {
+        Healthy(LogProgress { log_end: 9, applied: 9, members: 0, leader })
     }
 
-    /// The obstacle for node 1 if the other `voters` answer so, in the order of their ids.
-    fn obstacle(voters: &[&[NodeId]], told: &[Standing]) -> Option<String> {
+    /// Returns the blocker for node 1, given the health of the other `voters` in order of ID.
+    fn blocker(voters: &[&[NodeId]], responses: &[VoterHealth]) -> Option<String> {
         let voters = voters.iter().map(|set| set.iter().copied().collect()).collect();
-        let roster = Roster { voters, ..Roster::default() };
-        let told: Vec<_> = roster.voters_besides(1).into_iter().zip(told.iter().copied()).collect();
-        holdings(1, &roster, &told).err()
+        let cached_membership = CachedMembership { voters, ..CachedMembership::default() };
+        let responses: Vec<_> =
+            cached_membership.other_voters(1).into_iter().zip(responses.iter().copied()).collect();
+        progress(1, &cached_membership, &responses).err()
     }
 
     #[test]
-    fn no_node_goes_whose_vote_the_others_need() {
+    fn node_needed_for_quorum_is_not_wiped() {
         for (voters, is_needed) in [
             (&[&[1, 2][..]][..], true),
             (&[&[1, 2, 3]], false),
-            // As a learner it has no part in it.
+            // A learner does not count towards the quorum.
             (&[&[2]], false),
             (&[&[1, 2, 3], &[1, 4]], true),
             (&[&[1, 2, 3], &[2, 3, 4]], false),
         ] {
-            assert_eq!(obstacle(voters, &[sound(Some(2)); 3]).is_some(), is_needed, "{voters:?}");
+            assert_eq!(blocker(voters, &[healthy(Some(2)); 3]).is_some(), is_needed, "{voters:?}");
         }
     }
 
     #[test]
-    fn the_advice_is_one_that_can_be_followed() {
-        for (voters, told, advice) in [
-            (&[1, 2, 3][..], &[sound(None), Abstains][..], "logs, [2], are not a majority: stop all nodes"),
-            (&[1, 2, 3], &[Silent, Abstains], "logs, [2], are not a majority: stop all nodes"),
-            (&[1, 2, 3], &[sound(Some(2)), Abstains], "voters [3] lack data themselves; retrying"),
-            (&[1, 2, 3], &[sound(None), Unsound], "voters [3] lack data themselves; retrying"),
-            (&[1, 2, 3], &[sound(None), Silent], "gone for good, stop all nodes"),
+    fn advice_matches_cluster_state() {
+        for (voters, responses, advice) in [
+            (&[1, 2, 3][..], &[healthy(None), CannotVote][..], "logs, [2], are not a quorum: stop all nodes"),
+            (&[1, 2, 3], &[Unreachable, CannotVote], "logs, [2], are not a quorum: stop all nodes"),
+            (&[1, 2, 3], &[healthy(Some(2)), CannotVote], "voters [3] are missing data too; retrying"),
+            (&[1, 2, 3], &[healthy(None), Unhealthy], "voters [3] are missing data too; retrying"),
+            (&[1, 2, 3], &[healthy(None), Unreachable], "permanently lost, stop all nodes"),
             (
                 &[1, 2, 3, 4, 5],
-                &[sound(Some(2)), sound(Some(2)), sound(Some(2)), Silent],
-                "for good, replace them",
+                &[healthy(Some(2)), healthy(Some(2)), healthy(Some(2)), Unreachable],
+                "permanently lost, replace them",
             ),
         ] {
-            let obstacle = obstacle(&[voters], told).unwrap();
-            assert!(obstacle.contains(advice), "{told:?}: {obstacle}");
+            let blocker = blocker(&[voters], responses).unwrap();
+            assert!(blocker.contains(advice), "{responses:?}: {blocker}");
         }
     }
 
     #[test]
-    fn two_of_five_do_not_wait_for_each_other() {
-        let (led, five) = (sound(Some(3)), &[1, 2, 3, 4, 5][..]);
-        assert_eq!(obstacle(&[five], &[Abstains, led, led, led]), None);
-        assert!(obstacle(&[five], &[Abstains, Abstains, led, led]).is_some());
+    fn two_corrupt_nodes_of_five_do_not_block_each_other() {
+        let (led, five) = (healthy(Some(3)), &[1, 2, 3, 4, 5][..]);
+        assert_eq!(blocker(&[five], &[CannotVote, led, led, led]), None);
+        assert!(blocker(&[five], &[CannotVote, CannotVote, led, led]).is_some());
     }
 
     #[tokio::test]
-    async fn only_a_caller_of_the_cluster_that_knows_the_secret_is_asked_for_the_members() {
+    async fn membership_is_fetched_only_from_authenticated_peer_of_same_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
-        data.found(ClusterId(7)).unwrap();
+        data.bootstrap(ClusterId(7)).unwrap();
         let (mine, other) = (ClusterId(7).to_string(), ClusterId(8).to_string());
-        for (demands_secret, cluster, knows_secret, is_asked) in [
+        for (requires_secret, cluster, knows_secret, is_queried) in [
             (true, &mine, true, true),
             (true, &other, true, false),
             (true, &mine, false, false),
-            // No state says that anybody may speak.
+            // There is no state to show that authentication is disabled.
             (false, &mine, false, false),
         ] {
-            let carrier = crate::openraft_network::Carrier::default();
-            let transport = Transport::over(carrier, Arc::clone(&data), Encoding::Binary);
-            let waiting = Waiting::new(Arc::clone(&data), transport, demands_secret);
-            let call = Call { from: 4, cluster: Some(cluster), addr: Some("10.0.0.4:21001"), knows_secret };
-            assert_eq!(waiting.refuse(Some(call)).0, Refusal::DAMAGED_LOG);
-            assert_eq!(waiting.caller.lock().is_some(), is_asked, "{demands_secret} {call:?}");
+            let http_client = crate::openraft_network::PeerHttpClient::default();
+            let transport = Transport::new(http_client, Arc::clone(&data), Encoding::Binary);
+            let quarantined = QuarantinedNode::new(Arc::clone(&data), transport, requires_secret);
+            let request =
+                PeerRequest { from: 4, cluster: Some(cluster), addr: Some("10.0.0.4:21001"), knows_secret };
+            assert_eq!(quarantined.reject(Some(request)).0, PeerRejection::CORRUPT_LOG);
+            assert_eq!(quarantined.last_leader.lock().is_some(), is_queried, "{requires_secret} {request:?}");
         }
     }
 }

@@ -1,9 +1,10 @@
-//! Reads all files of this node now and then, so that damage is found while others have good copies.
+//! Scrubber: periodically reads all files of this node, so that corruption is found while peers still have
+//! good copies.
 //!
-//! It reads the tables and values of state and log from the disk, past all caches, as the next start will
-//! have to, and holds each file against the checksum that was made when it was written. It takes its time.
-//! Once a read of somebody else has met damage it hurries: that may have been an error on the way from the
-//! disk, and now is the time to know. If it meets damage itself, it reads that file once more after a pause.
+//! It reads the SST and blob files of the state and the log from disk, bypassing all caches as the next
+//! startup would, and verifies each against the checksum recorded when it was written. It is rate limited.
+//! When another read hits corruption, it scrubs immediately and faster, to find out whether that was a
+//! transient read error. When it hits corruption itself, it rereads the file after a delay.
 
 use std::ops::ControlFlow;
 use std::sync::Weak;
@@ -13,146 +14,143 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::SECOND_LOOK;
-use crate::context::LocalNode;
+use super::RECHECK_DELAY;
+use crate::context::NodeContext;
 use crate::error::StorageError;
-use crate::store::Reading;
+use crate::store::FileVerifier;
 
-/// Bytes that are read in a second at most: a small part of what a disk can do, and a terabyte in a day.
-const PACE: u64 = 16 << 20;
-/// The same once it hurries. Others still have to use the disk.
-const HURRY: u64 = 128 << 20;
-/// A shorter pause is not worth it yet.
-const LEAST_PAUSE: Duration = Duration::from_millis(5);
-/// The parts of the time between two readings, after one to [`SPREAD`] of which the first one begins: the
-/// nodes of a cluster are often started together, and should not all read at once.
-const PARTS: u32 = 24;
-const SPREAD: u64 = 8;
+/// Maximum read rate: a small fraction of a disk's throughput, yet a terabyte per day.
+const BYTES_PER_SEC: u64 = 16 << 20;
+/// Maximum read rate of an urgent scrub, which still leaves bandwidth for other I/O.
+const URGENT_BYTES_PER_SEC: u64 = 128 << 20;
+/// Shorter delays accumulate until they are worth sleeping for.
+const MIN_SLEEP: Duration = Duration::from_millis(5);
+/// The interval is divided into this many slots, and the first scrub starts after 1 to [`STAGGER_SLOTS`] of
+/// them. The nodes of a cluster often start together, and should not all scrub at once.
+const INTERVAL_SLOTS: u32 = 24;
+const STAGGER_SLOTS: u64 = 8;
 
-/// Reads everything each `interval`, for as long as the node is there. Ends when damage is certain.
-pub(super) async fn run(node: Weak<LocalNode>, interval: Duration) {
+/// Scrubs every `interval`. Exits when the node is dropped or corruption is confirmed.
+pub(super) async fn run(node: Weak<NodeContext>, interval: Duration) {
     let Some(first) = node.upgrade() else { return };
-    let mut damage = first.store.watch_damage();
-    let mut pause = interval / PARTS * (1 + u32::try_from(first.id() % SPREAD).unwrap_or_default());
+    let mut corruption = first.store.watch_corruption();
+    let mut delay =
+        interval / INTERVAL_SLOTS * (1 + u32::try_from(first.id() % STAGGER_SLOTS).unwrap_or_default());
     drop(first);
     loop {
-        let woken = tokio::time::timeout(pause, damage.changed()).await;
+        let woken = tokio::time::timeout(delay, corruption.changed()).await;
         let is_urgent = match woken {
             Ok(Ok(())) => true,
             Ok(Err(_)) => return,
             Err(_) => false,
         };
-        let is_certain = damage.borrow_and_update().times > 1;
-        if is_certain || read_all(&node, is_urgent).await.is_none() {
+        let is_confirmed = corruption.borrow_and_update().count > 1;
+        if is_confirmed || read_all(&node, is_urgent).await.is_none() {
             return;
         }
-        pause = interval;
+        delay = interval;
     }
 }
 
-/// Reads everything once, or up to the first damage; `None` if the node has gone.
-async fn read_all(node: &Weak<LocalNode>, is_urgent: bool) -> Option<()> {
-    let pace = if is_urgent { HURRY } else { PACE };
-    let (mut read, begun) = (0, Instant::now());
-    for part in [Part::State, Part::Log] {
-        // Nothing stands in the place of a state that could not be opened.
-        if matches!(part, Part::State) && node.upgrade()?.store.is_void() {
+/// Reads all files once, stopping at the first corruption. Returns `None` if the node is dropped.
+async fn read_all(node: &Weak<NodeContext>, is_urgent: bool) -> Option<()> {
+    let rate = if is_urgent { URGENT_BYTES_PER_SEC } else { BYTES_PER_SEC };
+    let (mut read, started) = (0, Instant::now());
+    for database in [Database::State, Database::Log] {
+        // A state that could not be opened has no files to read.
+        if matches!(database, Database::State) && node.upgrade()?.store.has_no_state() {
             continue;
         }
-        let mut reading = part.begin(node.upgrade()?.as_ref());
-        let mut is_again = false;
+        let mut scan = database.start_scan(node.upgrade()?.as_ref());
+        let mut is_retry = false;
         loop {
             let outcome;
-            (reading, outcome) = go_on(node, part, reading, pace).await?;
+            (scan, outcome) = resume_scan(node, database, scan, rate).await?;
             match outcome {
                 Ok(bytes) => {
                     read += bytes?;
                     break;
                 }
-                // A snapshot of a peer has taken its place, and was read when it came.
-                Err(_) if part.is_over(&reading, node.upgrade()?.as_ref()) => break,
-                Err(error) if error.is_damage() && !is_again => {
-                    tracing::warn!(%error, "a file of this node seems to be damaged; it is read again");
-                    is_again = true;
-                    tokio::time::sleep(SECOND_LOOK).await;
+                // A peer's snapshot has replaced the state, and was verified on receipt.
+                Err(_) if database.is_replaced(&scan, node.upgrade()?.as_ref()) => break,
+                Err(error) if error.is_corruption() && !is_retry => {
+                    tracing::warn!(%error, "scrub found a possibly corrupt file; rereading it");
+                    is_retry = true;
+                    tokio::time::sleep(RECHECK_DELAY).await;
                 }
                 Err(error) => {
-                    tracing::error!(%error, "a file of this node can't be read; look at the disk");
+                    tracing::error!(%error, "scrub failed to read a file; check the disk");
                     return Some(());
                 }
             }
         }
     }
-    let seconds = begun.elapsed().as_secs();
+    let seconds = started.elapsed().as_secs();
     if is_urgent {
-        tracing::warn!(read, seconds, "a read found damage, but a scan of all files did not");
-    } else if !node.upgrade()?.store.is_void() {
-        tracing::info!(
-            read,
-            seconds,
-            "all files of this node's state and log were read, and none is damaged"
-        );
+        tracing::warn!(read, seconds, "a read hit corruption, but a full scrub found none");
+    } else if !node.upgrade()?.store.has_no_state() {
+        tracing::info!(read, seconds, "scrub of state and Raft log completed; no corruption found");
     }
     Some(())
 }
 
-/// A database of the node.
+/// One of the node's two databases.
 #[derive(Debug, Clone, Copy)]
-enum Part {
+enum Database {
     State,
     Log,
 }
 
-impl Part {
-    fn begin(self, node: &LocalNode) -> Reading {
+impl Database {
+    fn start_scan(self, node: &NodeContext) -> FileVerifier {
         match self {
-            Self::State => Reading::of(&node.store.dir()),
-            Self::Log => Reading::of(&node.data.log()),
+            Self::State => FileVerifier::new(&node.store.dir()),
+            Self::Log => FileVerifier::new(&node.data.log()),
         }
     }
 
-    /// Whether the files that are read are the node's no more.
-    fn is_over(self, reading: &Reading, node: &LocalNode) -> bool {
-        self.begin(node).dir() != reading.dir()
+    /// Returns whether the files being read have been replaced.
+    fn is_replaced(self, scan: &FileVerifier, node: &NodeContext) -> bool {
+        self.start_scan(node).dir() != scan.dir()
     }
 
-    fn note_damage(self, node: &LocalNode, error: &StorageError) {
+    fn record_corruption(self, node: &NodeContext, error: &StorageError) {
         match self {
-            Self::State => node.store.note_damage(error),
-            Self::Log => node.log.note_damage(error),
+            Self::State => node.store.record_corruption(error),
+            Self::Log => node.log.record_corruption(error),
         }
     }
 }
 
-/// Goes on with a reading on a thread that may block, at most `pace` bytes in a second. Answers how many
-/// bytes all files were; `None` if the node is stopping.
-async fn go_on(
-    node: &Weak<LocalNode>,
-    part: Part,
-    mut reading: Reading,
-    pace: u64,
-) -> Option<(Reading, Result<Option<u64>, StorageError>)> {
+/// Resumes a scan on a blocking thread, at up to `rate` bytes per second. Returns the scan and the total size
+/// of its files, or `None` if the node is shutting down.
+async fn resume_scan(
+    node: &Weak<NodeContext>,
+    database: Database,
+    mut scan: FileVerifier,
+    rate: u64,
+) -> Option<(FileVerifier, Result<Option<u64>, StorageError>)> {
     let (runtime, node) = (node.upgrade()?.runtime.clone(), node.clone());
-    let working = runtime.spawn_blocking(move || {
-        let (mut read, begun) = (0_u64, Instant::now());
-        let outcome = reading.go_on(&mut |bytes| {
+    let task = runtime.spawn_blocking(move || {
+        let (mut read, started) = (0_u64, Instant::now());
+        let outcome = scan.resume(&mut |bytes| {
             let Some(node) = node.upgrade() else { return ControlFlow::Break(()) };
-            node.soundness.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
+            node.health.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
             drop(node);
             read += bytes;
-            let due = Duration::from_millis(read.saturating_mul(1_000) / pace);
-            let pause = due.saturating_sub(begun.elapsed());
-            if pause >= LEAST_PAUSE {
-                thread::sleep(pause);
+            let due = Duration::from_millis(read.saturating_mul(1_000) / rate);
+            let delay = due.saturating_sub(started.elapsed());
+            if delay >= MIN_SLEEP {
+                thread::sleep(delay);
             }
             ControlFlow::Continue(())
         });
         if let (Err(error), Some(node)) = (&outcome, node.upgrade())
-            && !part.is_over(&reading, &node)
+            && !database.is_replaced(&scan, &node)
         {
-            part.note_damage(&node, error);
+            database.record_corruption(&node, error);
         }
-        (reading, outcome)
+        (scan, outcome)
     });
-    working.await.ok()
+    task.await.ok()
 }

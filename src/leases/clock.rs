@@ -1,106 +1,109 @@
-//! The arithmetic of lease time on the leader: no lease ends early, whatever
-//! stops, stalls or is elected meanwhile.
+//! The leader's lease clock. Guarantees that no lease expires early, despite crashes, stalls and elections.
 //!
-//! The replicated lease clock moves by the leader's ticks only. Between them the
-//! leader runs a clock of its own on top, from a moment at which it knew the
-//! replicated one. It is never ahead of that by more than the slack that each
-//! lease gets on top of its time to live. So a lease that was counted from a
-//! replicated clock which lay behind has at least its time to live in real time:
-//! at the grant the running clock was not further than the slack, and since then
-//! it ran no faster than time. All else that could go wrong makes leases longer.
+//! The replicated lease clock advances only by the leader's ticks. Between ticks, the leader extrapolates a
+//! running clock from an instant at which it knew the replicated time. The running clock never leads the
+//! replicated one by more than the slack that is added to every TTL. A lease therefore lives for at least its
+//! TTL in real time: at the grant the running clock was at most the slack ahead, and since then it has run no
+//! faster than real time. Every other failure only extends leases.
 //!
-//! A tick (`LeaseTick`) comes about twice a second while there are leases, and counts only in a log entry of
-//! the term that it names. The clock is in milliseconds and the slack is half a second. An election makes
-//! leases longer by the time without a leader and at most one tick.
+//! While leases exist, the leader proposes a `LeaseTick` about twice a second. A tick takes effect only in a
+//! log entry of the term that it names. The clock counts milliseconds, and the slack is half a second. An
+//! election extends leases by the leaderless period plus at most one tick.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::mutants::Mutant;
-use crate::store::lease_table::{SLACK_MS, Upcoming};
+use crate::store::lease_table::{PendingExpiry, SLACK_MS};
 
-/// Time from one tick to the next; less than the slack, so that a tick that is a
-/// little late costs no lease time.
-pub(super) const TICK: Duration = Duration::from_millis(450);
-/// A gap between two looks at the clock from which on the process is taken to
-/// have stood still. Its clients could not renew meanwhile, so it doesn't count.
-const STALL: Duration = Duration::from_secs(3);
-/// Least time until leases that will be due are looked for, so that those which
-/// follow each other closely are ended together.
-const GATHER: Duration = Duration::from_millis(50);
+/// Interval between ticks. It is less than the slack, so that a slightly late tick does not hold back the
+/// clock.
+pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(450);
+/// A longer gap between two clock reads means that the process stalled. Clients could not renew during the
+/// stall, so it does not count as lease time.
+const STALL_THRESHOLD: Duration = Duration::from_secs(3);
+/// Minimum wait before the next expiry check, so that leases expiring close together are batched.
+const EXPIRY_BATCH_WINDOW: Duration = Duration::from_millis(50);
 
 /// The leader's next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Nothing before this moment.
+    /// Nothing is due before this instant.
     Wait(Instant),
-    /// Move the replicated clock to this time.
+    /// Advance the replicated clock to this time.
     Tick(u64),
-    /// There are leases to be ended, and the clock stands at this time.
+    /// Expire the leases that are due at this time.
     Expire(u64),
 }
 
-/// A leader's running lease clock, from one anchor on.
+/// The leader's running lease clock, extrapolated from an anchor.
 #[derive(Debug)]
 pub(super) struct LeaseClock {
-    /// The clock's time at `since`.
+    /// The lease time at `since`.
     clock: u64,
     since: Instant,
-    /// When it was read last, and where the replicated clock stood then.
-    looked: Instant,
-    seen: u64,
-    /// When its time was proposed last.
-    proposed: Instant,
+    /// When the clock was last read, and the replicated time at that read.
+    last_read: Instant,
+    last_replicated: u64,
+    /// When a tick was last proposed.
+    last_proposed: Instant,
 }
 
 impl LeaseClock {
-    /// A clock that runs on from the replicated time. Anchor it when leadership is
-    /// confirmed, or when the first lease comes: the time before does not count.
+    /// Creates a clock that continues from the replicated time. Call it when leadership is confirmed or the
+    /// first lease is granted, so that earlier time does not count.
     pub(super) fn anchored(replicated: u64, now: Instant) -> Self {
-        Self { clock: replicated, since: now, looked: now, seen: replicated, proposed: now }
+        Self {
+            clock: replicated,
+            since: now,
+            last_read: now,
+            last_replicated: replicated,
+            last_proposed: now,
+        }
     }
 
-    /// The running clock's time, given where the replicated clock stands.
+    /// Returns the running time, given the current replicated time.
     pub(super) fn read(&mut self, replicated: u64, now: Instant) -> u64 {
-        let gap = now.saturating_duration_since(self.looked);
-        self.looked = now;
-        let is_own = Mutant::DeposedLessor.is_awake();
-        if gap > STALL && !is_own {
+        let gap = now.saturating_duration_since(self.last_read);
+        self.last_read = now;
+        let ignores_limits = Mutant::DeposedLessor.is_active();
+        if gap > STALL_THRESHOLD && !ignores_limits {
             self.since += gap;
         }
-        let run = now.saturating_duration_since(self.since).as_millis();
-        let running = self.clock.saturating_add(u64::try_from(run).unwrap_or(u64::MAX));
-        // A tick that took effect since may have waited for its place in the log, and what
-        // came before it was counted from the clock as it stood at the last look.
-        let bound = std::mem::replace(&mut self.seen, replicated).saturating_add(SLACK_MS);
-        if running <= bound || is_own {
+        let elapsed = now.saturating_duration_since(self.since).as_millis();
+        let running = self.clock.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX));
+        // Limit the lead against the replicated time of the previous read. A tick applied since then may have
+        // been queued for long, and grants ahead of it in the log were counted from that earlier time.
+        let limit = std::mem::replace(&mut self.last_replicated, replicated).saturating_add(SLACK_MS);
+        if running <= limit || ignores_limits {
             return running.max(replicated);
         }
-        // Time that ticks did not keep up with is lost for good; it must not come
-        // back at once when they do.
-        (self.clock, self.since) = (bound, now);
-        bound.max(replicated)
+        // Discard the time that ticks did not keep up with. Otherwise the clock would jump forward once they
+        // resume.
+        (self.clock, self.since) = (limit, now);
+        limit.max(replicated)
     }
 
-    /// The step that is due now.
-    pub(super) fn step(&mut self, upcoming: &Upcoming, now: Instant) -> Step {
+    /// Returns the step that is due now.
+    pub(super) fn step(&mut self, upcoming: &PendingExpiry, now: Instant) -> Step {
         let running = self.read(upcoming.clock, now);
         let until_due = upcoming.first_expiry.map(|first| first.saturating_sub(running));
         if upcoming.has_ending || until_due == Some(0) {
             return Step::Expire(running);
         }
-        let next_tick = self.proposed + TICK;
+        let next_tick = self.last_proposed + TICK_INTERVAL;
         if now >= next_tick {
             return Step::Tick(running);
         }
-        let until_due = until_due.map_or(TICK, Duration::from_millis).clamp(GATHER, TICK);
+        let until_due =
+            until_due.map_or(TICK_INTERVAL, Duration::from_millis).clamp(EXPIRY_BATCH_WINDOW, TICK_INTERVAL);
         Step::Wait(next_tick.min(now + until_due))
     }
 
-    /// Says that the clock's time is being proposed.
-    pub(super) fn proposing(&mut self, now: Instant) {
-        self.proposed = now;
+    /// Records that a tick is being proposed.
+    pub(super) fn record_proposal(&mut self, now: Instant) {
+        self.last_proposed = now;
     }
 }
 
@@ -113,39 +116,39 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    fn upcoming(clock: u64, first_expiry: Option<u64>) -> Upcoming {
-        Upcoming { clock, first_expiry, has_ending: false }
+    fn upcoming(clock: u64, first_expiry: Option<u64>) -> PendingExpiry {
+        PendingExpiry { clock, first_expiry, has_ending: false }
     }
 
     #[test]
-    fn the_clock_runs_with_time_and_ticks_once_a_period() {
+    fn clock_follows_real_time_and_ticks_once_per_interval() {
         let start = Instant::now();
         let mut clock = LeaseClock::anchored(5_000, start);
         let far = upcoming(5_000, Some(90_000));
-        assert_eq!(clock.step(&far, start), Step::Wait(start + TICK));
-        assert_eq!(clock.step(&far, start + ms(400)), Step::Wait(start + TICK));
-        assert_eq!(clock.step(&far, start + TICK), Step::Tick(5_450));
-        clock.proposing(start + TICK);
+        assert_eq!(clock.step(&far, start), Step::Wait(start + TICK_INTERVAL));
+        assert_eq!(clock.step(&far, start + ms(400)), Step::Wait(start + TICK_INTERVAL));
+        assert_eq!(clock.step(&far, start + TICK_INTERVAL), Step::Tick(5_450));
+        clock.record_proposal(start + TICK_INTERVAL);
         let ticked = upcoming(5_450, Some(90_000));
-        assert_eq!(clock.step(&ticked, start + TICK), Step::Wait(start + 2 * TICK));
+        assert_eq!(clock.step(&ticked, start + TICK_INTERVAL), Step::Wait(start + 2 * TICK_INTERVAL));
         assert_eq!(clock.read(5_450, start + ms(834)), 5_834);
     }
 
     #[test]
-    fn a_lease_that_comes_due_is_waited_for_and_then_ended() {
+    fn lease_expires_when_due() {
         let start = Instant::now();
         let mut clock = LeaseClock::anchored(5_000, start);
         let soon = upcoming(5_000, Some(5_300));
         assert_eq!(clock.step(&soon, start), Step::Wait(start + ms(300)));
-        // Not a round for each of those that follow closely.
-        assert_eq!(clock.step(&soon, start + ms(299)), Step::Wait(start + ms(299) + GATHER));
+        // Leases that expire close together share one round.
+        assert_eq!(clock.step(&soon, start + ms(299)), Step::Wait(start + ms(299) + EXPIRY_BATCH_WINDOW));
         assert_eq!(clock.step(&soon, start + ms(300)), Step::Expire(5_300));
-        let ending = Upcoming { has_ending: true, ..upcoming(5_000, None) };
+        let ending = PendingExpiry { has_ending: true, ..upcoming(5_000, None) };
         assert_eq!(clock.step(&ending, start + ms(310)), Step::Expire(5_310));
     }
 
     #[test]
-    fn a_stall_does_not_count() {
+    fn stall_does_not_count_as_lease_time() {
         let start = Instant::now();
         let mut clock = LeaseClock::anchored(5_000, start);
         assert_eq!(clock.read(5_000, start + ms(200)), 5_200);
@@ -155,24 +158,24 @@ mod tests {
     }
 
     #[test]
-    fn without_ticks_that_take_effect_the_clock_stops_and_never_catches_up() {
+    fn clock_stops_without_applied_ticks_and_never_catches_up() {
         let start = Instant::now();
         let mut clock = LeaseClock::anchored(5_000, start);
         for at in (0..=20_000).step_by(1_000) {
             assert_eq!(clock.read(5_000, start + ms(at)), (5_000 + at).min(5_500));
         }
-        // The first tick takes effect after twenty seconds.
+        // The first tick is applied after 20 s.
         assert_eq!(clock.read(5_500, start + ms(20_000)), 5_500);
         assert_eq!(clock.read(5_500, start + ms(20_400)), 5_900);
     }
 
     #[test]
-    fn what_comes_before_a_tick_that_waits_for_its_place_in_the_log_has_all_its_time() {
+    fn lease_granted_before_delayed_tick_gets_full_ttl() {
         let start = Instant::now();
         let mut clock = LeaseClock::anchored(5_000, start);
-        assert_eq!(clock.step(&upcoming(5_000, Some(90_000)), start + TICK), Step::Tick(5_450));
-        clock.proposing(start + TICK);
-        // A lease of two seconds is granted after 1.99 s, and the tick takes effect behind it.
+        assert_eq!(clock.step(&upcoming(5_000, Some(90_000)), start + TICK_INTERVAL), Step::Tick(5_450));
+        clock.record_proposal(start + TICK_INTERVAL);
+        // A 2 s lease is granted at 1.99 s, and the tick is applied after it.
         let expires_at = 5_000 + 2_000 + SLACK_MS;
         assert_eq!(clock.read(5_450, start + ms(2_000)), 5_500);
         let mut replicated = 5_450;
@@ -183,103 +186,103 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_goes_on_from_the_replicated_clock() {
+    fn new_leader_continues_from_replicated_clock() {
         let start = Instant::now();
         let mut old = LeaseClock::anchored(0, start);
-        assert_eq!(old.step(&upcoming(0, Some(3_000)), start + TICK), Step::Tick(450));
-        assert_eq!(old.read(450, start + TICK), 450);
-        // The old one ran on, and nobody knows; an election takes ten seconds.
+        assert_eq!(old.step(&upcoming(0, Some(3_000)), start + TICK_INTERVAL), Step::Tick(450));
+        assert_eq!(old.read(450, start + TICK_INTERVAL), 450);
+        // The old leader's clock runs on without being replicated. The election takes 10 s.
         assert_eq!(old.read(450, start + ms(850)), 850);
         let elected = start + ms(10_850);
         let mut new = LeaseClock::anchored(450, elected);
         assert_eq!(new.read(450, elected), 450);
-        // The lease of three seconds has lived 0.45 s by the replicated clock.
+        // By the replicated clock, the 3 s lease is 0.45 s old.
         let mut replicated = 450;
         for round in 1..=5 {
-            let now = elected + round * TICK;
+            let now = elected + round * TICK_INTERVAL;
             assert_eq!(new.step(&upcoming(replicated, Some(3_000)), now), Step::Tick(replicated + 450));
-            new.proposing(now);
+            new.record_proposal(now);
             replicated += 450;
-            // The lessor looks again as soon as its tick has taken effect.
+            // The lessor reads the clock again as soon as its tick is applied.
             assert_eq!(new.read(replicated, now), replicated);
         }
         let rest = |at: u64| elected + ms(at);
         let soon = upcoming(2_700, Some(3_000));
-        assert_eq!(new.step(&soon, rest(2_549)), Step::Wait(rest(2_549) + GATHER));
+        assert_eq!(new.step(&soon, rest(2_549)), Step::Wait(rest(2_549) + EXPIRY_BATCH_WINDOW));
         assert_eq!(new.step(&soon, rest(2_550)), Step::Expire(3_000));
-        // The deposed one is bounded by what it sees replicated, and its term's
-        // ticks no longer count.
+        // The deposed leader is limited by the replicated time that it sees, and ticks from its term are
+        // ignored.
         assert_eq!(old.read(2_700, start + ms(60_000)), 2_700);
     }
 
     #[test]
-    fn the_first_lease_after_a_time_without_any_gets_all_of_its_time() {
+    fn first_lease_after_idle_period_gets_full_ttl() {
         let start = Instant::now();
         let mut clock = LeaseClock::anchored(7_000, start);
-        // Granted between the anchor and the first look: counted from the
-        // replicated clock, with the slack.
+        // Granted between the anchor and the first read, so it counts from the replicated clock plus the
+        // slack.
         let expires_at = 7_000 + 2_000 + SLACK_MS;
         let mut replicated = 7_000;
         let mut at = 0;
-        let ended = loop {
+        let expired = loop {
             let now = start + ms(at);
             match clock.step(&upcoming(replicated, Some(expires_at)), now) {
                 Step::Wait(until) => at = u64::try_from((until - start).as_millis()).unwrap(),
                 Step::Tick(time) => {
-                    clock.proposing(now);
+                    clock.record_proposal(now);
                     replicated = time;
                 }
                 Step::Expire(time) => break (time, at),
             }
         };
-        assert_eq!(ended, (expires_at, 2_500));
+        assert_eq!(expired, (expires_at, 2_500));
     }
 
     #[derive(Debug, Clone)]
-    enum Happening {
-        /// Time passes and the leader looks.
+    enum Event {
+        /// Time passes, and the leader reads the clock.
         Pass(u64),
-        /// The leader's tick takes effect.
+        /// The leader's tick is applied.
         Tick,
-        /// Another leader takes over after so long.
+        /// A new leader is elected after this many milliseconds.
         Elect(u64),
         /// The lease is renewed.
         Renew,
     }
 
-    fn happening() -> impl Strategy<Value = Happening> {
+    fn event() -> impl Strategy<Value = Event> {
         prop_oneof![
-            6 => (0_u64..1_500).prop_map(Happening::Pass),
-            1 => (3_000_u64..30_000).prop_map(Happening::Pass),
-            4 => Just(Happening::Tick),
-            1 => (0_u64..20_000).prop_map(Happening::Elect),
-            1 => Just(Happening::Renew),
+            6 => (0_u64..1_500).prop_map(Event::Pass),
+            1 => (3_000_u64..30_000).prop_map(Event::Pass),
+            4 => Just(Event::Tick),
+            1 => (0_u64..20_000).prop_map(Event::Elect),
+            1 => Just(Event::Renew),
         ]
     }
 
     proptest! {
         #[test]
-        fn a_lease_never_ends_before_its_time_and_the_clock_never_goes_back(
-            happenings in proptest::collection::vec(happening(), 0..80),
+        fn lease_never_expires_early_and_clock_is_monotonic(
+            happenings in proptest::collection::vec(event(), 0..80),
             ttl in 2_u64..8,
         ) {
             let mut now = Instant::now();
             let mut replicated = 0;
             let mut clock = LeaseClock::anchored(replicated, now);
             let (mut renewed, mut expires_at) = (now, ttl * 1_000 + SLACK_MS);
-            for happening in happenings {
-                match happening {
-                    Happening::Pass(millis) => now += ms(millis),
-                    Happening::Tick => {
+            for event in happenings {
+                match event {
+                    Event::Pass(millis) => now += ms(millis),
+                    Event::Tick => {
                         let running = clock.read(replicated, now);
                         prop_assert!(running >= replicated);
                         replicated = running;
                     }
-                    Happening::Elect(millis) => {
+                    Event::Elect(millis) => {
                         now += ms(millis);
                         clock = LeaseClock::anchored(replicated, now);
                     }
-                    Happening::Renew => {
+                    Event::Renew => {
                         (renewed, expires_at) = (now, replicated + ttl * 1_000 + SLACK_MS);
                     }
                 }

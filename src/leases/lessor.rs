@@ -1,12 +1,12 @@
-//! Lease time passes by the leader's hand: it ticks, and ends what is due.
+//! The lessor: the leader's task that advances the lease clock and expires leases.
 //!
-//! One task on every node; it does something only while this node leads and there
-//! are leases. Nothing is ended by it directly: it proposes, for its own term
-//! only, and what the log says happens. A keep-alive that the log holds before
-//! the end of its lease wins, so no answer to a keep-alive is ever taken back.
+//! The task runs on every node, but is active only while the node is the leader and leases exist. It never
+//! expires a lease directly: it proposes ticks that are valid only in its own term, and the log order
+//! decides. A keep-alive that precedes the expiry in the log wins, so an acknowledged keep-alive always
+//! holds.
 //!
-//! An end is proposed only after a majority has confirmed that this node leads. One command removes at most
-//! 1,000 keys: a lease with more has ended at once, and loses the rest with the next ticks.
+//! An expiry is proposed only after a quorum has confirmed this node's leadership. One command deletes at
+//! most 1,000 keys. A lease with more keys expires immediately, and later ticks delete the rest.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -17,36 +17,34 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::clock::{LeaseClock, Step};
-use crate::consensus::raft_status::View;
+use crate::consensus::raft_status::RaftStatus;
 use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;
-use crate::store::lease_table::Upcoming;
-use crate::store::{KEYS_IN_PART, LeaseTable, MAX_LEASES_ENDED};
+use crate::store::lease_table::PendingExpiry;
+use crate::store::{KEYS_PER_REVOKE_STEP, LeaseTable, MAX_LEASES_EXPIRED};
 
-/// How long to wait after something did not work.
-const RETRY: Duration = Duration::from_millis(200);
-/// Bounds of the pause after a command that ended leases: others' writes get at
-/// least as much time as that took.
-const BREATHER: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
-/// Fewest leases that a command names, which is where a reign begins.
-const LEAST_NAMED: usize = 100;
-/// How long others' writes may be held up by a command that ends leases: above, the
-/// next one names half as many, and far below, twice as many.
-const HOLD_UP: Duration = Duration::from_millis(12);
-/// The weight of removing a part of the many keys of a lease, in leases.
-const PART_WEIGHT: usize = KEYS_IN_PART / 2;
+/// Backoff after a failed leadership check or tick.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+/// Minimum and maximum delay after an expiry command. Within these limits, client writes get as much time as
+/// the command took.
+const EXPIRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+/// Minimum number of leases per expiry command, and the initial batch size in each term.
+const MIN_EXPIRY_BATCH: usize = 100;
+/// Target for how long an expiry command may delay client writes. The batch size halves above it and doubles
+/// well below it.
+const TARGET_WRITE_DELAY: Duration = Duration::from_millis(12);
+/// Cost of deleting one chunk of a large lease's keys, measured in leases.
+const CHUNK_WEIGHT: usize = KEYS_PER_REVOKE_STEP / 2;
 
-/// The node, as the lessor needs it.
+/// The node operations that the lessor depends on.
 pub(super) trait Leader: Send + Sync {
-    /// The leases as this node knows them.
+    /// Returns this node's lease table.
     fn leases(&self) -> &LeaseTable;
 
-    /// Confirms with a majority that this node leads, and waits until it has
-    /// applied all that was committed before.
+    /// Confirms leadership with a quorum, and waits until all previously committed entries are applied.
     fn confirm(&self) -> impl Future<Output = Result<(), ForwardError>> + Send;
 
-    /// Proposes a tick as the leader, never through another node, and waits until
-    /// it is applied here.
+    /// Proposes a tick as the leader, without forwarding, and waits until it is applied locally.
     fn tick(
         &self,
         term: u64,
@@ -54,28 +52,30 @@ pub(super) trait Leader: Send + Sync {
         expired: Vec<i64>,
     ) -> impl Future<Output = Result<(), ForwardError>> + Send;
 
-    /// Counts leases that ended because their time was up.
+    /// Adds `count` to the expired-leases metric.
     fn count_expired(&self, count: usize);
 }
 
-/// Follows `view` and ends when Raft does, or when there is no `node` any more.
-/// It is asked for anew each time, so that a task which waits keeps nothing open.
+/// Runs the lessor until Raft stops or `node` returns `None`. `node` is called on every use, so that an idle
+/// lessor does not keep the node alive.
 pub(super) async fn run<L: Leader>(
     node: impl Fn() -> Option<L> + Send,
-    mut view: watch::Receiver<View>,
+    mut status: watch::Receiver<RaftStatus>,
     work: Arc<Notify>,
 ) {
     loop {
-        let reign =
-            view.wait_for(|view| view.state == ServerState::Leader).await.map(|view| Reign::of(&view));
-        let Ok(Some(reign)) = reign else { return };
+        let leader_term = status
+            .wait_for(|status| status.state == ServerState::Leader)
+            .await
+            .map(|status| LeaderTerm::from_status(&status));
+        let Ok(Some(leader_term)) = leader_term else { return };
         let mut lessor = Lessor {
             node: &node,
-            view: &mut view,
+            status: &mut status,
             work: &work,
-            reign,
-            share: LEAST_NAMED,
-            usual: Duration::ZERO,
+            leader_term,
+            batch_size: MIN_EXPIRY_BATCH,
+            tick_latency: Duration::ZERO,
         };
         if lessor.lead().await.is_err() {
             return;
@@ -83,45 +83,45 @@ pub(super) async fn run<L: Leader>(
     }
 }
 
-/// A term of this node's as the leader.
+/// A term in which this node is the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Reign {
+struct LeaderTerm {
     term: u64,
 }
 
-impl Reign {
-    fn of(view: &View) -> Option<Self> {
-        (view.state == ServerState::Leader).then_some(Self { term: view.vote.leader_id.term })
+impl LeaderTerm {
+    fn from_status(status: &RaftStatus) -> Option<Self> {
+        (status.state == ServerState::Leader).then_some(Self { term: status.vote.leader_id.term })
     }
 }
 
-/// The node or Raft has ended.
+/// The node or Raft has stopped.
 struct Stopped;
 
 struct Lessor<'a, F> {
     node: &'a F,
-    view: &'a mut watch::Receiver<View>,
+    status: &'a mut watch::Receiver<RaftStatus>,
     work: &'a Notify,
-    reign: Reign,
-    /// How many leases the next command names at most.
-    share: usize,
-    /// How long the last command took that ended nothing.
-    usual: Duration,
+    leader_term: LeaderTerm,
+    /// Maximum number of leases in the next expiry command.
+    batch_size: usize,
+    /// Latency of the last tick that expired nothing.
+    tick_latency: Duration,
 }
 
 impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
-    /// Lets lease time pass for as long as the reign lasts.
+    /// Advances lease time for as long as this node leads in this term.
     async fn lead(&mut self) -> Result<(), Stopped> {
-        // The work of earlier leaders must be known before time goes on from there.
-        while self.reigns() {
+        // Apply earlier leaders' entries first, because the clock continues from their last tick.
+        while self.is_leader() {
             let confirmed = self.node()?.confirm().await;
             if confirmed.is_ok() {
                 break;
             }
-            self.pause(RETRY).await?;
+            self.sleep(RETRY_BACKOFF).await?;
         }
         let mut clock = None;
-        while self.reigns() {
+        while self.is_leader() {
             let upcoming = self.node()?.leases().upcoming();
             if upcoming.is_empty() {
                 clock = None;
@@ -129,12 +129,12 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
                 continue;
             }
             if let Err(error) = self.round(&mut clock, &upcoming).await? {
-                tracing::debug!(%error, "a lease tick did not take effect; retrying");
-                // The tick may still take effect, so time goes on from what is replicated.
-                if !Mutant::DeposedLessor.is_awake() {
+                tracing::debug!(%error, "lease tick failed; retrying");
+                // The tick may still commit, so restart the clock from the replicated time.
+                if !Mutant::DeposedLessor.is_active() {
                     clock = None;
                 }
-                self.pause(RETRY).await?;
+                self.sleep(RETRY_BACKOFF).await?;
             }
         }
         Ok(())
@@ -143,96 +143,96 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
     async fn round(
         &mut self,
         clock: &mut Option<LeaseClock>,
-        upcoming: &Upcoming,
+        upcoming: &PendingExpiry,
     ) -> Result<Result<(), ForwardError>, Stopped> {
         let now = Instant::now();
         let clock = clock.get_or_insert_with(|| LeaseClock::anchored(upcoming.clock, now));
         match clock.step(upcoming, now) {
             Step::Wait(until) => {
-                self.pause(until - now).await?;
+                self.sleep(until - now).await?;
                 Ok(Ok(()))
             }
             Step::Tick(time) => {
-                clock.proposing(now);
+                clock.record_proposal(now);
                 let ticked = self.tick(&self.node()?, time, Vec::new()).await;
-                self.usual = now.elapsed();
+                self.tick_latency = now.elapsed();
                 Ok(ticked)
             }
             Step::Expire(time) => {
-                clock.proposing(now);
-                let ended = self.end_due(&self.node()?, time).await;
-                if let Ok(cost) = ended {
-                    let (least, most) = BREATHER;
-                    self.pause(cost.clamp(least, most)).await?;
+                clock.record_proposal(now);
+                let result = self.expire_due(&self.node()?, time).await;
+                if let Ok(cost) = result {
+                    let (min, max) = EXPIRY_DELAY_RANGE;
+                    self.sleep(cost.clamp(min, max)).await?;
                 }
-                Ok(ended.map(drop))
+                Ok(result.map(drop))
             }
         }
     }
 
-    /// Ends a part of the leases that are due at `time`. Answers what that took on top of any
-    /// other command.
-    async fn end_due(&mut self, node: &L, time: u64) -> Result<Duration, ForwardError> {
-        // A leader that nobody follows any more had better leave its leases alone.
+    /// Expires one batch of the leases that are due at `time`. Returns how much longer that took than a plain
+    /// tick.
+    async fn expire_due(&mut self, node: &L, time: u64) -> Result<Duration, ForwardError> {
+        // A deposed leader must not expire leases.
         node.confirm().await?;
         let leases = node.leases();
-        let due = leases.due(time, self.share);
-        // Last: clients take them for gone already.
-        let parts = (self.share - due.len()) / PART_WEIGHT;
-        let ending = leases.ending(parts);
-        let named: Vec<_> = due.iter().chain(ending.iter().cycle().take(parts)).copied().collect();
-        let began = Instant::now();
-        if Mutant::DeposedLessor.is_awake() {
-            // It still wants to end what was due by its own clock while nobody heard it.
-            while self.tick(node, time, named.clone()).await.is_err() {
-                tokio::time::sleep(RETRY).await;
+        let due = leases.due(time, self.batch_size);
+        // Revoked leases with keys left have the lowest priority: clients already see them as gone.
+        let chunks = (self.batch_size - due.len()) / CHUNK_WEIGHT;
+        let ending = leases.ending(chunks);
+        let batch: Vec<_> = due.iter().chain(ending.iter().cycle().take(chunks)).copied().collect();
+        let started = Instant::now();
+        if Mutant::DeposedLessor.is_active() {
+            // The mutant keeps trying to expire what was due by its own clock while it was partitioned.
+            while self.tick(node, time, batch.clone()).await.is_err() {
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
         } else {
-            self.tick(node, time, named).await?;
+            self.tick(node, time, batch).await?;
         }
-        let cost = began.elapsed().saturating_sub(self.usual);
-        if cost > HOLD_UP {
-            self.share = (self.share / 2).max(LEAST_NAMED);
-        } else if cost < HOLD_UP / 3 {
-            self.share = (self.share * 2).min(MAX_LEASES_ENDED);
+        let cost = started.elapsed().saturating_sub(self.tick_latency);
+        if cost > TARGET_WRITE_DELAY {
+            self.batch_size = (self.batch_size / 2).max(MIN_EXPIRY_BATCH);
+        } else if cost < TARGET_WRITE_DELAY / 3 {
+            self.batch_size = (self.batch_size * 2).min(MAX_LEASES_EXPIRED);
         }
         node.count_expired(due.iter().filter(|id| leases.get(**id).is_none_or(|lease| lease.ending)).count());
         Ok(cost)
     }
 
     async fn tick(&self, node: &L, time: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
-        node.tick(self.reign.term, time, expired).await?;
+        node.tick(self.leader_term.term, time, expired).await?;
         if node.leases().clock() < time {
-            // It came into another term's log, where it says nothing.
+            // The tick was appended in another term, so it had no effect.
             return Err(ForwardError::NotLeader { leader: None });
         }
         Ok(())
     }
 
-    fn reigns(&mut self) -> bool {
-        if Mutant::DeposedLessor.is_awake() {
+    fn is_leader(&mut self) -> bool {
+        if Mutant::DeposedLessor.is_active() {
             return true;
         }
-        Reign::of(&self.view.borrow_and_update()) == Some(self.reign)
+        LeaderTerm::from_status(&self.status.borrow_and_update()) == Some(self.leader_term)
     }
 
     fn node(&self) -> Result<L, Stopped> {
         (self.node)().ok_or(Stopped)
     }
 
-    /// Waits for `time`, or less if the leader changes.
-    async fn pause(&mut self, time: Duration) -> Result<(), Stopped> {
-        match tokio::time::timeout(time, self.view.changed()).await {
+    /// Sleeps for `time`, or until the Raft status changes.
+    async fn sleep(&mut self, time: Duration) -> Result<(), Stopped> {
+        match tokio::time::timeout(time, self.status.changed()).await {
             Ok(Err(_)) => Err(Stopped),
             Ok(Ok(())) | Err(_) => Ok(()),
         }
     }
 
-    /// Waits until the first lease comes, or the leader changes.
+    /// Waits until the first lease is granted or the Raft status changes.
     async fn wait_for_work(&mut self) -> Result<(), Stopped> {
         tokio::select! {
             () = self.work.notified() => Ok(()),
-            changed = self.view.changed() => changed.map_err(|_| Stopped),
+            changed = self.status.changed() => changed.map_err(|_| Stopped),
         }
     }
 }

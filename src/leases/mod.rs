@@ -1,11 +1,11 @@
-//! Leases over time: renewals go through the log, and the leader ends those whose time is up.
+//! Lease renewal and expiry. Renewals go through the Raft log, and the leader expires leases.
 //!
-//! A lease is part of the replicated state, so a change of the leader forgets nothing. No lease ends early:
-//! `clock` has the arithmetic, `lessor` proposes what it says, and a renewal that the log holds before
-//! the end of its lease wins.
+//! Leases are replicated state, so they survive failover. A lease never expires early: `clock` keeps lease
+//! time, `lessor` proposes ticks and expiries from it, and a renewal that precedes the expiry in the log
+//! wins.
 //!
-//! Lease time moves in ticks, so a second renewal within one tick changes nothing. It is confirmed like a
-//! read instead, and costs no sync: clients of etcd send one right after each grant.
+//! Lease time advances in ticks, so a second renewal within one tick is a no-op. It is served by read index
+//! instead and costs no fsync. This matters because etcd clients send a renewal right after each grant.
 
 pub(crate) mod renewals;
 
@@ -19,11 +19,11 @@ use tokio::time::timeout_at;
 
 use self::lessor::Leader;
 use self::renewals::{LeaseRenewed, Renew, Renewals, Renewed};
-use crate::admission::overload::Refusals;
+use crate::admission::overload::OverloadReporter;
 use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
 use crate::consensus::Consensus;
 use crate::consensus::read_index::Reader;
-use crate::context::LocalNode;
+use crate::context::NodeContext;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::metrics::Counter;
@@ -31,26 +31,27 @@ use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;
 use crate::store::LeaseTable;
 
-/// How long a renewal waits to be confirmed, before it goes through the log after all.
-const CONFIRMATION: Duration = Duration::from_millis(100);
+/// How long a no-op renewal waits for a read index before it falls back to the Raft log.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// This node's part in keeping leases.
+/// This node's lease service.
 pub(crate) struct Leases {
-    node: Arc<LocalNode>,
+    node: Arc<NodeContext>,
     consensus: Arc<Consensus>,
-    /// Keep-alives on their way into the log.
+    /// Keep-alives waiting to be proposed.
     renewals: Renewals,
-    /// Leases that were renewed through this node.
+    /// Number of renewals served by this node.
     pub(crate) renewed: Counter,
-    /// Leases that this node ended as the leader.
+    /// Number of leases that this node expired as leader.
     pub(crate) expired: Counter,
 }
 
 impl Leases {
-    /// Begins to let lease time pass, in tasks that end with Raft and keep nothing open while they wait.
-    pub(crate) fn start(consensus: &Arc<Consensus>, refusals: Refusals) -> Arc<Self> {
+    /// Starts the renewal and lessor tasks. They exit when Raft stops, and hold only weak references while
+    /// idle.
+    pub(crate) fn start(consensus: &Arc<Consensus>, overload: OverloadReporter) -> Arc<Self> {
         let node = &consensus.node;
-        let (renewals, queue) = Renewals::new(refusals);
+        let (renewals, queue) = Renewals::new(overload);
         let leases = Arc::new(Self {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),
@@ -62,7 +63,7 @@ impl Leases {
         queue.start(weak.clone(), &node.runtime);
         node.runtime.spawn(lessor::run(
             move || weak.upgrade(),
-            consensus.view.clone(),
+            consensus.raft_status.clone(),
             node.store.leases().work(),
         ));
         leases
@@ -71,32 +72,36 @@ impl Leases {
     /// Renews the lease `id`.
     ///
     /// # Errors
-    /// When too many renewals wait, or no leader carries it out in time.
+    /// [`Error::Overloaded`] if too many renewals are queued, or the proposal's error if no leader commits it
+    /// in time.
     pub(crate) async fn renew(&self, id: i64) -> Result<LeaseRenewed, Error> {
-        match self.confirm_fresh(&[id]).await.and_then(|mut renewed| renewed.pop()) {
+        match self.renew_by_read_index(&[id]).await.and_then(|mut renewed| renewed.pop()) {
             Some(renewed) => Ok(renewed),
             None => self.renewals.renew(id).await,
         }
     }
 
-    /// Renews the leases `ids`, and answers for each in its order. Waits where [`Self::renew`] finds too many.
+    /// Renews the leases `ids` and returns the results in the same order. Unlike [`Self::renew`], waits when
+    /// the queue is full.
     pub(crate) async fn renew_all(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
-        match self.confirm_fresh(ids).await {
+        match self.renew_by_read_index(ids).await {
             Some(renewed) => renewed.into_iter().map(Ok).collect(),
             None => self.renewals.renew_all(ids).await,
         }
     }
 
-    /// The answers to renewals of `ids`, if none of them would change anything in the newest state.
-    async fn confirm_fresh(&self, ids: &[i64]) -> Option<Vec<LeaseRenewed>> {
+    /// Serves renewals of `ids` by read index. Returns `None` unless all of them are no-ops in the latest
+    /// state.
+    async fn renew_by_read_index(&self, ids: &[i64]) -> Option<Vec<LeaseRenewed>> {
         let fresh = |id: &i64| self.node.store.leases().fresh(*id);
         if ids.is_empty() || !ids.iter().all(|id| fresh(id).is_some()) {
             return None;
         }
-        let deadline = Deadline::after(CONFIRMATION);
-        let index = timeout_at(deadline.at, self.consensus.read_index.get(Reader::Front)).await.ok()?.ok()?;
+        let deadline = Deadline::after(READ_INDEX_TIMEOUT);
+        let index =
+            timeout_at(deadline.at, self.consensus.read_index.get(Reader::ApiWorker)).await.ok()?.ok()?;
         self.consensus.wait_applied(index, deadline).await.ok()?;
-        // Before the leases: they lived at this revision.
+        // Read the revision first, so that the leases are known to have been alive at it.
         let revision = self.node.revision();
         let renewed = ids.iter().map(|id| Some(LeaseRenewed { revision, ttl: fresh(id)? }));
         renewed.collect::<Option<Vec<_>>>().inspect(|renewed| self.renewed.add(renewed.len()))
@@ -108,15 +113,16 @@ impl Renew for Weak<Leases> {
         let Some(leases) = self.upgrade() else {
             return Err(Error::Unknown { reason: "the node is stopping".to_owned() });
         };
-        let asked = ids.len();
-        let Outcome { revision, result } = leases.consensus.commit_own(Write::LeaseRenew { ids }).await?;
+        let requested = ids.len();
+        let Outcome { revision, result } =
+            leases.consensus.commit_internal(Write::LeaseRenew { ids }).await?;
         if let OutcomeResult::Rejected(rejection) = result {
-            return Err(leases.node.refusal(rejection, revision));
+            return Err(leases.node.rejection_error(rejection, revision));
         }
         if let OutcomeResult::LeasesRenewed { ttls } = result
-            && ttls.len() == asked
+            && ttls.len() == requested
         {
-            leases.renewed.add(asked);
+            leases.renewed.add(requested);
             return Ok(Renewed { revision, ttls });
         }
         Err(leases.node.unexpected("a keep-alive"))
@@ -129,7 +135,7 @@ impl Leader for Arc<Leases> {
     }
 
     async fn confirm(&self) -> Result<(), ForwardError> {
-        if Mutant::DeposedLessor.is_awake() {
+        if Mutant::DeposedLessor.is_active() {
             return Ok(());
         }
         let deadline = self.node.deadline();
@@ -139,15 +145,17 @@ impl Leader for Arc<Leases> {
     }
 
     async fn tick(&self, term: u64, clock: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
-        // Applying it would end nothing, and it would be proposed again at once.
+        // While the alarm is active the tick would expire nothing, and would be proposed again immediately.
         if !expired.is_empty()
             && let Some(alarm) = self.node.store.store().alarm_of(AlarmKind::Corrupt)
         {
-            return Err(ForwardError::Unavailable(format!("no lease ends: the alarm {alarm} is raised")));
+            return Err(ForwardError::Unavailable(format!(
+                "cannot expire leases while the alarm {alarm} is active"
+            )));
         }
-        let command = Command::of(Write::LeaseTick { term, clock, expired });
+        let command = Command::new(Write::LeaseTick { term, clock, expired });
         let deadline = self.node.deadline();
-        let outcome = if Mutant::DeposedLessor.is_awake() {
+        let outcome = if Mutant::DeposedLessor.is_active() {
             let committed = self.consensus.commit(&command.encode(), deadline).await;
             committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?
         } else {

@@ -1,8 +1,8 @@
-//! Keep-alives, many in one command.
+//! Batches lease keep-alives into Raft commands.
 //!
-//! An idle node proposes a keep-alive at once. While a proposal is under way, and
-//! for a short time after it began, the next ones gather, so that a hundred
-//! thousand leases cost a few commands a second and no task of their own.
+//! An idle node proposes a keep-alive immediately. Keep-alives that arrive during a proposal, or shortly
+//! after it started, are batched into the next one. A hundred thousand leases therefore cost a few commands
+//! per second, and need no task per lease.
 
 use std::future::Future;
 use std::time::Duration;
@@ -11,32 +11,33 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::admission::overload::Refusals;
+use crate::admission::overload::OverloadReporter;
 use crate::error::Error;
-use crate::limit::Bound;
+use crate::limit::LimitKind;
 use crate::tasks::Handle;
 
-/// Keep-alives that may wait; beyond that they are refused.
-const QUEUE: usize = 16_384;
-/// Most leases in one command, so that applying it holds nobody up.
+/// Maximum number of queued keep-alives. Further ones are rejected.
+const QUEUE_CAPACITY: usize = 16_384;
+/// Maximum number of leases per command, so that applying it does not delay other writes.
 const MAX_BATCH: usize = 1_024;
-/// The pace of a node. Clients that keep very many leases alive do so side by side, and gain
-/// nothing from a quick answer; one that renews its leases one after the other waits for each.
-const PACE: Pace = Pace { quick: Duration::from_millis(20), crowded: Duration::from_millis(100) };
-/// A proposal of so many leases is one of a crowd.
-const CROWD: usize = 64;
+/// Batching intervals. Clients with very many leases renew them concurrently and gain nothing from low
+/// latency, whereas a client that renews sequentially waits for every response.
+const BATCH_INTERVALS: BatchIntervals =
+    BatchIntervals { small_batch: Duration::from_millis(20), large_batch: Duration::from_millis(100) };
+/// Batch size from which the longer interval applies.
+const LARGE_BATCH: usize = 64;
 
-/// Least times from one proposal to the next that isn't full.
+/// Minimum time from one proposal to the next, unless the next batch is full.
 #[derive(Debug, Clone, Copy)]
-struct Pace {
-    quick: Duration,
-    /// After a proposal that was one of a crowd.
-    crowded: Duration,
+struct BatchIntervals {
+    small_batch: Duration,
+    /// The interval after a large batch.
+    large_batch: Duration,
 }
 
-impl Pace {
+impl BatchIntervals {
     fn after(self, leases: usize) -> Duration {
-        if leases < CROWD { self.quick } else { self.crowded }
+        if leases < LARGE_BATCH { self.small_batch } else { self.large_batch }
     }
 }
 
@@ -45,94 +46,93 @@ impl Pace {
 pub struct LeaseRenewed {
     /// The store's revision.
     pub revision: i64,
-    /// The time to live that began anew, in seconds; zero if the lease is gone.
+    /// The renewed TTL in seconds, or 0 if the lease does not exist.
     pub ttl: i64,
 }
 
-/// Renews leases, however that is done.
+/// Executes a batch of renewals.
 pub(super) trait Renew: Send + 'static {
-    /// Renews all of `ids`, of which any may be gone.
+    /// Renews all of `ids`. Some of the leases may no longer exist.
     fn renew(&self, ids: Vec<i64>) -> impl Future<Output = Result<Renewed, Error>> + Send;
 }
 
-/// The result of renewing.
+/// The result of a batch of renewals.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Renewed {
     /// The store's revision.
     pub(super) revision: i64,
-    /// For each lease in the order asked, its time to live in seconds; zero if
-    /// it is gone.
+    /// Each lease's TTL in seconds, in request order; 0 if the lease does not exist.
     pub(super) ttls: Vec<i64>,
 }
 
 struct Job {
     id: i64,
-    answer: oneshot::Sender<Result<LeaseRenewed, Error>>,
+    reply: oneshot::Sender<Result<LeaseRenewed, Error>>,
 }
 
-/// The way of keep-alives into the log.
+/// The sending half of the keep-alive queue.
 #[derive(Debug, Clone)]
 pub(crate) struct Renewals {
-    refusals: Refusals,
+    overload: OverloadReporter,
     jobs: mpsc::Sender<Job>,
 }
 
-/// The other end of [`Renewals`], until it is [started](Self::start).
+/// The receiving half of the queue, until it is [started](Self::start).
 pub(super) struct RenewalQueue {
     jobs: mpsc::Receiver<Job>,
 }
 
 impl Renewals {
-    /// Both ends of a queue.
-    pub(super) fn new(refusals: Refusals) -> (Self, RenewalQueue) {
-        let (sender, receiver) = mpsc::channel(QUEUE);
-        (Self { refusals, jobs: sender }, RenewalQueue { jobs: receiver })
+    /// Creates both halves of the queue.
+    pub(super) fn new(overload: OverloadReporter) -> (Self, RenewalQueue) {
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        (Self { overload, jobs: sender }, RenewalQueue { jobs: receiver })
     }
 
-    /// Renews the leases `ids` together with others; answers for each in its order.
+    /// Renews the leases `ids`, batched with other renewals. Returns the results in the same order.
     ///
-    /// Waits for places, so that a client with many leases is only slower when there are too few.
+    /// Waits for queue capacity, so a client with many leases gets backpressure instead of errors.
     pub(crate) async fn renew_all(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
-        let mut answers = Vec::with_capacity(ids.len());
+        let mut replies = Vec::with_capacity(ids.len());
         for ids in ids.chunks(MAX_BATCH) {
-            let Ok(places) = self.jobs.reserve_many(ids.len()).await else { break };
-            for (place, id) in places.zip(ids) {
-                let (answer, renewed) = oneshot::channel();
-                place.send(Job { id: *id, answer });
-                answers.push(renewed);
+            let Ok(permits) = self.jobs.reserve_many(ids.len()).await else { break };
+            for (permit, id) in permits.zip(ids) {
+                let (reply, renewed) = oneshot::channel();
+                permit.send(Job { id: *id, reply });
+                replies.push(renewed);
             }
         }
         let mut renewed = Vec::with_capacity(ids.len());
-        for answer in answers {
-            renewed.push(answer.await.unwrap_or_else(|_| Err(self.stopping())));
+        for reply in replies {
+            renewed.push(reply.await.unwrap_or_else(|_| Err(self.shutdown_error())));
         }
-        renewed.resize_with(ids.len(), || Err(self.stopping()));
+        renewed.resize_with(ids.len(), || Err(self.shutdown_error()));
         renewed
     }
 
-    /// Renews the lease `id` together with others.
+    /// Renews the lease `id`, batched with other renewals.
     pub(crate) async fn renew(&self, id: i64) -> Result<LeaseRenewed, Error> {
-        let (answer, renewed) = oneshot::channel();
-        self.jobs.try_send(Job { id, answer }).map_err(|error| match error {
-            TrySendError::Full(_) => self.refusals.by(Bound::Renewals),
-            TrySendError::Closed(_) => self.stopping(),
+        let (reply, renewed) = oneshot::channel();
+        self.jobs.try_send(Job { id, reply }).map_err(|error| match error {
+            TrySendError::Full(_) => self.overload.reject(LimitKind::LeaseKeepalives),
+            TrySendError::Closed(_) => self.shutdown_error(),
         })?;
-        renewed.await.unwrap_or_else(|_| Err(self.stopping()))
+        renewed.await.unwrap_or_else(|_| Err(self.shutdown_error()))
     }
 
-    fn stopping(&self) -> Error {
-        Error::Unknown { reason: format!("node {} is stopping", self.refusals.node) }
+    fn shutdown_error(&self) -> Error {
+        Error::Unknown { reason: format!("node {} is stopping", self.overload.node) }
     }
 }
 
 impl RenewalQueue {
-    /// Serves the queue on `runtime` until its other end is gone.
+    /// Processes the queue on `runtime` until all senders are dropped.
     pub(super) fn start(self, renew: impl Renew + Sync, runtime: &Handle) {
-        runtime.spawn(serve(self.jobs, renew, PACE));
+        runtime.spawn(serve(self.jobs, renew, BATCH_INTERVALS));
     }
 }
 
-async fn serve(mut queue: mpsc::Receiver<Job>, renew: impl Renew + Sync, pace: Pace) {
+async fn serve(mut queue: mpsc::Receiver<Job>, renew: impl Renew + Sync, intervals: BatchIntervals) {
     let mut jobs = Vec::new();
     let mut earliest = Instant::now();
     while queue.recv_many(&mut jobs, MAX_BATCH).await > 0 {
@@ -144,17 +144,17 @@ async fn serve(mut queue: mpsc::Receiver<Job>, renew: impl Renew + Sync, pace: P
                 jobs.push(job);
             }
         }
-        earliest = Instant::now() + pace.after(jobs.len());
+        earliest = Instant::now() + intervals.after(jobs.len());
         let renewed = renew.renew(jobs.iter().map(|job| job.id).collect()).await;
         match renewed {
             Ok(Renewed { revision, ttls }) => {
                 for (job, ttl) in jobs.drain(..).zip(ttls) {
-                    let _ = job.answer.send(Ok(LeaseRenewed { revision, ttl }));
+                    let _ = job.reply.send(Ok(LeaseRenewed { revision, ttl }));
                 }
             }
             Err(error) => {
                 for job in jobs.drain(..) {
-                    let _ = job.answer.send(Err(error.clone()));
+                    let _ = job.reply.send(Err(error.clone()));
                 }
             }
         }
@@ -170,7 +170,7 @@ mod tests {
 
     use super::*;
 
-    /// Renews even ids, and each call only when it is let through.
+    /// Renews even ids. Each call waits for a permit from `gate`.
     #[derive(Clone)]
     struct Fake {
         batches: Arc<Mutex<Vec<Vec<i64>>>>,
@@ -179,13 +179,17 @@ mod tests {
     }
 
     impl Fake {
-        fn new(open: usize) -> Self {
-            Self { batches: Arc::default(), gate: Arc::new(Semaphore::new(open)), failure: None }
+        fn new(permits: usize) -> Self {
+            Self { batches: Arc::default(), gate: Arc::new(Semaphore::new(permits)), failure: None }
         }
 
-        fn start(&self, pace: Duration) -> Renewals {
-            let (renewals, queue) = Renewals::new(Refusals::new(1));
-            tokio::spawn(serve(queue.jobs, self.clone(), Pace { quick: pace, crowded: pace }));
+        fn start(&self, interval: Duration) -> Renewals {
+            let (renewals, queue) = Renewals::new(OverloadReporter::new(1));
+            tokio::spawn(serve(
+                queue.jobs,
+                self.clone(),
+                BatchIntervals { small_batch: interval, large_batch: interval },
+            ));
             renewals
         }
 
@@ -208,7 +212,7 @@ mod tests {
         }
     }
 
-    /// Runs `test` on one thread, where a task goes on until it has to wait.
+    /// Runs `test` on a single thread, where a task runs until it yields.
     fn run(test: impl Future<Output = ()>) {
         tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(test);
     }
@@ -217,38 +221,38 @@ mod tests {
         futures_util::future::join_all(ids.map(|id| renewals.renew(id))).await
     }
 
-    /// Lets all other tasks go on until they have to wait.
+    /// Lets all other tasks run until they block.
     async fn settle() {
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
     }
 
-    const NO_PACE: Duration = Duration::ZERO;
-    const LONG_PACE: Duration = Duration::from_millis(300);
+    const NO_INTERVAL: Duration = Duration::ZERO;
+    const LONG_INTERVAL: Duration = Duration::from_millis(300);
 
     #[test]
-    fn an_idle_node_renews_at_once_and_then_keeps_the_pace() {
+    fn idle_node_renews_immediately_then_waits_for_interval() {
         run(async {
             let fake = Fake::new(9);
-            let renewals = fake.start(LONG_PACE);
-            let began = Instant::now();
+            let renewals = fake.start(LONG_INTERVAL);
+            let started = Instant::now();
             assert_eq!(renewals.renew(4).await.unwrap(), LeaseRenewed { revision: 7, ttl: 4 });
-            assert!(began.elapsed() < LONG_PACE);
+            assert!(started.elapsed() < LONG_INTERVAL);
             assert_eq!(renewals.renew(3).await.unwrap().ttl, 0);
-            assert!(began.elapsed() >= LONG_PACE);
-            tokio::time::sleep(LONG_PACE).await;
-            let began = Instant::now();
+            assert!(started.elapsed() >= LONG_INTERVAL);
+            tokio::time::sleep(LONG_INTERVAL).await;
+            let started = Instant::now();
             renewals.renew(4).await.unwrap();
-            assert!(began.elapsed() < LONG_PACE);
+            assert!(started.elapsed() < LONG_INTERVAL);
         });
     }
 
     #[test]
-    fn what_comes_during_a_proposal_shares_the_next_one_and_each_gets_its_own_answer() {
+    fn renewals_during_proposal_are_batched_with_individual_results() {
         run(async {
             let fake = Fake::new(0);
-            let renewals = fake.start(NO_PACE);
+            let renewals = fake.start(NO_INTERVAL);
             let first = tokio::spawn(many(renewals.clone(), 2..3));
             settle().await;
             let rest = tokio::spawn(many(renewals.clone(), 10..110));
@@ -264,10 +268,10 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_within_the_pace_shares_a_proposal() {
+    fn renewals_within_interval_are_batched() {
         run(async {
             let fake = Fake::new(99);
-            let renewals = fake.start(LONG_PACE);
+            let renewals = fake.start(LONG_INTERVAL);
             renewals.renew(0).await.unwrap();
             let staggered = (0..10).map(|at| {
                 let renewals = renewals.clone();
@@ -282,15 +286,19 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_is_gathered_for_longer() {
+    fn large_batch_uses_longer_interval() {
         run(async {
             let fake = Fake::new(99);
-            let (renewals, queue) = Renewals::new(Refusals::new(1));
-            tokio::spawn(serve(queue.jobs, fake.clone(), Pace { quick: Duration::ZERO, crowded: LONG_PACE }));
-            many(renewals.clone(), 0..CROWD as i64).await;
-            let began = Instant::now();
+            let (renewals, queue) = Renewals::new(OverloadReporter::new(1));
+            tokio::spawn(serve(
+                queue.jobs,
+                fake.clone(),
+                BatchIntervals { small_batch: Duration::ZERO, large_batch: LONG_INTERVAL },
+            ));
+            many(renewals.clone(), 0..LARGE_BATCH as i64).await;
+            let started = Instant::now();
             renewals.renew(2).await.unwrap();
-            assert!(began.elapsed() >= LONG_PACE / 2);
+            assert!(started.elapsed() >= LONG_INTERVAL / 2);
             let before = fake.sizes().len();
             for _ in 0..3 {
                 renewals.renew(2).await.unwrap();
@@ -300,37 +308,42 @@ mod tests {
     }
 
     #[test]
-    fn a_full_command_does_not_wait_and_a_full_queue_refuses() {
+    fn full_batch_does_not_wait_and_full_queue_rejects() {
         run(async {
             let fake = Fake::new(0);
-            // So long that a busy machine carries the commands out in less.
-            let pace = Duration::from_secs(2);
-            let renewals = fake.start(pace);
+            // Long enough that even a loaded machine executes the commands in less time.
+            let interval = Duration::from_secs(2);
+            let renewals = fake.start(interval);
             let flood = tokio::spawn(many(renewals, 0..40_000));
             settle().await;
             fake.gate.add_permits(99);
-            let began = Instant::now();
-            let answers = flood.await.unwrap();
-            let refused = answers
+            let started = Instant::now();
+            let replies = flood.await.unwrap();
+            let rejected = replies
                 .iter()
-                .filter(|answer| matches!(answer, Err(Error::Overloaded { bound: Bound::Renewals, .. })))
+                .filter(|reply| {
+                    matches!(reply, Err(Error::Overloaded { limit: LimitKind::LeaseKeepalives, .. }))
+                })
                 .count();
-            let renewed = answers.iter().filter(|answer| answer.is_ok()).count();
-            assert_eq!(renewed + refused, 40_000);
-            assert!((QUEUE..=QUEUE + MAX_BATCH).contains(&renewed), "{renewed} were renewed");
+            let renewed = replies.iter().filter(|reply| reply.is_ok()).count();
+            assert_eq!(renewed + rejected, 40_000);
+            assert!(
+                (QUEUE_CAPACITY..=QUEUE_CAPACITY + MAX_BATCH).contains(&renewed),
+                "{renewed} were renewed"
+            );
             assert!(fake.sizes().iter().all(|size| *size <= MAX_BATCH));
-            // A dozen and more of them in the time of a few paces.
-            assert!(fake.sizes().len() >= 16 && began.elapsed() < 8 * pace);
+            // At least 16 batches complete within a few intervals.
+            assert!(fake.sizes().len() >= 16 && started.elapsed() < 8 * interval);
         });
     }
 
     #[test]
-    fn a_failure_is_told_to_all_and_does_not_end_the_service() {
+    fn failure_reaches_all_waiters_and_queue_keeps_running() {
         run(async {
             let fake = Fake { failure: Some(Error::Unknown { reason: "x".to_owned() }), ..Fake::new(9) };
-            let renewals = fake.start(NO_PACE);
-            for answer in many(renewals.clone(), 0..3).await {
-                assert!(matches!(answer, Err(Error::Unknown { .. })));
+            let renewals = fake.start(NO_INTERVAL);
+            for reply in many(renewals.clone(), 0..3).await {
+                assert!(matches!(reply, Err(Error::Unknown { .. })));
             }
             assert!(renewals.renew(1).await.is_err());
             assert_eq!(fake.sizes().iter().sum::<usize>(), 4);

@@ -1,13 +1,12 @@
-//! Compacts by itself, as the leader, the history that nobody is to need any more.
+//! Auto-compaction: the leader compacts history that is past its retention.
 //!
-//! Every node takes notes of the revision that it had reached at a time, by its monotonic clock,
-//! so that whoever leads next can go on from its own. The log is told a revision and never a time
-//! (I3). A node that has just started has no notes, and one that lags notes less than there was:
-//! both compact too late, and never too early.
+//! Every node samples its revision over time, by its monotonic clock, so that any new leader can continue
+//! from its own samples. The log only receives a revision, never a time (I3). A node that has just started
+//! has no samples, and a lagging node samples low revisions, so both compact late and never early.
 //!
-//! Watchers are not asked. One that still needs what goes by the default has a client that took
-//! nothing for a day, or began as far back. With less history kept it ends with `compacted`, as in
-//! etcd. Clients may compact as they like besides.
+//! Watchers do not hold back compaction. With the default retention, one that still needs the compacted
+//! history has a client that has read nothing for a day, or started that far back. With a shorter retention
+//! it is canceled with `compacted`, as in etcd. Clients can still compact on their own.
 
 use std::collections::VecDeque;
 use std::sync::Weak;
@@ -16,111 +15,115 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Upkeep;
-use crate::auth::Author;
+use super::Maintenance;
+use crate::auth::Principal;
 use crate::command::{AlarmKind, Command, OutcomeResult, Rejection, Write};
-use crate::config::KeptHistory;
-use crate::consensus::raft_status::View;
+use crate::config::HistoryRetention;
+use crate::consensus::raft_status::RaftStatus;
 use crate::mvcc::OLDEST_REVISION;
 use crate::openraft_network::forward::ForwardError;
 
-/// How many notes are taken at least in the time for which history is kept. It is kept too long by
-/// one part of so many.
-const LEAST_NOTES: u32 = 10;
-/// How many they are at most, however long that time is.
-const MOST_NOTES: u32 = 500;
-/// Bounds of the pause between two notes, unless there would be too many of them.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(300));
+/// Minimum number of samples per retention period. History is retained up to one sampling interval too long.
+const MIN_SAMPLES: u32 = 10;
+/// Maximum number of samples, however long the retention period is.
+const MAX_SAMPLES: u32 = 500;
+/// Minimum and maximum sampling interval. The maximum is exceeded if it would give too many samples.
+const INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(300));
 
-/// Follows `view` and ends when Raft does, or when the node has gone.
-pub(super) async fn run(upkeep: Weak<Upkeep>, kept: KeptHistory, mut view: watch::Receiver<View>) {
-    let mut notes = Notes { kept, taken: VecDeque::new() };
+/// Runs the compactor until Raft stops, as signaled by `raft_status`, or the node is dropped.
+pub(super) async fn run(
+    maintenance: Weak<Maintenance>,
+    retention: HistoryRetention,
+    mut raft_status: watch::Receiver<RaftStatus>,
+) {
+    let mut sampler = RevisionSampler { retention, samples: VecDeque::new() };
     loop {
-        let Some(upkeep) = upkeep.upgrade() else { return };
-        let due = upkeep.take_note(&mut notes);
-        if let Some(revision) = due.filter(|_| upkeep.consensus.is_leader())
-            && let Err(error) = upkeep.compact_as_leader(revision).await
+        let Some(maintenance) = maintenance.upgrade() else { return };
+        let due = maintenance.sample_revision(&mut sampler);
+        if let Some(revision) = due.filter(|_| maintenance.consensus.is_leader())
+            && let Err(error) = maintenance.compact_as_leader(revision).await
         {
-            tracing::debug!(revision, %error, "old revisions are not compacted yet; retrying");
+            tracing::debug!(revision, %error, "auto-compaction failed; will retry");
         }
-        drop(upkeep);
-        let has_ended = tokio::time::timeout(pause(kept), view.wait_for(|_| false)).await.is_ok();
-        if has_ended {
+        drop(maintenance);
+        let has_stopped =
+            tokio::time::timeout(sample_interval(retention), raft_status.wait_for(|_| false)).await.is_ok();
+        if has_stopped {
             return;
         }
     }
 }
 
-/// The time from one note to the next.
-fn pause(kept: KeptHistory) -> Duration {
-    let (shortest, longest) = PAUSE;
-    if kept.time.is_zero() {
+/// Returns the sampling interval.
+fn sample_interval(retention: HistoryRetention) -> Duration {
+    let (shortest, longest) = INTERVAL_BOUNDS;
+    if retention.time.is_zero() {
         return longest;
     }
-    (kept.time / LEAST_NOTES).clamp(shortest, longest).max(kept.time / MOST_NOTES)
+    (retention.time / MIN_SAMPLES).clamp(shortest, longest).max(retention.time / MAX_SAMPLES)
 }
 
-/// A revision that was reached, and by when.
+/// A revision, and a time by which it had been reached.
 #[derive(Debug, Clone, Copy)]
-struct Note {
+struct Sample {
     revision: i64,
     by: Instant,
 }
 
-/// A node's notes of the age of revisions.
+/// A node's samples of its revision over time.
 #[derive(Debug)]
-struct Notes {
-    kept: KeptHistory,
-    /// In their order. Of those that are older than what is kept, only the last.
-    taken: VecDeque<Note>,
+struct RevisionSampler {
+    retention: HistoryRetention,
+    /// Oldest first. Of those older than the retention period, only the latest is kept.
+    samples: VecDeque<Sample>,
 }
 
-impl Notes {
-    /// Takes note that `revision` was reached by `now`. Answers the revision to compact to, if that
-    /// gives up more than what was `compacted` before.
-    fn take(&mut self, revision: i64, compacted: i64, now: Instant) -> Option<i64> {
-        let time = self.kept.time;
-        let is_old = |note: &Note| now.duration_since(note.by) >= time;
-        self.taken.push_back(Note { revision, by: now });
-        while self.taken.get(1).is_some_and(is_old) {
-            self.taken.pop_front();
+impl RevisionSampler {
+    /// Records that `revision` was reached by `now`. Returns the revision to compact to, if it is above
+    /// `compacted`.
+    fn record(&mut self, revision: i64, compacted: i64, now: Instant) -> Option<i64> {
+        let time = self.retention.time;
+        let is_old = |sample: &Sample| now.duration_since(sample.by) >= time;
+        self.samples.push_back(Sample { revision, by: now });
+        while self.samples.get(1).is_some_and(is_old) {
+            self.samples.pop_front();
         }
-        let old = self.taken.front().copied().filter(is_old)?;
-        // Revisions that were leapt over count for nothing: a leap compacts all before itself, and
-        // behind it each revision is a write.
-        let due = old.revision.min(revision.saturating_sub(self.kept.revisions));
+        let old = self.samples.front().copied().filter(is_old)?;
+        // Revisions skipped by a bump do not matter: a bump compacts everything before it, and every later
+        // revision is a write.
+        let due = old.revision.min(revision.saturating_sub(self.retention.revisions));
         (due > compacted.max(OLDEST_REVISION)).then_some(due)
     }
 }
 
-impl Upkeep {
-    /// Takes a note of this node's state, and answers the revision to compact to, if there is one.
-    fn take_note(&self, notes: &mut Notes) -> Option<i64> {
+impl Maintenance {
+    /// Samples this node's revision, and returns the revision to compact to, if any.
+    fn sample_revision(&self, sampler: &mut RevisionSampler) -> Option<i64> {
         let store = self.node.store.store();
         let (revision, compacted) = (store.revision(), store.compacted_revision());
-        // After the look, so that nothing counts as older than it is.
-        notes.take(revision, compacted, Instant::now())
+        // Read the clock after the revision, so that no revision appears older than it is.
+        sampler.record(revision, compacted, Instant::now())
     }
 
-    /// Compacts to `revision` if a majority confirms that this node leads.
+    /// Compacts to `revision` if a quorum confirms that this node is the leader.
     async fn compact_as_leader(&self, revision: i64) -> Result<(), ForwardError> {
-        // It would be refused each time, and take its place in the log.
+        // Every attempt would be rejected, and only add an entry to the log.
         if let Some(alarm) = self.node.store.store().alarm_of(AlarmKind::Corrupt) {
-            let reason = format!("nothing is compacted: the alarm {alarm} is raised");
+            let reason = format!("compaction skipped: the alarm {alarm} is raised");
             return Err(ForwardError::Unavailable(reason));
         }
         self.consensus.read_index.get_as_leader().await?;
-        // Compaction needs a permission once authentication is enabled.
-        let command = Command::of(Write::Compact { revision }).by(Author::Operator);
+        // Compaction needs a principal once authentication is enabled.
+        let command = Command::new(Write::Compact { revision }).with_principal(Principal::Operator);
         let deadline = self.node.deadline();
         let outcome = self.consensus.propose(command.encode(), deadline).await?;
         if let OutcomeResult::Rejected(rejection) = outcome.result {
-            // A client may have been faster.
+            // A client may have compacted first.
             let is_done = matches!(rejection, Rejection::Compacted { .. });
             return if is_done { Ok(()) } else { Err(ForwardError::Unavailable(rejection.to_string())) };
         }
         self.compactions.increment();
-        tracing::info!(revision, "compacted the history before this revision");
+        tracing::info!(revision, "auto-compacted history before revision");
         Ok(())
     }
 }
@@ -130,113 +133,117 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::auth::{AccessChange, ROOT};
+    use crate::auth::{AuthChange, ROOT};
     use crate::error::Error;
     use crate::node::replica::testing::{NOWHERE, Node};
     use crate::service::{Consistency, Credentials};
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    fn notes(minutes: u32, revisions: i64) -> Notes {
-        Notes { kept: KeptHistory { time: MINUTE * minutes, revisions }, taken: VecDeque::new() }
+    fn sampler(minutes: u32, revisions: i64) -> RevisionSampler {
+        RevisionSampler {
+            retention: HistoryRetention { time: MINUTE * minutes, revisions },
+            samples: VecDeque::new(),
+        }
     }
 
     #[test]
-    fn history_goes_once_it_is_old_and_enough_follows() {
-        let (start, mut notes) = (Instant::now(), notes(10, 100));
+    fn history_is_compacted_when_both_retention_limits_allow() {
+        let (start, mut sampler) = (Instant::now(), sampler(10, 100));
         for (minute, revision, compacted, due) in [
             (0, 500, 0, None),
             (5, 550, 0, None),
-            // Ten minutes ago it was 500, but a hundred stay.
+            // The revision was 500 ten minutes ago, but 100 revisions must be retained.
             (10, 590, 0, Some(490)),
             (15, 900, 490, Some(550)),
-            // A client has given up more.
+            // A client has compacted further.
             (20, 900, 700, None),
             (25, 900, 700, Some(800)),
-            // Nothing is written any more, and so nothing compacted.
+            // Without new writes there is nothing more to compact.
             (60, 900, 800, None),
         ] {
             let now = start + MINUTE * minute;
-            assert_eq!(notes.take(revision, compacted, now), due, "after {minute} minutes");
+            assert_eq!(sampler.record(revision, compacted, now), due, "after {minute} minutes");
         }
     }
 
     #[test]
-    fn a_leap_of_the_revision_is_no_billion_writes() {
-        let (start, mut notes) = (Instant::now(), notes(0, 1_000));
-        let leapt = 1_000_000_000;
+    fn revision_bump_does_not_count_as_writes() {
+        let (start, mut sampler) = (Instant::now(), sampler(0, 1_000));
+        let bumped = 1_000_000_000;
         for (revision, compacted, due) in [
             (900, 0, None),
             (5_000, 0, Some(4_000)),
-            (leapt, leapt, None),
-            (leapt + 1_000, leapt, None),
-            (leapt + 1_001, leapt, Some(leapt + 1)),
+            (bumped, bumped, None),
+            (bumped + 1_000, bumped, None),
+            (bumped + 1_001, bumped, Some(bumped + 1)),
         ] {
-            assert_eq!(notes.take(revision, compacted, start), due, "at {revision}");
+            assert_eq!(sampler.record(revision, compacted, start), due, "at {revision}");
         }
     }
 
     #[test]
-    fn notes_are_few_and_close_for_any_time() {
+    fn sample_count_is_bounded_for_any_retention() {
         for seconds in [1, 59, 600, 8 * 3_600, 24 * 3_600, 10 * 365 * 24 * 3_600] {
             let time = Duration::from_secs(seconds);
-            let count = time.as_millis() / pause(KeptHistory { time, revisions: 0 }).as_millis();
+            let count =
+                time.as_millis() / sample_interval(HistoryRetention { time, revisions: 0 }).as_millis();
             assert!((10..=500).contains(&count), "{count} in {time:?}");
         }
     }
 
     proptest! {
-        /// Writes, leaps, compactions by clients and restarts come in any order.
+        /// Writes, bumps, client compactions and restarts occur in any order.
         #[test]
-        fn nothing_goes_that_is_young_or_among_the_last(
+        fn compaction_respects_time_and_revision_retention(
             minutes in 0..60_u32,
             revisions in 0..200_i64,
             steps in proptest::collection::vec((0..20_u32, 0..60_i64, 0..12_u8), 1..200),
         ) {
             let (start, mut passed) = (Instant::now(), 0_u32);
             let (mut revision, mut compacted) = (OLDEST_REVISION, 0);
-            let mut node = notes(minutes, revisions);
+            let mut node = sampler(minutes, revisions);
             // The revision at the end of each step, and all writes.
             let (mut reached, mut written) = (vec![(0, revision)], Vec::new());
-            for (waited, writes, happening) in steps {
+            for (waited, writes, event) in steps {
                 passed += waited;
                 written.extend(revision + 1..=revision + writes);
                 revision += writes;
-                match happening {
+                match event {
                     0 => {
                         revision += 1_000_000;
                         compacted = revision;
                     }
                     1 => compacted = revision,
-                    2 => node = notes(minutes, revisions),
+                    2 => node = sampler(minutes, revisions),
                     _ => {}
                 }
                 reached.push((passed, revision));
-                let Some(due) = node.take(revision, compacted, start + MINUTE * passed) else { continue };
+                let Some(due) = node.record(revision, compacted, start + MINUTE * passed) else { continue };
                 prop_assert!(due > compacted);
                 let past = reached.iter().rev().find(|(at, _)| at + minutes <= passed);
-                prop_assert!(past.is_some_and(|(_, past)| due <= *past), "{} is too young", due);
-                let kept = written.iter().filter(|write| **write > due).count();
-                prop_assert!(kept as i64 >= revisions, "{} are left", kept);
+                prop_assert!(past.is_some_and(|(_, past)| due <= *past), "revision {} is within the retention period", due);
+                let retention = written.iter().filter(|write| **write > due).count();
+                prop_assert!(retention as i64 >= revisions, "only {} revisions are retained", retention);
                 compacted = due;
             }
         }
     }
 
     #[test]
-    fn a_leader_compacts_by_itself_where_clients_need_a_right_to_it() {
-        let node = Node::start_alone(NOWHERE, |config| {
-            config.storage.kept_history =
-                Some(KeptHistory { time: Duration::from_millis(100), revisions: 3 });
+    fn leader_auto_compacts_with_auth_enabled() {
+        let node = Node::start_single_voter(NOWHERE, |config| {
+            config.storage.history_retention =
+                Some(HistoryRetention { time: Duration::from_millis(100), revisions: 3 });
         });
         let service = &node.replica.service;
-        service.trust_operator("operator".to_owned());
+        service.set_operator_token("operator".to_owned());
         let token = Some("operator".to_owned());
         let operator = service.caller(Credentials { token, ..Credentials::default() });
         let (user, role) = (ROOT.to_owned(), ROOT.to_owned());
         node.run(operator.add_user_with_hash(user.clone(), String::new())).unwrap();
-        for change in [AccessChange::GrantRole { user, role }, AccessChange::Enable] {
-            node.run(operator.change_access(change)).unwrap();
+        for change in [AuthChange::GrantRole { user, role }, AuthChange::Enable] {
+            node.run(operator.change_auth(change)).unwrap();
         }
         let mut last = 0;
         for value in ["a", "b", "c", "d", "e", "f", "g", "h"] {
@@ -245,20 +252,20 @@ mod tests {
 
         let until = std::time::Instant::now() + Duration::from_secs(60);
         while service.status().compacted_revision < last - 3 {
-            assert!(std::time::Instant::now() < until, "nothing compacts");
+            assert!(std::time::Instant::now() < until, "no compaction happened");
             std::thread::sleep(Duration::from_millis(10));
         }
         let read = |at| node.run(operator.get(b"k", Some(at), Consistency::Linearizable));
         assert_eq!(read(last - 3).unwrap().record.unwrap().value, "e");
         assert!(matches!(read(last - 4), Err(Error::Compacted { .. })));
-        // As when a client has compacted just before.
+        // Simulates a client that compacted just before.
         node.run(service.upkeep.compact_as_leader(last - 3)).unwrap();
     }
 
     #[test]
-    fn a_node_that_does_not_lead_compacts_nothing() {
+    fn non_leader_does_not_compact() {
         let node = Node::start(NOWHERE, |_| {});
-        let refused = node.run(node.replica.service.upkeep.compact_as_leader(2));
-        assert!(matches!(refused, Err(ForwardError::NotLeader { .. })), "{refused:?}");
+        let result = node.run(node.replica.service.upkeep.compact_as_leader(2));
+        assert!(matches!(result, Err(ForwardError::NotLeader { .. })), "{result:?}");
     }
 }

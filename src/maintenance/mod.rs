@@ -1,7 +1,7 @@
-//! Upkeep: the work that keeps a node's data small and sound, without anybody's asking.
+//! Background maintenance, which keeps a node's data small and intact.
 //!
-//! `disk` looks after the disk, `snapshots` after the length of the log, `compactor` after old revisions,
-//! `quota` after the counts of quotas, and `integrity` after damage.
+//! `disk` monitors free space, `snapshots` limits the log's length, `compactor` compacts old revisions,
+//! `quota` computes quota usage, and `integrity` detects and repairs corruption.
 
 pub(crate) mod snapshots;
 
@@ -16,46 +16,46 @@ use self::retention::Retention;
 use super::integrity::Integrity;
 use crate::backups::archiver::progress::Progress;
 use crate::consensus::Consensus;
-use crate::context::LocalNode;
+use crate::context::NodeContext;
 use crate::members::Members;
 use crate::metrics::Counter;
-use crate::store::Allowance;
+use crate::store::BackendQuota;
 use crate::watch::WatchHub;
 
-/// This node's upkeep.
-pub(crate) struct Upkeep {
-    node: Arc<LocalNode>,
+/// This node's maintenance tasks.
+pub(crate) struct Maintenance {
+    node: Arc<NodeContext>,
     consensus: Arc<Consensus>,
-    /// The bytes that the state may take.
-    pub(crate) allowance: Arc<Allowance>,
+    /// The backend quota.
+    pub(crate) backend_quota: Arc<BackendQuota>,
     retention: Retention,
-    /// How far the archive has come, for which the log waits.
-    archivist: Arc<Progress>,
-    /// Compactions that this node made by itself.
+    /// The archiver's progress, beyond which the log is retained.
+    archiver: Arc<Progress>,
+    /// Number of automatic compactions by this node.
     pub(crate) compactions: Counter,
     pub(crate) integrity: Arc<Integrity>,
 }
 
-impl Upkeep {
-    /// Begins tasks that end with Raft, and keep nothing open while they wait.
-    pub(crate) fn start(members: &Arc<Members>, archivist: Arc<Progress>, watch: WatchHub) -> Arc<Self> {
+impl Maintenance {
+    /// Spawns the tasks. They exit with Raft, and hold only weak references while they wait.
+    pub(crate) fn start(members: &Arc<Members>, archiver: Arc<Progress>, watch: WatchHub) -> Arc<Self> {
         let (node, consensus) = (&members.node, &members.consensus);
-        let upkeep = Arc::new(Self {
+        let maintenance = Arc::new(Self {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),
-            allowance: Arc::new(Allowance::of(node.config.storage.quota_bytes)),
-            retention: Retention::of(&node.config, &node.space),
-            archivist,
+            backend_quota: Arc::new(BackendQuota::new(node.config.storage.quota_bytes)),
+            retention: Retention::new(&node.config, &node.space),
+            archiver,
             compactions: Counter::default(),
             integrity: Integrity::start(members, watch),
         });
-        let weak = || Arc::downgrade(&upkeep);
+        let weak = || Arc::downgrade(&maintenance);
         node.runtime.spawn(disk::run(weak()));
         node.runtime.spawn(snapshots::run(weak()));
-        node.runtime.spawn(quota::run(weak(), consensus.view.clone()));
-        if let Some(kept) = node.config.storage.kept_history {
-            node.runtime.spawn(compactor::run(weak(), kept, consensus.view.clone()));
+        node.runtime.spawn(quota::run(weak(), consensus.raft_status.clone()));
+        if let Some(history_retention) = node.config.storage.history_retention {
+            node.runtime.spawn(compactor::run(weak(), history_retention, consensus.raft_status.clone()));
         }
-        upkeep
+        maintenance
     }
 }

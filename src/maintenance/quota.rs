@@ -1,11 +1,11 @@
-//! Quotas: how many bytes the keys with a prefix may take together.
+//! Prefix quotas: limits on the total size of the keys with a prefix.
 //!
-//! They are part of the replicated state, and what they refuse is refused where commands are applied,
-//! alike on every replica. The leader has the keys counted that were there before their quota: a part with
-//! each command, and the writes that wait get their turn in between.
+//! Quotas are part of the replicated state and are enforced at apply, identically on every replica. The
+//! leader drives the counting of keys that predate their quota, one batch per command, so that pending writes
+//! are interleaved.
 //!
-//! A single put beyond a quota is refused before it takes room in the log. For all else, and wherever writes
-//! race, the place in the log decides.
+//! A single put that exceeds a quota is rejected before it is proposed. For other writes, and for writes that
+//! race, log order decides.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -14,53 +14,52 @@ use bytes::Bytes;
 use openraft::ServerState;
 use tokio::sync::watch;
 
-use super::Upkeep;
+use super::Maintenance;
 use crate::command::{AlarmKind, Command, OutcomeResult, QuotaChange, Write};
 use crate::consensus::consistency::Consistency;
-use crate::consensus::raft_status::View;
+use crate::consensus::raft_status::RaftStatus;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::metrics::Figures;
+use crate::metrics::MetricSet;
 
-/// How many of them figures tell of: each label costs those who collect them something.
-const MAX_TOLD: usize = 100;
-/// Pause between two looks whether there are keys to count.
-const PAUSE: Duration = Duration::from_secs(1);
-/// Pause between two parts of them, in which writes go on.
-const REST: Duration = Duration::from_millis(5);
+/// Maximum number of quotas exported as metrics, to limit label cardinality.
+const MAX_EXPORTED_QUOTAS: usize = 100;
+/// Interval between checks for uncounted keys.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay between two batches, to let writes through.
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 
-/// Has keys counted as long as this node leads. Follows `view` and ends when Raft does, or when the node has
-/// gone.
-pub(super) async fn run(upkeep: Weak<Upkeep>, mut view: watch::Receiver<View>) {
-    while view.wait_for(|view| view.state == ServerState::Leader).await.is_ok() {
-        let Some(upkeep) = upkeep.upgrade() else { return };
-        let pause = if upkeep.count_on().await { REST } else { PAUSE };
-        drop(upkeep);
-        tokio::time::sleep(pause).await;
+/// Drives the counting of keys while this node is the leader. Exits when Raft stops or the node is dropped.
+pub(super) async fn run(maintenance: Weak<Maintenance>, mut raft_status: watch::Receiver<RaftStatus>) {
+    while raft_status.wait_for(|raft_status| raft_status.state == ServerState::Leader).await.is_ok() {
+        let Some(maintenance) = maintenance.upgrade() else { return };
+        let delay = if maintenance.count_next_batch().await { BATCH_DELAY } else { POLL_INTERVAL };
+        drop(maintenance);
+        tokio::time::sleep(delay).await;
     }
 }
 
-impl Upkeep {
-    /// Has the next keys counted; answers whether there were any.
-    async fn count_on(&self) -> bool {
+impl Maintenance {
+    /// Proposes counting the next batch of keys. Returns whether there were any.
+    async fn count_next_batch(&self) -> bool {
         let Some((prefix, from)) = self.next_to_count() else { return false };
-        let counting = Command::of(Write::Quota(QuotaChange::Count { prefix, from }));
+        let command = Command::new(Write::Quota(QuotaChange::Count { prefix, from }));
         let deadline = self.node.deadline();
-        // Not among clients' writes, which may take all places.
-        match self.consensus.propose(counting.encode(), deadline).await {
+        // Bypass admission: client writes may hold all permits.
+        match self.consensus.propose(command.encode(), deadline).await {
             Ok(outcome) => outcome.result == OutcomeResult::Nothing,
             Err(error) => {
-                tracing::debug!(%error, "the keys of a quota are not counted yet; retrying");
+                tracing::debug!(%error, "failed to count the keys of a quota; retrying");
                 false
             }
         }
     }
 
-    /// The prefix of a quota whose keys are not all counted, and the key that is next.
+    /// Returns the prefix of a quota that is not fully counted, and the next key to count.
     fn next_to_count(&self) -> Option<(Bytes, Bytes)> {
         let store = self.node.store.store();
-        // Damaged data has other lengths than that of other nodes.
+        // Corrupt data may have different sizes than on other nodes.
         if store.alarm_of(AlarmKind::Corrupt).is_some() {
             return None;
         }
@@ -68,44 +67,44 @@ impl Upkeep {
         quotas.iter().find_map(|(prefix, quota)| Some((prefix.clone(), quota.next.clone()?)))
     }
 
-    /// Refuses a put that would be refused for a quota once it is applied, before it takes room in
-    /// everybody's log: who has used up a quota often goes on trying. A write that more than its key decides
-    /// is left to the log.
-    pub(crate) async fn refuse_beyond_quota(
+    /// Rejects a put that apply would reject for a quota, before it uses log space on every node: a client
+    /// over its quota often keeps retrying. A write whose outcome depends on more than its key is left to
+    /// apply.
+    pub(crate) async fn check_prefix_quota(
         &self,
         command: &Command,
         deadline: Deadline,
     ) -> Result<(), Error> {
         let Write::Put { key, value, lease: 0 } = &command.write else { return Ok(()) };
-        let refusal = || {
+        let quota_error = || {
             let store = self.node.store.store();
-            let found = store.why_beyond_quota(key, value.len());
-            found.ok().flatten().map(|rejection| self.node.refusal(rejection, store.revision()))
+            let found = store.quota_rejection(key, value.len());
+            found.ok().flatten().map(|rejection| self.node.rejection_error(rejection, store.revision()))
         };
-        if command.condition.is_some() || refusal().is_none() {
+        if command.condition.is_some() || quota_error().is_none() {
             return Ok(());
         }
-        // As under an alarm: a node that lags could refuse what has room meanwhile.
+        // As with alarms, a lagging node could reject a write that fits by now.
         if self.consensus.wait_for(Consistency::Linearizable, deadline).await.is_err() {
             return Ok(());
         }
-        match refusal() {
-            Some(refusal) if !self.node.is_remembered(command) => Err(refusal),
+        match quota_error() {
+            Some(quota_error) if !self.node.has_recorded_outcome(command) => Err(quota_error),
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Adds the first quotas to the figures.
-    pub(crate) fn quota_figures(&self, out: &mut Figures, may_read: impl Fn(&KeyRange) -> bool) {
+    /// Adds the metrics of the first `MAX_EXPORTED_QUOTAS` quotas that the caller may read.
+    pub(crate) fn collect_quota_metrics(&self, out: &mut MetricSet, may_read: impl Fn(&KeyRange) -> bool) {
         let quotas = self.node.store.store().quotas();
-        // Two prefixes never look alike, whatever their bytes are.
+        // Escaping keeps the labels of different prefixes distinct.
         let label = |prefix: &Bytes| vec![("prefix", prefix.escape_ascii().to_string())];
-        let is_told = |prefix: &Bytes| may_read(&KeyRange::prefix(prefix.clone()));
-        let told = || quotas.iter().filter(|(prefix, _)| is_told(prefix)).take(MAX_TOLD);
-        let limits = told().map(|(prefix, quota)| (label(prefix), quota.limit));
-        out.gauges("quota_limit_bytes", "Bytes that the keys with a prefix may take together", limits);
-        let used = told().map(|(prefix, quota)| (label(prefix), quota.used));
-        out.gauges("quota_used_bytes", "Bytes that they take, as far as they are counted", used);
+        let is_visible = |prefix: &Bytes| may_read(&KeyRange::prefix(prefix.clone()));
+        let exported = || quotas.iter().filter(|(prefix, _)| is_visible(prefix)).take(MAX_EXPORTED_QUOTAS);
+        let limits = exported().map(|(prefix, quota)| (label(prefix), quota.limit));
+        out.gauges("quota_limit_bytes", "Maximum total size of the keys with a prefix, in bytes", limits);
+        let used = exported().map(|(prefix, quota)| (label(prefix), quota.used));
+        out.gauges("quota_used_bytes", "Total size of the keys with a prefix counted so far, in bytes", used);
     }
 }
 
@@ -116,18 +115,18 @@ mod tests {
     use crate::node::replica::testing::{NOWHERE, Node};
 
     fn eventually(what: &str, condition: impl Fn() -> bool) {
-        let until = std::time::Instant::now() + Duration::from_secs(60);
+        let deadline = std::time::Instant::now() + Duration::from_secs(60);
         while !condition() {
-            assert!(std::time::Instant::now() < until, "{what}");
+            assert!(std::time::Instant::now() < deadline, "{what}");
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
     #[test]
-    fn the_leader_has_the_keys_counted_that_were_there_before() {
-        let node = Node::start_alone(NOWHERE, |_| {});
-        let caller = node.anyone();
-        // More than two commands count.
+    fn leader_counts_keys_that_predate_quota() {
+        let node = Node::start_single_voter(NOWHERE, |_| {});
+        let caller = node.anonymous();
+        // More keys than two commands can count.
         for hundred in 0..101 {
             let put = |number| {
                 let key = format!("a/{:05}", 100 * hundred + number).into();
@@ -137,24 +136,24 @@ mod tests {
             node.run(caller.txn(txn, None, Consistency::Linearizable)).unwrap();
         }
         let prefix = Bytes::from_static(b"a/");
-        let (_, begun) = node.run(caller.set_quota(prefix.clone(), 1)).unwrap();
-        assert!(begun.used >= 5_000 * 8, "{begun:?}");
+        let (_, initial) = node.run(caller.set_quota(prefix.clone(), 1)).unwrap();
+        assert!(initial.used >= 5_000 * 8, "{initial:?}");
         let counted = || node.run(caller.quota(&prefix)).unwrap().1;
         eventually("all keys are counted", || counted().next.is_none());
         assert_eq!(counted().used, 10_100 * 8);
         assert_eq!(node.run(caller.quotas()).unwrap().1, [(prefix.clone(), counted())]);
 
-        let refused = node.run(caller.write(Command::put("a/", "v")));
-        assert!(matches!(refused, Err(Error::QuotaExceeded { bytes: 80_803, .. })), "{refused:?}");
+        let rejected = node.run(caller.write(Command::put("a/", "v")));
+        assert!(matches!(rejected, Err(Error::QuotaExceeded { bytes: 80_803, .. })), "{rejected:?}");
         assert!(node.run(caller.remove_quota(prefix.clone())).unwrap().1);
         assert!(!node.run(caller.remove_quota(prefix)).unwrap().1);
         node.run(caller.write(Command::put("a/", "v"))).unwrap();
     }
 
     #[test]
-    fn who_goes_on_beyond_a_quota_takes_no_room_in_the_log() {
-        let node = Node::start_alone(NOWHERE, |_| {});
-        let caller = node.anyone();
+    fn put_over_quota_is_rejected_before_proposal() {
+        let node = Node::start_single_voter(NOWHERE, |_| {});
+        let caller = node.anonymous();
         node.run(caller.set_quota("a/".into(), 8)).unwrap();
         let idempotency = caller.idempotency("token".into()).unwrap();
         let once = Command { idempotency: Some(idempotency), ..Command::put("a/k", "12345") };
@@ -162,11 +161,15 @@ mod tests {
         let last = || node.replica.service.status().last_log_index;
         let end = last();
         for _ in 0..3 {
-            let refused = node.run(caller.write(Command::put("a/l", "")));
-            assert!(matches!(refused, Err(Error::QuotaExceeded { limit: 8, bytes: 11, .. })), "{refused:?}");
+            let rejected = node.run(caller.write(Command::put("a/l", "")));
+            assert!(
+                matches!(rejected, Err(Error::QuotaExceeded { limit: 8, bytes: 11, .. })),
+                "{rejected:?}"
+            );
         }
         assert_eq!(last(), end);
-        // A write that was carried out before is answered as it was then, and one that adds nothing goes on.
+        // A retry of an executed write returns the original outcome, and a write that adds no bytes is
+        // accepted.
         assert_eq!(node.run(caller.write(once)).unwrap(), outcome);
         node.run(caller.write(Command::put("a/k", "54321"))).unwrap();
         node.run(caller.write(Command::delete("a/k"))).unwrap();

@@ -1,4 +1,4 @@
-//! Management calls to another node: to the leader for a change, and to any node for what concerns it alone.
+//! Management RPCs: membership changes go to the leader, and node-local requests to the node concerned.
 
 use std::time::Duration;
 
@@ -6,40 +6,43 @@ use super::Members;
 use crate::NodeId;
 use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
-use crate::openraft_network::transport::{CallError, Purpose};
+use crate::openraft_network::transport::{PeerError, Purpose};
 
-/// How long a change of the membership may take to commit.
+/// How long a membership change may take to commit.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time that a forwarded management call may take beyond the work itself.
+/// Extra time allowed for forwarding a management request.
 const FORWARD_MARGIN: Duration = Duration::from_secs(10);
 
 impl Members {
-    /// How long the leader may take for a change of the members.
-    pub(crate) fn longest_change(&self) -> Duration {
+    /// Returns how long the leader may take for a membership change.
+    pub(crate) fn max_change_duration(&self) -> Duration {
         self.node.config.raft.learner_catch_up_timeout.max(CHANGE_TIMEOUT)
     }
 
-    /// Has another node carry a management call out: the leader, but for what any node does.
-    pub(crate) async fn manage_there(
+    /// Sends a management request to node `target`, which must be the leader unless the request is
+    /// node-local.
+    pub(crate) async fn manage_remote(
         &self,
         request: &ManageRequest,
         target: NodeId,
         addr: &str,
     ) -> Result<ManageResponse, Error> {
-        let patience = self.longest_change() + FORWARD_MARGIN;
-        let asking = self.node.transport.ask(Purpose::Forward, target, addr, "/manage", request, patience);
-        let answer = asking.await.map_err(|error| match error {
-            CallError::Unreachable { .. } | CallError::Refused { .. } => {
+        let timeout = self.max_change_duration() + FORWARD_MARGIN;
+        let rpc = self.node.transport.call_json(Purpose::Forward, target, addr, "/manage", request, timeout);
+        let body = rpc.await.map_err(|error| match error {
+            PeerError::Unreachable { .. } | PeerError::Rejected { .. } => {
                 Error::unavailable(error.to_string())
             }
-            CallError::Broken { .. } | CallError::Timeout { .. } => {
+            PeerError::Broken { .. } | PeerError::Timeout { .. } => {
                 Error::Unknown { reason: error.to_string() }
             }
         })?;
-        match serde_json::from_slice(&answer) {
+        match serde_json::from_slice(&body) {
             Ok(ManageResponse::Failed(error)) => Err(error.into_error()),
             Ok(response) => Ok(response),
-            Err(error) => Err(Error::Unknown { reason: format!("node {target} answered nonsense: {error}") }),
+            Err(error) => {
+                Err(Error::Unknown { reason: format!("node {target} returned an invalid response: {error}") })
+            }
         }
     }
 }

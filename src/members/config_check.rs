@@ -14,10 +14,10 @@ use crate::NodeId;
 use crate::config::UNSET;
 
 /// The setting that names the archive's target.
-pub(crate) const BACKUP_TO: &str = "archive_url";
+pub(crate) const ARCHIVE_URL: &str = "archive_url";
 /// How long a new archive may stay invisible to other nodes. NFS clients cache directories for a minute.
 const VISIBILITY_DELAY_MS: u64 = 90_000;
-/// The lag beyond which an archive is late.
+/// The archive lag above which the archive counts as behind.
 const MAX_LAG_MS: u64 = 300_000;
 
 /// The result of comparing the members that responded.
@@ -29,7 +29,7 @@ pub struct ConfigCheck {
     /// Why the leader is not archiving; null if it is, if no member has `archive_url`, or without a leader.
     pub backup_stopped: Option<String>,
     /// The members that cannot use the archive. Archiving may stop when one of them becomes the leader.
-    pub backup_errors: Vec<BackupFault>,
+    pub backup_errors: Vec<MemberBackupError>,
 }
 
 /// A setting that must be equal on all members, and is not.
@@ -57,7 +57,7 @@ pub struct SettingValue {
 
 /// A member that cannot use the archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct BackupFault {
+pub struct MemberBackupError {
     /// The member.
     pub node_id: u64,
     /// The cause, and what to do.
@@ -89,23 +89,26 @@ impl<'a> Report<'a> {
 
     /// Returns whether both nodes name the same target, directly or through symbolic links.
     fn shares_target(self, other: Self) -> bool {
-        self.value(BACKUP_TO) == other.value(BACKUP_TO)
+        self.value(ARCHIVE_URL) == other.value(ARCHIVE_URL)
             || self.resolved_target().is_some_and(|path| other.resolved_target() == Some(path))
     }
 }
 
 impl ConfigCheck {
     /// Compares the `reports` of the members that responded, in the order of their ids.
-    pub(crate) fn of<'a>(reports: impl Iterator<Item = Report<'a>>, leader: Option<NodeId>) -> Self {
+    pub(crate) fn from_reports<'a>(
+        reports: impl Iterator<Item = Report<'a>>,
+        leader: Option<NodeId>,
+    ) -> Self {
         let reports: Vec<_> = reports.collect();
         let leader = reports.iter().copied().find(|report| Some(report.id) == leader);
         let settings: BTreeSet<_> = reports.iter().flat_map(|report| report.settings.keys()).collect();
-        let mut backup_errors: Vec<BackupFault> = Vec::new();
+        let mut backup_errors: Vec<MemberBackupError> = Vec::new();
         for report in &reports {
-            let fault = backup_fault(*report, leader);
-            // All members report a second cluster in the archive in the same words.
-            let fault = fault.filter(|message| backup_errors.iter().all(|known| known.message != *message));
-            backup_errors.extend(fault.map(|message| BackupFault { node_id: report.id, message }));
+            let fault = backup_error(*report, leader);
+            // All members report a second cluster in the archive with the same message.
+            let fault = fault.filter(|message| backup_errors.iter().all(|seen| seen.message != *message));
+            backup_errors.extend(fault.map(|message| MemberBackupError { node_id: report.id, message }));
         }
         Self {
             mismatches: settings.into_iter().filter_map(|setting| mismatch(setting, &reports)).collect(),
@@ -115,12 +118,12 @@ impl ConfigCheck {
     }
 }
 
-/// Compares one setting. Members that omit it are skipped: it has no effect there, or their release lacks it.
+/// Compares one setting, skipping members that omit it because it is unused or unknown there.
 fn mismatch(setting: &str, reports: &[Report<'_>]) -> Option<Mismatch> {
     let mut groups: Vec<(&str, Vec<Report<'_>>)> = Vec::new();
     for (report, value) in reports.iter().filter_map(|report| Some((*report, report.value(setting)?))) {
-        let is_alias = |other: &Report<'_>| setting == BACKUP_TO && report.shares_target(*other);
-        match groups.iter_mut().find(|(known, members)| *known == value || members.iter().any(is_alias)) {
+        let is_alias = |other: &Report<'_>| setting == ARCHIVE_URL && report.shares_target(*other);
+        match groups.iter_mut().find(|(seen, members)| *seen == value || members.iter().any(is_alias)) {
             Some((_, members)) => members.push(report),
             None => groups.push((value, vec![report])),
         }
@@ -156,7 +159,7 @@ pub(crate) fn describe(values: &[SettingValue]) -> String {
 
 fn consequence(setting: &str) -> &'static str {
     match setting {
-        BACKUP_TO => "only the leader archives, so an election can stop or redirect continuous backup",
+        ARCHIVE_URL => "only the leader archives, so an election can stop or redirect continuous backup",
         "archive_key_file" => "a leader cannot continue an archive that is encrypted with another key",
         "archive_retention_days" => "a leader with a shorter retention deletes older backups",
         "auto_compaction_retention" => "a leader with a shorter retention compacts older history",
@@ -169,8 +172,9 @@ fn consequence(setting: &str) -> &'static str {
 }
 
 fn backup_stopped(leader: Report<'_>, reports: &[Report<'_>]) -> Option<String> {
-    let is_wanted = reports.iter().any(|report| report.value(BACKUP_TO).is_some_and(|value| value != UNSET));
-    if is_wanted && leader.value(BACKUP_TO) == Some(UNSET) {
+    let is_wanted =
+        reports.iter().any(|report| report.value(ARCHIVE_URL).is_some_and(|value| value != UNSET));
+    if is_wanted && leader.value(ARCHIVE_URL) == Some(UNSET) {
         return Some(format!(
             "node {} is the leader and has no archive_url; set it there and restart the node, or move the \
              leadership with `kvorum leader transfer ID`",
@@ -181,9 +185,9 @@ fn backup_stopped(leader: Report<'_>, reports: &[Report<'_>]) -> Option<String> 
     Some(format!("node {} is the leader and cannot archive: {error}", leader.id))
 }
 
-/// Returns the member's own fault, or else checks that it sees what the leader writes. Equal paths do not
-/// prove that: a node whose share is not mounted creates a local directory.
-fn backup_fault(member: Report<'_>, leader: Option<Report<'_>>) -> Option<String> {
+/// Returns the member's own archive error, or else checks that it sees what the leader writes. Equal paths do
+/// not guarantee that: a node whose share is not mounted creates a local directory.
+fn backup_error(member: Report<'_>, leader: Option<Report<'_>>) -> Option<String> {
     let archiver = member.archiver?;
     if archiver.blocking_error.is_some() {
         return archiver.blocking_error.clone();
@@ -202,7 +206,7 @@ fn backup_fault(member: Report<'_>, leader: Option<Report<'_>>) -> Option<String
         format!(
             "what the leader archives in {} is not visible on node {}; check that nodes {} and {} mount the \
              same share or use the same S3 endpoint",
-            member.value(BACKUP_TO).unwrap_or_default(),
+            member.value(ARCHIVE_URL).unwrap_or_default(),
             member.id,
             member.id,
             leader.id,
@@ -217,7 +221,7 @@ mod tests {
     type Member = (BTreeMap<String, String>, Option<ArchiverStatus>);
 
     fn member(target: &str, archiver: ArchiverStatus) -> Member {
-        ([(BACKUP_TO.to_owned(), target.to_owned())].into(), (target != UNSET).then_some(archiver))
+        ([(ARCHIVE_URL.to_owned(), target.to_owned())].into(), (target != UNSET).then_some(archiver))
     }
 
     fn healthy(target: &str) -> Member {
@@ -228,7 +232,7 @@ mod tests {
         let reports = (1..).zip(members);
         let reports =
             reports.map(|(id, (settings, archiver))| Report { id, settings, archiver: archiver.as_ref() });
-        ConfigCheck::of(reports, Some(leader))
+        ConfigCheck::from_reports(reports, Some(leader))
     }
 
     #[test]
@@ -279,15 +283,19 @@ mod tests {
     }
 
     #[test]
-    fn follower_that_does_not_see_leaders_archive_is_a_fault() {
-        let faults = |found_ms_ago, missing_ms_ago, lag_ms| {
+    fn follower_that_cannot_see_leaders_archive_is_reported() {
+        let errors = |found_ms_ago, missing_ms_ago, lag_ms| {
             let leader = ArchiverStatus { found_ms_ago, lag_ms: Some(1_000), ..Default::default() };
             let follower = ArchiverStatus { lag_ms, missing_ms_ago, ..Default::default() };
             check(&[member("/b", leader), member("/b", follower)], 1).backup_errors.len()
         };
-        assert_eq!(faults(Some(600_000), Some(1_000), None), 1, "its directory is empty");
-        assert_eq!(faults(Some(600_000), None, Some(400_000)), 1, "its directory gets nothing new");
-        assert_eq!(faults(Some(50_000), Some(55_000), None), 0, "it looked before the archive began");
-        assert_eq!(faults(Some(600_000), None, Some(180_000)), 0, "it looks once a minute");
+        assert_eq!(errors(Some(600_000), Some(1_000), None), 1, "the follower's directory is empty");
+        assert_eq!(errors(Some(600_000), None, Some(400_000)), 1, "the follower's directory is stale");
+        assert_eq!(
+            errors(Some(50_000), Some(55_000), None),
+            0,
+            "the follower checked before archiving started"
+        );
+        assert_eq!(errors(Some(600_000), None, Some(180_000)), 0, "the follower checks only once a minute");
     }
 }

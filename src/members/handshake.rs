@@ -1,8 +1,7 @@
-//! How nodes get to know each other: who is at an address, and who takes part in what.
+//! The peer handshake, which identifies the node at an address and reports its cluster state.
 //!
-//! Nodes ask each other before they need to share a cluster, and a node without one is
-//! invited into one in the same way. Where there is a secret, the handshake of their connection has proven it
-//! before.
+//! It works between nodes that do not share a cluster yet, and also carries the join grant that admits a node
+//! to one. If a cluster secret is configured, the connection has already been authenticated with it.
 
 use std::sync::atomic::Ordering;
 
@@ -11,263 +10,268 @@ use serde::{Deserialize, Serialize};
 use super::Members;
 use crate::config::JoinAs;
 use crate::error::Error;
-use crate::openraft_network::transport::{ANY_NODE, CallError, GREETING, GREETING_PATIENCE, Purpose};
+use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_PATH, HANDSHAKE_TIMEOUT, PeerError, Purpose};
 use crate::openraft_network::{JoinError, Transport};
-use crate::store::data_dir::membership_cache::Roster;
+use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::store::data_dir::{ClusterId, LogPosition};
 use crate::{LogId, NodeId};
 
-/// The message to a node whose introduction is wanted.
+/// The request of a handshake.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Greeting {
-    /// The cluster that the other is to take part in, if it belongs to none.
+pub struct HandshakeRequest {
+    /// Admits the recipient to a cluster, if it belongs to none.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub join_grant: Option<Invitation>,
+    pub join_grant: Option<JoinGrant>,
 }
 
-/// A cluster that a node is to take part in.
+/// Admits a node to a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Invitation {
-    /// The cluster, 16 hexadecimal digits.
+pub struct JoinGrant {
+    /// The cluster id, as 16 hexadecimal digits.
     pub cluster_id: String,
-    /// The end of the leader's log; absent while the cluster is being founded.
+    /// The end of the leader's log. Absent during bootstrap.
     pub log_end: Option<LogPosition>,
-    /// The run of the node that it is for; see [`Introduction::incarnation`].
+    /// The incarnation of the node that the grant is valid for, as reported in its [`HandshakeResponse`].
     pub incarnation: String,
 }
 
-/// The answer of a node that is asked who it is.
+/// A node's identity and cluster state.
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "each is a state of its own, and may be left out of the message"
+    reason = "the flags are independent, and each may be omitted from the message"
 )]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Introduction {
+pub struct HandshakeResponse {
     /// The node's id.
     pub node_id: NodeId,
-    /// The cluster it belongs to, 16 hexadecimal digits.
+    /// The id of its cluster, as 16 hexadecimal digits.
     pub cluster_id: Option<String>,
-    /// True if its Raft log or state holds anything.
+    /// Whether it has any Raft log or state.
     pub initialized: bool,
-    /// The highest feature level that it understands.
+    /// The highest feature level that it supports.
     pub feature_level: u8,
-    /// Names the node's run: it is another one after each start.
+    /// Identifies the node's incarnation. Changes at every start.
     pub incarnation: String,
-    /// True if it asks for a vote once it has everything.
+    /// Whether it requests promotion once it has caught up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_promotion: bool,
-    /// The part of its cluster's data that it has; absent if that is damaged, or lacks something that the
-    /// node once confirmed.
+    /// Its log progress. Absent if its data is corrupt or lacks entries that it once acknowledged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub log_progress: Option<Holding>,
-    /// Seconds until the certificate ends that it shows to members, less than zero once it has; absent if it
-    /// has none that ends.
+    pub log_progress: Option<LogProgress>,
+    /// Seconds until its peer certificate expires; negative once expired. Absent if it has no expiring
+    /// certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cert_expires_in_seconds: Option<i64>,
-    /// True if it does not vote, for it may lack what it once confirmed.
+    /// Whether it cannot vote because it may lack entries that it once acknowledged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cannot_vote: bool,
-    /// The members as it knows them; absent without a cluster.
+    /// Its view of the membership. Absent if it has no cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub membership: Option<Roster>,
-    /// Names the cluster that it was started to form with others; absent if it was not.
+    pub membership: Option<CachedMembership>,
+    /// Identifies the initial cluster that it was started with, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initial_cluster_key: Option<String>,
-    /// Names the restored data with which that cluster is to begin; absent if there is none.
+    /// Identifies the restored data that the initial cluster starts from, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<String>,
-    /// True if a cluster counts it among its members, and it has forgotten that.
+    /// Whether a cluster lists it as a member although it has lost its data directory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost_data_dir: bool,
-    /// True if it was let into a cluster that has no log yet.
+    /// Whether it was admitted to a cluster that has no log yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub join_granted: bool,
-    /// The address at which it would be a voter of a new cluster; absent if it has a log, or is to be a
+    /// The address at which it would be a voter in a new cluster. Absent if it has a log or joins as a
     /// learner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bootstrap_addr: Option<String>,
-    /// True if it has begun to form a cluster that has no log yet.
+    /// Whether it has started to bootstrap a cluster that has no log yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bootstrap_started: bool,
 }
 
-/// A node's account of how much of its cluster's data it has, by which another one knows whether it may go.
+/// How much of the cluster's data a node has. A peer uses it to decide whether its own copy is safe to wipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holding {
-    /// Index of the last entry of its log, on disk or not.
+pub struct LogProgress {
+    /// Index of its last log entry, which may not be durable yet.
     pub log_end: u64,
-    /// Index of the last entry that it has applied, which is on disk.
+    /// Index of its last applied entry, which is durable.
     pub applied: u64,
-    /// Index of the entry that says who the members are.
+    /// Index of its current membership entry.
     pub members: u64,
-    /// The leader that a majority follows.
+    /// The leader that a quorum follows.
     pub leader: Option<NodeId>,
 }
 
 impl Members {
-    /// Accepts an invitation, if `greeting` has one, and says who this node is, to a caller who
-    /// `knows_secret` or does not.
+    /// Handles a handshake: accepts the join grant in `request`, if any, and returns this node's state.
+    /// `knows_secret` is whether the caller presented the cluster secret.
     ///
     /// # Errors
-    /// When the node can't take part, or Raft has stopped.
-    pub async fn introduce(&self, greeting: Greeting, knows_secret: bool) -> Result<Introduction, Error> {
-        if let Some(Invitation { cluster_id, log_end, incarnation: run }) = greeting.join_grant {
+    /// [`Error::Invalid`] for a malformed cluster id, [`Error::Conflict`] if the node cannot accept the
+    /// grant, and [`Error::Internal`] if Raft has stopped.
+    pub async fn handle_handshake(
+        &self,
+        request: HandshakeRequest,
+        knows_secret: bool,
+    ) -> Result<HandshakeResponse, Error> {
+        if let Some(JoinGrant { cluster_id, log_end, incarnation: run }) = request.join_grant {
             let cluster_id = cluster_id
                 .parse()
                 .map_err(|error| Error::Invalid(format!("{cluster_id:?} is not a cluster id: {error}")))?;
-            self.node.suffrage.join(cluster_id, log_end, &run).map_err(|error| {
+            self.node.vote_guard.join(cluster_id, log_end, &run).map_err(|error| {
                 let code = match error {
                     JoinError::Restarted => "wrong_node",
-                    JoinError::Restored | JoinError::Folder(_) => "wrong_cluster",
+                    JoinError::Restored | JoinError::DataDir(_) => "wrong_cluster",
                 };
                 Error::Conflict { code, message: error.to_string() }
             })?;
         }
-        self.introduction(knows_secret).await
+        self.handshake_response(knows_secret).await
     }
 
-    /// Says who this node is.
-    pub(super) async fn introduction(&self, knows_secret: bool) -> Result<Introduction, Error> {
+    /// Builds this node's handshake response.
+    pub(super) async fn handshake_response(&self, knows_secret: bool) -> Result<HandshakeResponse, Error> {
         let initialized = self.node.is_initialized().await?;
-        let belonging = self.node.data.belonging();
+        let cluster_state = self.node.data.cluster_state();
         let network = &self.node.config.network;
         let would_vote = network.join_as == JoinAs::Voter || network.join.is_empty();
-        Ok(Introduction {
+        Ok(HandshakeResponse {
             node_id: self.node.id(),
-            cluster_id: belonging.map(|it| it.cluster_id.to_string()),
+            cluster_id: cluster_state.map(|it| it.cluster_id.to_string()),
             initialized,
             feature_level: self.node.config.feature_level,
-            incarnation: self.node.suffrage.run().to_owned(),
+            incarnation: self.node.vote_guard.incarnation().to_owned(),
             wants_promotion: self.promotion.is_set(),
-            log_progress: self.holding(),
-            cert_expires_in_seconds: self.certificate_seconds(),
-            cannot_vote: belonging.is_none() || self.node.suffrage.may_vote().is_err(),
-            // Where users have to say who they are, strangers are told no addresses.
-            membership: belonging
-                .filter(|_| knows_secret || !self.node.store.rules().is_enabled())
-                .map(|_| Roster::of(&self.consensus.view().membership)),
-            initial_cluster_key: self.node.config.plan_key(),
+            log_progress: self.log_progress(),
+            cert_expires_in_seconds: self.cert_expires_in_seconds(),
+            cannot_vote: cluster_state.is_none() || self.node.vote_guard.may_vote().is_err(),
+            // With authentication enabled, unauthenticated callers must not learn member addresses.
+            membership: cluster_state
+                .filter(|_| knows_secret || !self.node.store.auth_store().is_enabled())
+                .map(|_| CachedMembership::from_membership(&self.consensus.raft_status().membership)),
+            initial_cluster_key: self.node.config.initial_cluster_key(),
             restored: self.node.config.restored_data().map(str::to_owned),
-            lost_data_dir: self.node.suffrage.claimed_by().is_some(),
-            // Members of one that has a log are told where that ends.
-            join_granted: !initialized && belonging.is_some_and(|it| it.vote_after.is_none()),
+            lost_data_dir: self.node.vote_guard.claimed_by().is_some(),
+            // A grant for a cluster that already has a log includes the log's end.
+            join_granted: !initialized && cluster_state.is_some_and(|it| it.vote_after.is_none()),
             bootstrap_addr: (!initialized && would_vote).then(|| self.node.addrs.advertise.clone()),
-            bootstrap_started: !initialized && belonging.is_some_and(|it| !it.adopted),
+            bootstrap_started: !initialized && cluster_state.is_some_and(|it| !it.joined),
         })
     }
 
-    /// See [`Introduction::cert_expires_in_seconds`].
-    pub(super) fn certificate_seconds(&self) -> Option<i64> {
+    /// Returns the seconds until this node's peer certificate expires, if it has one that does.
+    pub(super) fn cert_expires_in_seconds(&self) -> Option<i64> {
         self.cert_expires_in_seconds.get().map(|seconds| seconds())
     }
 
-    /// The part of the cluster's data that this node has, if others may rely on it.
-    fn holding(&self) -> Option<Holding> {
-        // No copy may go while copies differ and nobody knows which is right.
-        if !self.node.is_sound() || self.node.soundness.is_undecided() {
+    /// Returns this node's log progress, if peers can rely on its data.
+    fn log_progress(&self) -> Option<LogProgress> {
+        // No replica may be wiped while a hash mismatch is unresolved.
+        if !self.node.is_healthy() || self.node.health.is_undecided() {
             return None;
         }
         let index = |log_id: Option<LogId>| log_id.map_or(0, |it| it.index);
-        Some(Holding {
+        Some(LogProgress {
             log_end: index(self.node.log.end()),
             applied: self.node.store.applied_index().load(Ordering::Acquire),
-            members: index(*self.consensus.view().membership.log_id()),
+            members: index(*self.consensus.raft_status().membership.log_id()),
             leader: self.consensus.readiness.leader(),
         })
     }
 
-    /// Asks the node at `addr` who it is; refused there unless it is node `id`.
-    pub(super) async fn probe(&self, id: NodeId, addr: &str) -> Result<Introduction, CallError> {
-        greet(&self.node.transport, id, addr, None).await
+    /// Performs a handshake with the node at `addr`, which rejects it unless its id is `id`.
+    pub(super) async fn probe(&self, id: NodeId, addr: &str) -> Result<HandshakeResponse, PeerError> {
+        send_handshake(&self.node.transport, id, addr, None).await
     }
 
-    /// Lets the node at `addr`, which has introduced itself as `known` and belongs to no
-    /// cluster, take part in `cluster_id`. The caller answers for it that the log ends at
-    /// `log_end` (see `suffrage.rs`).
-    pub(super) async fn invite(
+    /// Admits `peer`, which is at `addr` and belongs to no cluster, to `cluster_id`. The caller guarantees
+    /// that the log ends at `log_end` (see `vote_guard.rs`).
+    pub(super) async fn grant_join(
         &self,
-        known: &Introduction,
+        peer: &HandshakeResponse,
         addr: &str,
         cluster_id: ClusterId,
         log_end: Option<LogPosition>,
     ) -> Result<(), Error> {
-        let (id, cluster_id) = (known.node_id, cluster_id.to_string());
-        let invitation = Invitation { cluster_id, log_end, incarnation: known.incarnation.clone() };
-        let greeted = greet(&self.node.transport, id, addr, Some(invitation)).await;
-        greeted.map(drop).map_err(|error| unreachable(id, &error))
+        let (id, cluster_id) = (peer.node_id, cluster_id.to_string());
+        let grant = JoinGrant { cluster_id, log_end, incarnation: peer.incarnation.clone() };
+        let result = send_handshake(&self.node.transport, id, addr, Some(grant)).await;
+        result.map(drop).map_err(|error| handshake_error(id, &error))
     }
 
-    /// Asks a member who it is, where the membership says that it is.
-    pub(super) async fn probe_member(&self, id: NodeId) -> Result<Introduction, CallError> {
-        let membership = self.consensus.view().membership;
+    /// Performs a handshake with member `id` at its address in the membership.
+    pub(super) async fn probe_member(&self, id: NodeId) -> Result<HandshakeResponse, PeerError> {
+        let membership = self.consensus.raft_status().membership;
         let addr = membership.get_node(&id).map(|member| member.addr.clone()).unwrap_or_default();
         self.probe(id, &addr).await
     }
 
-    /// Checks an address at which no node has to run yet.
+    /// Checks a peer address at which no node needs to be running yet.
     ///
     /// # Errors
-    /// [`Error::Conflict`] with the code `wrong_port` if a node serves something else than peers there.
+    /// [`Error::Conflict`] with the code `wrong_port` if the address is a node's non-peer port.
     pub(crate) async fn reject_wrong_port(&self, addr: &str) -> Result<(), Error> {
         self.probe(ANY_NODE, addr).await.err().and_then(|error| error.wrong_port()).map_or(Ok(()), Err)
     }
 
-    /// Asks whichever node is at `addr` who it is.
+    /// Performs a handshake with the node at `addr`, whatever its id.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] when none answers, [`Error::Conflict`] when it
-    /// refuses to, as a node of another cluster does.
-    pub(crate) async fn identify(&self, addr: &str) -> Result<Introduction, Error> {
-        let answer = self.probe(ANY_NODE, addr).await;
-        if let Some(error) = answer.as_ref().err().and_then(CallError::wrong_port) {
+    /// [`Error::Unavailable`] if no node responds, and [`Error::Conflict`] if it rejects the handshake, as a
+    /// node of another cluster does.
+    pub(crate) async fn identify(&self, addr: &str) -> Result<HandshakeResponse, Error> {
+        let result = self.probe(ANY_NODE, addr).await;
+        if let Some(error) = result.as_ref().err().and_then(PeerError::wrong_port) {
             return Err(error);
         }
-        match answer {
-            Ok(introduction) => Ok(introduction),
-            Err(CallError::Refused { message, .. }) => Err(Error::Conflict {
+        match result {
+            Ok(response) => Ok(response),
+            Err(PeerError::Rejected { message, .. }) => Err(Error::Conflict {
                 code: "wrong_node",
                 message: format!("the node at {addr} can't be a member of this cluster: {message}"),
             }),
             Err(error) => Err(Error::unavailable(format!(
-                "no node answers at {addr} ({}); start the node first",
+                "no node responds at {addr} ({}); start the node first",
                 error.reason()
             ))),
         }
     }
 }
 
-/// Greets the node at `addr`, with an invitation if that is to take part in a cluster.
+/// Sends a handshake to the node at `addr`, with an optional join grant.
 ///
 /// # Errors
-/// When it does not answer, is not node `id`, or does not know the secret.
-pub(crate) async fn greet(
+/// [`PeerError`] if the node does not respond, is not node `id`, or does not have the cluster secret.
+pub(crate) async fn send_handshake(
     transport: &Transport,
     id: NodeId,
     addr: &str,
-    invitation: Option<Invitation>,
-) -> Result<Introduction, CallError> {
-    let greeting = Greeting { join_grant: invitation };
-    let answer = transport.ask(Purpose::Heartbeat, id, addr, GREETING, &greeting, GREETING_PATIENCE).await?;
-    serde_json::from_slice(&answer).map_err(|error| {
+    grant: Option<JoinGrant>,
+) -> Result<HandshakeResponse, PeerError> {
+    let request = HandshakeRequest { join_grant: grant };
+    let body = transport
+        .call_json(Purpose::Heartbeat, id, addr, HANDSHAKE_PATH, &request, HANDSHAKE_TIMEOUT)
+        .await?;
+    serde_json::from_slice(&body).map_err(|error| {
         let reason = format!("it is not a Kvorum node: {error}");
-        CallError::Broken { target: id, addr: addr.to_owned(), reason }
+        PeerError::Broken { target: id, addr: addr.to_owned(), reason }
     })
 }
 
-/// The answer to who wants a node to join that does not introduce itself.
-pub(super) fn unreachable(id: NodeId, error: &CallError) -> Error {
+/// Converts a failed handshake with a prospective member to the client's error.
+pub(super) fn handshake_error(id: NodeId, error: &PeerError) -> Error {
     if let Some(wrong_port) = error.wrong_port() {
         return wrong_port;
     }
     match error {
-        CallError::Refused { message, .. } => Error::Conflict {
+        PeerError::Rejected { message, .. } => Error::Conflict {
             code: "wrong_node",
             message: format!(
-                "the node at the given address refuses to be node {id} of this cluster: {message}"
+                "the node at the given address cannot join this cluster as node {id}: {message}"
             ),
         },
-        CallError::Unreachable { .. } | CallError::Broken { .. } | CallError::Timeout { .. } => {
+        PeerError::Unreachable { .. } | PeerError::Broken { .. } | PeerError::Timeout { .. } => {
             Error::Invalid(format!("{error}; start it first, and check the address"))
         }
     }

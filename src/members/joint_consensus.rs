@@ -1,10 +1,9 @@
-//! Ends changes of the voters that were left between their two steps.
+//! Completes voter changes that were interrupted in joint consensus.
 //!
-//! Such a change first makes the old and the new voters decide together, and then the new
-//! ones alone (Raft, section 4.3 of Ongaro's dissertation). Openraft leaves the second
-//! step to whoever began the change, who may be gone by then, or lead no longer. Both
-//! majorities would be needed from then on, without anybody's knowing. So each leader
-//! looks after it.
+//! A voter change first commits a joint configuration of the old and new voters, and then the new voters
+//! alone (section 4.3 of Ongaro's dissertation). Openraft leaves the second step to the caller, which may
+//! have crashed or lost leadership by then. The cluster would then silently keep requiring both quorums, so
+//! every leader completes such changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,36 +13,36 @@ use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 
 use crate::Raft;
-use crate::consensus::raft_status::View;
+use crate::consensus::raft_status::RaftStatus;
 
-/// How long whoever began a change has for its second step.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long the initiator of a change has to perform its second step.
+const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Follows `view` and ends when Raft does.
-pub(super) async fn run(raft: Raft, mut view: watch::Receiver<View>) {
+/// Completes interrupted changes until Raft stops.
+pub(super) async fn run(raft: Raft, mut status: watch::Receiver<RaftStatus>) {
     loop {
-        let Ok(joint) = view.wait_for(leads_joint).await.map(|view| *view.membership.log_id()) else {
+        let Ok(joint) = status.wait_for(leads_joint).await.map(|status| *status.membership.log_id()) else {
             return;
         };
-        let moved_on = view.wait_for(|view| !leads_joint(view) || *view.membership.log_id() != joint);
-        match tokio::time::timeout(PATIENCE, moved_on).await {
+        let changed = status.wait_for(|status| !leads_joint(status) || *status.membership.log_id() != joint);
+        match tokio::time::timeout(SECOND_STEP_TIMEOUT, changed).await {
             Ok(Ok(_)) => continue,
             Ok(Err(_)) => return,
             Err(_) => {}
         }
-        // Adds nobody, which is what the second step does: it leaves the new voters.
+        // An empty change performs just the second step, which leaves only the new voters.
         match raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await {
-            Ok(_) => tracing::info!("ended a change of the voters that was left half done"),
+            Ok(_) => tracing::info!("completed an interrupted membership change"),
             Err(RaftError::Fatal(_)) => return,
-            // Its first step is not committed yet, or this node leads no longer.
+            // The first step is not committed yet, or this node is no longer the leader.
             Err(RaftError::APIError(error)) => {
-                tracing::debug!(%error, "a change of the voters can't be ended yet");
+                tracing::debug!(%error, "cannot complete the interrupted membership change yet");
             }
         }
     }
 }
 
-/// True if this node leads voters that are being changed.
-fn leads_joint(view: &View) -> bool {
-    view.state == ServerState::Leader && view.membership.membership().get_joint_config().len() > 1
+/// Returns whether this node is the leader of a joint configuration.
+fn leads_joint(status: &RaftStatus) -> bool {
+    status.state == ServerState::Leader && status.membership.membership().get_joint_config().len() > 1
 }

@@ -1,9 +1,9 @@
-//! Takes nodes into the cluster, as the leader.
+//! Adds nodes to the cluster. Runs on the leader.
 //!
-//! Each begins as a learner. A learner counts for no majority, so that one which is slow, or gone
-//! again, holds nothing up. If it is to vote, it is told so before it is a member, and asks for that
-//! itself once it has everything (`promotion.rs`): neither this leader nor whoever waits for the
-//! node need be there by then.
+//! Every node joins as a learner. Learners do not count towards the quorum, so a slow or dead one blocks
+//! nothing. A node that should become a voter is notified before it is added, and requests promotion itself
+//! once it has caught up (`promotion.rs`). Neither this leader nor the operator's request has to survive
+//! until then.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,78 +11,79 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Members;
-use super::handshake::{Introduction, unreachable};
-use super::progress::{POLL, coming_voters, lacks_little};
+use super::handshake::{HandshakeResponse, handshake_error};
+use super::progress::{POLL_INTERVAL, is_caught_up, target_voters};
 use crate::error::Error;
 use crate::openraft_network::forward::ManageRequest;
 use crate::openraft_network::transport::ANY_NODE;
 use crate::{Member, NodeId, StoredMembership};
 
-/// The longest name of a host, with a port.
+/// Maximum length of a host name plus port.
 const MAX_ADDR_BYTES: usize = 255 + 6;
 
 impl Members {
-    /// Adds a learner and waits until it has caught up, and then votes if it is to.
-    pub(super) async fn add_learner_here(
+    /// Adds a learner, waits until it has caught up, and promotes it if `votes` is set.
+    pub(super) async fn add_learner_local(
         &self,
         id: NodeId,
         addr: &str,
         votes: bool,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Error> {
-        self.take_in_here(id, addr, votes, patience).await?;
+        self.admit_local(id, addr, votes, timeout).await?;
         self.wait_caught_up(id).await?;
-        if votes && !coming_voters(&self.consensus.view().membership).contains(&id) {
-            self.promote_here(id, patience).await?;
+        if votes && !target_voters(&self.consensus.raft_status().membership).contains(&id) {
+            self.promote_local(id, timeout).await?;
         }
         Ok(())
     }
 
-    /// Looks whether there is anything to do for a node that is to be a member, and to vote once it has
-    /// everything if it `votes`; answers how it introduces itself then. Changes nothing.
+    /// Validates a request to add a node, to be promoted later if `votes` is set. Returns the node's
+    /// handshake response, or `None` if there is nothing to do. Has no side effects.
     ///
     /// # Errors
-    /// When it can't be a member.
-    pub(super) async fn examine(
+    /// [`Error::Invalid`] if the id or address is invalid or the node is unreachable, and [`Error::Conflict`]
+    /// if it cannot be a member.
+    pub(super) async fn check_admission(
         &self,
         id: NodeId,
         addr: &str,
         votes: bool,
-    ) -> Result<Option<Introduction>, Error> {
+    ) -> Result<Option<HandshakeResponse>, Error> {
         check_member(id, addr)?;
-        let membership = self.consensus.view().membership;
+        let membership = self.consensus.raft_status().membership;
         let is_member = is_member_at(&membership, id, addr)?;
-        // A learner that is to go on as it is need not answer.
-        if is_member && (!votes || coming_voters(&membership).contains(&id)) {
+        // An existing member that needs no change does not have to be reachable.
+        if is_member && (!votes || target_voters(&membership).contains(&id)) {
             return Ok(None);
         }
         if !is_member {
             self.require_own_addr().await?;
         }
-        let introduction = self.probe(id, addr).await.map_err(|error| unreachable(id, &error))?;
-        self.check_newcomer(id, addr, &introduction)?;
-        Ok(Some(introduction).filter(|known| !is_member || known.wants_promotion != votes))
+        let handshake = self.probe(id, addr).await.map_err(|error| handshake_error(id, &error))?;
+        self.check_new_node(id, addr, &handshake)?;
+        Ok(Some(handshake).filter(|peer| !is_member || peer.wants_promotion != votes))
     }
 
-    /// Makes a node a learner, unless it is a member, and does not wait for it to catch up.
-    pub(super) async fn take_in_here(
+    /// Adds a node as a learner unless it is already a member. Does not wait for it to catch up.
+    pub(super) async fn admit_local(
         &self,
         id: NodeId,
         addr: &str,
         votes: bool,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Error> {
-        let Some(introduction) = self.examine(id, addr, votes).await? else { return Ok(()) };
-        let is_member = self.consensus.view().membership.get_node(&id).is_some();
+        let Some(handshake) = self.check_admission(id, addr, votes).await? else { return Ok(()) };
+        let is_member = self.consensus.raft_status().membership.get_node(&id).is_some();
         if !is_member {
-            self.require_present_quorum().await?;
+            self.require_current_quorum().await?;
         }
-        // A member that lost its folder is let in by `invitation.rs`.
-        if !is_member && introduction.cluster_id.is_none() {
-            self.let_in(&introduction, addr).await?;
+        // A member that lost its data directory is readmitted by `bootstrap/rejoin.rs` instead.
+        if !is_member && handshake.cluster_id.is_none() {
+            self.readmit(&handshake, addr).await?;
         }
-        if introduction.wants_promotion != votes {
-            self.manage_there(&ManageRequest::SetWantsPromotion { wanted: votes }, id, addr).await?;
+        if handshake.wants_promotion != votes {
+            self.manage_remote(&ManageRequest::SetWantsPromotion { wanted: votes }, id, addr).await?;
         }
         if is_member {
             return Ok(());
@@ -91,96 +92,101 @@ impl Members {
             let (raft, addr) = (self.node.raft.clone(), addr.to_owned());
             async move { raft.add_learner(id, Member { addr }, false).await }
         };
-        self.committed(adding, "adding the learner", patience).await
+        self.commit_change(adding, "adding the learner", timeout).await
     }
 
-    /// Refuses a node that can't be a member of this cluster, by what it says of itself.
-    pub(super) fn check_newcomer(
+    /// Checks from its handshake response that a node can join this cluster.
+    pub(super) fn check_new_node(
         &self,
         id: NodeId,
         addr: &str,
-        introduction: &Introduction,
+        handshake: &HandshakeResponse,
     ) -> Result<(), Error> {
         let (ours, level) = (self.node.cluster_id(), self.node.feature_level());
-        let Introduction { cluster_id, feature_level, .. } = introduction;
-        let obstacle = match cluster_id {
+        let HandshakeResponse { cluster_id, feature_level, .. } = handshake;
+        let blocker = match cluster_id {
             Some(theirs) if *cluster_id != ours => {
-                format!("belongs to another cluster ({theirs}); start it with an empty data folder")
+                format!("belongs to another cluster ({theirs}); start it with an empty data directory")
             }
             _ if *feature_level < level => format!(
-                "runs a release that understands feature level {feature_level}, and this cluster uses {level}; start it with the release of the others"
+                "runs a release that supports feature level {feature_level}, but this cluster uses {level}; start it with the same release as the other members"
             ),
             _ => return Ok(()),
         };
-        Err(Error::Conflict { code: "wrong_node", message: format!("node {id} at {addr} {obstacle}") })
+        Err(Error::Conflict { code: "wrong_node", message: format!("node {id} at {addr} {blocker}") })
     }
 
-    /// Refuses new members while this node is not where its cluster lists it: they could never call it.
+    /// Checks that this node runs at its address in the membership. Otherwise a new member could never reach
+    /// it.
     ///
     /// # Errors
-    /// [`Error::Conflict`], which says how to move it.
+    /// [`Error::Conflict`], with instructions for updating the address.
     pub(crate) async fn require_own_addr(&self) -> Result<(), Error> {
-        let (id, started) = (self.node.id(), &self.node.addrs.advertise);
-        let listed = self.consensus.view().membership.get_node(&id).map(|member| member.addr.clone());
-        let Some(listed) = listed.filter(|listed| listed != started) else { return Ok(()) };
-        // A name and a number may both lead here.
-        if self.probe(ANY_NODE, &listed).await.is_ok_and(|it| it.incarnation == self.node.suffrage.run()) {
+        let (id, advertised) = (self.node.id(), &self.node.addrs.advertise);
+        let listed = self.consensus.raft_status().membership.get_node(&id).map(|member| member.addr.clone());
+        let Some(listed) = listed.filter(|listed| listed != advertised) else { return Ok(()) };
+        // A host name and an IP address may both refer to this node.
+        if self
+            .probe(ANY_NODE, &listed)
+            .await
+            .is_ok_and(|it| it.incarnation == self.node.vote_guard.incarnation())
+        {
             return Ok(());
         }
-        let url = self.node.peer_url(started);
+        let url = self.node.peer_url(advertised);
         let message = format!(
-            "member {id} is listed at {listed} and runs at {started}, so a new member could not reach it; first run `kvorum member update {id} {started}` or `etcdctl member update {id:x} --peer-urls={url}`"
+            "member {id} is listed at {listed} but runs at {advertised}, so a new member could not reach it; first run `kvorum member update {id} {advertised}` or `etcdctl member update {id:x} --peer-urls={url}`"
         );
         Err(Error::Conflict { code: "member_address_mismatch", message })
     }
 
     async fn wait_caught_up(&self, id: NodeId) -> Result<(), Error> {
-        let patience = self.node.config.raft.learner_catch_up_timeout;
-        let deadline = Instant::now() + patience;
-        // Beyond where the log ended when the node was let in, which it has to reach before it votes.
-        let (wanted, _) = self.progress_of(id);
+        let timeout = self.node.config.raft.learner_catch_up_timeout;
+        let deadline = Instant::now() + timeout;
+        // This is at or beyond the log end in the node's join grant, which it must reach before it may vote.
+        let (target_index, _) = self.progress_of(id);
         loop {
             self.consensus.require_leadership()?;
             let (last, matched) = self.progress_of(id);
             let has_applied = self.node.store.applied_index().load(Ordering::Acquire) > 0;
-            if has_applied && matched >= wanted && lacks_little(matched, last) {
+            if has_applied && matched >= target_index && is_caught_up(matched, last) {
                 return Ok(());
             }
             if Instant::now() >= deadline {
                 return Err(Error::CatchUp {
                     message: format!(
-                        "learner {id} is added but has not caught up within {patience:?}; it goes on, see GET /v1/members for its progress"
+                        "learner {id} was added but has not caught up within {timeout:?}; replication continues, see GET /v1/members for its progress"
                     ),
                     matched_index: matched,
                     last_log_index: last,
                 });
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// Whether node `id` is a member, which is reached at `addr`.
+/// Returns whether node `id` is a member at `addr`.
 ///
 /// # Errors
-/// [`Error::Conflict`] when another node has the id, or the address.
+/// [`Error::Conflict`] if another member has the id or the address.
 fn is_member_at(membership: &StoredMembership, id: NodeId, addr: &str) -> Result<bool, Error> {
     let in_use = |message| Error::Conflict { code: "node_id_in_use", message };
-    if let Some(known) = membership.get_node(&id) {
-        if known.addr == addr {
+    if let Some(member) = membership.get_node(&id) {
+        if member.addr == addr {
             return Ok(true);
         }
         let taken: Vec<_> = membership.nodes().map(|(id, _)| *id).collect();
-        // Beyond all of them, for a removed node may still run under its own.
+        // Suggest an id above all current ones, because a removed node may still be running with its old id.
         let free = taken.iter().max().map_or(1, |last| last.saturating_add(1));
         return Err(in_use(format!(
-            "node {id} is a member at {}; if it has moved, run `kvorum member update {id} {addr}`; a new node needs a new id and an empty data folder: {taken:?} are taken, {free} is free",
-            known.addr
+            "node {id} is a member at {}; if it has moved, run `kvorum member update {id} {addr}`; a new node needs a new id and an empty data directory: {taken:?} are taken, {free} is free",
+            member.addr
         )));
     }
     match membership.nodes().find(|(_, member)| member.addr == addr) {
         Some((other, _)) => Err(in_use(format!(
-            "the address {addr} belongs to member {other}; start the node there under that id with an empty data folder, or remove the member first"
+            "the address {addr} belongs to member {other}; start the node there with that id and an empty data directory, or remove the member first"
         ))),
         None => Ok(false),
     }
@@ -198,7 +204,7 @@ pub(super) fn check_member(id: NodeId, addr: &str) -> Result<(), Error> {
         {
             Ok(())
         }
-        Some(_) | None => Err(Error::Invalid(format!("{addr:?} is not an address; give host:port"))),
+        Some(_) | None => Err(Error::Invalid(format!("{addr:?} is not an address; use host:port"))),
     }
 }
 
@@ -210,17 +216,17 @@ mod tests {
     use crate::Membership;
 
     #[test]
-    fn an_id_or_address_of_another_member_is_refused_with_what_is_free() {
+    fn duplicate_id_or_address_is_rejected_with_free_id() {
         let nodes = [1, 2, 7].map(|id| (id, Member { addr: format!("10.0.0.{id}:21001") }));
         let membership = Membership::new(vec![BTreeSet::from([1, 2])], BTreeMap::from(nodes)).unwrap();
         let membership = StoredMembership::new(None, membership);
-        let look = |id, addr| is_member_at(&membership, id, addr).map_err(|error| error.to_string());
-        assert_eq!(look(7, "10.0.0.7:21001"), Ok(true));
-        assert_eq!(look(8, "10.0.0.8:21001"), Ok(false));
-        let taken = look(2, "10.0.0.8:21001").unwrap_err();
+        let check = |id, addr| is_member_at(&membership, id, addr).map_err(|error| error.to_string());
+        assert_eq!(check(7, "10.0.0.7:21001"), Ok(true));
+        assert_eq!(check(8, "10.0.0.8:21001"), Ok(false));
+        let taken = check(2, "10.0.0.8:21001").unwrap_err();
         assert!(taken.contains("10.0.0.2:21001"), "{taken}");
         assert!(taken.ends_with("[1, 2, 7] are taken, 8 is free"), "{taken}");
-        let taken = look(8, "10.0.0.2:21001").unwrap_err();
+        let taken = check(8, "10.0.0.2:21001").unwrap_err();
         assert!(taken.contains("belongs to member 2"), "{taken}");
     }
 }

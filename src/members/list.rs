@@ -1,10 +1,10 @@
-//! The members as clients of etcd are told them: with where those reach each one.
+//! The member list for etcd clients, including each member's client address.
 //!
-//! The membership knows where peers reach a member. Its address for clients is known to the member
-//! alone, which tells it with its status. It is remembered here, so that a list needs no answer
-//! from anyone once each member has been heard of, and names a member that is down by what it last
-//! said. Nothing of it is stored: a member that has not answered since this node started has no
-//! address for clients. One that has a card (`cards.rs`) is told by that, which all nodes have.
+//! The Raft membership holds only peer addresses. Each member reports its client address in its status, and
+//! the result is cached here. Once every member has responded, listing needs no RPC, and a member that is
+//! down is listed with its last known address. The cache is not persisted, so a member that has not responded
+//! since this node started has no client address. A member with attributes (`attributes.rs`) is described by
+//! those, which are replicated.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,103 +12,111 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 
 use super::Members;
-use super::client_addrs::at_port_of;
-use crate::command::{MemberCard, place_of};
+use super::client_addrs::with_port_of;
+use crate::command::{MemberAttributes, url_addr};
 use crate::{NodeId, StoredMembership};
 
-/// How long a list waits for members that were never heard of.
-const PATIENCE: Duration = Duration::from_millis(300);
+/// How long a listing waits for members that have no cached address.
+const FIRST_REFRESH_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A member, with where it is reached.
+/// A member and its addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterMember {
     /// The member's id.
     pub id: NodeId,
-    /// The address at which peers reach it, or will once it has moved, `host:port`.
+    /// Its peer address as `host:port`, or the new address if an update is pending.
     pub addr: String,
-    /// The address at which clients of etcd reach it, `host:port`; `None` if it was not heard of
-    /// since this node started.
+    /// Its address for etcd clients as `host:port`. `None` if it has not responded since this node started.
     pub client_addr: Option<String>,
-    /// True if it only follows, without a vote.
+    /// Whether it is a non-voting learner.
     pub is_learner: bool,
-    /// Its names, if it has any.
-    pub card: Option<MemberCard>,
+    /// Its name and URLs, if published.
+    pub attributes: Option<MemberAttributes>,
 }
 
 impl ClusterMember {
-    /// Whether it is to come, and does not belong to the cluster yet.
-    pub fn is_awaited(&self) -> bool {
-        self.card.as_ref().is_some_and(|card| card.will_vote.is_some())
+    /// Returns whether the member was added but has not joined yet.
+    pub fn is_pending(&self) -> bool {
+        self.attributes.as_ref().is_some_and(|attributes| attributes.will_vote.is_some())
     }
 }
 
 impl Members {
-    /// All members in the order of their ids, as far as this node has heard of them.
+    /// Returns all members in id order, from local knowledge only.
     pub(crate) fn known_members(&self) -> Vec<ClusterMember> {
-        let membership = self.consensus.view().membership;
+        let membership = self.consensus.raft_status().membership;
         let voters: std::collections::BTreeSet<_> = membership.voter_ids().collect();
-        let mut cards = self.member_cards();
-        let moving = self.pending_move();
+        let mut all_attributes = self.member_attributes();
+        let update = self.pending_address_update();
         let listed = membership.nodes().map(|(id, member)| {
-            // etcd lists a new address at once, and scripts look for it.
-            let addr = moving.as_ref().filter(|it| it.id == *id).map_or(&member.addr, |it| &it.addr);
-            // This node knows its own before the others do.
-            let own = (*id == self.node.id()).then(|| self.own_card(addr)).flatten();
-            let card = own.or_else(|| cards.remove(id)).map(|card| self.card_at(card, addr));
+            // etcd lists a new address immediately, and scripts rely on that.
+            let addr = update.as_ref().filter(|it| it.id == *id).map_or(&member.addr, |it| &it.addr);
+            // This node knows its own attributes before they are published.
+            let own = (*id == self.node.id()).then(|| self.own_attributes(addr)).flatten();
+            let attributes = own
+                .or_else(|| all_attributes.remove(id))
+                .map(|attributes| self.attributes_at(attributes, addr));
             ClusterMember {
                 id: *id,
                 addr: addr.clone(),
-                client_addr: self.client_addrs.known(*id),
+                client_addr: self.client_addrs.etcd_addr(*id),
                 is_learner: !voters.contains(id),
-                // It has come, also if it has not said so yet.
-                card: card.map(|card| MemberCard { will_vote: None, ..card }),
+                // It has joined, even if its attributes still mark it as pending.
+                attributes: attributes.map(|attributes| MemberAttributes { will_vote: None, ..attributes }),
             }
         });
         listed.collect()
     }
 
-    /// The members that are to come.
-    pub(crate) fn awaited_members(&self) -> Vec<ClusterMember> {
-        let membership = self.consensus.view().membership;
-        let is_there = |id, addr: &str| {
+    /// Returns the members that were added but have not joined yet.
+    pub(crate) fn pending_members(&self) -> Vec<ClusterMember> {
+        let membership = self.consensus.raft_status().membership;
+        let has_joined = |id, addr: &str| {
             membership.get_node(&id).is_some() || membership.nodes().any(|(_, member)| member.addr == addr)
         };
-        let awaited = self.member_cards().into_iter().filter_map(|(id, card)| {
-            let addr = card.peer_urls.first().map_or("", |url| place_of(url)).to_owned();
-            let votes = card.will_vote.filter(|_| !is_there(id, &addr))?;
-            Some(ClusterMember { id, addr, client_addr: None, is_learner: !votes, card: Some(card) })
+        let pending = self.member_attributes().into_iter().filter_map(|(id, attributes)| {
+            let addr = attributes.peer_urls.first().map_or("", |url| url_addr(url)).to_owned();
+            let votes = attributes.will_vote.filter(|_| !has_joined(id, &addr))?;
+            Some(ClusterMember {
+                id,
+                addr,
+                client_addr: None,
+                is_learner: !votes,
+                attributes: Some(attributes),
+            })
         });
-        awaited.collect()
+        pending.collect()
     }
 
-    /// The URLs at which clients reach the members over HTTP, without waiting for anybody. Members that
-    /// were never heard of are taken to be configured as this node is, and asked for the next time.
+    /// Returns the members' HTTP URLs without blocking. A member with no cached address is assumed to be
+    /// configured like this node, and is queried in the background.
     pub fn http_urls(self: &Arc<Self>) -> Vec<String> {
-        let view = self.consensus.view();
+        let raft_status = self.consensus.raft_status();
         let own = self.node.addrs.http.to_string();
-        let has_one_port = at_port_of(&self.node.addrs.advertise, &own) == self.node.addrs.advertise;
+        let has_one_port = with_port_of(&self.node.addrs.advertise, &own) == self.node.addrs.advertise;
         let mut is_new = false;
-        let urls = view.membership.nodes().map(|(id, member)| {
-            let addr = self.client_addrs.known_http(*id).unwrap_or_else(|| {
+        let urls = raft_status.membership.nodes().map(|(id, member)| {
+            let addr = self.client_addrs.http_addr(*id).unwrap_or_else(|| {
                 is_new = true;
-                if has_one_port { member.addr.clone() } else { at_port_of(&member.addr, &own) }
+                if has_one_port { member.addr.clone() } else { with_port_of(&member.addr, &own) }
             });
             self.node.client_url(&addr)
         });
         let urls: Vec<_> = urls.collect();
         if is_new {
             let members = Arc::clone(self);
-            self.node.runtime.spawn(async move { members.hear_of(&view.membership).await });
+            self.node
+                .runtime
+                .spawn(async move { members.refresh_client_addrs(&raft_status.membership).await });
         }
         urls
     }
 
-    /// Asks members for their status, if it is time to: in the background, unless
-    /// one was never heard of.
-    pub(crate) async fn hear_of(self: &Arc<Self>, membership: &StoredMembership) {
+    /// Refreshes stale client addresses in the background. Waits briefly if a member has no cached address.
+    pub(crate) async fn refresh_client_addrs(self: &Arc<Self>, membership: &StoredMembership) {
         let addrs = &self.client_addrs;
         let own = &self.node.addrs;
-        addrs.remember(self.node.id(), &own.advertise, &own.http.to_string(), own.advertised_grpc());
+        addrs.insert(self.node.id(), &own.advertise, &own.http.to_string(), own.advertised_grpc());
         let ids: Vec<_> = membership.nodes().map(|(id, _)| *id).collect();
         let (due, is_new) = addrs.due(&ids, Instant::now());
         let due: Vec<_> = due
@@ -120,12 +128,12 @@ impl Members {
             return;
         }
         let members = Arc::clone(self);
-        let asking = self.node.runtime.spawn(async move {
-            // Their answers are remembered where they arrive.
+        let refresh = self.node.runtime.spawn(async move {
+            // `status_of` updates the cache.
             join_all(due.iter().map(|(id, addr)| members.status_of(*id, addr))).await;
         });
         if is_new {
-            let _ = tokio::time::timeout(PATIENCE, asking).await;
+            let _ = tokio::time::timeout(FIRST_REFRESH_TIMEOUT, refresh).await;
         }
     }
 }

@@ -1,13 +1,13 @@
-//! Membership: who belongs to the cluster, who votes, and who leads on purpose.
+//! Cluster membership: bootstrap, membership changes and leadership transfer.
 //!
-//! A cluster is founded, nodes join it as learners, are promoted, moved, replaced and removed. A node id is
-//! never given to another node. Each file stands on those before it:
+//! After a cluster is bootstrapped, nodes join as learners and can be promoted, given a new address, replaced
+//! and removed. A node id is never reused. Each layer depends only on the earlier ones:
 //!
-//! 1. `greeting`, `calls`, `status`, `progress` and `quorum`: the questions that members ask each other.
-//! 2. `leader_transfer`, `invitation`, `voters` and `learners`: the steps that a leader takes.
-//! 3. `changes`: a change as a whole, wherever it is asked for.
-//! 4. `census`, `founding`, `join_request`, `promotion`, `cards`, `moves`, `certificate`, `feature_level`,
-//!    `config_check` and `list`: the users of all that.
+//! 1. `handshake`, `admin_rpc`, `status`, `progress` and `quorum`: queries between members.
+//! 2. `leader_transfer`, `bootstrap::rejoin`, `voters` and `learners`: the leader's individual steps.
+//! 3. `changes`: a whole membership change, from whichever node receives the request.
+//! 4. The rest of `bootstrap`, `promotion`, `attributes`, `update_address`, `cert_expiry`, `feature_level`,
+//!    `config_check` and `list`: the features built on those.
 
 pub(crate) mod admin_rpc;
 pub(crate) mod bootstrap;
@@ -35,48 +35,49 @@ use std::sync::{Arc, OnceLock};
 
 use self::client_addrs::ClientAddrs;
 use crate::consensus::Consensus;
-use crate::context::LocalNode;
+use crate::context::NodeContext;
 use crate::store::data_dir::{ClusterId, Marker};
 
-/// This node's part in the membership.
+/// This node's membership service.
 pub struct Members {
-    pub(crate) node: Arc<LocalNode>,
+    pub(crate) node: Arc<NodeContext>,
     pub(crate) consensus: Arc<Consensus>,
-    /// The cluster that this node began to found.
-    founding: OnceLock<ClusterId>,
-    /// One change of the membership at a time on the leader.
-    changing: tokio::sync::Mutex<()>,
-    /// Held while the members are asked for their releases, and while there may be another one.
-    joining: tokio::sync::Mutex<()>,
+    /// The id of the cluster that this node has started to bootstrap.
+    bootstrap_id: OnceLock<ClusterId>,
+    /// Serializes membership changes on the leader.
+    change_lock: tokio::sync::Mutex<()>,
+    /// Keeps membership changes from overlapping with a check of the members' feature levels.
+    join_lock: tokio::sync::Mutex<()>,
     client_addrs: ClientAddrs,
-    /// Tells the seconds until the certificate ends that this node shows to members, if it has one that does.
+    /// Returns the seconds until this node's peer certificate expires. Unset if it has no expiring
+    /// certificate.
     cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
-    /// Set as long as this node is to ask for a vote once it has everything.
+    /// Set while this learner should request promotion once it has caught up.
     promotion: Marker,
 }
 
 impl Members {
-    /// Begins to look after the members, in tasks that end with Raft and keep nothing open while they wait.
+    /// Starts the membership tasks. They exit when Raft stops, and hold only weak references while idle.
     pub(crate) fn start(consensus: &Arc<Consensus>) -> Arc<Self> {
-        let (node, view) = (&consensus.node, || consensus.view.clone());
+        let (node, status) = (&consensus.node, || consensus.raft_status.clone());
         let members = Arc::new(Self {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),
-            founding: OnceLock::new(),
-            changing: tokio::sync::Mutex::new(()),
-            joining: tokio::sync::Mutex::new(()),
+            bootstrap_id: OnceLock::new(),
+            change_lock: tokio::sync::Mutex::new(()),
+            join_lock: tokio::sync::Mutex::new(()),
             client_addrs: ClientAddrs::default(),
             cert_expires_in_seconds: OnceLock::new(),
-            promotion: Marker::of(&node.data, "promote-pending"),
+            promotion: Marker::load(&node.data, "promote-pending"),
         });
         let weak = || Arc::downgrade(&members);
-        node.runtime.spawn(feature_level::run(weak(), view()));
-        node.runtime.spawn(attributes::run(weak(), view()));
-        node.runtime.spawn(update_address::run(weak(), view()));
+        node.runtime.spawn(feature_level::run(weak(), status()));
+        node.runtime.spawn(attributes::run(weak(), status()));
+        node.runtime.spawn(update_address::run(weak(), status()));
         node.runtime.spawn(promotion::run(weak(), members.promotion.watch()));
-        node.runtime.spawn(bootstrap::rejoin::run(weak(), node.transport.clone(), view()));
-        node.runtime.spawn(joint_consensus::run(node.raft.clone(), view()));
-        node.runtime.spawn(reconnect::run(node.transport.clone(), view()));
+        node.runtime.spawn(bootstrap::rejoin::run(weak(), node.transport.clone(), status()));
+        node.runtime.spawn(joint_consensus::run(node.raft.clone(), status()));
+        node.runtime.spawn(reconnect::run(node.transport.clone(), status()));
         members
     }
 }

@@ -1,31 +1,32 @@
 //! The safety check before a membership change: the voters must still be able to elect a leader.
 //!
-//! A voter that is being refilled answers requests, but votes only once a leader has refilled it. If a change made
-//! its vote necessary and the leader then stopped, no leader could ever be elected again. So the check counts it
-//! as unreachable, and `force` does not override that. It still counts towards the size of the quorum.
+//! A voter that is being refilled responds to requests, but votes only once a leader has refilled it. If a
+//! change made its vote necessary and the leader then stopped, no leader could ever be elected again. The
+//! check therefore counts it as unreachable, and `force` does not override that. It still counts towards the
+//! quorum size.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 
 use super::Members;
-use super::handshake::Introduction;
+use super::handshake::HandshakeResponse;
 use crate::NodeId;
 use crate::error::Error;
-use crate::openraft_network::inbound::Refusal;
+use crate::openraft_network::inbound::PeerRejection;
 
-/// What an election could expect of a member now.
+/// Whether a member could take part in an election now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Availability {
-    /// It answers and may vote.
-    Votes(Box<Introduction>),
-    /// It may not vote until a leader has refilled it.
+    /// The member responds and may vote.
+    Votes(Box<HandshakeResponse>),
+    /// The member may not vote until a leader has replicated the log to it.
     CannotVote,
-    /// It does not answer as a member of this cluster.
+    /// The node does not respond as a member of this cluster.
     Unreachable,
 }
 
-/// The members that an election could not count on now.
+/// The members that could not take part in an election now.
 #[derive(Debug, Default)]
 pub(super) struct Unavailable {
     pub(super) cannot_vote: BTreeSet<NodeId>,
@@ -44,16 +45,16 @@ impl Unavailable {
         let (cannot_vote, unreachable) = (Vec::from_iter(cannot_vote), Vec::from_iter(unreachable));
         let message = if cannot_vote.is_empty() {
             format!(
-                "of the voters {voters:?} nodes {unreachable:?} can't be reached, so that the new cluster would have no majority; start them first, or insist with --force (?force=true)"
+                "of the voters {voters:?}, nodes {unreachable:?} are unreachable, so the new configuration would have no quorum; start them first, or override with --force (?force=true)"
             )
         } else {
             let others = if unreachable.is_empty() {
                 String::new()
             } else {
-                format!(" and nodes {unreachable:?} can't be reached")
+                format!(" and nodes {unreachable:?} are unreachable")
             };
             format!(
-                "of the voters {voters:?} nodes {cannot_vote:?} may not vote yet{others}, so the rest is no quorum; wait until `kvorum status` shows them ready. --force does not skip this check"
+                "of the voters {voters:?}, nodes {cannot_vote:?} may not vote yet{others}, so the rest is not a quorum; wait until `kvorum status` shows them ready. --force does not skip this check"
             )
         };
         Err(Error::Conflict { code: "no_quorum", message })
@@ -63,68 +64,68 @@ impl Unavailable {
 impl Members {
     /// Asks member `id` whether it could vote now.
     pub(super) async fn availability_of(&self, id: NodeId) -> Availability {
-        // Read before the request, so that the response reflects all of it.
+        // Read before the request, so that the response must cover this index.
         let (_, matched) = self.progress_of(id);
         let response = self.probe_member(id).await;
-        let followers = &self.node.transport.contacts().followers;
-        // The member itself learns that with the next heartbeat, and may be down since.
+        let followers = &self.node.transport.peer_status().followers;
+        // The member only learns of the refill with the next heartbeat, and may have gone down since.
         if self.consensus.is_leader() && followers.refill_to(id).is_some() {
             return Availability::CannotVote;
         }
         match response {
             Ok(it) if it.cannot_vote => Availability::CannotVote,
             Ok(it) if it.cluster_id != self.node.cluster_id() => Availability::Unreachable,
-            // It has lost entries, and no heartbeat has shown that yet.
-            Ok(it) if it.log_progress.is_some_and(|holding| Some(holding.log_end) < matched) => {
+            // It has lost entries, and no heartbeat has revealed that yet.
+            Ok(it) if it.log_progress.is_some_and(|progress| Some(progress.log_end) < matched) => {
                 Availability::CannotVote
             }
             Ok(it) => Availability::Votes(Box::new(it)),
-            Err(error) if error.code() == Some(Refusal::DAMAGED_LOG) => Availability::CannotVote,
+            Err(error) if error.code() == Some(PeerRejection::CORRUPT_LOG) => Availability::CannotVote,
             Err(_) => Availability::Unreachable,
         }
     }
 
-    /// Returns those of `members` that an election could not count on now.
+    /// Returns those of `members` that could not take part in an election now.
     pub(super) async fn unavailable_among(&self, members: &BTreeSet<NodeId>) -> Unavailable {
-        let mine = self.node.id();
-        let others = members.iter().filter(|id| **id != mine);
-        let asked = others.map(|id| async move { (*id, self.availability_of(*id).await) });
-        let mut found: BTreeMap<_, _> = join_all(asked).await.into_iter().collect();
-        if members.contains(&mine) && self.node.why_cannot_vote().is_some() {
-            found.insert(mine, Availability::CannotVote);
+        let own_id = self.node.id();
+        let others = members.iter().filter(|id| **id != own_id);
+        let probes = others.map(|id| async move { (*id, self.availability_of(*id).await) });
+        let mut found: BTreeMap<_, _> = join_all(probes).await.into_iter().collect();
+        if members.contains(&own_id) && self.node.vote_blocker().is_some() {
+            found.insert(own_id, Availability::CannotVote);
         }
-        let those = |wanted| found.iter().filter(|(_, it)| **it == wanted).map(|(id, _)| *id).collect();
+        let with_state = |wanted| found.iter().filter(|(_, it)| **it == wanted).map(|(id, _)| *id).collect();
         Unavailable {
-            cannot_vote: those(Availability::CannotVote),
-            unreachable: those(Availability::Unreachable),
+            cannot_vote: with_state(Availability::CannotVote),
+            unreachable: with_state(Availability::Unreachable),
         }
     }
 
-    /// Checks a change that leaves the voters as they are. The present voters have to commit it.
+    /// Checks that the current voters can commit a change that leaves the voter set unchanged.
     ///
     /// # Errors
-    /// [`Error::Conflict`] with `no_quorum` when they have no quorum without one that may not vote.
-    pub(crate) async fn require_present_quorum(&self) -> Result<(), Error> {
+    /// [`Error::Conflict`] with `no_quorum` if their quorum needs a voter that may not vote.
+    pub(crate) async fn require_current_quorum(&self) -> Result<(), Error> {
         self.require_quorums(None, true).await
     }
 
-    /// Checks a change that makes `next` the voters, if it changes them. Both sets decide while it is under way.
+    /// Checks a change of the voters to `next`, if given. Joint consensus needs a quorum of both sets.
     ///
     /// # Errors
-    /// [`Error::Conflict`] with `no_quorum` when either has no quorum without a voter that may not vote,
-    /// or, without `force`, when no quorum of `next` is reachable.
+    /// [`Error::Conflict`] with `no_quorum` if either quorum needs a voter that may not vote, or, without
+    /// `force`, if no quorum of `next` is reachable.
     pub(super) async fn require_quorums(
         &self,
         next: Option<&BTreeSet<NodeId>>,
         force: bool,
     ) -> Result<(), Error> {
-        let membership = self.consensus.view().membership;
-        let present = membership.membership().get_joint_config();
+        let membership = self.consensus.raft_status().membership;
+        let current = membership.membership().get_joint_config();
         let unavailable =
-            self.unavailable_among(&present.iter().chain(next).flatten().copied().collect()).await;
+            self.unavailable_among(&current.iter().chain(next).flatten().copied().collect()).await;
         next.map_or(Ok(()), |next| unavailable.require_quorum(next, force))?;
-        // If too many of these are merely unreachable, Raft refuses the change by itself.
-        present.iter().try_for_each(|voters| unavailable.require_quorum(voters, true))
+        // If too many current voters are merely unreachable, Raft rejects the change itself.
+        current.iter().try_for_each(|voters| unavailable.require_quorum(voters, true))
     }
 }
 
@@ -133,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn force_waives_unreachable_voters_but_none_that_may_not_vote() {
+    fn force_overrides_unreachable_voters_but_not_refilling_ones() {
         let unavailable = Unavailable { cannot_vote: [3].into(), unreachable: [4, 5].into() };
         for (voters, passes, passes_with_force) in [
             (&[1, 2, 3][..], true, true),

@@ -1,33 +1,34 @@
-//! Tries peers again that could not be reached.
+//! Periodically probes peers that are marked unreachable.
 //!
-//! Followers seldom call each other. Without this the log would say for as long as nobody asks
-//! that a peer can't be reached, although it is back.
+//! Followers rarely contact each other. Without these probes, the log would keep showing a peer as
+//! unreachable after it has recovered.
 
 use std::time::Duration;
 
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::consensus::raft_status::View;
+use crate::consensus::raft_status::RaftStatus;
 use crate::openraft_network::Transport;
 use crate::openraft_network::transport::Purpose;
 
-const PAUSE: Duration = Duration::from_secs(5);
-const PATIENCE: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Looks after the members of `view`; ends with Raft.
-pub(super) async fn run(transport: Transport, mut view: watch::Receiver<View>) {
-    // Nothing but the end of Raft ends this wait.
-    while tokio::time::timeout(PAUSE, view.wait_for(|_| false)).await.is_err() {
-        for peer in transport.contacts().unreachable() {
-            let addr = view.borrow().membership.get_node(&peer).map(|member| member.addr.clone());
+/// Probes unreachable members until Raft stops.
+pub(super) async fn run(transport: Transport, mut raft_status: watch::Receiver<RaftStatus>) {
+    // This wait completes only when Raft stops.
+    while tokio::time::timeout(PROBE_INTERVAL, raft_status.wait_for(|_| false)).await.is_err() {
+        for peer in transport.peer_status().unreachable() {
+            let addr = raft_status.borrow().membership.get_node(&peer).map(|member| member.addr.clone());
             let Some(addr) = addr else {
-                transport.contacts().forget(peer);
+                transport.peer_status().forget(peer);
                 continue;
             };
-            // The transport notes and tells how it went.
-            let _ =
-                transport.ask(Purpose::Heartbeat, peer, &addr, "/peer-status", &json!({}), PATIENCE).await;
+            // The transport records and logs the result.
+            let _ = transport
+                .call_json(Purpose::Heartbeat, peer, &addr, "/peer-status", &json!({}), PROBE_TIMEOUT)
+                .await;
         }
     }
 }

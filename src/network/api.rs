@@ -15,9 +15,9 @@ use futures_util::stream;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::error::{ErrorAnswer, Failure};
+use super::error::{ErrorResponse, HttpError};
 use super::http::query::CONSISTENCY;
-use super::http::request::{Call, RequestPermit};
+use super::http::request::{HttpRequestContext, RequestPermit};
 use super::http::streaming_body;
 use super::v1::stamps::RetryHeaders;
 use crate::command::Command;
@@ -25,12 +25,12 @@ use crate::error::Error;
 use crate::mvcc::{Page, RangeQuery};
 use crate::service::{Caller, Consistency};
 
-/// How much of the store `/read-all` reads at a time.
+/// Page size in which `/read-all` reads the store.
 const PAGE_BYTES: usize = 256 << 10;
-/// Bytes that such a call counts for a page and its text. Longer text counts besides.
-const COUNTED_BYTES: usize = 2 * PAGE_BYTES;
+/// Memory that `/read-all` reserves for one page and its JSON. Longer JSON reserves the excess separately.
+const RESERVED_BYTES: usize = 2 * PAGE_BYTES;
 
-/// A change of one key.
+/// A change to one key.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) enum SimpleWrite {
@@ -41,7 +41,7 @@ pub(super) enum SimpleWrite {
         /// The value, possibly empty.
         value: String,
     },
-    /// Removes the key, if it is there.
+    /// Deletes the key if it exists.
     Del {
         /// The key.
         key: String,
@@ -75,7 +75,7 @@ pub(super) struct ReadAllResponse {
 
 /// Set or remove a key.
 ///
-/// Answers once the write is committed and applied.
+/// Responds once the write is committed and applied.
 #[utoipa::path(
     post,
     path = "/write",
@@ -84,21 +84,21 @@ pub(super) struct ReadAllResponse {
     params(RetryHeaders),
     responses(
         (status = 200, description = "committed and applied", body = String, example = json!("Ok")),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(super) async fn write(mut call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let mut permit = call.admit().await?;
+pub(super) async fn write(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let mut permit = ctx.admit().await?;
     let write: SimpleWrite =
-        call.json(&mut permit, r#"{"Put":{"key":"k","value":"v"}} or {"Del":{"key":"k"}}"#).await?;
+        ctx.json(&mut permit, r#"{"Put":{"key":"k","value":"v"}} or {"Del":{"key":"k"}}"#).await?;
     let mut command = Command::from(write);
-    command.idempotency = call.idempotency()?;
-    call.caller().write(command).await?;
+    command.idempotency = ctx.idempotency()?;
+    ctx.caller().write(command).await?;
     Ok(done())
 }
 
-/// The seed's answer of all calls that change something.
+/// Returns the base API's response to every successful mutation.
 pub(super) fn done() -> HttpResponse {
     HttpResponse::Ok().content_type(ContentType::json()).body(Bytes::from_static(b"\"Ok\""))
 }
@@ -114,25 +114,25 @@ pub(super) fn done() -> HttpResponse {
     params(("consistency" = Option<String>, Query, description = "linearizable, lease or local (the default here)")),
     responses(
         (status = 200, description = "the value; empty when the key does not exist", body = ReadResponse, example = json!({"Ok": "v"})),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(super) async fn read(mut call: Call) -> Result<HttpResponse, Failure> {
-    let consistency = call.query(&[CONSISTENCY])?.consistency(Consistency::Local)?;
-    let mut permit = call.admit().await?;
-    let key: String = call.json(&mut permit, "\"k\"").await?;
-    call.check_key("key", key.as_bytes())?;
-    let lookup = call.caller().get(key.as_bytes(), None, consistency).await?;
+pub(super) async fn read(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Local)?;
+    let mut permit = ctx.admit().await?;
+    let key: String = ctx.json(&mut permit, "\"k\"").await?;
+    ctx.check_key("key", key.as_bytes())?;
+    let lookup = ctx.caller().get(key.as_bytes(), None, consistency).await?;
     let value = lookup.record.map(|record| record.value).unwrap_or_default();
     let Ok(value) = std::str::from_utf8(&value) else {
-        return Err(Failure::invalid("the value is not UTF-8; GET /v1/kv/{key} returns it byte for byte"));
+        return Err(HttpError::invalid("the value is not UTF-8; GET /v1/kv/{key} returns it byte for byte"));
     };
     let mut json = Vec::with_capacity(value.len() + r#"{"Ok":""}"#.len());
     serde_json::to_writer(&mut json, &ReadResponse { value }).expect("a string serialises into memory");
-    streaming_body::answer(&call, permit, HttpResponse::Ok().content_type(ContentType::json()), json.into())
+    streaming_body::respond(&ctx, permit, HttpResponse::Ok().content_type(ContentType::json()), json.into())
 }
 
-/// Read everything.
+/// Read all keys.
 ///
 /// Returns `{"Ok":{"k":"v",…}}` with all keys and values at one revision. If the read fails midway, the node
 /// aborts the connection and the JSON is incomplete.
@@ -143,66 +143,72 @@ pub(super) async fn read(mut call: Call) -> Result<HttpResponse, Failure> {
     params(("consistency" = Option<String>, Query, description = "linearizable, lease or local (the default here)")),
     responses(
         (status = 200, description = "all keys and values", body = ReadAllResponse, example = json!({"Ok": {"k": "v"}})),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(super) async fn read_all(call: Call) -> Result<HttpResponse, Failure> {
-    let consistency = call.query(&[CONSISTENCY])?.consistency(Consistency::Local)?;
-    let mut permit = call.admit().await?;
+pub(super) async fn read_all(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Local)?;
+    let mut permit = ctx.admit().await?;
     let mut response = HttpResponse::Ok();
     response.content_type(ContentType::json());
-    // Its length is not known without reading everything.
-    if call.request.method() == Method::HEAD {
+    // The content length is unknown without reading everything.
+    if ctx.request.method() == Method::HEAD {
         return Ok(response.finish());
     }
-    // A page and its text are in memory at a time.
-    call.hold(&mut permit, COUNTED_BYTES)?;
-    // The first page is read before the answer begins, so that what goes wrong
-    // at once (no leader, a binary value near the front) has its own status.
-    let page = call.caller().range(page_from(Bytes::new(), None), consistency).await?;
+    // Only one page and its JSON are in memory at a time.
+    ctx.reserve(&mut permit, RESERVED_BYTES)?;
+    // Read the first page before sending headers, so that an early failure (no leader, a binary value near
+    // the start) gets its own status code.
+    let page = ctx.caller().range(page_from(Bytes::new(), None), consistency).await?;
     let at = page.at;
-    let (first, next) = render(call.caller(), &page, true)?;
+    let (first, next) = render(ctx.caller(), &page, true)?;
     drop(page);
     match next {
-        None => streaming_body::answer(&call, permit, &mut response, first),
+        None => streaming_body::respond(&ctx, permit, &mut response, first),
         Some(next) => {
-            let mut rest = Rest { caller: call.caller().lasting(), at, next: Some(next), permit, excess: 0 };
-            rest.count(&first)?;
-            Ok(streaming_body::stream(&call, &mut response, first, stream::try_unfold(rest, Rest::page)))
+            let mut rest =
+                ReadAllStream { caller: ctx.caller().for_stream(), at, next: Some(next), permit, excess: 0 };
+            rest.reserve(&first)?;
+            Ok(streaming_body::stream(
+                &ctx,
+                &mut response,
+                first,
+                stream::try_unfold(rest, ReadAllStream::next_page),
+            ))
         }
     }
 }
 
-/// The rest of a dump.
-struct Rest {
-    /// Each page is asked for by its right.
+/// The state of a streaming `/read-all` response.
+struct ReadAllStream {
+    /// Each page is authorized for this caller.
     caller: Caller,
     at: i64,
     next: Option<Bytes>,
     permit: RequestPermit,
-    /// Bytes that the text under way has beyond [`COUNTED_BYTES`].
+    /// Bytes reserved for the current chunk beyond [`RESERVED_BYTES`].
     excess: usize,
 }
 
-impl Rest {
-    /// Counts `text` instead of the one before it, which the client has taken. Text may take six times
-    /// the bytes that it was.
-    fn count(&mut self, text: &Bytes) -> Result<(), Failure> {
-        self.permit.held.shrink(std::mem::take(&mut self.excess));
-        let excess = text.len().saturating_sub(COUNTED_BYTES);
-        if excess > 0 && !self.permit.held.grow(excess) {
-            return Err(self.caller.no_memory().into());
+impl ReadAllStream {
+    /// Reserves memory for `text` in place of the previous chunk, which the client has read. JSON escaping
+    /// can expand data sixfold.
+    fn reserve(&mut self, text: &Bytes) -> Result<(), HttpError> {
+        self.permit.reservation.shrink(std::mem::take(&mut self.excess));
+        let excess = text.len().saturating_sub(RESERVED_BYTES);
+        if excess > 0 && !self.permit.reservation.grow(excess) {
+            return Err(self.caller.memory_error().into());
         }
         self.excess = excess;
         Ok(())
     }
 
-    async fn page(mut self) -> Result<Option<(Bytes, Self)>, Failure> {
+    async fn next_page(mut self) -> Result<Option<(Bytes, Self)>, HttpError> {
         let Some(start) = self.next.take() else { return Ok(None) };
-        // This node has served revision `at`, so it need not ask anyone again.
+        // This node has already served revision `at`, so a local read is enough.
         let page = self.caller.range(page_from(start, Some(self.at)), Consistency::Local).await?;
         let (json, next) = render(&self.caller, &page, false)?;
-        self.count(&json)?;
+        self.reserve(&json)?;
         self.next = next;
         Ok(Some((json, self)))
     }
@@ -212,8 +218,8 @@ fn page_from(start: Bytes, at: Option<i64>) -> RangeQuery {
     RangeQuery { start, at, max_bytes: PAGE_BYTES, ..RangeQuery::ALL }
 }
 
-/// Renders a page as a piece of a [`ReadAllResponse`], and returns it with the first key of the next page.
-fn render(caller: &Caller, page: &Page, first: bool) -> Result<(Bytes, Option<Bytes>), Failure> {
+/// Renders a page as a chunk of a [`ReadAllResponse`], and returns it with the first key of the next page.
+fn render(caller: &Caller, page: &Page, first: bool) -> Result<(Bytes, Option<Bytes>), HttpError> {
     let next = next_key(caller, page)?;
     let mut json = Vec::with_capacity(PAGE_BYTES / 4);
     if first {
@@ -228,7 +234,7 @@ fn render(caller: &Caller, page: &Page, first: bool) -> Result<(Bytes, Option<By
             put_json_string(&mut json, &item.record.value)
         };
         if !text {
-            return Err(Failure::invalid(format!(
+            return Err(HttpError::invalid(format!(
                 "the key or value of {:?} is not UTF-8; GET /v1/kv lists and GET /v1/kv/{{key}} reads it",
                 String::from_utf8_lossy(&item.key)
             )));
@@ -240,13 +246,13 @@ fn render(caller: &Caller, page: &Page, first: bool) -> Result<(Bytes, Option<By
     Ok((json.into(), next))
 }
 
-/// The key after a page's last one, if there is more.
+/// Returns the key after the page's last one, if the range has more keys.
 pub(super) fn next_key(caller: &Caller, page: &Page) -> Result<Option<Bytes>, Error> {
     if !page.more {
         return Ok(None);
     }
     let Some(last) = page.items.last() else {
-        let reason = "a page is empty although there is more".to_owned();
+        let reason = "a page is empty although the range has more keys".to_owned();
         return Err(Error::Internal { node: caller.node_id(), reason });
     };
     let mut next = Vec::with_capacity(last.key.len() + 1);
@@ -255,9 +261,9 @@ pub(super) fn next_key(caller: &Caller, page: &Page) -> Result<Option<Bytes>, Er
     Ok(Some(next.into()))
 }
 
-/// Appends `text` as a JSON string; false if it is not UTF-8.
+/// Appends `text` as a JSON string. Returns `false` if it is not UTF-8.
 fn put_json_string(out: &mut Vec<u8>, text: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(text) else { return false };
-    serde_json::to_writer(out, text).expect("a string has a JSON form and memory takes it");
+    serde_json::to_writer(out, text).expect("a string serialises into memory");
     true
 }

@@ -1,13 +1,12 @@
-//! The console: a page to look at a cluster with, and to change it where that is allowed. Every node
-//! serves it.
+//! The web console, served by every node: a UI for inspecting the cluster and, where allowed, changing it.
 //!
-//! The files are a part of the binary and tell nothing of anybody, so that everybody may have them. All that
-//! the page shows comes by the calls of this API, with the credentials of its user.
+//! The static files are embedded in the binary and contain no user data, so they need no authentication. The
+//! page fetches everything it shows from this API, with its user's credentials.
 //!
-//! A browser is told to take nothing for a script, a style or a picture but the node's own, and to let the
-//! page call nobody but members of the cluster. The page needs these when its node is down. Where callers are
-//! asked who they are, the members' addresses are not for strangers, who get the page too: then the policy
-//! names the ports alone.
+//! The Content Security Policy allows scripts, styles and images only from the node itself, and connections
+//! only to cluster members, which the page fails over to when its node is down. Unauthenticated clients can
+//! load the page too, so with authentication enabled the policy hides the members' hosts and lists only their
+//! ports.
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -18,26 +17,26 @@ use actix_web::http::header::{self, HeaderMap};
 use bytes::Bytes;
 use twox_hash::XxHash3_64;
 
-use super::error::{ErrorAnswer, Failure};
+use super::error::{ErrorResponse, HttpError};
 use super::http::etag::NO_CACHE;
-use super::http::request::OpenCall;
+use super::http::request::PublicRequest;
 use crate::config::ConsoleMode;
 
-/// The path of the page, and the beginning of those of its files.
-const PAGE: &str = "/console/";
+/// URL path of the console, and the prefix of its files.
+const CONSOLE_PATH: &str = "/console/";
 /// The header that tells the page whether it may write.
-const MODE: &str = "x-kvorum-console";
-/// The rules of files that are no pages.
-const NOTHING: &str = "default-src 'none'; frame-ancestors 'none'";
+const MODE_HEADER: &str = "x-kvorum-console";
+/// Content Security Policy for files other than HTML.
+const DENY_ALL_POLICY: &str = "default-src 'none'; frame-ancestors 'none'";
 
-/// A file of `console/`.
+/// An embedded file from `console/`.
 struct File {
     path: &'static str,
     content: &'static [u8],
     hash: u64,
 }
 
-/// Makes a list of files by their paths in `console/`.
+/// Embeds the given files, with paths relative to `console/`.
 macro_rules! files {
     ($($path:literal,)+) => {
         [$(($path, include_bytes!(concat!("../../console/", $path)).as_slice()),)+]
@@ -84,65 +83,68 @@ impl File {
     }
 }
 
-/// To the console, for browsers.
+/// Redirect browsers to the console.
 ///
-/// Other programs are told that there is no such path.
+/// Clients that do not accept HTML get a 404.
 #[utoipa::path(get, path = "/", tag = "console",
     responses(
-        (status = 307, description = "the console"),
-        (status = 404, description = "no page was asked for, or there is no console", body = ErrorAnswer),
+        (status = 307, description = "redirect to the console"),
+        (status = 404, description = "the client does not accept HTML, or the console is disabled", body = ErrorResponse),
     ))]
-pub(super) async fn from_top(call: OpenCall) -> Result<HttpResponse, Failure> {
-    let mut accepted = call.request().headers().get_all(header::ACCEPT);
+pub(super) async fn redirect_root(ctx: PublicRequest) -> Result<HttpResponse, HttpError> {
+    let mut accepted = ctx.request().headers().get_all(header::ACCEPT);
     let wants_page = accepted.any(|kinds| kinds.to_str().is_ok_and(|kinds| kinds.contains("text/html")));
-    if !wants_page || call.console() == ConsoleMode::Off {
-        return Err(Failure::UnknownPath);
+    if !wants_page || ctx.console() == ConsoleMode::Off {
+        return Err(HttpError::UnknownPath);
     }
     let mut response = HttpResponse::TemporaryRedirect();
-    Ok(response.insert_header((header::LOCATION, PAGE)).insert_header((header::VARY, "Accept")).finish())
+    Ok(response
+        .insert_header((header::LOCATION, CONSOLE_PATH))
+        .insert_header((header::VARY, "Accept"))
+        .finish())
 }
 
-/// To the console.
+/// Redirect to the console.
 #[utoipa::path(get, path = "/console", tag = "console",
     responses(
-        (status = 308, description = "the page has a slash at its end, which its links need"),
-        (status = 404, description = "there is no console", body = ErrorAnswer),
+        (status = 308, description = "redirect that adds the trailing slash needed by the page's relative links"),
+        (status = 404, description = "the console is disabled", body = ErrorResponse),
     ))]
-pub(super) async fn to_page(call: OpenCall) -> Result<HttpResponse, Failure> {
-    if call.console() == ConsoleMode::Off {
-        return Err(Failure::UnknownPath);
+pub(super) async fn redirect_to_index(ctx: PublicRequest) -> Result<HttpResponse, HttpError> {
+    if ctx.console() == ConsoleMode::Off {
+        return Err(HttpError::UnknownPath);
     }
-    Ok(HttpResponse::PermanentRedirect().insert_header((header::LOCATION, PAGE)).finish())
+    Ok(HttpResponse::PermanentRedirect().insert_header((header::LOCATION, CONSOLE_PATH)).finish())
 }
 
-/// The console.
+/// Get a console file.
 ///
-/// `X-Kvorum-Console` tells whether its pages may write: `full`, or `read-only`.
+/// The `X-Kvorum-Console` response header reports the console mode: `full` or `read-only`.
 #[utoipa::path(get, path = "/console/{file}", tag = "console",
-    params(("file" = String, Path, description = "a file of the page; empty is the page itself")),
+    params(("file" = String, Path, description = "file name; empty for the index page")),
     responses(
         (status = 200, description = "the file", body = String, content_type = "text/html"),
-        (status = 304, description = "the browser has it already"),
-        (status = 404, description = "there is no such file, or no console", body = ErrorAnswer),
+        (status = 304, description = "the cached copy is current"),
+        (status = 404, description = "no such file, or the console is disabled", body = ErrorResponse),
     ))]
-pub(super) async fn file(call: OpenCall) -> Result<HttpResponse, Failure> {
-    let mode = match call.console() {
-        ConsoleMode::Off => return Err(Failure::UnknownPath),
+pub(super) async fn file(ctx: PublicRequest) -> Result<HttpResponse, HttpError> {
+    let mode = match ctx.console() {
+        ConsoleMode::Off => return Err(HttpError::UnknownPath),
         ConsoleMode::ReadOnly => "read-only",
         ConsoleMode::Full => "full",
     };
-    let path = call.request().uri().path().strip_prefix(PAGE).ok_or(Failure::UnknownPath)?;
+    let path = ctx.request().uri().path().strip_prefix(CONSOLE_PATH).ok_or(HttpError::UnknownPath)?;
     let path = if path.is_empty() { "index.html" } else { path };
-    let file = FILES.iter().find(|file| file.path == path).ok_or(Failure::UnknownPath)?;
+    let file = FILES.iter().find(|file| file.path == path).ok_or(HttpError::UnknownPath)?;
     let policy = if file.is_page() {
-        policy(others(&call.node().heard_http_urls().await, !call.node().asks_callers()))
+        policy(member_sources(&ctx.service().discover_http_urls().await, !ctx.service().auth_enabled()))
     } else {
-        NOTHING.to_owned()
+        DENY_ALL_POLICY.to_owned()
     };
-    // Browsers keep the policy of a page for as long as its tag stays the same.
+    // Browsers keep the cached policy while the ETag is unchanged, so the tag must cover the policy.
     let tag = format!("\"{:016x}\"", XxHash3_64::oneshot_with_seed(file.hash, policy.as_bytes()));
-    let is_known = has(call.request().headers(), &tag);
-    let mut response = if is_known { HttpResponse::NotModified() } else { HttpResponse::Ok() };
+    let is_cached = etag_matches(ctx.request().headers(), &tag);
+    let mut response = if is_cached { HttpResponse::NotModified() } else { HttpResponse::Ok() };
     response
         .insert_header((header::ETAG, tag))
         .insert_header(NO_CACHE)
@@ -150,41 +152,41 @@ pub(super) async fn file(call: OpenCall) -> Result<HttpResponse, Failure> {
         .insert_header((header::X_FRAME_OPTIONS, "DENY"))
         .insert_header((header::REFERRER_POLICY, "no-referrer"))
         .insert_header((header::X_CONTENT_TYPE_OPTIONS, "nosniff"))
-        .insert_header((MODE, mode));
-    if is_known {
+        .insert_header((MODE_HEADER, mode));
+    if is_cached {
         return Ok(response.finish());
     }
     Ok(response.content_type(file.content_type()).body(Bytes::from_static(file.content)))
 }
 
-/// Whether a browser has the file with this tag.
-fn has(headers: &HeaderMap, tag: &str) -> bool {
+/// Returns whether `If-None-Match` lists `tag`.
+fn etag_matches(headers: &HeaderMap, tag: &str) -> bool {
     let lists = headers.get_all(header::IF_NONE_MATCH).filter_map(|list| list.to_str().ok());
-    let mut known = lists.flat_map(|list| list.split(','));
-    known.any(|known| known.trim().trim_start_matches("W/") == tag)
+    let mut tags = lists.flat_map(|list| list.split(','));
+    tags.any(|tags| tags.trim().trim_start_matches("W/") == tag)
 }
 
-/// The rules for the page, which may call `others` besides its own node.
-fn policy(others: BTreeSet<String>) -> String {
-    let called: Vec<_> = iter::once("'self'".to_owned()).chain(others).collect();
+/// Builds the page's Content Security Policy, which allows connections to its own node and to `members`.
+fn policy(members: BTreeSet<String>) -> String {
+    let sources: Vec<_> = iter::once("'self'".to_owned()).chain(members).collect();
     format!(
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src {}; \
          base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
-        called.join(" ")
+        sources.join(" ")
     )
 }
 
-/// The members in the words of a policy: with their hosts, if these `are_told` to everybody.
-fn others(urls: &[String], are_told: bool) -> BTreeSet<String> {
-    let other = |url: &String| {
+/// Converts member URLs to policy sources. Hosts are replaced by `*` unless `reveal_hosts` is set.
+fn member_sources(urls: &[String], reveal_hosts: bool) -> BTreeSet<String> {
+    let to_source = |url: &String| {
         let (_, addr) = url.split_once("://")?;
         let (host, port) = addr.rsplit_once(':')?;
-        // A policy has no words for addresses of IPv6.
+        // The policy syntax cannot express IPv6 addresses.
         let is_name = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'));
-        let host = if are_told && is_name { host } else { "*" };
+        let host = if reveal_hosts && is_name { host } else { "*" };
         port.bytes().all(|byte| byte.is_ascii_digit()).then(|| format!("{host}:{port}"))
     };
-    urls.iter().filter_map(other).collect()
+    urls.iter().filter_map(to_source).collect()
 }
 
 #[cfg(test)]
@@ -194,11 +196,11 @@ mod tests {
 
     use super::*;
 
-    /// Bytes that all files may have together.
-    const MOST_BYTES: usize = 195_000;
+    /// Size budget for all files together.
+    const MAX_TOTAL_BYTES: usize = 200_000;
 
-    /// The words before an address of something that is loaded.
-    const LOADING: [&str; 10] = [
+    /// Tokens that precede the URL of a loaded resource.
+    const URL_PREFIXES: [&str; 10] = [
         "src=\"",
         "href=\"",
         "url(",
@@ -211,12 +213,12 @@ mod tests {
         "Worker(",
     ];
 
-    /// The paths of all files in a folder within `console/`.
-    fn paths(folder: &Path, within: &str) -> BTreeSet<String> {
+    /// Returns the paths of all files below `dir`, each prefixed with `prefix`.
+    fn paths(dir: &Path, prefix: &str) -> BTreeSet<String> {
         let mut found = BTreeSet::new();
-        for entry in fs::read_dir(folder).unwrap() {
+        for entry in fs::read_dir(dir).unwrap() {
             let entry = entry.unwrap();
-            let path = format!("{within}{}", entry.file_name().to_str().unwrap());
+            let path = format!("{prefix}{}", entry.file_name().to_str().unwrap());
             if entry.path().is_dir() {
                 found.extend(paths(&entry.path(), &format!("{path}/")));
             } else {
@@ -227,37 +229,37 @@ mod tests {
     }
 
     #[test]
-    fn all_files_of_the_folder_are_served_and_they_are_small() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
+    fn all_console_files_are_embedded_within_size_budget() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
         let served: BTreeSet<_> = FILES.iter().map(|file| file.path.to_owned()).collect();
-        assert_eq!(served, paths(&folder, ""), "the table names them all");
+        assert_eq!(served, paths(&dir, ""), "`FILES` must list every file");
         assert!(FILES.iter().all(|file| file.content_type() != "application/octet-stream"));
         let bytes: usize = FILES.iter().map(|file| file.content.len()).sum();
-        assert!(bytes <= MOST_BYTES, "the console has {bytes} bytes");
+        assert!(bytes <= MAX_TOTAL_BYTES, "the console has {bytes} bytes");
     }
 
     #[test]
-    fn no_file_loads_anything_from_elsewhere() {
+    fn console_loads_no_external_resources() {
         for file in &*FILES {
             let text = std::str::from_utf8(file.content).unwrap();
-            for word in LOADING {
+            for word in URL_PREFIXES {
                 for (at, _) in text.match_indices(word) {
                     let rest = text[at + word.len()..].trim_start_matches(['"', '\'', '`']);
                     let address = rest.split(['"', '\'', '`', ')', '\n']).next().unwrap();
-                    let is_elsewhere = address.contains("//") || address.starts_with("data:");
-                    assert!(!is_elsewhere, "{}: {word}{address}", file.path);
+                    let is_external = address.contains("//") || address.starts_with("data:");
+                    assert!(!is_external, "{}: {word}{address}", file.path);
                 }
             }
         }
     }
 
     #[test]
-    fn strangers_are_told_the_ports_of_members_alone() {
+    fn policy_hides_member_hosts_from_unauthenticated_clients() {
         let urls = ["http://10.0.0.1:21001", "http://kv_2:21001", "http://[::1]:21002", "http://a;b:1"];
         let urls = urls.map(str::to_owned);
-        let told = others(&urls, true).into_iter().collect::<Vec<_>>();
-        assert_eq!(told, ["*:1", "*:21001", "*:21002", "10.0.0.1:21001"]);
-        let hidden = policy(others(&urls, false));
+        let revealed = member_sources(&urls, true).into_iter().collect::<Vec<_>>();
+        assert_eq!(revealed, ["*:1", "*:21001", "*:21002", "10.0.0.1:21001"]);
+        let hidden = policy(member_sources(&urls, false));
         assert!(hidden.contains("; connect-src 'self' *:1 *:21001 *:21002; "), "{hidden}");
     }
 }

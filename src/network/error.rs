@@ -1,7 +1,7 @@
-//! Failures as HTTP answers: one status, one stable code, one JSON form.
+//! Maps errors to HTTP responses: a status, a stable error code and a uniform JSON body.
 //!
-//! [`Failure`] adds to [`Error`] what only HTTP can get wrong. The mapping is
-//! one exhaustive `match`, so that a new error can't go out unnoticed as a 500.
+//! [`HttpError`] extends [`Error`] with the errors specific to HTTP. The mapping is an exhaustive `match`, so
+//! a new variant cannot silently become a 500.
 
 use std::time::Duration;
 
@@ -13,141 +13,141 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
-use crate::admission::cors::Refusal;
-use crate::auth::AccessRefusal;
+use crate::admission::cors::OriginError;
+use crate::auth::AuthError;
 use crate::error::{Error, whole_seconds};
 
-/// The store's revision that an answer reflects.
+/// Header with the store revision that a response reflects.
 pub(super) const REVISION: HeaderName = HeaderName::from_static("x-kvorum-revision");
 
-/// Repeats an error's code, for responses to HEAD, and to tell a node's 404 from a proxy's.
+/// Header that repeats the error code, for HEAD responses and to distinguish a node's 404 from a proxy's.
 const ERROR_CODE: HeaderName = HeaderName::from_static("x-kvorum-error");
 
-/// Longer messages are cut: they may quote a request of megabytes.
+/// Longer messages are truncated, because they may quote a multi-megabyte request.
 const MAX_MESSAGE_CHARS: usize = 512;
 
-/// Why a request is not answered with a 2xx.
+/// The cause of a non-2xx response.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
-    /// The layer below refused or failed.
+pub(super) enum HttpError {
+    /// An error from the service layer.
     #[error(transparent)]
     Service(#[from] Error),
-    /// A key that does not exist was read.
+    /// The requested key does not exist.
     #[error("the key does not exist")]
-    KeyAbsent {
-        /// The store's revision of which that is true.
+    KeyNotFound {
+        /// The store revision at which the key was absent.
         revision: i64,
     },
-    /// The start of a listing can't be read.
+    /// A listing starts in a corrupt range.
     #[error("{error}")]
-    Gap {
-        /// The damage.
+    CorruptRange {
+        /// The corruption error.
         error: Error,
-        /// Goes on behind it; `None` if nothing more can be read.
+        /// Resumes after the corrupt range; `None` if nothing further is readable.
         cursor: Option<String>,
     },
-    /// A part of the request is refused.
-    #[error("{place}: {error}")]
-    Part {
-        /// The part, such as `operations[3].put`.
-        place: String,
-        /// The mistake in it.
+    /// One operation in the request body was rejected.
+    #[error("{path}: {error}")]
+    Operation {
+        /// Its JSON path, such as `operations[3].put`.
+        path: String,
+        /// Why it was rejected.
         error: Error,
     },
     /// Another failure, with one more field in its `details`.
-    #[error("{failure}")]
+    #[error("{http_error}")]
     WithDetail {
         /// The failure that determines the status, code and message.
-        failure: Box<Self>,
+        http_error: Box<Self>,
         /// The name of the field.
         name: &'static str,
         /// The value of the field.
         value: Value,
     },
-    /// A batch stopped midway.
-    #[error("{completed} of {total} operations were carried out, and then: {}", what_stopped(.error))]
+    /// A batch failed partway through.
+    #[error("{completed} of {total} operations were executed before this error: {}", batch_stop_reason(.error))]
     Batch {
-        /// How many operations certainly were carried out: the first ones.
+        /// Number of leading operations that were definitely executed.
         completed: usize,
-        /// How many the batch has.
+        /// Number of operations in the batch.
         total: usize,
-        /// The failure of the transaction with the next ones.
+        /// The error of the transaction that held the next operations.
         error: Error,
     },
-    /// The client's copy is the current one.
+    /// The client's cached copy is current.
     #[error("not modified")]
     NotModified {
         /// The key's modification revision.
         mod_revision: i64,
-        /// The store's revision.
+        /// The store revision.
         revision: i64,
     },
-    /// No such path.
-    #[error("no such path; /openapi.json lists what is served")]
+    /// No route matches the path.
+    #[error("no such path; see /openapi.json for the available routes")]
     UnknownPath,
     /// The path is served on another port of this node.
     #[error("{wrong}")]
     WrongPort {
-        /// The port that the request needs.
+        /// The port to use instead.
         wrong: WrongPort,
-        /// The listener that got it.
+        /// The listener that received the request.
         info: PortInfo,
     },
-    /// The path exists, but not with this method.
-    #[error("this path does not take that method; it takes {allow}")]
+    /// The route does not support this method.
+    #[error("method not allowed on this path; allowed methods: {allow}")]
     MethodNotAllowed {
         /// The value of the `Allow` header.
         allow: String,
     },
-    /// A web page from elsewhere has sent the request, or may have.
+    /// The request came, or may have come, from a web page of a disallowed origin.
     #[error(transparent)]
-    Foreign(#[from] Refusal),
-    /// The body arrived too slowly.
-    #[error("the request's body stalled: less than 64 KiB arrived within {0:?}; nothing was changed")]
+    OriginNotAllowed(#[from] OriginError),
+    /// The request body arrived too slowly.
+    #[error("request body stalled: less than 64 KiB arrived within {0:?}; nothing was changed")]
     BodyStalled(Duration),
-    /// The body ended early or its encoding is broken.
-    #[error("the request's body broke off ({0}); nothing was changed")]
-    BodyBroken(String),
+    /// The request body was truncated or wrongly encoded.
+    #[error("failed to read the request body ({0}); nothing was changed")]
+    BodyUnreadable(String),
 }
 
-impl Failure {
-    /// A malformed request.
+impl HttpError {
+    /// Creates the error for a malformed request.
     pub(super) fn invalid(message: impl Into<String>) -> Self {
         Self::Service(Error::Invalid(message.into()))
     }
 
     /// Adds a field to the error's `details`, so that clients need not parse the message.
     pub(super) fn with_detail(self, name: &'static str, value: impl Into<Value>) -> Self {
-        Self::WithDetail { failure: Box::new(self), name, value: value.into() }
+        Self::WithDetail { http_error: Box::new(self), name, value: value.into() }
     }
 
-    /// The failure as clients read it.
-    pub(super) fn answer(&self) -> ErrorAnswer {
-        let (code, message) = (self.code(), shortened(self.to_string()));
-        ErrorAnswer { error: ErrorBody { code, message, details: self.details() } }
+    /// Returns the JSON body sent to the client.
+    pub(super) fn to_body(&self) -> ErrorResponse {
+        let (code, message) = (self.code(), truncate_message(self.to_string()));
+        ErrorResponse { error: ErrorBody { code, message, details: self.details() } }
     }
 
     pub(super) fn code(&self) -> &'static str {
         match self {
             Self::Service(error)
-            | Self::Gap { error, .. }
-            | Self::Part { error, .. }
+            | Self::CorruptRange { error, .. }
+            | Self::Operation { error, .. }
             | Self::Batch { error, .. } => error.code(),
-            Self::WithDetail { failure, .. } => failure.code(),
-            Self::KeyAbsent { .. } => "not_found",
+            Self::WithDetail { http_error, .. } => http_error.code(),
+            Self::KeyNotFound { .. } => "not_found",
             Self::UnknownPath => "unknown_route",
             Self::WrongPort { .. } => WrongPort::CODE,
             Self::NotModified { .. } => "not_modified",
             Self::MethodNotAllowed { .. } => "method_not_allowed",
-            Self::Foreign(refusal) => refusal.code(),
+            Self::OriginNotAllowed(error) => error.code(),
             Self::BodyStalled(_) => "timeout",
-            Self::BodyBroken(_) => "invalid_request",
+            Self::BodyUnreadable(_) => "invalid_request",
         }
     }
 
     fn details(&self) -> Value {
         match self {
-            Self::Service(error) | Self::Part { error, .. } => service_details(error),
+            Self::Service(error) | Self::Operation { error, .. } => service_details(error),
             Self::Batch { completed, total: _, error } => {
                 let mut details = service_details(error);
                 if let Some(details) = details.as_object_mut() {
@@ -155,42 +155,42 @@ impl Failure {
                 }
                 details
             }
-            Self::WithDetail { failure, name, value } => {
-                let mut details = failure.details();
+            Self::WithDetail { http_error, name, value } => {
+                let mut details = http_error.details();
                 if let Some(details) = details.as_object_mut() {
                     details.insert((*name).to_owned(), value.clone());
                 }
                 details
             }
-            Self::Gap { cursor, .. } => json!({ "cursor": cursor }),
-            Self::KeyAbsent { revision } => json!({ "revision": revision }),
+            Self::CorruptRange { cursor, .. } => json!({ "cursor": cursor }),
+            Self::KeyNotFound { revision } => json!({ "revision": revision }),
             Self::WrongPort { wrong, .. } => json!({ "port": wrong.port }),
             Self::MethodNotAllowed { allow } => json!({ "allow": allow }),
             Self::NotModified { .. }
             | Self::UnknownPath
-            | Self::Foreign(_)
+            | Self::OriginNotAllowed(_)
             | Self::BodyStalled(_)
-            | Self::BodyBroken(_) => json!({}),
+            | Self::BodyUnreadable(_) => json!({}),
         }
     }
 
-    /// Headers that belong to the status, beside the body's.
-    fn headers(&self, response: &mut HttpResponse) {
+    /// Adds the headers specific to this error.
+    fn add_headers(&self, response: &mut HttpResponse) {
         let headers = response.headers_mut();
         if !matches!(self, Self::NotModified { .. }) {
             headers.insert(ERROR_CODE, HeaderValue::from_static(self.code()));
         }
         match self {
             Self::Service(error)
-            | Self::Gap { error, .. }
-            | Self::Part { error, .. }
+            | Self::CorruptRange { error, .. }
+            | Self::Operation { error, .. }
             | Self::Batch { error, .. } => {
                 if let Some((name, value)) = service_header(error) {
                     headers.insert(name, value);
                 }
             }
-            Self::WithDetail { failure, .. } => failure.headers(response),
-            Self::KeyAbsent { revision } => {
+            Self::WithDetail { http_error, .. } => http_error.add_headers(response),
+            Self::KeyNotFound { revision } => {
                 headers.insert(REVISION, HeaderValue::from(*revision));
             }
             Self::NotModified { mod_revision, revision } => {
@@ -200,33 +200,36 @@ impl Failure {
                 headers.insert(name, value);
             }
             Self::WrongPort { info, .. } => {
-                let info = HeaderValue::try_from(info.to_string()).expect("words and numbers are ASCII");
+                let info = HeaderValue::try_from(info.to_string()).expect("port info is ASCII");
                 headers.insert(HeaderName::from_static(PortInfo::HEADER), info);
             }
             Self::MethodNotAllowed { allow } => {
                 let allow = HeaderValue::from_str(allow).expect("method names are ASCII tokens");
                 headers.insert(header::ALLOW, allow);
             }
-            Self::UnknownPath | Self::Foreign(_) | Self::BodyStalled(_) | Self::BodyBroken(_) => {}
+            Self::UnknownPath
+            | Self::OriginNotAllowed(_)
+            | Self::BodyStalled(_)
+            | Self::BodyUnreadable(_) => {}
         }
     }
 }
 
-impl ResponseError for Failure {
+impl ResponseError for HttpError {
     fn status_code(&self) -> StatusCode {
         match self {
             Self::Service(error)
-            | Self::Gap { error, .. }
-            | Self::Part { error, .. }
+            | Self::CorruptRange { error, .. }
+            | Self::Operation { error, .. }
             | Self::Batch { error, .. } => service_status(error),
-            Self::WithDetail { failure, .. } => failure.status_code(),
-            Self::KeyAbsent { .. } | Self::UnknownPath => StatusCode::NOT_FOUND,
+            Self::WithDetail { http_error, .. } => http_error.status_code(),
+            Self::KeyNotFound { .. } | Self::UnknownPath => StatusCode::NOT_FOUND,
             Self::NotModified { .. } => StatusCode::NOT_MODIFIED,
             Self::MethodNotAllowed { .. } => StatusCode::METHOD_NOT_ALLOWED,
-            Self::Foreign(_) => StatusCode::FORBIDDEN,
+            Self::OriginNotAllowed(_) => StatusCode::FORBIDDEN,
             Self::BodyStalled(_) => StatusCode::REQUEST_TIMEOUT,
-            // Not 404, which scripts take for an absent key.
-            Self::BodyBroken(_) | Self::WrongPort { .. } => StatusCode::BAD_REQUEST,
+            // Not 404, which scripts would mistake for a missing key.
+            Self::BodyUnreadable(_) | Self::WrongPort { .. } => StatusCode::BAD_REQUEST,
         }
     }
 
@@ -234,14 +237,14 @@ impl ResponseError for Failure {
         let mut response = if matches!(self, Self::NotModified { .. }) {
             HttpResponse::NotModified().finish()
         } else {
-            HttpResponse::build(self.status_code()).json(self.answer())
+            HttpResponse::build(self.status_code()).json(self.to_body())
         };
-        self.headers(&mut response);
+        self.add_headers(&mut response);
         response
     }
 }
 
-/// The status of each error of the layer below.
+/// Maps a service error to its HTTP status.
 fn service_status(error: &Error) -> StatusCode {
     match error {
         Error::Invalid(_)
@@ -252,17 +255,17 @@ fn service_status(error: &Error) -> StatusCode {
         Error::TooLarge { .. }
         | Error::DeletionTooLarge { .. }
         | Error::ScanTooLarge { .. }
-        | Error::AnswerTooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
+        | Error::ResponseTooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
         Error::NotFound(_) | Error::LeaseNotFound { .. } | Error::KeyNotFound => StatusCode::NOT_FOUND,
         Error::Unauthorized(_) => StatusCode::UNAUTHORIZED,
         Error::ReadOnly { .. } => StatusCode::FORBIDDEN,
-        Error::Access(refusal) => access_status(*refusal),
+        Error::Access(error) => auth_status(*error),
         Error::ConditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         Error::IdempotencyMismatch
         | Error::StaleStamp
         | Error::Conflict { .. }
         | Error::LeaseExists { .. }
-        | Error::AnswerLost { .. } => StatusCode::CONFLICT,
+        | Error::ResponseUnavailable { .. } => StatusCode::CONFLICT,
         Error::Compacted { .. } => StatusCode::GONE,
         Error::NotLeader { .. } | Error::Unavailable { .. } => StatusCode::SERVICE_UNAVAILABLE,
         Error::Overloaded { .. } => StatusCode::TOO_MANY_REQUESTS,
@@ -270,47 +273,47 @@ fn service_status(error: &Error) -> StatusCode {
             StatusCode::GATEWAY_TIMEOUT
         }
         Error::NoSpace { .. } | Error::QuotaExceeded { .. } => StatusCode::INSUFFICIENT_STORAGE,
-        Error::Corrupt { .. } | Error::Damaged { .. } | Error::Internal { .. } => {
+        Error::CorruptAlarm { .. } | Error::StorageCorrupt { .. } | Error::Internal { .. } => {
             StatusCode::INTERNAL_SERVER_ERROR
         }
     }
 }
 
-/// The status of each refusal by the rules of users and roles.
-fn access_status(refusal: AccessRefusal) -> StatusCode {
-    match refusal {
-        AccessRefusal::Anonymous
-        | AccessRefusal::InvalidToken
-        | AccessRefusal::OldRevision
-        | AccessRefusal::WrongPassword
-        | AccessRefusal::NoPassword => StatusCode::UNAUTHORIZED,
-        AccessRefusal::Denied => StatusCode::FORBIDDEN,
-        AccessRefusal::EmptyUserName
-        | AccessRefusal::EmptyRoleName
-        | AccessRefusal::RootRequired
-        | AccessRefusal::BuiltIn
-        | AccessRefusal::NoKeys => StatusCode::BAD_REQUEST,
-        AccessRefusal::UserNotFound
-        | AccessRefusal::RoleNotFound
-        | AccessRefusal::RoleNotGranted
-        | AccessRefusal::PermissionNotGranted => StatusCode::NOT_FOUND,
-        AccessRefusal::NotEnabled
-        | AccessRefusal::UserExists
-        | AccessRefusal::RoleExists
-        | AccessRefusal::NoRootUser
-        | AccessRefusal::NoRootRole => StatusCode::CONFLICT,
-        AccessRefusal::TooMany => StatusCode::PAYLOAD_TOO_LARGE,
+/// Maps an authentication or RBAC error to its HTTP status.
+fn auth_status(error: AuthError) -> StatusCode {
+    match error {
+        AuthError::Anonymous
+        | AuthError::InvalidToken
+        | AuthError::OldRevision
+        | AuthError::WrongPassword
+        | AuthError::NoPassword => StatusCode::UNAUTHORIZED,
+        AuthError::Denied => StatusCode::FORBIDDEN,
+        AuthError::EmptyUserName
+        | AuthError::EmptyRoleName
+        | AuthError::RootRequired
+        | AuthError::BuiltIn
+        | AuthError::NoKeys => StatusCode::BAD_REQUEST,
+        AuthError::UserNotFound
+        | AuthError::RoleNotFound
+        | AuthError::RoleNotGranted
+        | AuthError::PermissionNotGranted => StatusCode::NOT_FOUND,
+        AuthError::NotEnabled
+        | AuthError::UserExists
+        | AuthError::RoleExists
+        | AuthError::NoRootUser
+        | AuthError::NoRootRole => StatusCode::CONFLICT,
+        AuthError::TooMany => StatusCode::PAYLOAD_TOO_LARGE,
     }
 }
 
-/// The header that belongs to an error of the layer below, if one does.
+/// Returns the extra response header for a service error, if any.
 fn service_header(error: &Error) -> Option<(HeaderName, HeaderValue)> {
     if let Error::Unavailable { retry_after, .. } | Error::Overloaded { retry_after, .. } = error {
         return Some((header::RETRY_AFTER, HeaderValue::from(whole_seconds(*retry_after))));
     }
     match service_status(error) {
         StatusCode::SERVICE_UNAVAILABLE => Some((header::RETRY_AFTER, HeaderValue::from_static("1"))),
-        // A browser asks its user for a name and a password then; the cluster's secret is none.
+        // `Basic` makes a browser prompt for a name and password, which is wrong for the cluster secret.
         StatusCode::UNAUTHORIZED => {
             let scheme = if matches!(error, Error::Access(_)) { "Basic realm=\"kvorum\"" } else { "Bearer" };
             Some((header::WWW_AUTHENTICATE, HeaderValue::from_static(scheme)))
@@ -319,18 +322,16 @@ fn service_header(error: &Error) -> Option<(HeaderName, HeaderValue)> {
     }
 }
 
-/// The reason why a batch stopped. A batch takes no idempotency key, so that of the
-/// advice for a single write none is left.
-fn what_stopped(error: &Error) -> String {
+/// Describes why a batch stopped. Omits the retry advice given for a single write, because a batch takes no
+/// idempotency key.
+fn batch_stop_reason(error: &Error) -> String {
     if let Error::Unknown { reason } = error {
-        return format!(
-            "the outcome of the transaction after them is unknown ({reason}); it may still commit"
-        );
+        return format!("the outcome of the next transaction is unknown ({reason}); it may still commit");
     }
     error.to_string()
 }
 
-/// The machine-readable part of each error of the layer below.
+/// Returns the machine-readable `details` of a service error.
 fn service_details(error: &Error) -> Value {
     match error {
         Error::TooLarge { what, size, limit, option } => {
@@ -357,10 +358,10 @@ fn service_details(error: &Error) -> Value {
             json!({ "max_keys": max_keys, "max_bytes": max_bytes })
         }
         Error::Unavailable { has_no_cluster: true, .. } => json!({ "no_cluster": true }),
-        Error::Overloaded { bound, .. } => json!({ "limit": bound.name() }),
-        Error::AnswerTooLarge { limit } => json!({ "limit": limit }),
-        Error::AnswerLost { revision, reason: _ } => json!({ "revision": revision }),
-        Error::NoSpace { member } | Error::Corrupt { member } => json!({ "member": member }),
+        Error::Overloaded { limit: bound, .. } => json!({ "limit": bound.name() }),
+        Error::ResponseTooLarge { limit } => json!({ "limit": limit }),
+        Error::ResponseUnavailable { revision, reason: _ } => json!({ "revision": revision }),
+        Error::NoSpace { member } | Error::CorruptAlarm { member } => json!({ "member": member }),
         Error::QuotaExceeded { prefix, limit, bytes } => {
             json!({ "prefix": prefix, "limit": limit, "bytes": bytes })
         }
@@ -378,12 +379,12 @@ fn service_details(error: &Error) -> Value {
         | Error::ReadTimeout(_)
         | Error::Unknown { .. }
         | Error::StillRunning(_)
-        | Error::Damaged { .. }
+        | Error::StorageCorrupt { .. }
         | Error::Internal { .. } => json!({}),
     }
 }
 
-fn shortened(mut message: String) -> String {
+fn truncate_message(mut message: String) -> String {
     if let Some((cut, _)) = message.char_indices().nth(MAX_MESSAGE_CHARS) {
         message.truncate(cut);
         message.push('…');
@@ -391,20 +392,20 @@ fn shortened(mut message: String) -> String {
     message
 }
 
-/// Every answer that is not 2xx.
+/// Body of every error response.
 #[derive(Serialize, ToSchema)]
-pub(super) struct ErrorAnswer {
+pub(super) struct ErrorResponse {
     error: ErrorBody,
 }
 
 #[derive(Serialize, ToSchema)]
 struct ErrorBody {
-    /// One of a short documented list.
+    /// Stable error code, from a short documented list.
     #[schema(example = "invalid_request")]
     code: &'static str,
-    /// Says what was wrong with which input, and what to do.
+    /// Human-readable description of what failed and what to do about it.
     message: String,
-    /// Numbers and names that belong to the code; an empty object if there are none.
+    /// Values specific to the error code; an empty object if there are none.
     #[schema(value_type = Object)]
     details: Value,
 }
@@ -412,17 +413,17 @@ struct ErrorBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limit::Bound;
+    use crate::limit::LimitKind;
 
     #[test]
-    fn long_messages_are_cut_between_characters() {
-        assert_eq!(shortened("é".repeat(513)), format!("{}…", "é".repeat(512)));
-        assert_eq!(shortened("é".repeat(512)), "é".repeat(512));
+    fn long_messages_are_truncated_at_char_boundary() {
+        assert_eq!(truncate_message("é".repeat(513)), format!("{}…", "é".repeat(512)));
+        assert_eq!(truncate_message("é".repeat(512)), "é".repeat(512));
     }
 
     #[test]
     #[expect(clippy::too_many_lines, reason = "a table")]
-    fn every_service_error_has_the_documented_status_code_and_details() {
+    fn service_errors_map_to_documented_status_code_and_details() {
         let nothing = || json!({});
         let text = || "x".to_owned();
         let wait = Duration::from_millis(1500);
@@ -472,9 +473,9 @@ mod tests {
                 "scan_too_large",
                 json!({"max_keys": 1, "max_bytes": 2}),
             ),
-            (Error::AnswerTooLarge { limit: 1 }, 413, "response_too_large", json!({"limit": 1})),
+            (Error::ResponseTooLarge { limit: 1 }, 413, "response_too_large", json!({"limit": 1})),
             (
-                Error::AnswerLost { revision: 5, reason: "x" },
+                Error::ResponseUnavailable { revision: 5, reason: "x" },
                 409,
                 "response_unavailable",
                 json!({"revision": 5}),
@@ -509,8 +510,18 @@ mod tests {
                 "unavailable",
                 nothing(),
             ),
-            (Error::overloaded(1, Bound::Memory), 429, "overloaded", json!({"limit": "inflight_bytes"})),
-            (Error::overloaded(1, Bound::User), 429, "throttled", json!({"limit": "user_inflight"})),
+            (
+                Error::overloaded(1, LimitKind::InflightBytes),
+                429,
+                "overloaded",
+                json!({"limit": "inflight_bytes"}),
+            ),
+            (
+                Error::overloaded(1, LimitKind::UserInflight),
+                429,
+                "throttled",
+                json!({"limit": "user_inflight"}),
+            ),
             (Error::ReadTimeout(wait), 504, "timeout", nothing()),
             (Error::Unknown { reason: text() }, 504, "outcome_unknown", nothing()),
             (Error::StillRunning(text()), 504, "timeout", nothing()),
@@ -527,21 +538,21 @@ mod tests {
                 "quota_exceeded",
                 json!({"prefix": "a/", "limit": 1, "bytes": 2}),
             ),
-            (Error::Corrupt { member: 1 }, 500, "corrupt_alarm", json!({"member": 1})),
-            (Error::Damaged { node: 1, reason: text() }, 500, "storage_corrupt", nothing()),
+            (Error::CorruptAlarm { member: 1 }, 500, "corrupt_alarm", json!({"member": 1})),
+            (Error::StorageCorrupt { node: 1, reason: text() }, 500, "storage_corrupt", nothing()),
             (Error::Internal { node: 1, reason: text() }, 500, "internal", nothing()),
         ] {
             let retry = matches!(code, "not_leader" | "unavailable" | "overloaded" | "throttled");
-            let failure = Failure::from(error);
-            let response = failure.error_response();
-            assert_eq!((response.status().as_u16(), failure.code()), (status, code));
+            let http_error = HttpError::from(error);
+            let response = http_error.error_response();
+            assert_eq!((response.status().as_u16(), http_error.code()), (status, code));
             assert_eq!(response.headers().contains_key(header::RETRY_AFTER), retry, "{code}");
-            assert_eq!(failure.details(), details, "{code}");
+            assert_eq!(http_error.details(), details, "{code}");
         }
     }
 
     #[test]
-    fn a_batch_that_stopped_says_why_and_how_far_it_came() {
+    fn batch_error_reports_cause_and_progress() {
         let wait = Duration::from_secs(2);
         for (error, status, retry_after, why) in [
             (
@@ -559,29 +570,29 @@ mod tests {
                 Error::Unknown { reason: "timed out".to_owned() },
                 504,
                 None,
-                "the outcome of the transaction after them is unknown (timed out); it may still commit",
+                "the outcome of the next transaction is unknown (timed out); it may still commit",
             ),
         ] {
-            let failure = Failure::Batch { completed: 128, total: 300, error };
-            let response = failure.error_response();
+            let http_error = HttpError::Batch { completed: 128, total: 300, error };
+            let response = http_error.error_response();
             let given = response.headers().get(header::RETRY_AFTER).map(|value| value.to_str().unwrap());
             assert_eq!((response.status().as_u16(), given), (status, retry_after));
             assert_eq!(
-                failure.to_string(),
-                format!("128 of 300 operations were carried out, and then: {why}")
+                http_error.to_string(),
+                format!("128 of 300 operations were executed before this error: {why}")
             );
-            assert_eq!(failure.details()["completed"], 128);
+            assert_eq!(http_error.details()["completed"], 128);
         }
     }
 
     #[test]
-    fn retry_after_is_in_whole_seconds_rounded_up() {
+    fn retry_after_rounds_up_to_whole_seconds() {
         let error = Error::Unavailable {
             reason: String::new(),
             retry_after: Duration::from_millis(1500),
             has_no_cluster: false,
         };
-        let response = Failure::from(error).error_response();
+        let response = HttpError::from(error).error_response();
         assert_eq!(response.headers().get(header::RETRY_AFTER).unwrap(), "2");
     }
 }

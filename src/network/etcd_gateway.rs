@@ -1,7 +1,7 @@
-//! etcd's calls in JSON on the HTTP port: unpacks Actix and hands the rest on.
+//! Mounts etcd's JSON gateway on the HTTP port by adapting Actix requests to Hyper's types.
 //!
-//! The meaning of a call, its limits and its errors are the business of the other front; this module
-//! only carries bodies.
+//! Request semantics, limits and errors belong to the etcd API server; this module only relays requests and
+//! responses.
 
 use std::io;
 use std::pin::Pin;
@@ -21,78 +21,84 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::http::connection::Connection;
 use super::http::{body_channel, streaming_body};
 use crate::admission::client_info::Client;
-use crate::admission::slow_client::STALL;
+use crate::admission::slow_client::STALL_TIMEOUT;
 
-/// The paths under which the calls are mounted: their own, and those of etcd 3.3.
+/// Path prefixes of the gateway: the current one, and that of etcd 3.3.
 const PREFIXES: [&str; 2] = ["/v3", "/v3beta"];
 
-/// The roots of etcd's API version 2, which is not served. Its clients would take the HTTP API's 404 in JSON
-/// for an absent key, so they get the other front's response.
+/// Roots of etcd's v2 API, which is not supported. v2 clients would mistake the HTTP API's JSON 404 for a
+/// missing key, so the etcd API server responds instead.
 const V2_PREFIXES: [&str; 6] =
     ["/v2/keys", "/v2/members", "/v2/machines", "/v2/stats", "/v2/leader", "/v2/auth"];
 
-/// Pieces of a body that may wait to be taken.
-const PIECES_AHEAD: usize = 1;
+/// Number of request body chunks that may be buffered.
+const BUFFERED_CHUNKS: usize = 1;
 
-/// A body of either direction.
+/// A request or response body.
 pub type EtcdBody = UnsyncBoxBody<Bytes, io::Error>;
 
-/// A call's answer, as it is being made.
-pub type EtcdAnswer = Pin<Box<dyn Future<Output = Response<EtcdBody>> + Send>>;
+/// The future of a gateway response.
+pub type EtcdResponseFuture = Pin<Box<dyn Future<Output = Response<EtcdBody>> + Send>>;
 
-/// Answers calls in etcd's JSON form. It is polled on the worker's thread, and its answer is read no
-/// faster than the client reads. The request has its `Option<Standing>` as an extension.
-pub type EtcdCalls = Arc<dyn Fn(Client, Request<EtcdBody>) -> EtcdAnswer + Send + Sync>;
+/// Handles etcd JSON gateway requests. The future is polled on the worker thread, and the response body is
+/// pulled only as fast as the client reads it. The request carries its `Option<AuthState>` as an extension.
+pub type EtcdHandler = Arc<dyn Fn(Client, Request<EtcdBody>) -> EtcdResponseFuture + Send + Sync>;
 
-/// Registers the calls with each worker.
-pub fn routes(calls: EtcdCalls) -> impl Fn(&mut web::ServiceConfig) + Clone + Send + use<> {
-    routes_with(calls, STALL)
+/// Returns a function that registers the gateway routes on each worker.
+pub fn routes(handler: EtcdHandler) -> impl Fn(&mut web::ServiceConfig) + Clone + Send + use<> {
+    routes_with_stall_timeout(handler, STALL_TIMEOUT)
 }
 
-/// [`routes`], with the time that a client may take for a slice of a large answer.
-pub(super) fn routes_with(
-    calls: EtcdCalls,
+/// Like [`routes`], with a custom timeout for the client to read each slice of a large response.
+pub(super) fn routes_with_stall_timeout(
+    handler: EtcdHandler,
     stall: Duration,
 ) -> impl Fn(&mut web::ServiceConfig) + Clone + Send + use<> {
     move |config| {
         for prefix in PREFIXES.into_iter().chain(V2_PREFIXES) {
-            let calls = Arc::clone(&calls);
-            let answer = move |request: HttpRequest, payload: Payload| {
-                call(Arc::clone(&calls), stall, request, payload)
+            let handler = Arc::clone(&handler);
+            let serve = move |request: HttpRequest, payload: Payload| {
+                relay(Arc::clone(&handler), stall, request, payload)
             };
-            config.service(web::scope(prefix).default_service(web::to(answer)));
+            config.service(web::scope(prefix).default_service(web::to(serve)));
         }
     }
 }
 
-async fn call(calls: EtcdCalls, stall: Duration, request: HttpRequest, payload: Payload) -> HttpResponse {
-    let Some(mut call) = unpack(&request, payload) else {
+async fn relay(
+    handler: EtcdHandler,
+    stall: Duration,
+    request: HttpRequest,
+    payload: Payload,
+) -> HttpResponse {
+    let Some(mut converted) = to_hyper_request(&request, payload) else {
         return HttpResponse::BadRequest().finish();
     };
-    let connection = Connection::of(&request);
-    call.extensions_mut().insert(connection.standing.borrow().clone());
-    let (head, body) = calls(connection.client(), call).await.into_parts();
-    let status = StatusCode::from_u16(head.status.as_u16()).expect("both take the same codes");
+    let connection = Connection::from_request(&request);
+    converted.extensions_mut().insert(connection.auth_state.borrow().clone());
+    let (head, body) = handler(connection.client(), converted).await.into_parts();
+    let status =
+        StatusCode::from_u16(head.status.as_u16()).expect("Hyper and Actix accept the same status codes");
     let mut response = HttpResponse::build(status);
     for (name, value) in &head.headers {
         response.append_header((name.as_str(), value.as_bytes()));
     }
-    // A long answer counts among the bytes in flight until its body is out.
+    // A large response counts against the memory budget until its body is sent.
     let length = body.size_hint().exact();
-    streaming_body::carried(&request, &mut response, stall, length, BodyDataStream::new(body))
+    streaming_body::relay(&request, &mut response, stall, length, BodyDataStream::new(body))
 }
 
-/// The request in the vocabulary of the other front; `None` if it does not fit it.
-fn unpack(request: &HttpRequest, payload: Payload) -> Option<Request<EtcdBody>> {
-    let made = |piece: Result<Bytes, _>| Some(piece.map(Frame::data).map_err(io::Error::other));
-    let body = ReceiverStream::new(body_channel::carry(payload, PIECES_AHEAD, Duration::MAX, made));
-    let mut call = Request::new(StreamBody::new(body).boxed_unsync());
-    *call.method_mut() = Method::from_bytes(request.method().as_str().as_bytes()).ok()?;
-    *call.uri_mut() = Uri::try_from(request.path()).ok()?;
-    let headers: &mut HeaderMap = call.headers_mut();
+/// Converts an Actix request to a Hyper request. Returns `None` if it cannot be represented.
+fn to_hyper_request(request: &HttpRequest, payload: Payload) -> Option<Request<EtcdBody>> {
+    let to_frame = |chunk: Result<Bytes, _>| Some(chunk.map(Frame::data).map_err(io::Error::other));
+    let body = ReceiverStream::new(body_channel::forward(payload, BUFFERED_CHUNKS, Duration::MAX, to_frame));
+    let mut converted = Request::new(StreamBody::new(body).boxed_unsync());
+    *converted.method_mut() = Method::from_bytes(request.method().as_str().as_bytes()).ok()?;
+    *converted.uri_mut() = Uri::try_from(request.path()).ok()?;
+    let headers: &mut HeaderMap = converted.headers_mut();
     for (name, value) in request.headers() {
         let name = hyper::header::HeaderName::from_bytes(name.as_str().as_bytes()).ok()?;
         headers.append(name, hyper::header::HeaderValue::from_bytes(value.as_bytes()).ok()?);
     }
-    Some(call)
+    Some(converted)
 }

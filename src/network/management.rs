@@ -1,6 +1,6 @@
-//! Cluster management: the seed's calls and their v1 counterparts.
+//! Cluster management routes of the base API, and their v1 counterparts.
 //!
-//! They need the cluster's secret, if one is configured, or a user with the role `root` once authentication
+//! They require the cluster secret, if one is configured, or a user with the `root` role once authentication
 //! is enabled.
 
 use std::collections::BTreeSet;
@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::api::done;
-use super::error::{ErrorAnswer, Failure};
-use super::http::request::Call;
+use super::error::{ErrorResponse, HttpError};
+use super::http::request::HttpRequestContext;
 use crate::NodeId;
 use crate::service::ClusterStatus;
 
-/// Checks the form of a node's address; whether it can be reached is found out later.
-fn check_addr(addr: &str) -> Result<(), Failure> {
+/// Validates the syntax of a node address. Reachability is checked later.
+fn check_addr(addr: &str) -> Result<(), HttpError> {
     let well_formed = addr.rsplit_once(':').is_some_and(|(host, port)| {
         let digits = port.bytes().all(|byte| byte.is_ascii_digit());
         let printable = host.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/' && byte != b'@');
@@ -29,42 +29,44 @@ fn check_addr(addr: &str) -> Result<(), Failure> {
     if well_formed {
         Ok(())
     } else {
-        let shown: String = addr.chars().take(64).collect();
-        Err(Failure::invalid(format!("{shown:?} is not an address; write host:port, such as 10.0.0.1:21001")))
+        let excerpt: String = addr.chars().take(64).collect();
+        Err(HttpError::invalid(format!(
+            "{excerpt:?} is not an address; use host:port, such as 10.0.0.1:21001"
+        )))
     }
 }
 
-/// Form a cluster.
+/// Bootstrap a cluster.
 ///
-/// An empty list makes a cluster of this node alone.
+/// An empty list creates a single-node cluster.
 #[utoipa::path(
     post,
     path = "/init",
     tag = "management",
     request_body(content = Vec<(u64, String)>, example = json!([[1, "10.0.0.1:21001"], [2, "10.0.0.2:21001"]])),
     responses(
-        (status = 200, description = "the cluster is formed", body = String, example = json!("Ok")),
-        (status = 409, description = "the node belongs to a cluster already", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the cluster was bootstrapped", body = String, example = json!("Ok")),
+        (status = 409, description = "the node already belongs to a cluster", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
     security(("cluster_secret" = []))
 )]
-pub(super) async fn init(mut call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_manage().await?;
-    call.query(&[])?;
-    let mut permit = call.admit().await?;
-    let members: Vec<(NodeId, String)> = call.json(&mut permit, r#"[] or [[1,"host:port"]]"#).await?;
+pub(super) async fn init(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    ctx.query(&[])?;
+    let mut permit = ctx.admit().await?;
+    let members: Vec<(NodeId, String)> = ctx.json(&mut permit, r#"[] or [[1,"host:port"]]"#).await?;
     members.iter().try_for_each(|(_, addr)| check_addr(addr))?;
     if members.iter().map(|(id, _)| id).collect::<BTreeSet<_>>().len() < members.len() {
-        return Err(Failure::invalid("two members have the same id"));
+        return Err(HttpError::invalid("two members have the same id"));
     }
-    call.caller().init(members).await?;
+    ctx.caller().init(members).await?;
     Ok(done())
 }
 
 /// Add a learner.
 ///
-/// Answers once it has caught up.
+/// Responds once the learner has caught up.
 #[utoipa::path(
     post,
     path = "/add-learner",
@@ -72,68 +74,68 @@ pub(super) async fn init(mut call: Call) -> Result<HttpResponse, Failure> {
     request_body(content = (u64, String), example = json!([2, "10.0.0.2:21001"])),
     responses(
         (status = 200, description = "added and caught up", body = String, example = json!("Ok")),
-        (status = 504, description = "added, but still catching up at the time limit; it goes on", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 504, description = "added, but still catching up when the request timed out; replication continues", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
     security(("cluster_secret" = []))
 )]
-pub(super) async fn add_learner(mut call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_manage().await?;
-    call.query(&[])?;
-    let mut permit = call.admit().await?;
-    let (id, addr): (NodeId, String) = call.json(&mut permit, r#"[2,"host:port"]"#).await?;
+pub(super) async fn add_learner(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    ctx.query(&[])?;
+    let mut permit = ctx.admit().await?;
+    let (id, addr): (NodeId, String) = ctx.json(&mut permit, r#"[2,"host:port"]"#).await?;
     check_addr(&addr)?;
-    call.caller().add_learner(id, addr).await?;
+    ctx.caller().add_learner(id, addr).await?;
     Ok(done())
 }
 
-/// Choose the voters.
+/// Set the voters.
 ///
-/// Answers once the new membership is committed and uniform.
+/// Responds once the new membership is committed and joint consensus has ended.
 #[utoipa::path(
     post,
     path = "/change-membership",
     tag = "management",
     request_body(content = Vec<u64>, example = json!([1, 2, 3])),
-    params(("force" = Option<bool>, Query, description = "carry it out although voters are unreachable")),
+    params(("force" = Option<bool>, Query, description = "proceed even if voters are unreachable")),
     responses(
-        (status = 200, description = "committed and uniform", body = String, example = json!("Ok")),
-        (status = 409, description = "another change is in progress", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the new membership is committed", body = String, example = json!("Ok")),
+        (status = 409, description = "another membership change is in progress", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
     security(("cluster_secret" = []))
 )]
-pub(super) async fn change_membership(mut call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_manage().await?;
-    let force = call.query(&["force"])?.flag("force")?;
-    let mut permit = call.admit().await?;
-    let voters: BTreeSet<NodeId> = call.json(&mut permit, "[1,2,3]").await?;
+pub(super) async fn change_membership(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    let force = ctx.query(&["force"])?.flag("force")?;
+    let mut permit = ctx.admit().await?;
+    let voters: BTreeSet<NodeId> = ctx.json(&mut permit, "[1,2,3]").await?;
     if voters.is_empty() {
-        return Err(Failure::invalid("a cluster without voters can't do anything; name at least one"));
+        return Err(HttpError::invalid("a cluster needs voters; specify at least one"));
     }
-    call.caller().change_membership(voters, force).await?;
+    ctx.caller().change_membership(voters, force).await?;
     Ok(done())
 }
 
-/// A node to add.
+/// A request to add a member.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewMember {
-    /// Its id, which no member has; the node is asked for it if absent.
+    /// Node ID, which must not be in use; fetched from the node if absent.
     #[serde(default)]
     id: Option<NodeId>,
-    /// The address at which its peers reach it.
+    /// The address at which peers reach the node.
     #[schema(example = "10.0.0.4:21001")]
     addr: String,
-    /// Whether it votes once it has caught up.
+    /// Promote the node to voter once it has caught up.
     #[serde(default)]
     promote: bool,
 }
 
 /// A member and its role.
 #[derive(Serialize, ToSchema)]
-pub(super) struct MemberAnswer {
-    /// Its id.
+pub(super) struct MemberResponse {
+    /// Member ID.
     id: NodeId,
     /// `voter` or `learner`.
     role: &'static str,
@@ -143,187 +145,188 @@ pub(super) struct MemberAnswer {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewAddr {
-    /// The address at which peers are to reach it, `host:port`.
+    /// The new peer address, as `host:port`.
     addr: String,
 }
 
-/// The state of a member's move.
+/// Status of an address update.
 #[derive(Serialize, ToSchema)]
-pub(super) struct MoveAnswer {
-    /// Its id.
+pub(super) struct UpdateMemberResponse {
+    /// Member ID.
     id: NodeId,
-    /// Why it has not moved yet; null if it has.
+    /// Why the update is still pending; null once it has taken effect.
     pending: Option<String>,
 }
 
-/// The member that is gone.
+/// Result of removing a member.
 #[derive(Serialize, ToSchema)]
-pub(super) struct RemovedAnswer {
-    /// Its id.
+pub(super) struct RemoveMemberResponse {
+    /// ID of the removed member.
     removed: NodeId,
 }
 
-/// A transfer of leadership.
+/// A leadership transfer request.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Transfer {
-    /// The voter that is to lead; the most caught-up one if absent.
+    /// The voter to transfer leadership to; defaults to the most up-to-date one.
     #[serde(default)]
     to: Option<NodeId>,
 }
 
-/// The leader from now on.
+/// Result of a leadership transfer.
 #[derive(Serialize, ToSchema)]
-pub(super) struct LeaderAnswer {
-    /// The leader's id.
+pub(super) struct LeaderResponse {
+    /// ID of the new leader.
     leader_id: NodeId,
 }
 
-/// List the members.
+/// List members.
 #[utoipa::path(
     get,
     path = "/v1/members",
     tag = "management",
     responses(
         (status = 200, description = "the members as the leader sees them", body = ClusterStatus),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(super) async fn members(call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let _permit = call.admit().await?;
-    let members = call.caller().members().await?;
+pub(super) async fn members(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let _permit = ctx.admit().await?;
+    let members = ctx.caller().members().await?;
     Ok(HttpResponse::Ok().json(members))
 }
 
-/// Add a learner, or a voter.
+/// Add a learner or a voter.
 ///
-/// Answers once it has caught up, and votes if it is to.
+/// Responds once the node has caught up and, if requested, has been promoted.
 #[utoipa::path(
     post,
     path = "/v1/members",
     tag = "management",
     request_body = NewMember,
     responses(
-        (status = 200, description = "added and caught up", body = MemberAnswer),
-        (status = 504, description = "added, but still catching up at the time limit; it goes on", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "added and caught up", body = MemberResponse),
+        (status = 504, description = "added, but still catching up when the request timed out; replication continues", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
     security(("cluster_secret" = []))
 )]
-pub(super) async fn add_member(mut call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_manage().await?;
-    call.query(&[])?;
-    let mut permit = call.admit().await?;
-    let NewMember { id, addr, promote } = call.json(&mut permit, r#"{"id":4,"addr":"host:port"}"#).await?;
+pub(super) async fn add_member(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    ctx.query(&[])?;
+    let mut permit = ctx.admit().await?;
+    let NewMember { id, addr, promote } = ctx.json(&mut permit, r#"{"id":4,"addr":"host:port"}"#).await?;
     check_addr(&addr)?;
-    let id = call.caller().add_member(id, addr, promote).await?;
+    let id = ctx.caller().add_member(id, addr, promote).await?;
     let role = if promote { "voter" } else { "learner" };
-    Ok(HttpResponse::Ok().json(MemberAnswer { id, role }))
+    Ok(HttpResponse::Ok().json(MemberResponse { id, role }))
 }
 
-/// Make a learner a voter.
+/// Promote a learner to voter.
 #[utoipa::path(
     post,
     path = "/v1/members/{id}/promote",
     tag = "management",
-    params(("id" = u64, Path, description = "the learner")),
+    params(("id" = u64, Path, description = "ID of the learner")),
     responses(
-        (status = 200, description = "it votes now", body = MemberAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the member is now a voter", body = MemberResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
     security(("cluster_secret" = []))
 )]
-pub(super) async fn promote(call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_manage().await?;
-    call.query(&[])?;
-    let id = call.path_number("id")?;
-    let _permit = call.admit().await?;
-    call.caller().promote(id).await?;
-    Ok(HttpResponse::Ok().json(MemberAnswer { id, role: "voter" }))
+pub(super) async fn promote(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    ctx.query(&[])?;
+    let id = ctx.path_number("id")?;
+    let _permit = ctx.admit().await?;
+    ctx.caller().promote(id).await?;
+    Ok(HttpResponse::Ok().json(MemberResponse { id, role: "voter" }))
 }
 
-/// Move a member to another address.
+/// Update a member's address.
 ///
-/// The address counts once the member answers there. Its present address calls a move off.
+/// The new address takes effect once the member responds there. Passing the current address cancels a pending
+/// update.
 #[utoipa::path(
     patch,
     path = "/v1/members/{id}",
     tag = "management",
-    params(("id" = u64, Path, description = "the member")),
+    params(("id" = u64, Path, description = "member ID")),
     request_body = NewAddr,
     responses(
-        (status = 200, description = "it has moved, or will once it runs there", body = MoveAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the address was updated, or will be once the member responds there", body = UpdateMemberResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
     security(("cluster_secret" = []))
 )]
-pub(super) async fn update_member(mut call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_manage().await?;
-    call.query(&[])?;
-    let id = call.path_number("id")?;
-    let mut permit = call.admit().await?;
-    let NewAddr { addr } = call.json(&mut permit, r#"{"addr":"host:port"}"#).await?;
+pub(super) async fn update_member(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    ctx.query(&[])?;
+    let id = ctx.path_number("id")?;
+    let mut permit = ctx.admit().await?;
+    let NewAddr { addr } = ctx.json(&mut permit, r#"{"addr":"host:port"}"#).await?;
     check_addr(&addr)?;
-    let pending = call.caller().update_member(id, addr).await?;
-    Ok(HttpResponse::Ok().json(MoveAnswer { id, pending }))
+    let pending = ctx.caller().update_member(id, addr).await?;
+    Ok(HttpResponse::Ok().json(UpdateMemberResponse { id, pending }))
 }
 
 /// Remove a member.
 ///
-/// A successor gets its vote in the same change.
+/// If a successor is given, it is promoted in the same membership change.
 #[utoipa::path(
     delete,
     path = "/v1/members/{id}",
     tag = "management",
     params(
-        ("id" = u64, Path, description = "the member"),
-        ("successor" = Option<u64>, Query, description = "the learner that is to vote in its place"),
-        ("force" = Option<bool>, Query, description = "remove it although voters are unreachable"),
+        ("id" = u64, Path, description = "member ID"),
+        ("successor" = Option<u64>, Query, description = "ID of the learner to promote as its replacement"),
+        ("force" = Option<bool>, Query, description = "proceed even if voters are unreachable"),
     ),
     responses(
-        (status = 200, description = "it is no member any more", body = RemovedAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the member was removed", body = RemoveMemberResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
     security(("cluster_secret" = []))
 )]
-pub(super) async fn remove_member(call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_manage().await?;
-    let query = call.query(&["successor", "force"])?;
+pub(super) async fn remove_member(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    let query = ctx.query(&["successor", "force"])?;
     let (successor, force) = (query.number("successor", 1)?.map(i64::unsigned_abs), query.flag("force")?);
-    let id = call.path_number("id")?;
-    let _permit = call.admit().await?;
+    let id = ctx.path_number("id")?;
+    let _permit = ctx.admit().await?;
     match successor {
-        Some(successor) => call.caller().replace_member(id, successor, force).await?,
-        None => call.caller().remove_member(id, force).await?,
+        Some(successor) => ctx.caller().replace_member(id, successor, force).await?,
+        None => ctx.caller().remove_member(id, force).await?,
     }
-    Ok(HttpResponse::Ok().json(RemovedAnswer { removed: id }))
+    Ok(HttpResponse::Ok().json(RemoveMemberResponse { removed: id }))
 }
 
-/// Hand leadership over.
+/// Transfer leadership.
 #[utoipa::path(
     post,
     path = "/v1/leader/transfer",
     tag = "management",
     request_body = Transfer,
     responses(
-        (status = 200, description = "who leads now", body = LeaderAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the new leader", body = LeaderResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
     security(("cluster_secret" = []))
 )]
-pub(super) async fn transfer_leader(mut call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_manage().await?;
-    call.query(&[])?;
-    let mut permit = call.admit().await?;
-    let Transfer { to } = call.json(&mut permit, r#"{} or {"to":2}"#).await?;
-    let leader_id = call.caller().transfer_leader(to).await?;
-    Ok(HttpResponse::Ok().json(LeaderAnswer { leader_id }))
+pub(super) async fn transfer_leader(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    ctx.query(&[])?;
+    let mut permit = ctx.admit().await?;
+    let Transfer { to } = ctx.json(&mut permit, r#"{} or {"to":2}"#).await?;
+    let leader_id = ctx.caller().transfer_leader(to).await?;
+    Ok(HttpResponse::Ok().json(LeaderResponse { leader_id }))
 }
 
 /// Build a snapshot on this node.
 ///
-/// The log behind it is purged.
+/// The Raft log entries covered by the snapshot are purged.
 #[utoipa::path(
     post,
     path = "/v1/snapshot",
@@ -331,15 +334,15 @@ pub(super) async fn transfer_leader(mut call: Call) -> Result<HttpResponse, Fail
     responses(
         (status = 200, description = "the snapshot", body = Object, content_type = "application/json",
             example = json!({"snapshot_id": "1-1-42", "log_id": {"term": 1, "node_id": 1, "index": 42}})),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
     security(("cluster_secret" = []))
 )]
-pub(super) async fn build_snapshot(call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_manage().await?;
-    call.query(&[])?;
-    let _permit = call.admit().await?;
-    let snapshot = call.caller().build_snapshot().await?;
+pub(super) async fn build_snapshot(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    ctx.query(&[])?;
+    let _permit = ctx.admit().await?;
+    let snapshot = ctx.caller().build_snapshot().await?;
     Ok(HttpResponse::Ok().json(snapshot))
 }
 
@@ -348,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_a_host_and_a_port() {
+    fn address_must_be_host_and_port() {
         for good in ["127.0.0.1:1", "[::1]:21001", "node-1.example:65535"] {
             assert!(check_addr(good).is_ok(), "{good}");
         }

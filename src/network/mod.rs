@@ -1,32 +1,30 @@
-//! The HTTP front: Actix-web in, [`Error`](crate::error::Error) or JSON out.
+//! The HTTP API server, built on Actix Web. Every request yields JSON or an [`Error`](crate::error::Error).
 //!
-//! This layer validates and translates, nothing more. It knows neither `RocksDB`
-//! nor Openraft: all that a client asks for goes through its
-//! [`Caller`](crate::service::Caller). Peers' calls are mounted
-//! from outside (see [`start`]) and share the listener, not the limits.
+//! This layer only validates and translates. It knows nothing of RocksDB or Openraft: every client request
+//! goes through its [`Caller`](crate::service::Caller). Peer routes are mounted from outside (see [`start`])
+//! and share the listener, but not the limits.
 //!
-//! These things hold whatever a client sends:
+//! These guarantees hold for any client input:
 //!
-//! 1. No input panics a worker. A request that Actix can parse is answered with
-//!    the documented JSON error; any other is answered by Actix itself with
-//!    an empty 400, 408 or 431, and the connection is closed.
-//! 2. Memory is bounded. Requests and the bytes of their bodies are counted
-//!    while they are in flight (`edge/gate.rs`), an oversized body is refused at
-//!    the byte that crosses the limit, and a large answer leaves in slices that
-//!    stay counted until the client has taken them (`paced`).
-//! 3. Connections are bounded by what the process may open, and end when the head of a request
-//!    takes too long (`connection`). Idle ones make room for others.
-//! 4. A write that was handed to the service is never timed out here. If its
-//!    connection breaks, the answer is abandoned, and the write may still commit.
-//! 5. An answer that breaks off can't be taken for a whole one: the connection
-//!    is aborted and the JSON is left open.
-//! 6. Unknown query parameters and fields are refused. A mistyped `prefix` must
-//!    not list the whole store.
+//! 1. No input panics a worker. A failed request that Actix can parse gets the documented JSON error. Actix
+//!    itself responds to any other with an empty 400, 408 or 431, and closes the connection.
+//! 2. Memory is bounded. In-flight requests and their body bytes are counted (`admission/controller.rs`), an
+//!    oversized body is rejected at the byte that crosses the limit, and a large response is sent in chunks
+//!    that stay counted until the client has read them (`streaming_body`).
+//! 3. Connections are limited by the process's file descriptors, and are closed if request headers take too
+//!    long (`connection`). Idle connections are evicted to admit new ones.
+//! 4. This layer never times out a write that was passed to the service. If the connection breaks, the
+//!    response is dropped, and the write may still commit.
+//! 5. A truncated response cannot be mistaken for a complete one: the connection is aborted and the JSON is
+//!    left unterminated.
+//! 6. Unknown query parameters and fields are rejected, so that a mistyped `prefix` does not list the whole
+//!    store.
 //!
-//! A request runs `entrance` (places, foreign pages) → `routes` (counting) → `call` (credentials, the gate,
-//! body, query) → a handler in `api`, `kv`, `history`, `txn`, `batch`, `watch`, `leases`, `alarms`, `quotas`,
-//! `compaction`, `backup`, `management`, `load` or `status` → the caller; failures become answers in `error`.
-//! `console` serves files. `openapi` describes all routes, and a test holds it equal to what `routes` serves.
+//! A request passes through `middleware` (concurrency limits, CORS) → `routes` (metrics) → `request`
+//! (credentials, admission, body, query) → a handler in `api`, `kv`, `history`, `txn`, `batch`, `watch`,
+//! `leases`, `alarms`, `quotas`, `compaction`, `backup`, `management`, `stats` or `status` → the `Caller`.
+//! `error` converts failures to responses, and `console` serves static files. `openapi` describes all routes,
+//! and a test checks it against `routes`.
 
 pub mod etcd_gateway;
 pub mod raft;
@@ -45,6 +43,6 @@ mod v1;
 #[cfg(test)]
 mod tests;
 
-pub use http::metrics::HttpTraffic;
+pub use http::metrics::HttpMetrics;
 pub use http::server::{HttpOptions, HttpServer, bind, start, start_peer};
-pub use quarantine::answer_while_waiting;
+pub use quarantine::serve_quarantined;

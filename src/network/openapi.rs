@@ -1,4 +1,4 @@
-//! The `OpenAPI` document, generated from the handlers, and a page to try it with.
+//! The `OpenAPI` document, generated from the handlers, and Swagger UI.
 
 use std::sync::{Arc, LazyLock};
 
@@ -8,22 +8,22 @@ use bytes::Bytes;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::{Modify, OpenApi};
 
-use super::error::Failure;
-use super::http::request::Call;
+use super::error::HttpError;
+use super::http::request::HttpRequestContext;
 use super::v1::{
     alarms, auth, backup, batch, changes, compaction, history, kv, leases, quotas, stamps, stats, txn, watch,
 };
 use super::{api, console, management, status};
 
-/// The path of the page.
-const PAGE: &str = "/docs/";
+/// URL path of Swagger UI.
+const SWAGGER_UI_PATH: &str = "/docs/";
 
 #[derive(OpenApi)]
 #[openapi(
     info(title = "Kvorum", description = "A strongly consistent, replicated key-value store."),
     paths(
         api::write, api::read, api::read_all,
-        kv::put, kv::get, kv::delete, kv::list, history::history, history::moment, changes::changes,
+        kv::put, kv::get, kv::delete, kv::list, history::history, history::revision_time, changes::changes,
         compaction::compact, compaction::bump_revision,
         txn::txn, batch::batch, watch::watch, stamps::issue,
         leases::grant, leases::list, leases::get, leases::keep_alive, leases::revoke,
@@ -36,19 +36,19 @@ const PAGE: &str = "/docs/";
         quotas::list, quotas::get, quotas::set, quotas::remove,
         status::health, status::ready, status::version, status::status, status::metrics, stats::load,
         status::metrics_text,
-        stats::timeline,
-        document, to_page, page, console::from_top, console::to_page, console::file,
+        stats::metrics_history,
+        document, redirect_to_swagger_ui, swagger_ui, console::redirect_root, console::redirect_to_index, console::file,
     ),
-    components(schemas(kv::CountAnswer, watch::ProgressMessage)),
+    components(schemas(kv::CountResponse, watch::ProgressMessage)),
     tags(
-        (name = "simple", description = "UTF-8 keys and values in JSON; reads are local unless asked otherwise"),
-        (name = "kv", description = "raw bytes, conditions, pages; linearizable unless asked otherwise"),
-        (name = "txn", description = "many operations in one call: all at one revision, or in bulk"),
+        (name = "simple", description = "UTF-8 keys and values in JSON; reads are local by default"),
+        (name = "kv", description = "raw bytes, conditional requests and pagination; linearizable by default"),
+        (name = "txn", description = "multiple operations in one request: atomic transactions and bulk batches"),
         (name = "leases", description = "keys that expire unless they are kept alive"),
-        (name = "management", description = "the cluster and its members"),
-        (name = "status", description = "what a node says about itself"),
-        (name = "docs", description = "this document"),
-        (name = "console", description = "a page for people"),
+        (name = "management", description = "cluster and membership management"),
+        (name = "status", description = "node health, status and metrics"),
+        (name = "docs", description = "API documentation"),
+        (name = "console", description = "the web console"),
     ),
     modifiers(&ClusterSecret),
 )]
@@ -60,7 +60,7 @@ impl Modify for ClusterSecret {
     fn modify(&self, document: &mut utoipa::openapi::OpenApi) {
         let scheme = HttpBuilder::new()
             .scheme(HttpAuthScheme::Bearer)
-            .description(Some("the cluster's secret, if one is configured"))
+            .description(Some("the cluster secret, if one is configured"))
             .build();
         document
             .components
@@ -70,45 +70,44 @@ impl Modify for ClusterSecret {
 }
 
 static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| {
-    let json = Document::openapi().to_json().expect("the document is made of strings and numbers");
+    let json = Document::openapi().to_json().expect("the OpenAPI document serializes to JSON");
     json.into()
 });
 
-static PAGE_CONFIG: LazyLock<Arc<utoipa_swagger_ui::Config<'static>>> =
+static SWAGGER_UI_CONFIG: LazyLock<Arc<utoipa_swagger_ui::Config<'static>>> =
     LazyLock::new(|| Arc::new(utoipa_swagger_ui::Config::from("/openapi.json").use_base_layout()));
 
-/// This document.
+/// Get the `OpenAPI` document.
 #[utoipa::path(get, path = "/openapi.json", tag = "docs",
     responses((status = 200, description = "OpenAPI 3.1", body = Object, content_type = "application/json")))]
-pub(super) async fn document(call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_look().await?;
+pub(super) async fn document(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_view_status().await?;
     Ok(HttpResponse::Ok().content_type(ContentType::json()).body(DOCUMENT.clone()))
 }
 
-/// To the page.
+/// Redirect to Swagger UI.
 #[utoipa::path(get, path = "/docs", tag = "docs",
-    responses((status = 308, description = "the page has a slash at its end, which its links need")))]
-pub(super) async fn to_page(call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_look().await?;
-    Ok(HttpResponse::PermanentRedirect().insert_header((header::LOCATION, PAGE)).finish())
+    responses((status = 308, description = "redirect that adds the trailing slash needed by the page's relative links")))]
+pub(super) async fn redirect_to_swagger_ui(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_view_status().await?;
+    Ok(HttpResponse::PermanentRedirect().insert_header((header::LOCATION, SWAGGER_UI_PATH)).finish())
 }
 
-/// A page to try the API with.
+/// Get a Swagger UI file.
 ///
-/// A browser that is asked who its user is shows the same name and password with the calls that are
-/// tried there.
+/// If the browser prompts for a name and password, it also sends them with the requests made from the page.
 #[utoipa::path(get, path = "/docs/{file}", tag = "docs",
-    params(("file" = String, Path, description = "a file of the page; empty is the page itself")),
+    params(("file" = String, Path, description = "file name; empty for the index page")),
     responses((status = 200, description = "the file", body = String, content_type = "text/html")))]
-pub(super) async fn page(call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_look().await?;
-    let file = call.request.uri().path().strip_prefix(PAGE).ok_or(Failure::UnknownPath)?;
-    let found = utoipa_swagger_ui::serve(file, Arc::clone(&PAGE_CONFIG))
+pub(super) async fn swagger_ui(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_view_status().await?;
+    let file = ctx.request.uri().path().strip_prefix(SWAGGER_UI_PATH).ok_or(HttpError::UnknownPath)?;
+    let found = utoipa_swagger_ui::serve(file, Arc::clone(&SWAGGER_UI_CONFIG))
         .ok()
         .flatten()
-        .ok_or(Failure::UnknownPath)?;
+        .ok_or(HttpError::UnknownPath)?;
     let mut response = HttpResponse::Ok();
-    // A page around it could lead the clicks of somebody whose browser knows the password.
+    // Prevents clickjacking of a user whose browser has cached the password.
     response.insert_header((header::X_FRAME_OPTIONS, "DENY"));
     if found.gzpipped {
         response.insert_header(header::ContentEncoding::Gzip);

@@ -1,7 +1,9 @@
-//! The HTTP front of a node that waits, with a damaged log, until the others can do without it.
+//! Minimal HTTP server of a quarantined node, which has a corrupt Raft log and waits until the cluster can do
+//! without its data.
 //!
-//! Neither Raft nor the service runs then. The node says why to all who call, so that clients go on elsewhere
-//! and `kvorum status` can tell what to do. It also learns who calls: the members that it knew may all be gone.
+//! Neither Raft nor the service runs in this state. Every request is rejected with the reason, so that
+//! clients fail over and `kvorum status` can advise the operator. The node also records which peers contact
+//! it, because all the members it knew may have been replaced.
 
 use std::convert::Infallible;
 use std::io;
@@ -22,26 +24,26 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::service::{Call, Waiting};
+use crate::service::{PeerRequest, QuarantinedNode};
 
-/// Connections that are served at once. Each has one request.
-const CONNECTIONS: usize = 128;
-/// How long one may last.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How long a body is read, and how many bytes of it: an answer may get lost on a connection that is closed
-/// with unread bytes.
-const BODY: (Duration, usize) = (Duration::from_millis(200), 64 << 10);
-/// The pause after the system has refused a connection.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Maximum number of concurrent connections. Each serves one request.
+const MAX_CONNECTIONS: usize = 128;
+/// Maximum lifetime of a connection.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time and size limits for draining a request body. Closing a connection with unread data can lose the
+/// response.
+const DRAIN_LIMITS: (Duration, usize) = (Duration::from_millis(200), 64 << 10);
+/// Backoff after a failed `accept`.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Answers all who come to `listener` for the node that is `waiting`, until it is dropped.
+/// Serves `listener` on behalf of the quarantined `node` until the future is dropped.
 ///
 /// # Errors
-/// When the listener can't be used.
-pub async fn answer_while_waiting(
+/// An [`io::Error`] if the listener cannot be used.
+pub async fn serve_quarantined(
     listener: std::net::TcpListener,
     acceptor: Arc<Acceptor>,
-    waiting: Arc<Waiting>,
+    node: Arc<QuarantinedNode>,
 ) -> io::Result<Infallible> {
     listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(listener)?;
@@ -49,36 +51,37 @@ pub async fn answer_while_waiting(
     loop {
         tokio::select! {
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS => match accepted {
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(timeout(PATIENCE, meet(stream, Arc::clone(&acceptor), Arc::clone(&waiting))));
+                    connections.spawn(timeout(CONNECTION_TIMEOUT, serve_connection(stream, Arc::clone(&acceptor), Arc::clone(&node))));
                 }
-                Err(_) => tokio::time::sleep(PAUSE).await,
+                Err(_) => tokio::time::sleep(ACCEPT_BACKOFF).await,
             },
         }
     }
 }
 
-async fn meet(stream: TcpStream, acceptor: Arc<Acceptor>, waiting: Arc<Waiting>) {
+async fn serve_connection(stream: TcpStream, acceptor: Arc<Acceptor>, node: Arc<QuarantinedNode>) {
     let Some(accepted) = acceptor.accept(stream).await else { return };
-    let (is_for_peers, knows_secret) = (accepted.is_for_peers, accepted.knows_secret);
-    let service = service_fn(|request| answer(request, is_for_peers, knows_secret, &waiting));
+    let (is_for_peers, has_cluster_secret) = (accepted.is_for_peers, accepted.knows_secret);
+    let service = service_fn(|request| respond(request, is_for_peers, has_cluster_secret, &node));
     let mut http = http1::Builder::new();
-    // A caller that has gone needs no answer.
+    // A client that has disconnected needs no response.
     let _ = http.keep_alive(false).serve_connection(TokioIo::new(accepted.stream), service).await;
 }
 
-async fn answer(
+async fn respond(
     request: Request<Incoming>,
     is_for_peers: bool,
-    knows_secret: bool,
-    waiting: &Waiting,
+    has_cluster_secret: bool,
+    node: &QuarantinedNode,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
-    let (code, message) = waiting.refuse(is_for_peers.then(|| Call::of(header, knows_secret)).flatten());
-    let _ = timeout(BODY.0, Limited::new(body, BODY.1).collect()).await;
-    // A supervisor must not end a process that waits for good reasons.
+    let (code, message) =
+        node.reject(is_for_peers.then(|| PeerRequest::from_headers(header, has_cluster_secret)).flatten());
+    let _ = timeout(DRAIN_LIMITS.0, Limited::new(body, DRAIN_LIMITS.1).collect()).await;
+    // Report liveness, so that a supervisor does not kill a node that is waiting on purpose.
     let (status, body) = if head.uri.path() == "/health" {
         (StatusCode::OK, json!({ "status": "alive" }))
     } else {

@@ -1,6 +1,6 @@
-//! The routes for peers: carries their calls between HTTP and [`Service::serve_peer`].
+//! Peer routes: adapts HTTP requests from other nodes to [`Service::serve_peer`].
 //!
-//! Raft runs on a runtime of its own, so the pieces of streams are carried to it.
+//! Raft runs on its own runtime, so the chunks of streaming bodies reach it through a channel.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -16,26 +16,26 @@ use futures_util::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::error::Failure;
+use super::error::HttpError;
 use super::http::body_channel;
 use super::http::connection::Connection;
 use super::http::streaming_body;
-use crate::admission::slow_client::STALL;
+use crate::admission::slow_client::STALL_TIMEOUT;
 use crate::error::Error;
 use crate::openraft_network::Inbound;
-use crate::openraft_network::metrics::Exchange;
+use crate::openraft_network::metrics::PeerCounters;
 use crate::openraft_network::wire::MAX_FRAME_BYTES;
 use crate::service::Service;
-use crate::service::peers::{PATHS, PATIENCE, PeerAnswer, PeerCall};
+use crate::service::peers::{IDLE_TIMEOUT, PATHS, PeerRequest, PeerResponse};
 
-/// Pieces of a stream that may wait between a worker and Raft.
-const PIECES_AHEAD: usize = 16;
+/// Number of stream chunks buffered between a worker and Raft.
+const BUFFERED_CHUNKS: usize = 16;
 
-/// Bytes of whole messages that may be in memory at once, over all workers. Far above those that
-/// peers send; it bounds the memory that strangers can make a node hold.
-const MAX_BODIES_BYTES: usize = 4 * MAX_FRAME_BYTES;
+/// Memory budget for buffered peer messages, across all workers. It is far above what peers need, and exists
+/// to bound the memory that unauthenticated clients can tie up.
+const MAX_BUFFERED_BYTES: usize = 4 * MAX_FRAME_BYTES;
 
-/// Registers the routes for peers with each worker.
+/// Returns a function that registers the peer routes on each worker.
 pub fn routes(
     inbound: &Inbound,
     service: &Arc<Service>,
@@ -47,20 +47,20 @@ pub fn routes(
             let peers = Arc::clone(&peers);
             let post =
                 web::post().to(move |request, payload| serve(Arc::clone(&peers), path, request, payload));
-            config.service(web::resource(path).default_service(web::to(only_post)).route(post));
+            config.service(web::resource(path).default_service(web::to(method_not_allowed)).route(post));
         }
     }
 }
 
-/// The parts of a node that peers reach, which all workers share.
+/// State of the peer routes, shared by all workers.
 struct Peers {
     inbound: Inbound,
     service: Arc<Service>,
     budget: Budget,
 }
 
-async fn only_post() -> HttpResponse {
-    Failure::MethodNotAllowed { allow: Method::POST.to_string() }.error_response()
+async fn method_not_allowed() -> HttpResponse {
+    HttpError::MethodNotAllowed { allow: Method::POST.to_string() }.error_response()
 }
 
 async fn serve(
@@ -69,118 +69,118 @@ async fn serve(
     request: HttpRequest,
     payload: Payload,
 ) -> HttpResponse {
-    let call = HttpCall { request: &request, payload, budget: &peers.budget };
-    let (content_type, answer) = match peers.service.serve_peer(&peers.inbound, path, call).await {
-        Ok(answered) => answered,
-        Err(error) => return Failure::Service(error).error_response(),
+    let peer_request = HttpPeerRequest { request: &request, payload, budget: &peers.budget };
+    let (content_type, reply) = match peers.service.serve_peer(&peers.inbound, path, peer_request).await {
+        Ok(reply) => reply,
+        Err(error) => return HttpError::Service(error).error_response(),
     };
     let mut response = HttpResponse::Ok();
     response.insert_header((CONTENT_TYPE, content_type));
-    match answer {
-        PeerAnswer::Whole(body) => response.body(body),
-        PeerAnswer::Held(body, counted) => {
-            streaming_body::held(&request, STALL, &mut response, body, counted)
+    match reply {
+        PeerResponse::Full(body) => response.body(body),
+        PeerResponse::Reserved(body, reserved) => {
+            streaming_body::respond_reserved(&request, STALL_TIMEOUT, &mut response, body, reserved)
         }
-        PeerAnswer::Stream(pieces, exchange) => {
-            let pieces = ReceiverStream::new(pieces).inspect(move |piece| exchange.sent(piece.len()));
-            response.streaming(pieces.map(Ok::<_, Infallible>))
+        PeerResponse::Stream(chunks, exchange) => {
+            let chunks = ReceiverStream::new(chunks).inspect(move |chunk| exchange.sent(chunk.len()));
+            response.streaming(chunks.map(Ok::<_, Infallible>))
         }
     }
 }
 
-/// A peer's call that came over HTTP.
-struct HttpCall<'a> {
+/// A peer request received over HTTP.
+struct HttpPeerRequest<'a> {
     request: &'a HttpRequest,
     payload: Payload,
     budget: &'a Budget,
 }
 
-impl PeerCall for HttpCall<'_> {
+impl PeerRequest for HttpPeerRequest<'_> {
     fn header(&self, name: &str) -> Option<&str> {
         self.request.headers().get(name).and_then(|value| value.to_str().ok())
     }
 
-    /// The entrance has looked at the path before; here it is certain.
+    /// The middleware has already checked this by path; this check is authoritative.
     fn is_for_peers(&self) -> bool {
-        Connection::of(self.request).is_for_peers()
+        Connection::from_request(self.request).is_for_peers()
     }
 
     fn knows_secret(&self) -> bool {
-        Connection::of(self.request).knows_secret
+        Connection::from_request(self.request).has_cluster_secret
     }
 
-    fn note_peer(&self) {
-        Connection::of(self.request).link.prove_member();
+    fn mark_peer(&self) {
+        Connection::from_request(self.request).state.mark_peer_authenticated();
     }
 
-    async fn body(&mut self, most: usize) -> Result<Bytes, Error> {
-        read_whole(Body::new(self.budget, most), &mut self.payload, PATIENCE).await
+    async fn body(&mut self, max_bytes: usize) -> Result<Bytes, Error> {
+        read_body(Body::new(self.budget, max_bytes), &mut self.payload, IDLE_TIMEOUT).await
     }
 
-    fn pieces(self, patience: Duration, exchange: Arc<Exchange>) -> mpsc::Receiver<Bytes> {
-        body_channel::carry(self.payload, PIECES_AHEAD, patience, move |piece| {
-            let piece = piece.ok()?;
-            exchange.received(piece.len());
-            Some(piece)
+    fn chunks(self, idle_timeout: Duration, exchange: Arc<PeerCounters>) -> mpsc::Receiver<Bytes> {
+        body_channel::forward(self.payload, BUFFERED_CHUNKS, idle_timeout, move |chunk| {
+            let chunk = chunk.ok()?;
+            exchange.received(chunk.len());
+            Some(chunk)
         })
     }
 }
 
-/// Bytes of message bodies that are in memory.
+/// Total bytes of message bodies currently buffered.
 struct Budget(AtomicUsize);
 
-/// A body with its share of the budget.
+/// A buffered body that is charged to the budget until dropped.
 struct Body<'a> {
     bytes: web::BytesMut,
-    most: usize,
-    counted: usize,
+    max_bytes: usize,
+    reserved: usize,
     budget: &'a Budget,
 }
 
 impl<'a> Body<'a> {
-    fn new(budget: &'a Budget, most: usize) -> Self {
-        Self { bytes: web::BytesMut::new(), most, counted: 0, budget }
+    fn new(budget: &'a Budget, max_bytes: usize) -> Self {
+        Self { bytes: web::BytesMut::new(), max_bytes, reserved: 0, budget }
     }
 
-    fn push(&mut self, piece: &[u8]) -> Result<(), Error> {
-        let size = self.bytes.len() + piece.len();
-        if size > self.most {
-            let (what, limit) = ("the message", self.most);
+    fn push(&mut self, chunk: &[u8]) -> Result<(), Error> {
+        let size = self.bytes.len() + chunk.len();
+        if size > self.max_bytes {
+            let (what, limit) = ("the message", self.max_bytes);
             return Err(Error::TooLarge { what, size, limit, option: "not configurable" });
         }
-        let before = self.budget.0.fetch_add(piece.len(), Ordering::Relaxed);
-        // Given back with the body, refused or not.
-        self.counted += piece.len();
-        if before + piece.len() > MAX_BODIES_BYTES {
-            let reason = "too many messages from peers are being read".to_owned();
+        let before = self.budget.0.fetch_add(chunk.len(), Ordering::Relaxed);
+        // Released when the body is dropped, even if it is rejected.
+        self.reserved += chunk.len();
+        if before + chunk.len() > MAX_BUFFERED_BYTES {
+            let reason = "too many peer messages are being received at once".to_owned();
             return Err(Error::unavailable(reason));
         }
-        self.bytes.extend_from_slice(piece);
+        self.bytes.extend_from_slice(chunk);
         Ok(())
     }
 }
 
 impl Drop for Body<'_> {
     fn drop(&mut self) {
-        self.budget.0.fetch_sub(self.counted, Ordering::Relaxed);
+        self.budget.0.fetch_sub(self.reserved, Ordering::Relaxed);
     }
 }
 
-/// Puts the pieces of `body` together, each of which may take as long as `patience`.
-async fn read_whole<E: Display>(
+/// Reads a whole body, allowing `idle_timeout` for each chunk.
+async fn read_body<E: Display>(
     mut body: Body<'_>,
-    mut pieces: impl Stream<Item = Result<Bytes, E>> + Unpin,
-    patience: Duration,
+    mut chunks: impl Stream<Item = Result<Bytes, E>> + Unpin,
+    idle_timeout: Duration,
 ) -> Result<Bytes, Error> {
     loop {
-        let piece = tokio::time::timeout(patience, pieces.next()).await;
-        let piece =
-            piece.map_err(|_| Error::Invalid(format!("nothing of the body came for {patience:?}")))?;
-        let Some(piece) = piece else { break };
-        let piece = piece.map_err(|error| Error::Invalid(format!("the body broke off: {error}")))?;
-        body.push(&piece)?;
+        let chunk = tokio::time::timeout(idle_timeout, chunks.next()).await;
+        let chunk =
+            chunk.map_err(|_| Error::Invalid(format!("no body data received for {idle_timeout:?}")))?;
+        let Some(chunk) = chunk else { break };
+        let chunk = chunk.map_err(|error| Error::Invalid(format!("failed to read the body: {error}")))?;
+        body.push(&chunk)?;
     }
-    // Decoded, it waits in queues that have bounds of their own.
+    // After decoding, the message waits in queues that have their own limits.
     Ok(std::mem::take(&mut body.bytes).freeze())
 }
 
@@ -193,21 +193,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_body_that_stops_arriving_gives_its_share_back() {
+    async fn failed_body_releases_its_budget() {
         let budget = Budget(AtomicUsize::new(0));
         let body = || Body::new(&budget, 6);
-        let pieces = || stream::iter(["one", "two"]).map(|piece| Ok::<_, Infallible>(Bytes::from(piece)));
-        let patience = Duration::from_millis(20);
-        assert_eq!(read_whole(body(), pieces(), PATIENCE).await.unwrap(), "onetwo");
-        let stopped = read_whole(body(), pieces().chain(stream::pending()), patience).await.unwrap_err();
-        assert_eq!(stopped.to_string(), "nothing of the body came for 20ms");
-        let broken = pieces().map(|_| Err::<Bytes, _>("reset"));
-        let broken = read_whole(body(), broken, PATIENCE).await.unwrap_err();
-        assert_eq!(broken.to_string(), "the body broke off: reset");
-        // Refused without waiting for the rest, as a stranger's greeting is.
-        let too_long = pieces().chain(pieces()).chain(stream::pending());
-        let refusal = read_whole(body(), too_long, PATIENCE).await.unwrap_err();
-        assert!(matches!(refusal, Error::TooLarge { size: 9, limit: 6, .. }), "{refusal}");
+        let chunks = || stream::iter(["one", "two"]).map(|chunk| Ok::<_, Infallible>(Bytes::from(chunk)));
+        let idle_timeout = Duration::from_millis(20);
+        assert_eq!(read_body(body(), chunks(), IDLE_TIMEOUT).await.unwrap(), "onetwo");
+        let stalled = read_body(body(), chunks().chain(stream::pending()), idle_timeout).await.unwrap_err();
+        assert_eq!(stalled.to_string(), "no body data received for 20ms");
+        let broken = chunks().map(|_| Err::<Bytes, _>("reset"));
+        let broken = read_body(body(), broken, IDLE_TIMEOUT).await.unwrap_err();
+        assert_eq!(broken.to_string(), "failed to read the body: reset");
+        // Rejected without waiting for the rest, as an oversized unauthenticated handshake would be.
+        let too_long = chunks().chain(chunks()).chain(stream::pending());
+        let rejection = read_body(body(), too_long, IDLE_TIMEOUT).await.unwrap_err();
+        assert!(matches!(rejection, Error::TooLarge { size: 9, limit: 6, .. }), "{rejection}");
         assert_eq!(budget.0.load(Ordering::Relaxed), 0);
     }
 }

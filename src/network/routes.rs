@@ -1,9 +1,7 @@
-//! The routes, as a table that is both what is served and what can be listed.
+//! The routing table, used both to serve routes and to list them.
 //!
-//! Building the app from the table is the only way to serve a path, so the
-//! test that compares the table with the `OpenAPI` document can't be fooled. For
-//! each path, methods that are not in the table are answered with 405 and the
-//! list of those that are.
+//! The app is built only from this table, so the test that compares it with the `OpenAPI` document covers
+//! every route. A known path with an unlisted method gets a 405 with an `Allow` header.
 
 use std::future::ready;
 use std::rc::Rc;
@@ -17,38 +15,38 @@ use actix_web::{HttpRequest, HttpResponse, ResponseError as _, Route};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 
-use super::error::Failure;
-use super::http::metrics::{GONE, HttpTraffic, outcome_of};
-use super::http::request::{Call, OpenCall};
+use super::error::HttpError;
+use super::http::metrics::{CLIENT_CLOSED, HttpMetrics, status_label};
+use super::http::request::{HttpRequestContext, PublicRequest};
 use super::v1::{
     alarms, auth, backup, batch, changes, compaction, history, kv, leases, quotas, stamps, stats, txn, watch,
 };
 use super::{api, console, management, openapi, status};
-use crate::admission::request_tracker::{Front, Visit, Visits};
+use crate::admission::request_tracker::{RequestSource, RequestTracker, TrackedRequest};
 
-/// The name in figures of the methods and paths that are not in the table.
+/// Metric label for methods and paths that are not in the table.
 const OTHER: &str = "other";
 
-/// Requests over HTTP in the access log.
-const FRONT: Front = Front { name: "http", streams: false };
+/// Identifies the HTTP API in the access log.
+const API: RequestSource = RequestSource { name: "http", is_streaming: false };
 
-/// A handler at work.
-trait Handled: Future<Output = Result<HttpResponse, Failure>> + 'static {}
-impl<F: Future<Output = Result<HttpResponse, Failure>> + 'static> Handled for F {}
+/// The future returned by a handler.
+trait HandlerFuture: Future<Output = Result<HttpResponse, HttpError>> + 'static {}
+impl<F: Future<Output = Result<HttpResponse, HttpError>> + 'static> HandlerFuture for F {}
 
-/// Answers the requests of a route.
-type Answerer = dyn Fn(
+/// A type-erased route handler.
+type BoxedHandler = dyn Fn(
     HttpRequest,
     Payload,
-    Option<Arc<Visit>>,
-) -> LocalBoxFuture<'static, Result<HttpResponse, Failure>>;
+    Option<Arc<TrackedRequest>>,
+) -> LocalBoxFuture<'static, Result<HttpResponse, HttpError>>;
 
 /// How a path is matched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Matching {
-    /// The path as it stands, with its named segments.
-    Whole,
-    /// The path's last segment takes all the rest, slashes included.
+    /// Match the whole path, with its named segments.
+    Exact,
+    /// The last segment captures the rest of the path, including slashes.
     Tail,
 }
 
@@ -59,17 +57,17 @@ struct Entry {
 }
 
 /// All routes. The first path that matches wins, so the busiest come first.
-pub(super) struct Table {
+pub(super) struct RouteTable {
     entries: Vec<Entry>,
-    traffic: Arc<HttpTraffic>,
-    /// Takes note of each request, if anybody does.
-    visits: Option<Visits>,
+    metrics: Arc<HttpMetrics>,
+    /// Tracks each request, if request tracking is enabled.
+    tracker: Option<RequestTracker>,
 }
 
-impl Table {
-    /// Every route but the peers', whose requests count as `traffic`.
-    pub(super) fn new(traffic: &Arc<HttpTraffic>, visits: Option<Visits>) -> Self {
-        let mut table = Self { entries: Vec::new(), traffic: Arc::clone(traffic), visits };
+impl RouteTable {
+    /// Builds the table of all client routes. Their request metrics are recorded in `metrics`.
+    pub(super) fn new(metrics: &Arc<HttpMetrics>, tracker: Option<RequestTracker>) -> Self {
+        let mut table = Self { entries: Vec::new(), metrics: Arc::clone(metrics), tracker };
         table.on(Method::POST, "/write", api::write);
         table.on(Method::POST, "/read", api::read);
         table.on(Method::GET, "/v1/kv", kv::list);
@@ -86,19 +84,19 @@ impl Table {
         table.on(Method::GET, "/v1/leases", leases::list);
         table.on_tail(Method::GET, "/v1/history/{key}", history::history);
         table.on(Method::GET, "/v1/changes", changes::changes);
-        table.on(Method::GET, "/v1/revision", history::moment);
+        table.on(Method::GET, "/v1/revision", history::revision_time);
         table.on(Method::POST, "/v1/compact", compaction::compact);
         table.on(Method::POST, "/v1/bump-revision", compaction::bump_revision);
         table.on(Method::GET, "/read-all", api::read_all);
         table.on(Method::POST, "/read-all", api::read_all);
 
-        table.open();
+        table.add_public_routes();
         table.on(Method::GET, "/openapi.json", openapi::document);
-        table.on(Method::GET, "/docs", openapi::to_page);
-        table.on_tail(Method::GET, "/docs/{file}", openapi::page);
+        table.on(Method::GET, "/docs", openapi::redirect_to_swagger_ui);
+        table.on_tail(Method::GET, "/docs/{file}", openapi::swagger_ui);
         table.on(Method::GET, "/v1/status", status::status);
         table.on(Method::GET, "/v1/load", stats::load);
-        table.on(Method::GET, "/v1/metrics/history", stats::timeline);
+        table.on(Method::GET, "/v1/metrics/history", stats::metrics_history);
         table.on(Method::POST, "/init", management::init);
         table.on(Method::POST, "/add-learner", management::add_learner);
         table.on(Method::POST, "/change-membership", management::change_membership);
@@ -122,84 +120,101 @@ impl Table {
         table
     }
 
-    /// The calls that need no right, whatever users there are: these and no others. They tell strangers of no
-    /// key and no member. The handlers of all others take a [`Call`], which gives nothing but what its caller
-    /// may have.
-    fn open(&mut self) {
-        self.on_open("/health", Matching::Whole, status::health);
-        self.on_open("/ready", Matching::Whole, status::ready);
-        self.on_open("/version", Matching::Whole, status::version);
-        self.on_open("/v1/stamp", Matching::Whole, stamps::issue);
-        self.on_open("/metrics", Matching::Whole, status::metrics);
-        self.on_open("/metrics/prometheus", Matching::Whole, status::metrics_text);
-        self.on_open("/", Matching::Whole, console::from_top);
-        self.on_open("/console", Matching::Whole, console::to_page);
-        self.on_open("/console/{file}", Matching::Tail, console::file);
+    /// Adds the public routes, the only ones that need no permission even with authentication enabled. They
+    /// reveal no keys or members to unauthenticated clients. All other handlers take a [`HttpRequestContext`], which
+    /// exposes only what the caller is authorized to access.
+    fn add_public_routes(&mut self) {
+        self.on_public("/health", Matching::Exact, status::health);
+        self.on_public("/ready", Matching::Exact, status::ready);
+        self.on_public("/version", Matching::Exact, status::version);
+        self.on_public("/v1/stamp", Matching::Exact, stamps::issue);
+        self.on_public("/metrics", Matching::Exact, status::metrics);
+        self.on_public("/metrics/prometheus", Matching::Exact, status::metrics_text);
+        self.on_public("/", Matching::Exact, console::redirect_root);
+        self.on_public("/console", Matching::Exact, console::redirect_to_index);
+        self.on_public("/console/{file}", Matching::Tail, console::file);
     }
 
-    /// The routes of a listener for peers alone, beside the peers' own.
-    pub(super) fn for_peers(traffic: &Arc<HttpTraffic>) -> Self {
-        let mut table = Self { entries: Vec::new(), traffic: Arc::clone(traffic), visits: None };
+    /// Builds the table of a peer-only listener, which is served alongside the peer routes.
+    pub(super) fn for_peers(metrics: &Arc<HttpMetrics>) -> Self {
+        let mut table = Self { entries: Vec::new(), metrics: Arc::clone(metrics), tracker: None };
         let health =
-            table.counted("GET", "/health", Rc::new(|_, _, _| ready(Ok(status::alive())).boxed_local()));
-        table.insert(Method::GET, "/health", Matching::Whole, health);
+            table.instrumented("GET", "/health", Rc::new(|_, _, _| ready(Ok(status::alive())).boxed_local()));
+        table.insert(Method::GET, "/health", Matching::Exact, health);
         table
     }
 
-    fn on<F: Handled>(&mut self, method: Method, path: &'static str, handler: fn(Call) -> F) {
-        self.add(method, path, Matching::Whole, handler);
+    fn on<F: HandlerFuture>(
+        &mut self,
+        method: Method,
+        path: &'static str,
+        handler: fn(HttpRequestContext) -> F,
+    ) {
+        self.add(method, path, Matching::Exact, handler);
     }
 
-    fn on_tail<F: Handled>(&mut self, method: Method, path: &'static str, handler: fn(Call) -> F) {
+    fn on_tail<F: HandlerFuture>(
+        &mut self,
+        method: Method,
+        path: &'static str,
+        handler: fn(HttpRequestContext) -> F,
+    ) {
         self.add(method, path, Matching::Tail, handler);
     }
 
-    fn on_open<F: Handled>(&mut self, path: &'static str, matching: Matching, handler: fn(OpenCall) -> F) {
-        self.add(Method::GET, path, matching, move |call| handler(call.into()));
+    fn on_public<F: HandlerFuture>(
+        &mut self,
+        path: &'static str,
+        matching: Matching,
+        handler: fn(PublicRequest) -> F,
+    ) {
+        self.add(Method::GET, path, matching, move |ctx| handler(ctx.into()));
     }
 
-    fn add<F: Handled>(
+    fn add<F: HandlerFuture>(
         &mut self,
         method: Method,
         path: &'static str,
         matching: Matching,
-        handler: impl Fn(Call) -> F + 'static,
+        handler: impl Fn(HttpRequestContext) -> F + 'static,
     ) {
-        // On the heap at once, for Actix moves what it is given several times.
-        let answer = move |request, payload, visit| match Call::open(request, payload, visit) {
-            Ok(call) => handler(call).boxed_local(),
-            Err(failure) => ready(Err(failure)).boxed_local(),
+        // Box the future immediately, because Actix moves it several times.
+        let boxed = move |request, payload, tracked| match HttpRequestContext::new(request, payload, tracked)
+        {
+            Ok(ctx) => handler(ctx).boxed_local(),
+            Err(error) => ready(Err(error)).boxed_local(),
         };
-        let route = self.counted(method.as_str(), path, Rc::new(answer));
+        let route = self.instrumented(method.as_str(), path, Rc::new(boxed));
         self.insert(method, path, matching, route);
     }
 
-    /// A route whose requests count as those of `method` and `path`, and have a visit where those are kept.
-    fn counted(&self, method: &str, path: &'static str, answer: Rc<Answerer>) -> Route {
-        let (tally, visits) = (self.traffic.of(method, path), self.visits.clone());
+    /// Wraps `handler` in a route that records metrics under `method` and `path`, and tracks the request if
+    /// tracking is enabled.
+    fn instrumented(&self, method: &str, path: &'static str, handler: Rc<BoxedHandler>) -> Route {
+        let (route_metrics, tracker) = (self.metrics.for_route(method, path), self.tracker.clone());
         web::to(move |request: HttpRequest, payload: web::Payload| {
-            let passage = tally.begin(GONE);
-            // The path names a key at most; a query may name much else.
+            let timer = route_metrics.begin(CLIENT_CLOSED);
+            // Omit the query: the path holds at most a key, but the query may hold much more.
             let name = || [request.method().as_str(), " ", request.path()].concat().into();
-            let visit = visits.as_ref().map(|visits| visits.begin(FRONT, name, request.peer_addr()));
-            let renewal = stamps::Renewal::of(&request);
-            answer(request, payload.into_inner(), visit.clone()).map(move |answer| {
-                let mut response = answer.unwrap_or_else(|failure| failure.error_response());
+            let tracked = tracker.as_ref().map(|tracker| tracker.begin(API, name, request.peer_addr()));
+            let renewal = stamps::Renewal::for_request(&request);
+            handler(request, payload.into_inner(), tracked.clone()).map(move |result| {
+                let mut response = result.unwrap_or_else(|error| error.error_response());
                 if let Some(renewal) = renewal {
                     renewal.add_to(&mut response);
                 }
-                passage.end(outcome_of(response.status()));
-                if let Some(visit) = visit {
-                    visit.end(response.status().as_str());
+                timer.finish(status_label(response.status()));
+                if let Some(tracked) = tracked {
+                    tracked.finish(response.status().as_str());
                 }
                 response
             })
         })
     }
 
-    /// A route that answers each request with the `failure`.
-    fn refusing(&self, path: &'static str, failure: impl Fn() -> Failure + 'static) -> Route {
-        self.counted(OTHER, path, Rc::new(move |_, _, _| ready(Err(failure())).boxed_local()))
+    /// Returns a route that rejects every request with `make_error()`.
+    fn rejecting(&self, path: &'static str, make_error: impl Fn() -> HttpError + 'static) -> Route {
+        self.instrumented(OTHER, path, Rc::new(move |_, _, _| ready(Err(make_error())).boxed_local()))
     }
 
     fn insert(&mut self, method: Method, path: &'static str, matching: Matching, route: Route) {
@@ -210,18 +225,18 @@ impl Table {
         }
     }
 
-    /// Every method and path of the table; a GET stands for its HEAD too.
+    /// Lists every method and path in the table. GET implies HEAD.
     #[cfg(test)]
-    pub(super) fn listing(&self) -> Vec<(Method, &'static str)> {
+    pub(super) fn list(&self) -> Vec<(Method, &'static str)> {
         self.entries
             .iter()
             .flat_map(|entry| entry.routes.iter().map(|(method, _)| (method.clone(), entry.path)))
             .collect()
     }
 
-    /// Serves the table.
+    /// Registers the routes with Actix.
     pub(super) fn configure(mut self, config: &mut ServiceConfig) {
-        config.default_service(self.refusing(OTHER, || Failure::UnknownPath));
+        config.default_service(self.rejecting(OTHER, || HttpError::UnknownPath));
         for Entry { path, matching, routes } in std::mem::take(&mut self.entries) {
             let mut methods: Vec<&str> = Vec::new();
             for (method, _) in &routes {
@@ -231,33 +246,33 @@ impl Table {
                 }
             }
             let allow = methods.join(", ");
-            let refuse = self.refusing(path, move || Failure::MethodNotAllowed { allow: allow.clone() });
+            let reject = self.rejecting(path, move || HttpError::MethodNotAllowed { allow: allow.clone() });
             match matching {
-                Matching::Whole => {
-                    let resource = web::resource(path).default_service(refuse);
+                Matching::Exact => {
+                    let resource = web::resource(path).default_service(reject);
                     config.service(
                         routes.into_iter().fold(resource, |resource, (_, route)| resource.route(route)),
                     );
                 }
-                // A scope compares its prefix; a pattern for the rest of the path
-                // would run a regular expression over every key.
+                // A scope only compares its prefix, whereas a tail pattern would run a regular expression
+                // over every key.
                 Matching::Tail => {
                     let (prefix, _) = path.rsplit_once('/').expect("a path begins with a slash");
                     for (method, route) in routes {
                         config.service(web::scope(prefix).guard(method_guard(method)).default_service(route));
                     }
-                    config.service(web::scope(prefix).default_service(refuse));
+                    config.service(web::scope(prefix).default_service(reject));
                 }
             }
         }
     }
 }
 
-// RFC 9110 §9.1: whoever serves GET serves HEAD. Actix leaves the body out.
+// RFC 9110 §9.1: a server that supports GET must support HEAD. Actix omits the body.
 fn method_guard(method: Method) -> impl Guard {
     let head = method == Method::GET;
     guard::fn_guard(move |context| {
-        let asked = &context.head().method;
-        *asked == method || (head && *asked == Method::HEAD)
+        let requested = &context.head().method;
+        *requested == method || (head && *requested == Method::HEAD)
     })
 }

@@ -1,120 +1,123 @@
-//! A node's account of itself.
+//! Health, readiness, version, status and metrics endpoints.
 //!
-//! These calls stay outside the bound on what is in flight: an overloaded node
-//! must still be able to say so.
+//! These routes are exempt from the in-flight limit, so that an overloaded node can still report its state.
 
 use actix_web::HttpResponse;
 use actix_web::http::header;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::error::{ErrorAnswer, Failure};
-use super::http::request::{Call, OpenCall};
-use crate::metrics::Form;
+use super::error::{ErrorResponse, HttpError};
+use super::http::request::{HttpRequestContext, PublicRequest};
+use crate::metrics::ExpositionFormat;
 use crate::service::probes::no_leader;
-use crate::service::{Sight, Status};
+use crate::service::{MetricsVisibility, Status};
 
-/// The version of the stored format that this release writes.
-const FORMAT: u32 = 1;
+/// The storage format version that this release writes.
+const STORAGE_FORMAT: u32 = 1;
 
-/// A word about the node.
+/// Result of a health or readiness check.
 #[derive(Serialize, ToSchema)]
-pub(super) struct StateAnswer {
+pub(super) struct HealthResponse {
     #[schema(example = "alive")]
     status: &'static str,
 }
 
-/// The software that the node runs.
+/// Version information.
 #[derive(Serialize, ToSchema)]
-pub(super) struct VersionAnswer {
+pub(super) struct VersionResponse {
     #[schema(example = "kvorum")]
     name: &'static str,
     version: &'static str,
-    /// The version of the stored format.
+    /// Storage format version.
     format: u32,
 }
 
-/// The answer of a process that serves requests.
+/// Returns the response to a liveness check.
 pub(super) fn alive() -> HttpResponse {
-    HttpResponse::Ok().json(StateAnswer { status: "alive" })
+    HttpResponse::Ok().json(HealthResponse { status: "alive" })
 }
 
-/// Is the node alive?
+/// Check liveness.
 ///
-/// It is if it answers; it may still lack a leader.
+/// Succeeds whenever the node responds, even if it has no leader.
 #[utoipa::path(get, path = "/health", tag = "status",
-    responses((status = 200, description = "alive", body = StateAnswer)))]
-pub(super) async fn health(call: OpenCall) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
+    responses((status = 200, description = "alive", body = HealthResponse)))]
+pub(super) async fn health(ctx: PublicRequest) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
     Ok(alive())
 }
 
-/// Is the node ready to serve?
+/// Check readiness.
 #[utoipa::path(get, path = "/ready", tag = "status",
     responses(
-        (status = 200, description = "has a leader and has caught up", body = StateAnswer),
-        (status = 503, description = "not ready; the message tells users why", body = ErrorAnswer),
+        (status = 200, description = "the node has a leader and has caught up", body = HealthResponse),
+        (status = 503, description = "not ready; the message gives the reason, except to unauthenticated clients", body = ErrorResponse),
     ))]
-pub(super) async fn ready(call: OpenCall) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    if let Err(reason) = call.node().ready().await {
-        return Err(if call.sight().await == Sight::Outside { no_leader() } else { reason }.into());
+pub(super) async fn ready(ctx: PublicRequest) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    if let Err(reason) = ctx.service().ready().await {
+        return Err(if ctx.metrics_visibility().await == MetricsVisibility::Public {
+            no_leader()
+        } else {
+            reason
+        }
+        .into());
     }
-    Ok(HttpResponse::Ok().json(StateAnswer { status: "ready" }))
+    Ok(HttpResponse::Ok().json(HealthResponse { status: "ready" }))
 }
 
-/// The version.
+/// Get the version.
 #[utoipa::path(get, path = "/version", tag = "status",
-    responses((status = 200, description = "name, version and stored format", body = VersionAnswer)))]
-pub(super) async fn version(call: OpenCall) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
+    responses((status = 200, description = "name, version and storage format", body = VersionResponse)))]
+pub(super) async fn version(ctx: PublicRequest) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
     let version = env!("CARGO_PKG_VERSION");
-    Ok(HttpResponse::Ok().json(VersionAnswer { name: "kvorum", version, format: FORMAT }))
+    Ok(HttpResponse::Ok().json(VersionResponse { name: "kvorum", version, format: STORAGE_FORMAT }))
 }
 
-/// The state of this node.
+/// Get the status of this node.
 #[utoipa::path(get, path = "/v1/status", tag = "status",
-    responses((status = 200, description = "the node as it sees itself", body = Status)))]
-pub(super) async fn status(call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    Ok(HttpResponse::Ok().json(call.caller().status().await?))
+    responses((status = 200, description = "the node's own view of its status", body = Status)))]
+pub(super) async fn status(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    Ok(HttpResponse::Ok().json(ctx.caller().status().await?))
 }
 
-/// Metrics.
+/// Get metrics.
 ///
-/// The Raft metrics as JSON; all metrics as text if `Accept` names
-/// `application/openmetrics-text` or `text/plain`, as Prometheus does, in the form
-/// that it names. With authentication on, strangers see neither the members' addresses
-/// nor how many keys, revisions and leases there are, and users see the quotas of prefixes that they may
-/// read.
+/// Returns the Raft metrics as JSON. If `Accept` lists `application/openmetrics-text` or `text/plain`, as
+/// Prometheus does, returns all metrics in that format. With authentication enabled, unauthenticated clients
+/// see neither member addresses nor the numbers of keys, revisions and leases, and users see only the quotas
+/// of prefixes that they may read.
 #[utoipa::path(get, path = "/metrics", tag = "status",
     responses((status = 200, description = "the metrics", content(
         (Object = "application/json"),
         (String = "application/openmetrics-text"),
         (String = "text/plain"),
     ))))]
-pub(super) async fn metrics(call: OpenCall) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let accept = call.request().headers().get_all(header::ACCEPT).filter_map(|line| line.to_str().ok());
-    let form = Form::asked(accept);
-    let sight = call.sight().await;
-    match form {
-        Some(form) => {
-            let text = call.node().figures(&sight).encode(form);
-            Ok(HttpResponse::Ok().content_type(form.content_type()).body(text))
+pub(super) async fn metrics(ctx: PublicRequest) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let accept = ctx.request().headers().get_all(header::ACCEPT).filter_map(|line| line.to_str().ok());
+    let format = ExpositionFormat::from_accept(accept);
+    let visibility = ctx.metrics_visibility().await;
+    match format {
+        Some(format) => {
+            let text = ctx.service().metrics(&visibility).encode(format);
+            Ok(HttpResponse::Ok().content_type(format.content_type()).body(text))
         }
-        None => Ok(HttpResponse::Ok().json(call.node().raft_metrics(&sight))),
+        None => Ok(HttpResponse::Ok().json(ctx.service().raft_metrics(&visibility))),
     }
 }
 
-/// Metrics as Prometheus' text.
+/// Get metrics in the Prometheus text format.
 ///
-/// The same figures as `/metrics` gives a scraper, whatever `Accept` says.
+/// Returns the same metrics that `/metrics` serves to a scraper, regardless of `Accept`.
 #[utoipa::path(get, path = "/metrics/prometheus", tag = "status",
     responses((status = 200, description = "the metrics", content_type = "text/plain", body = String)))]
-pub(super) async fn metrics_text(call: OpenCall) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let sight = call.sight().await;
-    let text = call.node().figures(&sight).encode(Form::Classic);
-    Ok(HttpResponse::Ok().content_type(Form::Classic.content_type()).body(text))
+pub(super) async fn metrics_text(ctx: PublicRequest) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let visibility = ctx.metrics_visibility().await;
+    let text = ctx.service().metrics(&visibility).encode(ExpositionFormat::Classic);
+    Ok(HttpResponse::Ok().content_type(ExpositionFormat::Classic.content_type()).body(text))
 }

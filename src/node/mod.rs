@@ -1,13 +1,13 @@
-//! A running node: what it owns, and in which order it starts and stops.
+//! A running node: the components it owns, and their startup and shutdown order.
 //!
-//! Wiring only. Starting goes from the disk outwards (folder, log, state, Raft,
-//! service, listeners), stopping from the listeners inwards, so that nothing is
-//! reachable before what it needs is there or after it is gone.
+//! This module only does wiring. Startup goes from the disk outwards (data directory, Raft log, state, Raft,
+//! service, listeners) and shutdown goes the other way, so that no component is reachable without its
+//! dependencies.
 //!
-//! A damaged folder is mended, and the listeners are bound, before the databases open. At the end a leader
-//! hands leadership over (3 s at most) while it still answers; requests in flight end, backups are cut off
-//! and append streams close; Raft stops; the state is flushed; the log is written and closed.
-//! `shutdown_timeout` bounds all of it, and cuts off only what a crash would.
+//! A corrupt data directory is repaired, and the listeners are bound, before the databases open. At shutdown,
+//! a leader transfers leadership (3 s at most) while still serving; in-flight requests finish, backups are
+//! aborted and append streams close; Raft stops; the state is flushed; and the log is flushed and closed.
+//! `shutdown_timeout` bounds the whole sequence, and hitting it loses no more than a crash would.
 
 mod bootstrap;
 mod listeners;
@@ -29,18 +29,18 @@ use tokio::runtime::{Handle, Runtime};
 use self::listeners::Listeners;
 pub use self::replica::StartError;
 use self::replica::{Addrs, Replica, start_replica};
-use self::servers::{Behind, Servers};
-use self::tls::Links;
+use self::servers::{Backends, Servers};
+use self::tls::NodeTls;
 use crate::admission::connections::Connections;
-use crate::admission::cors::Origins;
+use crate::admission::cors::OriginPolicy;
 use crate::backups::etcd_import::restored_dir::take_over_restored;
-use crate::command::place_of;
+use crate::command::url_addr;
 use crate::config::{Config, ConsoleMode};
-use crate::context::at_port;
+use crate::context::with_port;
 use crate::error::StorageError;
 use crate::etcd_api::services::{self, Context};
 use crate::etcd_api::{EtcdApi, EtcdOptions, ServerOptions};
-use crate::fd_limit::{self, Shares};
+use crate::fd_limit::{self, FdBudget};
 use crate::integrity::Integrity;
 use crate::network::HttpOptions;
 use crate::openraft_network::Inbound;
@@ -48,105 +48,105 @@ use crate::service::Service;
 use crate::store::FatalHook;
 use crate::store::data_dir::{DataDir, claim_restored};
 
-/// How long a leader may take to find a successor before it stops.
+/// Timeout for transferring leadership at shutdown.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long writes that are under way may take to end before a node stops.
+/// Timeout for pending writes to complete at shutdown.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often it is checked that Raft still runs.
-const FAILURE_CHECK: Duration = Duration::from_millis(200);
+/// How often to check that Raft is still running.
+const FAILURE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A running node. Dropping it stops it without ceremony, as a crash would.
+/// A running node. Dropping it stops it abruptly, like a crash.
 pub struct Node {
     service: Arc<Service>,
     inbound: Inbound,
     servers: Servers,
     etcd: EtcdApi,
     etcd_runtime: OwnedRuntime,
-    /// Last, so that what runs on it goes first.
+    /// Declared last, so that everything running on it is dropped first.
     runtime: OwnedRuntime,
 }
 
-/// Starts a node as `config` says; `fatal` is called when its log can't be
-/// written any more, and must not return in production.
+/// Starts a node. `fatal` is called if the Raft log can no longer be written, and must not return in
+/// production.
 ///
 /// # Errors
 /// See [`StartError`].
 pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError> {
-    let connections = Connections::new(shares(config)?);
+    let connections = Connections::new(fd_budget(config)?);
     take_over_restored(config).map_err(StartError::Restored)?;
     if config.etcd.is_some() {
-        // Its options have seen to it that no other member begins with such a folder.
+        // Validation of the etcd flags ensures that no other member starts from such a directory.
         claim_restored(&config.data_dir, config.id)?;
     }
     let data = Arc::new(DataDir::open(&config.data_dir, config.id)?);
-    tracing::debug!(data_dir = %config.data_dir.display(), "start: the data folder is locked");
-    let links = Links::load(config, &data)?;
-    let runtime = threads("kvorum-raft", config.raft.raft_workers)?;
-    runtime.block_on(repair::begin(config, &data, &links))?;
+    tracing::debug!(data_dir = %config.data_dir.display(), "start: locked the data directory");
+    let tls = NodeTls::load(config, &data)?;
+    let runtime = build_runtime("kvorum-raft", config.raft.raft_workers)?;
+    runtime.block_on(repair::repair_if_pending(config, &data, &tls))?;
     let listeners = Listeners::bind(config)?;
     let addrs = Addrs {
         advertise: advertised(&config.network.advertise_addr, listeners.peer_addr()?),
         http: listeners.http_addr()?,
         grpc: listeners.grpc_addr()?,
     };
-    let links = links.with_ports(&addrs, listeners.http.is_some());
+    let tls = tls.with_ports(&addrs, listeners.http.is_some());
 
-    tracing::debug!(advertise = addrs.advertise, "start: the ports are bound");
-    let inside = runtime.enter();
+    tracing::debug!(advertise = addrs.advertise, "start: bound the listeners");
+    let runtime_guard = runtime.enter();
 
     let replica =
-        start_replica(config, Arc::clone(&data), addrs, links.carrier(), fatal, runtime.handle().clone());
-    let replica = runtime.block_on(replica).map_err(|error| repair::instead_of(error, config, &data));
+        start_replica(config, Arc::clone(&data), addrs, tls.peer_client(), fatal, runtime.handle().clone());
+    let replica = runtime.block_on(replica).map_err(|error| repair::restart_if_corrupt(error, config, &data));
     let Replica { service, inbound, .. } = replica?;
 
     let token = operator_token()?;
     data.write_operator_token(&token)?;
-    service.trust_operator(token);
-    service.keep_timeline();
+    service.set_operator_token(token);
+    service.start_metrics_history();
     service.monitor_config();
-    connections.keep_by(&service, service.gate.refusals.clone());
+    connections.set_authenticator(&service, service.admission.overload.clone());
 
     let origins = Arc::new(origins(config));
-    let with_consoles = with_consoles(&origins, config, &service);
+    let http_origins = with_member_origins(&origins, config, &service);
     let options = HttpOptions {
-        acceptor: links.http(listeners.peers.is_empty()),
-        ..http_options(config, Arc::clone(&connections), with_consoles)
+        acceptor: tls.http(listeners.peers.is_empty()),
+        ..http_options(config, Arc::clone(&connections), http_origins)
     };
-    // Its answers may be long, and are made on the threads that send them. Without a port of its
-    // own only what outlives a call runs there.
+    // etcd responses can be large, and are built on the threads that send them. Without a gRPC port, this
+    // runtime only runs tasks that outlive a request.
     let workers = if listeners.grpc.is_empty() { 1 } else { options.workers };
-    let etcd_runtime = threads("kvorum-etcd", workers)?;
+    let etcd_runtime = build_runtime("kvorum-etcd", workers)?;
     let etcd = etcd_api(config, &service, etcd_runtime.handle().clone(), origins);
-    let (traffic, http_traffic) = (Arc::clone(etcd.traffic()), Arc::clone(&options.traffic));
-    let places = Arc::clone(&connections);
-    etcd_runtime.spawn(links.keep_up_to_date());
-    if let Some(days) = links.days_left() {
-        service.show_certificates(days);
+    let (etcd_metrics, http_metrics) = (Arc::clone(etcd.metrics()), Arc::clone(&options.metrics));
+    let limiter = Arc::clone(&connections);
+    etcd_runtime.spawn(tls.reload_periodically());
+    if let Some(days) = tls.cert_days_remaining() {
+        service.register_cert_expiry(days);
     }
-    if let Some(seconds) = links.peer_seconds_left() {
-        service.members.mind_certificate(seconds);
+    if let Some(seconds) = tls.peer_cert_seconds_remaining() {
+        service.members.monitor_certificate(seconds);
     }
-    let shown = links.clone();
-    service.show_figures(move |out| {
-        http_traffic.figures(out);
-        traffic.figures(out);
-        places.figures(out);
-        shown.figures(out);
+    let tls_metrics = tls.clone();
+    service.register_metrics(move |out| {
+        http_metrics.collect_metrics(out);
+        etcd_metrics.collect_metrics(out);
+        limiter.collect_metrics(out);
+        tls_metrics.collect_metrics(out);
     });
-    let behind = Behind {
+    let backends = Backends {
         service: &service,
         inbound: &inbound,
         etcd: &etcd,
-        links: &links,
+        tls: &tls,
         http: &options,
         grpc: grpc_options(config, connections),
         runtime: etcd_runtime.handle(),
     };
-    service.show_openings(listeners.reach()?);
-    let servers = Servers::start(listeners, &behind)?;
+    service.report_security_warnings(listeners.listen_addrs()?);
+    let servers = Servers::start(listeners, &backends)?;
     let grpc_addr = servers.grpc_addr().map(tracing::field::display);
     let (cluster, limits) = (service.cluster_id(), &config.limits);
-    name_console(config, servers.http_addr());
+    log_console_url(config, servers.http_addr());
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         node = config.id,
@@ -163,63 +163,62 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         "the node is running"
     );
     bootstrap::start(config, &service.members, runtime.handle());
-    drop(inside);
+    drop(runtime_guard);
     let (runtime, etcd_runtime) = (OwnedRuntime(Some(runtime)), OwnedRuntime(Some(etcd_runtime)));
     Ok(Node { service, inbound, servers, etcd, etcd_runtime, runtime })
 }
 
 impl Node {
-    /// Its care for the soundness of its data, which may need it to start again.
+    /// Returns the integrity checker, which may request a restart to repair corruption.
     pub fn integrity(&self) -> &Integrity {
         &self.service.upkeep.integrity
     }
 
-    /// The address on which clients are served.
+    /// Returns the address of the HTTP API.
     pub fn http_addr(&self) -> SocketAddr {
         self.servers.http_addr()
     }
 
-    /// The address on which peers are served.
+    /// Returns the address of the peer listener.
     pub fn peer_addr(&self) -> SocketAddr {
         self.servers.peer_addr()
     }
 
-    /// The address on which etcd's clients are served, if they are.
+    /// Returns the address of the etcd gRPC API, if it is enabled.
     pub fn grpc_addr(&self) -> Option<SocketAddr> {
         self.servers.grpc_addr()
     }
 
-    /// Tells the supervisor of this process when the node, which runs as `config` says, serves, and then how
-    /// it is, for as long as it runs.
-    pub fn report(&self, config: &Config) -> impl Future<Output = ()> + Send + use<> {
+    /// Returns a future that notifies the process supervisor when the node is ready, and then keeps it
+    /// updated on the node's status.
+    pub fn notify_supervisor(&self, config: &Config) -> impl Future<Output = ()> + Send + use<> {
         sd_status::run(Arc::clone(&self.service.consensus), config.etcd.is_some())
     }
 
-    /// Waits until the node was removed from its cluster.
+    /// Waits until the node has been removed from its cluster.
     pub fn removed(&self) -> impl Future<Output = ()> + Send + use<> {
         bootstrap::removed(Arc::clone(&self.service.consensus))
     }
 
-    /// Waits until a part of the node has failed, which stops all of it being
-    /// of use, and says which.
+    /// Waits until a component that the node cannot work without has failed, and returns the reason.
     ///
     /// # Cancel safety
-    /// May be dropped and called again.
+    /// Cancel safe.
     pub async fn failed(&mut self) -> String {
         let mut metrics = self.service.node.raft.metrics();
         let raft = async {
-            // Looked at now and then: the metrics change with every entry, and
-            // waking up for each of them would cost more than it tells.
-            let mut look = tokio::time::interval(FAILURE_CHECK);
+            // Poll instead of subscribing: the metrics change with every entry, and waking up each time would
+            // be wasteful.
+            let mut ticker = tokio::time::interval(FAILURE_CHECK_INTERVAL);
             loop {
-                look.tick().await;
-                let is_gone = matches!(metrics.changed().now_or_never(), Some(Err(_)));
+                ticker.tick().await;
+                let is_closed = matches!(metrics.changed().now_or_never(), Some(Err(_)));
                 if let Err(fatal) = &metrics.borrow_watched().running_state {
                     return format!("Raft stopped: {fatal}");
                 }
-                // A task that panics says nothing any more. Without it the node would go on
-                // listening and refuse every call.
-                if is_gone {
+                // A panicked Raft task reports no error; it only closes the channel. Without this check, the
+                // node would keep listening and reject every request.
+                if is_closed {
                     return "Raft panicked".to_owned();
                 }
             }
@@ -230,56 +229,56 @@ impl Node {
         }
     }
 
-    /// Stops in order: leadership goes to another node, writes and requests in flight end,
-    /// Raft stops, the state and the log are written and closed.
+    /// Shuts down gracefully: transfers leadership, drains writes and in-flight requests, stops Raft, then
+    /// flushes and closes the state and the log.
     ///
     /// # Errors
-    /// When the disk refuses the last writes; nothing acknowledged is lost by it.
+    /// A [`StorageError`] if the final flush fails. No acknowledged write is lost in that case.
     pub async fn stop(self) -> Result<(), StorageError> {
         let Self { service, inbound, servers, etcd, etcd_runtime, runtime } = self;
-        // While this node still answers: the successor may need its vote.
+        // Transfer while this node still responds: the successor may need its vote.
         if tokio::time::timeout(RESIGN_TIMEOUT, service.members.resign()).await.is_err() {
-            tracing::info!("stopping without having handed leadership over in time");
+            tracing::info!("leadership transfer timed out; stopping anyway");
         }
-        // While others' appends still come, without which nobody learns what became of them.
-        service.consensus.finish_writes(FINISH_TIMEOUT).await;
-        // Append streams last as long as a leader, and watches as long as their
-        // clients like: they would hold the servers up.
+        // Drain while appends still arrive: without them, the outcome of pending writes is never learned.
+        service.consensus.drain_writes(FINISH_TIMEOUT).await;
+        // Append streams last for a leader's term and watches for as long as their clients want, so both
+        // would block server shutdown.
         etcd.close();
         inbound.close();
-        service.end_watches().await;
+        service.cancel_watches().await;
         if let Err(error) = servers.stop().await {
-            tracing::warn!(%error, "a server did not end well");
+            tracing::warn!(%error, "failed to stop a server cleanly");
         }
         if service.node.raft.shutdown().await.is_err() {
-            tracing::warn!("Raft did not end well");
+            tracing::warn!("failed to stop Raft cleanly");
         }
         let store = service.node.store.clone();
         let flushed = tokio::task::spawn_blocking(move || store.flush()).await.unwrap_or_else(|error| {
             Err(StorageError::Database { action: "flushing the state", reason: error.to_string() })
         });
         let closed = service.node.log.close().await;
-        if let Some(visits) = service.gate.visits.clone() {
-            // Without its last lines a node has ended all the same.
-            let _ = tokio::task::spawn_blocking(move || visits.flush()).await;
+        if let Some(tracker) = service.admission.tracker.clone() {
+            // Losing the last access log lines does not fail the shutdown.
+            let _ = tokio::task::spawn_blocking(move || tracker.flush()).await;
         }
         drop((etcd_runtime, runtime));
         flushed.and(closed)
     }
 }
 
-/// A token that nobody can guess.
+/// Generates a random 128-bit token.
 fn operator_token() -> std::io::Result<String> {
     let number = || getrandom::u64().map_err(|error| std::io::Error::other(error.to_string()));
     Ok(format!("{:016x}{:016x}", number()?, number()?))
 }
 
-/// A runtime with `workers` threads of that name.
-fn threads(name: &str, workers: usize) -> std::io::Result<Runtime> {
+/// Builds a multi-threaded runtime with `workers` threads called `name`.
+fn build_runtime(name: &str, workers: usize) -> std::io::Result<Runtime> {
     tokio::runtime::Builder::new_multi_thread().worker_threads(workers).thread_name(name).enable_all().build()
 }
 
-/// A runtime that may be dropped anywhere, inside another one too.
+/// A runtime that can be dropped anywhere, even inside another runtime.
 struct OwnedRuntime(Option<Runtime>);
 
 impl Drop for OwnedRuntime {
@@ -290,76 +289,74 @@ impl Drop for OwnedRuntime {
     }
 }
 
-/// The shares of clients and peers in the files that may be open, if there are enough for a node.
-fn shares(config: &Config) -> Result<Shares, StartError> {
+/// Divides the file descriptor limit between clients and peers. Fails if the limit is too low to run a node.
+fn fd_budget(config: &Config) -> Result<FdBudget, StartError> {
     let limit = fd_limit::limit();
-    // A listener for peers has as many threads of its own.
+    // Each listener has its own set of worker threads.
     let listeners = match &config.etcd {
         Some(etcd) => usize::from(etcd.serves_http) + etcd.peers.len(),
         None => 1 + usize::from(config.network.peer_addr.is_some()),
     };
     let threads = config.serving.http_workers * listeners;
-    let least = fd_limit::least(threads);
-    if limit < least {
-        return Err(StartError::OpenFiles { limit, least });
+    let required = fd_limit::min_limit(threads);
+    if limit < required {
+        return Err(StartError::OpenFiles { limit, required });
     }
-    let shares = Shares::of(limit, threads);
-    let Shares { clients, spare, .. } = shares;
-    if limit < fd_limit::AMPLE {
-        let advice = "further connections are refused; raise `ulimit -n` to 65536 where many clients connect";
-        tracing::warn!(event = "file_limit", limit, clients, spare, "few files may be open: {advice}");
-    } else {
-        tracing::info!(
+    let budget = FdBudget::new(limit, threads);
+    let FdBudget { clients, spare, .. } = budget;
+    if limit < fd_limit::RECOMMENDED_FD_LIMIT {
+        tracing::warn!(
             event = "file_limit",
             limit,
             clients,
             spare,
-            "files that may be open, and connections among them"
+            "file descriptor limit is low; raise `ulimit -n` to 65536 if many clients connect"
         );
+    } else {
+        tracing::info!(event = "file_limit", limit, clients, spare, "file descriptor limit");
     }
-    Ok(shares)
+    Ok(budget)
 }
 
-/// Logs where a browser finds the console of a node that listens at `bound`. etcd's options give it no port.
-fn name_console(config: &Config, bound: SocketAddr) {
+/// Logs the console URL of a node listening on `bound`. A node started with etcd's flags has no console port.
+fn log_console_url(config: &Config, bound: SocketAddr) {
     if config.serving.console == ConsoleMode::Off || config.etcd.is_some() {
         return;
     }
-    let scheme = if config.security.tls.clients.is_on() { "https" } else { "http" };
+    let scheme = if config.security.tls.clients.is_enabled() { "https" } else { "http" };
     let addr = match config.network.advertise_addr.rsplit_once(':') {
         Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
         _ => bound.to_string(),
     };
-    tracing::info!("the console is at {scheme}://{addr}/console/");
+    tracing::info!(url = %format_args!("{scheme}://{addr}/console/"), "serving the console");
 }
 
-/// The address that peers are told: as configured, with the port that the system
-/// chose where port 0 was asked for.
+/// Returns the address advertised to peers: the configured one, with port 0 replaced by the port that the OS
+/// assigned.
 fn advertised(configured: &str, bound: SocketAddr) -> String {
     match configured.rsplit_once(':') {
-        Some((_, "0")) => at_port(configured, bound.port()),
+        Some((_, "0")) => with_port(configured, bound.port()),
         Some(_) | None => configured.to_owned(),
     }
 }
 
-/// The callers that are let in: clients that use one of the node's names, and the pages that the
-/// operator names.
-fn origins(config: &Config) -> Origins {
+/// Builds the host and origin allowlist from the node's own names and those configured by the operator.
+fn origins(config: &Config) -> OriginPolicy {
     let addrs = [
         Some(&config.network.http_addr),
         Some(&config.network.advertise_addr),
         config.network.peer_addr.as_ref(),
         config.network.grpc_addr.as_ref(),
     ];
-    let machine = rustix::system::uname();
-    let machine = machine.nodename().to_str().ok();
-    let urls = config.etcd.iter().flat_map(|etcd| &etcd.card.client_urls).map(|url| place_of(url));
-    let names = addrs.into_iter().flatten().map(String::as_str).chain(machine).chain(urls);
-    Origins::new(names, &config.serving.allowed_hosts, &config.serving.allowed_origins)
+    let hostname = rustix::system::uname();
+    let hostname = hostname.nodename().to_str().ok();
+    let urls = config.etcd.iter().flat_map(|etcd| &etcd.attributes.client_urls).map(|url| url_addr(url));
+    let names = addrs.into_iter().flatten().map(String::as_str).chain(hostname).chain(urls);
+    OriginPolicy::new(names, &config.serving.allowed_hosts, &config.serving.allowed_origins)
 }
 
-/// The same on the port where all members serve the console, whose pages call the others too.
-fn with_consoles(origins: &Origins, config: &Config, service: &Arc<Service>) -> Arc<Origins> {
+/// Extends `origins` with the other members, whose consoles also send requests to this node.
+fn with_member_origins(origins: &OriginPolicy, config: &Config, service: &Arc<Service>) -> Arc<OriginPolicy> {
     let origins = origins.clone();
     if config.serving.console == ConsoleMode::Off {
         return Arc::new(origins);
@@ -368,13 +365,13 @@ fn with_consoles(origins: &Origins, config: &Config, service: &Arc<Service>) -> 
     Arc::new(origins.with_members(move || service.http_urls()))
 }
 
-/// The API for etcd's clients, on whichever port they come.
-fn etcd_api(config: &Config, service: &Arc<Service>, runtime: Handle, origins: Arc<Origins>) -> EtcdApi {
+/// Builds the etcd API, which is shared by all listeners.
+fn etcd_api(config: &Config, service: &Arc<Service>, runtime: Handle, origins: Arc<OriginPolicy>) -> EtcdApi {
     let context = Arc::new(Context::new(service.clone(), runtime));
     let options = EtcdOptions {
         max_request_bytes: config.limits.max_request_bytes,
-        gate: Arc::clone(&service.gate),
-        body_patience: config.limits.request_timeout,
+        admission: Arc::clone(&service.admission),
+        body_timeout: config.limits.request_timeout,
         origins,
         extensive_metrics: config.serving.extensive_metrics,
     };
@@ -389,10 +386,10 @@ fn grpc_options(config: &Config, connections: Arc<Connections>) -> ServerOptions
     }
 }
 
-fn http_options(config: &Config, connections: Arc<Connections>, origins: Arc<Origins>) -> HttpOptions {
+fn http_options(config: &Config, connections: Arc<Connections>, origins: Arc<OriginPolicy>) -> HttpOptions {
     HttpOptions {
         workers: config.serving.http_workers,
-        traffic: Arc::default(),
+        metrics: Arc::default(),
         connections,
         origins,
         console: config.serving.console,
@@ -411,14 +408,14 @@ mod tests {
     use super::*;
     use crate::config::{Options, ServeArgs};
 
-    /// The answer to a request without a body.
+    /// Sends a GET request and returns the raw response.
     fn get(addr: SocketAddr, path: &str) -> String {
         let mut stream = TcpStream::connect(addr).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("an answer in time");
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("the response arrives in time");
+        response
     }
 
     fn start(dir: &tempfile::TempDir) -> Node {
@@ -438,14 +435,15 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_raft_has_panicked_has_failed() {
+    fn raft_panic_fails_the_node() {
         let dir = tempfile::tempdir().unwrap();
         let mut node = start(&dir);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let failed = runtime.block_on(async {
-            let panicked =
-                crate::raft_types::look_at(&node.service.node.raft, |_| -> u64 { panic!("as a bug would") })
-                    .await;
+            let panicked = crate::raft_types::with_raft_state(&node.service.node.raft, |_| -> u64 {
+                panic!("simulated bug")
+            })
+            .await;
             assert!(panicked.is_err());
             tokio::time::timeout(Duration::from_secs(30), node.failed()).await
         });
@@ -453,18 +451,18 @@ mod tests {
     }
 
     #[test]
-    fn clients_of_etcd_are_answered_while_all_threads_of_raft_are_busy() {
+    fn etcd_api_responds_while_raft_threads_are_busy() {
         let dir = tempfile::tempdir().unwrap();
         let node = start(&dir);
-        let (free, busy) = mpsc::sync_channel::<()>(1);
-        let begun = Arc::new(Barrier::new(2));
-        let from_here = Arc::clone(&begun);
+        let (release, busy) = mpsc::sync_channel::<()>(1);
+        let started = Arc::new(Barrier::new(2));
+        let task_started = Arc::clone(&started);
         node.runtime.0.as_ref().unwrap().spawn(async move {
-            from_here.wait();
+            task_started.wait();
             let _ = busy.recv();
         });
-        begun.wait();
+        started.wait();
         assert!(get(node.grpc_addr().unwrap(), "/version").contains("etcdserver"));
-        drop(free);
+        drop(release);
     }
 }

@@ -1,5 +1,5 @@
-//! Damage in the data folder, around the start of a node: the start that mends the folder, and the one that
-//! damage has ended.
+//! Corruption handling at startup: repairs the data directory before it is opened, and schedules a repair
+//! when corruption makes startup fail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,105 +8,112 @@ use futures_util::future::select_all;
 
 use super::StartError;
 use super::listeners::Listeners;
-use super::tls::Links;
+use super::tls::NodeTls;
 use crate::config::Config;
 use crate::error::StorageError;
-use crate::network::answer_while_waiting;
+use crate::network::serve_quarantined;
 use crate::openraft_network::Transport;
 use crate::openraft_network::wire::Encoding;
-use crate::service::{Waiting, start_again_over};
-use crate::store::Space;
+use crate::service::{QuarantinedNode, restart_for_repair};
+use crate::store::DiskSpace;
 use crate::store::data_dir::DataDir;
-use crate::store::recovery::marker::{self, Rebuilding, Scope};
-use crate::store::recovery::rebuild_state::{Ground, find_ground};
+use crate::store::recovery::marker::{self, RepairMarker, Scope};
+use crate::store::recovery::rebuild_state::{RecoveryBase, find_recovery_base};
 
-/// The time besides elections within which a node notices that its leader has lost the majority, and the
-/// longest that a start waits for that.
-const NOTICE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
+/// How long a node needs, on top of election timeouts, to notice that its leader has lost quorum; and the
+/// upper limit on how long startup waits for that.
+const QUORUM_LOSS_DETECTION: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
 
-/// Mends the folder `data` if that is due, before anything in it is opened. If only its state is damaged, that is
-/// made anew, or else the node starts without serving anybody until it was sent one. If its log is, everything
-/// goes, and only once the other members suffice without the node.
-pub(super) async fn begin(config: &Config, data: &Arc<DataDir>, links: &Links) -> Result<(), StartError> {
-    let note = Rebuilding::last(data).filter(|last| last.is_due(data));
-    let Some(note) = note.filter(|_| config.storage.auto_repair) else { return Ok(()) };
-    let space = Space::open(data.root(), config.storage.disk_reserve_bytes)?;
-    // A start that was interrupted may have left nothing but the note.
+/// Runs a pending repair of the data directory, before anything in it is opened. If only the state is
+/// corrupt, it is rebuilt from the log; failing that, the node starts without serving clients until a peer
+/// has sent it a snapshot. If the log is corrupt, everything is wiped, but only once the other members have a
+/// quorum without this node.
+pub(super) async fn repair_if_pending(
+    config: &Config,
+    data: &Arc<DataDir>,
+    tls: &NodeTls,
+) -> Result<(), StartError> {
+    let marker = RepairMarker::load(data).filter(|last| last.is_pending(data));
+    let Some(marker) = marker.filter(|_| config.storage.auto_repair) else { return Ok(()) };
+    let space = DiskSpace::open(data.root(), config.storage.disk_reserve_bytes)?;
+    // An interrupted repair may have left nothing but the marker file.
     if !marker::is_empty(data) {
-        let damage = match ground_of(data, &note) {
-            Ok(Some(ground)) => return Ok(marker::begin(data, &space, note, Scope::State(&ground))?),
+        let corruption = match recovery_base(data, &marker) {
+            Ok(Some(base)) => return Ok(marker::begin_repair(data, &space, marker, Scope::State(&base))?),
             Ok(None) => {
                 tracing::warn!(
-                    "the log does not lead to this node's damaged state any more; another member is to send it"
+                    "cannot rebuild corrupt state from the local log; waiting for a peer's snapshot"
                 );
                 return Ok(());
             }
-            Err(damage) if damage.is_damage() => damage,
+            Err(corruption) if corruption.is_corruption() => corruption,
             Err(error) => return Err(error.into()),
         };
-        if let Err(obstacle) = await_others(config, data, links).await? {
-            tracing::error!("this node's log is damaged, and stays as it is: {obstacle}");
-            return Err(damage.into());
+        if let Err(blocker) = wait_until_safe_to_wipe(config, data, tls).await? {
+            tracing::error!(reason = %blocker, "cannot repair the corrupt Raft log; leaving it untouched");
+            return Err(corruption.into());
         }
     }
-    Ok(marker::begin(data, &space, note, Scope::Everything)?)
+    Ok(marker::begin_repair(data, &space, marker, Scope::Everything)?)
 }
 
-/// Waits until the other members suffice without the node, and tells all who call why. Answers what to do if there
-/// is nobody to wait for.
-async fn await_others(
+/// Waits until the other members have a quorum without this node, rejecting requests with the reason
+/// meanwhile. The inner error holds advice for the operator if there are no members to wait for.
+async fn wait_until_safe_to_wipe(
     config: &Config,
     data: &Arc<DataDir>,
-    links: &Links,
+    tls: &NodeTls,
 ) -> Result<Result<(), String>, StartError> {
-    let transport = Transport::over(links.carrier(), Arc::clone(data), Encoding::Binary);
-    let waiting = Arc::new(Waiting::new(Arc::clone(data), transport, config.security.demands_secret()));
-    // Clients of etcd find nobody, and so go on elsewhere at once.
+    let transport = Transport::new(tls.peer_client(), Arc::clone(data), Encoding::Binary);
+    let quarantined =
+        Arc::new(QuarantinedNode::new(Arc::clone(data), transport, config.security.requires_secret()));
+    // Close the gRPC ports, so that etcd clients fail over immediately.
     let Listeners { http, peers, grpc } = Listeners::bind(config)?;
     drop(grpc);
-    let http = http.map(|listener| (listener, links.http(peers.is_empty())));
-    let doors = peers.into_iter().map(|listener| (listener, links.peer())).chain(http);
-    let answering = doors
-        .map(|(listener, acceptor)| Box::pin(answer_while_waiting(listener, acceptor, Arc::clone(&waiting))));
-    let (notice, longest) = NOTICE;
-    let pause = (notice + 2 * config.raft.election_timeout_max).min(longest);
-    let renewing = tokio::spawn(links.keep_up_to_date());
+    let http = http.map(|listener| (listener, tls.http(peers.is_empty())));
+    let listeners = peers.into_iter().map(|listener| (listener, tls.peer())).chain(http);
+    let servers = listeners.map(|(listener, acceptor)| {
+        Box::pin(serve_quarantined(listener, acceptor, Arc::clone(&quarantined)))
+    });
+    let (detection_time, max_wait) = QUORUM_LOSS_DETECTION;
+    let settle_time = (detection_time + 2 * config.raft.election_timeout_max).min(max_wait);
+    let cert_reloader = tokio::spawn(tls.reload_periodically());
     let outcome = tokio::select! {
-        outcome = waiting.until_others_suffice(pause) => Ok(outcome),
-        (Err(error), ..) = select_all(answering) => Err(error.into()),
+        outcome = quarantined.wait_until_safe_to_wipe(settle_time) => Ok(outcome),
+        (Err(error), ..) = select_all(servers) => Err(error.into()),
     };
-    renewing.abort();
+    cert_reloader.abort();
     outcome
 }
 
-/// The snapshot from which the log leads to the state, or the damage of the log.
-fn ground_of(data: &DataDir, note: &Rebuilding) -> Result<Option<Ground>, StorageError> {
-    if note.log_corrupt {
+/// Returns the snapshot from which the log can rebuild the state, if any. Fails if the log is corrupt.
+fn recovery_base(data: &DataDir, marker: &RepairMarker) -> Result<Option<RecoveryBase>, StorageError> {
+    if marker.log_corrupt {
         return Err(StorageError::Inconsistent {
             action: "reading the log",
-            reason: note.corruption.clone(),
+            reason: marker.corruption.clone(),
         });
     }
-    find_ground(data, note.snapshot.as_deref())
+    find_recovery_base(data, marker.snapshot.as_deref())
 }
 
-/// Has the node start again by itself, if damage in the folder `data` has ended this start with `error`.
-/// Answers [`StartError::Rebuilds`] then, and otherwise `error`.
-pub(super) fn instead_of(error: StartError, config: &Config, data: &DataDir) -> StartError {
-    let is_certain = |damage: &&StorageError| {
-        // Somebody may have mounted the disk of another node, whose log that is.
-        !matches!(damage, StorageError::LogBehindState { .. }) || !marker::has_log_elsewhere(data)
+/// Schedules a repair and restart if startup failed with `error` because the data directory is corrupt.
+/// Returns [`StartError::RestartForRepair`] in that case, and `error` otherwise.
+pub(super) fn restart_if_corrupt(error: StartError, config: &Config, data: &DataDir) -> StartError {
+    let is_certain = |corruption: &&StorageError| {
+        // The log may belong to another node whose disk was mounted here by mistake.
+        !matches!(corruption, StorageError::LogBehindState { .. }) || !marker::log_is_on_separate_disk(data)
     };
-    let damage = error.damage().filter(is_certain).cloned();
-    let Some(damage) = damage.filter(|_| config.storage.auto_repair) else {
+    let corruption = error.corruption().filter(is_certain).cloned();
+    let Some(corruption) = corruption.filter(|_| config.storage.auto_repair) else {
         return error;
     };
-    match start_again_over(data, &damage) {
-        Ok(purpose) => {
-            StartError::Rebuilds(format!("this node's data is damaged ({damage}); it starts again {purpose}"))
-        }
-        Err(obstacle) => {
-            tracing::error!("this node's damaged data stays as it is: {obstacle}");
+    match restart_for_repair(data, &corruption) {
+        Ok(purpose) => StartError::RestartForRepair(format!(
+            "this node's data is corrupt ({corruption}); restarting {purpose}"
+        )),
+        Err(blocker) => {
+            tracing::error!(reason = %blocker, "cannot repair corrupt data; leaving it untouched");
             error
         }
     }

@@ -1,47 +1,51 @@
-//! The reports on a node to whoever supervises its process.
+//! Readiness and watchdog notifications for the process supervisor (systemd).
 //!
-//! The supervisor is told that a long start or end goes on, when the node serves, and then every ten seconds
-//! how it is. That comes only if Raft answers, so that a node whose Raft hangs is started again. A node
-//! counts as started once it answers reads; one that needs `kvorum init` first says so at once, and one
-//! without a majority after 30 seconds.
+//! The supervisor is notified while a long startup or shutdown is in progress, when the node is ready, and
+//! then every ten seconds with its status. The status is sent only if Raft responds, so a node whose Raft
+//! task hangs is restarted. A node counts as started once it serves reads. One that needs `kvorum init` first
+//! counts as started immediately, and one without a quorum after 30 seconds.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::consensus::Consensus;
-use crate::node::sd_notify::{self, News};
+use crate::node::sd_notify::{self, Notification};
 
-/// How long the supervisor waits for a node that does not serve yet. Without a majority none does, so that
-/// somebody who starts one node after the other would wait for ever.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Pause between two looks until then.
-const POLL: Duration = Duration::from_millis(100);
+/// How long readiness is withheld from the supervisor. No node serves without a quorum, so an operator who
+/// starts nodes one at a time would otherwise wait forever.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval between readiness checks during startup.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Tells the supervisor when the node serves, and from then on how it is, as long as Raft answers.
-/// `finds_cluster` is true for a node that comes to a cluster without its operator.
-pub(super) async fn run(consensus: Arc<Consensus>, finds_cluster: bool) {
-    if !sd_notify::is_there() {
+/// Notifies the supervisor when the node is ready, then sends its status periodically for as long as Raft
+/// responds. `auto_bootstrap` is true for a node that joins or bootstraps a cluster without an operator.
+pub(super) async fn run(consensus: Arc<Consensus>, auto_bootstrap: bool) {
+    if !sd_notify::is_enabled() {
         return;
     }
-    let _ = tokio::time::timeout(PATIENCE, sd_notify::attend(served(&consensus, finds_cluster))).await;
+    let _ = tokio::time::timeout(
+        READY_TIMEOUT,
+        sd_notify::with_timeout_extension(wait_until_serving(&consensus, auto_bootstrap)),
+    )
+    .await;
     loop {
-        let trouble = consensus.ready().await.err().map(|error| error.to_string());
-        // Only Raft itself can answer this, so that nothing is heard of a node whose Raft hangs.
+        let not_ready = consensus.ready().await.err().map(|error| error.to_string());
+        // This call goes through the Raft task, so a hung Raft stops the notifications.
         if consensus.node.is_initialized().await.is_ok() {
-            sd_notify::tell(News::Up(trouble.as_deref().unwrap_or("serving")));
+            sd_notify::notify(Notification::Ready(not_ready.as_deref().unwrap_or("serving")));
         }
-        tokio::time::sleep(sd_notify::pause()).await;
+        tokio::time::sleep(sd_notify::ping_interval()).await;
     }
 }
 
-/// Waits until the node answers reads. For one whose operator has still to make or enlarge a cluster, nobody
-/// should wait: it may have to run before that.
-async fn served(consensus: &Consensus, finds_cluster: bool) {
+/// Waits until the node serves reads. Returns immediately if an operator has yet to bootstrap a cluster or
+/// add the node to one, since that may require the node to be running.
+async fn wait_until_serving(consensus: &Consensus, auto_bootstrap: bool) {
     loop {
-        let has_cluster = finds_cluster || consensus.node.is_initialized().await.unwrap_or(false);
+        let has_cluster = auto_bootstrap || consensus.node.is_initialized().await.unwrap_or(false);
         if !has_cluster || consensus.ready().await.is_ok() {
             return;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

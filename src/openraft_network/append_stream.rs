@@ -1,15 +1,13 @@
-//! Pipelined log replication: one HTTP exchange whose request body is a stream
-//! of appends and whose response body is the stream of their answers.
+//! Pipelined log replication: one HTTP exchange whose request body is a stream of appends and whose response
+//! body is the stream of their results.
 //!
-//! The leader sends without waiting; the follower answers in order. The exchange
-//! lasts as long as the leader keeps replicating, so an append costs a frame
-//! each way and no HTTP head. A peer that stops answering while appends are
-//! outstanding ends the exchange with an error after [`STALL`], after which
-//! Openraft backs off and starts a new one.
+//! The leader sends without waiting, and the follower responds in order. The exchange lasts as long as the
+//! leader keeps replicating, so an append costs one frame each way and no HTTP headers. If the peer leaves
+//! appends unacknowledged for [`STALL`], the exchange fails, and Openraft backs off and opens a new one.
 //!
-//! Each commit is told by an append without entries, which would double the writes to sockets and the
-//! wake-ups on both sides. So it leaves after the leader's ready tasks have run, together with the next
-//! entries if these come of it, and its answer travels with the next answer.
+//! Each commit is announced by an empty append, which would double the socket writes and wake-ups on both
+//! sides. The leader therefore yields before sending it, so that it is coalesced with any entries that follow
+//! from the commit, and the follower sends its response together with the next one.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,31 +29,30 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use super::log_loss_detector::Tracker;
-use super::metrics::Exchange;
-use super::transport::{AnswerBody, CallError, PeerBody, Purpose, Transport};
+use super::metrics::PeerCounters;
+use super::transport::{PeerBody, PeerError, PeerResponseBody, Purpose, Transport};
 use super::wire::{Encoding, FrameDecoder, encode_frame};
 use crate::{NodeId, TypeConfig};
 
-/// How long a peer may leave appends unanswered. Well above a slow disk's
-/// hiccup, since giving up means sending again.
+/// How long a peer may leave appends unacknowledged. Well above a slow disk's latency spike, since a timeout
+/// means retransmitting.
 pub const STALL: Duration = Duration::from_secs(2);
 
-/// How long an answer that says nothing new waits for the next one. Far below [`STALL`].
-const HELD_ANSWER: Duration = Duration::from_millis(50);
-/// Most bytes of such answers that wait (I10).
-const MAX_HELD_BYTES: usize = 4 << 10;
+/// How long a response that reports no progress waits to be coalesced with the next one. Far below [`STALL`].
+const COALESCE_DELAY: Duration = Duration::from_millis(50);
+/// Maximum bytes of such delayed responses (I10).
+const MAX_COALESCED_BYTES: usize = 4 << 10;
 
 type Requests = stream::BoxStream<'static, AppendEntriesRequest<TypeConfig>>;
 type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
-/// Opens the exchange; the answers come as a stream that ends with the exchange.
+/// Opens the exchange, and returns the stream of responses, which ends with it.
 ///
-/// Takes the first request before it connects: Openraft waits inside the stream
-/// of requests when it backs off from a peer, so that connecting first would try
-/// a dead peer without any pause.
+/// Waits for the first request before connecting. Openraft implements backoff inside the request stream, so
+/// connecting first would retry a dead peer in a tight loop.
 ///
 /// # Errors
-/// When the peer can't be reached or refuses.
+/// An [`RPCError`] if the peer is unreachable, rejects the request or times out.
 pub async fn open<S>(
     transport: Transport,
     target: NodeId,
@@ -68,15 +65,16 @@ where
     let Some(first) = requests.next().await else {
         return Ok(stream::empty().boxed());
     };
-    let tracker = transport.contacts().followers.track(target, first.vote);
-    let sending = tracker.clone();
+    let tracker = transport.peer_status().followers.track(target, first.vote);
+    let send_tracker = tracker.clone();
     let encoding = transport.encoding();
     let sent = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&sent);
-    let exchange = transport.exchange(target);
-    let account = Arc::clone(&exchange);
-    let source = Arc::new(Source { requests: Mutex::new(Some(requests.boxed())), waker: AtomicWaker::new() });
-    let end = End(Arc::clone(&source));
+    let exchange = transport.counters(target);
+    let send_metrics = Arc::clone(&exchange);
+    let source =
+        Arc::new(RequestSource { requests: Mutex::new(Some(requests.boxed())), waker: AtomicWaker::new() });
+    let close_guard = CloseOnDrop(Arc::clone(&source));
     let requests = stream::poll_fn(move |context| source.poll_next(context));
     let requests = requests.then(|request: AppendEntriesRequest<TypeConfig>| async move {
         if request.entries.is_empty() {
@@ -86,9 +84,9 @@ where
     });
     let frames = stream::iter([first]).chain(requests).map(move |request| {
         counter.fetch_add(1, Ordering::Relaxed);
-        sending.note_sent(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id));
+        send_tracker.record_sent(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id));
         let frame = encode_frame(&request, encoding);
-        account.sent(frame.len());
+        send_metrics.sent(frame.len());
         Ok::<_, io::Error>(Frame::data(frame))
     });
     let body: PeerBody = StreamBody::new(frames).boxed_unsync();
@@ -97,7 +95,7 @@ where
         Ok(response) => response.map_err(|error| to_rpc_error(&error))?,
         Err(_) => return Err(timed_out(&transport, target)),
     };
-    let answers = Answers {
+    let responses = ResponseStream {
         body: BodyStream::new(response.into_body()),
         decoder: FrameDecoder::new(encoding),
         sent,
@@ -107,54 +105,57 @@ where
         target,
         tracker,
         ended: false,
-        _end: end,
+        _close_guard: close_guard,
     };
-    Ok(stream::unfold(answers, Answers::next).boxed())
+    Ok(stream::unfold(responses, ResponseStream::next).boxed())
 }
 
-/// The follower's end: hands `results` to `answers` as frames, until either ends.
-pub(super) async fn send_answers(
+/// Follower side: encodes `results` as frames and sends them to `responses`, until either closes.
+pub(super) async fn send_responses(
     results: impl Stream<Item = StreamAppendResult<TypeConfig>>,
     encoding: Encoding,
-    answers: &mpsc::Sender<Bytes>,
+    responses: &mpsc::Sender<Bytes>,
 ) {
     let mut results = pin!(results);
-    let (mut told, mut held, mut due) = (None, Vec::new(), Instant::now());
+    let (mut last_matched, mut pending, mut flush_at) = (None, Vec::new(), Instant::now());
     let mut has_ended = false;
     while !has_ended {
-        let next =
-            if held.is_empty() { Ok(results.next().await) } else { timeout_at(due, results.next()).await };
+        let next = if pending.is_empty() {
+            Ok(results.next().await)
+        } else {
+            timeout_at(flush_at, results.next()).await
+        };
         match next {
             Ok(Some(result)) => {
-                if held.is_empty() {
-                    due = Instant::now() + HELD_ANSWER;
+                if pending.is_empty() {
+                    flush_at = Instant::now() + COALESCE_DELAY;
                 }
-                held.extend_from_slice(&encode_frame(&result, encoding));
-                let is_news = !result.is_ok_and(|matched| told.replace(matched) == Some(matched));
-                if !is_news && held.len() < MAX_HELD_BYTES {
+                pending.extend_from_slice(&encode_frame(&result, encoding));
+                let is_progress = !result.is_ok_and(|matched| last_matched.replace(matched) == Some(matched));
+                if !is_progress && pending.len() < MAX_COALESCED_BYTES {
                     continue;
                 }
             }
             Ok(None) => has_ended = true,
             Err(_) => {}
         }
-        if !held.is_empty() && answers.send(mem::take(&mut held).into()).await.is_err() {
+        if !pending.is_empty() && responses.send(mem::take(&mut pending).into()).await.is_err() {
             return;
         }
     }
 }
 
-/// Openraft's requests on their way into the body of one exchange.
+/// Feeds Openraft's requests into the body of one exchange.
 ///
-/// Openraft makes the requests of the next exchange from the same state, and a connection may
-/// keep a body for longer than the exchange lasts. If that body went on asking, it would take
-/// entries that the next exchange is to send, and the follower would wait for them for ever.
-struct Source {
+/// Openraft generates the next exchange's requests from the same state, and a connection may hold a body
+/// after its exchange has ended. If that body kept polling, it would consume entries meant for the next
+/// exchange, and the follower would wait for them forever.
+struct RequestSource {
     requests: Mutex<Option<Requests>>,
     waker: AtomicWaker,
 }
 
-impl Source {
+impl RequestSource {
     fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<AppendEntriesRequest<TypeConfig>>> {
         self.waker.register(context.waker());
         match &mut *self.requests.lock() {
@@ -164,50 +165,50 @@ impl Source {
     }
 }
 
-/// Ends the requests of an exchange when dropped, which Openraft does before it begins another.
-struct End(Arc<Source>);
+/// Closes the request stream when dropped. Openraft drops it before it opens another exchange.
+struct CloseOnDrop(Arc<RequestSource>);
 
-impl Drop for End {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         drop(self.0.requests.lock().take());
         self.0.waker.wake();
     }
 }
 
-struct Answers {
-    body: BodyStream<AnswerBody>,
+struct ResponseStream {
+    body: BodyStream<PeerResponseBody>,
     decoder: FrameDecoder,
     sent: Arc<AtomicU64>,
     received: u64,
-    exchange: Arc<Exchange>,
+    exchange: Arc<PeerCounters>,
     transport: Transport,
     target: NodeId,
     tracker: Tracker,
     ended: bool,
-    _end: End,
+    _close_guard: CloseOnDrop,
 }
 
-impl Answers {
+impl ResponseStream {
     async fn next(mut self) -> Option<(AppendResult, Self)> {
         if self.ended {
             return None;
         }
         loop {
             match self.decoder.next_frame::<StreamAppendResult<TypeConfig>>() {
-                Ok(Some(Ok(Some(matched)))) if self.transport.has_given_up(matched.index) => {
+                Ok(Some(Ok(Some(matched)))) if self.transport.is_cut_off(matched.index) => {
                     tracing::warn!(
                         node = self.target,
-                        "a follower is so far behind that it is sent a snapshot instead of the log"
+                        "follower is too far behind; sending a snapshot instead of the log"
                     );
-                    let reason = "the follower holds too much of the log up";
+                    let reason = "the follower is holding back log compaction";
                     return Some(self.fail(RPCError::Network(NetworkError::from_string(reason))));
                 }
-                Ok(Some(answer)) => {
+                Ok(Some(response)) => {
                     self.received += 1;
-                    match answer {
-                        Ok(matched) => self.tracker.note_acknowledged(matched),
+                    match response {
+                        Ok(matched) => self.tracker.record_acknowledged(matched),
                         Err(StreamAppendError::Conflict(at)) => {
-                            if let Err(stale) = self.tracker.note_conflict(at) {
+                            if let Err(stale) = self.tracker.record_conflict(at) {
                                 return Some(self.fail(RPCError::Network(NetworkError::new(&stale))));
                             }
                         }
@@ -217,22 +218,21 @@ impl Answers {
                             }
                         }
                     }
-                    return Some((Ok(answer), self));
+                    return Some((Ok(response), self));
                 }
                 Ok(None) => {}
                 Err(error) => return Some(self.fail(RPCError::Network(NetworkError::new(&error)))),
             }
-            match self.next_piece().await {
-                Ok(Some(piece)) => self.decoder.push(&piece),
+            match self.next_chunk().await {
+                Ok(Some(chunk)) => self.decoder.push(&chunk),
                 Ok(None) => return None,
                 Err(error) => return Some(self.fail(error)),
             }
         }
     }
 
-    /// Waits for bytes as long as nothing is outstanding, and for [`STALL`] if
-    /// something is.
-    async fn next_piece(&mut self) -> Result<Option<Bytes>, RPCError<TypeConfig>> {
+    /// Waits for the next chunk: indefinitely while no append is outstanding, and for [`STALL`] otherwise.
+    async fn next_chunk(&mut self) -> Result<Option<Bytes>, RPCError<TypeConfig>> {
         loop {
             let outstanding_before = self.sent.load(Ordering::Relaxed) > self.received;
             match tokio::time::timeout(STALL, self.body.next()).await {
@@ -244,7 +244,7 @@ impl Answers {
                 }
                 Ok(Some(Err(error))) => return Err(RPCError::Network(NetworkError::new(&error))),
                 Ok(None) => return Ok(None),
-                // An append that was sent only during the wait has not had its time yet.
+                // An append sent during this wait has not had its full timeout yet.
                 Err(_) if outstanding_before => return Err(timed_out(&self.transport, self.target)),
                 Err(_) => {}
             }
@@ -258,7 +258,7 @@ impl Answers {
 }
 
 fn timed_out(transport: &Transport, target: NodeId) -> RPCError<TypeConfig> {
-    transport.exchange(target).failed();
+    transport.counters(target).failed();
     RPCError::Timeout(Timeout {
         action: RPCTypes::AppendEntries,
         id: transport.node_id(),
@@ -267,14 +267,14 @@ fn timed_out(transport: &Transport, target: NodeId) -> RPCError<TypeConfig> {
     })
 }
 
-/// Tells Openraft whether to back off before it tries again.
-pub fn to_rpc_error(error: &CallError) -> RPCError<TypeConfig> {
+/// Converts `error` to the `RPCError` variant that makes Openraft either back off or retry immediately.
+pub fn to_rpc_error(error: &PeerError) -> RPCError<TypeConfig> {
     match error {
-        // Nobody there, or somebody who will refuse again: back off.
-        CallError::Unreachable { .. } | CallError::Refused { .. } => {
+        // The peer is down, or would reject the request again: back off.
+        PeerError::Unreachable { .. } | PeerError::Rejected { .. } => {
             RPCError::Unreachable(Unreachable::new(error))
         }
-        CallError::Broken { .. } | CallError::Timeout { .. } => RPCError::Network(NetworkError::new(error)),
+        PeerError::Broken { .. } | PeerError::Timeout { .. } => RPCError::Network(NetworkError::new(error)),
     }
 }
 
@@ -292,7 +292,7 @@ mod tests {
     fn transport() -> Transport {
         let dir = tempfile::tempdir().unwrap();
         let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
-        Transport::over(crate::openraft_network::Carrier::default(), data, Encoding::Binary)
+        Transport::new(crate::openraft_network::PeerHttpClient::default(), data, Encoding::Binary)
     }
 
     fn request() -> AppendEntriesRequest<TypeConfig> {
@@ -300,9 +300,9 @@ mod tests {
         AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None }
     }
 
-    /// A follower that stops ends its answer first, and its connection somewhat later.
+    /// A stopping follower ends its response first, and closes the connection later.
     #[tokio::test]
-    async fn an_exchange_that_is_over_asks_for_no_more_requests() {
+    async fn finished_exchange_stops_polling_requests() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let follower = tokio::spawn(async move {
@@ -314,49 +314,49 @@ mod tests {
                 .unwrap();
             socket
         });
-        let (asked, more) = tokio::sync::mpsc::channel(1);
+        let (sender, more) = tokio::sync::mpsc::channel(1);
         let more = stream::unfold(more, async |mut more| Some((more.recv().await?, more)));
         let requests = stream::iter([request()]).chain(more).boxed();
-        let mut answers = open(transport(), 2, addr, requests).await.unwrap();
-        assert!(answers.next().await.is_none());
-        drop(answers);
-        assert!(asked.is_closed(), "the next exchange could lose what this one takes");
+        let mut responses = open(transport(), 2, addr, requests).await.unwrap();
+        assert!(responses.next().await.is_none());
+        drop(responses);
+        assert!(sender.is_closed(), "a finished exchange could consume the next one's requests");
         drop(follower.await.unwrap());
     }
 
-    /// The end of the exchange between a leader that has given up behind index 100 and a follower
-    /// that has got as far as `matched`.
-    async fn answer_of(matched: u64) -> AppendResult {
+    /// Returns the first result of an exchange between a leader that no longer replicates from below index
+    /// 100 and a follower at index `matched`.
+    async fn first_result(matched: u64) -> AppendResult {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
             let (mut socket, _) = listener.accept().await.unwrap();
             let _ = socket.read(&mut [0; 4_096]).await.unwrap();
             let matched = Some(LogId::new(LeaderId::new(1, 1), matched));
-            let answer: StreamAppendResult<TypeConfig> = Ok(matched);
-            let frame = encode_frame(&answer, Encoding::Binary);
+            let response: StreamAppendResult<TypeConfig> = Ok(matched);
+            let frame = encode_frame(&response, Encoding::Binary);
             let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", frame.len() + 1);
             socket.write_all(head.as_bytes()).await.unwrap();
             socket.write_all(&frame).await.unwrap();
-            // The stream goes on.
+            // Keep the stream open.
             std::future::pending::<()>().await;
         });
         let transport = transport();
-        transport.give_up_behind(100);
+        transport.set_replication_cutoff(100);
         let requests = stream::iter([request()]).chain(stream::pending()).boxed();
-        let mut answers = open(transport, 2, addr, requests).await.unwrap();
-        answers.next().await.unwrap()
+        let mut responses = open(transport, 2, addr, requests).await.unwrap();
+        responses.next().await.unwrap()
     }
 
     #[tokio::test]
-    async fn a_follower_that_holds_too_much_of_the_log_up_is_sent_no_more_of_it() {
-        assert!(answer_of(100).await.is_ok());
-        let error = answer_of(99).await.unwrap_err();
+    async fn lagging_follower_is_cut_off_from_log_replication() {
+        assert!(first_result(100).await.is_ok());
+        let error = first_result(99).await.unwrap_err();
         assert!(matches!(error, RPCError::Network(_)), "{error}");
     }
 
     #[tokio::test]
-    async fn an_answer_that_says_nothing_new_goes_with_the_next_one_or_after_a_while() {
+    async fn response_without_progress_is_coalesced_or_delayed() {
         let at = |index| LogId::new(LeaderId::new(1, 1), index);
         let (matched, conflict) = (|index| Ok(Some(at(index))), Err(StreamAppendError::Conflict(at(2))));
         let results = [matched(1), matched(1), matched(2), matched(2), conflict, matched(2)];
@@ -364,12 +364,12 @@ mod tests {
             results.iter().flat_map(|result| encode_frame(result, Encoding::Binary)).collect::<Bytes>()
         };
         let expected = [&results[..1], &results[1..3], &results[3..5], &results[5..]].map(frames);
-        for goes_on in [true, false] {
-            let (answers, mut pieces) = mpsc::channel(8);
-            let results = stream::iter(results.clone()).chain(stream::pending().take(goes_on.into()));
-            tokio::spawn(async move { send_answers(results, Encoding::Binary, &answers).await });
+        for stays_open in [true, false] {
+            let (responses, mut chunks) = mpsc::channel(8);
+            let results = stream::iter(results.clone()).chain(stream::pending().take(stays_open.into()));
+            tokio::spawn(async move { send_responses(results, Encoding::Binary, &responses).await });
             for expected in &expected {
-                assert_eq!(pieces.recv().await.as_ref(), Some(expected));
+                assert_eq!(chunks.recv().await.as_ref(), Some(expected));
             }
         }
     }

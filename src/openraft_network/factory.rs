@@ -1,27 +1,27 @@
-//! Makes the connections that Openraft asks for, each with its own purpose.
+//! Openraft's network factory: creates one peer connection per purpose.
 
 use openraft::network::RaftNetworkFactory;
 
 use super::connection::Peer;
-use super::snapshot_sender::Pace;
+use super::snapshot_sender::SnapshotRate;
 use super::transport::{Purpose, Transport};
 use crate::{Member, NodeId, TypeConfig};
 
-/// Openraft's access to all peers.
+/// Creates Openraft's connections to peers.
 #[derive(Debug, Clone)]
 pub struct Network {
     transport: Transport,
-    pace: Pace,
+    rate: SnapshotRate,
 }
 
 impl Network {
-    /// A network over `transport` that sends snapshots at `pace`.
-    pub fn new(transport: Transport, pace: Pace) -> Self {
-        Self { transport, pace }
+    /// Creates a network over `transport` that limits snapshot transfers to `rate`.
+    pub fn new(transport: Transport, rate: SnapshotRate) -> Self {
+        Self { transport, rate }
     }
 
     fn peer(&self, target: NodeId, node: &Member, append_purpose: Purpose) -> Peer {
-        Peer::new(self.transport.clone(), target, node.addr.clone(), append_purpose, self.pace)
+        Peer::new(self.transport.clone(), target, node.addr.clone(), append_purpose, self.rate)
     }
 }
 
@@ -34,7 +34,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> Peer {
         // Openraft asks for this client exactly when it starts to track a follower's progress.
-        self.transport.contacts().followers.forget(target);
+        self.transport.peer_status().followers.forget(target);
         self.peer(target, node, Purpose::Heartbeat)
     }
 

@@ -1,8 +1,8 @@
-//! Client calls that one node carries to the leader for another.
+//! Messages for forwarding client requests to the leader.
 //!
-//! One hop: the receiver carries the call out if it leads and says so if it does
-//! not; it never forwards again. Writes travel as the proposals that go into the
-//! log, many in one request. Management calls are rare and travel as JSON.
+//! Forwarding is a single hop: the receiver executes the request if it is the leader and rejects it
+//! otherwise. Writes are sent in batches, already encoded as log proposals. Management requests are rare and
+//! are sent as JSON.
 
 use std::collections::BTreeSet;
 
@@ -13,63 +13,63 @@ use super::wire::WIRE_VERSION;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, put_bytes, read_versioned};
 use crate::command::{Outcome, OutcomeResult, Proposal};
 use crate::error::Error;
-use crate::memory_budget::{AnswerBytes, UNCOUNTED_ANSWER_BYTES};
+use crate::memory_budget::{ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use crate::store::log::codec::read_log_id;
 use crate::{LogId, NodeId};
 
 /// `Content-Type` of forwarded writes and read-index requests.
 pub const FORWARD: &str = "application/vnd.kvorum.forward";
 
-/// A question to the leader on the hot path.
+/// A hot-path request to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ForwardRequest {
-    /// Propose these, in this order.
+    /// Propose these commands, in order.
     Write(Vec<Proposal>),
-    /// Confirm that you lead, and tell your leader id and the index that a read must wait for.
+    /// Confirm leadership, and return the leader ID and the read index.
     ReadLogId,
-    /// Tell what is committed, if a majority has followed you lately. Asks nobody, and is no
-    /// ground for a read.
+    /// Return the commit index if a quorum has recently acknowledged the leader. Contacts no peer, so the
+    /// result must not be used for a linearizable read.
     Committed,
 }
 
-/// Why the leader did not carry a forwarded call out.
+/// Why a forwarded request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ForwardError {
-    /// Certainly not carried out: the receiver does not lead.
-    #[error("the node that was asked does not lead")]
+    /// Not executed: the receiver is not the leader.
+    #[error("the contacted node is not the leader")]
     NotLeader {
-        /// The node that it knows as leader, with the peer address.
+        /// ID and peer address of the leader that the receiver knows.
         leader: Option<(NodeId, String)>,
     },
-    /// Certainly not carried out: the sender is no member of the cluster.
-    #[error("the leader does not count this node among the members of the cluster")]
+    /// Not executed: the sender is not a member of the cluster.
+    #[error("the leader does not list this node as a member of the cluster")]
     NotMember,
-    /// Certainly not carried out: no majority, or too busy.
+    /// Not executed: there is no quorum, or the leader is overloaded.
     #[error("{0}")]
     Unavailable(String),
-    /// It may still be carried out.
+    /// Outcome unknown: the write may still commit.
     #[error("{0}")]
     Unknown(String),
 }
 
-/// The leader's answer to a [`ForwardRequest`].
+/// The leader's response to a [`ForwardRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ForwardResponse {
-    /// The fate of the proposals.
+    /// The outcomes of the proposals.
     Write {
         /// One result for each proposal, in order.
         results: Vec<Result<Outcome, ForwardError>>,
-        /// The log index up to which the leader has applied, all these included.
+        /// The leader's applied index, which covers all of these proposals.
         applied_index: u64,
     },
     /// The leader's commit index.
     Committed(Result<u64, ForwardError>),
-    /// The log index that a linearizable read must have applied, with the id of the leader that confirmed it.
+    /// The read index, with the ID of the leader that confirmed it.
     ReadLogId(Result<LogId, ForwardError>),
 }
 
 impl ForwardRequest {
-    /// The binary form.
+    /// Encodes the request in the binary wire format.
     pub fn encode(&self) -> Bytes {
         let mut out = vec![WIRE_VERSION];
         match self {
@@ -83,7 +83,7 @@ impl ForwardRequest {
         out.into()
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     pub fn decode(input: Bytes) -> Result<Self, DecodeError> {
         read_versioned(input, "forwarded request", WIRE_VERSION, |r| match r.u8("forwarded request")? {
             1 => r.list("proposal count", |r| r.bytes("proposal").map(Proposal::from_bytes)).map(Self::Write),
@@ -95,7 +95,7 @@ impl ForwardRequest {
 }
 
 impl ForwardResponse {
-    /// The binary form.
+    /// Encodes the response in the binary wire format.
     pub fn encode(&self) -> Bytes {
         let mut out = vec![WIRE_VERSION];
         match self {
@@ -106,32 +106,32 @@ impl ForwardResponse {
         out.into()
     }
 
-    /// The bytes that the answers in it count on this node.
-    pub fn counted(&self) -> Vec<AnswerBytes> {
+    /// Returns the memory reservations that its results hold on this node.
+    pub fn reservations(&self) -> Vec<ResponseReservation> {
         let Self::Write { results, .. } = self else { return Vec::new() };
-        let of_result = |result: &Result<Outcome, ForwardError>| match result {
-            Ok(Outcome { result: OutcomeResult::Txn(done), .. }) if done.counted.count() > 0 => {
-                Some(done.counted.clone())
+        let reservation = |result: &Result<Outcome, ForwardError>| match result {
+            Ok(Outcome { result: OutcomeResult::Txn(outcome), .. }) if outcome.counted.count() > 0 => {
+                Some(outcome.counted.clone())
             }
             Ok(_) | Err(_) => None,
         };
-        results.iter().filter_map(of_result).collect()
+        results.iter().filter_map(reservation).collect()
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     pub fn decode(input: Bytes) -> Result<Self, DecodeError> {
-        // A part that is kept must not keep all of a large answer.
-        let apart = input.len() > UNCOUNTED_ANSWER_BYTES;
-        let own = |bytes: Bytes| if apart { Bytes::copy_from_slice(&bytes) } else { bytes };
-        let outcome = |r: &mut Reader| Outcome::decode(own(r.bytes("outcome")?));
-        read_versioned(input, "forwarded answer", WIRE_VERSION, |r| match r.u8("forwarded answer")? {
+        // Copy out of a large response, so that one retained outcome does not pin the whole buffer.
+        let should_copy = input.len() > UNCOUNTED_RESPONSE_BYTES;
+        let detach = |bytes: Bytes| if should_copy { Bytes::copy_from_slice(&bytes) } else { bytes };
+        let outcome = |r: &mut Reader| Outcome::decode(detach(r.bytes("outcome")?));
+        read_versioned(input, "forwarded response", WIRE_VERSION, |r| match r.u8("forwarded response")? {
             1 => {
                 let results = r.list("result count", |r| read_result(r, outcome))?;
                 Ok(Self::Write { results, applied_index: r.u64("applied index")? })
             }
             2 => read_result(r, |r| r.u64("commit index")).map(Self::Committed),
             3 => read_result(r, read_log_id).map(Self::ReadLogId),
-            tag => Err(DecodeError::UnknownTag { field: "forwarded answer", tag }),
+            tag => Err(DecodeError::UnknownTag { field: "forwarded response", tag }),
         })
     }
 }
@@ -142,14 +142,14 @@ impl ForwardResponse {
 pub struct InResponse<K = ()>(std::marker::PhantomData<K>);
 
 impl Encode<InResponse> for Outcome {
-    /// As one byte string, so that it can be kept apart from the rest of an answer.
+    /// Encodes the outcome as one byte string, so that it can be copied out of the response.
     fn encode_to(&self, out: &mut Vec<u8>) {
         put_bytes(out, &self.encode());
     }
 }
 
 impl Encode<InResponse> for (NodeId, String) {
-    /// A leader and its address.
+    /// Encodes a leader's ID and address.
     fn encode_to(&self, out: &mut Vec<u8>) {
         out.field(&self.0).field(&self.1);
     }
@@ -184,7 +184,7 @@ fn read_result<T>(
     }
 }
 
-/// A management call, for the leader unless it says otherwise.
+/// A management request. It is addressed to the leader unless documented otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ManageRequest {
@@ -194,27 +194,27 @@ pub enum ManageRequest {
         id: NodeId,
         /// Its peer address.
         addr: String,
-        /// Set to make it a voter then.
+        /// Promote it to voter once it has caught up.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         votes: bool,
     },
-    /// Add a node as a learner that has asked for it, and do not wait.
+    /// Add a node that has asked to join as a learner, without waiting for it to catch up.
     Admit {
         /// The node.
         id: NodeId,
         /// Its peer address.
         addr: String,
-        /// Whether it is to become a voter once it has caught up.
+        /// Whether to promote it once it has caught up.
         votes: bool,
     },
-    /// Make exactly these the voters.
+    /// Replace the set of voters.
     ChangeMembership {
         /// The new voters.
         voters: BTreeSet<NodeId>,
-        /// Set to go on without a reachable majority of them.
+        /// Proceed even if no quorum of them is reachable.
         force: bool,
     },
-    /// Make a learner a voter.
+    /// Promote a learner to voter.
     Promote {
         /// The learner.
         id: NodeId,
@@ -223,84 +223,85 @@ pub enum ManageRequest {
     RemoveMember {
         /// The member.
         id: NodeId,
-        /// A learner that gets its vote in the same change.
+        /// A learner to promote in the same change.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         successor: Option<NodeId>,
-        /// Set to go on without a reachable majority of the rest.
+        /// Proceed even if no quorum of the remaining voters is reachable.
         force: bool,
     },
-    /// Hand leadership over.
+    /// Transfer leadership.
     TransferLeader {
-        /// To whom; the most up-to-date voter when absent.
+        /// The target; the most up-to-date voter if absent.
         to: Option<NodeId>,
     },
-    /// Tell how far each member's log matches.
+    /// Return each member's matched index.
     Replication,
-    /// Ask for a vote once you have everything, or ask for none. It is for the node that is called,
-    /// whichever leads.
+    /// Set whether the receiver requests promotion once it has caught up. Addressed to any node, not only the
+    /// leader.
     SetWantsPromotion {
-        /// Whether it is to.
+        /// Whether to request promotion.
         wanted: bool,
     },
-    /// Tell how far your data is, and what it is there. It is for the node that is called, whichever
-    /// leads.
+    /// Return the receiver's revision and state hash. Addressed to any node, not only the leader.
     Fingerprint {
-        /// The revision whose hash is asked for, if any is.
+        /// The revision to hash, if any.
         at: Option<i64>,
     },
-    /// Send your state to a member whose own is damaged. It is for the node that is called, whichever leads.
+    /// Send the receiver's state to a member whose state is corrupt. Addressed to any node, not only the
+    /// leader.
     SendState {
         /// The member.
         to: NodeId,
-        /// Index of the last entry that its log has purged, and that the state must have.
+        /// The member's last purged log index, which the state must include.
         past: u64,
     },
-    /// Form a new cluster, as a person has told the node that calls. It is for the one with the lowest id.
+    /// Bootstrap a new cluster, as an operator has asked the sender to. Addressed to the node with the lowest
+    /// ID.
     Init {
-        /// The first voters; those of its list if there are none.
+        /// The initial voters; if empty, the nodes of the receiver's join list.
         members: Vec<(NodeId, String)>,
     },
 }
 
-/// A member's account of its data, by which copies are compared.
+/// Summary of a member's data, used to compare replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fingerprint {
     /// The revision of the data.
     pub revision: i64,
-    /// The state hash at the revision that was asked for; absent if it can't be read there.
+    /// The state hash at the requested revision; absent if that revision is not readable.
     pub hash: Option<u64>,
-    /// True if the node knows of no damage, and lacks nothing of what it once confirmed.
+    /// Whether the node knows of no corruption and has lost nothing that it acknowledged.
     pub is_healthy: bool,
-    /// True if the data came from another member, and nobody has confirmed it yet.
+    /// Whether the state was copied from another member and has not been verified yet.
     pub is_unverified: bool,
-    /// Index of the last entry of its log.
+    /// Index of its last log entry.
     pub log_end: u64,
     /// The release that the node runs.
     pub release: String,
 }
 
-/// The leader's answer to a [`ManageRequest`].
+/// The response to a [`ManageRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ManageResponse {
-    /// Carried out.
+    /// The request was executed.
     Done,
-    /// Leadership was handed over to this node.
+    /// Leadership was transferred to this node.
     Leader(NodeId),
-    /// How far the members' logs match the leader's.
+    /// Replication progress of the members.
     Replication {
         /// The leader's last log index.
         last_log_index: Option<u64>,
-        /// Matching index by member; absent for those that never answered.
+        /// Matched index by member; absent for members that have never responded.
         matched: Vec<(NodeId, Option<u64>)>,
     },
-    /// The data of the node that answers.
+    /// Summary of the responding node's data.
     Fingerprint(Fingerprint),
-    /// Not carried out, or not in time.
+    /// The request failed or timed out.
     Failed(ManageError),
 }
 
-/// An [`Error`] of a management call, as it travels.
+/// Wire form of an [`Error`] from a management request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ManageError {
@@ -310,16 +311,16 @@ pub enum ManageError {
     NotFound(String),
     /// See [`Error::Conflict`].
     Conflict {
-        /// The stable code.
+        /// The stable error code.
         code: String,
-        /// The advice to the caller.
+        /// The error message.
         message: String,
     },
     /// See [`Error::NotLeader`].
     NotLeader {
-        /// The node that answers.
+        /// The responding node.
         node: NodeId,
-        /// The node that it knows as leader.
+        /// The leader that it knows.
         leader: Option<(NodeId, String)>,
     },
     /// See [`Error::Unavailable`].
@@ -328,26 +329,26 @@ pub enum ManageError {
     StillRunning(String),
     /// See [`Error::CatchUp`].
     CatchUp {
-        /// The advice to the caller.
+        /// The error message.
         message: String,
-        /// The learner's matching log index.
+        /// The learner's matched index.
         matched_index: Option<u64>,
         /// The leader's last log index.
         last_log_index: Option<u64>,
     },
     /// See [`Error::Unknown`].
     Unknown(String),
-    /// Anything else, with the node that met it.
+    /// Any other error, with the node where it occurred.
     Internal {
         /// The node.
         node: NodeId,
-        /// The failure.
+        /// The error message.
         reason: String,
     },
 }
 
-/// The codes that an [`Error::Conflict`] may carry, so that one that travelled
-/// keeps its place in the documented list.
+/// The codes that an [`Error::Conflict`] may carry, so that a decoded code maps back to the documented static
+/// one.
 const CONFLICT_CODES: [&str; 8] = [
     "already_initialized",
     "membership_change_in_progress",
@@ -360,7 +361,7 @@ const CONFLICT_CODES: [&str; 8] = [
 ];
 
 impl ManageError {
-    /// The travelling form of `error`, met at `node`.
+    /// Converts an `error` that occurred on `node` to its wire form.
     pub fn from_error(node: NodeId, error: Error) -> Self {
         match error {
             Error::Invalid(message) => Self::Invalid(message),
@@ -388,21 +389,21 @@ impl ManageError {
             | Error::TooManyOperations { .. }
             | Error::DeletionTooLarge { .. }
             | Error::ScanTooLarge { .. }
-            | Error::AnswerTooLarge { .. }
-            | Error::AnswerLost { .. }
+            | Error::ResponseTooLarge { .. }
+            | Error::ResponseUnavailable { .. }
             | Error::NoSpace { .. }
             | Error::QuotaExceeded { .. }
-            | Error::Corrupt { .. }
+            | Error::CorruptAlarm { .. }
             | Error::Compacted { .. }
             | Error::FutureRevision { .. }
             | Error::Overloaded { .. }
             | Error::ReadTimeout(_)
-            | Error::Damaged { .. }
+            | Error::StorageCorrupt { .. }
             | Error::Internal { .. }) => Self::Internal { node, reason: other.to_string() },
         }
     }
 
-    /// The error as the caller sees it.
+    /// Converts the wire form back to an [`Error`].
     pub fn into_error(self) -> Error {
         match self {
             Self::Invalid(message) => Error::Invalid(message),
@@ -465,7 +466,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_decode_or_are_refused(input in any::<Vec<u8>>()) {
+        fn decode_never_panics(input in any::<Vec<u8>>()) {
             let _ = ForwardRequest::decode(input.clone().into());
             let _ = ForwardResponse::decode(input.into());
         }

@@ -1,7 +1,7 @@
-//! The carrier of requests to peers: one HTTP client per purpose.
+//! HTTP client for peer requests, with one connection pool per purpose.
 //!
-//! Knows connections and nothing of what goes over them. The one place that a
-//! simulation replaces, by connections of its own.
+//! It manages connections and knows nothing about the messages. It is the only layer that the simulation
+//! replaces with its own connections.
 
 use hyper::{Request, Response};
 pub(super) use kvorum_tls::OWN_EXPIRED;
@@ -10,27 +10,27 @@ use kvorum_tls::WrongPort;
 use super::transport::{PeerBody, Purpose};
 
 #[cfg(not(feature = "simulation"))]
-pub use real::AnswerBody;
+pub use real::PeerHttpClient;
 #[cfg(not(feature = "simulation"))]
-pub use real::Carrier;
+pub use real::PeerResponseBody;
 
-/// Why a request was not answered.
+/// Why a request got no response.
 #[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent facts about one failure")]
-pub struct Lost {
-    /// No connection: the peer certainly did not see the request.
-    pub is_unseen: bool,
-    /// The peer is there, and does not prove the cluster's secret.
+pub struct SendError {
+    /// No connection was made, so the peer definitely did not receive the request.
+    pub not_delivered: bool,
+    /// The peer is reachable, but failed to authenticate with the cluster secret.
     pub lacks_secret: bool,
-    /// The address is a node's port for something else than peers.
+    /// The address is a node's port, but not its peer port.
     pub is_wrong_port: bool,
-    /// The peer's system has said that nothing listens there.
-    pub is_refused: bool,
-    /// Why.
+    /// The connection was refused: nothing listens at the address.
+    pub connection_refused: bool,
+    /// Description of the failure.
     pub reason: String,
 }
 
-/// The code of a call that has reached another port of a node than its peer port.
+/// Error code for a request that reached a port other than the peer port.
 pub const WRONG_PORT: &str = WrongPort::CODE;
 
 #[cfg(not(feature = "simulation"))]
@@ -48,116 +48,123 @@ mod real {
     use hyper_util::client::legacy::Client;
     use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
     use hyper_util::rt::{TokioIo, TokioTimer};
-    use kvorum_tls::{ConnectError, Connector, PortInfo, PortKind, Stream, refused_certificate};
+    use kvorum_tls::{ConnectError, Connector, PortInfo, PortKind, Stream, certificate_rejection};
     use parking_lot::Mutex;
     use tokio::net::TcpStream;
     use tokio::runtime::{self, Handle};
     use tokio::task::JoinSet;
     use tower_service::Service;
 
-    use super::{Lost, PeerBody, Purpose, Request, Response};
+    use super::{PeerBody, Purpose, Request, Response, SendError};
 
-    /// How long a connection may take to be made.
+    /// Timeout for establishing a connection.
     const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-    /// Shorter than a server's keep-alive, so that an idle connection is dropped
-    /// here before it is closed there.
+    /// Shorter than the server's keep-alive, so that the client closes an idle connection first.
     const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// Runtimes that may have a pool of their own. Peers have only so many places for connections, so
-    /// further ones ask by the pool of heartbeats.
-    const MAX_NEARBY: usize = 6;
+    /// Maximum number of runtimes with a pool of their own. Peers accept a limited number of connections, so
+    /// further runtimes share the heartbeat pool.
+    const MAX_RUNTIME_POOLS: usize = 6;
 
-    /// The body of an answer.
-    pub type AnswerBody = hyper::body::Incoming;
+    /// A response body.
+    pub type PeerResponseBody = hyper::body::Incoming;
 
     type Pool = Client<Dialer, PeerBody>;
 
-    /// A pool of connections for each purpose.
+    /// HTTP client with one connection pool per purpose.
     #[derive(Debug)]
-    pub struct Carrier {
+    pub struct PeerHttpClient {
         append: Pool,
         heartbeat: Pool,
-        /// The pools for confirmations, each on the runtime that asks.
-        nearby: Mutex<Vec<(runtime::Id, Arc<Pool>)>>,
+        /// Pools for leadership confirmations, one on each requesting runtime.
+        runtime_pools: Mutex<Vec<(runtime::Id, Arc<Pool>)>>,
         connector: Connector,
         snapshot: Pool,
         forward: Pool,
     }
 
-    impl Default for Carrier {
-        /// Speaks plain text.
+    impl Default for PeerHttpClient {
+        /// Creates a plaintext client.
         fn default() -> Self {
             Self::new(&Connector::default())
         }
     }
 
-    impl Carrier {
-        /// A carrier that makes its connections by `connector`, and keeps them on the current runtime.
+    impl PeerHttpClient {
+        /// Creates a client that connects through `connector` and drives its connections on the current
+        /// runtime.
         ///
         /// # Panics
-        /// Outside of a runtime.
+        /// If called outside a Tokio runtime.
         pub fn new(connector: &Connector) -> Self {
             let client = || new_client(connector.clone());
             Self {
                 append: client(),
                 heartbeat: client(),
-                nearby: Mutex::default(),
+                runtime_pools: Mutex::default(),
                 connector: connector.clone(),
                 snapshot: client(),
                 forward: client(),
             }
         }
 
-        /// The pool of the current runtime, unless too many others have one.
-        fn nearby(&self) -> Option<Arc<Pool>> {
-            let (here, mut pools) = (Handle::current().id(), self.nearby.lock());
-            if pools.len() < MAX_NEARBY && pools.iter().all(|(runtime, _)| *runtime != here) {
-                pools.push((here, Arc::new(new_client(self.connector.clone()))));
+        /// Returns the current runtime's pool, or `None` if too many other runtimes have one.
+        fn current_runtime_pool(&self) -> Option<Arc<Pool>> {
+            let (current, mut pools) = (Handle::current().id(), self.runtime_pools.lock());
+            if pools.len() < MAX_RUNTIME_POOLS && pools.iter().all(|(runtime, _)| *runtime != current) {
+                pools.push((current, Arc::new(new_client(self.connector.clone()))));
             }
-            pools.iter().find(|(runtime, _)| *runtime == here).map(|(_, pool)| Arc::clone(pool))
+            pools.iter().find(|(runtime, _)| *runtime == current).map(|(_, pool)| Arc::clone(pool))
         }
 
-        /// Sends a request and returns once the head of the answer is here.
+        /// Sends a request and returns once the response headers have arrived.
         pub(in crate::openraft_network) async fn send(
             &self,
             purpose: Purpose,
             request: Request<PeerBody>,
-        ) -> Result<Response<AnswerBody>, Lost> {
-            let nearby = if purpose == Purpose::Confirmation { self.nearby() } else { None };
+        ) -> Result<Response<PeerResponseBody>, SendError> {
+            let runtime_pool =
+                if purpose == Purpose::Confirmation { self.current_runtime_pool() } else { None };
             let client = match purpose {
                 Purpose::Append => &self.append,
                 Purpose::Heartbeat => &self.heartbeat,
-                Purpose::Confirmation => nearby.as_deref().unwrap_or(&self.heartbeat),
+                Purpose::Confirmation => runtime_pool.as_deref().unwrap_or(&self.heartbeat),
                 Purpose::Snapshot => &self.snapshot,
                 Purpose::Forward => &self.forward,
             };
-            let lost = |error: hyper_util::client::legacy::Error| {
-                if let Some(reason) = refused_certificate(&error) {
-                    return Lost { is_unseen: true, reason: reason.to_owned(), ..Lost::default() };
+            let to_send_error = |error: hyper_util::client::legacy::Error| {
+                if let Some(reason) = certificate_rejection(&error) {
+                    return SendError {
+                        not_delivered: true,
+                        reason: reason.to_owned(),
+                        ..SendError::default()
+                    };
                 }
                 let cause = root_cause(&error);
-                let lacks_secret =
-                    matches!(cause.downcast_ref(), Some(ConnectError::NoSecret | ConnectError::OtherSecret));
-                let is_refused =
+                let lacks_secret = matches!(
+                    cause.downcast_ref(),
+                    Some(ConnectError::NoSecret | ConnectError::SecretMismatch)
+                );
+                let connection_refused =
                     cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused);
                 let is_wrong_port = matches!(cause.downcast_ref(), Some(ConnectError::WrongPort(_)));
-                Lost {
-                    is_unseen: error.is_connect(),
+                SendError {
+                    not_delivered: error.is_connect(),
                     lacks_secret,
                     is_wrong_port,
-                    is_refused,
+                    connection_refused,
                     reason: cause.to_string(),
                 }
             };
-            let response = client.request(request).await.map_err(lost)?;
+            let response = client.request(request).await.map_err(to_send_error)?;
             let port =
                 response.headers().get(PortInfo::HEADER).and_then(|info| PortInfo::parse(info.as_bytes()));
             match port.and_then(|port| port.mismatch(PortKind::Peer)) {
-                Some(wrong) => Err(Lost {
-                    is_unseen: true,
+                Some(wrong) => Err(SendError {
+                    not_delivered: true,
                     is_wrong_port: true,
                     reason: wrong.to_string(),
-                    ..Lost::default()
+                    ..SendError::default()
                 }),
                 None => Ok(response),
             }
@@ -169,66 +176,66 @@ mod real {
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         tcp.set_keepalive(Some(Duration::from_secs(10)));
-        let home = Home(Handle::current());
-        Client::builder(home.clone())
+        let runtime = PoolRuntime(Handle::current());
+        Client::builder(runtime.clone())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_timer(TokioTimer::new())
-            .build(Dialer { tcp, connector, home })
+            .build(Dialer { tcp, connector, runtime })
     }
 
-    /// The runtime of a pool's connections. One that was made on a client's thread would be pooled, and each of
-    /// Raft's messages on it would wake that thread and wait for it.
+    /// The runtime that drives a pool's connections. Otherwise a connection opened on a client's thread would
+    /// be pooled, and every Raft message on it would have to wake that thread and wait for it.
     #[derive(Debug, Clone)]
-    struct Home(Handle);
+    struct PoolRuntime(Handle);
 
-    impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Home {
+    impl<F: Future<Output = ()> + Send + 'static> Executor<F> for PoolRuntime {
         fn execute(&self, task: F) {
             self.0.spawn(task);
         }
     }
 
-    /// Makes connections to peers, whose addresses don't say whether they speak TLS.
+    /// Connects to peers. Their addresses do not indicate whether they use TLS.
     #[derive(Debug, Clone)]
     struct Dialer {
         tcp: HttpConnector,
         connector: Connector,
-        home: Home,
+        runtime: PoolRuntime,
     }
 
     impl Service<Uri> for Dialer {
-        type Response = Link;
+        type Response = PeerConnection;
         type Error = Box<dyn std::error::Error + Send + Sync>;
-        type Future = Pin<Box<dyn Future<Output = Result<Link, Self::Error>> + Send>>;
+        type Future = Pin<Box<dyn Future<Output = Result<PeerConnection, Self::Error>> + Send>>;
 
         fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
             self.tcp.poll_ready(context).map_err(Into::into)
         }
 
         fn call(&mut self, peer: Uri) -> Self::Future {
-            let Self { mut tcp, connector, home } = self.clone();
-            // A socket belongs to the runtime on which it is opened.
+            let Self { mut tcp, connector, runtime } = self.clone();
+            // A socket is bound to the runtime that opens it.
             let connecting = async move {
                 let host = peer.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
                 let dial = || tcp.call(peer.clone()).map_ok(TokioIo::into_inner);
-                Ok(Link(TokioIo::new(connector.connect(dial, host).await?)))
+                Ok(PeerConnection(TokioIo::new(connector.connect(dial, host).await?)))
             };
-            // The set ends its task when the call is given up.
+            // Dropping the `JoinSet` aborts the task if the request is cancelled.
             let mut task = JoinSet::new();
-            task.spawn_on(connecting, &home.0);
+            task.spawn_on(connecting, &runtime.0);
             Box::pin(async move { task.join_next().await.expect("the set has a task")? })
         }
     }
 
     /// A connection to a peer.
-    struct Link(TokioIo<Stream<TcpStream>>);
+    struct PeerConnection(TokioIo<Stream<TcpStream>>);
 
-    impl Connection for Link {
+    impl Connection for PeerConnection {
         fn connected(&self) -> Connected {
             Connected::new()
         }
     }
 
-    impl Read for Link {
+    impl Read for PeerConnection {
         fn poll_read(
             mut self: Pin<&mut Self>,
             context: &mut Context<'_>,
@@ -238,7 +245,7 @@ mod real {
         }
     }
 
-    impl Write for Link {
+    impl Write for PeerConnection {
         fn poll_write(
             mut self: Pin<&mut Self>,
             context: &mut Context<'_>,
@@ -268,7 +275,7 @@ mod real {
         }
     }
 
-    /// The innermost reason of an error chain, which is what an operator can act on.
+    /// Returns the innermost error of a chain, which is the one an operator can act on.
     fn root_cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a (dyn std::error::Error + 'static) {
         let mut cause = error;
         while let Some(source) = cause.source() {
@@ -278,24 +285,24 @@ mod real {
     }
 }
 
-/// The body of an answer.
+/// A response body.
 #[cfg(feature = "simulation")]
-pub type AnswerBody = PeerBody;
+pub type PeerResponseBody = PeerBody;
 
-/// Hands requests to the simulation.
+/// Routes requests through the simulated network.
 #[cfg(feature = "simulation")]
 #[derive(Debug, Default)]
-pub struct Carrier;
+pub struct PeerHttpClient;
 
 #[cfg(feature = "simulation")]
-impl Carrier {
+impl PeerHttpClient {
     pub(super) async fn send(
         &self,
         purpose: Purpose,
         request: Request<PeerBody>,
-    ) -> Result<Response<AnswerBody>, Lost> {
-        let carried = crate::simulation::world().carry(purpose, request);
-        carried.await
+    ) -> Result<Response<PeerResponseBody>, SendError> {
+        let response = crate::simulation::world().carry(purpose, request);
+        response.await
     }
 }
 
@@ -310,25 +317,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_outlives_the_runtime_of_the_caller_that_asked_for_it() {
+    fn connection_outlives_runtime_of_its_first_caller() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
-        let home = Runtime::new().unwrap();
-        let carrier = home.block_on(async { Carrier::default() });
-        let (go, going) = std::sync::mpsc::sync_channel(1);
+        let runtime = Runtime::new().unwrap();
+        let client = runtime.block_on(async { PeerHttpClient::default() });
+        let (resume_tx, resume_rx) = std::sync::mpsc::sync_channel(1);
         let peer = std::thread::Builder::new().spawn(move || {
             let (mut socket, _) = listener.accept().unwrap();
             let _ = socket.read(&mut [0; 4_096]).unwrap();
             socket.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\n").unwrap();
-            going.recv_timeout(Duration::from_secs(60)).unwrap();
+            resume_rx.recv_timeout(Duration::from_secs(60)).unwrap();
             socket.write_all(b"late").unwrap();
         });
         let request = Request::post(url).body(PeerBody::default()).unwrap();
         let caller = Builder::new_current_thread().enable_all().build().unwrap();
-        let answer = caller.block_on(carrier.send(Purpose::Heartbeat, request)).unwrap();
+        let response = caller.block_on(client.send(Purpose::Heartbeat, request)).unwrap();
         drop(caller);
-        go.send(()).unwrap();
-        let body = home.block_on(http_body_util::BodyExt::collect(answer.into_body())).unwrap();
+        resume_tx.send(()).unwrap();
+        let body = runtime.block_on(http_body_util::BodyExt::collect(response.into_body())).unwrap();
         assert_eq!(body.to_bytes(), "late");
         peer.unwrap().join().unwrap();
     }

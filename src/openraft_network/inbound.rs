@@ -1,8 +1,8 @@
-//! The receiving end of messages from peers, whatever carried them here.
+//! Handles incoming peer messages, independently of the transport.
 //!
-//! First the envelope: no member, wrong node or wrong cluster, and the message
-//! is refused unread. A node without a cluster listens to nobody before it is let
-//! into one (`suffrage.rs`). The HTTP front only unpacks headers and bodies.
+//! The headers are checked first: a message from a non-member, or for another node or cluster, is rejected
+//! unread. A node without a cluster accepts no Raft messages until it is admitted to one (`vote_guard.rs`).
+//! The HTTP layer only extracts headers and bodies.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -19,49 +19,51 @@ use openraft::raft::{
 use openraft::storage::Snapshot;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::append_stream::send_answers;
-use super::metrics::Exchange;
+use super::append_stream::send_responses;
+use super::metrics::PeerCounters;
 use super::peer_key;
 use super::snapshot_receiver::{ReceiveError, Received, receive};
 use super::transport::Transport;
-use super::validate::{Implausible, check_append, check_snapshot, check_transfer, check_vote};
-use super::vote_guard::Suffrage;
+use super::validate::{InvalidMessage, check_append, check_snapshot, check_transfer, check_vote};
+use super::vote_guard::VoteGuard;
 use super::wire::{Encoding, FrameDecoder, Message, WireError};
-use crate::raft_types::{fit_one_log, look_at};
+use crate::raft_types::{can_share_log, with_raft_state};
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError, LogPosition};
 use crate::store::{RocksLogStore, StateMachineStore};
 use crate::tasks::{self, Handle};
 use crate::{LogId, NodeId, Raft, TypeConfig, Vote};
 
-/// Answers that may wait to be sent on one stream.
+/// Number of responses that may be queued on one stream.
 const STREAM_WINDOW: usize = 64;
 
-/// Why a peer's message was refused. Nothing was done.
+/// Why a peer message was rejected. The message had no effect.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
-    /// The caller has proven neither the secret nor the key of the members.
+pub enum PeerRejection {
+    /// The sender authenticated with neither the cluster secret nor the peer key.
     #[error(
-        "only members may call this, and the caller did not prove that it is one; start all nodes with the same \
-         --cluster-secret-file, or all without"
+        "only members may call this route, and the caller did not authenticate as one; start all nodes \
+         with the same --cluster-secret-file, or all without"
     )]
     Unauthorized,
-    /// The message is for another node.
-    #[error("this is node {mine}, and the message is for node {meant}; check the address of node {meant}")]
+    /// The message is addressed to another node.
+    #[error(
+        "this is node {mine}, and the message is for node {intended}; check the address of node {intended}"
+    )]
     WrongNode {
         /// This node.
         mine: NodeId,
-        /// The node that was meant.
-        meant: NodeId,
+        /// The intended recipient.
+        intended: NodeId,
     },
-    /// The node has an empty folder and was not let into a cluster yet.
+    /// The node has an empty data directory and has not been admitted to a cluster yet.
     #[error(
-        "this node has an empty data folder and belongs to no cluster yet; a leader whom a majority follows lets it in"
+        "this node has an empty data directory and belongs to no cluster yet; a leader with a quorum must admit it"
     )]
     NoCluster,
-    /// The node may have forgotten what it confirmed, and so does not vote.
+    /// The node may have lost entries that it acknowledged, so it does not vote.
     #[error("this node is being refilled, and votes once its log has reached {end}")]
     CatchingUp {
-        /// The position that it has to reach.
+        /// The log position that it must reach.
         end: LogPosition,
     },
     /// A leader's log contradicts what the node has committed.
@@ -73,31 +75,31 @@ pub enum Refusal {
     Diverged {
         /// The last entry that the node has committed.
         committed: LogPosition,
-        /// The leader's entry that no log can hold together with it.
+        /// The leader's entry that conflicts with it.
         theirs: LogPosition,
     },
-    /// The node's data is damaged, and so it leads no more.
-    #[error("this node's data is damaged, and it takes over from no leader")]
-    Damaged,
-    /// The node may have helped to elect a newer leader and forgotten it.
-    #[error("this node joined in term {term} and follows no leader of an earlier one")]
-    Outdated {
+    /// The node's data is corrupt, so it must not become leader.
+    #[error("this node's data is corrupt, so it cannot take over leadership")]
+    Corrupt,
+    /// The leader's term is too old: the node may have voted for a newer leader and lost that vote.
+    #[error("this node joined in term {term} and does not follow leaders of earlier terms")]
+    OutdatedLeader {
         /// The term in which it joined.
         term: u64,
     },
-    /// The sender belongs to no cluster: it has forgotten whom it voted for.
-    #[error("this node belongs to a cluster, and node {0}, which calls it, to none yet")]
-    Stranger(NodeId),
+    /// The sender belongs to no cluster, and may have lost its votes.
+    #[error("this node belongs to a cluster, but the sender, node {0}, does not yet")]
+    SenderUninitialized(NodeId),
     /// The message is from another cluster.
     #[error("{0}")]
     WrongCluster(DataDirError),
     /// The message is from the cluster that this node was recovered from.
     #[error(
-        "cluster {former} was given up: node {node} was recovered by itself, and went on as cluster {mine}; whatever \
-         is written to both differs for good. Stop the members of the one that is not wanted, and let them join the \
-         other with empty data folders"
+        "cluster {former} was abandoned: node {node} was recovered on its own and continues as cluster \
+         {mine}; writes to the two will diverge permanently. Stop the members of the unwanted cluster, \
+         and rejoin them to the other with empty data directories"
     )]
-    Left {
+    ClusterLeft {
         /// The sender's cluster.
         former: ClusterId,
         /// This node.
@@ -105,56 +107,58 @@ pub enum Refusal {
         /// This node's cluster.
         mine: ClusterId,
     },
-    /// The message can't be understood.
+    /// The message cannot be decoded.
     #[error(transparent)]
     Malformed(#[from] WireError),
-    /// No correct peer sends this.
+    /// The message violates an invariant of the Raft protocol.
     #[error(transparent)]
-    Implausible(#[from] Implausible),
-    /// A snapshot could not be taken over.
+    Implausible(#[from] InvalidMessage),
+    /// A snapshot could not be received.
     #[error(transparent)]
     Snapshot(#[from] ReceiveError),
-    /// A snapshot was taken and is not installed yet.
-    #[error("this node's state is damaged, and it keeps the snapshot for its next start")]
-    Kept,
-    /// A snapshot is damaged where it was sent, and the state of this node stays.
+    /// A snapshot was received and stored, but is not installed yet.
+    #[error("this node's state is corrupt; it has stored the snapshot to install at its next start")]
+    SnapshotStored,
+    /// The snapshot is corrupt on the sender's disk. This node keeps its own state.
     #[error(
-        "the snapshot that node {node} sends is damaged there: {why}; this node keeps its own state until another \
-         one comes"
+        "the snapshot from node {node} is corrupt on that node: {reason}; this node keeps its own state \
+         until it receives another snapshot"
     )]
-    DamagedSnapshot {
-        /// The sender; zero if it did not say who it is.
+    CorruptSnapshot {
+        /// The sender; zero if it did not identify itself.
         node: NodeId,
-        /// How it shows.
-        why: String,
+        /// Description of the corruption.
+        reason: String,
     },
     /// The Raft instance has stopped.
     #[error("the node is stopping: {0}")]
     Stopped(String),
 }
 
-impl Refusal {
-    /// Of [`Self::NoCluster`]: what tells a leader to let the node in.
+impl PeerRejection {
+    /// Code of [`Self::NoCluster`], which prompts a leader to admit the node.
     pub const NO_CLUSTER: &str = "no_cluster";
-    /// Of [`Self::Left`]: what tells former members that another cluster has taken the place of theirs.
-    pub const LEFT: &str = "cluster_left";
-    /// Of [`Self::DamagedSnapshot`]: what tells a sender to look at its own files.
-    pub const DAMAGED_SNAPSHOT: &str = "corrupt_snapshot";
-    /// Of a node that waits with a damaged log, and has no Raft that could refuse anything.
-    pub const DAMAGED_LOG: &str = "corrupt_log";
+    /// Code of [`Self::ClusterLeft`], which informs former members that another cluster has replaced theirs.
+    pub const CLUSTER_LEFT: &str = "cluster_left";
+    /// Code of [`Self::CorruptSnapshot`], which prompts the sender to verify its own files.
+    pub const CORRUPT_SNAPSHOT: &str = "corrupt_snapshot";
+    /// Code returned by a node quarantined with a corrupt log. It has no variant, because Raft does not run
+    /// on such a node.
+    pub const CORRUPT_LOG: &str = "corrupt_log";
 
-    /// The stable code of a refusal for what the node is, and not for what was sent.
-    pub fn conflict(&self) -> Option<&'static str> {
+    /// Returns the stable error code if the rejection is due to the node's state rather than the message's
+    /// content.
+    pub fn conflict_code(&self) -> Option<&'static str> {
         match self {
             Self::WrongNode { .. } => Some("wrong_node"),
-            Self::WrongCluster(_) | Self::Stranger(_) => Some("wrong_cluster"),
+            Self::WrongCluster(_) | Self::SenderUninitialized(_) => Some("wrong_cluster"),
             Self::NoCluster => Some(Self::NO_CLUSTER),
-            Self::Left { .. } => Some(Self::LEFT),
-            Self::CatchingUp { .. } | Self::Damaged => Some("may_not_vote"),
+            Self::ClusterLeft { .. } => Some(Self::CLUSTER_LEFT),
+            Self::CatchingUp { .. } | Self::Corrupt => Some("may_not_vote"),
             Self::Diverged { .. } => Some("diverged_log"),
-            Self::Outdated { .. } => Some("outdated_leader"),
-            Self::Kept => Some("kept_for_recovery"),
-            Self::DamagedSnapshot { .. } => Some(Self::DAMAGED_SNAPSHOT),
+            Self::OutdatedLeader { .. } => Some("outdated_leader"),
+            Self::SnapshotStored => Some("kept_for_recovery"),
+            Self::CorruptSnapshot { .. } => Some(Self::CORRUPT_SNAPSHOT),
             Self::Unauthorized
             | Self::Malformed(_)
             | Self::Implausible(_)
@@ -164,7 +168,7 @@ impl Refusal {
     }
 }
 
-/// Headers of a peer's message, as far as they are there.
+/// The headers of a peer message, all optional.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Headers<'a> {
     /// `x-kvorum-cluster`.
@@ -177,21 +181,21 @@ pub struct Headers<'a> {
     pub refill: Option<&'a str>,
     /// The text after `Authorization: Bearer`.
     pub bearer: Option<&'a str>,
-    /// Whether the handshake of its connection has proven the cluster's secret.
-    pub knows_secret: bool,
+    /// Whether the connection's handshake authenticated the peer with the cluster secret.
+    pub has_cluster_secret: bool,
 }
 
-/// The sender of a message, as far as it said so.
+/// The sender of a message, as stated in its headers.
 #[derive(Debug, Clone, Copy)]
 pub struct Sender {
     cluster: Option<ClusterId>,
-    /// The node; absent for a person or a tool.
+    /// The sender's node ID; absent for an operator or a tool.
     pub node: Option<NodeId>,
-    /// The position that it says this node must reach before it votes again.
+    /// The log position that, according to the sender, this node must reach before it votes again.
     refill_to: Option<LogPosition>,
 }
 
-/// The receiving end of all messages from peers; clones share it.
+/// Handler of all incoming peer messages. Clones share its state.
 #[derive(Clone)]
 pub struct Inbound {
     inner: Arc<Inner>,
@@ -200,60 +204,61 @@ pub struct Inbound {
 struct Inner {
     raft: Raft,
     data: Arc<DataDir>,
-    suffrage: Suffrage,
+    vote_guard: VoteGuard,
     log: RocksLogStore,
     store: StateMachineStore,
-    /// Only counts here what passes.
+    /// Used for metrics and peer state, never for sending.
     transport: Transport,
-    /// Whether the cluster's secret alone makes a member.
-    demands_secret: bool,
-    /// Raft's own runtime.
+    /// Whether peers must authenticate with the cluster secret.
+    requires_secret: bool,
+    /// The Raft runtime.
     runtime: Handle,
-    /// True if the node is stopping.
+    /// Set when the node is stopping.
     closed: watch::Sender<bool>,
 }
 
 impl Inbound {
-    /// The receiving end of the node that owns `data`, whose Raft runs on `runtime`.
+    /// Creates the handler for the node that owns `data`, whose Raft runs on `runtime`.
     pub fn new(
         raft: Raft,
         data: Arc<DataDir>,
-        suffrage: Suffrage,
+        vote_guard: VoteGuard,
         (log, store): (RocksLogStore, StateMachineStore),
         transport: Transport,
-        demands_secret: bool,
+        requires_secret: bool,
         runtime: Handle,
     ) -> Self {
         let closed = watch::Sender::new(false);
-        let inner = Inner { raft, data, suffrage, log, store, transport, demands_secret, runtime, closed };
+        let inner = Inner { raft, data, vote_guard, log, store, transport, requires_secret, runtime, closed };
         Self { inner: Arc::new(inner) }
     }
 
-    /// Ends all append streams and refuses new messages: the node is stopping.
+    /// Closes all append streams and rejects new messages. Called at shutdown.
     pub fn close(&self) {
         self.inner.closed.send_replace(true);
     }
 
-    /// Checks who speaks and whom they mean, and tells the cluster they name.
+    /// Authenticates the sender, checks the addressed node and cluster, and returns the sender.
     ///
-    /// Kvorum's nodes always name both. The readable JSON form may come without,
-    /// from a person or a tool: absent is then not a mismatch.
+    /// Kvorum nodes always send both the node and the cluster header. JSON messages from an operator or a
+    /// tool may omit them, so a missing header is not a mismatch.
     ///
     /// # Errors
-    /// When the secret, the node or the cluster is wrong.
-    pub fn admit(&self, headers: Headers<'_>) -> Result<Sender, Refusal> {
+    /// [`PeerRejection::Unauthorized`], [`PeerRejection::WrongNode`], [`PeerRejection::WrongCluster`] or [`PeerRejection::ClusterLeft`] if a
+    /// check fails, and [`PeerRejection::Stopped`] during shutdown.
+    pub fn admit(&self, headers: Headers<'_>) -> Result<Sender, PeerRejection> {
         self.check_key(headers)?;
-        self.admit_greeting(headers)?;
+        self.admit_handshake(headers)?;
         let cluster = headers.cluster.map(|cluster| cluster.parse().unwrap_or(ClusterId(0)));
-        if let (Some(other), Some(belonging)) = (cluster, self.inner.data.belonging())
-            && belonging.cluster_id != other
+        if let (Some(other), Some(cluster_state)) = (cluster, self.inner.data.cluster_state())
+            && cluster_state.cluster_id != other
         {
             if self.inner.data.has_left(other) {
-                let (node, mine) = (self.inner.data.node_id(), belonging.cluster_id);
-                return Err(Refusal::Left { former: other, node, mine });
+                let (node, mine) = (self.inner.data.node_id(), cluster_state.cluster_id);
+                return Err(PeerRejection::ClusterLeft { former: other, node, mine });
             }
-            return Err(Refusal::WrongCluster(DataDirError::OtherCluster {
-                mine: belonging.cluster_id,
+            return Err(PeerRejection::WrongCluster(DataDirError::OtherCluster {
+                mine: cluster_state.cluster_id,
                 other,
             }));
         }
@@ -261,84 +266,94 @@ impl Inbound {
             let (term, index) = refill.split_once('/')?;
             Some(LogPosition { term: term.parse().ok()?, index: index.parse().ok()? })
         });
-        // An id that can't be read belongs to no node.
+        // An unparsable ID maps to 0, which no node has.
         Ok(Sender { cluster, node: headers.from.map(|from| from.parse().unwrap_or(0)), refill_to })
     }
 
-    /// Checks only the secret, and whom a greeting means: the rest is between those who get to know each
-    /// other.
+    /// Checks only the cluster secret and the recipient of a handshake. The handshake itself settles the
+    /// rest.
     ///
     /// # Errors
-    /// When the secret is not proven, or the node is wrong or stopping.
-    pub fn admit_greeting(&self, Headers { to, knows_secret, .. }: Headers<'_>) -> Result<(), Refusal> {
-        if self.inner.demands_secret && !knows_secret {
-            return Err(Refusal::Unauthorized);
+    /// [`PeerRejection::Unauthorized`], [`PeerRejection::WrongNode`] or [`PeerRejection::Stopped`].
+    pub fn admit_handshake(
+        &self,
+        Headers { to, has_cluster_secret, .. }: Headers<'_>,
+    ) -> Result<(), PeerRejection> {
+        if self.inner.requires_secret && !has_cluster_secret {
+            return Err(PeerRejection::Unauthorized);
         }
         if *self.inner.closed.borrow() {
-            return Err(Refusal::Stopped("it was told to".to_owned()));
+            return Err(PeerRejection::Stopped("shutdown was requested".to_owned()));
         }
-        let (mine, meant) = (self.inner.data.node_id(), to.map(|to| to.parse().unwrap_or(0)));
-        match meant {
-            Some(meant) if meant != mine => Err(Refusal::WrongNode { mine, meant }),
+        let (mine, intended) = (self.inner.data.node_id(), to.map(|to| to.parse().unwrap_or(0)));
+        match intended {
+            Some(intended) if intended != mine => Err(PeerRejection::WrongNode { mine, intended }),
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Refuses Raft's messages unless sender and receiver belong to a cluster, or neither does.
-    fn take_part(&self, sender: Sender) -> Result<(), Refusal> {
-        match (sender.cluster, self.inner.data.belonging()) {
+    /// Rejects Raft messages unless both sender and receiver belong to a cluster, or neither does.
+    fn check_initialized(&self, sender: Sender) -> Result<(), PeerRejection> {
+        match (sender.cluster, self.inner.data.cluster_state()) {
             (Some(cluster), None) => {
-                self.inner.suffrage.claim(cluster);
-                Err(Refusal::NoCluster)
+                self.inner.vote_guard.record_claim(cluster);
+                Err(PeerRejection::NoCluster)
             }
-            // A person or a tool names neither.
-            (None, Some(_)) => sender.node.map_or(Ok(()), |node| Err(Refusal::Stranger(node))),
+            // An operator or a tool sends neither header.
+            (None, Some(_)) => {
+                sender.node.map_or(Ok(()), |node| Err(PeerRejection::SenderUninitialized(node)))
+            }
             (Some(_), Some(_)) | (None, None) => Ok(()),
         }
     }
 
-    /// Counts what passes between this node and the one that calls itself `from`. A node that is no
-    /// member counts as 0.
-    pub fn exchange(&self, from: Option<&str>) -> Arc<Exchange> {
+    /// Returns the traffic counters for the peer that identifies itself as `from`. Non-members are counted as
+    /// node 0.
+    pub fn exchange(&self, from: Option<&str>) -> Arc<PeerCounters> {
         let from = from.and_then(|from| from.parse().ok());
-        self.inner.transport.exchange(from.filter(|from| self.inner.store.has_member(*from)).unwrap_or(0))
+        self.inner.transport.counters(from.filter(|from| self.inner.store.has_member(*from)).unwrap_or(0))
     }
 
-    /// Checks the key that the members share, in constant time. It stands in for the secret as soon as
-    /// callers are asked who they are: nobody else may pass for a member then.
-    fn check_key(&self, headers: Headers<'_>) -> Result<(), Refusal> {
-        let rules = self.inner.store.rules();
-        let key = if self.inner.store.is_void() {
-            // Nothing tells any more whether callers are asked.
-            self.inner.transport.spare_key()
+    /// Verifies the peer key in constant time. Once authentication is enabled, the key substitutes for the
+    /// cluster secret, so that clients cannot impersonate a member.
+    fn check_key(&self, headers: Headers<'_>) -> Result<(), PeerRejection> {
+        let auth_store = self.inner.store.auth_store();
+        let key = if self.inner.store.has_no_state() {
+            // Without a state, it is unknown whether authentication is enabled.
+            self.inner.transport.fallback_key()
         } else {
-            rules.members_key().filter(|_| rules.is_enabled())
+            auth_store.peer_key().filter(|_| auth_store.is_enabled())
         };
-        let Some(key) = key.filter(|_| !headers.knows_secret) else { return Ok(()) };
+        let Some(key) = key.filter(|_| !headers.has_cluster_secret) else { return Ok(()) };
         let from = headers.from.and_then(|from| from.parse().ok()).unwrap_or_default();
-        let given = headers.bearer.unwrap_or_default();
-        peer_key::admits(key, given, from, (self.inner.data.node_id(), self.inner.suffrage.run()))
+        let bearer = headers.bearer.unwrap_or_default();
+        peer_key::verify(key, bearer, from, (self.inner.data.node_id(), self.inner.vote_guard.incarnation()))
             .then_some(())
-            .ok_or(Refusal::Unauthorized)
+            .ok_or(PeerRejection::Unauthorized)
     }
 
     /// Checks the `entries` of the leader that has `vote` against what this node has committed.
     ///
     /// Openraft assumes that they match up to its commit index, and would append the leader's later entries to
     /// a different history. No append can get past that index without naming an entry that fails this check.
-    fn check_committed(&self, vote: &Vote, entries: impl IntoIterator<Item = LogId>) -> Result<(), Refusal> {
-        let Inner { log, store, suffrage, .. } = &*self.inner;
+    fn check_committed(
+        &self,
+        vote: &Vote,
+        entries: impl IntoIterator<Item = LogId>,
+    ) -> Result<(), PeerRejection> {
+        let Inner { log, store, vote_guard, .. } = &*self.inner;
         let Some(committed) = log.committed().max(store.applied_log_id()) else { return Ok(()) };
-        let Some(theirs) = entries.into_iter().find(|entry| !fit_one_log(entry, &committed)) else {
+        let Some(theirs) = entries.into_iter().find(|entry| !can_share_log(entry, &committed)) else {
             return Ok(());
         };
-        // A deposed leader may well have other entries. The vote is read last, as it is saved before the commit.
+        // A deposed leader may legitimately have other entries. The vote is read last, as it is saved before
+        // the commit.
         let is_deposed = vote.leader_id < committed.leader_id
             || log.vote().is_some_and(|mine| vote.leader_id < mine.leader_id);
         if !is_deposed {
-            suffrage.note_divergence(committed, theirs);
+            vote_guard.record_divergence(committed, theirs);
         }
-        suffrage.refuse_if_diverged()
+        vote_guard.ensure_not_diverged()
     }
 
     /// Checks an append before Raft sees it, and stops voting if its sender is refilling this node.
@@ -346,200 +361,227 @@ impl Inbound {
         &self,
         sender: Sender,
         request: &AppendEntriesRequest<TypeConfig>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PeerRejection> {
         check_append(request)?;
-        self.inner.suffrage.may_follow(&request.vote)?;
+        self.inner.vote_guard.may_follow(&request.vote)?;
         let entries = request.entries.iter().map(|entry| entry.log_id);
         self.check_committed(&request.vote, entries.chain(request.prev_log_id).chain(request.leader_commit))?;
-        // A leader names only positions of its own term.
+        // A leader only sends positions of its own term.
         if let Some(end) = sender.refill_to.filter(|end| end.term == request.vote.leader_id.term) {
-            self.inner.suffrage.abstain_until(end);
+            self.inner.vote_guard.abstain_until(end);
         }
         Ok(())
     }
 
-    /// `/append` with one message.
+    /// Handles `/append` with a single message.
     ///
     /// # Errors
-    /// When it can't be understood or the node is stopping.
-    pub async fn append(&self, sender: Sender, encoding: Encoding, body: Bytes) -> Result<Bytes, Refusal> {
-        self.take_part(sender)?;
+    /// A [`PeerRejection`] if the message is malformed or fails a check, or the node is stopping.
+    pub async fn append(
+        &self,
+        sender: Sender,
+        encoding: Encoding,
+        body: Bytes,
+    ) -> Result<Bytes, PeerRejection> {
+        self.check_initialized(sender)?;
         let request = AppendEntriesRequest::decode(encoding, body)?;
         self.admit_append(sender, &request)?;
         Ok(self.inner.raft.append_entries(request).await.map_err(stopped)?.encode(encoding))
     }
 
-    /// `/append` with a message that only asks whether this node still follows its sender.
+    /// Handles an `/append` that only asks whether this node still follows the sender.
     ///
-    /// The vote on disk answers that, without waking Raft: a node tells of no vote before it is there (I2).
-    /// Any other vote than the sender's is left to Raft, which may have to take that one.
+    /// The persisted vote is enough to confirm that without waking Raft, because a node never reveals a vote
+    /// before it is on disk (I2). If it differs from the sender's vote, the message goes to Raft, which may
+    /// have to adopt the sender's.
     ///
     /// # Errors
-    /// As [`Self::append`], and while this node may not vote: it may have forgotten a later vote.
-    pub async fn confirm(&self, sender: Sender, encoding: Encoding, body: Bytes) -> Result<Bytes, Refusal> {
-        self.take_part(sender)?;
+    /// As for [`Self::append`], and [`PeerRejection::CatchingUp`] while this node may not vote, since it may have
+    /// lost a later vote.
+    pub async fn confirm(
+        &self,
+        sender: Sender,
+        encoding: Encoding,
+        body: Bytes,
+    ) -> Result<Bytes, PeerRejection> {
+        self.check_initialized(sender)?;
         let request = AppendEntriesRequest::<TypeConfig>::decode(encoding, body.clone())?;
         self.admit_append(sender, &request)?;
-        self.inner.suffrage.may_vote()?;
-        let only_asks = request.prev_log_id.is_none() && request.entries.is_empty();
-        if only_asks && request.vote.is_committed() && self.inner.log.vote() == Some(request.vote) {
+        self.inner.vote_guard.may_vote()?;
+        let is_probe = request.prev_log_id.is_none() && request.entries.is_empty();
+        if is_probe && request.vote.is_committed() && self.inner.log.vote() == Some(request.vote) {
             return Ok(AppendEntriesResponse::<TypeConfig>::Success.encode(encoding));
         }
         self.append(sender, encoding, body).await
     }
 
-    /// `/append` with a stream of messages: the stream of answers.
+    /// Handles `/append` with a stream of messages, and returns the stream of responses.
     ///
-    /// A frame that can't be understood ends the stream; the leader starts anew.
-    /// All of it runs on Raft's own runtime, whichever thread calls.
+    /// A malformed frame ends the stream, and the leader opens a new one. The stream is processed on the Raft
+    /// runtime, whichever thread calls this.
     ///
     /// # Errors
-    /// When the node belongs to no cluster yet, or a leader has contradicted what it has committed.
+    /// [`PeerRejection::NoCluster`] or [`PeerRejection::SenderUninitialized`] if only one side belongs to a cluster, and
+    /// [`PeerRejection::Diverged`] if a leader has contradicted this node's committed log.
     pub fn append_stream(
         &self,
         sender: Sender,
         encoding: Encoding,
-        mut pieces: mpsc::Receiver<Bytes>,
-    ) -> Result<mpsc::Receiver<Bytes>, Refusal> {
-        self.take_part(sender)?;
-        self.inner.suffrage.refuse_if_diverged()?;
-        let (answers, receiver) = mpsc::channel(STREAM_WINDOW);
+        mut chunks: mpsc::Receiver<Bytes>,
+    ) -> Result<mpsc::Receiver<Bytes>, PeerRejection> {
+        self.check_initialized(sender)?;
+        self.inner.vote_guard.ensure_not_diverged()?;
+        let (responses, receiver) = mpsc::channel(STREAM_WINDOW);
         let (this, raft, transport) = (self.clone(), self.inner.raft.clone(), self.inner.transport.clone());
         let mut closed = self.inner.closed.subscribe();
         self.inner.runtime.spawn(async move {
             let mut decoder = FrameDecoder::new(encoding);
             let requests =
-                poll_fn(move |context| this.next_request(sender, &mut decoder, &mut pieces, context));
+                poll_fn(move |context| this.next_request(sender, &mut decoder, &mut chunks, context));
             let results = raft.stream_append(requests);
-            // Without an answer the leader sees the exchange end and starts anew.
+            // On a fatal error, end the stream; the leader then opens a new one.
             let results = tokio_stream::StreamExt::map_while(results, Result::ok);
             tokio::select! {
-                () = send_answers(results, encoding, &answers) => {}
+                () = send_responses(results, encoding, &responses) => {}
                 _ = closed.wait_for(|closed| *closed) => return,
             }
-            transport.contacts().note_hangup();
+            transport.peer_status().record_hangup();
         });
         Ok(receiver)
     }
 
-    /// `/vote`.
+    /// Handles `/vote`.
     ///
     /// # Errors
-    /// When it can't be understood or the node is stopping.
-    pub async fn vote(&self, sender: Sender, encoding: Encoding, body: Bytes) -> Result<Bytes, Refusal> {
-        self.take_part(sender)?;
+    /// A [`PeerRejection`] if the message is invalid, or the node may not vote or is stopping.
+    pub async fn vote(
+        &self,
+        sender: Sender,
+        encoding: Encoding,
+        body: Bytes,
+    ) -> Result<Bytes, PeerRejection> {
+        self.check_initialized(sender)?;
         let request = VoteRequest::decode(encoding, body)?;
         check_vote(&request)?;
-        self.inner.suffrage.may_vote()?;
+        self.inner.vote_guard.may_vote()?;
         Ok(self.inner.raft.vote(request).await.map_err(stopped)?.encode(encoding))
     }
 
-    /// `/pre-vote`.
+    /// Handles `/pre-vote`.
     ///
     /// # Errors
-    /// When it can't be understood or the node is stopping.
-    pub async fn pre_vote(&self, sender: Sender, encoding: Encoding, body: Bytes) -> Result<Bytes, Refusal> {
-        self.take_part(sender)?;
+    /// A [`PeerRejection`] if the message is invalid, or the node may not vote or is stopping.
+    pub async fn pre_vote(
+        &self,
+        sender: Sender,
+        encoding: Encoding,
+        body: Bytes,
+    ) -> Result<Bytes, PeerRejection> {
+        self.check_initialized(sender)?;
         let request = VoteRequest::decode(encoding, body)?;
         check_vote(&request)?;
-        self.inner.suffrage.may_vote()?;
-        if let Some(vote) = self.follows_again().await? {
+        self.inner.vote_guard.may_vote()?;
+        if let Some(vote) = self.recovered_leader_vote().await? {
             return Ok(VoteResponse::<TypeConfig>::new(vote, None, false).encode(encoding));
         }
         Ok(self.inner.raft.pre_vote(request).await.map_err(stopped)?.encode(encoding))
     }
 
-    /// The vote of a leader that has spoken lately, and after this node took it for gone. Openraft never renews
-    /// a lease that was ended, so one false alarm would weaken the leader for the rest of its term.
-    async fn follows_again(&self) -> Result<Option<Vote>, Refusal> {
-        let contacts = self.inner.transport.contacts();
-        if contacts.since_doubt().is_none() {
+    /// Returns the leader's vote if this node has heard from it recently, and after suspecting its failure.
+    /// Openraft never renews a leader lease that was expired early, so one false suspicion would otherwise
+    /// leave the leader unprotected for the rest of its term.
+    async fn recovered_leader_vote(&self) -> Result<Option<Vote>, PeerRejection> {
+        let peer_status = self.inner.transport.peer_status();
+        if peer_status.since_leader_suspected().is_none() {
             return Ok(None);
         }
-        let asking = look_at(&self.inner.raft, |state| (*state.vote_ref(), state.vote_last_modified()));
-        let (vote, heard) = asking.await.map_err(stopped)?;
+        let query =
+            with_raft_state(&self.inner.raft, |state| (*state.vote_ref(), state.vote_last_modified()));
+        let (vote, last_heard) = query.await.map_err(stopped)?;
         let lease = Duration::from_millis(self.inner.raft.config().election_timeout_max);
-        let silence = heard.map_or(Duration::MAX, |heard| heard.elapsed());
-        let is_back = silence < lease && Some(silence) < contacts.since_doubt();
+        let silence = last_heard.map_or(Duration::MAX, |last_heard| last_heard.elapsed());
+        let is_back = silence < lease && Some(silence) < peer_status.since_leader_suspected();
         Ok((vote.is_committed() && is_back).then_some(vote))
     }
 
-    /// `/transfer-leader`.
+    /// Handles `/transfer-leader`.
     ///
     /// # Errors
-    /// When it can't be understood or the node is stopping.
+    /// A [`PeerRejection`] if the message is invalid, or the node may not lead or is stopping.
     pub async fn transfer_leader(
         &self,
         sender: Sender,
         encoding: Encoding,
         body: Bytes,
-    ) -> Result<Bytes, Refusal> {
-        self.take_part(sender)?;
+    ) -> Result<Bytes, PeerRejection> {
+        self.check_initialized(sender)?;
         let request = TransferLeaderRequest::decode(encoding, body)?;
         check_transfer(&request)?;
-        self.inner.suffrage.may_lead()?;
+        self.inner.vote_guard.may_lead()?;
         Ok(self.inner.raft.handle_transfer_leader(request).await.map_err(stopped)?.encode(encoding))
     }
 
-    /// `/snapshot`: collects the stream's pieces, then installs the snapshot.
+    /// Handles `/snapshot`: receives the stream, then installs the snapshot.
     ///
-    /// A stale leader is answered with the newer vote before it sends the files.
+    /// A stale leader gets the newer vote in response before it sends the files.
     ///
     /// # Errors
-    /// When the stream is not valid, can't be written, or the node is stopping.
+    /// [`PeerRejection::Snapshot`] if the stream is invalid or cannot be written, [`PeerRejection::CorruptSnapshot`] if
+    /// the sender's files are corrupt, [`PeerRejection::SnapshotStored`] if the snapshot is stored for a repair, or another
+    /// [`PeerRejection`] as for [`Self::append`].
     pub async fn snapshot(
         &self,
         sender: Sender,
         encoding: Encoding,
-        pieces: mpsc::Receiver<Bytes>,
-    ) -> Result<Bytes, Refusal> {
-        self.take_part(sender)?;
+        chunks: mpsc::Receiver<Bytes>,
+    ) -> Result<Bytes, PeerRejection> {
+        self.check_initialized(sender)?;
         let (announced, announcement) = oneshot::channel();
-        let (go_on, gone_on) = oneshot::channel();
-        let snapshots = self.inner.store.snapshots().folder().to_owned();
+        let (proceed_tx, proceed_rx) = oneshot::channel();
+        let snapshots = self.inner.store.snapshots().dir().to_owned();
         let name = self.inner.store.snapshots().next_name();
         let receiving = tasks::spawn_waiting(&self.inner.runtime, async move {
-            receive(pieces, encoding, &snapshots, &name, announced, gone_on).await
+            receive(chunks, encoding, &snapshots, &name, announced, proceed_rx).await
         });
-        // The sender of a state that this node has asked for need not lead.
-        let is_awaited = self.inner.store.awaits_state();
+        // A snapshot that this node requested for repair need not come from the leader.
+        let is_awaited = self.inner.store.awaits_repair_snapshot();
         if let Ok(theirs) = announcement.await {
             let mine: Vote = self.inner.raft.metrics().borrow_watched().vote;
             if mine > theirs && !is_awaited {
                 return Ok(SnapshotResponse::<TypeConfig>::new(mine).encode(encoding));
             }
-            self.inner.suffrage.may_follow(&theirs)?;
-            let _ = go_on.send(());
+            self.inner.vote_guard.may_follow(&theirs)?;
+            let _ = proceed_tx.send(());
         }
         let received = receiving.await.map_err(stopped)?;
-        let Received { vote, meta, dir, syncing } = received.map_err(|error| {
-            let ReceiveError::Damaged(why) = error else { return Refusal::Snapshot(error) };
-            let refusal = Refusal::DamagedSnapshot { node: sender.node.unwrap_or_default(), why };
-            tracing::error!("{refusal}");
-            refusal
+        let Received { vote, meta, dir, fsync_time } = received.map_err(|error| {
+            let ReceiveError::Corrupt(reason) = error else { return PeerRejection::Snapshot(error) };
+            let rejection = PeerRejection::CorruptSnapshot { node: sender.node.unwrap_or_default(), reason };
+            tracing::error!(error = %rejection, "rejected a corrupt snapshot");
+            rejection
         })?;
-        self.inner.store.counters().snapshot_syncs.observe(syncing);
+        self.inner.store.counters().snapshot_syncs.observe(fsync_time);
         if is_awaited {
             let store = self.inner.store.clone();
-            let keeping = tasks::spawn_blocking(move || store.keep_state(&meta, &dir));
-            keeping.await.map_err(stopped)?.map_err(ReceiveError::from)?;
-            return Err(Refusal::Kept);
+            let storing = tasks::spawn_blocking(move || store.save_repair_snapshot(&meta, &dir));
+            storing.await.map_err(stopped)?.map_err(ReceiveError::from)?;
+            return Err(PeerRejection::SnapshotStored);
         }
-        // Raft would stop the node over a snapshot that can't be installed.
+        // Raft would stop the node if the snapshot could not be installed.
         let committed = self.inner.raft.metrics().borrow_watched().local_committed;
         check_snapshot(&vote, &meta, committed)?;
         self.check_committed(&vote, meta.last_log_id)?;
         let snapshot = Snapshot { meta, snapshot: dir };
-        let answer = self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
-        Ok(answer.encode(encoding))
+        let response = self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
+        Ok(response.encode(encoding))
     }
 
-    /// The next append of a stream, once all of its pieces are here.
+    /// Polls for the next complete append in a stream.
     fn next_request(
         &self,
         sender: Sender,
         decoder: &mut FrameDecoder,
-        pieces: &mut mpsc::Receiver<Bytes>,
+        chunks: &mut mpsc::Receiver<Bytes>,
         context: &mut Context<'_>,
     ) -> Poll<Option<AppendEntriesRequest<TypeConfig>>> {
         loop {
@@ -547,12 +589,12 @@ impl Inbound {
                 Ok(Some(request)) => return Poll::Ready(Some(request)),
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "a peer's append stream is not valid; closing it");
+                    tracing::warn!(%error, "closing a peer's append stream after an invalid message");
                     return Poll::Ready(None);
                 }
             }
-            match ready!(pieces.poll_recv(context)) {
-                Some(piece) => decoder.push(&piece),
+            match ready!(chunks.poll_recv(context)) {
+                Some(chunk) => decoder.push(&chunk),
                 None => return Poll::Ready(None),
             }
         }
@@ -562,7 +604,7 @@ impl Inbound {
         &self,
         sender: Sender,
         decoder: &mut FrameDecoder,
-    ) -> Result<Option<AppendEntriesRequest<TypeConfig>>, Refusal> {
+    ) -> Result<Option<AppendEntriesRequest<TypeConfig>>, PeerRejection> {
         let request: Option<AppendEntriesRequest<TypeConfig>> = decoder.next_frame()?;
         if let Some(request) = &request {
             self.admit_append(sender, request)?;
@@ -571,6 +613,6 @@ impl Inbound {
     }
 }
 
-fn stopped(error: impl std::fmt::Display) -> Refusal {
-    Refusal::Stopped(error.to_string())
+fn stopped(error: impl std::fmt::Display) -> PeerRejection {
+    PeerRejection::Stopped(error.to_string())
 }

@@ -5,8 +5,8 @@
 //! rollback of a virtual machine. A heartbeat names the last acknowledged entry, so an idle leader notices too.
 //!
 //! Openraft then resets its progress and refills the follower (`allow_log_reversion`). Until the follower has
-//! acknowledged everything that this leader had sent it before the loss, each append carries that position in a
-//! header, and the follower does not vote before it has reached it (`suffrage.rs`).
+//! acknowledged everything that this leader had sent it before the loss, each append carries that position in
+//! a header, and the follower does not vote until it has reached it (`vote_guard.rs`).
 //!
 //! Unlike the admission of an empty node, the refill waits for no quorum without the follower: with two voters,
 //! or with three of which one is down, there would be none.
@@ -25,21 +25,21 @@ pub struct Followers(Mutex<BTreeMap<NodeId, (Vote, SharedProgress)>>);
 
 type SharedProgress = Arc<Mutex<Progress>>;
 
-/// The replication to one follower under one vote.
+/// Replication progress of one follower under one vote.
 #[derive(Debug, Default)]
 struct Progress {
     /// The leader's term and the highest index sent. The follower can have acknowledged nothing beyond it.
     sent: Option<LogPosition>,
     /// The highest index acknowledged since the last loss.
     acknowledged: Option<u64>,
-    /// Counts losses, so that a response to a request from before one is not taken for news.
+    /// Counts losses, so that responses to requests sent before a loss are ignored.
     losses: u64,
     /// The position that the follower must reach before it votes again.
     refill_to: Option<LogPosition>,
 }
 
 impl Progress {
-    fn note_loss(&mut self) {
+    fn record_loss(&mut self) {
         (self.acknowledged, self.refill_to) = (None, self.sent);
         self.losses += 1;
     }
@@ -53,7 +53,7 @@ impl Followers {
         if known.0 < vote {
             *known = (vote, Arc::default());
         }
-        // A late request of an earlier leadership says nothing about this one.
+        // A late request from an earlier term says nothing about this one.
         let progress = if known.0 == vote { Arc::clone(&known.1) } else { Arc::default() };
         drop(all);
         let (acknowledged, losses) = {
@@ -63,15 +63,15 @@ impl Followers {
         Tracker { follower, vote, progress, acknowledged, losses }
     }
 
-    /// Forgets `follower`, to which replication starts anew: a member that was added again may be another node.
+    /// Forgets `follower` when replication to it restarts, because a re-added member may be a different node.
     pub(super) fn forget(&self, follower: NodeId) {
         self.0.lock().remove(&follower);
     }
 
     /// Records that `follower` has lost its whole log, so that its conflicts are not reported as another loss.
-    pub fn note_empty(&self, follower: NodeId) {
+    pub fn record_empty(&self, follower: NodeId) {
         if let Some((_, progress)) = self.0.lock().get(&follower) {
-            progress.lock().note_loss();
+            progress.lock().record_loss();
         }
     }
 
@@ -81,7 +81,7 @@ impl Followers {
     }
 }
 
-/// A conflict that the follower's later acknowledgements have overtaken. Openraft would take it for a loss.
+/// A conflict superseded by later acknowledgements from the follower. Openraft would mistake it for a loss.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the follower has acknowledged the entry since it reported this conflict")]
 pub(super) struct StaleConflict;
@@ -106,14 +106,14 @@ pub(super) struct Tracker {
 
 impl Tracker {
     /// Records that the log up to `last` is about to be sent.
-    pub(super) fn note_sent(&self, last: Option<LogId>) {
+    pub(super) fn record_sent(&self, last: Option<LogId>) {
         let sent = last.map(|last| LogPosition { term: self.vote.leader_id.term, index: last.index });
         let mut progress = self.progress.lock();
         progress.sent = progress.sent.max(sent);
     }
 
     /// Records that the follower has the log up to `matched` on disk.
-    pub(super) fn note_acknowledged(&mut self, matched: Option<LogId>) {
+    pub(super) fn record_acknowledged(&mut self, matched: Option<LogId>) {
         let mut progress = self.progress.lock();
         if progress.losses != self.losses {
             return;
@@ -121,7 +121,7 @@ impl Tracker {
         self.acknowledged = self.acknowledged.max(matched.map(|matched| matched.index));
         progress.acknowledged = progress.acknowledged.max(self.acknowledged);
         if progress.refill_to.take_if(|end| matched.map(LogPosition::from) >= Some(*end)).is_some() {
-            tracing::info!(node = self.follower, "a follower is refilled and votes again");
+            tracing::info!(node = self.follower, "follower is refilled and may vote again");
         }
     }
 
@@ -140,7 +140,7 @@ impl Tracker {
     ///
     /// # Errors
     /// [`StaleConflict`] when Openraft must not see the conflict.
-    pub(super) fn note_conflict(&self, at: LogId) -> Result<(), StaleConflict> {
+    pub(super) fn record_conflict(&self, at: LogId) -> Result<(), StaleConflict> {
         let mut progress = self.progress.lock();
         if progress.losses == self.losses && Some(at.index) <= self.acknowledged {
             tracing::error!(
@@ -149,7 +149,7 @@ impl Tracker {
                 missing_index = at.index,
                 "a follower has lost log entries that it had acknowledged; it does not vote until it is refilled"
             );
-            progress.note_loss();
+            progress.record_loss();
         }
         if Some(at.index) <= progress.acknowledged { Err(StaleConflict) } else { Ok(()) }
     }
@@ -172,26 +172,26 @@ mod tests {
     fn followers() -> Followers {
         let followers = Followers::default();
         let mut stream = track(&followers);
-        stream.note_sent(Some(entry(30)));
-        stream.note_acknowledged(Some(entry(20)));
+        stream.record_sent(Some(entry(30)));
+        stream.record_acknowledged(Some(entry(20)));
         followers
     }
 
     #[test]
     fn conflict_at_acknowledged_entry_starts_refill_to_last_sent_entry() {
         let followers = followers();
-        assert_eq!(track(&followers).note_conflict(entry(21)), Ok(()));
+        assert_eq!(track(&followers).record_conflict(entry(21)), Ok(()));
         assert_eq!(followers.refill_to(2), None, "entry 21 was never acknowledged");
-        assert_eq!(track(&followers).note_conflict(entry(20)), Ok(()));
+        assert_eq!(track(&followers).record_conflict(entry(20)), Ok(()));
         let end = Some(LogPosition { term: 5, index: 30 });
         assert_eq!(followers.refill_to(2), end, "an acknowledgement of entry 30 may be in flight");
 
         let mut refill = track(&followers);
-        refill.note_sent(Some(entry(40)));
-        assert_eq!(refill.note_conflict(entry(8)), Ok(()));
-        refill.note_acknowledged(Some(entry(29)));
+        refill.record_sent(Some(entry(40)));
+        assert_eq!(refill.record_conflict(entry(8)), Ok(()));
+        refill.record_acknowledged(Some(entry(29)));
         assert_eq!(followers.refill_to(2), end, "the search for the matching entry is no second loss");
-        refill.note_acknowledged(Some(entry(30)));
+        refill.record_acknowledged(Some(entry(30)));
         assert_eq!(followers.refill_to(2), None);
     }
 
@@ -199,8 +199,8 @@ mod tests {
     fn conflict_overtaken_by_acknowledgement_is_no_loss() {
         let followers = followers();
         let slow = track(&followers);
-        track(&followers).note_acknowledged(Some(entry(30)));
-        assert_eq!(slow.note_conflict(entry(25)), Err(StaleConflict));
+        track(&followers).record_acknowledged(Some(entry(30)));
+        assert_eq!(slow.record_conflict(entry(25)), Err(StaleConflict));
         assert_eq!(followers.refill_to(2), None);
     }
 
@@ -208,11 +208,11 @@ mod tests {
     fn responses_from_before_a_loss_neither_end_nor_restart_the_refill() {
         let followers = followers();
         let (mut stream, heartbeat) = (track(&followers), track(&followers));
-        assert_eq!(track(&followers).note_conflict(entry(20)), Ok(()));
-        stream.note_acknowledged(Some(entry(30)));
+        assert_eq!(track(&followers).record_conflict(entry(20)), Ok(()));
+        stream.record_acknowledged(Some(entry(30)));
         assert!(followers.refill_to(2).is_some());
-        track(&followers).note_acknowledged(Some(entry(30)));
-        assert_eq!(heartbeat.note_conflict(entry(20)), Err(StaleConflict));
+        track(&followers).record_acknowledged(Some(entry(30)));
+        assert_eq!(heartbeat.record_conflict(entry(20)), Err(StaleConflict));
         assert_eq!(followers.refill_to(2), None);
     }
 
@@ -220,12 +220,12 @@ mod tests {
     fn acknowledgements_count_only_for_their_leadership_and_member() {
         let followers = followers();
         let next = || followers.track(2, Vote::new_committed(7, 1));
-        next().note_sent(Some(entry(30)));
-        track(&followers).note_acknowledged(Some(entry(30)));
-        assert_eq!((next().note_conflict(entry(20)), followers.refill_to(2)), (Ok(()), None));
-        next().note_acknowledged(Some(entry(30)));
+        next().record_sent(Some(entry(30)));
+        track(&followers).record_acknowledged(Some(entry(30)));
+        assert_eq!((next().record_conflict(entry(20)), followers.refill_to(2)), (Ok(()), None));
+        next().record_acknowledged(Some(entry(30)));
         followers.forget(2);
-        next().note_sent(Some(entry(30)));
-        assert_eq!((next().note_conflict(entry(20)), followers.refill_to(2)), (Ok(()), None));
+        next().record_sent(Some(entry(30)));
+        assert_eq!((next().record_conflict(entry(20)), followers.refill_to(2)), (Ok(()), None));
     }
 }

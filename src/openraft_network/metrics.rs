@@ -1,4 +1,4 @@
-//! The traffic between this node and its peers, in figures.
+//! Per-peer traffic metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,12 +8,13 @@ use parking_lot::Mutex;
 use crate::NodeId;
 use crate::metrics::{Buckets, Counter, Histogram};
 
-/// Peers that are counted apart. Ids come from the network, and further ones count as 0.
+/// Maximum number of peers tracked individually. IDs come from the network, so further ones are counted as
+/// node 0.
 const MAX_PEERS: usize = 64;
 
-/// The traffic between this node and one peer.
+/// Traffic counters for one peer.
 #[derive(Debug, Default)]
-pub struct Exchange {
+pub struct PeerCounters {
     sent: Counter,
     received: Counter,
     failures: Counter,
@@ -22,30 +23,30 @@ pub struct Exchange {
     round_trips: Histogram,
 }
 
-impl Exchange {
-    /// Counts bytes of messages to the peer.
+impl PeerCounters {
+    /// Counts bytes sent to the peer.
     pub fn sent(&self, bytes: usize) {
         self.sent.add(bytes);
     }
 
-    /// Counts bytes of messages from the peer.
+    /// Counts bytes received from the peer.
     pub fn received(&self, bytes: usize) {
         self.received.add(bytes);
     }
 
-    /// Counts a call that the peer did not answer.
+    /// Counts a request that got no response.
     pub(super) fn failed(&self) {
         self.failures.increment();
     }
 
-    /// The times of small urgent calls.
+    /// Returns the round-trip times of heartbeats and other small, urgent requests.
     pub(super) fn round_trips(&self) -> &Histogram {
         &self.round_trips
     }
 
-    /// The figures so far.
-    pub fn read(&self) -> PeerFigures {
-        PeerFigures {
+    /// Returns the current values.
+    pub fn read(&self) -> PeerMetrics {
+        PeerMetrics {
             sent_bytes: self.sent.get(),
             received_bytes: self.received.get(),
             failures: self.failures.get(),
@@ -55,38 +56,38 @@ impl Exchange {
     }
 }
 
-/// The figures of an [`Exchange`] at some moment.
+/// The values of a [`PeerCounters`] at one point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PeerFigures {
-    /// Bytes of messages to the peer.
+pub struct PeerMetrics {
+    /// Bytes sent to the peer.
     pub sent_bytes: u64,
-    /// Bytes of messages from the peer.
+    /// Bytes received from the peer.
     pub received_bytes: u64,
-    /// Calls that the peer did not answer.
+    /// Requests that got no response.
     pub failures: u64,
-    /// Heartbeats that followed the one before by more than two intervals.
+    /// Heartbeats sent more than two intervals after the previous one.
     pub late_heartbeats: u64,
-    /// How long heartbeats took, there and back.
+    /// Heartbeat round-trip times.
     pub round_trips: Buckets,
 }
 
-/// The exchanges with all peers.
+/// Traffic counters of all peers.
 #[derive(Debug, Default)]
-pub(super) struct Traffic {
-    peers: Mutex<BTreeMap<NodeId, Arc<Exchange>>>,
+pub(super) struct PeerTraffic {
+    peers: Mutex<BTreeMap<NodeId, Arc<PeerCounters>>>,
 }
 
-impl Traffic {
-    /// The exchange with `peer`.
-    pub(super) fn with(&self, peer: NodeId) -> Arc<Exchange> {
+impl PeerTraffic {
+    /// Returns the counters for `peer`.
+    pub(super) fn for_peer(&self, peer: NodeId) -> Arc<PeerCounters> {
         let mut peers = self.peers.lock();
-        let counted = if peers.len() < MAX_PEERS || peers.contains_key(&peer) { peer } else { 0 };
-        Arc::clone(peers.entry(counted).or_default())
+        let label = if peers.len() < MAX_PEERS || peers.contains_key(&peer) { peer } else { 0 };
+        Arc::clone(peers.entry(label).or_default())
     }
 
-    /// The figures of each peer so far.
-    pub(super) fn read(&self) -> Vec<(NodeId, PeerFigures)> {
-        self.peers.lock().iter().map(|(peer, exchange)| (*peer, exchange.read())).collect()
+    /// Returns the current values for each peer.
+    pub(super) fn read(&self) -> Vec<(NodeId, PeerMetrics)> {
+        self.peers.lock().iter().map(|(peer, counters)| (*peer, counters.read())).collect()
     }
 }
 
@@ -95,12 +96,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn however_many_ids_call_few_are_counted_apart() {
-        let traffic = Traffic::default();
+    fn number_of_tracked_peers_is_bounded() {
+        let traffic = PeerTraffic::default();
         for peer in 1..=1_000 {
-            traffic.with(peer).received(2);
+            traffic.for_peer(peer).received(2);
         }
-        traffic.with(1).sent(5);
+        traffic.for_peer(1).sent(5);
         let read = traffic.read();
         assert_eq!(read.len(), MAX_PEERS + 1);
         assert_eq!((read[0].0, read[0].1.received_bytes), (0, 2 * (1_000 - 64)));

@@ -1,15 +1,12 @@
-//! How nodes talk to each other: Openraft's network over HTTP POST.
+//! Peer-to-peer transport: Openraft's network traits over HTTP POST.
 //!
-//! One path per message (`/append`, `/vote`, `/pre-vote`, `/snapshot`,
-//! `/transfer-leader`, `/forward`), and one pool of connections per purpose, so
-//! that a snapshot or a full pipeline of appends never delays a heartbeat. Log
-//! replication is one long exchange per leader and follower: requests stream up
-//! and answers stream down, without waiting for each other.
+//! Each message type has its own path (`/append`, `/vote`, `/pre-vote`, `/snapshot`, `/transfer-leader`,
+//! `/forward`), and each purpose its own connection pool, so that a snapshot or a full append pipeline never
+//! delays a heartbeat. Log replication uses one long-lived exchange per follower, in which requests and
+//! responses stream independently.
 //!
-//! Every message names its cluster, its sender and the node it is meant for;
-//! [`Inbound`] believes none before it has checked them. A transport error is
-//! always reported as an error and never as an answer: an answer could be
-//! counted as a vote.
+//! Every message carries its cluster, sender and recipient, which [`Inbound`] verifies before acting on it. A
+//! transport error is always reported as an error, never as a response, which could be counted as a vote.
 
 pub mod append_stream;
 pub mod connection;
@@ -30,7 +27,7 @@ pub mod wire;
 
 pub use connection::Peer;
 pub use factory::Network;
-pub use http_client::Carrier;
+pub use http_client::PeerHttpClient;
 pub use inbound::Inbound;
 pub use transport::Transport;
-pub use vote_guard::{JoinError, Suffrage};
+pub use vote_guard::{JoinError, VoteGuard};

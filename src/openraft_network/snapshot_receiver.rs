@@ -1,11 +1,10 @@
-//! Receives a snapshot: checks every chunk and writes the files beside the state.
+//! Receives a snapshot: verifies every chunk and writes the files next to the current state.
 //!
-//! Runs on a thread that may block. The files are synced piece by piece as they arrive, so that the
-//! disk never has much to catch up with while others wait for it. Nothing the sender says is
-//! believed: names, sizes, sums, the order of frames and what the files hold are checked, because
-//! what this lets through is installed, and the state before it given up. So every file is held
-//! against the checksum that was made when it was written, too: what is damaged on the sender's disk
-//! arrives whole. The remains of a broken transfer are removed.
+//! Runs on a blocking thread. Files are fsynced incrementally, so that no large flush stalls other users of
+//! the disk. Nothing from the sender is trusted: names, sizes, checksums, frame order and file contents are
+//! all verified, because an accepted snapshot is installed and the previous state discarded. Each file is
+//! also verified against the checksum recorded when it was written, since a transport checksum cannot detect
+//! corruption on the sender's disk. The files of a failed transfer are removed.
 
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
@@ -14,7 +13,7 @@ use std::path::{Component, Path};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvorum_rocksdb_manifest::{Fault, Passing};
+use kvorum_rocksdb_manifest::{ManifestError, StreamVerifier};
 use tokio::sync::{mpsc, oneshot};
 use twox_hash::XxHash3_64;
 
@@ -23,39 +22,41 @@ use super::wire::{Encoding, FrameDecoder, SnapshotFile, SnapshotFrame, WireError
 use crate::error::StorageError;
 use crate::mutants::Mutant;
 use crate::store::data_dir::sync_dir;
-use crate::store::disk_space::Room;
+use crate::store::disk_space::DiskUsage;
 use crate::store::snapshot::SnapshotDir;
 use crate::{SnapshotMeta, Vote};
 
-/// How many bytes may be written before they are synced.
+/// Bytes written between fsyncs.
 const SYNC_EVERY_BYTES: u64 = 4 << 20;
 
-/// Why a snapshot was not received.
+/// Why receiving a snapshot failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
-    /// The bytes make no sense.
+    /// A frame cannot be decoded.
     #[error(transparent)]
     Wire(#[from] WireError),
-    /// The frames make no sense.
-    #[error("the snapshot's stream is not valid: {0}")]
+    /// The frames do not form a valid snapshot.
+    #[error("invalid snapshot stream: {0}")]
     Invalid(String),
-    /// The sender's own files are damaged.
+    /// The sender's own files are corrupt.
     #[error("{0}")]
-    Damaged(String),
-    /// This node has no room for it.
-    #[error("it takes {needed} bytes, and the disk of this node has {free} free; make room on it")]
-    NoRoom {
-        /// The bytes that it takes.
+    Corrupt(String),
+    /// This node does not have enough disk space.
+    #[error(
+        "the snapshot needs {needed} bytes, but this node's disk has only {free} free; free up disk space"
+    )]
+    NoSpace {
+        /// Size of the snapshot in bytes.
         needed: u64,
-        /// The bytes that are free.
+        /// Free disk space in bytes.
         free: u64,
     },
-    /// This node could not write it.
+    /// This node failed to write the snapshot.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
-/// A snapshot that has arrived whole.
+/// A completely received snapshot.
 #[derive(Debug)]
 pub struct Received {
     /// The sender's vote.
@@ -64,80 +65,80 @@ pub struct Received {
     pub meta: SnapshotMeta,
     /// Its files.
     pub dir: SnapshotDir,
-    /// How long they took to be synced.
-    pub syncing: Duration,
+    /// Total time spent in fsync.
+    pub fsync_time: Duration,
 }
 
-/// Reads the stream's pieces from `pieces` until the end frame and writes the
-/// files into a new folder under `snapshots`. Blocks its thread while it writes.
+/// Reads the stream from `chunks` up to the end frame, and writes the files into a new directory under
+/// `snapshots`. Blocks its thread while writing.
 ///
-/// The sender's vote goes to `announced` first; when its receiver drops it
-/// without asking to go on (sends nothing on `go_on`), nothing is written.
+/// The sender's vote is first sent to `announced`. Nothing is written unless the caller then signals
+/// `proceed`.
 ///
 /// # Errors
-/// See [`ReceiveError`]; the folder is then removed.
+/// See [`ReceiveError`]. The directory is removed on error.
 pub async fn receive(
-    pieces: mpsc::Receiver<Bytes>,
+    chunks: mpsc::Receiver<Bytes>,
     encoding: Encoding,
     snapshots: &Path,
     name: &str,
     announced: oneshot::Sender<Vote>,
-    go_on: oneshot::Receiver<()>,
+    proceed: oneshot::Receiver<()>,
 ) -> Result<Received, ReceiveError> {
-    let mut frames = Frames { pieces, decoder: FrameDecoder::new(encoding) };
+    let mut frames = Frames { chunks, decoder: FrameDecoder::new(encoding) };
     let begin = frames.next().await?;
-    let mut total = Checksum::of(&begin);
+    let mut total = Checksum::new(&begin);
     let SnapshotFrame::Begin { vote, meta, files } = begin else {
         return Err(invalid("it does not start with the begin frame"));
     };
-    if announced.send(vote).is_err() || go_on.await.is_err() {
-        return Err(invalid("it is not wanted any more"));
+    if announced.send(vote).is_err() || proceed.await.is_err() {
+        return Err(invalid("the snapshot is no longer needed"));
     }
     check_names(&files)?;
-    check_room(&files, Room::of(snapshots)?.free)?;
+    check_disk_space(&files, DiskUsage::query(snapshots)?.free)?;
     let dir = SnapshotDir::incoming(snapshots, name)?;
-    let (mut passing, mut syncing) = (Passing::default(), Duration::ZERO);
+    let (mut verifier, mut fsync_time) = (StreamVerifier::default(), Duration::ZERO);
     for file in &files {
-        passing.begin(&file.name);
+        verifier.begin(&file.name);
         let mut target = TargetFile::create(dir.path(), file)?;
-        while target.missing > 0 {
+        while target.remaining > 0 {
             let SnapshotFrame::Chunk { checksum, data } = frames.next().await? else {
                 return Err(invalid("a file is shorter than announced"));
             };
             if XxHash3_64::oneshot(&data) != checksum {
-                return Err(invalid("a chunk was damaged on the way"));
+                return Err(invalid("a chunk was corrupted in transit"));
             }
             total.add(checksum);
-            passing.add(&data);
+            verifier.add(&data);
             target.write(&data)?;
         }
-        syncing += target.finish()?;
+        fsync_time += target.finish()?;
     }
     let SnapshotFrame::End { checksum } = frames.next().await? else {
-        return Err(invalid("there is more than was announced"));
+        return Err(invalid("there is more data than announced"));
     };
     if checksum != u64::from(total) {
         return Err(invalid(
-            "chunks are missing or out of order, or the announcement was damaged on the way",
+            "chunks are missing or out of order, or the begin frame was corrupted in transit",
         ));
     }
     sync_dir(dir.path())?;
-    if !Mutant::TakeOverUnread.is_awake() {
-        passing.finish().map_err(|fault| match fault {
-            Fault::Damaged { .. } => ReceiveError::Damaged(fault.to_string()),
-            Fault::Unknown { .. } => StorageError::faulty(dir.path(), &fault).into(),
+    if !Mutant::TakeOverUnread.is_active() {
+        verifier.finish().map_err(|fault| match fault {
+            ManifestError::Corrupt { .. } => ReceiveError::Corrupt(fault.to_string()),
+            ManifestError::Unknown { .. } => StorageError::from_manifest_error(dir.path(), &fault).into(),
         })?;
     }
     let found = dir.meta().map_err(|error| ReceiveError::Invalid(error.to_string()))?;
     if found != meta {
         return Err(ReceiveError::Invalid(format!("it was announced as {meta:?} but holds {found:?}")));
     }
-    Ok(Received { vote, meta, dir, syncing })
+    Ok(Received { vote, meta, dir, fsync_time })
 }
 
-/// The frames of a stream.
+/// Decodes frames from a stream of chunks.
 struct Frames {
-    pieces: mpsc::Receiver<Bytes>,
+    chunks: mpsc::Receiver<Bytes>,
     decoder: FrameDecoder,
 }
 
@@ -147,20 +148,19 @@ impl Frames {
             if let Some(frame) = self.decoder.next_frame()? {
                 return Ok(frame);
             }
-            match self.pieces.recv().await {
-                Some(piece) => self.decoder.push(&piece),
+            match self.chunks.recv().await {
+                Some(chunk) => self.decoder.push(&chunk),
                 None => return Err(invalid("it ends before its end frame")),
             }
         }
     }
 }
 
-fn invalid(why: &str) -> ReceiveError {
-    ReceiveError::Invalid(why.to_owned())
+fn invalid(reason: &str) -> ReceiveError {
+    ReceiveError::Invalid(reason.to_owned())
 }
 
-/// Names must be plain file names, because they are joined to a folder of ours,
-/// and each stands for one file.
+/// Checks that the names are unique, plain file names, because they are joined to a local directory.
 fn check_names(files: &[SnapshotFile]) -> Result<(), ReceiveError> {
     let mut seen = BTreeSet::new();
     for SnapshotFile { name, .. } in files {
@@ -171,20 +171,20 @@ fn check_names(files: &[SnapshotFile]) -> Result<(), ReceiveError> {
             return Err(ReceiveError::Invalid(format!("{name:?} is not a plain file name")));
         }
         if !seen.insert(name) {
-            return Err(ReceiveError::Invalid(format!("{name:?} comes twice")));
+            return Err(ReceiveError::Invalid(format!("duplicate file name {name:?}")));
         }
     }
     Ok(())
 }
 
-/// Refuses at the announcement what would only be found out at the end, after all of it was
-/// sent. Besides the files there must be room for what is written meanwhile.
-fn check_room(files: &[SnapshotFile], free: u64) -> Result<(), ReceiveError> {
+/// Checks the disk space up front, rather than failing after the whole transfer. Leaves headroom for
+/// concurrent writes.
+fn check_disk_space(files: &[SnapshotFile], free: u64) -> Result<(), ReceiveError> {
     let needed = files.iter().fold(0_u64, |sum, file| sum.saturating_add(file.size));
     if free >= needed.saturating_add(needed / 16) {
         Ok(())
     } else {
-        Err(ReceiveError::NoRoom { needed, free })
+        Err(ReceiveError::NoSpace { needed, free })
     }
 }
 
@@ -192,9 +192,9 @@ struct TargetFile<'a> {
     path: std::path::PathBuf,
     file: File,
     announced: &'a SnapshotFile,
-    missing: u64,
+    remaining: u64,
     unsynced: u64,
-    syncing: Duration,
+    fsync_time: Duration,
 }
 
 impl<'a> TargetFile<'a> {
@@ -205,16 +205,16 @@ impl<'a> TargetFile<'a> {
             .create_new(true)
             .open(&path)
             .map_err(|error| StorageError::file("creating", &path, &error))?;
-        Ok(Self { path, file, announced, missing: announced.size, unsynced: 0, syncing: Duration::ZERO })
+        Ok(Self { path, file, announced, remaining: announced.size, unsynced: 0, fsync_time: Duration::ZERO })
     }
 
     fn write(&mut self, data: &[u8]) -> Result<(), ReceiveError> {
         let length = data.len() as u64;
-        if length == 0 || length > self.missing {
+        if length == 0 || length > self.remaining {
             return Err(ReceiveError::Invalid(format!("{} is longer than announced", self.announced.name)));
         }
         self.file.write_all(data).map_err(|error| StorageError::file("writing", &self.path, &error))?;
-        self.missing -= length;
+        self.remaining -= length;
         self.unsynced += length;
         if self.unsynced >= SYNC_EVERY_BYTES {
             self.sync(File::sync_data)?;
@@ -222,16 +222,16 @@ impl<'a> TargetFile<'a> {
         Ok(())
     }
 
-    fn sync(&mut self, how: fn(&File) -> std::io::Result<()>) -> Result<(), ReceiveError> {
-        let begun = Instant::now();
-        how(&self.file).map_err(|error| StorageError::file("syncing", &self.path, &error))?;
-        (self.unsynced, self.syncing) = (0, self.syncing + begun.elapsed());
+    fn sync(&mut self, fsync: fn(&File) -> std::io::Result<()>) -> Result<(), ReceiveError> {
+        let started = Instant::now();
+        fsync(&self.file).map_err(|error| StorageError::file("syncing", &self.path, &error))?;
+        (self.unsynced, self.fsync_time) = (0, self.fsync_time + started.elapsed());
         Ok(())
     }
 
-    /// Syncs the rest, and tells how long all syncs of the file took.
+    /// Fsyncs the rest of the file, and returns the total time spent in fsync for it.
     fn finish(mut self) -> Result<Duration, ReceiveError> {
-        self.sync(File::sync_all).map(|()| self.syncing)
+        self.sync(File::sync_all).map(|()| self.fsync_time)
     }
 }
 
@@ -240,12 +240,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_without_room_is_refused_at_its_announcement() {
+    fn snapshot_without_disk_space_is_rejected_up_front() {
         let file = |name: &str, size| SnapshotFile { name: name.to_owned(), size };
         let files = [file("1.sst", 1_000), file("2.sst", 600)];
-        check_room(&files, 1_700).unwrap();
-        let error = check_room(&files, 1_699).unwrap_err();
-        assert!(matches!(error, ReceiveError::NoRoom { needed: 1_600, free: 1_699 }), "{error}");
-        assert!(check_room(&[file("1", u64::MAX), file("2", 2)], u64::MAX - 1).is_err());
+        check_disk_space(&files, 1_700).unwrap();
+        let error = check_disk_space(&files, 1_699).unwrap_err();
+        assert!(matches!(error, ReceiveError::NoSpace { needed: 1_600, free: 1_699 }), "{error}");
+        assert!(check_disk_space(&[file("1", u64::MAX), file("2", 2)], u64::MAX - 1).is_err());
     }
 }

@@ -1,14 +1,14 @@
 //! Sends a snapshot to a peer: its files as a stream of checksummed chunks.
 //!
-//! Never more than a few chunks are in memory, whatever the snapshot's size, and
-//! the pace is bounded so that the transfer leaves disk and network to others. A
-//! peer that takes nothing, or does not answer in the end, is given up.
+//! Only a few chunks are in memory at a time, whatever the snapshot's size, and the transfer is rate-limited
+//! to leave disk and network bandwidth for other work. It is aborted if the peer stops reading or never sends
+//! its final response.
 //!
-//! The files are held against the checksums that were made when they were written. If one
-//! does not fit, the stream has no end, and the damage is this node's: it is found and
-//! withdraws, and another one sends what it has.
+//! The files are verified against the checksums recorded when they were written. On a mismatch, the stream
+//! ends without its end frame, and this node reports corruption and quarantines itself, so that another node
+//! sends its snapshot instead.
 //!
-//! Chunks have 256 KiB and go on a connection of their own, at most `snapshot_rate_bytes_per_second`.
+//! Chunks are 256 KiB and use a dedicated connection, limited to `snapshot_rate_bytes_per_second`.
 
 use std::fs::File;
 use std::future::Future;
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited, StreamBody};
 use hyper::body::Frame;
-use kvorum_rocksdb_manifest::Passing;
+use kvorum_rocksdb_manifest::StreamVerifier;
 use openraft::alias::SnapshotOf;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
@@ -31,8 +31,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use twox_hash::XxHash3_64;
 
 use super::append_stream::to_rpc_error;
-use super::inbound::Refusal;
-use super::metrics::Exchange;
+use super::inbound::PeerRejection;
+use super::metrics::PeerCounters;
 use super::transport::{PeerBody, Purpose, Transport};
 use super::wire::{Encoding, Message as _, SnapshotFile, SnapshotFrame, encode_frame};
 use crate::config::Config;
@@ -42,34 +42,34 @@ use crate::store::snapshot::SnapshotDir;
 use crate::tasks::{self, Handle};
 use crate::{NodeId, SnapshotMeta, TypeConfig, Vote};
 
-/// Bytes of a file in one chunk.
+/// Bytes of file data per chunk.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Chunks that may wait between the disk and the network.
-const CHUNKS_AHEAD: usize = 4;
-/// How long a peer may take no chunk before the transfer is given up.
-const STALL: Duration = Duration::from_secs(30);
-/// How long a peer may take to install what it has received.
-const INSTALL: Duration = Duration::from_secs(600);
-/// The longest sleep between two looks whether anyone still listens.
-const NAP: Duration = Duration::from_millis(100);
-/// Answers are a vote: anything larger is not one.
-const MAX_ANSWER_BYTES: usize = 64 << 10;
+/// Chunks buffered between the disk and the network.
+const BUFFERED_CHUNKS: usize = 4;
+/// How long a peer may accept no chunk before the transfer is aborted.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a peer may take to install the received snapshot.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// Longest throttling sleep between checks for a cancelled transfer.
+const MAX_THROTTLE_SLEEP: Duration = Duration::from_millis(100);
+/// Limit on the response size. A valid response holds only a vote.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-/// How fast a snapshot may be sent.
+/// Rate limit for snapshot transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pace {
+pub struct SnapshotRate {
     /// Bytes per second; zero is unlimited.
     pub bytes_per_second: u64,
 }
 
-impl Pace {
-    /// As `config` says.
-    pub fn of(config: &Config) -> Self {
+impl SnapshotRate {
+    /// Returns the configured rate limit.
+    pub fn from_config(config: &Config) -> Self {
         Self { bytes_per_second: config.raft.snapshot_rate_bytes_per_second.map_or(0, NonZero::get) }
     }
 
-    /// How long to wait so that `sent` bytes since `started` keep the pace.
-    fn pause(self, sent: u64, started: Instant) -> Duration {
+    /// Returns how long to wait so that `sent` bytes since `started` stay within the rate.
+    fn delay(self, sent: u64, started: Instant) -> Duration {
         if self.bytes_per_second == 0 {
             return Duration::ZERO;
         }
@@ -78,40 +78,40 @@ impl Pace {
     }
 }
 
-/// Sends `snapshot` and returns the peer's answer once it is installed there.
+/// Sends `snapshot` and returns the peer's response once it has installed it.
 ///
 /// # Errors
-/// When the peer can't be reached, refuses or breaks off, when `cancel` ends
-/// first, or when this node's state is damaged.
+/// [`StreamingError::Closed`] if `cancel` completes first. Another [`StreamingError`] if the peer is
+/// unreachable, rejects the snapshot or disconnects, or if this node's state is corrupt.
 pub async fn send(
     transport: &Transport,
     target: NodeId,
     addr: &str,
     vote: Vote,
     snapshot: SnapshotOf<TypeConfig, SnapshotDir>,
-    pace: Pace,
+    rate: SnapshotRate,
     cancel: impl Future<Output = ReplicationClosed>,
 ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
     if transport.withholds_snapshots() {
-        let damaged = io::Error::other("this node's data is damaged, and another one is to lead");
-        return Err(StreamingError::Unreachable(Unreachable::new(&damaged)));
+        let error = io::Error::other("this node's data is corrupt; another node must take over leadership");
+        return Err(StreamingError::Unreachable(Unreachable::new(&error)));
     }
     let (encoding, files) = (transport.encoding(), snapshot.snapshot.clone());
-    let (frames, receiver) = mpsc::channel(CHUNKS_AHEAD);
+    let (frames, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let progress = Arc::new(AtomicU64::new(0));
     let job = ReadJob {
         vote,
         meta: snapshot.meta,
         dir: snapshot.snapshot,
         encoding,
-        pace,
+        rate,
         frames,
         progress: Arc::clone(&progress),
-        exchange: transport.exchange(target),
+        exchange: transport.counters(target),
     };
-    let own = transport.clone();
+    let reader_transport = transport.clone();
     let reader = tasks::spawn_waiting(&Handle::current(), async move {
-        job.run().await.inspect_err(|error| own.note_damage(error))
+        job.run().await.inspect_err(|error| reader_transport.report_corruption(error))
     });
     let body: PeerBody = StreamBody::new(ReceiverStream::new(receiver)).boxed_unsync();
     let exchange = async {
@@ -120,48 +120,47 @@ pub async fn send(
         let response = match opening.await {
             Ok(response) => response,
             Err(error) => {
-                if error.code() == Some(Refusal::DAMAGED_SNAPSHOT) {
-                    look_again(transport, target, files).await;
+                if error.code() == Some(PeerRejection::CORRUPT_SNAPSHOT) {
+                    verify_locally(transport, target, files).await;
                 }
                 return Err(to_rpc_error(&error));
             }
         };
-        let answer = Limited::new(response.into_body(), MAX_ANSWER_BYTES)
+        let body_bytes = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
             .collect()
             .await
             .map_err(|error| RPCError::Network(NetworkError::from_string(error)))?;
-        SnapshotResponse::decode(encoding, answer.to_bytes())
+        SnapshotResponse::decode(encoding, body_bytes.to_bytes())
             .map_err(|error| RPCError::Network(NetworkError::new(&error)))
     };
     tokio::select! {
-        // A file that can't be read explains a broken exchange better.
+        // Prefer the reader's error: an unreadable file explains a broken exchange better.
         biased;
         closed = cancel => Err(StreamingError::Closed(closed)),
-        error = give_up(reader, &progress, STALL, INSTALL) => {
+        error = watchdog(reader, &progress, STALL_TIMEOUT, INSTALL_TIMEOUT) => {
             Err(StreamingError::Unreachable(Unreachable::new(&error)))
         }
-        answer = exchange => Ok(answer?),
+        body_bytes = exchange => Ok(body_bytes?),
     }
 }
 
-/// Finds out whether a peer is right that says that the snapshot is damaged.
-async fn look_again(transport: &Transport, peer: NodeId, files: SnapshotDir) {
+/// Verifies the local snapshot after a peer has reported it as corrupt.
+async fn verify_locally(transport: &Transport, peer: NodeId, files: SnapshotDir) {
     match tasks::spawn_blocking(move || files.check()).await {
         Ok(Ok(())) => tracing::error!(
             node = peer,
-            "a peer calls this node's snapshot damaged, and here it is as it was written; look at the memory of \
-             that machine"
+            "peer reported this node's snapshot as corrupt, but it verifies locally; check the memory of \
+             the peer's machine"
         ),
-        Ok(Err(error)) => transport.note_damage(&error.into()),
+        Ok(Err(error)) => transport.report_corruption(&error.into()),
         // The node is stopping.
         Err(_) => {}
     }
 }
 
-/// Ends when there is no point in waiting for the exchange to end: the files can't
-/// be read, the peer took none of them for `stall`, or it has had all of them for
-/// `install`.
-async fn give_up(
+/// Completes with an error when the transfer should be aborted: the files are unreadable, the peer accepted
+/// no data for `stall`, or it has not responded within `install` of receiving everything.
+async fn watchdog(
     mut reader: JoinHandle<io::Result<()>>,
     progress: &AtomicU64,
     stall: Duration,
@@ -173,83 +172,84 @@ async fn give_up(
         match tokio::time::timeout(stall, &mut reader).await {
             Ok(Ok(Ok(()))) => {
                 tokio::time::sleep(install).await;
-                return timed_out("the peer does not say whether it has installed the snapshot");
+                return timed_out("timed out waiting for the peer to confirm that it installed the snapshot");
             }
             Ok(Ok(Err(error))) => return error,
             Ok(Err(panicked)) => return io::Error::other(panicked),
             Err(_) if progress.load(Ordering::Relaxed) == before => {
-                return timed_out("the peer takes no more of the snapshot");
+                return timed_out("the peer stopped reading the snapshot");
             }
             Err(_) => {}
         }
     }
 }
 
-/// Reads the files, on a thread that may block.
+/// Reads the snapshot files on a blocking thread.
 struct ReadJob {
     vote: Vote,
     meta: SnapshotMeta,
     dir: SnapshotDir,
     encoding: Encoding,
-    pace: Pace,
+    rate: SnapshotRate,
     frames: mpsc::Sender<Result<Frame<Bytes>, io::Error>>,
-    /// Goes up as long as the exchange goes on.
+    /// Increases while the transfer makes progress.
     progress: Arc<AtomicU64>,
-    exchange: Arc<Exchange>,
+    exchange: Arc<PeerCounters>,
 }
 
 impl ReadJob {
-    /// A failure ends the stream without its end frame, so that the peer can't take
-    /// a part for the whole.
+    /// Streams the files. On failure the stream ends without its end frame, so the peer cannot mistake a
+    /// partial snapshot for a complete one.
     async fn run(self) -> io::Result<()> {
         let files: Vec<_> =
             self.dir.files()?.into_iter().map(|(name, size)| SnapshotFile { name, size }).collect();
         let begin = SnapshotFrame::Begin { vote: self.vote, meta: self.meta.clone(), files: files.clone() };
-        let mut total = Checksum::of(&begin);
+        let mut total = Checksum::new(&begin);
         if !self.send(&begin).await {
             return Ok(());
         }
         let started = Instant::now();
         let mut sent = 0_u64;
-        let mut passing = Passing::default();
+        let mut verifier = StreamVerifier::default();
         for file in files {
-            passing.begin(&file.name);
+            verifier.begin(&file.name);
             let mut source = File::open(self.dir.path().join(&file.name))?;
-            let mut left = file.size;
-            while left > 0 {
-                let mut data = vec![0; CHUNK_BYTES.min(usize::try_from(left).unwrap_or(CHUNK_BYTES))];
+            let mut remaining = file.size;
+            while remaining > 0 {
+                let mut data = vec![0; CHUNK_BYTES.min(usize::try_from(remaining).unwrap_or(CHUNK_BYTES))];
                 source.read_exact(&mut data)?;
-                left -= data.len() as u64;
+                remaining -= data.len() as u64;
                 sent += data.len() as u64;
                 let checksum = XxHash3_64::oneshot(&data);
                 total.add(checksum);
-                passing.add(&data);
+                verifier.add(&data);
                 if !self.send(&SnapshotFrame::Chunk { checksum, data: data.into() }).await {
                     return Ok(());
                 }
-                self.keep_pace(sent, started).await;
+                self.throttle(sent, started).await;
             }
         }
-        let finished = passing.finish().map_err(|fault| StorageError::faulty(self.dir.path(), &fault));
-        if !Mutant::TakeOverUnread.is_awake() {
+        let finished =
+            verifier.finish().map_err(|fault| StorageError::from_manifest_error(self.dir.path(), &fault));
+        if !Mutant::TakeOverUnread.is_active() {
             finished?;
         }
         self.send(&SnapshotFrame::End { checksum: u64::from(total) }).await;
         Ok(())
     }
 
-    async fn keep_pace(&self, sent: u64, started: Instant) {
+    async fn throttle(&self, sent: u64, started: Instant) {
         loop {
-            let pause = self.pace.pause(sent, started);
-            if pause.is_zero() || self.frames.is_closed() {
+            let delay = self.rate.delay(sent, started);
+            if delay.is_zero() || self.frames.is_closed() {
                 return;
             }
-            tasks::rest(pause.min(NAP)).await;
+            tasks::rest(delay.min(MAX_THROTTLE_SLEEP)).await;
             self.progress.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// True if the exchange still wants frames.
+    /// Sends a frame. Returns `false` if the exchange has ended.
     async fn send(&self, frame: &SnapshotFrame) -> bool {
         let frame = encode_frame(frame, self.encoding);
         self.exchange.sent(frame.len());
@@ -259,14 +259,14 @@ impl ReadJob {
     }
 }
 
-/// xxh3-64 over the begin frame and the chunks' checksums in order: whatever is
-/// missing, doubled, swapped or damaged on the way changes it.
+/// Running xxh3-64 over the begin frame and the chunk checksums, in order. It detects missing, duplicated,
+/// reordered and corrupted chunks.
 #[derive(Debug, Clone, Copy, derive_more::Into)]
 pub(super) struct Checksum(u64);
 
 impl Checksum {
-    /// The sum after the begin frame; its binary form counts in either encoding.
-    pub(super) fn of(begin: &SnapshotFrame) -> Self {
+    /// Starts the checksum with the begin frame, in its binary form regardless of the wire encoding.
+    pub(super) fn new(begin: &SnapshotFrame) -> Self {
         Self(XxHash3_64::oneshot(&begin.encode(Encoding::Binary)))
     }
 

@@ -1,7 +1,7 @@
-//! HTTP to peers: pooled keep-alive connections, one pool per purpose.
+//! HTTP transport to peers: pooled keep-alive connections, one pool per purpose.
 //!
-//! Knows addresses, headers, deadlines and status codes; knows nothing of what
-//! the messages mean. Every call has a deadline.
+//! It handles addresses, headers, deadlines and status codes, but does not interpret messages. Every request
+//! has a deadline.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,11 +18,11 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, timeout};
 
-pub use super::http_client::AnswerBody;
-use super::http_client::{Carrier, Lost, WRONG_PORT};
-use super::metrics::{Exchange, PeerFigures, Traffic};
+pub use super::http_client::PeerResponseBody;
+use super::http_client::{PeerHttpClient, SendError, WRONG_PORT};
+use super::metrics::{PeerCounters, PeerMetrics, PeerTraffic};
 use super::peer_key;
-use super::peer_status::Contacts;
+use super::peer_status::PeerStatus;
 use super::wire::{
     Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_REFILL, HEADER_TO, JSON,
     MAX_FRAME_BYTES,
@@ -32,128 +32,128 @@ use crate::error::Error;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::DataDir;
 
-/// A request body: one piece or a stream.
+/// A request body, either buffered or streaming.
 pub type PeerBody = UnsyncBoxBody<Bytes, std::io::Error>;
 
-/// The target of a call to whichever node is at an address; no node has this id.
+/// Target ID for a request to whichever node is at an address. No node has this ID.
 pub const ANY_NODE: NodeId = 0;
 
-/// The path on which nodes get to know each other.
-pub const GREETING: &str = "/handshake";
+/// Path of the peer handshake.
+pub const HANDSHAKE_PATH: &str = "/handshake";
 
-/// How long a peer may take to say who it is.
-pub const GREETING_PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for the peer handshake.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The most that is read of a refusal, or of an introduction for its run.
-const MAX_WORDS_BYTES: usize = 64 << 10;
+/// Size limit for reading an error response, or a handshake response for its incarnation.
+const MAX_SMALL_RESPONSE_BYTES: usize = 64 << 10;
 
-/// The path on which a node asks to be taken into a cluster.
-pub const JOIN: &str = "/join";
+/// Path on which a node asks to join a cluster.
+pub const JOIN_PATH: &str = "/join";
 
-/// The purpose of a connection. Purposes never share one.
+/// What a connection is used for. Connections are not shared between purposes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// Log replication.
     Append,
     /// Heartbeats, votes and leader transfer: small and urgent.
     Heartbeat,
-    /// Questions that reads wait for: whether the leader still leads, and what it has committed.
+    /// Requests that reads wait for: leadership confirmation and the commit index.
     Confirmation,
     /// Snapshots.
     Snapshot,
-    /// Forwarded client calls.
+    /// Forwarded client requests.
     Forward,
 }
 
-/// Why a call to a peer gave no answer.
+/// Why a request to a peer failed.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum CallError {
-    /// No connection: the peer certainly did not see the request.
-    #[error("node {target} at {addr} can't be reached: {reason}")]
+pub enum PeerError {
+    /// No connection was made, so the peer definitely did not receive the request.
+    #[error("node {target} at {addr} is unreachable: {reason}")]
     Unreachable {
         /// The peer.
         target: NodeId,
         /// Its address.
         addr: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// The connection broke or made no sense: the peer may have seen the request.
+    /// The connection broke or the response was malformed. The peer may have received the request.
     #[error("the connection to node {target} at {addr} failed: {reason}")]
     Broken {
         /// The peer.
         target: NodeId,
         /// Its address.
         addr: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// No answer in time: the peer may have seen the request.
-    #[error("node {target} at {addr} did not answer within {after:?}")]
+    /// No response arrived in time. The peer may have received the request.
+    #[error("node {target} at {addr} did not respond within {after:?}")]
     Timeout {
         /// The peer.
         target: NodeId,
         /// Its address.
         addr: String,
-        /// The deadline that passed.
+        /// The timeout that expired.
         after: Duration,
     },
-    /// The peer refused the message and did nothing.
-    #[error("node {target} at {addr} refused: {status}: {message}")]
-    Refused {
+    /// The peer rejected the request without executing it.
+    #[error("node {target} at {addr} rejected the request: {status}: {message}")]
+    Rejected {
         /// The peer.
         target: NodeId,
         /// Its address.
         addr: String,
         /// The HTTP status.
         status: StatusCode,
-        /// The stable code of the refusal, if it has one.
+        /// The stable error code, if any.
         code: Option<String>,
-        /// The peer's words.
+        /// The peer's error message.
         message: String,
     },
 }
 
-impl CallError {
-    /// The failure without the node, for whoever has named that already or knows it by its address alone.
+impl PeerError {
+    /// Returns the cause without the node, for callers that have already named it or know only its address.
     pub fn reason(&self) -> String {
         match self {
             Self::Unreachable { reason, .. } | Self::Broken { reason, .. } => reason.clone(),
-            Self::Timeout { after, .. } => format!("no answer within {after:?}"),
-            Self::Refused { message, .. } => message.trim_end().to_owned(),
+            Self::Timeout { after, .. } => format!("no response within {after:?}"),
+            Self::Rejected { message, .. } => message.trim_end().to_owned(),
         }
     }
 
-    /// True if the peer is there, and takes no connection since this node's certificate has ended.
-    pub fn is_for_ended_certificate(&self) -> bool {
+    /// Returns whether the peer is up, but rejects connections because this node's certificate has expired.
+    pub fn is_own_cert_expired(&self) -> bool {
         matches!(self, Self::Unreachable { reason, .. } if reason == super::http_client::OWN_EXPIRED)
     }
 
-    /// Returns the error for an operator who gave this address, if it is not the node's peer port.
+    /// Returns a user-facing error if the address is not the node's peer port.
     pub fn wrong_port(&self) -> Option<Error> {
-        let Self::Refused { addr, message, .. } = self else { return None };
+        let Self::Rejected { addr, message, .. } = self else { return None };
         let message = format!("{addr} is not a peer address: {message}");
         (self.code() == Some(WRONG_PORT)).then_some(Error::Conflict { code: WRONG_PORT, message })
     }
 
-    /// The stable code of the peer's refusal, if it was one and has any.
+    /// Returns the peer's error code, if it rejected the request with one.
     pub fn code(&self) -> Option<&str> {
-        if let Self::Refused { code, .. } = self { code.as_deref() } else { None }
+        if let Self::Rejected { code, .. } = self { code.as_deref() } else { None }
     }
 }
 
-/// The outcome of a call that only asks whether a process is there.
+/// Result of probing whether a process is listening at an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Knock {
-    /// Something has answered.
-    Answered,
-    /// The system there has said that nothing listens.
+pub enum ProbeResult {
+    /// A response arrived.
+    Responded,
+    /// The connection was refused, so nothing is listening.
     Refused,
-    /// Neither.
-    Unclear,
+    /// The probe failed in another way.
+    Inconclusive,
 }
 
-/// The node's end of all connections to peers.
+/// Sends this node's requests to its peers.
 #[derive(Debug, Clone)]
 pub struct Transport {
     inner: Arc<Inner>,
@@ -163,151 +163,157 @@ pub struct Transport {
 struct Inner {
     data: Arc<DataDir>,
     encoding: Encoding,
-    carrier: Carrier,
-    contacts: Contacts,
-    traffic: Traffic,
-    /// Followers that have not got as far in the log are sent no more of it.
-    give_up_behind: AtomicU64,
-    /// True if no peer is to get a copy of this node's state.
+    client: PeerHttpClient,
+    peer_status: PeerStatus,
+    traffic: PeerTraffic,
+    /// Followers whose log ends below this index are sent no more entries.
+    replication_cutoff: AtomicU64,
+    /// Set if no snapshots may be sent.
     withholds_snapshots: AtomicBool,
-    /// Has the members' key.
+    /// Source of the peer key.
     store: OnceLock<StateMachineStore>,
-    /// The address at which peers reach this node.
+    /// This node's advertised peer address.
     addr: OnceLock<HeaderValue>,
-    /// The members' key, if this node had it in its folder and not in its state when it started.
-    spare_key: OnceLock<String>,
-    /// The runs of peers that have demanded a pass.
-    runs: Mutex<BTreeMap<NodeId, String>>,
-    /// The addresses at which members are now.
+    /// The peer key, if it was found at startup in the data directory but not in the state.
+    fallback_key: OnceLock<String>,
+    /// Incarnation IDs of the peers that require a token.
+    incarnations: Mutex<BTreeMap<NodeId, String>>,
+    /// Current addresses of the members.
     routes: Mutex<BTreeMap<NodeId, String>>,
 }
 
 impl Transport {
-    /// A transport that speaks for the node that owns `data`, over connections of `carrier`.
-    pub fn over(carrier: Carrier, data: Arc<DataDir>, encoding: Encoding) -> Self {
+    /// Creates a transport for the node that owns `data`, sending through `client`.
+    pub fn new(client: PeerHttpClient, data: Arc<DataDir>, encoding: Encoding) -> Self {
         Self {
             inner: Arc::new(Inner {
                 data,
                 encoding,
-                carrier,
-                contacts: Contacts::default(),
-                traffic: Traffic::default(),
-                give_up_behind: AtomicU64::new(0),
+                client,
+                peer_status: PeerStatus::default(),
+                traffic: PeerTraffic::default(),
+                replication_cutoff: AtomicU64::new(0),
                 withholds_snapshots: AtomicBool::new(false),
                 store: OnceLock::new(),
                 addr: OnceLock::new(),
-                spare_key: OnceLock::new(),
-                runs: Mutex::default(),
+                fallback_key: OnceLock::new(),
+                incarnations: Mutex::default(),
                 routes: Mutex::default(),
             }),
         }
     }
 
-    /// Shows peers the key that the members share by `store`.
-    pub fn show_key_of(&self, store: StateMachineStore) {
-        // Once, when the node starts.
+    /// Sets the store whose peer key authenticates this node to its peers.
+    pub fn set_key_source(&self, store: StateMachineStore) {
+        // Set once, at startup.
         let _ = self.inner.store.set(store);
     }
 
-    /// Tells followers that peers reach this node at `addr`. One whose log is damaged may know no other way to
-    /// the cluster.
+    /// Sets the peer address advertised to followers. A follower with a corrupt log may have no other way to
+    /// find the cluster.
     pub fn advertise(&self, addr: &str) {
         if let Ok(addr) = HeaderValue::from_str(addr) {
-            // Once, when the node starts.
+            // Set once, at startup.
             let _ = self.inner.addr.set(addr);
         }
     }
 
-    /// Has Raft's messages go to these addresses from now on. Openraft keeps the address with which it
-    /// first called a member for as long as it leads.
-    pub fn route(&self, routes: BTreeMap<NodeId, String>) {
+    /// Sets the addresses for Raft messages. Openraft itself keeps using a member's original address for as
+    /// long as it leads.
+    pub fn set_routes(&self, routes: BTreeMap<NodeId, String>) {
         *self.inner.routes.lock() = routes;
     }
 
-    /// The address to which Raft's messages for `target` go, if [`Self::route`] has named one.
+    /// Returns the address for Raft messages to `target`, if [`Self::set_routes`] has set one.
     pub(super) fn route_to(&self, target: NodeId) -> Option<String> {
         self.inner.routes.lock().get(&target).cloned()
     }
 
-    /// Goes by this key of the members, which comes out of the node's own folder, until the state has one.
-    pub fn go_by(&self, spare_key: String) {
-        // Once, when the node starts.
-        let _ = self.inner.spare_key.set(spare_key);
+    /// Sets the peer key to use until the state has one. It comes from the node's own data directory.
+    pub fn set_fallback_key(&self, fallback_key: String) {
+        // Set once, at startup.
+        let _ = self.inner.fallback_key.set(fallback_key);
     }
 
-    /// The key that was given to [`Self::go_by`].
-    pub(super) fn spare_key(&self) -> Option<&str> {
-        self.inner.spare_key.get().map(String::as_str)
+    /// Returns the key set by [`Self::set_fallback_key`].
+    pub(super) fn fallback_key(&self) -> Option<&str> {
+        self.inner.fallback_key.get().map(String::as_str)
     }
 
-    /// The proof to `target` that this node is a member, if the members have a key.
+    /// Returns the header that authenticates this node to `target`, if there is a peer key.
     fn authorization(&self, target: NodeId) -> Option<HeaderValue> {
-        let rules = self.inner.store.get()?.rules();
-        let key = rules.members_key().or_else(|| self.spare_key())?;
-        let runs = self.inner.runs.lock();
-        bearer(&peer_key::pass(key, self.node_id(), (target, runs.get(&target).map_or("", String::as_str))))
+        let auth_store = self.inner.store.get()?.auth_store();
+        let key = auth_store.peer_key().or_else(|| self.fallback_key())?;
+        let incarnations = self.inner.incarnations.lock();
+        bearer(&peer_key::token(
+            key,
+            self.node_id(),
+            (target, incarnations.get(&target).map_or("", String::as_str)),
+        ))
     }
 
-    /// Asks `target` for its run, after it has refused a pass. It may have been started anew.
-    async fn learn_run(&self, purpose: Purpose, target: NodeId, addr: &str) -> Option<()> {
-        let answer = self.send(purpose, target, addr, GREETING, JSON, whole("{}".into())).await.ok()?;
-        let answer = Limited::new(answer.into_body(), MAX_WORDS_BYTES).collect().await.ok()?.to_bytes();
-        let answer: serde_json::Value = serde_json::from_slice(&answer).ok()?;
-        self.inner.runs.lock().insert(target, answer.get("incarnation")?.as_str()?.to_owned());
+    /// Fetches the incarnation of `target` after it has rejected a token, since it may have restarted.
+    async fn refresh_incarnation(&self, purpose: Purpose, target: NodeId, addr: &str) -> Option<()> {
+        let response =
+            self.send(purpose, target, addr, HANDSHAKE_PATH, JSON, full_body("{}".into())).await.ok()?;
+        let response =
+            Limited::new(response.into_body(), MAX_SMALL_RESPONSE_BYTES).collect().await.ok()?.to_bytes();
+        let response: serde_json::Value = serde_json::from_slice(&response).ok()?;
+        self.inner.incarnations.lock().insert(target, response.get("incarnation")?.as_str()?.to_owned());
         Some(())
     }
 
-    /// Whether a call has failed for a pass that this node has shown.
-    fn is_for_pass(&self, target: NodeId, error: &CallError) -> bool {
+    /// Returns whether a request failed because the peer rejected this node's token.
+    fn is_token_rejected(&self, target: NodeId, error: &PeerError) -> bool {
         error.code() == Some("invalid_cluster_secret") && self.authorization(target).is_some()
     }
 
-    /// The node that speaks.
+    /// Returns this node's ID.
     pub fn node_id(&self) -> NodeId {
         self.inner.data.node_id()
     }
 
-    /// How messages to peers are encoded.
+    /// Returns the encoding of outgoing messages.
     pub fn encoding(&self) -> Encoding {
         self.inner.encoding
     }
 
-    /// Counts what passes between this node and `peer`.
-    pub fn exchange(&self, peer: NodeId) -> Arc<Exchange> {
-        self.inner.traffic.with(peer)
+    /// Returns the traffic counters for `peer`.
+    pub fn counters(&self, peer: NodeId) -> Arc<PeerCounters> {
+        self.inner.traffic.for_peer(peer)
     }
 
-    /// The findings of calls so far: which peers are away, or outside of the cluster.
-    pub fn contacts(&self) -> &Contacts {
-        &self.inner.contacts
+    /// Returns the status of the peers, as observed by earlier requests.
+    pub fn peer_status(&self) -> &PeerStatus {
+        &self.inner.peer_status
     }
 
-    /// The traffic between this node and each peer.
-    pub fn figures(&self) -> Vec<(NodeId, PeerFigures)> {
+    /// Returns the traffic metrics of each peer.
+    pub fn collect_metrics(&self) -> Vec<(NodeId, PeerMetrics)> {
         self.inner.traffic.read()
     }
 
-    /// Has append streams end whose followers have not got as far as log index `index`.
-    /// The log can't be purged up to there before; those followers are sent a snapshot.
-    pub fn give_up_behind(&self, index: u64) {
-        self.inner.give_up_behind.store(index, Ordering::Relaxed);
+    /// Closes the append streams of followers that have not reached log index `index`. Those streams prevent
+    /// purging the log up to there; the followers get a snapshot instead.
+    pub fn set_replication_cutoff(&self, index: u64) {
+        self.inner.replication_cutoff.store(index, Ordering::Relaxed);
     }
 
-    /// True if a follower that has got as far as `index` is sent no more of the log.
-    pub(super) fn has_given_up(&self, index: u64) -> bool {
-        index < self.inner.give_up_behind.load(Ordering::Relaxed)
+    /// Returns whether a follower at `index` is too far behind to be sent more entries.
+    pub(super) fn is_cut_off(&self, index: u64) -> bool {
+        index < self.inner.replication_cutoff.load(Ordering::Relaxed)
     }
 
-    /// Sends nobody a snapshot any more: this node's state is damaged.
+    /// Stops sending snapshots, because this node's state is corrupt.
     pub fn withhold_snapshots(&self) {
         self.inner.withholds_snapshots.store(true, Ordering::Relaxed);
     }
 
-    /// Takes note of an error that was met where this node's state was read for a peer, if it tells of
-    /// damage.
-    pub(super) fn note_damage(&self, error: &io::Error) {
+    /// Reports `error` to the store if it indicates corruption. Called when reading this node's state for a
+    /// peer fails.
+    pub(super) fn report_corruption(&self, error: &io::Error) {
         if let Some(store) = self.inner.store.get() {
-            store.note_damage_within(error);
+            store.record_io_corruption(error);
         }
     }
 
@@ -315,21 +321,22 @@ impl Transport {
         self.inner.withholds_snapshots.load(Ordering::Relaxed)
     }
 
-    /// Looks whether a process listens at `addr`. It has no deadline of its own.
-    pub async fn knock(&self, addr: &str) -> Knock {
-        let request = Request::post(format!("http://{addr}{GREETING}")).header(HEADER_FROM, self.node_id());
-        let Ok(request) = request.body(whole("{}".into())) else { return Knock::Unclear };
-        match self.inner.carrier.send(Purpose::Heartbeat, request).await {
-            Ok(_) => Knock::Answered,
-            Err(Lost { is_refused: true, .. }) => Knock::Refused,
-            Err(_) => Knock::Unclear,
+    /// Probes whether a process is listening at `addr`. The caller must apply a timeout.
+    pub async fn probe(&self, addr: &str) -> ProbeResult {
+        let request =
+            Request::post(format!("http://{addr}{HANDSHAKE_PATH}")).header(HEADER_FROM, self.node_id());
+        let Ok(request) = request.body(full_body("{}".into())) else { return ProbeResult::Inconclusive };
+        match self.inner.client.send(Purpose::Heartbeat, request).await {
+            Ok(_) => ProbeResult::Responded,
+            Err(SendError { connection_refused: true, .. }) => ProbeResult::Refused,
+            Err(_) => ProbeResult::Inconclusive,
         }
     }
 
-    /// Starts a POST and returns once the peer's response head is here.
+    /// Starts a POST and returns once the response headers have arrived.
     ///
     /// # Errors
-    /// See [`CallError`]; any status but 200 is [`CallError::Refused`].
+    /// See [`PeerError`]; any status but 200 is [`PeerError::Rejected`].
     pub async fn open(
         &self,
         purpose: Purpose,
@@ -338,11 +345,12 @@ impl Transport {
         path: &str,
         content_type: &'static str,
         body: PeerBody,
-    ) -> Result<Response<AnswerBody>, CallError> {
+    ) -> Result<Response<PeerResponseBody>, PeerError> {
         let sent = self.send(purpose, target, addr, path, content_type, body).await;
-        if sent.as_ref().is_err_and(|error| self.is_for_pass(target, error)) {
-            // For the next call. If that fails, so will the next one, and say why.
-            let _ = timeout(GREETING_PATIENCE, Box::pin(self.learn_run(purpose, target, addr))).await;
+        if sent.as_ref().is_err_and(|error| self.is_token_rejected(target, error)) {
+            // Refresh for the next request. If this fails, that request will fail too and report why.
+            let _ =
+                timeout(HANDSHAKE_TIMEOUT, Box::pin(self.refresh_incarnation(purpose, target, addr))).await;
         }
         sent
     }
@@ -355,9 +363,9 @@ impl Transport {
         path: &str,
         content_type: &'static str,
         body: PeerBody,
-    ) -> Result<Response<AnswerBody>, CallError> {
+    ) -> Result<Response<PeerResponseBody>, PeerError> {
         let inner = &self.inner;
-        let broken = |reason: String| CallError::Broken { target, addr: addr.to_owned(), reason };
+        let broken = |reason: String| PeerError::Broken { target, addr: addr.to_owned(), reason };
         let mut request = Request::builder()
             .method(Method::POST)
             .uri(format!("http://{addr}{path}"))
@@ -366,8 +374,8 @@ impl Transport {
         if target != ANY_NODE {
             request = request.header(HEADER_TO, target);
         }
-        if let Some(belonging) = inner.data.belonging() {
-            request = request.header(HEADER_CLUSTER, belonging.cluster_id.to_string());
+        if let Some(cluster_state) = inner.data.cluster_state() {
+            request = request.header(HEADER_CLUSTER, cluster_state.cluster_id.to_string());
         }
         if let Some(own) = inner.addr.get().filter(|_| purpose == Purpose::Append) {
             request = request.header(HEADER_ADDR, own);
@@ -376,53 +384,55 @@ impl Transport {
             request = request.header(HEADER_CONFIRM, "1");
         }
         if path == "/append"
-            && let Some(end) = inner.contacts.followers.refill_to(target)
+            && let Some(end) = inner.peer_status.followers.refill_to(target)
         {
             request = request.header(HEADER_REFILL, format!("{}/{}", end.term, end.index));
         }
-        // The node that is greeted is not known yet, and is shown no key.
-        if path != GREETING
+        // The recipient of a handshake is not yet known, so it gets no credentials.
+        if path != HANDSHAKE_PATH
             && let Some(authorization) = self.authorization(target)
         {
             request = request.header(AUTHORIZATION, authorization);
         }
         let request = request.body(body).map_err(|error| broken(error.to_string()))?;
-        let response = inner.carrier.send(purpose, request).await.map_err(|lost| {
-            self.exchange(target).failed();
-            let Lost { is_unseen, lacks_secret, is_wrong_port, is_refused: _, reason } = lost;
-            if !is_unseen {
+        let response = inner.client.send(purpose, request).await.map_err(|error| {
+            self.counters(target).failed();
+            let SendError { not_delivered, lacks_secret, is_wrong_port, connection_refused: _, reason } =
+                error;
+            if !not_delivered {
                 return broken(reason);
             }
-            inner.contacts.note_reachable(target, addr, Err(&reason));
+            inner.peer_status.record_reachable(target, addr, Err(&reason));
             let (addr, status) = (addr.to_owned(), StatusCode::UNAUTHORIZED);
             if is_wrong_port {
                 let (status, code) = (StatusCode::BAD_REQUEST, Some(WRONG_PORT.to_owned()));
-                CallError::Refused { target, addr, status, code, message: reason }
+                PeerError::Rejected { target, addr, status, code, message: reason }
             } else if lacks_secret {
-                CallError::Refused { target, addr, status, code: None, message: reason }
+                PeerError::Rejected { target, addr, status, code: None, message: reason }
             } else {
-                CallError::Unreachable { target, addr, reason }
+                PeerError::Unreachable { target, addr, reason }
             }
         })?;
-        inner.contacts.note_reachable(target, addr, Ok(()));
+        inner.peer_status.record_reachable(target, addr, Ok(()));
         if response.status() == StatusCode::OK {
-            inner.contacts.note_answer(target);
+            inner.peer_status.record_response(target);
             return Ok(response);
         }
         let status = response.status();
-        let (code, message) = match Limited::new(response.into_body(), MAX_WORDS_BYTES).collect().await {
-            Ok(body) => words_of(&body.to_bytes()),
-            Err(error) => (None, error.to_string()),
-        };
-        inner.contacts.note_refusal(target, addr, code.as_deref(), &message);
-        Err(CallError::Refused { target, addr: addr.to_owned(), status, code, message })
+        let (code, message) =
+            match Limited::new(response.into_body(), MAX_SMALL_RESPONSE_BYTES).collect().await {
+                Ok(body) => parse_error_body(&body.to_bytes()),
+                Err(error) => (None, error.to_string()),
+            };
+        inner.peer_status.record_rejection(target, addr, code.as_deref(), &message);
+        Err(PeerError::Rejected { target, addr: addr.to_owned(), status, code, message })
     }
 
-    /// Sends `request` as JSON and reads the whole answer, both within `deadline`.
+    /// Sends `request` as JSON and reads the whole response, both within `deadline`.
     ///
     /// # Errors
-    /// See [`CallError`].
-    pub async fn ask(
+    /// See [`PeerError`].
+    pub async fn call_json(
         &self,
         purpose: Purpose,
         target: NodeId,
@@ -430,15 +440,15 @@ impl Transport {
         path: &str,
         request: &impl Serialize,
         deadline: Duration,
-    ) -> Result<Bytes, CallError> {
-        let body = serde_json::to_vec(request).expect("peer messages have a JSON form");
+    ) -> Result<Bytes, PeerError> {
+        let body = serde_json::to_vec(request).expect("peer messages serialize to JSON");
         self.call_as(purpose, target, addr, path, JSON, body.into(), deadline).await
     }
 
-    /// Like [`Self::ask`] for a message of Raft that is in [`Self::encoding`] already.
+    /// Like [`Self::call_json`], for a Raft message that is already in [`Self::encoding`].
     ///
     /// # Errors
-    /// See [`CallError`].
+    /// See [`PeerError`].
     pub async fn call(
         &self,
         purpose: Purpose,
@@ -447,15 +457,18 @@ impl Transport {
         path: &str,
         body: Bytes,
         deadline: Duration,
-    ) -> Result<Bytes, CallError> {
+    ) -> Result<Bytes, PeerError> {
         self.call_as(purpose, target, addr, path, self.encoding().content_type(), body, deadline).await
     }
 
-    /// Like [`Self::call`] with a content type of its own.
+    /// Like [`Self::call`], with an explicit content type.
     ///
     /// # Errors
-    /// See [`CallError`].
-    #[expect(clippy::too_many_arguments, reason = "one call is one request; a struct would only rename them")]
+    /// See [`PeerError`].
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "the arguments describe one request; a struct would only rename them"
+    )]
     pub async fn call_as(
         &self,
         purpose: Purpose,
@@ -465,50 +478,50 @@ impl Transport {
         content_type: &'static str,
         body: Bytes,
         deadline: Duration,
-    ) -> Result<Bytes, CallError> {
-        let counted = self.exchange(target);
-        let begun = Instant::now();
-        let exchange = async {
-            counted.sent(body.len());
-            let open = || self.open(purpose, target, addr, path, content_type, whole(body.clone()));
+    ) -> Result<Bytes, PeerError> {
+        let counters = self.counters(target);
+        let started = Instant::now();
+        let round_trip = async {
+            counters.sent(body.len());
+            let open = || self.open(purpose, target, addr, path, content_type, full_body(body.clone()));
             let response = match open().await {
-                // Nothing was done, and the next pass is for the peer's present run.
-                Err(error) if self.is_for_pass(target, &error) => Box::pin(open()).await?,
+                // The request was not executed, and the retry has a token for the peer's current incarnation.
+                Err(error) if self.is_token_rejected(target, &error) => Box::pin(open()).await?,
                 opened => opened?,
             };
             let body =
                 Limited::new(response.into_body(), MAX_FRAME_BYTES).collect().await.map_err(|error| {
-                    CallError::Broken { target, addr: addr.to_owned(), reason: error.to_string() }
+                    PeerError::Broken { target, addr: addr.to_owned(), reason: error.to_string() }
                 })?;
             let body = body.to_bytes();
-            counted.received(body.len());
+            counters.received(body.len());
             if purpose == Purpose::Heartbeat || (purpose == Purpose::Confirmation && path == "/append") {
-                counted.round_trips().observe(begun.elapsed());
+                counters.round_trips().observe(started.elapsed());
             }
             Ok(body)
         };
-        timeout(deadline, exchange).await.unwrap_or_else(|_| {
-            counted.failed();
-            Err(CallError::Timeout { target, addr: addr.to_owned(), after: deadline })
+        timeout(deadline, round_trip).await.unwrap_or_else(|_| {
+            counters.failed();
+            Err(PeerError::Timeout { target, addr: addr.to_owned(), after: deadline })
         })
     }
 }
 
-fn whole(body: Bytes) -> PeerBody {
+fn full_body(body: Bytes) -> PeerBody {
     Full::new(body).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// The header that shows `text`, if it can stand there.
+/// Returns a bearer `Authorization` value, or `None` if `text` is not valid in a header.
 fn bearer(text: &str) -> Option<HeaderValue> {
     let mut value = HeaderValue::from_str(&format!("Bearer {text}")).ok()?;
     value.set_sensitive(true);
     Some(value)
 }
 
-/// Code and message of a node's JSON error, or the text as it is.
-fn words_of(body: &[u8]) -> (Option<String>, String) {
+/// Extracts the code and message from a JSON error body, falling back to the raw text.
+fn parse_error_body(body: &[u8]) -> (Option<String>, String) {
     let parsed = serde_json::from_slice::<serde_json::Value>(body).ok();
-    let word = |path| Some(parsed.as_ref()?.pointer(path)?.as_str()?.to_owned());
-    let message = word("/error/message").unwrap_or_else(|| String::from_utf8_lossy(body).into_owned());
-    (word("/error/code"), message)
+    let field = |path| Some(parsed.as_ref()?.pointer(path)?.as_str()?.to_owned());
+    let message = field("/error/message").unwrap_or_else(|| String::from_utf8_lossy(body).into_owned());
+    (field("/error/code"), message)
 }

@@ -1,99 +1,97 @@
-//! Refuses Raft messages that no correct peer sends.
+//! Validates Raft messages, rejecting those that no correct peer sends.
 //!
-//! Openraft trusts its peers and asserts what the protocol guarantees; a message that breaks a
-//! guarantee would end the node. Anybody who can reach a node can send one, so the guarantees are
-//! checked here, before Raft sees the message. This does not make a forged message harmless: only
-//! the cluster secret does that.
+//! Openraft trusts its peers and asserts the protocol's invariants, so a message that violates one would
+//! crash the node. Any client that can reach a node can send such a message, so the invariants are checked
+//! here first. This does not make forged messages harmless; only the cluster secret does.
 
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 
 use crate::{LogId, SnapshotMeta, TypeConfig, Vote};
 
-/// The highest term that is believed. Terms are counted up by one, so no cluster
-/// comes near it; believing the very highest would leave no next one to elect.
+/// The highest accepted term. Terms increase by one, so no cluster gets near it; accepting `u64::MAX` would
+/// leave no term for the next election.
 const MAX_TERM: u64 = u64::MAX - (1 << 32);
 
-/// The fault of a message.
+/// The invariant that a message violates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Implausible {
-    /// No cluster counts so many terms.
-    #[error("the sender's term is beyond any that elections reach")]
-    AbsurdTerm,
+pub enum InvalidMessage {
+    /// The term is too high to result from elections.
+    #[error("the sender's term is implausibly high")]
+    TermTooHigh,
     /// Only an elected leader may append or send a snapshot.
-    #[error("the sender's vote is not one of an elected leader")]
+    #[error("the sender is not an elected leader")]
     NotLeader,
     /// A log id's leader is newer than the sender itself.
-    #[error("a log id is newer than the vote of the node that sends it")]
+    #[error("a log id is newer than the sender's vote")]
     NewerThanVote,
-    /// The entries are not one consecutive piece of a log.
-    #[error("the entries do not follow each other or their predecessor")]
+    /// The entries do not form a contiguous part of a log.
+    #[error("the entries are not consecutive or do not follow the previous log id")]
     NotConsecutive,
-    /// A snapshot must cover something.
-    #[error("the snapshot covers nothing")]
+    /// A snapshot must cover at least one entry.
+    #[error("the snapshot covers no log entries")]
     EmptySnapshot,
-    /// The snapshot holds other entries than this node has committed.
-    #[error("the snapshot contradicts what is committed here")]
+    /// The snapshot conflicts with entries that this node has committed.
+    #[error("the snapshot conflicts with this node's committed log")]
     ContradictsCommitted,
 }
 
-fn not_newer_than(vote: &Vote, log_id: Option<&LogId>) -> Result<(), Implausible> {
+fn check_not_newer(vote: &Vote, log_id: Option<&LogId>) -> Result<(), InvalidMessage> {
     match log_id {
-        Some(log_id) if log_id.committed_leader_id() > vote.leader_id() => Err(Implausible::NewerThanVote),
+        Some(log_id) if log_id.committed_leader_id() > vote.leader_id() => Err(InvalidMessage::NewerThanVote),
         Some(_) | None => Ok(()),
     }
 }
 
-fn has_plausible_term(vote: &Vote) -> Result<(), Implausible> {
-    if vote.leader_id().term <= MAX_TERM { Ok(()) } else { Err(Implausible::AbsurdTerm) }
+fn check_term(vote: &Vote) -> Result<(), InvalidMessage> {
+    if vote.leader_id().term <= MAX_TERM { Ok(()) } else { Err(InvalidMessage::TermTooHigh) }
 }
 
-fn from_leader(vote: &Vote) -> Result<(), Implausible> {
-    has_plausible_term(vote)?;
-    if vote.is_committed() { Ok(()) } else { Err(Implausible::NotLeader) }
+fn check_from_leader(vote: &Vote) -> Result<(), InvalidMessage> {
+    check_term(vote)?;
+    if vote.is_committed() { Ok(()) } else { Err(InvalidMessage::NotLeader) }
 }
 
-/// Checks an append: from a leader, one consecutive piece, nothing from the future.
-pub(super) fn check_append(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Implausible> {
-    from_leader(&request.vote)?;
-    not_newer_than(&request.vote, request.prev_log_id.as_ref())?;
-    not_newer_than(&request.vote, request.leader_commit.as_ref())?;
+/// Checks that an append comes from a leader, is contiguous, and has no log id newer than the leader's vote.
+pub(super) fn check_append(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), InvalidMessage> {
+    check_from_leader(&request.vote)?;
+    check_not_newer(&request.vote, request.prev_log_id.as_ref())?;
+    check_not_newer(&request.vote, request.leader_commit.as_ref())?;
     let mut previous = request.prev_log_id;
     for entry in &request.entries {
-        not_newer_than(&request.vote, Some(&entry.log_id))?;
+        check_not_newer(&request.vote, Some(&entry.log_id))?;
         let expected = previous.map_or(Some(0), |previous| previous.index.checked_add(1));
         if expected != Some(entry.log_id.index) || previous > Some(entry.log_id) {
-            return Err(Implausible::NotConsecutive);
+            return Err(InvalidMessage::NotConsecutive);
         }
         previous = Some(entry.log_id);
     }
     Ok(())
 }
 
-/// Checks a vote request: a candidate's log can't be newer than its candidacy.
-pub(super) fn check_vote(request: &VoteRequest<TypeConfig>) -> Result<(), Implausible> {
-    has_plausible_term(&request.vote)?;
-    not_newer_than(&request.vote, request.last_log_id.as_ref())
+/// Checks that a candidate's log is not newer than its vote.
+pub(super) fn check_vote(request: &VoteRequest<TypeConfig>) -> Result<(), InvalidMessage> {
+    check_term(&request.vote)?;
+    check_not_newer(&request.vote, request.last_log_id.as_ref())
 }
 
-/// Checks a request to take over: it comes from a leader.
-pub(super) fn check_transfer(request: &TransferLeaderRequest<TypeConfig>) -> Result<(), Implausible> {
-    from_leader(request.from_leader())?;
-    not_newer_than(request.from_leader(), request.last_log_id())
+/// Checks that a leadership transfer request comes from a leader.
+pub(super) fn check_transfer(request: &TransferLeaderRequest<TypeConfig>) -> Result<(), InvalidMessage> {
+    check_from_leader(request.from_leader())?;
+    check_not_newer(request.from_leader(), request.last_log_id())
 }
 
-/// Checks a snapshot's announcement against the sender's vote and what is
-/// committed here.
+/// Checks a snapshot's metadata against the sender's vote and this node's committed log.
 pub(super) fn check_snapshot(
     vote: &Vote,
     meta: &SnapshotMeta,
     committed: Option<LogId>,
-) -> Result<(), Implausible> {
-    from_leader(vote)?;
-    let Some(covered) = meta.last_log_id else { return Err(Implausible::EmptySnapshot) };
-    not_newer_than(vote, Some(&covered))?;
+) -> Result<(), InvalidMessage> {
+    check_from_leader(vote)?;
+    let Some(covered) = meta.last_log_id else { return Err(InvalidMessage::EmptySnapshot) };
+    check_not_newer(vote, Some(&covered))?;
     match committed {
         Some(committed) if covered > committed && covered.index <= committed.index => {
-            Err(Implausible::ContradictsCommitted)
+            Err(InvalidMessage::ContradictsCommitted)
         }
         Some(_) | None => Ok(()),
     }
@@ -121,17 +119,17 @@ mod tests {
     }
 
     #[test]
-    fn what_leaders_send_is_plausible() {
+    fn valid_appends_are_accepted() {
         assert_eq!(check_append(&append(None, &[])), Ok(()));
         assert_eq!(check_append(&append(None, &[log_id(1, 0), log_id(3, 1)])), Ok(()));
         assert_eq!(check_append(&append(Some(log_id(2, 7)), &[log_id(3, 8)])), Ok(()));
     }
 
     #[test]
-    fn what_no_leader_sends_is_refused() {
+    fn invalid_appends_are_rejected() {
         let mut candidate = append(None, &[]);
         candidate.vote = Vote::new(3, 1);
-        assert_eq!(check_append(&candidate), Err(Implausible::NotLeader));
+        assert_eq!(check_append(&candidate), Err(InvalidMessage::NotLeader));
         for (prev, ids) in [
             (None, vec![log_id(1, 5)]),
             (Some(log_id(1, 5)), vec![log_id(1, 7)]),
@@ -139,37 +137,43 @@ mod tests {
             (Some(log_id(2, 5)), vec![log_id(1, 6)]),
             (Some(log_id(1, u64::MAX)), vec![log_id(1, 0)]),
         ] {
-            assert_eq!(check_append(&append(prev, &ids)), Err(Implausible::NotConsecutive), "{ids:?}");
+            assert_eq!(check_append(&append(prev, &ids)), Err(InvalidMessage::NotConsecutive), "{ids:?}");
         }
-        assert_eq!(check_append(&append(None, &[log_id(4, 0)])), Err(Implausible::NewerThanVote));
+        assert_eq!(check_append(&append(None, &[log_id(4, 0)])), Err(InvalidMessage::NewerThanVote));
     }
 
     #[test]
-    fn a_snapshot_must_fit_its_sender_and_this_log() {
+    fn snapshot_must_match_vote_and_committed_log() {
         let vote = Vote::new_committed(3, 1);
         let meta = |last_log_id| SnapshotMeta { last_log_id, ..SnapshotMeta::default() };
         assert_eq!(check_snapshot(&vote, &meta(Some(log_id(3, 9))), Some(log_id(2, 4))), Ok(()));
-        assert_eq!(check_snapshot(&vote, &meta(None), None), Err(Implausible::EmptySnapshot));
-        assert_eq!(check_snapshot(&vote, &meta(Some(log_id(4, 9))), None), Err(Implausible::NewerThanVote));
+        assert_eq!(check_snapshot(&vote, &meta(None), None), Err(InvalidMessage::EmptySnapshot));
+        assert_eq!(
+            check_snapshot(&vote, &meta(Some(log_id(4, 9))), None),
+            Err(InvalidMessage::NewerThanVote)
+        );
         assert_eq!(
             check_snapshot(&vote, &meta(Some(log_id(3, 4))), Some(log_id(2, 4))),
-            Err(Implausible::ContradictsCommitted)
+            Err(InvalidMessage::ContradictsCommitted)
         );
     }
 
     #[test]
-    fn a_candidates_log_is_not_newer_than_its_candidacy() {
+    fn candidate_log_must_not_be_newer_than_vote() {
         assert_eq!(check_vote(&VoteRequest::new(Vote::new(3, 2), Some(log_id(2, 9)))), Ok(()));
         assert_eq!(
             check_vote(&VoteRequest::new(Vote::new(3, 2), Some(log_id(9, 9)))),
-            Err(Implausible::NewerThanVote)
+            Err(InvalidMessage::NewerThanVote)
         );
     }
 
     #[test]
-    fn the_last_term_is_not_believed_since_none_could_follow() {
-        assert_eq!(check_vote(&VoteRequest::new(Vote::new(u64::MAX, 2), None)), Err(Implausible::AbsurdTerm));
+    fn maximum_term_is_rejected() {
+        assert_eq!(
+            check_vote(&VoteRequest::new(Vote::new(u64::MAX, 2), None)),
+            Err(InvalidMessage::TermTooHigh)
+        );
         let transfer = TransferLeaderRequest::new(Vote::new_committed(u64::MAX, 2), 1, None);
-        assert_eq!(check_transfer(&transfer), Err(Implausible::AbsurdTerm));
+        assert_eq!(check_transfer(&transfer), Err(InvalidMessage::TermTooHigh));
     }
 }

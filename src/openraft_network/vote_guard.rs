@@ -1,31 +1,31 @@
-//! The right of this node to vote, to stand for election, and to follow those who call it.
+//! Vote guard: decides whether this node may vote, campaign, and follow a leader.
 //!
-//! A voter whose folder was lost has forgotten whom it voted for and what it confirmed.
-//! With its help a leader could be elected that lacks acknowledged writes. So a node with
-//! an empty folder listens to nobody until it is let in: at the founding of a cluster, or
-//! by a leader whose leadership a majority has just confirmed without it
-//! (`members/invitation.rs`). That leader names the end of its log. All that was ever
-//! committed with this node's help lies before that position, and until its own log has
-//! reached it, on disk, this node neither votes nor stands. Nor does it follow leaders of
-//! earlier terms, whom it may once have helped to depose.
+//! A voter that has lost its data directory has lost its votes and the entries it acknowledged, so its vote
+//! could elect a leader that lacks acknowledged writes. A node with an empty directory therefore ignores all
+//! Raft messages until it is admitted: either at cluster bootstrap, or by a leader whose leadership a quorum
+//! has just confirmed without it (`members/bootstrap/rejoin.rs`). That leader sends the end of its log.
+//! Everything ever committed with this node's help precedes that position, and the node neither votes nor
+//! campaigns until its own durable log has reached it. Nor does it follow leaders of earlier terms, which it
+//! may have helped to depose.
 //!
-//! The folder may be lost again at any time, and with it what the node has confirmed since.
-//! So an invitation is for one run of the node, which the leader asks for before it has its
-//! leadership confirmed: one that was made for an earlier run says too little.
+//! The directory may be lost again at any time, along with everything acknowledged since. A join grant is
+//! therefore valid for only one incarnation of the node, which the leader fetches before it confirms its
+//! leadership. A grant for an earlier incarnation could name too low a position.
 //!
-//! The position is in `IDENTITY`, and so outlives restarts. A folder that has `IDENTITY` and nothing else has
-//! lost its log too, and the node leaves its cluster before it makes a new one. If state or snapshots are
-//! left, the node does not start: the log may be on a disk that is not mounted.
+//! The position is stored in `IDENTITY`, so it survives restarts. A directory that contains only `IDENTITY`
+//! has lost its log too, and the node leaves its cluster before it creates a new log. If state or snapshots
+//! remain, the node does not start, because the log may be on a disk that is not mounted.
 //!
-//! A node that was rolled back to an older copy of its directory is in the same state from the moment at which
-//! the leader notices (`followers.rs`) and names a position.
+//! A node that was rolled back to an older copy of its directory enters the same state as soon as the leader
+//! notices (`log_loss_detector.rs`) and sends a position.
 //!
-//! If nobody notices, such nodes can elect a leader whose log contradicts entries that this node has committed.
-//! This node may then hold the only copy of acknowledged writes, so it changes nothing: until it stops, it neither
-//! follows nor votes. After a restart it finds the contradiction again.
+//! If the rollback goes unnoticed, such nodes can elect a leader whose log contradicts entries that this node
+//! has committed. This node may then hold the only copy of acknowledged writes, so it changes nothing: it
+//! neither follows nor votes until it stops. After a restart it detects the contradiction again.
 //!
-//! One gap is left: a candidate that was given this node's vote before the loss, stood still until the node
-//! had caught up, and only then wins the others. That takes a pause of its process that outlasts all this.
+//! One gap remains: a candidate that received this node's vote before the loss, was paused until the node had
+//! caught up, and only then wins the other votes. That requires a process pause that outlasts the whole
+//! recovery.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,78 +36,79 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::inbound::Refusal;
+use super::inbound::PeerRejection;
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError, LogPosition};
 use crate::tasks::Handle;
 use crate::{LogId, Vote};
 
-/// How long it counts that a cluster spoke to this node. Members that look for a leader do so
-/// several times in a second.
-const CLAIM: Duration = Duration::from_secs(30);
+/// How long a message from a cluster counts as evidence that this node belongs to it. Members without a
+/// leader send messages several times a second.
+const CLAIM_TTL: Duration = Duration::from_secs(30);
 
-/// Why the node does not take part in a cluster.
+/// Why the node cannot join a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The invitation is for an earlier run of the node.
-    #[error("this node was restarted after it had been asked; ask it again")]
+    /// The join grant is for an earlier incarnation of the node.
+    #[error("this node has restarted since the handshake; retry")]
     Restarted,
-    /// The node would give up the data that it was restored with.
+    /// Joining would discard the data that the node was restored with.
     #[error(
-        "this node was restored from a snapshot, and joins no cluster that runs; restore all members from it, or start this one with an empty data folder"
+        "this node was restored from a snapshot and cannot join a running cluster; restore all members from that snapshot, or start this one with an empty data directory"
     )]
     Restored,
-    /// The node belongs to another cluster, or the file system refuses.
+    /// The node belongs to another cluster, or the data directory cannot be written.
     #[error(transparent)]
-    Folder(#[from] DataDirError),
+    DataDir(#[from] DataDirError),
 }
 
-/// The node's right to take part; clones share it.
+/// Tracks whether the node may vote, campaign and follow. Clones share its state.
 #[derive(Clone)]
-pub struct Suffrage {
+pub struct VoteGuard {
     inner: Arc<Inner>,
 }
 
 struct Inner {
     data: Arc<DataDir>,
-    /// Names this run of the node.
-    run: String,
+    /// Random ID of this incarnation of the node.
+    incarnation: String,
     /// The last log id that this node has on disk.
     durable_log: watch::Receiver<Option<LogId>>,
     runtime: Handle,
-    /// Lets the node stand for election, or not.
-    stand: Box<dyn Fn(bool) + Send + Sync>,
-    /// True if it is not to lead.
-    has_renounced: AtomicBool,
-    /// True while it leaves elections to others. Locked while `stand` is told, so that the last word counts.
-    stands_back: Mutex<bool>,
-    /// The cluster that counts this node among its members while it belongs to none, and when
-    /// that was last heard.
+    /// Enables or disables campaigning in Raft.
+    set_campaigning: Box<dyn Fn(bool) + Send + Sync>,
+    /// Set while the node must not become leader.
+    leadership_forbidden: AtomicBool,
+    /// Set while the node leaves elections to others. Held while `set_campaigning` is called, so that the
+    /// latest decision wins.
+    campaign_deferred: Mutex<bool>,
+    /// The cluster that lists this node as a member although the node has no cluster, and when that cluster
+    /// was last heard from.
     claimed: Mutex<Option<(ClusterId, Instant)>>,
     /// An entry that this node has committed, and an entry of a leader that contradicts it.
     divergence: OnceLock<(LogPosition, LogPosition)>,
 }
 
-impl Suffrage {
-    /// The right of the node that owns `data`, whose log is on disk as far as `durable_log`
-    /// tells. `stand` is told whether the node may stand for election.
+impl VoteGuard {
+    /// Creates the guard for the node that owns `data`. `durable_log` tracks the last log id on disk, and
+    /// `set_campaigning` is called with whether the node may campaign.
     ///
     /// # Errors
-    /// When the system has no random number to name this run with.
+    /// An [`io::Error`] if the OS provides no randomness for the incarnation ID.
     pub fn new(
         data: Arc<DataDir>,
         durable_log: watch::Receiver<Option<LogId>>,
         runtime: Handle,
-        stand: impl Fn(bool) + Send + Sync + 'static,
+        set_campaigning: impl Fn(bool) + Send + Sync + 'static,
     ) -> io::Result<Self> {
-        let run = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+        let incarnation = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
         let inner = Inner {
             data,
-            run: format!("{run:016x}"),
+            incarnation: format!("{incarnation:016x}"),
             durable_log,
             runtime,
-            stand: Box::new(stand),
-            has_renounced: AtomicBool::new(false),
-            stands_back: Mutex::new(false),
+            set_campaigning: Box::new(set_campaigning),
+            leadership_forbidden: AtomicBool::new(false),
+            campaign_deferred: Mutex::new(false),
             claimed: Mutex::new(None),
             divergence: OnceLock::new(),
         };
@@ -116,53 +117,62 @@ impl Suffrage {
         Ok(this)
     }
 
-    /// The name of this run of the node: another one after each start.
-    pub fn run(&self) -> &str {
-        &self.inner.run
+    /// Returns the node's incarnation ID, which changes with every start.
+    pub fn incarnation(&self) -> &str {
+        &self.inner.incarnation
     }
 
-    /// Notes that a member of `cluster` spoke to this node as to one of them.
-    pub(super) fn claim(&self, cluster: ClusterId) {
+    /// Records that a member of `cluster` has addressed this node as a fellow member.
+    pub(super) fn record_claim(&self, cluster: ClusterId) {
         *self.inner.claimed.lock() = Some((cluster, Instant::now()));
     }
 
-    /// The cluster that this node is a member of and has forgotten, if one has called lately.
+    /// Returns the cluster that recently addressed this node as a member, if the node itself has no record of
+    /// belonging to one.
     pub fn claimed_by(&self) -> Option<ClusterId> {
-        let (cluster, heard) = (*self.inner.claimed.lock())?;
-        let counts = self.inner.data.belonging().is_none() && heard.elapsed() < CLAIM;
-        // An operator who restores a member has given its former cluster up.
-        (counts && self.inner.data.restored_files().is_none()).then_some(cluster)
+        let (cluster, heard_at) = (*self.inner.claimed.lock())?;
+        let is_current = self.inner.data.cluster_state().is_none() && heard_at.elapsed() < CLAIM_TTL;
+        // By restoring a member, the operator has abandoned its former cluster.
+        (is_current && self.inner.data.restored_files().is_none()).then_some(cluster)
     }
 
-    /// Takes part in `cluster` from now on, and votes once its log has reached `end`; at
-    /// once if there is none. The invitation is for the node's run called `run`.
+    /// Joins `cluster`. The node votes once its log has reached `end`, or immediately if `end` is `None`. The
+    /// grant must be for the current `incarnation`.
     ///
     /// # Errors
-    /// When this is another run, the node belongs to another cluster or was restored for a new one, or the
-    /// file system refuses.
-    pub fn join(&self, cluster: ClusterId, end: Option<LogPosition>, run: &str) -> Result<(), JoinError> {
-        if self.inner.data.belonging().is_none() {
-            if run != self.inner.run {
+    /// [`JoinError::Restarted`] for another incarnation, [`JoinError::Restored`] if the node was restored for
+    /// a new cluster, and [`JoinError::DataDir`] if it belongs to another cluster or the data directory cannot
+    /// be written.
+    pub fn join(
+        &self,
+        cluster: ClusterId,
+        end: Option<LogPosition>,
+        incarnation: &str,
+    ) -> Result<(), JoinError> {
+        if self.inner.data.cluster_state().is_none() {
+            if incarnation != self.inner.incarnation {
                 return Err(JoinError::Restarted);
             }
-            if self.inner.data.refounds() || (end.is_some() && self.inner.data.restored_files().is_some()) {
+            if self.inner.data.needs_force_new_cluster()
+                || (end.is_some() && self.inner.data.restored_files().is_some())
+            {
                 return Err(JoinError::Restored);
             }
             self.inner.data.join(cluster, end)?;
             self.catch_up();
         }
-        // Refuses another cluster than the one it belongs to.
+        // Fails if the node already belongs to a different cluster.
         Ok(self.inner.data.join(cluster, end)?)
     }
 
-    /// Stops voting until the log has reached `end`, which the leader names to a follower that has lost
-    /// acknowledged entries. Does nothing if the log is there, or the node knows already.
+    /// Stops voting until the log has reached `end`, which the leader sends to a follower that has lost
+    /// acknowledged entries. Does nothing if the log has reached it, or the node is already waiting for it.
     pub(super) fn abstain_until(&self, end: LogPosition) {
-        if reaches(self.inner.durable_log.borrow().as_ref(), end) || self.missing() >= Some(end) {
+        if reaches(self.inner.durable_log.borrow().as_ref(), end) || self.catch_up_target() >= Some(end) {
             return;
         }
         if let Err(error) = self.inner.data.require_catch_up(end) {
-            tracing::warn!(%error, "can't record that this node must not vote; a restart would forget it");
+            tracing::warn!(%error, "failed to persist that this node must not vote; a restart would lift the restriction");
         }
         tracing::error!(
             %end,
@@ -171,128 +181,132 @@ impl Suffrage {
         self.catch_up();
     }
 
-    /// Keeps the node from standing until its log has reached what it is to reach.
+    /// Disables campaigning until the log has reached the required position.
     fn catch_up(&self) {
-        let Some(end) = self.missing() else { return };
-        self.tell_raft();
+        let Some(end) = self.catch_up_target() else { return };
+        self.update_campaigning();
         tracing::warn!(%end, "this node does not vote until its log has caught up with the leader's");
         let this = self.clone();
         self.inner.runtime.spawn(async move {
             let mut durable_log = this.inner.durable_log.clone();
-            // Ends with the log.
+            // Fails only when the log is closed.
             if durable_log.wait_for(|last| reaches(last.as_ref(), end)).await.is_err() {
                 return;
             }
-            // Also if it can't be noted below: the log itself says so.
-            this.tell_raft();
+            // Do this even if persisting fails below: the log itself proves that the node has caught up.
+            this.update_campaigning();
             if this.may_vote().is_ok() {
-                tracing::info!("this node has caught up and votes from now on");
+                tracing::info!("this node has caught up and may vote again");
             }
-            if let Err(error) = this.inner.data.has_caught_up(end) {
-                tracing::warn!(%error, "can't record that this node has caught up; the next start looks again");
+            if let Err(error) = this.inner.data.mark_caught_up(end) {
+                tracing::warn!(%error, "failed to persist that this node has caught up; checking again at the next start");
             }
         });
     }
 
     /// Takes the node out of the cluster, because the leader's entry `theirs` contradicts the `committed` one.
-    pub(super) fn note_divergence(&self, committed: LogId, theirs: LogId) {
+    pub(super) fn record_divergence(&self, committed: LogId, theirs: LogId) {
         if self.inner.divergence.set((committed.into(), theirs.into())).is_ok() {
             tracing::error!(
                 %committed,
                 leader_entry = %theirs,
                 "the leader's log contradicts entries that this node has committed; it serves no clients, and its data directory may hold the only copy of acknowledged writes"
             );
-            self.tell_raft();
+            self.update_campaigning();
         }
     }
 
     /// Checks that no leader's log has contradicted what this node has committed.
     ///
     /// # Errors
-    /// [`Refusal::Diverged`] if one has.
-    pub fn refuse_if_diverged(&self) -> Result<(), Refusal> {
+    /// [`PeerRejection::Diverged`] if one has.
+    pub fn ensure_not_diverged(&self) -> Result<(), PeerRejection> {
         match self.inner.divergence.get() {
-            Some(&(committed, theirs)) => Err(Refusal::Diverged { committed, theirs }),
+            Some(&(committed, theirs)) => Err(PeerRejection::Diverged { committed, theirs }),
             None => Ok(()),
         }
     }
 
-    /// Keeps the node from leading as long as it `renounces` that, for its data is damaged. Others still get
-    /// its vote, which rests on its log.
-    pub fn renounce(&self, renounces: bool) {
-        self.inner.has_renounced.store(renounces, Ordering::SeqCst);
-        self.tell_raft();
+    /// Prevents the node from becoming leader while `forbidden` is set, because its data is corrupt. It still
+    /// votes for others, since that depends only on its log.
+    pub fn forbid_leadership(&self, forbidden: bool) {
+        self.inner.leadership_forbidden.store(forbidden, Ordering::SeqCst);
+        self.update_campaigning();
     }
 
-    /// Keeps the node from standing for election as long as it `stands_back`, for others are fitter to lead.
-    pub fn stand_back(&self, stands_back: bool) {
-        let before = std::mem::replace(&mut *self.inner.stands_back.lock(), stands_back);
-        if before != stands_back {
-            self.tell_raft();
+    /// Prevents the node from campaigning while `deferred` is set, because other nodes are better suited to
+    /// lead.
+    pub fn defer_campaign(&self, deferred: bool) {
+        let before = std::mem::replace(&mut *self.inner.campaign_deferred.lock(), deferred);
+        if before != deferred {
+            self.update_campaigning();
         }
     }
 
-    /// True if nothing keeps the node from standing for election.
-    pub fn stands(&self) -> bool {
-        !*self.inner.stands_back.lock() && self.may_lead().is_ok()
+    /// Returns whether the node may campaign.
+    pub fn may_campaign(&self) -> bool {
+        !*self.inner.campaign_deferred.lock() && self.may_lead().is_ok()
     }
 
-    /// Lets the node stand for election unless something is against it.
-    pub(crate) fn tell_raft(&self) {
-        let stands_back = self.inner.stands_back.lock();
-        (self.inner.stand)(!*stands_back && self.may_lead().is_ok());
+    /// Enables or disables campaigning in Raft according to the current state.
+    pub(crate) fn update_campaigning(&self) {
+        let campaign_deferred = self.inner.campaign_deferred.lock();
+        (self.inner.set_campaigning)(!*campaign_deferred && self.may_lead().is_ok());
     }
 
-    fn has_renounced(&self) -> bool {
-        self.inner.has_renounced.load(Ordering::SeqCst)
+    fn leadership_forbidden(&self) -> bool {
+        self.inner.leadership_forbidden.load(Ordering::SeqCst)
     }
 
-    /// The position that this node's log has yet to reach.
-    fn missing(&self) -> Option<LogPosition> {
-        self.inner.data.belonging()?.vote_after
+    /// Returns the position that the log must reach before the node votes, if any.
+    fn catch_up_target(&self) -> Option<LogPosition> {
+        self.inner.data.cluster_state()?.vote_after
     }
 
-    /// True if the node may follow the leader of `vote`.
+    /// Checks that the node may follow the leader of `vote`.
     ///
     /// # Errors
-    /// [`Refusal::Outdated`] if it may have helped to elect a newer one, and as [`Self::refuse_if_diverged`].
-    pub(super) fn may_follow(&self, vote: &Vote) -> Result<(), Refusal> {
-        self.refuse_if_diverged()?;
-        match self.missing() {
-            Some(end) if vote.leader_id().term < end.term => Err(Refusal::Outdated { term: end.term }),
+    /// [`PeerRejection::OutdatedLeader`] if it may have helped to elect a newer leader, or an error from
+    /// [`Self::ensure_not_diverged`].
+    pub(super) fn may_follow(&self, vote: &Vote) -> Result<(), PeerRejection> {
+        self.ensure_not_diverged()?;
+        match self.catch_up_target() {
+            Some(end) if vote.leader_id().term < end.term => {
+                Err(PeerRejection::OutdatedLeader { term: end.term })
+            }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// True if the node may take over from a leader.
+    /// Checks that the node may take over leadership.
     ///
     /// # Errors
-    /// [`Refusal::Damaged`] while it renounces that, and as [`Self::may_vote`].
-    pub(super) fn may_lead(&self) -> Result<(), Refusal> {
-        if self.has_renounced() { Err(Refusal::Damaged) } else { self.may_vote() }
+    /// [`PeerRejection::Corrupt`] while leadership is forbidden, or an error from [`Self::may_vote`].
+    pub(super) fn may_lead(&self) -> Result<(), PeerRejection> {
+        if self.leadership_forbidden() { Err(PeerRejection::Corrupt) } else { self.may_vote() }
     }
 
-    /// True if the node may vote.
+    /// Checks that the node may vote.
     ///
     /// # Errors
-    /// [`Refusal::CatchingUp`] as long as it may lack what it once confirmed, and [`Refusal::NoCluster`] as
-    /// long as its restored state waits for a cluster. Also as [`Self::refuse_if_diverged`].
-    pub fn may_vote(&self) -> Result<(), Refusal> {
-        self.refuse_if_diverged()?;
-        if self.inner.data.refounds() {
-            return Err(Refusal::NoCluster);
+    /// [`PeerRejection::CatchingUp`] while it may lack entries that it acknowledged, [`PeerRejection::NoCluster`] while
+    /// its restored state awaits a new cluster, or an error from [`Self::ensure_not_diverged`].
+    pub fn may_vote(&self) -> Result<(), PeerRejection> {
+        self.ensure_not_diverged()?;
+        if self.inner.data.needs_force_new_cluster() {
+            return Err(PeerRejection::NoCluster);
         }
-        match self.missing() {
+        match self.catch_up_target() {
             Some(end) if !reaches(self.inner.durable_log.borrow().as_ref(), end) => {
-                Err(Refusal::CatchingUp { end })
+                Err(PeerRejection::CatchingUp { end })
             }
             Some(_) | None => Ok(()),
         }
     }
 }
 
-/// True if a log that ends with `last` holds all that a leader's log held up to `end`. Raft
-/// compares logs in the same way: a later term's leader had all that was committed.
+/// Returns whether a log ending at `last` holds everything committed in a leader's log up to `end`. This is
+/// Raft's own log comparison: the leader of a later term has all committed entries.
 fn reaches(last: Option<&LogId>, end: LogPosition) -> bool {
     last.is_some_and(|last| LogPosition::from(*last) >= end)
 }
@@ -309,187 +323,197 @@ mod tests {
         LogId::new(LeaderId { term, node_id: 1 }, index)
     }
 
-    /// One life of node 3, and whether it stands for election.
-    struct Life {
-        suffrage: Suffrage,
+    /// One incarnation of node 3, and whether Raft may campaign.
+    struct Incarnation {
+        vote_guard: VoteGuard,
         log: watch::Sender<Option<LogId>>,
-        stands: Arc<AtomicBool>,
+        may_campaign: Arc<AtomicBool>,
     }
 
-    impl Life {
-        fn begin(folder: &std::path::Path, log: Option<LogId>) -> Self {
-            let data = Arc::new(DataDir::open(folder, 3).unwrap());
+    impl Incarnation {
+        fn start(dir: &std::path::Path, log: Option<LogId>) -> Self {
+            let data = Arc::new(DataDir::open(dir, 3).unwrap());
             let (log, durable) = watch::channel(log);
-            let stands = Arc::new(AtomicBool::new(true));
-            let stand = Arc::clone(&stands);
-            let suffrage = Suffrage::new(data, durable, Handle::current(), move |may| {
-                stand.store(may, Ordering::SeqCst);
+            let may_campaign = Arc::new(AtomicBool::new(true));
+            let flag = Arc::clone(&may_campaign);
+            let vote_guard = VoteGuard::new(data, durable, Handle::current(), move |may| {
+                flag.store(may, Ordering::SeqCst);
             });
-            Self { suffrage: suffrage.unwrap(), log, stands }
+            Self { vote_guard: vote_guard.unwrap(), log, may_campaign }
         }
 
-        /// Lets it into the cluster of a leader whose log ends at `end`.
+        /// Admits the node to the cluster of a leader whose log ends at `end`.
         fn join(&self, end: Option<LogPosition>) {
-            self.suffrage.join(CLUSTER, end, self.suffrage.run()).unwrap();
+            self.vote_guard.join(CLUSTER, end, self.vote_guard.incarnation()).unwrap();
         }
 
         fn votes(&self) -> bool {
-            let votes = self.suffrage.may_vote().is_ok();
-            assert!(votes || !self.stands.load(Ordering::SeqCst), "it stands and does not vote");
+            let votes = self.vote_guard.may_vote().is_ok();
+            assert!(
+                votes || !self.may_campaign.load(Ordering::SeqCst),
+                "a node that may not vote must not campaign"
+            );
             votes
         }
 
-        /// As a crash does: its tasks end with their runtime, here with the log.
-        async fn end(self) {
-            let Self { suffrage, log, .. } = self;
-            let data = Arc::downgrade(&suffrage.inner.data);
-            drop((suffrage, log));
+        /// Simulates a crash. Tasks normally end with their runtime; here they end with the log.
+        async fn crash(self) {
+            let Self { vote_guard, log, .. } = self;
+            let data = Arc::downgrade(&vote_guard.inner.data);
+            drop((vote_guard, log));
             while data.strong_count() > 0 {
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    /// Of three voters, node 2 lacks what nodes 1 and 3 have committed in term 5 up to entry
-    /// 2,000, and node 3 loses its folder.
+    /// Of three voters, node 2 lacks the entries that nodes 1 and 3 committed in term 5 up to index 2,000,
+    /// and node 3 loses its data directory.
     #[tokio::test]
-    async fn a_voter_that_lost_its_folder_votes_again_when_it_has_all_that_it_confirmed() {
+    async fn wiped_voter_votes_only_after_catching_up() {
         let dir = tempfile::tempdir().unwrap();
-        let life = Life::begin(dir.path(), None);
-        // Leader 1 of term 5 finds it again, and it has a part of the log before it restarts.
-        life.join(Some(LogPosition { term: 5, index: 2_000 }));
-        assert!(!life.votes());
-        life.log.send_replace(Some(last(5, 900)));
-        assert!(!life.votes(), "an entry of that term is not all of them");
-        life.end().await;
+        let node = Incarnation::start(dir.path(), None);
+        // Leader 1 of term 5 readmits it, and it receives part of the log before it restarts.
+        node.join(Some(LogPosition { term: 5, index: 2_000 }));
+        assert!(!node.votes());
+        node.log.send_replace(Some(last(5, 900)));
+        assert!(!node.votes(), "one entry of that term is not enough");
+        node.crash().await;
 
-        // Meanwhile node 2 has helped to elect node 1 in term 6, which goes on sending.
-        let life = Life::begin(dir.path(), Some(last(5, 900)));
-        assert!(!life.votes(), "it remembers that it has forgotten");
-        life.log.send_replace(Some(last(5, 1_500)));
-        assert!(!life.votes(), "with node 2 it would elect a leader that lacks 500 entries");
+        // Meanwhile node 2 has helped to elect node 1 in term 6, which keeps replicating.
+        let node = Incarnation::start(dir.path(), Some(last(5, 900)));
+        assert!(!node.votes(), "the restriction must survive a restart");
+        node.log.send_replace(Some(last(5, 1_500)));
+        assert!(!node.votes(), "with node 2 it would elect a leader that lacks 500 entries");
         let deposed = Vote::new_committed(4, 2);
-        assert!(matches!(life.suffrage.may_follow(&deposed), Err(Refusal::Outdated { term: 5 })));
-        assert!(life.suffrage.may_follow(&Vote::new_committed(6, 1)).is_ok());
+        assert!(matches!(
+            node.vote_guard.may_follow(&deposed),
+            Err(PeerRejection::OutdatedLeader { term: 5 })
+        ));
+        assert!(node.vote_guard.may_follow(&Vote::new_committed(6, 1)).is_ok());
 
-        life.log.send_replace(Some(last(5, 2_000)));
-        while !life.stands.load(Ordering::SeqCst) {
+        node.log.send_replace(Some(last(5, 2_000)));
+        while !node.may_campaign.load(Ordering::SeqCst) {
             tokio::task::yield_now().await;
         }
-        assert!(life.votes());
-        life.end().await;
-        // For good, even if a crash should take a part of the log that was never confirmed.
-        assert!(Life::begin(dir.path(), Some(last(5, 1_999))).votes());
+        assert!(node.votes());
+        node.crash().await;
+        // The restriction is lifted permanently, even if a crash loses an unacknowledged log tail.
+        assert!(Incarnation::start(dir.path(), Some(last(5, 1_999))).votes());
     }
 
     #[tokio::test]
     async fn rolled_back_voter_abstains_across_restart_until_refilled() {
         let dir = tempfile::tempdir().unwrap();
         let position = |index| LogPosition { term: 5, index };
-        let life = Life::begin(dir.path(), Some(last(5, 900)));
-        life.join(None);
-        life.suffrage.abstain_until(position(900));
-        assert!(life.votes(), "its log has that entry");
-        life.suffrage.abstain_until(position(2_000));
-        assert!(!life.votes());
+        let node = Incarnation::start(dir.path(), Some(last(5, 900)));
+        node.join(None);
+        node.vote_guard.abstain_until(position(900));
+        assert!(node.votes(), "its log has that entry");
+        node.vote_guard.abstain_until(position(2_000));
+        assert!(!node.votes());
         // A second loss moves the position, and reaching the first one must not clear it.
-        life.suffrage.abstain_until(position(3_000));
-        life.log.send_replace(Some(last(5, 2_000)));
+        node.vote_guard.abstain_until(position(3_000));
+        node.log.send_replace(Some(last(5, 2_000)));
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        assert!(!life.votes());
-        life.end().await;
+        assert!(!node.votes());
+        node.crash().await;
 
-        let life = Life::begin(dir.path(), Some(last(5, 2_000)));
-        assert!(!life.votes());
-        life.log.send_replace(Some(last(5, 3_000)));
-        assert!(life.votes());
+        let node = Incarnation::start(dir.path(), Some(last(5, 2_000)));
+        assert!(!node.votes());
+        node.log.send_replace(Some(last(5, 3_000)));
+        assert!(node.votes());
     }
 
     #[tokio::test]
-    async fn entries_of_a_later_term_stand_for_all_before_them() {
+    async fn entry_of_later_term_counts_as_caught_up() {
         let dir = tempfile::tempdir().unwrap();
-        let life = Life::begin(dir.path(), None);
-        life.join(Some(LogPosition { term: 5, index: 2_000 }));
+        let node = Incarnation::start(dir.path(), None);
+        node.join(Some(LogPosition { term: 5, index: 2_000 }));
         // The last entries of term 5 were never committed, and the next leader lacks them.
-        life.log.send_replace(Some(last(6, 1_990)));
-        assert!(life.votes());
+        node.log.send_replace(Some(last(6, 1_990)));
+        assert!(node.votes());
     }
 
     #[tokio::test]
-    async fn a_founder_votes_at_once_and_joins_no_other_cluster() {
+    async fn initial_member_votes_immediately_and_rejects_other_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let life = Life::begin(dir.path(), None);
-        life.join(None);
-        assert!(life.votes());
-        life.join(Some(LogPosition { term: 1, index: 1 }));
-        assert!(life.votes(), "it has forgotten nothing");
-        let other = life.suffrage.join(ClusterId(8), None, life.suffrage.run());
-        assert!(matches!(other, Err(JoinError::Folder(DataDirError::OtherCluster { .. }))));
+        let node = Incarnation::start(dir.path(), None);
+        node.join(None);
+        assert!(node.votes());
+        node.join(Some(LogPosition { term: 1, index: 1 }));
+        assert!(node.votes(), "an existing member has lost nothing");
+        let other = node.vote_guard.join(ClusterId(8), None, node.vote_guard.incarnation());
+        assert!(matches!(other, Err(JoinError::DataDir(DataDirError::OtherCluster { .. }))));
     }
 
-    /// Leader 1 of term 5 stands still before it invites the node. Meanwhile a successor lets
-    /// it in, commits entries with its help, and the node loses its folder again.
+    /// Leader 1 of term 5 is paused before it sends its join grant. Meanwhile a successor admits the node and
+    /// commits entries with its help, and the node loses its data directory again.
     #[tokio::test]
-    async fn an_invitation_for_an_earlier_run_lets_nobody_in() {
+    async fn join_grant_for_earlier_incarnation_is_rejected() {
         let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let life = Life::begin(first.path(), None);
-        let asked = life.suffrage.run().to_owned();
-        life.join(Some(LogPosition { term: 6, index: 2_100 }));
-        life.end().await;
+        let node = Incarnation::start(first.path(), None);
+        let old_incarnation = node.vote_guard.incarnation().to_owned();
+        node.join(Some(LogPosition { term: 6, index: 2_100 }));
+        node.crash().await;
 
-        let life = Life::begin(second.path(), None);
-        let late = life.suffrage.join(CLUSTER, Some(LogPosition { term: 5, index: 2_000 }), &asked);
-        assert!(matches!(late, Err(JoinError::Restarted)), "it would vote without what it confirmed");
-        life.join(Some(LogPosition { term: 6, index: 2_200 }));
-        life.log.send_replace(Some(last(5, 2_000)));
-        assert!(!life.votes());
+        let node = Incarnation::start(second.path(), None);
+        let late =
+            node.vote_guard.join(CLUSTER, Some(LogPosition { term: 5, index: 2_000 }), &old_incarnation);
+        assert!(
+            matches!(late, Err(JoinError::Restarted)),
+            "the node would vote without entries that it acknowledged"
+        );
+        node.join(Some(LogPosition { term: 6, index: 2_200 }));
+        node.log.send_replace(Some(last(5, 2_000)));
+        assert!(!node.votes());
     }
 
     #[tokio::test]
-    async fn a_node_that_renounces_votes_and_does_not_lead() {
+    async fn node_with_leadership_forbidden_still_votes() {
         let dir = tempfile::tempdir().unwrap();
-        let life = Life::begin(dir.path(), None);
-        life.join(Some(LogPosition { term: 5, index: 2_000 }));
-        life.suffrage.renounce(true);
-        life.log.send_replace(Some(last(5, 2_000)));
-        while life.suffrage.missing().is_some() {
+        let node = Incarnation::start(dir.path(), None);
+        node.join(Some(LogPosition { term: 5, index: 2_000 }));
+        node.vote_guard.forbid_leadership(true);
+        node.log.send_replace(Some(last(5, 2_000)));
+        while node.vote_guard.catch_up_target().is_some() {
             tokio::task::yield_now().await;
         }
-        assert!(life.votes() && !life.stands.load(Ordering::SeqCst));
-        assert!(matches!(life.suffrage.may_lead(), Err(Refusal::Damaged)));
-        life.suffrage.renounce(false);
-        assert!(life.stands.load(Ordering::SeqCst) && life.suffrage.may_lead().is_ok());
+        assert!(node.votes() && !node.may_campaign.load(Ordering::SeqCst));
+        assert!(matches!(node.vote_guard.may_lead(), Err(PeerRejection::Corrupt)));
+        node.vote_guard.forbid_leadership(false);
+        assert!(node.may_campaign.load(Ordering::SeqCst) && node.vote_guard.may_lead().is_ok());
     }
 
     #[tokio::test]
-    async fn a_node_that_stands_back_votes_and_stands_again_when_nothing_else_is_against_it() {
+    async fn deferred_campaign_resumes_only_without_other_restrictions() {
         let dir = tempfile::tempdir().unwrap();
-        let life = Life::begin(dir.path(), None);
-        life.join(None);
-        let stands = || life.stands.load(Ordering::SeqCst);
-        life.suffrage.stand_back(true);
-        life.suffrage.renounce(false);
-        assert!(life.votes() && !stands());
-        life.suffrage.renounce(true);
-        life.suffrage.stand_back(false);
-        assert!(!stands());
-        life.suffrage.renounce(false);
-        assert!(stands());
+        let node = Incarnation::start(dir.path(), None);
+        node.join(None);
+        let may_campaign = || node.may_campaign.load(Ordering::SeqCst);
+        node.vote_guard.defer_campaign(true);
+        node.vote_guard.forbid_leadership(false);
+        assert!(node.votes() && !may_campaign());
+        node.vote_guard.forbid_leadership(true);
+        node.vote_guard.defer_campaign(false);
+        assert!(!may_campaign());
+        node.vote_guard.forbid_leadership(false);
+        assert!(may_campaign());
     }
 
     #[tokio::test]
-    async fn a_voter_that_has_caught_up_stands_also_if_that_can_t_be_noted() {
+    async fn caught_up_voter_campaigns_even_if_persisting_fails() {
         let dir = tempfile::tempdir().unwrap();
-        let life = Life::begin(dir.path(), None);
-        life.join(Some(LogPosition { term: 5, index: 2_000 }));
-        // In the way of the file that takes the place of the identity.
+        let node = Incarnation::start(dir.path(), None);
+        node.join(Some(LogPosition { term: 5, index: 2_000 }));
+        // Block the temporary file through which `IDENTITY` is replaced.
         std::fs::create_dir(dir.path().join("IDENTITY.new")).unwrap();
-        life.log.send_replace(Some(last(5, 2_000)));
+        node.log.send_replace(Some(last(5, 2_000)));
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        assert!(life.stands.load(Ordering::SeqCst) && life.votes());
+        assert!(node.may_campaign.load(Ordering::SeqCst) && node.votes());
     }
 }

@@ -1,9 +1,8 @@
-//! The messages between peers, in bytes.
+//! Wire format of peer messages.
 //!
-//! Every Raft message has two encodings, told apart by `Content-Type`: Openraft's own JSON, which
-//! anyone can read and write, and a binary form of ours with a version byte, which nodes speak
-//! among themselves. Sender and receiver stand in HTTP headers, which are the same for both and for
-//! streams.
+//! Every Raft message has two encodings, selected by `Content-Type`: Openraft's JSON, which is easy to read
+//! and write by hand, and a versioned binary format, which nodes use with each other. Sender and recipient
+//! are in HTTP headers, which are the same for both encodings and for streams.
 
 use bytes::{Buf, Bytes, BytesMut};
 use openraft::raft::{
@@ -14,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
-use crate::config::MOST_REQUEST_BYTES;
+use crate::config::REQUEST_BYTES_CEILING;
 use crate::store::log::codec::{entry_size, read_entry, read_log_id, read_stored_membership, read_vote};
 use crate::{LogId, SnapshotMeta, TypeConfig, Vote};
 
@@ -26,27 +25,26 @@ pub const JSON: &str = "application/json";
 pub const BINARY: &str = "application/vnd.kvorum.raft";
 /// `Content-Type` of a stream of length-prefixed binary messages.
 pub const BINARY_STREAM: &str = "application/vnd.kvorum.raft-stream";
-/// `Content-Type` of a stream of JSON messages, one a line.
+/// `Content-Type` of a stream of newline-delimited JSON messages.
 pub const JSON_STREAM: &str = "application/vnd.kvorum.raft-stream+json";
-/// The largest frame that is accepted, in bytes. An append holds at most a few
-/// MiB of entries unless a single one is larger, and the configuration allows no
-/// value of more than half of this.
+/// Maximum frame size in bytes. An append holds at most a few MiB of entries unless a single entry is larger,
+/// and the configuration limits values to half of this.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
-// Beside the largest request, a message that forwards writes has up to 1 MiB of smaller ones.
-const _: () = assert!(MOST_REQUEST_BYTES + (2 << 20) <= MAX_FRAME_BYTES);
+// A message of forwarded writes holds up to 1 MiB of smaller requests besides the largest one.
+const _: () = assert!(REQUEST_BYTES_CEILING + (2 << 20) <= MAX_FRAME_BYTES);
 
-/// Room that is made for the rest of a frame before it has arrived, in bytes.
+/// Maximum buffer space reserved for the part of a frame that has not arrived yet, in bytes.
 const MAX_RESERVED_BYTES: usize = 1 << 20;
 
 /// Header: the sender's cluster, 16 hexadecimal digits.
 pub const HEADER_CLUSTER: &str = "x-kvorum-cluster";
 /// Header: the sender's node id.
 pub const HEADER_FROM: &str = "x-kvorum-from";
-/// Header: the node id that the message is meant for.
+/// Header: the recipient's node id.
 pub const HEADER_TO: &str = "x-kvorum-to";
-/// Header of appends: the address at which peers reach the sender.
+/// Header of appends: the sender's advertised peer address.
 pub const HEADER_ADDR: &str = "x-kvorum-addr";
-/// Header of an append that only asks whether the receiver still follows the sender.
+/// Header of an append that only confirms that the sender is still the receiver's leader.
 pub const HEADER_CONFIRM: &str = "x-kvorum-confirm";
 /// Header of appends to a follower that has lost acknowledged entries: `TERM/INDEX` of the position that its log
 /// must reach before it votes again.
@@ -55,54 +53,54 @@ pub const HEADER_REFILL: &str = "x-kvorum-refill";
 /// How messages to peers are encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
-    /// Ours, compact.
+    /// Kvorum's compact binary format.
     Binary,
-    /// Openraft's JSON, readable.
+    /// Openraft's human-readable JSON.
     Json,
 }
 
 impl Encoding {
-    /// The `Content-Type` of one message.
+    /// Returns the `Content-Type` of one message.
     pub fn content_type(self) -> &'static str {
         if self == Self::Binary { BINARY } else { JSON }
     }
 
-    /// The `Content-Type` of a stream of them.
+    /// Returns the `Content-Type` of a stream of messages.
     pub fn stream_type(self) -> &'static str {
         if self == Self::Binary { BINARY_STREAM } else { JSON_STREAM }
     }
 }
 
-/// Bytes that a message without entries fits in.
+/// Enough bytes for any message without entries.
 const SMALL_BYTES: usize = 96;
 
-/// A message that could not be understood.
+/// A message that could not be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
-    /// The binary form is damaged or of another version.
-    #[error("the binary message cannot be decoded: {0}")]
+    /// The binary message is corrupt or has an unknown version.
+    #[error("failed to decode the binary message: {0}")]
     Binary(#[from] DecodeError),
-    /// The JSON form is malformed.
-    #[error("the JSON message cannot be decoded: {0}")]
+    /// The JSON message is malformed.
+    #[error("failed to decode the JSON message: {0}")]
     Json(#[from] serde_json::Error),
-    /// A stream announces a frame beyond the limit.
-    #[error("a frame of {0} bytes is beyond the limit of {MAX_FRAME_BYTES}")]
+    /// A frame exceeds the size limit.
+    #[error("a frame of {0} bytes exceeds the limit of {MAX_FRAME_BYTES}")]
     FrameTooLarge(usize),
 }
 
-/// A message with a binary and a JSON form.
+/// A message with a binary and a JSON encoding.
 pub trait Message: Sized + Serialize + DeserializeOwned {
-    /// Appends the binary form without the version byte.
+    /// Appends the binary encoding, without the version byte.
     fn put(&self, out: &mut Vec<u8>);
-    /// Reads what [`Self::put`] wrote.
+    /// Decodes the output of [`Self::put`].
     fn read(r: &mut Reader) -> Result<Self, DecodeError>;
 
-    /// About the bytes of the binary form: a buffer that has to grow copies all that it holds.
+    /// Estimates the size of the binary encoding, to avoid reallocating the buffer.
     fn size_hint(&self) -> usize {
         SMALL_BYTES
     }
 
-    /// The whole message in `encoding`.
+    /// Encodes the whole message.
     fn encode(&self, encoding: Encoding) -> Bytes {
         match encoding {
             Encoding::Binary => {
@@ -111,11 +109,11 @@ pub trait Message: Sized + Serialize + DeserializeOwned {
                 self.put(&mut out);
                 out.into()
             }
-            Encoding::Json => serde_json::to_vec(self).expect("peer messages have a JSON form").into(),
+            Encoding::Json => serde_json::to_vec(self).expect("peer messages serialize to JSON").into(),
         }
     }
 
-    /// Reads a whole message; bytes are shared with `input`.
+    /// Decodes a whole message. Byte fields share the buffer of `input`.
     fn decode(encoding: Encoding, input: Bytes) -> Result<Self, WireError> {
         match encoding {
             Encoding::Binary => Ok(read_versioned(input, "peer message", WIRE_VERSION, Self::read)?),
@@ -182,12 +180,12 @@ impl Message for AppendEntriesResponse<TypeConfig> {
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
-        match r.u8("append answer")? {
+        match r.u8("append response")? {
             0 => Ok(Self::Success),
             1 => Ok(Self::PartialSuccess(read_log_id_option(r)?)),
             2 => Ok(Self::Conflict),
             3 => Ok(Self::HigherVote(read_vote(r)?)),
-            tag => Err(DecodeError::UnknownTag { field: "append answer", tag }),
+            tag => Err(DecodeError::UnknownTag { field: "append response", tag }),
         }
     }
 }
@@ -202,11 +200,11 @@ impl Message for StreamAppendResult<TypeConfig> {
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
-        match r.u8("stream answer")? {
+        match r.u8("stream response")? {
             0 => Ok(Ok(read_log_id_option(r)?)),
             1 => Ok(Err(StreamAppendError::Conflict(read_log_id(r)?))),
             2 => Ok(Err(StreamAppendError::HigherVote(read_vote(r)?))),
-            tag => Err(DecodeError::UnknownTag { field: "stream answer", tag }),
+            tag => Err(DecodeError::UnknownTag { field: "stream response", tag }),
         }
     }
 }
@@ -237,14 +235,14 @@ impl Message for TransferLeaderResponse<TypeConfig> {
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
-        match r.u8("transfer answer")? {
+        match r.u8("transfer response")? {
             0 => Ok(Ok(())),
             1 => Ok(Err(TransferLeaderError::VoteChanged { expected: read_vote(r)?, actual: read_vote(r)? })),
             2 => Ok(Err(TransferLeaderError::LogNotFlushed {
                 expected: read_log_id_option(r)?,
                 actual: read_log_id_option(r)?,
             })),
-            tag => Err(DecodeError::UnknownTag { field: "transfer answer", tag }),
+            tag => Err(DecodeError::UnknownTag { field: "transfer response", tag }),
         }
     }
 }
@@ -259,10 +257,10 @@ impl Message for SnapshotResponse<TypeConfig> {
     }
 }
 
-/// One file of a snapshot as announced at its start.
+/// A snapshot file, as listed in the begin frame.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub struct SnapshotFile {
-    /// The file's name, without any folder.
+    /// The file name, without a directory.
     pub name: String,
     /// Its size in bytes.
     pub size: u64,
@@ -274,20 +272,20 @@ impl Encode for SnapshotFile {
     }
 }
 
-/// One step of a snapshot's transfer.
+/// One frame of a snapshot transfer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SnapshotFrame {
-    /// Comes first: what the snapshot covers and which files will follow.
+    /// The first frame: the snapshot's metadata and the files that follow.
     Begin {
-        /// The sender's vote, as with every Raft message of a leader.
+        /// The sender's vote, as in every Raft message from a leader.
         vote: Vote,
         /// Log id and membership that the snapshot covers.
         meta: SnapshotMeta,
-        /// The files, in the order in which they come.
+        /// The files, in transfer order.
         files: Vec<SnapshotFile>,
     },
-    /// The next piece of the current file.
+    /// The next chunk of the current file.
     Chunk {
         /// xxh3-64 of `data`.
         checksum: u64,
@@ -295,7 +293,7 @@ pub enum SnapshotFrame {
         #[serde(with = "base64_bytes")]
         data: Bytes,
     },
-    /// Comes last.
+    /// The last frame.
     End {
         /// xxh3-64 over the begin frame and the chunks' checksums in order.
         checksum: u64,
@@ -331,84 +329,82 @@ impl Message for SnapshotFrame {
     }
 }
 
-/// The first byte of a binary frame between lines of JSON, none of which begins so.
-const AMONG_LINES: u8 = 0;
-/// From this many bytes on, a message is binary also between nodes that speak JSON: there
-/// a byte takes up to six, and what any node accepts must fit into a frame.
-const LARGE_BYTES: usize = 10 << 20;
+/// Marks a binary frame within a JSON stream. No line of JSON starts with this byte.
+const BINARY_FRAME_MARKER: u8 = 0;
+/// Size from which a message is sent as binary even in a JSON stream. JSON expands a byte to as many as six,
+/// and every request that a node accepts must fit in a frame.
+const FORCE_BINARY_BYTES: usize = 10 << 20;
 
-/// Encodes a message as one frame of a stream: a length and the message, or one
-/// line of JSON.
+/// Encodes a message as one frame of a stream: length-prefixed binary, or one line of JSON.
 pub fn encode_frame<M: Message>(message: &M, encoding: Encoding) -> Bytes {
     let mut frame = Vec::with_capacity(message.size_hint());
-    frame.extend([AMONG_LINES, 0, 0, 0, 0, WIRE_VERSION]);
+    frame.extend([BINARY_FRAME_MARKER, 0, 0, 0, 0, WIRE_VERSION]);
     message.put(&mut frame);
-    if encoding == Encoding::Json && frame.len() < LARGE_BYTES {
-        let mut line = serde_json::to_vec(message).expect("peer messages have a JSON form");
+    if encoding == Encoding::Json && frame.len() < FORCE_BINARY_BYTES {
+        let mut line = serde_json::to_vec(message).expect("peer messages serialize to JSON");
         line.push(b'\n');
         return line.into();
     }
     let length = u32::try_from(frame.len() - 5).expect("a frame is far below 4 GiB");
-    if let Some(place) = frame.get_mut(1..5) {
-        place.copy_from_slice(&length.to_le_bytes());
+    if let Some(prefix) = frame.get_mut(1..5) {
+        prefix.copy_from_slice(&length.to_le_bytes());
     }
     let frame = Bytes::from(frame);
     if encoding == Encoding::Json { frame } else { frame.slice(1..) }
 }
 
-/// Cuts frames out of a stream's pieces, however they arrive.
+/// Reassembles frames from a stream's chunks, wherever they are split.
 #[derive(Debug)]
 pub struct FrameDecoder {
     encoding: Encoding,
     buffer: BytesMut,
-    /// How much of the buffer is known to hold no line's end.
+    /// Number of buffered bytes known to contain no newline.
     searched: usize,
 }
 
 impl FrameDecoder {
-    /// A decoder at the start of a stream.
+    /// Creates a decoder for a new stream.
     pub fn new(encoding: Encoding) -> Self {
         Self { encoding, buffer: BytesMut::new(), searched: 0 }
     }
 
-    /// Adds what has arrived.
-    pub fn push(&mut self, piece: &[u8]) {
-        self.buffer.extend_from_slice(piece);
+    /// Appends received bytes.
+    pub fn push(&mut self, chunk: &[u8]) {
+        self.buffer.extend_from_slice(chunk);
     }
 
-    /// True if no part of a frame is waiting for its rest.
+    /// Returns whether no partial frame is buffered.
     pub fn is_empty(&self) -> bool {
         self.buffer.is_empty()
     }
 
-    /// The next whole message, if it has arrived.
+    /// Returns the next message, if it has fully arrived.
     ///
     /// # Errors
-    /// When the frame is too large or doesn't decode; the stream is then of no
-    /// more use.
+    /// A [`WireError`] if the frame is too large or malformed. The stream is unusable afterwards.
     pub fn next_frame<M: Message>(&mut self) -> Result<Option<M>, WireError> {
         match self.encoding {
             Encoding::Binary => self.next_binary(0),
-            Encoding::Json if self.buffer.first() == Some(&AMONG_LINES) => self.next_binary(1),
+            Encoding::Json if self.buffer.first() == Some(&BINARY_FRAME_MARKER) => self.next_binary(1),
             Encoding::Json => self.next_line(),
         }
     }
 
-    /// A binary frame that `before` bytes stand before.
-    fn next_binary<M: Message>(&mut self, before: usize) -> Result<Option<M>, WireError> {
-        let prefix = self.buffer.get(before..).and_then(|frame| frame.first_chunk::<4>());
+    /// Decodes a binary frame that starts at `offset` in the buffer.
+    fn next_binary<M: Message>(&mut self, offset: usize) -> Result<Option<M>, WireError> {
+        let prefix = self.buffer.get(offset..).and_then(|frame| frame.first_chunk::<4>());
         let Some(prefix) = prefix else { return Ok(None) };
         let length = u32::from_le_bytes(*prefix) as usize;
         if length > MAX_FRAME_BYTES {
             return Err(WireError::FrameTooLarge(length));
         }
-        let whole = before + 4 + length;
-        if self.buffer.len() < whole {
-            // The length is the sender's word; what arrives makes its own room.
-            self.buffer.reserve((whole - self.buffer.len()).min(MAX_RESERVED_BYTES));
+        let frame_end = offset + 4 + length;
+        if self.buffer.len() < frame_end {
+            // The length is untrusted, so reserve little and let the buffer grow as data arrives.
+            self.buffer.reserve((frame_end - self.buffer.len()).min(MAX_RESERVED_BYTES));
             return Ok(None);
         }
-        self.buffer.advance(before + 4);
+        self.buffer.advance(offset + 4);
         M::decode(Encoding::Binary, self.buffer.split_to(length).freeze()).map(Some)
     }
 
@@ -429,7 +425,7 @@ impl FrameDecoder {
     }
 }
 
-/// JSON form of file contents.
+/// Serializes file contents as base64 in JSON.
 mod base64_bytes {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;

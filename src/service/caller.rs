@@ -1,21 +1,19 @@
-//! The caller of requests: who it is, and whether it may do what it asks for.
+//! Authentication and authorization of requests.
 //!
-//! All that a front can do is a method of [`Caller`], which it gets for the credentials that came
-//! with a call. Each method names its [`Request`], and goes on only if the rules of users and roles
-//! allow it. `Caller::begin_read` has the order of every read. A write is judged here, so that
-//! what is refused takes no place in the log, and again where it is applied, by the rules of that
-//! moment.
+//! Every operation available to an API server is a method of [`Caller`], which is created from a request's
+//! credentials. Each method describes itself as a [`Request`] and proceeds only if RBAC allows it.
+//! `Caller::begin_read` defines the steps of every read. A write is authorized twice: here, so that a denied
+//! write never enters the log, and again at apply time, against the auth store as of that entry.
 //!
-//! A write carries its `Author`: the user's name, and the revision of the rules at which the user was
-//! recognized. So a right that was taken away meanwhile does not count, nor does the login of a user who has
-//! another password since. Only the second judgement binds, and it comes before alarms and idempotency keys
-//! are looked at. The first may be out of date either way, so a refusal for want of a right is confirmed by a
-//! linearizable look. A read is judged again at its end if the rules have changed, for it may have waited for
-//! a place.
+//! A write carries its `Principal`: the user name and the auth revision at which the user was authenticated.
+//! A permission revoked since then, or a login that predates a password change, is therefore not honoured.
+//! Only the check at apply time is authoritative, and it precedes the alarm and idempotency checks. The first
+//! check may be stale in either direction, so a denial is confirmed after a linearizable read. A read may
+//! have waited for a permit, so it is authorized again when it ends if the auth store has changed.
 //!
-//! Peers are believed: a forwarded command names its author (`docs/how-to/security.md` says what lets a node speak).
-//! So a node that may have missed the rules learns them before it carries a change of the members to the
-//! leader (`hear_of_rules`).
+//! Peers are trusted: a forwarded command states its own principal (see `docs/how-to/security.md` for how
+//! peers authenticate). A node whose auth store may be stale therefore catches up before it forwards a
+//! membership change to the leader (`sync_auth_state`).
 
 pub mod alarms;
 pub mod history;
@@ -42,109 +40,110 @@ use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::OnceCell;
 
-pub use self::backups::BackupPlace;
+pub use self::backups::BackupPermit;
 use super::Service;
-use super::auth::credentials::{Credentials, fingerprint, parted};
-use super::auth::jwt::SignedTokens;
+use super::auth::credentials::{Credentials, fingerprint, split_token};
+use super::auth::jwt::JwtProvider;
 use super::probes::no_leader;
 use crate::NodeId;
 use crate::admission::client_info::Client;
-use crate::admission::connections::{Doorkeeper, Examination, Pass};
-use crate::admission::controller::{Asker, CallPermit};
-use crate::admission::request_tracker::{Timed, Visit};
-use crate::auth::{AccessRefusal, Author, Request, Rules};
+use crate::admission::connections::{AuthFuture, Authenticator, PreAuthPermit};
+use crate::admission::controller::{ConcurrencyPermit, Requester};
+use crate::admission::request_tracker::{SlowRequestTimer, TrackedRequest};
+use crate::auth::{AuthError, AuthStore, Principal, Request};
 use crate::command::{Command, Idempotency, Txn, Write};
-use crate::config::{CallKind, Limits};
+use crate::config::{Limits, RequestClass};
 use crate::consensus::consistency::Consistency;
 use crate::consensus::read_index::Reader;
 use crate::context::url;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::limit::Bound;
-use crate::memory_budget::{AnswerBytes, Holder, InflightBytes, KnownHolder};
-use crate::mvcc::Room;
+use crate::limit::LimitKind;
+use crate::memory_budget::{AtomicFlowKey, FlowKey, MemoryBudget, ResponseReservation};
+use crate::mvcc::ResponseBudget;
 
-/// Somebody who asks; clones ask for the same one.
+/// A client's identity and request settings. Clones act for the same client.
 #[derive(Clone)]
 pub struct Caller {
     pub(super) service: Arc<Service>,
-    /// Its turn among others.
-    asker: KnownHolder,
-    /// How long it waits for an answer.
-    patience: Duration,
-    /// `None` if it has shown nothing, as most have where authentication is off.
-    shown: Option<Arc<Shown>>,
-    /// The request that it makes, where one takes note of them.
-    visit: Option<Arc<Visit>>,
-    /// The place of its call among strangers, if it came as one.
-    pass: Option<Arc<Pass>>,
-    /// Whether it has come by TLS.
-    by_tls: bool,
-    /// The address that it calls from, if it has come by a connection.
-    from: Option<SocketAddr>,
-    /// Whether it may only read, whatever its user may do.
-    reads_only: bool,
-    /// When it goes away, if that was said.
-    stays: Option<Duration>,
-    /// Whether it goes on with what was let in, and can't be refused for the sake of others.
-    pub(super) goes_on: bool,
-    /// The idempotency key of its write, if the front has set one with [`Self::once`].
+    /// Its fair-share key.
+    flow_key: AtomicFlowKey,
+    /// Timeout of its requests.
+    timeout: Duration,
+    /// `None` if it presented no credentials, as is usual with authentication disabled.
+    presented: Option<Arc<PresentedCredentials>>,
+    /// The current request, if request tracking is enabled.
+    tracked: Option<Arc<TrackedRequest>>,
+    /// The request's pre-auth permit, if it arrived unauthenticated.
+    preauth: Option<Arc<PreAuthPermit>>,
+    /// Whether it connected over TLS.
+    uses_tls: bool,
+    /// Its source address, if it came over a network connection.
+    client_addr: Option<SocketAddr>,
+    /// Whether it is restricted to reads, regardless of its user's permissions.
+    read_only: bool,
+    /// The client's own timeout, if it sent one.
+    client_timeout: Option<Duration>,
+    /// Whether it continues work that was already admitted, and is therefore exempt from load shedding.
+    pub(super) is_exempt: bool,
+    /// The idempotency key of its write, if the API server has set one with [`Self::once`].
     idempotency: Option<Arc<Idempotency>>,
 }
 
-/// Credentials, looked at.
+/// The credentials that a client presented, and what is known about them so far.
 #[derive(Default)]
-struct Shown {
-    /// The user, if that was found out for good.
-    author: Option<Author>,
-    /// Whether it is the cluster's secret, or that of this node's operator.
+struct PresentedCredentials {
+    /// The principal, if it has been fixed for the lifetime of a stream.
+    principal: Option<Principal>,
+    /// Whether the token is the cluster secret or this node's operator token.
     is_secret: bool,
     token: Option<Token>,
-    /// A name, and its password until that is checked: a stream may last for days.
+    /// User name and password. The password is cleared once verified, because a stream may last for days.
     login: Option<(String, Mutex<String>)>,
-    /// The revision of the rules at which name and password belonged together, or why they did not.
-    verified: OnceCell<Result<u64, AccessRefusal>>,
-    /// The names in a certificate, which count if nothing else was shown.
+    /// The auth revision at which the password was verified, or why it was rejected.
+    verified: OnceCell<Result<u64, AuthError>>,
+    /// The names in the client certificate, used only if no other credentials were presented.
     names: Arc<[String]>,
 }
 
-/// The token of a login.
+/// An auth token.
 enum Token {
-    /// One that all members have heard of.
-    Known {
-        /// Its SHA-256, by which it is known.
+    /// A simple token, replicated to all members.
+    Simple {
+        /// Its SHA-256 hash, under which it is stored.
         fingerprint: Bytes,
-        /// The log index at which it became known, if it says so.
+        /// The log index at which it was issued, if the token includes one.
         from: u64,
     },
-    /// One that says itself whose it is.
-    Signed {
+    /// A self-contained JWT.
+    Jwt {
         text: String,
-        /// Its claims, once they were looked at; `None` if it is not valid.
+        /// Its claims, parsed on first use; `None` if the token is invalid.
         claims: OnceLock<Option<Arc<Claims>>>,
-        by: SignedTokens,
+        verifier: JwtProvider,
     },
 }
 
 impl Token {
-    /// A node that signs tokens takes the others too, so that a cluster can go over to them node by
-    /// node.
-    fn of(text: &str, signed: Option<&SignedTokens>) -> Self {
-        if let Some(by) = signed.filter(|_| kvorum_jwt::has_form(text)) {
-            return Self::Signed { text: text.to_owned(), claims: OnceLock::new(), by: by.clone() };
+    /// Parses a token. A node that issues JWTs accepts simple tokens too, so that a cluster can migrate one
+    /// node at a time.
+    fn parse(text: &str, signed: Option<&JwtProvider>) -> Self {
+        if let Some(verifier) = signed.filter(|_| kvorum_jwt::looks_like_jwt(text)) {
+            return Self::Jwt { text: text.to_owned(), claims: OnceLock::new(), verifier: verifier.clone() };
         }
-        let (letters, from) = parted(text);
-        Self::Known { fingerprint: fingerprint(letters), from }
+        let (secret_part, from) = split_token(text);
+        Self::Simple { fingerprint: fingerprint(secret_part), from }
     }
 }
 
-impl Shown {
-    /// `secrets` let those who show one of them do everything.
-    fn of<'a>(
+impl PresentedCredentials {
+    /// Parses `credentials`, or returns `None` if they are empty. A token equal to one of `secrets` grants
+    /// full access.
+    fn new<'a>(
         credentials: Credentials,
         secrets: impl IntoIterator<Item = &'a str>,
-        signed: Option<&SignedTokens>,
+        signed: Option<&JwtProvider>,
     ) -> Option<Self> {
         let Credentials { token, login, client: Client { names, .. } } = credentials;
         if token.is_none() && login.is_none() && names.is_empty() {
@@ -152,446 +151,468 @@ impl Shown {
         }
         let given = token.as_deref().unwrap_or_default().as_bytes();
         let is_secret = secrets.into_iter().any(|secret| bool::from(secret.as_bytes().ct_eq(given)));
-        let token = token.map(|text| Token::of(&text, signed));
+        let token = token.map(|text| Token::parse(&text, signed));
         let login = login.map(|(name, password)| (name, Mutex::new(password)));
         Some(Self { is_secret, token, login, names, ..Self::default() })
     }
 
-    /// The user of the certificate: the first of its names that one has.
-    fn named(&self, rules: &Rules) -> Result<Author, AccessRefusal> {
-        let name = self.names.iter().find(|name| rules.user(name).is_ok()).ok_or(AccessRefusal::Denied)?;
-        Ok(Author::User { name: name.clone(), at: rules.revision() })
+    /// Returns the certificate's user: the first of its names that is an existing user.
+    fn certificate_user(&self, auth_store: &AuthStore) -> Result<Principal, AuthError> {
+        let name = self.names.iter().find(|name| auth_store.user(name).is_ok()).ok_or(AuthError::Denied)?;
+        Ok(Principal::User { name: name.clone(), at: auth_store.revision() })
     }
 }
 
-/// A read that has begun.
-pub(super) struct Reading<'a> {
-    /// The time until which it may last.
+/// Guard for a read in progress.
+pub(super) struct ReadGuard<'a> {
+    /// The deadline of the read.
     pub(super) deadline: Deadline,
-    /// The rules when it began, if authentication was on.
-    rules: Option<Arc<Rules>>,
-    _place: CallPermit<'a>,
-    _timed: Timed<'a>,
+    /// The auth store when the read began, if authentication was enabled.
+    auth_store: Option<Arc<AuthStore>>,
+    _permit: ConcurrencyPermit<'a>,
+    _timed: SlowRequestTimer<'a>,
 }
 
 impl Service {
-    /// The caller who shows these credentials. They are looked at with its first request.
+    /// Returns a caller for `credentials`. They are verified on its first request.
     pub fn caller(self: &Arc<Self>, credentials: Credentials) -> Caller {
-        let operators = self.logins.operator_token.get().map(String::as_str);
-        let secrets = self.node.config.security.secrets().chain(operators);
-        let signed = self.logins.signed_tokens.as_ref();
-        let Client { addr, speaks_tls: by_tls, reads_only, names: _ } = credentials.client;
-        let asker = credentials.client.holder().into();
-        let shown = Shown::of(credentials, secrets, signed);
+        let operator_token = self.authenticator.operator_token.get().map(String::as_str);
+        let secrets = self.node.config.security.secrets().chain(operator_token);
+        let signed = self.authenticator.jwt.as_ref();
+        let Client { addr, uses_tls, is_read_only: read_only, names: _ } = credentials.client;
+        let flow_key = credentials.client.flow_key().into();
+        let presented = PresentedCredentials::new(credentials, secrets, signed);
         Caller {
             service: Arc::clone(self),
-            asker,
-            patience: self.node.patience(),
-            shown: shown.map(Arc::new),
-            visit: None,
-            pass: None,
-            by_tls,
-            from: addr,
-            reads_only,
-            stays: None,
-            goes_on: false,
+            flow_key,
+            timeout: self.node.request_timeout(),
+            presented: presented.map(Arc::new),
+            tracked: None,
+            preauth: None,
+            uses_tls,
+            client_addr: addr,
+            read_only,
+            client_timeout: None,
+            is_exempt: false,
             idempotency: None,
         }
     }
 }
 
-impl Doorkeeper for Service {
-    fn asks(&self) -> bool {
-        self.node.store.rules().is_enabled()
+impl Authenticator for Service {
+    fn auth_enabled(&self) -> bool {
+        self.node.store.auth_store().is_enabled()
     }
 
-    fn knows(self: Arc<Self>, authorization: Option<&str>, client: &Client) -> Option<Author> {
-        let credentials = authorization.map(Credentials::of_authorization).unwrap_or_default();
+    fn authenticate_cached(
+        self: Arc<Self>,
+        authorization: Option<&str>,
+        client: &Client,
+    ) -> Option<Principal> {
+        let credentials = authorization.map(Credentials::from_authorization).unwrap_or_default();
         if let Some((name, password)) = credentials.login {
-            let at = self.logins.recall_password(&name, &password, client.addr)?;
-            return Some(Author::User { name, at });
+            let at = self.authenticator.verify_cached(&name, &password, client.addr)?;
+            return Some(Principal::User { name, at });
         }
-        self.caller(Credentials { client: client.clone(), ..credentials }).known()
+        self.caller(Credentials { client: client.clone(), ..credentials }).known_principal()
     }
 
-    fn examine(
+    fn authenticate(
         self: Arc<Self>,
         authorization: &str,
         client: Client,
-        pass: Arc<Pass>,
-        visit: Option<Arc<Visit>>,
-    ) -> Examination {
-        let credentials = Credentials { client, ..Credentials::of_authorization(authorization) };
+        preauth: Arc<PreAuthPermit>,
+        tracked: Option<Arc<TrackedRequest>>,
+    ) -> AuthFuture {
+        let credentials = Credentials { client, ..Credentials::from_authorization(authorization) };
         Box::pin(async move {
-            let caller = self.caller(credentials).during(visit).with_pass(Some(pass));
-            caller.prove(caller.deadline()).await?;
-            caller.author(&self.node.store.rules())?;
+            let caller = self.caller(credentials).with_tracker(tracked).with_preauth(Some(preauth));
+            caller.authenticate(caller.deadline()).await?;
+            caller.principal(&self.node.store.auth_store())?;
             Ok(())
         })
     }
 }
 
 impl Caller {
-    /// The same caller, who waits no longer than `patience`. A later answer is never heard, and only
-    /// leaves in doubt what has certainly not happened.
+    /// Shortens the request timeout to `timeout`. The client would never see a later response, and would be
+    /// left unsure about a request that was definitely not executed.
     #[must_use]
-    pub fn within(self, patience: Duration) -> Self {
-        Self { patience: patience.min(self.service.node.patience()), ..self }
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout: timeout.min(self.service.node.request_timeout()), ..self }
     }
 
-    /// The same caller, who goes away after this time, if that was said. Its front ends the request then; a
-    /// write that would take longer is refused at once.
+    /// Sets the time after which the client gives up, if it sent one. The API server cancels the request at
+    /// that point, and a write that would take longer is rejected immediately.
     #[must_use]
-    pub fn staying(self, time: Option<Duration>) -> Self {
-        Self { stays: time, ..self }
+    pub fn with_client_deadline(self, time: Option<Duration>) -> Self {
+        Self { client_timeout: time, ..self }
     }
 
-    /// How long its requests may take.
-    pub(super) fn patience(&self) -> Duration {
-        self.patience
+    /// Returns the request timeout.
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout
     }
 
-    /// When a request of its that begins now must be answered.
+    /// Returns the deadline for a request that starts now.
     pub(super) fn deadline(&self) -> Deadline {
-        Deadline::after(self.patience)
+        Deadline::after(self.timeout)
     }
 
-    /// How long it will be there to hear an answer.
-    pub(super) fn stays(&self) -> Duration {
-        self.stays.map_or(self.patience, |stays| stays.min(self.patience))
+    /// Returns how long the client will wait for a response.
+    pub(super) fn client_timeout(&self) -> Duration {
+        self.client_timeout.map_or(self.timeout, |client_timeout| client_timeout.min(self.timeout))
     }
 
-    /// The caller, as far as it is known, among all who hold a part of what is in flight.
-    pub fn holder(&self) -> Holder {
-        self.asker.get()
+    /// Returns the fair-share key: the user once authenticated, else the source address.
+    pub fn flow_key(&self) -> FlowKey {
+        self.flow_key.get()
     }
 
-    /// Takes a place among the calls of this kind, which `author` asks for, until what this gives is dropped.
+    /// Acquires a concurrency permit in request class `class` on behalf of `principal`.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] when there is none for it.
-    pub(super) fn enter(&self, calls: CallKind, author: &Author) -> Result<CallPermit<'_>, Error> {
-        let gate = &self.service.gate;
-        if self.goes_on {
-            return Ok(gate.go_on(calls));
+    /// [`Error::Overloaded`] if no permit is available.
+    pub(super) fn acquire(
+        &self,
+        class: RequestClass,
+        principal: &Principal,
+    ) -> Result<ConcurrencyPermit<'_>, Error> {
+        let admission = &self.service.admission;
+        if self.is_exempt {
+            return Ok(admission.acquire_exempt(class));
         }
-        if let Author::User { name, at: _ } = author {
-            self.asker.set(Holder::user(name));
+        if let Principal::User { name, at: _ } = principal {
+            self.flow_key.set(FlowKey::user(name));
         }
-        gate.enter(calls, Asker { author, from: self.from.map(|from| from.ip()), holder: self.holder() })
+        admission.acquire(
+            class,
+            Requester { principal, from: self.client_addr.map(|from| from.ip()), flow_key: self.flow_key() },
+        )
     }
 
-    /// The same caller, of whose request `visit` takes note.
+    /// Attaches the tracked request on which this caller's activity is recorded.
     #[must_use]
-    pub fn during(self, visit: Option<Arc<Visit>>) -> Self {
-        Self { visit, ..self }
+    pub fn with_tracker(self, tracked: Option<Arc<TrackedRequest>>) -> Self {
+        Self { tracked, ..self }
     }
 
-    /// The same caller, whose call is a stranger's by `pass` until its credentials are found to be valid.
+    /// Attaches the pre-auth permit under which the request counts as unauthenticated until its credentials
+    /// are verified.
     #[must_use]
-    pub fn with_pass(self, pass: Option<Arc<Pass>>) -> Self {
-        Self { pass, ..self }
+    pub fn with_preauth(self, preauth: Option<Arc<PreAuthPermit>>) -> Self {
+        Self { preauth, ..self }
     }
 
-    /// Who it is, if it has shown valid credentials and that is known by now.
-    fn known(&self) -> Option<Author> {
-        self.shown.as_ref()?;
-        self.author(&self.service.node.store.rules()).ok()
+    /// Returns the principal, if valid credentials were presented and have already been verified.
+    fn known_principal(&self) -> Option<Principal> {
+        self.presented.as_ref()?;
+        self.principal(&self.service.node.store.auth_store()).ok()
     }
 
-    /// Counts `bytes` more of a body that it sends against its user's limits.
+    /// Charges `bytes` more of a request body to the user's in-flight limit.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] when the user has too much in flight.
-    pub fn note_upload(&self, bytes: usize) -> Result<(), Error> {
-        let noted = self.visit.as_ref().and_then(|visit| Some(visit.note_upload(&self.known()?, bytes)));
-        noted.unwrap_or(Ok(()))
+    /// [`Error::Overloaded`] if the user exceeds that limit.
+    pub fn record_upload(&self, bytes: usize) -> Result<(), Error> {
+        let recorded = self
+            .tracked
+            .as_ref()
+            .and_then(|tracked| Some(tracked.record_upload(&self.known_principal()?, bytes)));
+        recorded.unwrap_or(Ok(()))
     }
 
-    /// The bytes that its answers count among.
-    pub(super) fn inflight(&self) -> Arc<InflightBytes> {
-        let own = self.visit.as_ref().and_then(|visit| visit.inflight());
-        own.unwrap_or_else(|| Arc::clone(self.service.gate.memory_of(self.holder())))
+    /// Returns the memory budget to which its responses are charged.
+    pub(super) fn memory_budget(&self) -> Arc<MemoryBudget> {
+        let own = self.tracked.as_ref().and_then(|tracked| tracked.user_budget());
+        own.unwrap_or_else(|| Arc::clone(self.service.admission.memory_of(self.flow_key())))
     }
 
-    /// The id of the node that is asked.
+    /// Returns the ID of the node that serves the request.
     pub fn node_id(&self) -> NodeId {
         self.service.node.id()
     }
 
-    /// The URL at which members reach one of them.
+    /// Returns the peer URL of the member at `addr`.
     pub fn peer_url(&self, addr: &str) -> String {
         self.service.node.peer_url(addr)
     }
 
-    /// The URL at which clients that come as this one does reach a member. While a cluster changes over
-    /// to TLS, some members don't speak it yet.
+    /// Returns the client URL of the member at `addr`, with the scheme that this client used. During a
+    /// migration to TLS, some members do not support it yet.
     pub fn client_url(&self, addr: &str) -> String {
-        url(self.by_tls, addr)
+        url(self.uses_tls, addr)
     }
 
-    /// Sizes that requests must keep.
+    /// Returns the limits that requests must respect.
     pub fn limits(&self) -> &Limits {
         self.service.node.limits()
     }
 
-    /// Counts an answer that holds `bytes` at a time as long as it is being sent.
+    /// Reserves `bytes` of the memory budget for a response while it is being sent.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] when too much is in flight.
-    pub fn hold_answer(&self, bytes: usize) -> Result<AnswerBytes, Error> {
-        self.inflight().hold_answer(bytes).ok_or_else(|| self.too_much(bytes))
+    /// [`Error::Overloaded`] if the budget is exhausted.
+    pub fn reserve_response(&self, bytes: usize) -> Result<ResponseReservation, Error> {
+        self.memory_budget().reserve_response(bytes).ok_or_else(|| self.reservation_error(bytes))
     }
 
-    /// Why there was no more room for the answer to a read.
-    pub(super) fn no_room(&self, room: &Room) -> Error {
-        if room.is_refused() {
-            self.too_much(room.most())
+    /// Returns the error for a read whose response exceeded `budget`.
+    pub(super) fn budget_error(&self, budget: &ResponseBudget) -> Error {
+        if budget.is_denied() {
+            self.reservation_error(budget.peak())
         } else {
-            Error::AnswerTooLarge { limit: room.max() }
+            Error::ResponseTooLarge { limit: budget.max() }
         }
     }
 
-    /// Refuses its call, whose bytes have found no room among those in flight.
-    pub fn no_memory(&self) -> Error {
-        self.service.gate.refusals.by(Bound::Memory)
+    /// Returns the error for a request that does not fit in the memory budget.
+    pub fn memory_error(&self) -> Error {
+        self.service.admission.overload.reject(LimitKind::InflightBytes)
     }
 
-    fn too_much(&self, bytes: usize) -> Error {
-        let own = self.visit.as_ref().and_then(|visit| visit.no_room(bytes));
-        own.unwrap_or_else(|| self.no_memory())
+    fn reservation_error(&self, bytes: usize) -> Error {
+        let own = self.tracked.as_ref().and_then(|tracked| tracked.user_limit_error(bytes));
+        own.unwrap_or_else(|| self.memory_error())
     }
 
-    /// Whether it has said who it is, be it true or not.
-    pub(super) fn has_shown_something(&self) -> bool {
-        self.shown.is_some()
+    /// Returns whether it presented any credentials, valid or not.
+    pub(super) fn has_credentials(&self) -> bool {
+        self.presented.is_some()
     }
 
-    /// Refuses a caller who is nobody where authentication is enabled: before anything is read
-    /// or counted for it.
+    /// Rejects an unauthenticated client if authentication is enabled, before anything is read or reserved
+    /// for it.
     ///
     /// # Errors
-    /// [`AccessRefusal::Anonymous`], [`AccessRefusal::InvalidToken`] or
-    /// [`AccessRefusal::WrongPassword`], and when none of them can be found out.
-    pub async fn refuse_strangers(&self) -> Result<(), Error> {
+    /// [`AuthError::Anonymous`], [`AuthError::InvalidToken`] or [`AuthError::WrongPassword`], or
+    /// another [`Error`] if the credentials cannot be verified in time.
+    pub async fn ensure_authenticated(&self) -> Result<(), Error> {
         let store = &self.service.node.store;
-        if !store.rules().is_enabled() {
+        if !store.auth_store().is_enabled() {
             return Ok(());
         }
-        if self.shown.is_none() {
-            return Err(AccessRefusal::Anonymous.into());
+        if self.presented.is_none() {
+            return Err(AuthError::Anonymous.into());
         }
-        self.prove(self.deadline()).await?;
-        match self.author(&store.rules()) {
-            Err(refusal @ AccessRefusal::InvalidToken) => Err(refusal.into()),
-            // The rest depends on what is asked for.
+        self.authenticate(self.deadline()).await?;
+        match self.principal(&store.auth_store()) {
+            Err(error @ AuthError::InvalidToken) => Err(error.into()),
+            // Other errors are left to the authorization of the specific request.
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
-    /// Whether this node knows the token, if there is one and the node must know it by now.
-    fn knows_token(&self, shown: &Shown) -> Option<bool> {
+    /// Returns whether the token is valid, or `None` if there is no token or this node may be too far behind
+    /// to know.
+    fn token_validity(&self, presented: &PresentedCredentials) -> Option<bool> {
         let store = &self.service.node.store;
-        let (is_known, must_be) = match shown.token.as_ref()? {
-            Token::Known { fingerprint, from } => {
-                // Before the look: a login may be applied between the two.
-                let must_be = store.applied_index().load(Ordering::Acquire) >= *from;
-                (store.tokens().find(fingerprint, StdInstant::now()).is_some(), must_be)
+        let (is_known, is_applied) = match presented.token.as_ref()? {
+            Token::Simple { fingerprint, from } => {
+                // Read the index before the lookup, since a login may be applied in between.
+                let is_applied = store.applied_index().load(Ordering::Acquire) >= *from;
+                (store.tokens().find(fingerprint, StdInstant::now()).is_some(), is_applied)
             }
-            Token::Signed { text, claims, by } => {
-                let claims = claims.get_or_init(|| by.read(text)).as_ref();
-                // Of rules that this node has not applied yet, nothing can be said.
-                let is_early = claims.is_some_and(|claims| claims.revision > store.rules().revision());
+            Token::Jwt { text, claims, verifier } => {
+                let claims = claims.get_or_init(|| verifier.verify(text)).as_ref();
+                // The token may refer to an auth revision that this node has not applied yet.
+                let is_early = claims.is_some_and(|claims| claims.revision > store.auth_store().revision());
                 (claims.is_some() && !is_early, !is_early)
             }
         };
-        (is_known || must_be).then_some(is_known)
+        (is_known || is_applied).then_some(is_known)
     }
 
-    /// The same caller for work that outlives a call: it goes on when the token ends that nobody
-    /// uses meanwhile, and ends with the user's rights.
+    /// Returns a caller for work that outlives the request, such as a stream. It survives the idle expiry of
+    /// its token, but not the revocation of the user's permissions.
     #[must_use]
-    pub fn lasting(&self) -> Self {
-        let author = self.author(&self.service.node.store.rules()).ok();
-        let named = author.filter(|author| matches!(author, Author::User { .. }));
-        let shown = named.map(|author| Arc::new(Shown { author: Some(author), ..Shown::default() }));
-        let shown = shown.or_else(|| self.shown.clone());
-        Self { shown, visit: None, stays: None, goes_on: true, ..self.clone() }
+    pub fn for_stream(&self) -> Self {
+        let principal = self.principal(&self.service.node.store.auth_store()).ok();
+        let user = principal.filter(|principal| matches!(principal, Principal::User { .. }));
+        let presented = user.map(|principal| {
+            Arc::new(PresentedCredentials { principal: Some(principal), ..PresentedCredentials::default() })
+        });
+        let presented = presented.or_else(|| self.presented.clone());
+        Self { presented, tracked: None, client_timeout: None, is_exempt: true, ..self.clone() }
     }
 
-    /// Who it is by these rules.
-    fn author(&self, rules: &Rules) -> Result<Author, AccessRefusal> {
-        let Some(shown) = &self.shown else { return Ok(Author::Anonymous) };
-        if let Some(author) = &shown.author {
-            return Ok(author.clone());
+    /// Resolves the principal against `auth_store`.
+    fn principal(&self, auth_store: &AuthStore) -> Result<Principal, AuthError> {
+        let Some(presented) = &self.presented else { return Ok(Principal::Anonymous) };
+        if let Some(principal) = &presented.principal {
+            return Ok(principal.clone());
         }
-        if shown.is_secret {
-            return Ok(Author::Operator);
+        if presented.is_secret {
+            return Ok(Principal::Operator);
         }
-        if !rules.is_enabled() {
-            return Ok(Author::Anonymous);
+        if !auth_store.is_enabled() {
+            return Ok(Principal::Anonymous);
         }
-        match (&shown.token, &shown.login) {
-            (Some(Token::Known { fingerprint, from: _ }), _) => {
+        match (&presented.token, &presented.login) {
+            (Some(Token::Simple { fingerprint, from: _ }), _) => {
                 let found = self.service.node.store.tokens().find(fingerprint, StdInstant::now());
-                let (name, at) = found.ok_or(AccessRefusal::InvalidToken)?;
-                Ok(Author::User { name, at })
+                let (name, at) = found.ok_or(AuthError::InvalidToken)?;
+                Ok(Principal::User { name, at })
             }
-            (Some(Token::Signed { text, claims, by }), _) => {
-                let claims = claims.get_or_init(|| by.read(text)).as_ref();
-                let claims =
-                    claims.filter(|claims| !claims.has_ended()).ok_or(AccessRefusal::InvalidToken)?;
-                // A later one is of a state that was restored since.
-                if claims.revision != rules.revision() {
-                    return Err(AccessRefusal::OldRevision);
+            (Some(Token::Jwt { text, claims, verifier }), _) => {
+                let claims = claims.get_or_init(|| verifier.verify(text)).as_ref();
+                let claims = claims.filter(|claims| !claims.is_expired()).ok_or(AuthError::InvalidToken)?;
+                // A later revision means that the state has since been restored from a backup.
+                if claims.revision != auth_store.revision() {
+                    return Err(AuthError::OldRevision);
                 }
-                Ok(Author::User { name: claims.username.clone(), at: claims.revision })
+                Ok(Principal::User { name: claims.username.clone(), at: claims.revision })
             }
             (None, Some((name, _))) => {
-                let at = (*shown.verified.get().ok_or(AccessRefusal::WrongPassword)?)?;
-                Ok(Author::User { name: name.clone(), at })
+                let at = (*presented.verified.get().ok_or(AuthError::WrongPassword)?)?;
+                Ok(Principal::User { name: name.clone(), at })
             }
-            (None, None) => shown.named(rules),
+            (None, None) => presented.certificate_user(auth_store),
         }
     }
 
-    /// Whether the request is allowed by the rules that this node knows; answers who asks.
+    /// Authorizes `request` against this node's current auth store, and returns the principal.
     ///
     /// # Errors
-    /// [`Error::Access`] if not. [`Error::Unauthorized`] when it needs the cluster's secret, which
-    /// is all that protects management, backups and users while authentication is off.
-    pub(super) fn check(&self, request: Request<'_>) -> Result<Author, Error> {
+    /// [`Error::Access`] if it is denied. [`Error::Unauthorized`] if it needs the cluster secret, which is
+    /// the only protection for management, backups and users while authentication is disabled.
+    pub(super) fn check_permission(&self, request: Request<'_>) -> Result<Principal, Error> {
         let store = &self.service.node.store;
-        let rules = store.rules();
-        let author = self.author(&rules);
-        if let Some(visit) = &self.visit {
-            visit.note(author.as_ref().ok(), request)?;
+        let auth_store = store.auth_store();
+        let principal = self.principal(&auth_store);
+        if let Some(tracked) = &self.tracked {
+            tracked.record(principal.as_ref().ok(), request)?;
         }
-        let author = author?;
-        if !rules.is_enabled() {
-            return self.check_secret(request, &rules).map(|()| author);
+        let principal = principal?;
+        if !auth_store.is_enabled() {
+            return self.check_secret(request, &auth_store).map(|()| principal);
         }
         let mut attached = |lease, from: &Bytes| store.store().first_lease_key(lease, from);
-        match rules.judge(&author, request, &mut attached) {
-            Ok(None) => Ok(author),
-            Ok(Some(refusal)) => Err(refusal.into()),
+        match auth_store.authorize(&principal, request, &mut attached) {
+            Ok(None) => Ok(principal),
+            Ok(Some(error)) => Err(error.into()),
             Err(error) => Err(self.service.node.internal(error)),
         }
     }
 
-    /// Refuses what could change something, to a web page that may only read.
-    fn refuse_changes(&self, request: Request<'_>) -> Result<(), Error> {
-        if self.reads_only && request.may_change() {
+    /// Rejects a mutating request from a read-only web page.
+    fn check_read_only(&self, request: Request<'_>) -> Result<(), Error> {
+        if self.read_only && request.is_mutating() {
             return Err(Error::ReadOnly { node: self.node_id() });
         }
         Ok(())
     }
 
-    /// Whether the request is allowed while authentication is off.
-    fn check_secret(&self, request: Request<'_>, rules: &Rules) -> Result<(), Error> {
-        if self.shown.as_ref().is_some_and(|shown| shown.is_secret) {
+    /// Authorizes `request` while authentication is disabled.
+    fn check_secret(&self, request: Request<'_>, auth_store: &AuthStore) -> Result<(), Error> {
+        if self.presented.as_ref().is_some_and(|presented| presented.is_secret) {
             return Ok(());
         }
-        // By these rules, and not by those of a moment later.
-        if self.service.node.config.security.initial_root_password_hash.is_some() && rules.was_never_enabled()
+        // Use the given auth store, not a newer one that may have been applied since.
+        if self.service.node.config.security.initial_root_password_hash.is_some()
+            && auth_store.was_never_enabled()
         {
             return Err(no_leader());
         }
         let has_secret = self.service.node.secret().is_some();
-        if has_secret && matches!(request, Request::Manage | Request::BackUp) {
+        if has_secret && matches!(request, Request::Manage | Request::Backup) {
             return Err(Error::Unauthorized(
-                "this call needs the cluster secret as `Authorization: Bearer SECRET`".to_owned(),
+                "this request needs the cluster secret as `Authorization: Bearer SECRET`".to_owned(),
             ));
         }
-        // A user who is made now stays when callers are asked. etcd's tools can't show the secret, and so
-        // they may do without it on the node's own machine.
-        let is_of_users =
+        // A user created now remains valid once authentication is enabled. etcd's tools cannot send the
+        // secret, so loopback clients are exempt.
+        let touches_users =
             matches!(request, Request::Passwords | Request::Write(Command { write: Write::Access(_), .. }));
-        if has_secret && is_of_users && self.from.is_some_and(|from| !from.ip().to_canonical().is_loopback())
+        if has_secret
+            && touches_users
+            && self.client_addr.is_some_and(|from| !from.ip().to_canonical().is_loopback())
         {
             return Err(Error::Unauthorized(
-                "this call needs the cluster secret while authentication is off, as it changes users or \
-                 tells of their passwords: show it as `Authorization: Bearer SECRET`, or call from the \
-                 node's own machine by loopback"
+                "this request needs the cluster secret while authentication is off, as it changes users or \
+                 exposes their password hashes: send it as `Authorization: Bearer SECRET`, or connect \
+                 from the node's own machine over loopback"
                     .to_owned(),
             ));
         }
-        // A caller who takes the key away now could speak as a member for good, also once callers are asked.
-        if rules.members_key().is_some() && matches!(request, Request::BackUp) {
+        // A client that obtains the peer key now could impersonate a member even after authentication is
+        // enabled.
+        if auth_store.peer_key().is_some() && matches!(request, Request::Backup) {
             return Err(Error::Unauthorized(format!(
-                "authentication is off, and a backup holds the key by which members will know each other: \
-                 enable it, or show the operator-token of node {} as `Authorization: Bearer TOKEN`",
+                "authentication is off, and a backup contains the peer key with which members will \
+                 authenticate each other: enable authentication, or send the operator-token of node {} as \
+                 `Authorization: Bearer TOKEN`",
                 self.node_id()
             )));
         }
         Ok(())
     }
 
-    /// Waits until this node can tell who it is: it may not know of a login yet that another one has
-    /// answered, and a password takes its time.
-    async fn prove(&self, deadline: Deadline) -> Result<(), Error> {
-        let is_proven = |shown: &&Arc<Shown>| shown.is_secret || shown.author.is_some();
-        let Some(shown) = self.shown.as_ref().filter(|shown| !is_proven(shown)) else { return Ok(()) };
-        if !self.service.node.store.rules().is_enabled() {
+    /// Waits until this node can identify the caller. It may not yet have applied a login that another node
+    /// served, and verifying a password is slow.
+    async fn authenticate(&self, deadline: Deadline) -> Result<(), Error> {
+        let is_authenticated =
+            |presented: &&Arc<PresentedCredentials>| presented.is_secret || presented.principal.is_some();
+        let Some(presented) = self.presented.as_ref().filter(|presented| !is_authenticated(presented)) else {
+            return Ok(());
+        };
+        if !self.service.node.store.auth_store().is_enabled() {
             return Ok(());
         }
-        if shown.token.is_some() {
-            if self.knows_token(shown).is_none() {
-                // Up to where the leader is, and not to the index that the client names.
+        if presented.token.is_some() {
+            if self.token_validity(presented).is_none() {
+                // Catch up with the leader, not with the untrusted index in the token.
                 self.catch_up(Consistency::Linearizable, deadline).await?;
             }
-            if let Some(pass) = self.pass.as_ref().filter(|_| self.known().is_some()) {
-                pass.prove();
+            if let Some(preauth) = self.preauth.as_ref().filter(|_| self.known_principal().is_some()) {
+                preauth.mark_authenticated();
             }
             return Ok(());
         }
-        if let Some((name, password)) = &shown.login {
+        if let Some((name, password)) = &presented.login {
             let verified =
-                shown.verified.get_or_try_init(|| Box::pin(self.verify_once(name, password))).await;
+                presented.verified.get_or_try_init(|| Box::pin(self.verify_once(name, password))).await;
             let verified = verified.and_then(|verified| Ok((*verified)?));
-            if let (Err(_), Some(visit)) = (&verified, &self.visit) {
-                visit.note_login(name);
+            if let (Err(_), Some(tracked)) = (&verified, &self.tracked) {
+                tracked.record_login(name);
             }
             verified?;
         }
         Ok(())
     }
 
-    /// Checks the password, and forgets it once it is known to be right or wrong.
-    async fn verify_once(
-        &self,
-        name: &str,
-        kept: &Mutex<String>,
-    ) -> Result<Result<u64, AccessRefusal>, Error> {
-        let password = kept.lock().clone();
-        let verdict = match Pass::log_in(self.pass.as_deref(), self.verify(name, &password)).await {
+    /// Verifies the password, and clears it once the result is definite.
+    async fn verify_once(&self, name: &str, stored: &Mutex<String>) -> Result<Result<u64, AuthError>, Error> {
+        let password = stored.lock().clone();
+        let result = match PreAuthPermit::log_in(self.preauth.as_deref(), self.verify(name, &password)).await
+        {
             Ok(at) => Ok(at),
-            Err(Error::Access(refusal)) => Err(refusal),
+            Err(Error::Access(error)) => Err(error),
             Err(error) => return Err(error),
         };
-        *kept.lock() = String::new();
-        Ok(verdict)
+        *stored.lock() = String::new();
+        Ok(result)
     }
 
-    /// The revision of the rules by which the password is right. It waits for its check for as long as the
-    /// caller does, also beyond the time of a request.
+    /// Verifies the password and returns the auth revision at which it is valid. Waits for the check as long
+    /// as the client does, even beyond the request timeout.
     async fn verify(&self, name: &str, password: &str) -> Result<u64, Error> {
-        let (service, from) = (&self.service, self.from);
-        if let Some(at) = service.logins.recall_password(name, password, from) {
+        let (service, from) = (&self.service, self.client_addr);
+        if let Some(at) = service.authenticator.verify_cached(name, password, from) {
             return Ok(at);
         }
         let check = || async {
-            let checking = service.logins.verify_password(name, password, from);
-            let checked = tokio::time::timeout(self.stays.unwrap_or(Duration::MAX), checking).await;
-            checked.unwrap_or_else(|_| Err(service.logins.too_many())).map(|(at, _)| at)
+            let checking = service.authenticator.verify_password(name, password, from);
+            let checked = tokio::time::timeout(self.client_timeout.unwrap_or(Duration::MAX), checking).await;
+            checked.unwrap_or_else(|_| Err(service.authenticator.overloaded())).map(|(at, _)| at)
         };
-        let rules = service.node.store.rules_now();
+        let auth_store = service.node.store.auth_store_arc();
         match check().await {
-            Err(Error::Access(refusal)) => {
-                // This node may not know the user or the password yet.
+            Err(Error::Access(error)) => {
+                // This node may not have applied the user or the new password yet.
                 self.catch_up(Consistency::Linearizable, self.deadline()).await?;
-                if Arc::ptr_eq(&rules, &service.node.store.rules_now()) {
-                    return Err(refusal.into());
+                if Arc::ptr_eq(&auth_store, &service.node.store.auth_store_arc()) {
+                    return Err(error.into());
                 }
                 check().await
             }
@@ -599,221 +620,246 @@ impl Caller {
         }
     }
 
-    /// Waits until this node's state is as recent as `consistency` demands. Strangers are not told why it is
-    /// not.
+    /// Waits until this node's state is as recent as `consistency` requires. Unauthenticated clients get a
+    /// generic error instead of the cause.
     async fn catch_up(&self, consistency: Consistency, deadline: Deadline) -> Result<(), Error> {
-        self.service.consensus.wait_on(Reader::Front, consistency, deadline).await.map_err(|error| {
-            let rules = self.service.node.store.rules();
-            let is_known = match self.author(&rules) {
-                Ok(Author::User { name, at }) => rules.recognizes(&name, at),
-                Ok(Author::Operator) => true,
-                Ok(Author::Anonymous) | Err(_) => !rules.is_enabled(),
+        self.service.consensus.wait_on(Reader::ApiWorker, consistency, deadline).await.map_err(|error| {
+            let auth_store = self.service.node.store.auth_store();
+            let is_known = match self.principal(&auth_store) {
+                Ok(Principal::User { name, at }) => auth_store.is_login_valid(&name, at),
+                Ok(Principal::Operator) => true,
+                Ok(Principal::Anonymous) | Err(_) => !auth_store.is_enabled(),
             };
             if is_known || matches!(error, Error::ReadTimeout(_)) { error } else { no_leader() }
         })
     }
 
-    /// Has a password checked that was not yet. Answers the deadline of the request, which begins anew then.
-    pub(super) async fn after_password(&self, deadline: Deadline) -> Result<Deadline, Error> {
-        if self.shown.as_ref().is_none_or(|shown| shown.login.is_none() || shown.verified.initialized()) {
+    /// Verifies the password if that is still pending. Returns the request's deadline, which restarts after a
+    /// verification.
+    pub(super) async fn verify_pending_password(&self, deadline: Deadline) -> Result<Deadline, Error> {
+        if self
+            .presented
+            .as_ref()
+            .is_none_or(|presented| presented.login.is_none() || presented.verified.initialized())
+        {
             return Ok(deadline);
         }
-        Box::pin(self.prove(deadline)).await?;
+        Box::pin(self.authenticate(deadline)).await?;
         Ok(self.deadline())
     }
 
-    /// Whether the request is allowed, for one that neither reads nor writes keys.
+    /// Authenticates the caller and authorizes a request that neither reads nor writes keys.
     ///
     /// # Errors
-    /// As [`Self::check`].
-    pub(super) async fn ask(&self, request: Request<'_>) -> Result<Author, Error> {
-        self.ask_until(self.deadline(), request).await
+    /// As for [`Self::check_permission`].
+    pub(super) async fn authorize(&self, request: Request<'_>) -> Result<Principal, Error> {
+        self.authorize_until(self.deadline(), request).await
     }
 
     /// Waits until a node that starts with authentication on knows its users, unless the caller has the
     /// cluster secret. The error tells an unauthenticated client nothing about other nodes.
     async fn await_root(&self, deadline: Deadline) -> Result<(), Error> {
-        if self.service.node.awaits_root() && !self.shown.as_ref().is_some_and(|shown| shown.is_secret) {
+        if self.service.node.awaits_root()
+            && !self.presented.as_ref().is_some_and(|presented| presented.is_secret)
+        {
             Box::pin(self.service.await_root(deadline)).await?;
         }
         Ok(())
     }
 
-    /// Like [`Self::ask`], with a deadline by which the caller must be authenticated.
-    pub(super) async fn ask_until(&self, deadline: Deadline, request: Request<'_>) -> Result<Author, Error> {
+    /// Like [`Self::authorize`], with a deadline by which the caller must be authenticated.
+    pub(super) async fn authorize_until(
+        &self,
+        deadline: Deadline,
+        request: Request<'_>,
+    ) -> Result<Principal, Error> {
         self.await_root(deadline).await?;
         loop {
-            // Before the caller proves who it is: while authentication is off, nobody has to.
-            let was_on = self.service.node.store.rules().is_enabled();
-            self.prove(deadline).await?;
-            let checked = self.check(request);
-            let is_on = self.service.node.store.rules().is_enabled();
+            // Sample before authenticating, which is a no-op while authentication is disabled.
+            let was_on = self.service.node.store.auth_store().is_enabled();
+            self.authenticate(deadline).await?;
+            let checked = self.check_permission(request);
+            let is_on = self.service.node.store.auth_store().is_enabled();
             if checked.is_ok() || was_on || !is_on {
-                let author = checked?;
-                // Last, for they say more of the node than a stranger is told.
-                self.refuse_changes(request)?;
-                self.service.upkeep.integrity.refuse_if_damaged(request)?;
-                return Ok(author);
+                let principal = checked?;
+                // Checked last, because these errors reveal more about the node than unauthenticated clients
+                // may see.
+                self.check_read_only(request)?;
+                self.service.upkeep.integrity.ensure_not_quarantined(request)?;
+                return Ok(principal);
             }
         }
     }
 
-    /// Whether the request is allowed, for one that is work for the node: it takes a place among the calls
-    /// for administration, until what this gives is dropped.
+    /// Authorizes an expensive administrative request, and acquires a concurrency permit for it.
     ///
     /// # Errors
-    /// As [`Self::check`] and [`Self::enter`].
-    pub(super) async fn ask_for_work(&self, request: Request<'_>) -> Result<CallPermit<'_>, Error> {
-        let author = self.ask(request).await?;
-        self.enter(CallKind::Administration, &author)
+    /// As for [`Self::check_permission`] and [`Self::acquire`].
+    pub(super) async fn authorize_admin_work(
+        &self,
+        request: Request<'_>,
+    ) -> Result<ConcurrencyPermit<'_>, Error> {
+        let principal = self.authorize(request).await?;
+        self.acquire(RequestClass::Administration, &principal)
     }
 
-    /// Whether members, leadership and alarms may be changed.
+    /// Checks that the caller may change membership, leadership and alarms.
     ///
     /// # Errors
-    /// As for every request, when not.
+    /// [`Error::Access`] or [`Error::Unauthorized`] if it may not, and [`Error::ReadOnly`] for a read-only
+    /// page.
     pub async fn may_manage(&self) -> Result<(), Error> {
-        self.ask(Request::Manage).await.map(drop)
+        self.authorize(Request::Manage).await.map(drop)
     }
 
-    /// Whether the state of the cluster may be looked at, which tells of no key.
+    /// Checks that the caller may view the cluster's status, which reveals no keys.
     ///
     /// # Errors
-    /// As for every request, when not.
-    pub async fn may_look(&self) -> Result<(), Error> {
-        self.ask(Request::Look).await.map(drop)
+    /// [`Error::Access`] if it may not.
+    pub async fn may_view_status(&self) -> Result<(), Error> {
+        self.authorize(Request::ClusterInfo).await.map(drop)
     }
 
-    /// Whether a transaction may be carried out, before it is.
+    /// Checks in advance that the caller may execute `txn`.
     ///
     /// # Errors
-    /// As for every request, when not.
+    /// [`Error::Access`] if it may not, and [`Error::ReadOnly`] for a write from a read-only page.
     pub async fn may_write(&self, txn: &Txn) -> Result<(), Error> {
         self.begin(Request::Txn(txn)).await.map(drop)
     }
 
-    /// Begins a read. Every read goes this way:
+    /// Begins a read. Every read goes through these steps:
     ///
-    /// 1. A stranger causes no work, and somebody who asks for too much at once no more.
-    /// 2. A leader confirms how recent the state must be, and this node applies all up to there.
-    /// 3. The rules of that state allow it.
-    /// 4. No alarm says that the data may be damaged.
-    /// 5. It is read, and [`Self::end_read`] looks whether that is still allowed.
+    /// 1. Unauthenticated clients and clients over their limits are rejected before they cause any work.
+    /// 2. The leader confirms the read index, and this node applies the log up to it.
+    /// 3. The request is authorized against the auth store of that state.
+    /// 4. No corruption alarm may be active.
+    /// 5. The data is read, and [`Self::end_read`] checks that the read is still authorized.
     ///
     /// # Errors
-    /// When one of these fails.
+    /// [`Error::Access`], [`Error::Overloaded`], [`Error::Unavailable`], [`Error::ReadTimeout`] or
+    /// [`Error::CorruptAlarm`], depending on the step that fails.
     pub(super) async fn begin_read<'a>(
         &'a self,
         request: Request<'a>,
         consistency: Consistency,
-    ) -> Result<Reading<'a>, Error> {
-        let deadline = self.after_password(self.deadline()).await?;
-        // Only now: the check of a password is slow on purpose.
-        let begun = tokio::time::Instant::now();
-        // Only callers who may read are timed, or strangers would choose the lines of the log.
-        let time = || self.service.stats.slow.time_since(begun, request, self.from);
-        // Before they judge, so that no change of them is missed.
-        let rules = Some(self.service.node.store.rules()).filter(|rules| rules.is_enabled());
-        let rules = rules.map(|rules| Arc::clone(&rules));
-        let calls = kind_of_read(request);
-        let mut place = None;
+    ) -> Result<ReadGuard<'a>, Error> {
+        let deadline = self.verify_pending_password(self.deadline()).await?;
+        // Start timing only now, because password verification is deliberately slow.
+        let started = tokio::time::Instant::now();
+        // Only authorized reads are timed; otherwise unauthenticated clients could inject lines into the slow
+        // log.
+        let time = || self.service.stats.slow.time_since(started, request, self.client_addr);
+        // Capture the auth store before authorizing, so that no later change is missed.
+        let auth_store =
+            Some(self.service.node.store.auth_store()).filter(|auth_store| auth_store.is_enabled());
+        let auth_store = auth_store.map(|auth_store| Arc::clone(&auth_store));
+        let class = read_class(request);
+        let mut permit = None;
         if consistency != Consistency::Local
-            && let Some(author) = self.ask_early(deadline, request).await?
+            && let Some(principal) = self.preauthorize(deadline, request).await?
         {
-            place = Some((self.enter(calls, &author)?, time()));
+            permit = Some((self.acquire(class, &principal)?, time()));
         }
         self.catch_up(consistency, deadline).await?;
-        // Authentication may have been off as far as this node knew.
-        let author = self.ask_until(deadline, request).await?;
-        let (place, timed) = match place {
-            Some(place) => place,
-            None => (self.enter(calls, &author)?, time()),
+        // Authorize again: before catching up, this node may have considered authentication disabled.
+        let principal = self.authorize_until(deadline, request).await?;
+        let (permit, timed) = match permit {
+            Some(permit) => permit,
+            None => (self.acquire(class, &principal)?, time()),
         };
-        self.service.node.refuse_if_corrupt()?;
-        self.service.stats.heat.note(request);
+        self.service.node.ensure_no_corrupt_alarm()?;
+        self.service.stats.prefix_sampler.record(request);
         self.service.stats.reads.ranges.increment();
-        Ok(Reading { deadline, rules, _place: place, _timed: timed })
+        Ok(ReadGuard { deadline, auth_store, _permit: permit, _timed: timed })
     }
 
-    /// Ends a read, whose answer may be told unless the rules have changed: it may hold keys that
-    /// were written after the right to read them was taken away.
+    /// Ends a read, authorizing it again if the auth store has changed. The result may contain keys written
+    /// after the permission was revoked.
     ///
     /// # Errors
-    /// As [`Self::check`].
-    pub(super) async fn end_read(&self, request: Request<'_>, reading: &Reading<'_>) -> Result<(), Error> {
-        let is_settled = {
-            let rules = self.service.node.store.rules();
-            !rules.is_enabled() || reading.rules.as_ref().is_some_and(|before| Arc::ptr_eq(before, &rules))
+    /// As for [`Self::check_permission`].
+    pub(super) async fn end_read(&self, request: Request<'_>, guard: &ReadGuard<'_>) -> Result<(), Error> {
+        let is_unchanged = {
+            let auth_store = self.service.node.store.auth_store();
+            !auth_store.is_enabled()
+                || guard.auth_store.as_ref().is_some_and(|before| Arc::ptr_eq(before, &auth_store))
         };
-        if is_settled { Ok(()) } else { self.ask_until(reading.deadline, request).await.map(drop) }
+        if is_unchanged { Ok(()) } else { self.authorize_until(guard.deadline, request).await.map(drop) }
     }
 
-    /// Waits and judges as [`Self::begin_read`] does, for what tells of no key, which no alarm forbids.
-    pub(super) async fn look(
+    /// Catches up and authorizes like [`Self::begin_read`], for requests that reveal no keys and are
+    /// therefore not blocked by alarms.
+    pub(super) async fn catch_up_and_authorize(
         &self,
         request: Request<'_>,
         consistency: Consistency,
         deadline: Deadline,
     ) -> Result<(), Error> {
-        let deadline = self.after_password(deadline).await?;
+        let deadline = self.verify_pending_password(deadline).await?;
         if consistency != Consistency::Local {
-            self.ask_early(deadline, request).await?;
+            self.preauthorize(deadline, request).await?;
         }
         self.catch_up(consistency, deadline).await?;
-        // Authentication may have been off as far as this node knew.
-        self.ask_until(deadline, request).await.map(drop)
+        // Authorize again: before catching up, this node may have considered authentication disabled.
+        self.authorize_until(deadline, request).await.map(drop)
     }
 
-    /// The author, before this node has heard of all rules; `None` if it may not know yet that it is allowed.
-    async fn ask_early(&self, deadline: Deadline, request: Request<'_>) -> Result<Option<Author>, Error> {
-        match self.ask_until(deadline, request).await {
-            Ok(author) => Ok(Some(author)),
-            Err(Error::Access(AccessRefusal::Denied)) => Ok(None),
+    /// Authorizes against a possibly stale auth store. Returns `None` instead of a denial, which may be
+    /// outdated.
+    async fn preauthorize(
+        &self,
+        deadline: Deadline,
+        request: Request<'_>,
+    ) -> Result<Option<Principal>, Error> {
+        match self.authorize_until(deadline, request).await {
+            Ok(principal) => Ok(Some(principal)),
+            Err(Error::Access(AuthError::Denied)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Whether keys may be watched; answers who asks.
+    /// Authorizes a watch on `keys`, and returns the principal.
     ///
     /// # Errors
-    /// As [`Self::check`].
-    pub(super) async fn begin_watch(&self, keys: &KeyRange) -> Result<Author, Error> {
-        let begun = self.begin(Request::Read(keys)).await;
-        if let Some(visit) = &self.visit {
-            let outcome = begun.as_ref().map_or_else(Error::code, |_| "OK");
-            let author = begun.as_ref().ok().cloned().or_else(|| self.known());
-            visit.note_opened(author.as_ref(), Request::Read(keys), outcome);
+    /// As for [`Self::check_permission`].
+    pub(super) async fn begin_watch(&self, keys: &KeyRange) -> Result<Principal, Error> {
+        let authorized = self.begin(Request::Read(keys)).await;
+        if let Some(tracked) = &self.tracked {
+            let outcome = authorized.as_ref().map_or_else(Error::code, |_| "OK");
+            let principal = authorized.as_ref().ok().cloned().or_else(|| self.known_principal());
+            tracked.log_stream_request(principal.as_ref(), Request::Read(keys), outcome);
         }
-        begun
+        authorized
     }
 
-    /// Whether a write is allowed; answers who asks for it.
+    /// Authorizes a write, and returns the principal.
     ///
     /// # Errors
-    /// As [`Self::check`].
-    pub(super) async fn begin_write(&self, command: &Command) -> Result<Author, Error> {
+    /// As for [`Self::check_permission`].
+    pub(super) async fn begin_write(&self, command: &Command) -> Result<Principal, Error> {
         self.begin(Request::Write(command)).await
     }
 
-    /// Whether a change is allowed, by the newest rules where those of this node say no; answers who asks.
-    pub(super) async fn begin(&self, request: Request<'_>) -> Result<Author, Error> {
-        let deadline = self.after_password(self.deadline()).await?;
-        match self.ask_until(deadline, request).await {
-            // This node may not know yet that it is allowed.
-            Err(Error::Access(AccessRefusal::Denied)) => {
-                self.look(request, Consistency::Linearizable, deadline).await?;
-                self.ask_until(deadline, request).await
+    /// Authorizes `request` and returns the principal. A denial is rechecked against the latest auth store.
+    pub(super) async fn begin(&self, request: Request<'_>) -> Result<Principal, Error> {
+        let deadline = self.verify_pending_password(self.deadline()).await?;
+        match self.authorize_until(deadline, request).await {
+            // This node may not have applied the permission yet.
+            Err(Error::Access(AuthError::Denied)) => {
+                self.catch_up_and_authorize(request, Consistency::Linearizable, deadline).await?;
+                self.authorize_until(deadline, request).await
             }
             checked => checked,
         }
     }
 }
 
-/// The kind of calls that a read is one of.
-fn kind_of_read(request: Request<'_>) -> CallKind {
-    let is_of_single_keys = matches!(request, Request::ReadKey(_) | Request::Read(KeyRange::One(_)))
-        || matches!(request, Request::Txn(txn) if txn.is_of_single_keys());
-    if is_of_single_keys { CallKind::Reads } else { CallKind::Ranges }
+/// Returns the request class of a read.
+fn read_class(request: Request<'_>) -> RequestClass {
+    let is_point_read = matches!(request, Request::ReadKey(_) | Request::Read(KeyRange::One(_)))
+        || matches!(request, Request::Txn(txn) if txn.has_only_point_ops());
+    if is_point_read { RequestClass::Reads } else { RequestClass::Ranges }
 }
 
 impl fmt::Debug for Caller {
@@ -825,41 +871,48 @@ impl fmt::Debug for Caller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::{AccessChange, ROOT};
+    use crate::auth::{AuthChange, ROOT};
     use crate::node::replica::testing::{NOWHERE, Node};
 
     #[test]
-    fn a_password_counts_for_a_read_during_which_authentication_is_turned_on() {
-        let node = Node::start_alone(NOWHERE, |config| config.security.bcrypt_cost = 4);
+    fn password_is_verified_if_auth_is_enabled_during_read() {
+        let node = Node::start_single_voter(NOWHERE, |config| config.security.bcrypt_cost = 4);
         let (user, role) = (ROOT.to_owned(), ROOT.to_owned());
-        node.run(node.anyone().add_user(user.clone(), Some("right".to_owned()))).unwrap();
-        node.run(node.anyone().change_access(AccessChange::GrantRole { user, role })).unwrap();
+        node.run(node.anonymous().add_user(user.clone(), Some("right".to_owned()))).unwrap();
+        node.run(node.anonymous().change_auth(AuthChange::GrantRole { user, role })).unwrap();
 
         let request = Request::ReadKey(b"k");
         let callers = ["right", "wrong"].map(|password| {
             let login = Some((ROOT.to_owned(), password.to_owned()));
             node.replica.service.caller(Credentials { login, ..Credentials::default() })
         });
-        let [right, wrong] = &callers;
-        let readings =
-            [right, wrong].map(|caller| node.run(caller.begin_read(request, Consistency::Local)).unwrap());
-        node.run(node.anyone().change_access(AccessChange::Enable)).unwrap();
-        node.run(right.end_read(request, &readings[0])).unwrap();
-        let refused = node.run(wrong.end_read(request, &readings[1])).unwrap_err();
-        assert!(matches!(refused, Error::Access(AccessRefusal::WrongPassword)), "{refused}");
+        let [correct, wrong] = &callers;
+        let guards =
+            [correct, wrong].map(|caller| node.run(caller.begin_read(request, Consistency::Local)).unwrap());
+        node.run(node.anonymous().change_auth(AuthChange::Enable)).unwrap();
+        node.run(correct.end_read(request, &guards[0])).unwrap();
+        let error = node.run(wrong.end_read(request, &guards[1])).unwrap_err();
+        assert!(matches!(error, Error::Access(AuthError::WrongPassword)), "{error}");
         for caller in &callers {
-            let (_, password) = caller.shown.as_ref().unwrap().login.as_ref().unwrap();
-            assert_eq!(*password.lock(), "", "a password that was checked is not kept");
+            let (_, password) = caller.presented.as_ref().unwrap().login.as_ref().unwrap();
+            assert_eq!(*password.lock(), "", "a verified password must be cleared");
         }
     }
 
     #[test]
-    fn the_clusters_secret_is_known_as_a_token() {
-        let shown = |token: &str, secret: Option<&str>| {
+    fn cluster_secret_is_recognized_as_token() {
+        let presented = |token: &str, secret: Option<&str>| {
             let token = Some(token.to_owned());
-            Shown::of(Credentials { token, ..Credentials::default() }, secret, None).unwrap().is_secret
+            PresentedCredentials::new(Credentials { token, ..Credentials::default() }, secret, None)
+                .unwrap()
+                .is_secret
         };
-        assert!(shown("s", Some("s")) && !shown("t", Some("s")) && !shown("", None) && !shown("s", None));
-        assert!(Shown::of(Credentials::default(), Some("s"), None).is_none());
+        assert!(
+            presented("s", Some("s"))
+                && !presented("t", Some("s"))
+                && !presented("", None)
+                && !presented("s", None)
+        );
+        assert!(PresentedCredentials::new(Credentials::default(), Some("s"), None).is_none());
     }
 }

@@ -1,7 +1,7 @@
 //! Runs the [`ConfigCheck`] periodically, for the log and the metrics.
 //!
-//! Every node checks by itself, because the misconfigured node may be the leader. The status APIs do not
-//! use the stored result: they query the members for each request.
+//! Every node runs its own check, because the misconfigured node may be the leader. The status APIs do not
+//! use the stored result: they query the members on each request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -13,11 +13,11 @@ use tokio::sync::watch;
 use super::Service;
 use crate::NodeId;
 use crate::config::UNSET;
-use crate::consensus::raft_status::View;
-use crate::members::config_check::{BACKUP_TO, ConfigCheck, Report, SettingValue, describe};
-use crate::metrics::Figures;
+use crate::consensus::raft_status::RaftStatus;
+use crate::members::config_check::{ARCHIVE_URL, ConfigCheck, Report, SettingValue, describe};
+use crate::metrics::MetricSet;
 
-/// The time between two checks while the membership and the leader stay the same.
+/// Interval between checks while the membership and the leader are unchanged.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before each check, which limits their rate during elections.
 const DELAY: Duration = Duration::from_millis(500);
@@ -34,12 +34,12 @@ pub(super) struct Round {
 impl Service {
     /// Starts comparing the members' settings in the background, until Raft stops.
     pub fn monitor_config(self: &Arc<Self>) {
-        self.node.runtime.spawn(run(Arc::downgrade(self), self.consensus.view.clone()));
+        self.node.runtime.spawn(run(Arc::downgrade(self), self.consensus.raft_status.clone()));
     }
 
     /// Queries all members and compares their settings.
     pub(super) async fn check_config(&self) -> Round {
-        let membership = self.consensus.view().membership;
+        let membership = self.consensus.raft_status().membership;
         let members = membership.nodes().filter(|_| self.node.is_member());
         let requests = members.map(|(id, member)| async move {
             if *id == self.node.id() {
@@ -50,18 +50,18 @@ impl Service {
         let responses = join_all(requests).await;
         let unreachable: BTreeSet<_> = responses.iter().filter_map(|it| it.as_ref().err().copied()).collect();
         let leader = self.consensus.readiness.leader().filter(|leader| !unreachable.contains(leader));
-        let check = ConfigCheck::of(responses.iter().flatten().map(Report::from), leader);
+        let check = ConfigCheck::from_reports(responses.iter().flatten().map(Report::from), leader);
         Round { check, leader, unreachable }
     }
 
     /// Adds the result of the last check to the metrics. Unless `shows_target`, labels omit the archive's
     /// location and the fingerprint of its key.
-    pub(super) fn config_figures(&self, out: &mut Figures, shows_target: bool) {
+    pub(super) fn collect_config_metrics(&self, out: &mut MetricSet, shows_target: bool) {
         let check = self.config_check.lock().clone();
         let mut series: BTreeMap<_, _> =
             self.node.config.shared_settings().into_keys().map(|setting| (setting, String::new())).collect();
         for mut mismatch in check.mismatches {
-            if !shows_target && [BACKUP_TO, "archive_key_file"].contains(&mismatch.setting.as_str()) {
+            if !shows_target && [ARCHIVE_URL, "archive_key_file"].contains(&mismatch.setting.as_str()) {
                 for SettingValue { value, .. } in mismatch.values.iter_mut().filter(|it| it.value != UNSET) {
                     "(hidden)".clone_into(value);
                 }
@@ -79,11 +79,11 @@ impl Service {
         );
         let is_stopped = u64::from(check.backup_stopped.is_some());
         out.gauge("backup_stopped", "Whether the leader should be archiving and is not (0 or 1)", is_stopped);
-        self.backups.backup_figures(out, !check.backup_errors.is_empty());
+        self.backups.collect_metrics(out, !check.backup_errors.is_empty());
     }
 }
 
-async fn run(service: Weak<Service>, mut view: watch::Receiver<View>) {
+async fn run(service: Weak<Service>, mut raft_status: watch::Receiver<RaftStatus>) {
     let mut logged = Logged::default();
     loop {
         tokio::time::sleep(DELAY).await;
@@ -92,7 +92,7 @@ async fn run(service: Weak<Service>, mut view: watch::Receiver<View>) {
         logged.update(&round).iter().for_each(Event::log);
         *service.config_check.lock() = round.check;
         drop(service);
-        if matches!(tokio::time::timeout(INTERVAL, view.changed()).await, Ok(Err(_))) {
+        if matches!(tokio::time::timeout(INTERVAL, raft_status.changed()).await, Ok(Err(_))) {
             return;
         }
     }
@@ -117,17 +117,19 @@ impl Event<'_> {
             }
             Self::MismatchResolved { setting } => tracing::info!(setting, "configuration mismatch resolved"),
             Self::Stopped { reason } => tracing::warn!(reason, "continuous backup has stopped"),
-            Self::Resumed => tracing::info!("continuous backup is no longer stopped"),
-            Self::Fault { node, reason } => tracing::warn!(node, reason, "backup fault on a member"),
-            Self::FaultResolved { node } => tracing::info!(node, "backup fault resolved"),
+            Self::Resumed => tracing::info!("continuous backup has resumed"),
+            Self::Fault { node, reason } => {
+                tracing::warn!(node, reason, "backup needs attention on a member")
+            }
+            Self::FaultResolved { node } => tracing::info!(node, "backup no longer needs attention"),
         }
     }
 }
 
-/// The findings that are logged and not resolved yet.
+/// Findings that have been logged and are not yet resolved.
 ///
-/// A finding is not resolved while a member that it involves is unreachable. So a member that keeps going
-/// down and coming back causes no further log lines.
+/// A finding is not resolved while a member that it involves is unreachable, so a flapping member causes no
+/// further log lines.
 #[derive(Default)]
 struct Logged {
     /// For each setting, the last logged value of each member.
@@ -209,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn mismatch_is_logged_once_however_often_members_restart() {
+    fn mismatch_is_logged_once_across_member_restarts() {
         let mut logged = Logged::default();
         assert_eq!(logged.update(&round("00-")), []);
         assert!(matches!(logged.update(&round("005"))[..], [Event::Mismatch { .. }]));
@@ -229,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn stopped_backup_is_logged_once_and_outlasts_an_election() {
+    fn stopped_backup_is_logged_once_across_elections() {
         let (mut logged, mut stopped) = (Logged::default(), round("000"));
         stopped.check.backup_stopped = Some("why".to_owned());
         assert_eq!(logged.update(&stopped), [Event::Stopped { reason: "why" }]);

@@ -1,4 +1,4 @@
-//! Figures for machines: the seed's JSON and Prometheus' text.
+//! Node metrics: the base API's JSON and the Prometheus text format.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,39 +9,39 @@ use serde_json::{Value, json};
 use super::Service;
 use crate::NodeId;
 use crate::admission::client_info::Client;
-use crate::auth::Author;
+use crate::auth::Principal;
 use crate::deadline::Deadline;
 use crate::keyspace::{KeyRange, RangeRequest};
-use crate::metrics::Figures;
-use crate::mvcc::{Meter, Room, Store};
-use crate::openraft_network::metrics::PeerFigures;
+use crate::metrics::MetricSet;
+use crate::mvcc::{ResponseBudget, ScanBudget, Store};
+use crate::openraft_network::metrics::PeerMetrics;
 
-/// The figures of a node that only etcd's port tells.
+/// Node metrics that only the etcd API exposes.
 #[derive(Debug)]
-pub struct Vitals {
-    /// True if it is a member without a vote.
+pub struct EtcdMetrics {
+    /// Whether this node is a learner.
     pub is_learner: bool,
-    /// Writes that wait for their outcome.
-    pub waiting_writes: usize,
-    /// Writes that were in order, and that were not carried out or whose outcome is unknown.
+    /// Number of pending proposals.
+    pub pending_writes: usize,
+    /// Number of valid writes that were not executed or whose outcome is unknown.
     pub failed_writes: u64,
-    /// Bytes of state and log on disk; with a quota for the state, those that count against it.
+    /// Size of the state and the Raft log on disk or, with a backend quota, the bytes that count against it.
     pub used_bytes: u64,
-    /// How many these may become, by the quota and on this disk, before writes that add data are refused.
-    pub most_bytes: u64,
+    /// The size at which writes that add data are rejected, given the quota and the free disk space.
+    pub max_bytes: u64,
 }
 
-/// How much of a node's figures somebody gets to see.
+/// Which metrics a client may see.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Sight {
-    /// All of them, but those of prefixes that this caller may not read.
-    Of(Author),
-    /// Those that tell neither where the members are nor how many keys and revisions there are.
-    Outside,
+pub enum MetricsVisibility {
+    /// All metrics, except those of prefixes that this principal may not read.
+    Authenticated(Principal),
+    /// Only metrics that reveal neither member addresses nor key and revision counts.
+    Public,
 }
 
-/// The figures that tell of the keys.
-const CONTENTS: [&str; 8] = [
+/// Metrics that reveal information about the stored data.
+const DATA_METRICS: [&str; 8] = [
     "revision",
     "compacted_revision",
     "compacted_versions",
@@ -52,17 +52,17 @@ const CONTENTS: [&str; 8] = [
     "leases_granted",
 ];
 
-/// How long a scrape waits for the count of all keys. The next one goes on where this one has ended.
-const COUNTING: Duration = Duration::from_secs(1);
+/// How long a scrape waits for the key count. The next scrape resumes where this one stopped.
+const KEY_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Service {
-    /// Raft's metrics as `/metrics` gives them in JSON.
-    pub fn raft_metrics(&self, sight: &Sight) -> Value {
+    /// Returns the Raft metrics as the JSON of `/metrics`.
+    pub fn raft_metrics(&self, visibility: &MetricsVisibility) -> Value {
         let metrics = self.node.metrics();
         let membership = &metrics.membership_config;
-        let told = membership.nodes().filter(|_| *sight != Sight::Outside);
+        let visible = membership.nodes().filter(|_| *visibility != MetricsVisibility::Public);
         let nodes: serde_json::Map<_, _> =
-            told.map(|(id, member)| (id.to_string(), json!({"addr": member.addr}))).collect();
+            visible.map(|(id, member)| (id.to_string(), json!({"addr": member.addr}))).collect();
         let replication = metrics.replication.as_ref().map(|replication| {
             let entries = replication.iter().map(|(id, log_id)| (id.to_string(), json!(log_id)));
             Value::Object(entries.collect())
@@ -86,85 +86,87 @@ impl Service {
         })
     }
 
-    /// The figures that only etcd's port tells.
-    pub fn vitals(&self) -> Vitals {
+    /// Returns the metrics that only the etcd API exposes.
+    pub fn etcd_metrics(&self) -> EtcdMetrics {
         let on_disk = self.node.store.store().disk_bytes() + self.node.data.log_bytes();
         let space = &self.node.space;
-        let by_disk = largest(on_disk, space.room().free, space.reserve());
-        // With a quota the part that counts, so that the two can be compared.
-        let (used_bytes, most) = self.upkeep.allowance.read().unwrap_or((on_disk, by_disk));
-        Vitals {
+        let disk_limit = max_size(on_disk, space.usage().free, space.reserve());
+        // With a quota, report the bytes that count against it, so that the two are comparable.
+        let (used_bytes, limit) = self.upkeep.backend_quota.read().unwrap_or((on_disk, disk_limit));
+        EtcdMetrics {
             is_learner: self.consensus.is_learner(),
-            waiting_writes: self.consensus.backlog.len(),
-            failed_writes: self.stats.write_failures.troubles(),
+            pending_writes: self.consensus.backlog.len(),
+            failed_writes: self.stats.write_failures.server_errors(),
             used_bytes,
-            most_bytes: most.min(by_disk),
+            max_bytes: limit.min(disk_limit),
         }
     }
 
-    /// How many keys there are; `None` for strangers, and if the count takes too long. Only the first
-    /// count after a start looks at every key (`mvcc/counts.rs`).
-    pub async fn count_keys(&self, sight: &Sight) -> Option<u64> {
-        if *sight == Sight::Outside {
+    /// Returns the number of keys, or `None` for unauthenticated clients and on timeout. Only the first count
+    /// after startup scans every key; see the MVCC store's count cache.
+    pub async fn count_keys(&self, visibility: &MetricsVisibility) -> Option<u64> {
+        if *visibility == MetricsVisibility::Public {
             return None;
         }
-        let all = RangeRequest { count_only: true, ..RangeRequest::of(KeyRange::all()) };
-        let count = move |store: &Store, meter: &Meter<'_>| store.read(&all, &mut Room::of(0), meter);
-        // All scrapers together take one caller's turns.
-        let scrapers = Client::default().holder();
-        let (_, found) = self.node.scan(scrapers, Deadline::after(COUNTING), count).await.ok()?;
+        let all = RangeRequest { count_only: true, ..RangeRequest::new(KeyRange::all()) };
+        let count = move |store: &Store, budget: &ScanBudget<'_>| {
+            store.read(&all, &mut ResponseBudget::new(0), budget)
+        };
+        // All scrapers share one flow in the fair queue.
+        let scrapers = Client::default().flow_key();
+        let (_, found) = self.node.scan(scrapers, Deadline::after(KEY_COUNT_TIMEOUT), count).await.ok()?;
         Some(found.count)
     }
 
-    /// The figures that a caller with this `sight` gets.
-    pub fn figures(&self, sight: &Sight) -> Figures {
-        let mut figures = Figures::default();
-        self.raft_figures(&mut figures);
-        self.storage_figures(&mut figures);
-        self.config_figures(&mut figures, *sight != Sight::Outside);
-        self.request_figures(&mut figures);
-        self.peer_figures(&mut figures);
-        self.watch_figures(&mut figures);
-        if let Some(more) = self.stats.more_figures.get() {
-            more(&mut figures);
+    /// Collects the metrics that are visible with `visibility`.
+    pub fn metrics(&self, visibility: &MetricsVisibility) -> MetricSet {
+        let mut metrics = MetricSet::default();
+        self.collect_raft_metrics(&mut metrics);
+        self.collect_storage_metrics(&mut metrics);
+        self.collect_config_metrics(&mut metrics, *visibility != MetricsVisibility::Public);
+        self.collect_request_metrics(&mut metrics);
+        self.collect_peer_metrics(&mut metrics);
+        self.collect_watch_metrics(&mut metrics);
+        if let Some(more) = self.stats.extra_metrics.get() {
+            more(&mut metrics);
         }
-        figures.process();
-        match sight {
-            Sight::Of(author) => {
-                let rules = self.node.store.rules_now();
-                let may_read = |keys: &KeyRange| rules.judge_reading(author, keys).is_none();
-                self.upkeep.quota_figures(&mut figures, may_read);
+        metrics.process();
+        match visibility {
+            MetricsVisibility::Authenticated(principal) => {
+                let auth_store = self.node.store.auth_store_arc();
+                let may_read = |keys: &KeyRange| auth_store.authorize_read(principal, keys).is_none();
+                self.upkeep.collect_quota_metrics(&mut metrics, may_read);
             }
-            Sight::Outside => figures.leave_out(&CONTENTS),
+            MetricsVisibility::Public => metrics.remove(&DATA_METRICS),
         }
-        figures
+        metrics
     }
 
-    fn raft_figures(&self, out: &mut Figures) {
+    fn collect_raft_metrics(&self, out: &mut MetricSet) {
         let metrics = self.node.metrics();
         let version = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
-        out.gauges("build_info", "Always 1; the labels say what runs", [(version, 1)]);
+        out.gauges("build_info", "Build information in the labels; the value is always 1", [(version, 1)]);
         let index = |log_id: Option<crate::LogId>| log_id.map_or(0, |it| it.index);
         let is_leader = u64::from(metrics.state == ServerState::Leader);
         out.gauge("node_id", "Id of this node", metrics.id);
         out.gauge("raft_term", "Current term", metrics.current_term);
-        out.gauge("raft_is_leader", "Whether this node leads (0 or 1)", is_leader);
+        out.gauge("raft_is_leader", "Whether this node is the leader (0 or 1)", is_leader);
         let leader = self.consensus.readiness.leader();
         out.gauge(
             "raft_has_leader",
-            "Whether a leader is confirmed that this node hears (0 or 1)",
+            "Whether this node is in contact with a confirmed leader (0 or 1)",
             u64::from(leader.is_some()),
         );
         out.gauge("raft_leader_id", "Id of the confirmed leader, 0 if there is none", leader.unwrap_or(0));
         out.gauge(
             "ready",
-            "Whether this node would answer a linearizable read now (0 or 1)",
-            u64::from(self.consensus.trouble().is_none()),
+            "Whether this node can serve a linearizable read (0 or 1)",
+            u64::from(self.consensus.not_ready_reason().is_none()),
         );
         let changes = self.consensus.counters.leader_changes.get();
-        out.counter("raft_leader_changes", "Leader changes that this node has seen", changes);
+        out.counter("raft_leader_changes", "Leader changes seen by this node", changes);
         let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);
-        out.gauge("raft_is_voter", "Whether this node has a vote (0 or 1)", is_voter);
+        out.gauge("raft_is_voter", "Whether this node is a voter (0 or 1)", is_voter);
         out.gauge("raft_voters", "Voters in the membership", metrics.membership_config.voter_ids().count());
         out.gauge("raft_last_log_index", "Index of the last log entry", metrics.last_log_index.unwrap_or(0));
         out.gauge(
@@ -177,64 +179,76 @@ impl Service {
         out.gauge("raft_purged_index", "Index of the last purged entry", index(metrics.purged));
     }
 
-    fn peer_figures(&self, out: &mut Figures) {
-        let peers = self.node.transport.figures();
+    fn collect_peer_metrics(&self, out: &mut MetricSet) {
+        let peers = self.node.transport.collect_metrics();
         let label = |id: &NodeId| vec![("peer", id.to_string())];
         let counts =
-            |value: fn(&PeerFigures) -> u64| peers.iter().map(move |(id, peer)| (label(id), value(peer)));
-        out.counters("peer_sent_bytes", "Bytes of messages to a peer", counts(|peer| peer.sent_bytes));
-        out.counters(
-            "peer_received_bytes",
-            "Bytes of messages from a peer",
-            counts(|peer| peer.received_bytes),
-        );
-        out.counters("peer_failures", "Calls that a peer did not answer", counts(|peer| peer.failures));
+            |value: fn(&PeerMetrics) -> u64| peers.iter().map(move |(id, peer)| (label(id), value(peer)));
+        out.counters("peer_sent_bytes", "Bytes sent to a peer", counts(|peer| peer.sent_bytes));
+        out.counters("peer_received_bytes", "Bytes received from a peer", counts(|peer| peer.received_bytes));
+        out.counters("peer_failures", "Peer requests that got no response", counts(|peer| peer.failures));
         let late = peers.iter().map(|(_, peer)| peer.late_heartbeats).sum();
-        out.counter("raft_late_heartbeats", "Heartbeats that this node sent over two intervals apart", late);
+        out.counter(
+            "raft_late_heartbeats",
+            "Heartbeats sent more than two intervals after the previous one",
+            late,
+        );
         let round_trips = peers.iter().map(|(id, peer)| (label(id), peer.round_trips));
-        out.times_by("peer_round_trip_seconds", "Heartbeats to a peer, there and back", round_trips);
+        out.histograms("peer_round_trip_seconds", "Round-trip time of heartbeats to a peer", round_trips);
     }
 
-    fn watch_figures(&self, out: &mut Figures) {
+    fn collect_watch_metrics(&self, out: &mut MetricSet) {
         let watch = self.watch.counters();
-        out.gauge("watch_sessions", "Open streams of watchers", watch.sessions);
+        out.gauge("watch_sessions", "Open watch streams", watch.sessions);
         out.gauge("watch_watchers", "Watchers", watch.watchers);
-        out.gauge("watch_unsynced_watchers", "Watchers that read from history to catch up", watch.unsynced);
-        out.gauge("watch_queue_bytes", "Bytes of changes that wait for slow clients", watch.queue_bytes);
-        let queued = "Revisions that wait for slow clients, once for each watcher";
+        out.gauge(
+            "watch_unsynced_watchers",
+            "Unsynced watchers, which are catching up from history",
+            watch.unsynced,
+        );
+        out.gauge("watch_queue_bytes", "Bytes of events queued for slow clients", watch.queue_bytes);
+        let queued = "Revisions queued for slow clients, counted per watcher";
         out.gauge("watch_queue_revisions", queued, self.watch.queued_revisions());
-        out.gauge("watch_cache_bytes", "Bytes of the newest changes in memory", watch.recent_bytes);
-        out.counter("watch_events", "Changes handed to watchers", watch.events);
-        out.counter("watch_fell_behind", "Times that a watcher's client read too slowly", watch.fell_behind);
-        out.counter("watch_catch_up_batches", "Pieces of history read for watchers", watch.catch_up_turns);
-        out.counter("watch_disk_reads", "Reads of changes from disk for watchers", watch.disk_reads);
-        out.counter("watch_compacted", "Watchers ended by a compaction", watch.compacted);
+        out.gauge("watch_cache_bytes", "Bytes of recent events cached in memory", watch.cache_bytes);
+        out.counter("watch_events", "Events delivered to watchers", watch.events);
+        out.counter(
+            "watch_fell_behind",
+            "Times that a watcher became unsynced because its client was too slow",
+            watch.fell_behind,
+        );
+        out.counter(
+            "watch_catch_up_batches",
+            "History batches read for unsynced watchers",
+            watch.catch_up_batches,
+        );
+        out.counter("watch_disk_reads", "Event reads from disk for watchers", watch.disk_reads);
+        out.counter("watch_compacted", "Watchers canceled by compaction", watch.compacted);
     }
 
-    fn storage_figures(&self, out: &mut Figures) {
+    fn collect_storage_metrics(&self, out: &mut MetricSet) {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let log = self.node.log.metrics();
-        out.counter("raft_log_appended_entries", "Entries appended to the log", log.appended_entries);
-        out.counter("raft_log_appended_bytes", "Bytes appended to the log", log.appended_bytes);
-        out.times("raft_log_fsync_duration_seconds", "Synced writes of the log", log.syncs);
-        out.gauge("raft_log_cache_bytes", "Bytes of recent log entries in memory", log.cache_bytes);
+        out.counter("raft_log_appended_entries", "Entries appended to the Raft log", log.appended_entries);
+        out.counter("raft_log_appended_bytes", "Bytes appended to the Raft log", log.appended_bytes);
+        out.histogram("raft_log_fsync_duration_seconds", "Latency of fsynced Raft log writes", log.syncs);
+        out.gauge("raft_log_cache_bytes", "Bytes of Raft log entries cached in memory", log.cache_bytes);
         let apply = self.node.store.counters();
         out.counter("applied_entries", "Log entries applied", get(&apply.entries));
-        let batches = "Batches in which entries are applied";
-        out.times("apply_duration_seconds", batches, apply.batches.read());
+        let batches = "Latency of applying a batch of log entries";
+        out.histogram("apply_duration_seconds", batches, apply.batches.read());
         out.counter("snapshots_built", "Snapshots built", get(&apply.snapshots_built));
         let failed = get(&apply.snapshots_failed);
-        out.counter("snapshots_failed", "Attempts to build a snapshot that failed", failed);
+        out.counter("snapshots_failed", "Failed snapshot builds", failed);
         out.counter(
             "snapshots_installed",
             "Snapshots installed from a peer",
             get(&apply.snapshots_installed),
         );
-        let syncs = "Syncs of the files of each snapshot from a peer";
-        out.times("snapshot_sync_duration_seconds", syncs, apply.snapshot_syncs.read());
-        let (work, reads) = (*apply.work.lock(), &self.stats.reads);
-        out.counter("store_puts", "Keys that were set", work.puts as u64);
-        out.counter("store_deletes", "Deletions of a key or a range", work.deletes as u64);
+        let syncs = "Latency of fsyncing a snapshot received from a peer";
+        out.histogram("snapshot_sync_duration_seconds", syncs, apply.snapshot_syncs.read());
+        let (work, reads) = (*apply.ops.lock(), &self.stats.reads);
+        out.counter("store_puts", "Puts executed", work.puts as u64);
+        out.counter("store_deletes", "Deletes of a key or a range", work.deletes as u64);
         out.counter(
             "store_ranges",
             "Reads and compares of a key or a range",
@@ -242,103 +256,103 @@ impl Service {
         );
         out.counter(
             "store_txns",
-            "Transactions of more than one operation",
+            "Transactions with more than one operation",
             work.txns as u64 + reads.txns.get(),
         );
-        out.counter("leases_granted", "Leases that were granted", work.grants as u64);
+        out.counter("leases_granted", "Leases granted", work.grants as u64);
         let store = self.node.store.store();
-        let removed = "Former values and deletions that compactions removed";
+        let removed = "Old versions and tombstones removed by compaction";
         out.counter("compacted_versions", removed, store.compacted_versions());
-        out.gauge("feature_level", "Feature level that all members agreed on", store.feature_level());
-        out.gauge("revision", "Revision of the data", store.revision());
-        out.gauge("compacted_revision", "Newest compacted revision", store.compacted_revision());
+        out.gauge("feature_level", "Feature level agreed by all members", store.feature_level());
+        out.gauge("revision", "Current store revision", store.revision());
+        out.gauge("compacted_revision", "Latest compacted revision", store.compacted_revision());
         out.counter(
             "auto_compactions",
-            "Compactions that this node made by itself as the leader",
+            "Automatic compactions started by this node as leader",
             self.upkeep.compactions.get(),
         );
         out.gauge("keys_estimate", "Estimated number of keys", store.approximate_keys());
-        out.gauge("state_bytes", "Bytes of the state on disk", store.disk_bytes());
-        out.gauge("raft_log_bytes", "Bytes of the log on disk", self.node.data.log_bytes());
-        self.integrity_figures(out);
+        out.gauge("state_bytes", "Size of the state on disk, in bytes", store.disk_bytes());
+        out.gauge("raft_log_bytes", "Size of the Raft log on disk, in bytes", self.node.data.log_bytes());
+        self.collect_integrity_metrics(out);
         let space = &self.node.space;
-        out.gauge("disk_free_bytes", "Free bytes of the data folder's disk", space.room().free);
-        out.gauge("disk_total_bytes", "Bytes of the data folder's disk", space.room().total);
+        out.gauge("disk_free_bytes", "Free bytes on the data directory's file system", space.usage().free);
+        out.gauge("disk_total_bytes", "Total bytes on the data directory's file system", space.usage().total);
         out.gauge(
             "disk_reserve_bytes",
-            "Free bytes below which writes that add data are refused",
+            "Free bytes below which writes that add data are rejected",
             space.reserve(),
         );
-        if let Some((used, most)) = self.upkeep.allowance.read() {
-            let help = "Bytes that the state may take before writes that add data are refused";
-            out.gauge("state_quota_bytes", help, most);
+        if let Some((used, limit)) = self.upkeep.backend_quota.read() {
+            let help = "State size in bytes above which writes that add data are rejected";
+            out.gauge("state_quota_bytes", help, limit);
             out.gauge("state_quota_used_bytes", "Bytes of the state that count against its quota", used);
         }
     }
 
-    fn integrity_figures(&self, out: &mut Figures) {
-        let soundness = &self.node.soundness;
+    fn collect_integrity_metrics(&self, out: &mut MetricSet) {
+        let health = &self.node.health;
         out.gauge(
             "storage_corrupt",
-            "Whether this node's data is damaged, so that it serves nobody (0 or 1)",
-            u64::from(soundness.is_damaged()),
+            "Whether this node's data is corrupt, so that it serves no clients (0 or 1)",
+            u64::from(health.is_corrupt()),
         );
         out.gauge(
             "hash_mismatch",
-            "Whether members hold different data, or the only voter's is damaged, as far as this node knows (0 or 1)",
-            u64::from(soundness.difference().is_some()),
+            "Whether this node knows of a hash mismatch between members, or of corruption on the only voter (0 or 1)",
+            u64::from(health.hash_mismatch().is_some()),
         );
-        let comparisons = soundness.comparisons.load(Ordering::Relaxed);
-        out.counter("hash_checks", "Comparisons of this node's data with the others'", comparisons);
-        let scrubbed = soundness.scrubbed_bytes.load(Ordering::Relaxed);
-        out.counter("scrubbed_bytes", "Bytes of the state that were read for their checksums", scrubbed);
+        let hash_checks = health.hash_checks.load(Ordering::Relaxed);
+        out.counter("hash_checks", "Hash checks of this node's data against its peers", hash_checks);
+        let scrubbed = health.scrubbed_bytes.load(Ordering::Relaxed);
+        out.counter("scrubbed_bytes", "Bytes of the state read to verify checksums", scrubbed);
         out.gauge(
             "last_repair_timestamp_seconds",
-            "When this node's data was last repaired, in seconds since 1970, or 0",
-            soundness.last_repair_ms.unwrap_or(0) / 1_000,
+            "Unix time in seconds of the last repair of this node's data, or 0",
+            health.last_repair_ms.unwrap_or(0) / 1_000,
         );
     }
 
-    fn request_figures(&self, out: &mut Figures) {
+    fn collect_request_metrics(&self, out: &mut MetricSet) {
         let (requests, counters) = (&self.stats, &self.consensus.counters);
-        out.counter("writes", "Writes asked of this node", requests.writes.get());
-        out.counter("writes_forwarded", "Writes carried to the leader", counters.writes_forwarded.get());
+        out.counter("writes", "Write requests received by this node", requests.writes.get());
+        out.counter("writes_forwarded", "Writes forwarded to the leader", counters.writes_forwarded.get());
         let failures = requests.write_failures.read().into_iter();
         let failures = failures.map(|(code, count)| (vec![("code", code.to_owned())], count));
-        out.counters("writes_failed", "Writes answered with an error, by its code", failures);
-        let times = "Writes that were carried out, from request to answer";
-        out.times("write_duration_seconds", times, requests.write_times.read());
+        out.counters("writes_failed", "Failed writes, by error code", failures);
+        let times = "Latency of executed writes, from request to response";
+        out.histogram("write_duration_seconds", times, requests.write_latency.read());
         out.counter("reads_linearizable", "Linearizable reads", counters.reads_linearizable.get());
         out.counter("reads_local", "Local reads", counters.reads_local.get());
-        out.counter("read_index_rounds", "Confirmations shared by reads", counters.read_index_rounds.get());
-        let slow = counters.read_index_slow.get();
-        out.counter("read_index_slow_rounds", "Confirmations that took over half a second", slow);
         out.counter(
-            "read_index_failed_rounds",
-            "Confirmations that failed",
-            counters.read_index_failed.get(),
+            "read_index_rounds",
+            "Read index rounds, each shared by concurrent reads",
+            counters.read_index_rounds.get(),
         );
-        out.counter("txns", "Transactions asked of this node", requests.txns.get());
+        let slow = counters.read_index_slow.get();
+        out.counter("read_index_slow_rounds", "Read index rounds that took more than half a second", slow);
+        out.counter("read_index_failed_rounds", "Failed read index rounds", counters.read_index_failed.get());
+        out.counter("txns", "Transaction requests received by this node", requests.txns.get());
         out.counter(
             "slow_requests",
             "Reads and writes that took longer than slow_request_ms",
             requests.slow.count(),
         );
-        out.gauge("leases", "Leases that live", self.node.store.leases().len());
-        out.gauge("alarms", "Alarms that are raised", self.node.known_alarms().len());
+        out.gauge("leases", "Live leases", self.node.store.leases().len());
+        out.gauge("alarms", "Active alarms", self.node.known_alarms().len());
         out.counter("lease_renewals", "Leases renewed through this node", self.leases.renewed.get());
         out.counter(
             "leases_expired",
-            "Leases that this node ended as the leader, as their time was up",
+            "Expired leases revoked by this node as leader",
             self.leases.expired.get(),
         );
-        self.gate.figures(out);
+        self.admission.collect_metrics(out);
     }
 }
 
-/// The size that data of `used` bytes may grow to before `NOSPACE` is raised: it may have all that is `free`
-/// on its disk, but for the `reserve`.
-fn largest(used: u64, free: u64, reserve: u64) -> u64 {
+/// Returns the size to which `used` bytes may grow before `NOSPACE` is raised: all `free` disk space except
+/// the `reserve`.
+fn max_size(used: u64, free: u64, reserve: u64) -> u64 {
     used.saturating_add(free.saturating_sub(reserve))
 }
 
@@ -347,9 +361,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_quota_is_the_size_and_the_room_outside_the_reserve() {
+    fn max_size_is_used_plus_free_minus_reserve() {
         assert_eq!(
-            [largest(100, 50, 20), largest(100, 19, 20), largest(100, u64::MAX, 0)],
+            [max_size(100, 50, 20), max_size(100, 19, 20), max_size(100, u64::MAX, 0)],
             [130, 100, u64::MAX]
         );
     }

@@ -1,11 +1,11 @@
-//! The calls that members make of each other, from their path to their answer.
+//! Peer RPC dispatch, from request path to response.
 //!
-//! A front only carries them: Actix on a node, and a network of its own in a simulation. Members wait behind
-//! no client here, for none of the bounds on callers applies.
+//! It is independent of the transport, which is Actix on a real node and a simulated network in tests. No
+//! client limit applies here, so peers never queue behind clients.
 //!
-//! That holds on a common port as on one of their own (`peer_addr`): they have connections that clients can't
-//! take (`edge/connections.rs`), a bound of their own on bytes, and Raft's runtime. On a common port only the
-//! threads that read from sockets are shared, and nothing that takes long runs there.
+//! That holds on a shared port as well as on a dedicated one (`peer_addr`): peers have reserved connections,
+//! a separate memory budget, and the Raft runtime. On a shared port they only share the threads that read
+//! from sockets, which run nothing slow.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -18,18 +18,18 @@ use tokio::sync::mpsc;
 
 use super::Service;
 use crate::error::Error;
-use crate::memory_budget::AnswerBytes;
+use crate::memory_budget::ResponseReservation;
 use crate::openraft_network::Inbound;
 use crate::openraft_network::forward::{FORWARD, ForwardRequest, ManageError, ManageRequest, ManageResponse};
-use crate::openraft_network::inbound::{Headers, Refusal, Sender};
-use crate::openraft_network::metrics::Exchange;
-use crate::openraft_network::transport::{GREETING, JOIN};
+use crate::openraft_network::inbound::{Headers, PeerRejection, Sender};
+use crate::openraft_network::metrics::PeerCounters;
+use crate::openraft_network::transport::{HANDSHAKE_PATH, JOIN_PATH};
 use crate::openraft_network::wire::{
     BINARY, BINARY_STREAM, Encoding, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_REFILL, HEADER_TO,
     JSON, JSON_STREAM, MAX_FRAME_BYTES,
 };
 
-/// The paths that peers call.
+/// The paths of the peer RPCs.
 pub const PATHS: [&str; 10] = [
     "/append",
     "/vote",
@@ -38,96 +38,97 @@ pub const PATHS: [&str; 10] = [
     "/snapshot",
     "/forward",
     "/manage",
-    GREETING,
-    JOIN,
+    HANDSHAKE_PATH,
+    JOIN_PATH,
     "/peer-status",
 ];
 
-/// How long the sender of a message or a snapshot may be silent.
-pub const PATIENCE: Duration = Duration::from_secs(30);
-/// The longest greeting. Strangers may send one, and must not take the room of peers' messages.
-const MAX_GREETING_BYTES: usize = 16 << 10;
+/// Idle timeout for the sender of a message or snapshot.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum size of a handshake request. Unauthenticated clients can send one, and must not exhaust the peers'
+/// memory budget.
+const MAX_HANDSHAKE_BYTES: usize = 16 << 10;
 
-/// A call of a peer, as its carrier has it.
-pub trait PeerCall {
-    /// The value of a header, if it has one that is text.
+/// An incoming peer request, as provided by the transport.
+pub trait PeerRequest {
+    /// Returns the value of a header, if it is present and valid text.
     fn header(&self, name: &str) -> Option<&str>;
 
-    /// Whether members may speak on the connection by which it came.
+    /// Returns whether peer traffic is allowed on this connection.
     fn is_for_peers(&self) -> bool;
 
-    /// Whether the handshake of that connection has proven the cluster's secret.
+    /// Returns whether the connection's handshake proved knowledge of the cluster secret.
     fn knows_secret(&self) -> bool;
 
-    /// Takes note that a member is known to speak on that connection.
-    fn note_peer(&self);
+    /// Marks the connection as belonging to an authenticated peer.
+    fn mark_peer(&self);
 
     /// Reads the whole body.
     ///
     /// # Errors
-    /// When it has more than `most` bytes, or breaks off.
-    fn body(&mut self, most: usize) -> impl Future<Output = Result<Bytes, Error>>;
+    /// Returns an [`Error`] if the body exceeds `max_bytes` or is truncated.
+    fn body(&mut self, max_bytes: usize) -> impl Future<Output = Result<Bytes, Error>>;
 
-    /// Hands the body's pieces on as they come, and counts them in `exchange`. One that breaks off, or whose
-    /// sender is silent for longer than `patience`, just ends: its reader notices that the end frame is
-    /// missing.
-    fn pieces(self, patience: Duration, exchange: Arc<Exchange>) -> mpsc::Receiver<Bytes>;
+    /// Streams the body's chunks and counts them in `exchange`. If the body is truncated or idle for longer
+    /// than `timeout`, the channel just closes, and the reader notices the missing end frame.
+    fn chunks(self, timeout: Duration, exchange: Arc<PeerCounters>) -> mpsc::Receiver<Bytes>;
 }
 
-/// The body of the answer to a peer.
-pub enum PeerAnswer {
-    /// All of it.
-    Whole(Bytes),
-    /// The same, with bytes that count as in flight until it is sent.
-    Held(Bytes, Vec<AnswerBytes>),
-    /// Pieces as they come, which the carrier counts.
-    Stream(mpsc::Receiver<Bytes>, Arc<Exchange>),
+/// The body of a response to a peer.
+pub enum PeerResponse {
+    /// A complete body.
+    Full(Bytes),
+    /// A complete body, with reservations in the memory budget that are held until it is sent.
+    Reserved(Bytes, Vec<ResponseReservation>),
+    /// A stream of chunks, which the transport counts.
+    Stream(mpsc::Receiver<Bytes>, Arc<PeerCounters>),
 }
 
 impl Service {
-    /// Carries out the call to one of [`PATHS`]; answers the content type and the body.
+    /// Handles a request to one of [`PATHS`]. Returns the content type and the body.
     ///
     /// # Errors
-    /// When its sender is not admitted, it makes no sense, or Raft has stopped.
+    /// [`Error::Unauthorized`] or [`Error::Conflict`] if the sender is not admitted, [`Error::Invalid`] if
+    /// the request is malformed, [`Error::Unavailable`] if Raft has stopped.
     pub async fn serve_peer(
         &self,
         inbound: &Inbound,
         path: &str,
-        mut call: impl PeerCall,
-    ) -> Result<(&'static str, PeerAnswer), Error> {
-        if path == GREETING {
-            // Asked before the sender and this node need to share a cluster.
-            inbound.admit_greeting(headers(&call)?)?;
-            let greeting = read(inbound, &mut call, MAX_GREETING_BYTES).await?;
-            return self.json(&self.members.introduce(parse(&greeting)?, call.knows_secret()).await?);
+        mut rpc: impl PeerRequest,
+    ) -> Result<(&'static str, PeerResponse), Error> {
+        if path == HANDSHAKE_PATH {
+            // The handshake does not require the sender to belong to this node's cluster.
+            inbound.admit_handshake(headers(&rpc)?)?;
+            let handshake = read(inbound, &mut rpc, MAX_HANDSHAKE_BYTES).await?;
+            return self.json(&self.members.handle_handshake(parse(&handshake)?, rpc.knows_secret()).await?);
         }
-        let sender = admit(inbound, &call)?;
-        // A body of any other type is read as JSON, so that a bare `curl -d` works.
-        let given = call.header("content-type").unwrap_or_default();
-        let is_stream = [BINARY_STREAM, JSON_STREAM].contains(&given);
-        let (encoding, whole, stream) = match given {
+        let sender = admit(inbound, &rpc)?;
+        // Any other content type is parsed as JSON, so that a plain `curl -d` works.
+        let content_type = rpc.header("content-type").unwrap_or_default();
+        let is_stream = [BINARY_STREAM, JSON_STREAM].contains(&content_type);
+        let (encoding, unary, stream) = match content_type {
             BINARY | BINARY_STREAM => (Encoding::Binary, BINARY, BINARY_STREAM),
             _ => (Encoding::Json, JSON, JSON_STREAM),
         };
         match path {
             "/append" if is_stream => {
-                let exchange = inbound.exchange(call.header(HEADER_FROM));
-                let pieces = call.pieces(Duration::MAX, Arc::clone(&exchange));
+                let exchange = inbound.exchange(rpc.header(HEADER_FROM));
+                let chunks = rpc.chunks(Duration::MAX, Arc::clone(&exchange));
                 return Ok((
                     stream,
-                    PeerAnswer::Stream(inbound.append_stream(sender, encoding, pieces)?, exchange),
+                    PeerResponse::Stream(inbound.append_stream(sender, encoding, chunks)?, exchange),
                 ));
             }
             "/snapshot" => {
-                let exchange = inbound.exchange(call.header(HEADER_FROM));
-                let answer = inbound.snapshot(sender, encoding, call.pieces(PATIENCE, exchange)).await?;
-                return Ok((whole, PeerAnswer::Whole(answer)));
+                let exchange = inbound.exchange(rpc.header(HEADER_FROM));
+                let response = inbound.snapshot(sender, encoding, rpc.chunks(IDLE_TIMEOUT, exchange)).await?;
+                return Ok((unary, PeerResponse::Full(response)));
             }
             _ => {}
         }
-        let body = read(inbound, &mut call, MAX_FRAME_BYTES).await?;
-        let answer = match path {
-            "/append" if call.header(HEADER_CONFIRM).is_some() => {
+        let body = read(inbound, &mut rpc, MAX_FRAME_BYTES).await?;
+        let response = match path {
+            "/append" if rpc.header(HEADER_CONFIRM).is_some() => {
                 inbound.confirm(sender, encoding, body).await?
             }
             "/append" => inbound.append(sender, encoding, body).await?,
@@ -138,70 +139,71 @@ impl Service {
                 let request =
                     ForwardRequest::decode(body).map_err(|error| Error::Invalid(error.to_string()))?;
                 let response = self.consensus.handle_forwarded(sender, request).await;
-                let (body, counted) = (response.encode(), response.counted());
-                inbound.exchange(call.header(HEADER_FROM)).sent(body.len());
-                return Ok((FORWARD, PeerAnswer::Held(body, counted)));
+                let (body, reservations) = (response.encode(), response.reservations());
+                inbound.exchange(rpc.header(HEADER_FROM)).sent(body.len());
+                return Ok((FORWARD, PeerResponse::Reserved(body, reservations)));
             }
-            // Any body asks for the status.
+            // An unparsable body is treated as the default status request.
             "/peer-status" => return self.json(&self.status_for_peer(&parse(&body).unwrap_or_default())),
             "/manage" => return self.json(&self.handle_management(parse(&body)?).await),
-            JOIN => {
-                let application = parse(&body)?;
-                self.hear_of_rules(self.node.patience()).await?;
-                // By the rules of now: the leader believes this node, whoever has asked it.
-                admit(inbound, &call)?;
-                return self.json(&self.members.take_in(application).await);
+            JOIN_PATH => {
+                let join_request = parse(&body)?;
+                self.sync_auth_state(self.node.request_timeout()).await?;
+                // Check again with the latest auth store: the leader trusts this node and does not see the
+                // original sender.
+                admit(inbound, &rpc)?;
+                return self.json(&self.members.handle_join(join_request).await);
             }
-            _ => return Err(Error::NotFound(format!("members do not call {path}"))),
+            _ => return Err(Error::NotFound(format!("{path} is not a peer RPC"))),
         };
-        Ok((whole, PeerAnswer::Whole(answer)))
+        Ok((unary, PeerResponse::Full(response)))
     }
 
-    /// Carries out a management call that a peer forwarded. Never forwards again.
+    /// Executes a management request forwarded by a peer. Never forwards it again.
     async fn handle_management(&self, request: ManageRequest) -> ManageResponse {
-        let done = if let ManageRequest::Fingerprint { at } = request {
+        let result = if let ManageRequest::Fingerprint { at } = request {
             Ok(ManageResponse::Fingerprint(self.upkeep.integrity.fingerprint(at).await))
         } else if let ManageRequest::SendState { to, past } = request {
             self.upkeep.integrity.send_state(to, past).await.map(|()| ManageResponse::Done)
         } else if let ManageRequest::Init { members } = request {
             self.members.init(members).await.map(|()| ManageResponse::Done)
         } else {
-            self.members.manage_here(request, self.node.patience()).await
+            self.members.manage_local(request, self.node.request_timeout()).await
         };
-        done.unwrap_or_else(|error| ManageResponse::Failed(ManageError::from_error(self.node.id(), error)))
+        result.unwrap_or_else(|error| ManageResponse::Failed(ManageError::from_error(self.node.id(), error)))
     }
 
-    fn json(&self, answer: &impl Serialize) -> Result<(&'static str, PeerAnswer), Error> {
-        let body = serde_json::to_vec(answer).map_err(|error| self.node.internal(error))?;
-        Ok((JSON, PeerAnswer::Whole(body.into())))
+    fn json(&self, response: &impl Serialize) -> Result<(&'static str, PeerResponse), Error> {
+        let body = serde_json::to_vec(response).map_err(|error| self.node.internal(error))?;
+        Ok((JSON, PeerResponse::Full(body.into())))
     }
 }
 
-/// The envelope of a call, unless members may not speak on its connection.
-fn headers(call: &impl PeerCall) -> Result<Headers<'_>, Refusal> {
-    if !call.is_for_peers() {
-        return Err(Refusal::Unauthorized);
+/// Extracts the peer headers, or fails if peer traffic is not allowed on the connection.
+fn headers(rpc: &impl PeerRequest) -> Result<Headers<'_>, PeerRejection> {
+    if !rpc.is_for_peers() {
+        return Err(PeerRejection::Unauthorized);
     }
     Ok(Headers {
-        cluster: call.header(HEADER_CLUSTER),
-        from: call.header(HEADER_FROM),
-        to: call.header(HEADER_TO),
-        refill: call.header(HEADER_REFILL),
-        bearer: call.header("authorization").and_then(|value| value.strip_prefix("Bearer ")),
-        knows_secret: call.knows_secret(),
+        cluster: rpc.header(HEADER_CLUSTER),
+        from: rpc.header(HEADER_FROM),
+        to: rpc.header(HEADER_TO),
+        refill: rpc.header(HEADER_REFILL),
+        bearer: rpc.header("authorization").and_then(|value| value.strip_prefix("Bearer ")),
+        has_cluster_secret: rpc.knows_secret(),
     })
 }
 
-fn admit(inbound: &Inbound, call: &impl PeerCall) -> Result<Sender, Refusal> {
-    let sender = inbound.admit(headers(call)?)?;
-    call.note_peer();
+fn admit(inbound: &Inbound, rpc: &impl PeerRequest) -> Result<Sender, PeerRejection> {
+    let sender = inbound.admit(headers(rpc)?)?;
+    rpc.mark_peer();
     Ok(sender)
 }
 
-/// Reads a whole body of at most `most` bytes, and counts it.
-async fn read(inbound: &Inbound, call: &mut impl PeerCall, most: usize) -> Result<Bytes, Error> {
-    let body = call.body(most).await?;
-    inbound.exchange(call.header(HEADER_FROM)).received(body.len());
+/// Reads a whole body of at most `max_bytes`, and records its size in the metrics.
+async fn read(inbound: &Inbound, rpc: &mut impl PeerRequest, max_bytes: usize) -> Result<Bytes, Error> {
+    let body = rpc.body(max_bytes).await?;
+    inbound.exchange(rpc.header(HEADER_FROM)).received(body.len());
     Ok(body)
 }
 
@@ -209,14 +211,14 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(body).map_err(|error| Error::Invalid(error.to_string()))
 }
 
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Self {
-        let message = refusal.to_string();
-        if let Some(code) = refusal.conflict() {
+impl From<PeerRejection> for Error {
+    fn from(rejection: PeerRejection) -> Self {
+        let message = rejection.to_string();
+        if let Some(code) = rejection.conflict_code() {
             Self::Conflict { code, message }
-        } else if matches!(refusal, Refusal::Unauthorized) {
+        } else if matches!(rejection, PeerRejection::Unauthorized) {
             Self::Unauthorized(message)
-        } else if matches!(refusal, Refusal::Stopped(_)) {
+        } else if matches!(rejection, PeerRejection::Stopped(_)) {
             Self::unavailable(message)
         } else {
             Self::Invalid(message)

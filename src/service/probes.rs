@@ -1,4 +1,5 @@
-//! The calls that need no caller: the state of the node as probes and headers tell it, and its set-up.
+//! Service methods that need no authenticated caller: node state for probes and response headers, and startup
+//! hooks.
 
 use std::future::Future;
 use std::time::Duration;
@@ -8,142 +9,144 @@ use crate::NodeId;
 use crate::command::Alarm;
 use crate::config::Limits;
 use crate::consensus::consistency::Consistency;
-use crate::consensus::readiness::Contact;
+use crate::consensus::readiness::Connectivity;
 use crate::deadline::Deadline;
 use crate::error::Error;
-use crate::metrics::Figures;
+use crate::metrics::MetricSet;
 
-/// Pause between two looks at whether a cluster is still in sight.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+/// Interval between checks of whether the node has a cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// All that strangers are told of why a node does not serve. The reasons name members and their addresses.
+/// Returns the only reason for unavailability that unauthenticated clients get. The detailed reasons name
+/// members and their addresses.
 pub fn no_leader() -> Error {
-    Error::unavailable("no leader; `kvorum status` tells a user why")
+    Error::unavailable("no leader; run `kvorum status` as an authenticated user for details")
 }
 
 impl Service {
-    /// This node's id.
+    /// Returns this node's id.
     pub fn node_id(&self) -> NodeId {
         self.node.id()
     }
 
-    /// Lets whoever has `token` do everything on this node; the first call counts.
-    pub fn trust_operator(&self, token: String) {
-        // Once for a node, at its start.
-        let _ = self.logins.operator_token.set(token);
+    /// Sets the operator token, which grants all permissions on this node. Only the first call has an effect.
+    pub fn set_operator_token(&self, token: String) {
+        // Set once, at startup.
+        let _ = self.authenticator.operator_token.set(token);
     }
 
-    /// Shows what `figures` adds among this node's metrics; the first call counts.
-    pub fn show_figures(&self, figures: impl Fn(&mut Figures) + Send + Sync + 'static) {
-        // Once for a node, at its start.
-        let _ = self.stats.more_figures.set(Box::new(figures));
+    /// Registers a collector of additional metrics. Only the first call has an effect.
+    pub fn register_metrics(&self, collect: impl Fn(&mut MetricSet) + Send + Sync + 'static) {
+        // Set once, at startup.
+        let _ = self.stats.extra_metrics.set(Box::new(collect));
     }
 
-    /// Shows in the node's status for how many `days` its certificates are still valid; the first call
-    /// counts.
-    pub fn show_certificates(&self, days: impl Fn() -> i64 + Send + Sync + 'static) {
-        // Once for a node, at its start.
+    /// Registers the function that reports, for the status, the `days` until this node's certificates expire.
+    /// Only the first call has an effect.
+    pub fn register_cert_expiry(&self, days: impl Fn() -> i64 + Send + Sync + 'static) {
+        // Set once, at startup.
         let _ = self.stats.cert_expires_in_days.set(Box::new(days));
     }
 
-    /// Ends all watches, and tells their clients that this node stops.
+    /// Cancels all watches and notifies their clients that this node is shutting down.
     ///
     /// # Cancel safety
-    /// They are ended by the first poll; only the waiting for the last ones is lost.
-    pub async fn end_watches(&self) {
+    /// The first poll cancels the watches. Dropping the future only stops waiting for them to finish.
+    pub async fn cancel_watches(&self) {
         self.watch.stop().await;
     }
 
-    /// The cluster that this node belongs to, 16 hexadecimal digits.
+    /// Returns the cluster id as 16 hexadecimal digits.
     pub fn cluster_id(&self) -> Option<String> {
         self.node.cluster_id()
     }
 
-    /// The revision of this node's data.
+    /// Returns this node's store revision.
     pub fn revision(&self) -> i64 {
         self.node.revision()
     }
 
-    /// Sizes that requests must keep.
+    /// Returns the request size limits.
     pub fn limits(&self) -> &Limits {
         self.node.limits()
     }
 
-    /// The raised alarms that this node knows of.
+    /// Returns the active alarms known to this node.
     pub fn known_alarms(&self) -> Vec<Alarm> {
         self.node.known_alarms()
     }
 
-    /// Whether this node can read its data at all.
+    /// Checks that this node can read its data.
     ///
     /// # Errors
-    /// Its trouble with its storage.
+    /// Returns the [`Error`] that describes the storage failure.
     pub fn can_read(&self) -> Result<(), Error> {
-        self.node.can_read()
+        self.node.check_readable()
     }
 
-    /// True if this node leads, as far as it knows without asking anyone.
+    /// Returns whether this node believes that it is the leader, without contacting a quorum.
     pub fn is_leader(&self) -> bool {
         self.consensus.is_leader()
     }
 
-    /// True if this node is a member without a vote.
+    /// Returns whether this node is a learner.
     pub fn is_learner(&self) -> bool {
         self.consensus.is_learner()
     }
 
-    /// Whether a leader is confirmed, as far as this node knows.
+    /// Returns whether this node knows of a confirmed leader.
     pub fn has_leader(&self) -> bool {
         self.consensus.has_leader()
     }
 
-    /// Returns if the node is ready, which is to say that it would answer a linearizable read now.
+    /// Checks that this node is ready, meaning that it can serve a linearizable read now.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] with the reason when it would not.
+    /// [`Error::Unavailable`] with the reason if it is not ready.
     pub async fn ready(&self) -> Result<(), Error> {
         self.consensus.ready().await
     }
 
-    /// Waits until this node's contact to its cluster has been as bad as `limit` for some time.
-    pub fn lost(&self, limit: Contact) -> impl Future<Output = ()> + Send + use<> {
-        self.consensus.lost(limit)
+    /// Waits until this node's connectivity to the cluster has been at `limit` or worse for some time.
+    pub fn wait_disconnected(&self, limit: Connectivity) -> impl Future<Output = ()> + Send + use<> {
+        self.consensus.connectivity_lost(limit)
     }
 
-    /// The URLs at which clients reach the members over HTTP, as far as this node knows them.
+    /// Returns the members' HTTP client URLs known to this node.
     pub fn http_urls(&self) -> Vec<String> {
         self.members.http_urls()
     }
 
-    /// The same for an answer that is kept: it waits a moment for members that were never heard of.
-    pub async fn heard_http_urls(&self) -> Vec<String> {
-        self.members.hear_of(&self.consensus.view().membership).await;
+    /// Returns the members' HTTP client URLs, after briefly waiting for those that are still unknown. Use it
+    /// for responses that clients cache.
+    pub async fn discover_http_urls(&self) -> Vec<String> {
+        self.members.refresh_client_addrs(&self.consensus.raft_status().membership).await;
         self.http_urls()
     }
 
-    /// Whether authentication is enabled, as far as this node knows.
-    pub fn asks_callers(&self) -> bool {
-        self.node.awaits_root() || self.node.store.rules().is_enabled()
+    /// Returns whether authentication is enabled, according to this node's state.
+    pub fn auth_enabled(&self) -> bool {
+        self.node.awaits_root() || self.node.store.auth_store().is_enabled()
     }
 
-    /// Waits until this node knows its users, if it is to begin with some.
+    /// Waits until the initial `root` user exists, if one is configured.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] when no cluster is in sight, or time is up. It names no other node, for nobody
-    /// knows yet who is asking.
+    /// [`Error::Unavailable`] if the node has no cluster or the deadline passes. The message names no other
+    /// node, because the client is not authenticated yet.
     pub(super) async fn await_root(&self, deadline: Deadline) -> Result<(), Error> {
-        let mut rules = self.node.store.watch_rules();
+        let mut auth_changes = self.node.store.watch_auth_store();
         while self.node.awaits_root() {
-            let has_no_cluster = self.consensus.why_no_cluster().is_some();
+            let has_no_cluster = self.consensus.bootstrap_blocker().is_some();
             if has_no_cluster || deadline.has_passed() {
                 let state = if has_no_cluster { "has no cluster" } else { "has not heard from a leader" };
                 let reason = format!(
-                    "node {} {state} yet, so it can't check a login; its log says what it is waiting for, and so does `kvorum status --cluster-secret-file FILE`",
+                    "node {} {state} yet, so it cannot authenticate clients; see its log or `kvorum status --cluster-secret-file FILE` for what it is waiting for",
                     self.node.id()
                 );
                 return Err(Error::unavailable(reason).without_cluster(has_no_cluster));
             }
-            if let Ok(Err(_)) = tokio::time::timeout(LOOK_AGAIN, rules.changed()).await {
+            if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, auth_changes.changed()).await {
                 return Err(self.node.state_machine_stopped());
             }
         }
@@ -152,16 +155,19 @@ impl Service {
 
     /// Waits until this node knows whether authentication is enabled.
     ///
-    /// The leader changes the members for any of them that asks. Without a secret, one that was away when
-    /// authentication was enabled, or is new, would ask for strangers too.
+    /// The leader executes membership changes for any member that forwards them. Without a cluster secret, a
+    /// member that is new, or was down when authentication was enabled, would otherwise forward them for
+    /// unauthenticated clients.
     ///
     /// # Errors
-    /// When no leader says how far the log goes, or this node does not get there in time.
-    pub(super) async fn hear_of_rules(&self, patience: Duration) -> Result<(), Error> {
-        let is_asked = self.node.config.security.demands_secret() || self.node.store.rules().is_enabled();
-        if is_asked || self.is_leader() {
+    /// [`Error::Unavailable`] or [`Error::ReadTimeout`] if no leader provides a read index, or this node does
+    /// not apply up to it in time.
+    pub(super) async fn sync_auth_state(&self, timeout: Duration) -> Result<(), Error> {
+        let auth_required =
+            self.node.config.security.requires_secret() || self.node.store.auth_store().is_enabled();
+        if auth_required || self.is_leader() {
             return Ok(());
         }
-        self.consensus.wait_for(Consistency::Linearizable, Deadline::after(patience)).await
+        self.consensus.wait_for(Consistency::Linearizable, Deadline::after(timeout)).await
     }
 }

@@ -1,7 +1,8 @@
-//! The ways in which a node is open to strangers, each with the command that closes it.
+//! Security warnings: the ways in which a node is exposed to unauthenticated clients, each with the command
+//! that fixes it.
 //!
-//! These are the only words for them: the log, `kvorum init`, `kvorum status` and the console show them as
-//! they are. They name no file and no port, and tell nothing that a caller could not find out by trying.
+//! The log, `kvorum init`, `kvorum status` and the console all show these texts verbatim. They name no file
+//! or port, and reveal nothing that a client could not discover by probing.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -11,96 +12,103 @@ use tokio::sync::watch;
 use super::Service;
 use crate::NodeId;
 use crate::config::Config;
-use crate::members::status::Opening;
+use crate::members::status::SecurityWarning;
 
-/// The places at which a node listens.
+/// The addresses on which a node listens.
 #[derive(Debug, Clone, Default)]
-pub struct Reach {
-    /// Those for clients, at which TLS is spoken if the node has a certificate.
+pub struct ListenAddrs {
+    /// Client addresses that use TLS if the node has a certificate.
     pub clients: Vec<SocketAddr>,
-    /// Those for clients at which it never is.
-    pub plain_clients: Vec<SocketAddr>,
-    /// Those for members.
+    /// Client addresses that never use TLS.
+    pub plaintext_clients: Vec<SocketAddr>,
+    /// Peer addresses.
     pub peers: Vec<SocketAddr>,
 }
 
-/// Whether other machines can call one of these.
+/// Returns whether any of `addrs` is reachable from other machines.
 fn is_beyond_loopback(addrs: &[SocketAddr]) -> bool {
     addrs.iter().any(|addr| !addr.ip().to_canonical().is_loopback())
 }
 
-impl Reach {
-    /// The ways in which a node is open that listens here, in the order in which they are best closed.
-    /// `nodes` are the members and their addresses.
-    fn openings(&self, config: &Config, has_users: bool, nodes: &[(NodeId, &str)]) -> Vec<Opening> {
+impl ListenAddrs {
+    /// Returns the warnings for a node with these listen addresses, in the recommended order of fixing.
+    /// `nodes` lists the members and their addresses.
+    fn security_warnings(
+        &self,
+        config: &Config,
+        has_users: bool,
+        nodes: &[(NodeId, &str)],
+    ) -> Vec<SecurityWarning> {
         let security = &config.security;
         let (clients, peers) = (&security.tls.clients, &security.tls.peers);
         let (has_clients, has_plain) =
-            (is_beyond_loopback(&self.clients), is_beyond_loopback(&self.plain_clients));
+            (is_beyond_loopback(&self.clients), is_beyond_loopback(&self.plaintext_clients));
         let has_secret = security.secret().is_some();
-        let mut found = Vec::new();
-        let mut tell = |code: &str, message: &str, command: &str| {
-            found.push(Opening {
+        let mut warnings = Vec::new();
+        let mut warn = |code: &str, message: &str, command: &str| {
+            warnings.push(SecurityWarning {
                 code: code.to_owned(),
                 message: message.to_owned(),
                 command: command.to_owned(),
             });
         };
-        if is_beyond_loopback(&self.peers) && !security.proves_members() {
-            let message = "strangers can still pass for nodes; once all nodes have changed over, end that";
+        if is_beyond_loopback(&self.peers) && !security.authenticates_peers() {
+            let message = "unauthenticated peers are still accepted; disable this once the rollout has reached all nodes";
             if has_secret {
-                tell("peer_auth_disabled", message, "kvorum serve … --cluster-secret-optional=false");
+                warn("peer_auth_disabled", message, "kvorum serve … --cluster-secret-optional=false");
             } else if peers.trusted_ca_file.is_some() {
-                tell("peer_auth_disabled", message, "kvorum serve … --peer-allow-plaintext=false");
+                warn("peer_auth_disabled", message, "kvorum serve … --peer-allow-plaintext=false");
             } else {
-                let message = "nodes prove nothing to each other, so a stranger on the network can pass for \
-                               one; make a secret, put it into the data folder of each node, and restart \
-                               them together";
-                tell("peer_auth_disabled", message, "(umask 077; openssl rand -hex 32 >secret)");
+                let message = "peers are not authenticated, so anyone on the network can pose as a \
+                               member; generate a secret, put it in each node's data directory, and \
+                               restart all nodes together";
+                warn("peer_auth_disabled", message, "(umask 077; openssl rand -hex 32 >secret)");
             }
         }
-        let plain = "data and passwords of clients cross the network in the clear";
-        let is_plain = has_plain || (has_clients && (!clients.is_on() || clients.allows_plaintext));
-        if is_plain && !clients.is_on() {
+        let plain = "client data and passwords cross the network unencrypted";
+        let is_plain = has_plain || (has_clients && (!clients.is_enabled() || clients.allows_plaintext));
+        if is_plain && !clients.is_enabled() {
             let message = format!(
-                "{plain}; make certificates, and restart the nodes together, each with its --cert-file and \
-                 --key-file"
+                "{plain}; generate certificates and restart all nodes together, each with its --cert-file \
+                 and --key-file"
             );
-            tell("tls_disabled", &message, &certificates_for(nodes));
+            warn("tls_disabled", &message, &cert_command(nodes));
         } else if has_plain {
-            tell(
+            warn(
                 "tls_disabled",
-                &format!("{plain} at an http:// URL"),
+                &format!("{plain} on an http:// URL"),
                 "etcd … --listen-client-urls https://HOST:PORT",
             );
         } else if is_plain {
             let message =
-                format!("{plain} unless they speak TLS; once all do, start each node without that choice");
-            tell("tls_disabled", &message, "kvorum serve … --allow-plaintext=false");
+                format!("{plain} unless clients use TLS; once all do, disable plaintext on each node");
+            warn("tls_disabled", &message, "kvorum serve … --allow-plaintext=false");
         }
         if !has_users && (is_plain || (has_clients && clients.trusted_ca_file.is_none())) {
-            let message = "authentication is off, so everybody who reaches a node reads and writes all keys";
+            let message =
+                "authentication is disabled, so anyone who can reach a node can read and write all keys";
             let command = if config.etcd.as_ref().is_some_and(|etcd| !etcd.serves_http) {
-                // It has no port for Kvorum's own commands.
+                // This node does not serve the HTTP API that `kvorum` commands use.
                 "etcdctl user add root && etcdctl auth enable"
-            } else if has_secret && clients.is_on() {
+            } else if has_secret && clients.is_enabled() {
                 "kvorum auth enable --cacert FILE --cluster-secret-file FILE"
             } else if has_secret {
                 "kvorum auth enable --cluster-secret-file FILE"
             } else {
                 "kvorum auth enable"
             };
-            tell("auth_disabled", message, command);
+            warn("auth_disabled", message, command);
         }
-        found
+        warnings
     }
 }
 
-/// The command that makes certificates for these nodes.
-fn certificates_for(nodes: &[(NodeId, &str)]) -> String {
+/// Returns the command that generates certificates for `nodes`.
+fn cert_command(nodes: &[(NodeId, &str)]) -> String {
     let options = nodes.iter().map(|(id, addr)| {
         let host = addr.rsplit_once(':').map_or(*addr, |(host, _)| host).trim_matches(['[', ']']);
-        // People paste this into a shell, and where nodes are open a stranger may have named a member.
+        // Prevent shell injection: users paste this command, and on an unsecured cluster an attacker may have
+        // set a member's address.
         let is_host = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-_".contains(&byte));
         format!("--node kv{id}={}", if is_host { host } else { "HOST" })
     });
@@ -108,39 +116,41 @@ fn certificates_for(nodes: &[(NodeId, &str)]) -> String {
 }
 
 impl Service {
-    /// Tells from now on in the log and in the status how a node is open that listens at `reach`; the first
-    /// call counts.
-    pub fn show_openings(self: &Arc<Self>, reach: Reach) {
-        if self.stats.reach.set(reach).is_ok() {
-            self.node.runtime.spawn(log_changes(Arc::downgrade(self), self.node.store.watch_rules()));
+    /// Starts reporting security warnings for the listen addresses `addrs` in the log and the status. Only
+    /// the first call has an effect.
+    pub fn report_security_warnings(self: &Arc<Self>, addrs: ListenAddrs) {
+        if self.stats.listen_addrs.set(addrs).is_ok() {
+            self.node.runtime.spawn(log_changes(Arc::downgrade(self), self.node.store.watch_auth_store()));
         }
     }
 
-    /// The ways in which this node is open now.
-    pub(super) fn openings(&self) -> Vec<Opening> {
-        let Some(reach) = self.stats.reach.get() else { return Vec::new() };
-        let membership = self.consensus.view().membership;
+    /// Returns this node's current security warnings.
+    pub(super) fn security_warnings(&self) -> Vec<SecurityWarning> {
+        let Some(addrs) = self.stats.listen_addrs.get() else { return Vec::new() };
+        let membership = self.consensus.raft_status().membership;
         let mut nodes: Vec<_> = membership.nodes().map(|(id, member)| (*id, member.addr.as_str())).collect();
         if nodes.is_empty() {
             nodes.push((self.node.id(), &self.node.addrs.advertise));
         }
-        reach.openings(&self.node.config, self.asks_callers(), &nodes)
+        addrs.security_warnings(&self.node.config, self.auth_enabled(), &nodes)
     }
 }
 
-/// Logs the openings that there are, and those that come and go with the `rules`, until the node has gone.
-async fn log_changes(service: Weak<Service>, mut rules: watch::Receiver<u64>) {
-    let mut told: Vec<Opening> = Vec::new();
-    while let Some(open) = service.upgrade().map(|service| service.openings()) {
-        let lacks = |all: &[Opening], one: &Opening| all.iter().all(|other| other.code != one.code);
-        for Opening { code, message, command } in open.iter().filter(|one| lacks(&told, one)) {
-            tracing::warn!(code, "this node is open: {message}: `{command}`");
+/// Logs the current warnings, and those that appear or clear as the auth store changes, until the node shuts
+/// down.
+async fn log_changes(service: Weak<Service>, mut auth_changes: watch::Receiver<u64>) {
+    let mut logged: Vec<SecurityWarning> = Vec::new();
+    while let Some(current) = service.upgrade().map(|service| service.security_warnings()) {
+        let lacks =
+            |all: &[SecurityWarning], one: &SecurityWarning| all.iter().all(|other| other.code != one.code);
+        for SecurityWarning { code, message, command } in current.iter().filter(|one| lacks(&logged, one)) {
+            tracing::warn!(code, reason = message, fix = command, "security warning");
         }
-        for Opening { code, .. } in told.iter().filter(|one| lacks(&open, one)) {
-            tracing::info!(code, "this node is no longer open in this way");
+        for SecurityWarning { code, .. } in logged.iter().filter(|one| lacks(&current, one)) {
+            tracing::info!(code, "security warning resolved");
         }
-        told = open;
-        if rules.changed().await.is_err() {
+        logged = current;
+        if auth_changes.changed().await.is_err() {
             return;
         }
     }
@@ -152,16 +162,24 @@ mod tests {
     use crate::config::{Secret, SecurityConfig, TlsIdentity, TlsSide};
     use crate::node::replica::testing::{NOWHERE, Node};
 
-    fn at(addr: &str) -> Reach {
+    fn listening_on(addr: &str) -> ListenAddrs {
         let addrs = vec![addr.parse().unwrap()];
-        Reach { clients: addrs.clone(), plain_clients: Vec::new(), peers: addrs }
+        ListenAddrs { clients: addrs.clone(), plaintext_clients: Vec::new(), peers: addrs }
     }
 
-    fn commands(reach: &Reach, has_users: bool, change: impl FnOnce(&mut SecurityConfig)) -> Vec<String> {
+    fn commands(
+        addrs: &ListenAddrs,
+        has_users: bool,
+        change: impl FnOnce(&mut SecurityConfig),
+    ) -> Vec<String> {
         let mut config = Config::with_defaults(1, "data");
         change(&mut config.security);
         let nodes = [(1, "kv1.example.net:21001"), (2, "[fd00::2]:21001"), (3, "$(reboot):1")];
-        reach.openings(&config, has_users, &nodes).into_iter().map(|opening| opening.command).collect()
+        addrs
+            .security_warnings(&config, has_users, &nodes)
+            .into_iter()
+            .map(|warning| warning.command)
+            .collect()
     }
 
     fn verified(security: &mut SecurityConfig) {
@@ -171,18 +189,18 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_open_in_each_way_that_nothing_closes_beyond_loopback() {
+    fn warnings_cover_each_exposure_beyond_loopback() {
         let secret = "(umask 077; openssl rand -hex 32 >secret)";
         let cert = "kvorum cert --node kv1=kv1.example.net --node kv2=fd00::2 --node kv3=HOST";
-        let (users, wide) = ("kvorum auth enable", at("0.0.0.0:1"));
+        let (users, wide) = ("kvorum auth enable", listening_on("0.0.0.0:1"));
         for addr in ["127.0.0.1:1", "127.9.9.9:1", "[::1]:1", "[::ffff:127.0.0.1]:1"] {
-            assert!(commands(&at(addr), false, |_| {}).is_empty(), "{addr}");
+            assert!(commands(&listening_on(addr), false, |_| {}).is_empty(), "{addr}");
         }
         for addr in ["0.0.0.0:1", "[::]:1", "10.0.0.1:1"] {
-            assert_eq!(commands(&at(addr), false, |_| {}), [secret, cert, users], "{addr}");
+            assert_eq!(commands(&listening_on(addr), false, |_| {}), [secret, cert, users], "{addr}");
         }
         assert_eq!(commands(&wide, true, |_| {}), [secret, cert]);
-        assert_eq!(commands(&Reach { clients: Vec::new(), ..wide.clone() }, false, |_| {}), [secret]);
+        assert_eq!(commands(&ListenAddrs { clients: Vec::new(), ..wide.clone() }, false, |_| {}), [secret]);
         let with_secret = |is_optional| {
             commands(&wide, false, |it| {
                 (it.cluster_secret, it.cluster_secret_optional) =
@@ -193,7 +211,7 @@ mod tests {
         assert_eq!(with_secret(false), [cert, enable]);
         assert_eq!(with_secret(true), ["kvorum serve … --cluster-secret-optional=false", cert, enable]);
 
-        assert!(commands(&wide, false, verified).is_empty(), "certificates tell who calls");
+        assert!(commands(&wide, false, verified).is_empty(), "client certificates authenticate callers");
         let unverified = commands(&wide, false, |it| {
             verified(it);
             (it.tls.clients.trusted_ca_file, it.tls.peers.trusted_ca_file) = (None, None);
@@ -206,20 +224,20 @@ mod tests {
         let switches =
             ["kvorum serve … --peer-allow-plaintext=false", "kvorum serve … --allow-plaintext=false"];
         assert_eq!(both, [switches[0], switches[1], users]);
-        let beside = Reach { plain_clients: wide.clients.clone(), ..wide };
+        let with_plaintext = ListenAddrs { plaintext_clients: wide.clients.clone(), ..wide };
         assert_eq!(
-            commands(&beside, false, verified),
+            commands(&with_plaintext, false, verified),
             ["etcd … --listen-client-urls https://HOST:PORT", users]
         );
     }
 
     #[test]
-    fn the_status_tells_the_openings_that_there_are_now() {
-        let node = Node::start_alone(NOWHERE, |_| {});
-        node.replica.service.show_openings(at("10.0.0.1:1"));
-        let open = node.replica.service.status().security_warnings;
-        let ways: Vec<_> = open.iter().map(|opening| opening.code.as_str()).collect();
-        assert_eq!(ways, ["peer_auth_disabled", "tls_disabled", "auth_disabled"]);
-        assert_eq!(open[1].command, "kvorum cert --node kv1=127.0.0.1");
+    fn status_lists_current_security_warnings() {
+        let node = Node::start_single_voter(NOWHERE, |_| {});
+        node.replica.service.report_security_warnings(listening_on("10.0.0.1:1"));
+        let current = node.replica.service.status().security_warnings;
+        let codes: Vec<_> = current.iter().map(|warning| warning.code.as_str()).collect();
+        assert_eq!(codes, ["peer_auth_disabled", "tls_disabled", "auth_disabled"]);
+        assert_eq!(current[1].command, "kvorum cert --node kv1=127.0.0.1");
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A stamp is the cluster id and a log index that a node has applied, as `ID-INDEX`; clients treat it as
 //! opaque. Any node issues one from its local state, because an older index is only rejected sooner. The node
-//! that receives the write checks the cluster id, and `store/apply/tokens.rs` checks the index.
+//! that receives the write checks the cluster id, and `store/apply/idempotency.rs` checks the index.
 
 use std::sync::atomic::Ordering;
 
@@ -19,7 +19,7 @@ pub const STAMP_HEADER: &str = "x-kvorum-stamp";
 impl Service {
     /// Returns a stamp, unless this node has no cluster or has not applied any of its log yet.
     pub fn stamp(&self) -> Option<String> {
-        let (cluster, index) = (self.node.data.belonging()?.cluster_id, self.stamp_index());
+        let (cluster, index) = (self.node.data.cluster_state()?.cluster_id, self.stamp_index());
         (index > 0).then(|| format!("{cluster}-{index}"))
     }
 
@@ -43,11 +43,11 @@ impl Service {
                 "X-Kvorum-Stamp is malformed; send a value from GET /v1/stamp unchanged".to_owned(),
             )
         })?;
-        match self.node.data.belonging() {
+        match self.node.data.cluster_state() {
             Some(own) if own.cluster_id == cluster => Ok(index),
             Some(_) => Err(Error::StaleStamp),
-            // The write must not wait for a cluster, which might be another one than the stamp's.
-            None => Err(match self.consensus.why_no_cluster() {
+            // The write must not wait for a cluster, which could turn out to differ from the stamp's.
+            None => Err(match self.consensus.bootstrap_blocker() {
                 Some(reason) => Error::unavailable(reason).without_cluster(true),
                 None => no_leader(),
             }),

@@ -1,4 +1,4 @@
-//! The figures that the service keeps itself: of what it was asked for, and of what lies above it.
+//! The service's own request metrics, and hooks for metrics from the layers above it.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -6,51 +6,51 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::hot_prefixes::Heat;
-use super::metrics_history::Timeline;
-use super::security_warnings::Reach;
+use super::hot_prefixes::PrefixSampler;
+use super::metrics_history::MetricsHistory;
+use super::security_warnings::ListenAddrs;
 use crate::admission::request_tracker::SlowRequests;
 use crate::config::LoggingConfig;
 use crate::error::Error;
-use crate::metrics::{Counter, Figures, Histogram};
+use crate::metrics::{Counter, Histogram, MetricSet};
 
-/// The figures of a service.
+/// The service's metrics.
 pub(super) struct Stats {
     pub(super) started: Instant,
     pub(super) writes: Counter,
-    pub(super) write_times: Histogram,
+    pub(super) write_latency: Histogram,
     pub(super) write_failures: Failures,
     pub(super) txns: Counter,
     pub(super) reads: Reads,
     pub(super) slow: SlowRequests,
-    /// The keys that reads and writes are for.
-    pub(super) heat: Heat,
-    /// The last hour of all members.
-    pub(super) timeline: Timeline,
-    /// Figures of what lies above the service.
-    pub(super) more_figures: OnceLock<MoreFigures>,
-    /// Tells the days until a certificate of the node ends.
-    pub(super) cert_expires_in_days: OnceLock<CertificateDays>,
-    /// The places at which the node listens.
-    pub(super) reach: OnceLock<Reach>,
+    /// Reads and writes by key prefix.
+    pub(super) prefix_sampler: PrefixSampler,
+    /// The last hour of all members' metrics.
+    pub(super) history: MetricsHistory,
+    /// Collects the metrics of the layers above the service.
+    pub(super) extra_metrics: OnceLock<MetricsCollector>,
+    /// Returns the days until one of the node's certificates expires.
+    pub(super) cert_expires_in_days: OnceLock<CertExpiryDays>,
+    /// The node's listen addresses.
+    pub(super) listen_addrs: OnceLock<ListenAddrs>,
 }
 
-/// The reads of keys that never went through the log.
+/// Counters for reads that bypass the Raft log.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    /// Keys and ranges that were read or compared.
+    /// Keys and ranges read or compared.
     pub(super) ranges: Counter,
-    /// Transactions with more than one of them.
+    /// Transactions with more than one read or compare.
     pub(super) txns: Counter,
 }
 
-/// Adds figures to those of the service.
-type MoreFigures = Box<dyn Fn(&mut Figures) + Send + Sync>;
+/// Appends metrics to those of the service.
+type MetricsCollector = Box<dyn Fn(&mut MetricSet) + Send + Sync>;
 
-/// The days until the first certificate of this node ends.
-type CertificateDays = Box<dyn Fn() -> i64 + Send + Sync>;
+/// Returns the days until the first of this node's certificates expires.
+type CertExpiryDays = Box<dyn Fn() -> i64 + Send + Sync>;
 
-/// How many writes failed, by the stable code of their error.
+/// Failed writes, by error code.
 #[derive(Debug, Default)]
 pub(super) struct Failures(Mutex<BTreeMap<&'static str, u64>>);
 
@@ -59,24 +59,23 @@ impl Failures {
         *self.0.lock().entry(error.code()).or_default() += 1;
     }
 
-    /// All codes that there were, and those of the cluster's own troubles in any case:
-    /// only of a figure that was there before does a scraper see the first increase.
+    /// Returns the count of each code that has occurred. Server error codes are always included, because a
+    /// scraper only sees the first increase of a series that already existed.
     pub(super) fn read(&self) -> BTreeMap<&'static str, u64> {
-        let mut counts: BTreeMap<_, _> = TROUBLES.into_iter().map(|code| (code, 0)).collect();
+        let mut counts: BTreeMap<_, _> = SERVER_ERROR_CODES.into_iter().map(|code| (code, 0)).collect();
         counts.extend(self.0.lock().iter());
         counts
     }
 
-    /// The count of those that were not the clients' fault.
-    pub(super) fn troubles(&self) -> u64 {
+    /// Returns the number of failures that were not the client's fault.
+    pub(super) fn server_errors(&self) -> u64 {
         let counts = self.0.lock();
-        TROUBLES.iter().filter_map(|code| counts.get(code)).sum()
+        SERVER_ERROR_CODES.iter().filter_map(|code| counts.get(code)).sum()
     }
 }
 
-/// The codes of writes that were in order, and that the cluster did not carry out or does
-/// not know the fate of.
-const TROUBLES: [&str; 6] =
+/// Error codes of valid writes that the cluster did not execute, or whose outcome is unknown.
+const SERVER_ERROR_CODES: [&str; 6] =
     ["internal", "no_space", "not_leader", "outcome_unknown", "overloaded", "unavailable"];
 
 impl Stats {
@@ -84,22 +83,22 @@ impl Stats {
         Self {
             started: Instant::now(),
             writes: Counter::default(),
-            write_times: Histogram::default(),
+            write_latency: Histogram::default(),
             write_failures: Failures::default(),
             txns: Counter::default(),
             reads: Reads::default(),
             slow: SlowRequests::new(logging),
-            heat: Heat::new(tokio::time::Instant::now()),
-            timeline: Timeline::default(),
-            more_figures: OnceLock::new(),
+            prefix_sampler: PrefixSampler::new(tokio::time::Instant::now()),
+            history: MetricsHistory::default(),
+            extra_metrics: OnceLock::new(),
             cert_expires_in_days: OnceLock::new(),
-            reach: OnceLock::new(),
+            listen_addrs: OnceLock::new(),
         }
     }
 
-    /// Counts a write that was refused before it began.
-    pub(super) fn refuse_write(&self, refusal: &Error) {
+    /// Counts a write that was rejected before it was proposed.
+    pub(super) fn record_rejected_write(&self, error: &Error) {
         self.writes.increment();
-        self.write_failures.add(refusal);
+        self.write_failures.add(error);
     }
 }

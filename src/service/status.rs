@@ -1,4 +1,4 @@
-//! The account that a node gives of itself and its cluster.
+//! Node and cluster status.
 
 use std::time::Duration;
 
@@ -13,91 +13,91 @@ use crate::error::Error;
 use crate::members::config_check::{ConfigCheck, Report};
 use crate::members::status::{RaisedAlarm, Status};
 use crate::metrics::resident_bytes;
-use crate::store::apply::with_rules;
+use crate::store::apply::with_auth_hash;
 use crate::{NodeId, TypeConfig};
 
-/// One member as the answering node sees it.
+/// One member, as seen by the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberStatus {
     /// The member's id.
     pub id: NodeId,
-    /// The address at which peers reach it.
+    /// The member's peer address.
     pub addr: String,
-    /// The address to which it is to move; absent unless it is.
+    /// Its new address while an address update is pending; otherwise absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_addr: Option<String>,
     /// `voter` or `learner`.
     pub role: String,
-    /// True if it leads.
+    /// Whether it is the leader.
     pub leader: bool,
-    /// True if it answered just now.
+    /// Whether it responded to this status request.
     pub reachable: bool,
-    /// Index up to which its log matches the leader's.
+    /// Highest index at which its log matches the leader's.
     pub matched_index: Option<u64>,
-    /// How many entries it is behind the leader's log.
+    /// Number of entries by which it lags the leader's log.
     pub lag: Option<u64>,
-    /// Its own account, if it answered.
+    /// Its own status, if it responded.
     pub status: Option<Status>,
-    /// Why it did not answer.
+    /// Why it did not respond.
     pub error: Option<String>,
 }
 
-/// The cluster as the answering node sees it.
+/// The cluster, as seen by the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Members)]
 pub struct ClusterStatus {
-    /// The cluster, 16 hexadecimal digits.
+    /// The cluster id, as 16 hexadecimal digits.
     pub cluster_id: Option<String>,
-    /// The leader; absent if it is not confirmed, or did not answer.
+    /// The leader; absent if it is unconfirmed or did not respond.
     pub leader_id: Option<NodeId>,
     /// All voters and learners.
     pub members: Vec<MemberStatus>,
-    /// The comparison of the members that responded.
+    /// The configuration check across the members that responded.
     #[serde(flatten)]
     pub config_check: ConfigCheck,
 }
 
-/// The node that answers, as answers to etcd's clients name it.
+/// The responding node's identity, as given in etcd response headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster; zero while the node belongs to none.
+    /// The cluster id; zero while the node has no cluster.
     pub cluster_id: u64,
-    /// The node.
+    /// The node id.
     pub member_id: u64,
     /// The current term.
     pub term: u64,
 }
 
-/// A hash over all changes up to a revision. Replicas agree on it.
+/// A hash of all changes up to a revision. It is equal on all replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateHash {
     /// The hash.
     pub hash: u64,
-    /// The revision that it reaches.
+    /// The last revision that it covers.
     pub revision: i64,
-    /// The revision below which nothing can be read; zero if nothing was compacted.
+    /// The compact revision; zero if nothing has been compacted.
     pub compacted: i64,
 }
 
 impl Service {
-    /// The names of this node and its cluster.
+    /// Returns the ids of this node and its cluster, and the current term.
     pub fn identity(&self) -> Identity {
         Identity {
-            // Zero stands for none, here and at the clients.
-            cluster_id: self.node.data.belonging().map_or(0, |it| it.cluster_id.0.max(1)),
+            // Zero means no cluster, both here and in clients.
+            cluster_id: self.node.data.cluster_state().map_or(0, |it| it.cluster_id.0.max(1)),
             member_id: self.node.id(),
-            term: self.consensus.view.borrow().vote.leader_id.term,
+            term: self.consensus.raft_status.borrow().vote.leader_id.term,
         }
     }
 
-    /// This node's account of itself.
+    /// Returns this node's status.
     pub fn status(&self) -> Status {
         let metrics = self.node.metrics();
         let store = self.node.store.store();
-        let (revision, hash) = with_rules(store.state_hash(), self.node.store.rules().hash());
-        let room = self.node.space.room();
+        let (revision, hash) = with_auth_hash(store.state_hash(), self.node.store.auth_store().hash());
+        let disk = self.node.space.usage();
         let index = |log_id: Option<crate::LogId>| log_id.map(|it| it.index);
-        let not_ready_reason = self.consensus.trouble();
+        let not_ready_reason = self.consensus.not_ready_reason();
         Status {
             node_id: self.node.id(),
             cluster_id: self.node.cluster_id(),
@@ -111,7 +111,7 @@ impl Service {
             leader_id: self.consensus.readiness.leader(),
             ready: not_ready_reason.is_none(),
             not_ready_reason,
-            cannot_vote: self.node.why_cannot_vote(),
+            cannot_vote: self.node.vote_blocker(),
             last_log_index: metrics.last_log_index,
             committed_index: index(metrics.local_committed),
             applied_index: index(metrics.last_applied),
@@ -121,20 +121,20 @@ impl Service {
             compacted_revision: store.compacted_revision(),
             state_hash: format!("{hash:016x}"),
             data_bytes: store.disk_bytes() + self.node.data.log_bytes(),
-            disk_free_bytes: room.free,
-            disk_total_bytes: room.total,
+            disk_free_bytes: disk.free,
+            disk_total_bytes: disk.total,
             disk_reserve_bytes: self.node.space.reserve(),
             resident_bytes: resident_bytes(),
             uptime_seconds: self.stats.started.elapsed().as_secs(),
-            alarms: self.node.known_alarms().into_iter().map(RaisedAlarm::of).collect(),
-            peers_authenticated: self.node.config.security.proves_members(),
+            alarms: self.node.known_alarms().into_iter().map(RaisedAlarm::from_alarm).collect(),
+            peers_authenticated: self.node.config.security.authenticates_peers(),
             cert_expires_in_days: self.stats.cert_expires_in_days.get().map(|days| days()),
-            corruption: self.node.divergence().or_else(|| self.upkeep.integrity.damage()),
-            last_repair_ms: self.node.soundness.last_repair_ms,
-            superseded: self.node.transport.contacts().departed(),
+            corruption: self.node.divergence().or_else(|| self.upkeep.integrity.corruption()),
+            last_repair_ms: self.node.health.last_repair_ms,
+            superseded: self.node.transport.peer_status().departed(),
             settings: self.node.config.shared_settings(),
             archiver: self.backups.archiver_status(),
-            security_warnings: self.openings(),
+            security_warnings: self.security_warnings(),
         }
     }
 
@@ -150,24 +150,24 @@ impl Service {
         }
     }
 
-    /// All members, each asked for its status.
+    /// Queries every member for its status.
     ///
     /// # Errors
-    /// None today; unreachable members are part of the answer.
-    pub(super) async fn cluster_status(&self, patience: Duration) -> Result<ClusterStatus, Error> {
-        let view = self.consensus.view();
-        let progress = self.members.known_progress(patience).await;
+    /// Currently never fails; unreachable members are reported in the response.
+    pub(super) async fn cluster_status(&self, timeout: Duration) -> Result<ClusterStatus, Error> {
+        let view = self.consensus.raft_status();
+        let progress = self.members.known_progress(timeout).await;
         let voters: std::collections::BTreeSet<_> = view.membership.voter_ids().collect();
         let nodes: Vec<_> = view.membership.nodes().map(|(id, member)| (*id, member.addr.clone())).collect();
-        let asked = nodes.iter().map(|(id, addr)| async move {
+        let requests = nodes.iter().map(|(id, addr)| async move {
             if *id == self.node.id() { Ok(self.status()) } else { self.members.status_of(*id, addr).await }
         });
-        let statuses = join_all(asked).await;
-        let answers =
+        let statuses = join_all(requests).await;
+        let responded =
             |id: NodeId| nodes.iter().zip(&statuses).any(|((node, _), status)| *node == id && status.is_ok());
-        let leader_id = self.consensus.readiness.leader().filter(|leader| answers(*leader));
-        let config_check = ConfigCheck::of(statuses.iter().flatten().map(Report::from), leader_id);
-        let moving = self.members.pending_move();
+        let leader_id = self.consensus.readiness.leader().filter(|leader| responded(*leader));
+        let config_check = ConfigCheck::from_reports(statuses.iter().flatten().map(Report::from), leader_id);
+        let pending_update = self.members.pending_address_update();
         let members = nodes.iter().zip(statuses).map(|((id, addr), status)| {
             let (last_log_index, matched) = &progress;
             let mut matched_index = matched.iter().find(|(node, _)| node == id).and_then(|(_, index)| *index);
@@ -185,7 +185,7 @@ impl Service {
             MemberStatus {
                 id: *id,
                 addr: addr.clone(),
-                pending_addr: moving.as_ref().filter(|it| it.id == *id).map(|it| it.addr.clone()),
+                pending_addr: pending_update.as_ref().filter(|it| it.id == *id).map(|it| it.addr.clone()),
                 role: if voters.contains(id) { "voter" } else { "learner" }.to_owned(),
                 leader: leader_id == Some(*id),
                 reachable: status.is_some(),

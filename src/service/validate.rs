@@ -1,10 +1,9 @@
-//! The rules that a request must keep to be carried out: etcd's for transactions, and the
-//! configured limits.
+//! Request validation: etcd's rules for transactions, and the configured limits.
 //!
-//! The rules look at the request alone, so that every node answers the same whatever the state. The
-//! one that matters most is that no key is changed twice: a revision holds one change of a key, and
-//! readers of the past rely on it. Some pairs of a put and a deletion of one key in nested
-//! transactions pass etcd, which looks at their order; here they are refused in any order.
+//! Validation depends only on the request, so every node gives the same result regardless of its state. The
+//! main rule is that no key is modified twice: a revision holds at most one change per key, and historical
+//! reads rely on that. etcd accepts some put and delete pairs on one key in nested transactions, depending on
+//! their order; Kvorum rejects them in any order.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +14,7 @@ use crate::config::Limits;
 use crate::error::Error;
 use crate::keyspace::{KeyRange, KeySet, RangeRequest};
 
-/// Checks a key that is to be set or removed.
+/// Validates the key of a put or delete.
 pub(super) fn check_key(key: &[u8], limits: &Limits) -> Result<(), Error> {
     if key.is_empty() {
         return Err(empty_key());
@@ -31,7 +30,7 @@ pub(super) fn check_key(key: &[u8], limits: &Limits) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks the length of a value that is to be set.
+/// Validates the length of a put's value.
 pub(super) fn check_value(size: usize, limits: &Limits) -> Result<(), Error> {
     if size <= limits.max_value_bytes {
         return Ok(());
@@ -39,26 +38,25 @@ pub(super) fn check_value(size: usize, limits: &Limits) -> Result<(), Error> {
     Err(Error::TooLarge { what: "the value", size, limit: limits.max_value_bytes, option: "max_value_bytes" })
 }
 
-/// Checks what a range read asks for.
+/// Validates a range request.
 pub(super) fn check_range(request: &RangeRequest) -> Result<(), Error> {
-    check_named(&request.keys)
+    check_key_range(&request.keys)
 }
 
-/// Checks a transaction, whether it writes or not.
+/// Validates a transaction, read-only or not.
 ///
 /// # Errors
-/// The first rule that is broken, in etcd's order: the number of operations and
-/// the keys and values one by one, and only then keys that are changed twice.
+/// Returns the first violation, in etcd's order: [`Error::TooManyOperations`], then [`Error::Invalid`] or
+/// [`Error::TooLarge`] for each key and value, and last [`Error::DuplicateKey`].
 pub(super) fn check_txn(txn: &Txn, limits: &Limits) -> Result<(), Error> {
     check_operations(txn, limits, 0, 1)?;
-    changes_of(&txn.success)?;
-    changes_of(&txn.failure)?;
+    write_set(&txn.success)?;
+    write_set(&txn.failure)?;
     Ok(())
 }
 
-/// A range may begin at the empty key, which is before all keys; a single key
-/// can't be empty.
-fn check_named(keys: &KeyRange) -> Result<(), Error> {
+/// Rejects an empty single key. A range may start at the empty key, which sorts before all keys.
+fn check_key_range(keys: &KeyRange) -> Result<(), Error> {
     match keys {
         KeyRange::One(key) if key.is_empty() => Err(empty_key()),
         KeyRange::One(_) | KeyRange::From(_) | KeyRange::Between { .. } => Ok(()),
@@ -69,21 +67,19 @@ fn empty_key() -> Error {
     Error::Invalid("the key is empty; it must have at least one byte".to_owned())
 }
 
-/// `above` is what the transactions around this one have used of the limit: each
-/// counts as its longest list, and what is nested gets what is left.
-fn check_operations(txn: &Txn, limits: &Limits, above: usize, depth: usize) -> Result<(), Error> {
-    let count = above + txn.compares.len().max(txn.success.len()).max(txn.failure.len());
+/// Checks the operation count, nesting depth, keys and values. `outer_ops` is the part of the limit used by
+/// the enclosing transactions, each of which counts as its longest list.
+fn check_operations(txn: &Txn, limits: &Limits, outer_ops: usize, depth: usize) -> Result<(), Error> {
+    let count = outer_ops + txn.compares.len().max(txn.success.len()).max(txn.failure.len());
     let limit = limits.max_txn_ops;
     if count > limit {
         return Err(Error::TooManyOperations { count, limit });
     }
     if depth > MAX_TXN_DEPTH {
-        return Err(Error::Invalid(format!(
-            "transactions are nested more than {MAX_TXN_DEPTH} deep in one another"
-        )));
+        return Err(Error::Invalid(format!("transactions are nested more than {MAX_TXN_DEPTH} levels deep")));
     }
     for compare in &txn.compares {
-        check_named(&compare.keys)?;
+        check_key_range(&compare.keys)?;
     }
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
@@ -102,22 +98,22 @@ fn check_operations(txn: &Txn, limits: &Limits, above: usize, depth: usize) -> R
     Ok(())
 }
 
-/// All that `ops` may change, whichever branches are taken inside.
+/// Returns every key that `ops` may modify, over all nested branches.
 ///
 /// # Errors
-/// [`Error::DuplicateKey`] if some key may be changed twice.
-fn changes_of(ops: &[Op]) -> Result<Changes, Error> {
-    let mut all = Changes::default();
+/// [`Error::DuplicateKey`] if a key may be modified twice.
+fn write_set(ops: &[Op]) -> Result<WriteSet, Error> {
+    let mut all = WriteSet::default();
     for op in ops {
-        let mut next = Changes::default();
+        let mut next = WriteSet::default();
         match op {
             Op::Range(_) => continue,
             Op::Put(put) => {
                 next.puts.insert(put.key.clone());
             }
             Op::Delete(delete) => next.deletes.add(&delete.keys),
-            // Only one of the two branches is taken, so they may name the same keys.
-            Op::Txn(txn) => next = changes_of(&txn.success)?.union(changes_of(&txn.failure)?),
+            // Only one branch runs, so both may modify the same keys.
+            Op::Txn(txn) => next = write_set(&txn.success)?.union(write_set(&txn.failure)?),
         }
         if all.overlaps(&next) {
             return Err(Error::DuplicateKey);
@@ -128,26 +124,26 @@ fn changes_of(ops: &[Op]) -> Result<Changes, Error> {
 }
 
 #[derive(Debug, Default)]
-struct Changes {
+struct WriteSet {
     puts: BTreeSet<Bytes>,
     deletes: KeySet,
 }
 
-impl Changes {
+impl WriteSet {
     fn len(&self) -> usize {
         self.puts.len() + self.deletes.len()
     }
 
-    /// True if a key would be changed twice if both happened. To delete twice is to change once:
-    /// the second deletion finds nothing.
+    /// Returns whether applying both would modify a key twice. Two deletes do not conflict, because the
+    /// second is a no-op.
     fn overlaps(&self, other: &Self) -> bool {
         let (small, large) = if self.len() < other.len() { (self, other) } else { (other, self) };
         small.puts.iter().any(|key| large.puts.contains(key) || large.deletes.contains(key))
-            || small.deletes.meets(&large.puts)
+            || small.deletes.intersects(&large.puts)
     }
 
-    /// Moves the smaller one into the larger, so that deep nesting costs no more
-    /// than many operations do.
+    /// Merges the smaller set into the larger, so that deep nesting costs no more than a flat list of
+    /// operations.
     fn union(self, other: Self) -> Self {
         let (small, mut large) = if self.len() < other.len() { (self, other) } else { (other, self) };
         large.puts.extend(small.puts);

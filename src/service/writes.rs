@@ -1,4 +1,5 @@
-//! The way of an allowed write to consensus: refused early if it would be refused anyway, and counted.
+//! Write path from authorization to consensus. Rejects writes early if apply would reject them, and records
+//! metrics.
 
 use tokio::time::Instant;
 
@@ -8,32 +9,32 @@ use crate::deadline::Deadline;
 use crate::error::Error;
 
 impl Service {
-    /// Commits and applies a command whose author is allowed to ask for it, or is this node.
+    /// Commits and applies a command that is already authorized or originates from this node.
     pub(super) async fn write(&self, command: &Command, deadline: Deadline) -> Result<Outcome, Error> {
         let counters = &self.stats;
         counters.writes.increment();
-        let begun = Instant::now();
+        let started = Instant::now();
         let result = self.write_inner(command, deadline).await;
         match &result {
-            Ok(_) => counters.write_times.observe(begun.elapsed()),
+            Ok(_) => counters.write_latency.observe(started.elapsed()),
             Err(error) => counters.write_failures.add(error),
         }
         result
     }
 
     async fn write_inner(&self, command: &Command, deadline: Deadline) -> Result<Outcome, Error> {
-        let _permit = self.consensus.backlog.add_own()?;
+        let _permit = self.consensus.backlog.acquire_local()?;
         let proposal = command.encode();
         self.check_feature_level(&proposal, deadline).await?;
         if let Write::Txn(_) = command.write {
             self.check_size(&proposal)?;
         }
-        self.upkeep.refuse_without_room(command, deadline).await?;
-        self.upkeep.refuse_beyond_quota(command, deadline).await?;
+        self.upkeep.check_space_for_write(command, deadline).await?;
+        self.upkeep.check_prefix_quota(command, deadline).await?;
         let outcome = self.consensus.commit(&proposal, deadline).await?;
-        self.consensus.backlog.count_answered(1);
+        self.consensus.backlog.record_completed(1);
         if let OutcomeResult::Rejected(rejection) = outcome.result {
-            return Err(self.node.refusal(rejection, outcome.revision));
+            return Err(self.node.rejection_error(rejection, outcome.revision));
         }
         Ok(outcome)
     }
@@ -46,13 +47,13 @@ impl Service {
             return Ok(());
         }
         let mut applied = self.node.store.watch_applied();
-        let risen = applied.wait_for(|_| needed <= self.node.feature_level());
-        if let Ok(Ok(_)) = tokio::time::timeout_at(deadline.at, risen).await {
+        let raised = applied.wait_for(|_| needed <= self.node.feature_level());
+        if let Ok(Ok(_)) = tokio::time::timeout_at(deadline.at, raised).await {
             return Ok(());
         }
         let agreed = self.node.feature_level();
         let reason = format!(
-            "this needs feature level {needed}, and the cluster has {agreed}; it rises by itself once all members run a release that understands it"
+            "this request requires feature level {needed}, but the cluster is at {agreed}; the level rises automatically once all members run a release that supports it"
         );
         Err(Error::unavailable(reason))
     }
@@ -78,7 +79,7 @@ mod tests {
     fn command_is_rejected_until_the_cluster_has_its_feature_level() {
         let next = FEATURE_LEVEL + 1;
         let check = |supported, timeout| {
-            let node = Node::start_alone(NOWHERE, |config| config.feature_level = supported);
+            let node = Node::start_single_voter(NOWHERE, |config| config.feature_level = supported);
             let proposal = Proposal::from_bytes(vec![next].into());
             let service = &node.replica.service;
             node.run(async { service.check_feature_level(&proposal, Deadline::after(timeout)).await })

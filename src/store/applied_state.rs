@@ -1,21 +1,21 @@
-//! How far a state has come in the log, as the state itself says.
+//! The applied log id and membership, as recorded in the state itself.
 //!
-//! Log id and membership are cells among the data and change with it in one batch, so that
-//! neither can be ahead of the other (I4). A snapshot is read in the same way.
+//! Both are metadata keys written in the same batch as the data, so neither can be ahead of the other (I4).
+//! They are read from a snapshot in the same way.
 
 use bytes::Bytes;
 
 use super::log::codec::{read_log_id, read_stored_membership};
 use crate::codec::{DecodeError, read_versioned, versioned};
 use crate::error::StorageError;
-use crate::mvcc::{Moment, Store, WriteSession};
+use crate::mvcc::{Dump, Store, WriteSession};
 use crate::{LogId, SnapshotMeta, StoredMembership};
 
 const APPLIED: &str = "applied";
 const MEMBERSHIP: &str = "membership";
 const META_VERSION: u8 = 1;
 
-/// How far a state has come.
+/// A state's position in the Raft log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Applied {
     /// The last applied log entry.
@@ -25,11 +25,11 @@ pub(super) struct Applied {
 }
 
 impl Applied {
-    /// Reads how far `store` has come from the store itself.
+    /// Reads the position from `store`.
     ///
     /// # Errors
-    /// When the stored form is damaged.
-    pub(super) fn of(store: &Store) -> Result<Self, StorageError> {
+    /// [`StorageError::Corrupt`] if the stored values cannot be decoded.
+    pub(super) fn load(store: &Store) -> Result<Self, StorageError> {
         let corrupt = |what| move |source| StorageError::Corrupt { what, source };
         let log_id =
             store.meta(APPLIED)?.map(decode_log_id).transpose().map_err(corrupt("the applied log id"))?;
@@ -38,7 +38,7 @@ impl Applied {
         Ok(Self { log_id, membership: membership.unwrap_or_default() })
     }
 
-    /// Adds it to the changes of `session`; the membership only if it is among them.
+    /// Writes the log id to `session`, and also the membership if `has_membership` is set.
     pub(super) fn put(&self, session: &mut WriteSession<'_>, has_membership: bool) {
         if let Some(log_id) = &self.log_id {
             session.set_meta(APPLIED, versioned(META_VERSION, log_id));
@@ -48,23 +48,23 @@ impl Applied {
         }
     }
 
-    /// Index of the last applied log entry; zero when there is none.
+    /// Returns the index of the last applied log entry, or zero if there is none.
     pub(super) fn index(&self) -> u64 {
         self.log_id.as_ref().map_or(0, |log_id| log_id.index)
     }
 
-    /// The same as Openraft's description of a snapshot.
+    /// Converts to Openraft's snapshot metadata.
     pub(super) fn into_meta(self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.log_id, last_membership: self.membership }
     }
 }
 
-/// The last log entry that was applied at a moment of the store.
+/// Returns the last applied log id in a dump of the store.
 ///
 /// # Errors
-/// When the stored form is damaged.
-pub(super) fn log_id_at(moment: &Moment<'_>) -> Result<Option<LogId>, StorageError> {
-    let log_id = moment.meta(APPLIED)?.map(decode_log_id).transpose();
+/// [`StorageError::Corrupt`] if the stored value cannot be decoded.
+pub(super) fn log_id_at(dump: &Dump<'_>) -> Result<Option<LogId>, StorageError> {
+    let log_id = dump.meta(APPLIED)?.map(decode_log_id).transpose();
     log_id.map_err(|source| StorageError::Corrupt { what: "the applied log id", source })
 }
 

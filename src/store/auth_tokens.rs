@@ -1,11 +1,11 @@
-//! The tokens of those who have logged in, in memory on every node.
+//! Simple auth tokens of logged-in clients, held in memory on every node.
 //!
-//! A login is a command like others, so that its token is valid on all members at once. It is no
-//! part of the replicated state all the same: each member forgets a token that it has not seen for
-//! some time by its own clock, and all of them when it restarts. Clients then log in again.
+//! A login goes through the Raft log, so its token is valid on all members at once. Tokens are nevertheless
+//! not part of the replicated state: each member expires those that have been idle by its own clock, and
+//! drops all of them on restart. Clients then log in again.
 //!
-//! The number behind a token's dot is the log index that a node must have applied before it may call the
-//! token unknown.
+//! The number after a token's dot is the log index that a node must have applied before it may reject the
+//! token as unknown.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,14 +17,14 @@ use parking_lot::RwLock;
 use super::apply::Login;
 use crate::deadline::millis;
 
-/// How long a token is remembered that nobody uses, unless that is set.
-const TTL: Duration = Duration::from_secs(300);
-/// Most tokens.
+/// Default idle timeout of a token.
+const DEFAULT_TTL: Duration = Duration::from_secs(300);
+/// Maximum number of tokens.
 const MAX_TOKENS: usize = 100_000;
-/// How many make room at once, so that it is seldom looked for: those not used for longest.
-const LEAVING: usize = MAX_TOKENS / 8;
+/// Number of least recently used tokens evicted at once, which amortizes the search for them.
+const EVICTION_BATCH: usize = MAX_TOKENS / 8;
 
-/// The tokens by their SHA-256.
+/// Auth tokens, keyed by their SHA-256.
 #[derive(Debug)]
 pub struct TokenTable {
     tokens: RwLock<HashMap<Bytes, Entry>>,
@@ -36,18 +36,22 @@ pub struct TokenTable {
 struct Entry {
     name: String,
     at: u64,
-    /// When it was last used, in milliseconds since the table was made.
-    used: AtomicU64,
+    /// Time of last use, in milliseconds since the table was created.
+    last_used: AtomicU64,
 }
 
 impl Default for TokenTable {
     fn default() -> Self {
-        Self { tokens: RwLock::default(), ttl_ms: AtomicU64::new(millis(TTL)), started: Instant::now() }
+        Self {
+            tokens: RwLock::default(),
+            ttl_ms: AtomicU64::new(millis(DEFAULT_TTL)),
+            started: Instant::now(),
+        }
     }
 }
 
 impl TokenTable {
-    /// Says how long a token is remembered that nobody uses.
+    /// Sets the idle timeout of tokens.
     pub fn set_ttl(&self, ttl: Duration) {
         self.ttl_ms.store(millis(ttl), Ordering::Relaxed);
     }
@@ -62,33 +66,33 @@ impl TokenTable {
         tokens.retain(|_, entry| self.is_alive(entry, now));
         for Login { token, name, at } in logins {
             if tokens.len() >= MAX_TOKENS {
-                make_room(&mut tokens);
+                evict_lru(&mut tokens);
             }
-            tokens.insert(token, Entry { name, at, used: AtomicU64::new(now) });
+            tokens.insert(token, Entry { name, at, last_used: AtomicU64::new(now) });
         }
     }
 
-    /// The user behind a token, and the revision of the rules at the login; the token then lives on.
+    /// Returns a token's user and the auth revision at login, and resets its idle timer.
     pub fn find(&self, token: &[u8], now: Instant) -> Option<(String, u64)> {
         let now = self.since_start(now);
         let tokens = self.tokens.read();
         let entry = tokens.get(token).filter(|entry| self.is_alive(entry, now))?;
-        entry.used.fetch_max(now, Ordering::Relaxed);
+        entry.last_used.fetch_max(now, Ordering::Relaxed);
         Some((entry.name.clone(), entry.at))
     }
 
-    /// How many tokens there are.
+    /// Returns the number of tokens.
     pub fn len(&self) -> usize {
         self.tokens.read().len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no tokens.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     fn is_alive(&self, entry: &Entry, now: u64) -> bool {
-        now.saturating_sub(entry.used.load(Ordering::Relaxed)) < self.ttl_ms.load(Ordering::Relaxed)
+        now.saturating_sub(entry.last_used.load(Ordering::Relaxed)) < self.ttl_ms.load(Ordering::Relaxed)
     }
 
     fn since_start(&self, now: Instant) -> u64 {
@@ -96,13 +100,13 @@ impl TokenTable {
     }
 }
 
-fn make_room(tokens: &mut HashMap<Bytes, Entry>) {
-    let used = |(token, entry): (&Bytes, &Entry)| (entry.used.load(Ordering::Relaxed), token.clone());
+fn evict_lru(tokens: &mut HashMap<Bytes, Entry>) {
+    let used = |(token, entry): (&Bytes, &Entry)| (entry.last_used.load(Ordering::Relaxed), token.clone());
     let mut by_use: Vec<_> = tokens.iter().map(used).collect();
-    if by_use.len() > LEAVING {
-        by_use.select_nth_unstable(LEAVING);
+    if by_use.len() > EVICTION_BATCH {
+        by_use.select_nth_unstable(EVICTION_BATCH);
     }
-    for (_, token) in by_use.into_iter().take(LEAVING) {
+    for (_, token) in by_use.into_iter().take(EVICTION_BATCH) {
         tokens.remove(&token);
     }
 }
@@ -116,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lives_as_long_as_it_is_used() {
+    fn token_expires_only_when_idle() {
         let table = TokenTable::default();
         table.set_ttl(Duration::from_secs(10));
         let at = |seconds| table.started + Duration::from_secs(seconds);
@@ -126,23 +130,23 @@ mod tests {
         assert!(table.find(b"one", at(18)).is_some());
         assert!(table.find(b"one", at(28)).is_none());
         table.add(vec![login("three")], at(28));
-        assert_eq!(table.len(), 1, "what has ended takes no memory");
+        assert_eq!(table.len(), 1, "expired tokens are removed");
     }
 
     #[test]
-    fn the_least_used_tokens_make_room() {
+    fn least_recently_used_tokens_are_evicted() {
         let table = TokenTable::default();
         let many = (0..MAX_TOKENS).map(|number| Login { token: number.to_string().into(), ..login("") });
         table.add(many.collect(), table.started);
         let later = table.started + Duration::from_secs(1);
-        for number in LEAVING..MAX_TOKENS {
+        for number in EVICTION_BATCH..MAX_TOKENS {
             table.find(number.to_string().as_bytes(), later).unwrap();
         }
         table.add(vec![login("new")], later);
-        assert!(table.find(b"new", later).is_some() && table.len() == MAX_TOKENS - LEAVING + 1);
+        assert!(table.find(b"new", later).is_some() && table.len() == MAX_TOKENS - EVICTION_BATCH + 1);
         for number in 0..MAX_TOKENS {
-            let is_there = table.find(number.to_string().as_bytes(), later).is_some();
-            assert_eq!(is_there, number >= LEAVING, "{number}");
+            let is_present = table.find(number.to_string().as_bytes(), later).is_some();
+            assert_eq!(is_present, number >= EVICTION_BATCH, "{number}");
         }
     }
 }

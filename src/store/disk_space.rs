@@ -1,10 +1,9 @@
-//! Room on the disk of the data folder: how much is left, and how much is kept free.
+//! Disk space of the data directory: free space, reserve, ballast and backend quota.
 //!
-//! A full disk can't be emptied by what fills it: a deletion is an entry of the log,
-//! and files are merged by writing the new one before the old ones go. So a part of
-//! the disk is a reserve, which nothing that adds data may use up. A small file
-//! besides, the ballast, is given back when a start finds no room all the same, for
-//! other programs fill disks too. Nothing here knows alarms or members.
+//! Freeing space takes space: a delete is a log entry, and compaction writes new files before it removes old
+//! ones. Part of the disk is therefore a reserve, which writes that add data may not use. Other programs can
+//! fill the disk too, so there is also a small ballast file, which is deleted if startup finds no free space.
+//! This module knows nothing of alarms or members.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,135 +12,133 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::error::StorageError;
 
-/// The ballast's name in the data folder.
+/// Name of the ballast file in the data directory.
 pub(super) const BALLAST: &str = "BALLAST";
-/// The most bytes of ballast: what the log's buffers hold is written when it is opened.
-const MOST_BALLAST: u64 = 64 << 20;
-/// The part of a disk that is its reserve at most: small disks are for use too.
-const LARGEST_SHARE: u64 = 8;
+/// Maximum ballast size, enough to flush the log's memtables when it is opened.
+const MAX_BALLAST_BYTES: u64 = 64 << 20;
+/// The reserve is at most the disk size divided by this, so that small disks stay usable.
+const RESERVE_DIVISOR: u64 = 8;
 
-/// The room of a file system.
+/// Free and total space of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
-    /// Bytes that this process may still write.
+pub struct DiskUsage {
+    /// Bytes available to this process.
     pub free: u64,
-    /// All bytes.
+    /// Total bytes.
     pub total: u64,
 }
 
-impl Room {
-    /// The room of the file system that holds `path`.
+impl DiskUsage {
+    /// Queries the file system that holds `path`.
     ///
     /// # Errors
-    /// When it can't be asked.
+    /// [`StorageError`] if `statvfs` fails.
     #[cfg(not(feature = "simulation"))]
-    pub fn of(path: &Path) -> Result<Self, StorageError> {
+    pub fn query(path: &Path) -> Result<Self, StorageError> {
         let found = rustix::fs::statvfs(path)
-            .map_err(|error| StorageError::file("asking for the free space of", path, &error.into()))?;
+            .map_err(|error| StorageError::file("querying the free space of", path, &error.into()))?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
         Ok(Self { free: bytes(found.f_bavail), total: bytes(found.f_blocks) })
     }
 
     /// The simulated disk is never full.
     #[cfg(feature = "simulation")]
-    pub fn of(_path: &Path) -> Result<Self, StorageError> {
+    pub fn query(_path: &Path) -> Result<Self, StorageError> {
         Ok(Self { free: u64::MAX / 2, total: u64::MAX / 2 })
     }
 }
 
-/// How a disk stands with regard to its reserve.
-/// The less room, the less it is.
+/// Free space relative to the reserve, ordered from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// So little is left that even a deletion may be one too many: it keeps what it
-    /// removes until that is compacted.
+    /// So little is free that even a delete may be too much, because deleted data is retained until
+    /// compaction.
     Critical,
-    /// The reserve is being used.
-    Short,
-    /// The reserve is whole, with little besides.
+    /// The reserve is in use.
+    Low,
+    /// The reserve is intact, but little else is free.
     Tight,
-    /// There is room.
+    /// There is enough free space.
     Ample,
 }
 
-/// The disk of a data folder.
+/// Tracks the free space of the data directory's disk.
 #[derive(Debug)]
-pub struct Space {
-    folder: PathBuf,
+pub struct DiskSpace {
+    dir: PathBuf,
     reserve: u64,
-    /// The room at the last look.
+    /// Free bytes at the last refresh.
     free: AtomicU64,
     total: AtomicU64,
 }
 
-impl Space {
-    /// The disk that holds `folder`, of which `wanted` bytes are to stay free, or an
-    /// eighth of it if that is less.
+impl DiskSpace {
+    /// Opens the disk that holds `dir`, with a reserve of `wanted` bytes or an eighth of the disk, whichever
+    /// is less.
     ///
     /// # Errors
-    /// When the file system can't be asked.
-    pub fn open(folder: &Path, wanted: u64) -> Result<Self, StorageError> {
-        let room = Room::of(folder)?;
-        Ok(Self::with(folder, wanted.min(room.total / LARGEST_SHARE), room))
+    /// [`StorageError`] if the file system cannot be queried.
+    pub fn open(dir: &Path, wanted: u64) -> Result<Self, StorageError> {
+        let usage = DiskUsage::query(dir)?;
+        Ok(Self::with(dir, wanted.min(usage.total / RESERVE_DIVISOR), usage))
     }
 
-    /// The disk that holds `folder`, with this reserve and the room that it had at the last look.
-    pub(crate) fn with(folder: &Path, reserve: u64, Room { free, total }: Room) -> Self {
-        Self { folder: folder.into(), reserve, free: AtomicU64::new(free), total: AtomicU64::new(total) }
+    /// Creates a tracker for the disk that holds `dir`, with the given reserve and usage.
+    pub(crate) fn with(dir: &Path, reserve: u64, DiskUsage { free, total }: DiskUsage) -> Self {
+        Self { dir: dir.into(), reserve, free: AtomicU64::new(free), total: AtomicU64::new(total) }
     }
 
-    /// `wanted` bytes, or this part of the disk if it is less; but at least a megabyte, without
-    /// which nothing works well.
-    pub fn part(&self, share: u64, wanted: u64) -> u64 {
-        wanted.min((self.room().total / share).max(1 << 20))
+    /// Caps `wanted` at the disk size divided by `share`. The cap is at least a megabyte, below which nothing
+    /// works well.
+    pub fn capped(&self, share: u64, wanted: u64) -> u64 {
+        wanted.min((self.usage().total / share).max(1 << 20))
     }
 
-    /// How many bytes are to stay free.
+    /// Returns the reserve in bytes.
     pub fn reserve(&self) -> u64 {
         self.reserve
     }
 
-    /// Looks what there is now. Waits for the file system.
+    /// Queries the file system and caches the result. Blocks.
     ///
     /// # Errors
-    /// When it can't be asked.
-    pub fn look(&self) -> Result<Room, StorageError> {
-        let room = Room::of(&self.folder)?;
-        self.free.store(room.free, Ordering::Relaxed);
-        self.total.store(room.total, Ordering::Relaxed);
-        Ok(room)
+    /// [`StorageError`] if the file system cannot be queried.
+    pub fn refresh(&self) -> Result<DiskUsage, StorageError> {
+        let usage = DiskUsage::query(&self.dir)?;
+        self.free.store(usage.free, Ordering::Relaxed);
+        self.total.store(usage.total, Ordering::Relaxed);
+        Ok(usage)
     }
 
-    /// The room at the last look.
-    pub fn room(&self) -> Room {
-        Room { free: self.free.load(Ordering::Relaxed), total: self.total.load(Ordering::Relaxed) }
+    /// Returns the usage at the last refresh.
+    pub fn usage(&self) -> DiskUsage {
+        DiskUsage { free: self.free.load(Ordering::Relaxed), total: self.total.load(Ordering::Relaxed) }
     }
 
-    /// How the disk stood at the last look.
+    /// Returns the level at the last refresh.
     pub fn level(&self) -> Level {
-        match self.room().free {
+        match self.usage().free {
             free if free < self.reserve / 4 => Level::Critical,
-            free if free < self.reserve => Level::Short,
+            free if free < self.reserve => Level::Low,
             free if free < self.reserve.saturating_add(self.reserve / 2) => Level::Tight,
             _ => Level::Ample,
         }
     }
 
     fn ballast(&self) -> PathBuf {
-        self.folder.join(BALLAST)
+        self.dir.join(BALLAST)
     }
 
     fn ballast_bytes(&self) -> u64 {
-        (self.reserve / 4).min(MOST_BALLAST)
+        (self.reserve / 4).min(MAX_BALLAST_BYTES)
     }
 
-    /// Gives the ballast back if there was less room than it takes: for a start, before
-    /// anything else is written.
+    /// Deletes the ballast if less than its size is free. Call it at startup, before any other write.
     ///
     /// # Errors
-    /// When the file system refuses.
-    pub fn make_room(&self) -> Result<(), StorageError> {
-        let free = self.room().free;
+    /// [`StorageError`] on I/O errors.
+    pub fn release_ballast_if_full(&self) -> Result<(), StorageError> {
+        let free = self.usage().free;
         if free >= self.ballast_bytes() {
             return Ok(());
         }
@@ -149,81 +146,81 @@ impl Space {
         let ballast = fs::metadata(&path).map_or(0, |ballast| ballast.len());
         match fs::remove_file(&path) {
             Ok(()) => {
-                tracing::warn!(free, ballast, "the disk is full; what was kept for a start is given back");
+                tracing::warn!(free, ballast, "disk is full; deleted the ballast file to be able to start");
                 Ok(())
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let folder = self.folder.display();
-                tracing::warn!(free, dir = %folder, "the disk is full; if the node can't start, make room on it");
+                let dir = self.dir.display();
+                tracing::warn!(free, dir = %dir, "disk is full; free some space if the node fails to start");
                 Ok(())
             }
             Err(error) => Err(StorageError::file("removing", path, &error)),
         }
     }
 
-    /// Makes the ballast if it is missing, the disk is filling up, and there is room
-    /// for it yet. A disk with much room needs none.
+    /// Creates the ballast if it is missing and the disk is filling up but can still hold it. A disk with
+    /// plenty of space needs none.
     ///
     /// # Errors
-    /// When the file system refuses; nothing is left of it then.
-    pub fn keep_ballast(&self) -> Result<(), StorageError> {
-        let (free, path, bytes) = (self.room().free, self.ballast(), self.ballast_bytes());
-        let is_time = self.reserve.saturating_mul(2)..=self.reserve.saturating_mul(8);
-        if bytes == 0 || !is_time.contains(&free) || path.exists() {
+    /// [`StorageError`] on I/O errors. No file is left behind.
+    pub fn ensure_ballast(&self) -> Result<(), StorageError> {
+        let (free, path, bytes) = (self.usage().free, self.ballast(), self.ballast_bytes());
+        let create_range = self.reserve.saturating_mul(2)..=self.reserve.saturating_mul(8);
+        if bytes == 0 || !create_range.contains(&free) || path.exists() {
             return Ok(());
         }
         File::create(&path).and_then(|file| allocate(&file, bytes)).map_err(|error| {
-            // Without its bytes the file would only seem to be one.
+            // A file without allocated blocks would be mistaken for a ballast.
             let _ = fs::remove_file(&path);
-            StorageError::file("reserving room in", &path, &error)
+            StorageError::file("allocating space for", &path, &error)
         })
     }
 }
 
-/// The bytes that the state may take, however large the disk is.
+/// The backend quota: a limit on the state's size, independent of the disk size.
 #[derive(Debug)]
-pub struct Allowance {
-    most: u64,
-    /// The bytes that it took at the last look.
+pub struct BackendQuota {
+    limit: u64,
+    /// The state's size at the last refresh.
     used: AtomicU64,
-    /// The moment of that look.
-    looked: parking_lot::Mutex<Option<tokio::time::Instant>>,
+    /// Time of the last refresh.
+    refreshed_at: parking_lot::Mutex<Option<tokio::time::Instant>>,
 }
 
-impl Allowance {
-    /// Lets it take `most` bytes, or all that there is if that is zero.
-    pub fn of(most: u64) -> Self {
-        Self { most, used: AtomicU64::new(0), looked: parking_lot::Mutex::default() }
+impl BackendQuota {
+    /// Creates a quota of `limit` bytes; zero means unlimited.
+    pub fn new(limit: u64) -> Self {
+        Self { limit, used: AtomicU64::new(0), refreshed_at: parking_lot::Mutex::default() }
     }
 
-    /// Takes note of the bytes that it takes now, which are asked for only if they have a bound.
-    pub fn look(&self, used: impl FnOnce() -> u64) {
-        if self.most > 0 {
+    /// Records the state's current size. `used` is only called if there is a limit.
+    pub fn refresh(&self, used: impl FnOnce() -> u64) {
+        if self.limit > 0 {
             self.used.store(used(), Ordering::Relaxed);
         }
     }
 
-    /// Whether `pause` has passed since this last said so.
-    pub fn is_due(&self, pause: std::time::Duration) -> bool {
-        let mut looked = self.looked.lock();
-        let is_due = looked.is_none_or(|at| at.elapsed() >= pause);
+    /// Returns whether `interval` has passed since this last returned `true`.
+    pub fn is_due(&self, interval: std::time::Duration) -> bool {
+        let mut refreshed_at = self.refreshed_at.lock();
+        let is_due = refreshed_at.is_none_or(|at| at.elapsed() >= interval);
         if is_due {
-            *looked = Some(tokio::time::Instant::now());
+            *refreshed_at = Some(tokio::time::Instant::now());
         }
         is_due
     }
 
-    /// The bytes that it took at the last look, and the most; `None` without a bound.
+    /// Returns the size at the last refresh and the limit, or `None` if there is no limit.
     pub fn read(&self) -> Option<(u64, u64)> {
-        (self.most > 0).then(|| (self.used.load(Ordering::Relaxed), self.most))
+        (self.limit > 0).then(|| (self.used.load(Ordering::Relaxed), self.limit))
     }
 
-    /// How it stands: as a disk whose reserve begins at the bound. There is room again once an eighth is
-    /// free, for what was not written to files yet takes less there.
+    /// Returns the level as for a disk whose reserve starts at the limit. It is only ample again once an
+    /// eighth is free, because unflushed data shrinks when it is written to files.
     pub fn level(&self) -> Level {
         match self.read() {
-            Some((used, most)) if used > most => Level::Short,
-            Some((used, most)) if used > most - most / 8 => Level::Tight,
+            Some((used, limit)) if used > limit => Level::Low,
+            Some((used, limit)) if used > limit - limit / 8 => Level::Tight,
             Some(_) | None => Level::Ample,
         }
     }
@@ -246,31 +243,31 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn space(folder: &Path, reserve: u64) -> Space {
-        Space::with(folder, reserve, Room { free: 0, total: 1 << 40 })
+    fn space(dir: &Path, reserve: u64) -> DiskSpace {
+        DiskSpace::with(dir, reserve, DiskUsage { free: 0, total: 1 << 40 })
     }
 
-    fn set_free(space: &Space, free: u64) {
+    fn set_free(space: &DiskSpace, free: u64) {
         space.free.store(free, Ordering::Relaxed);
     }
 
     #[test]
-    fn the_reserve_is_what_was_asked_for_or_an_eighth_of_a_small_disk() {
+    fn reserve_is_capped_at_eighth_of_disk() {
         let dir = tempfile::tempdir().unwrap();
-        let total = Room::of(dir.path()).unwrap().total;
-        assert_eq!(Space::open(dir.path(), 5).unwrap().reserve(), 5);
-        assert_eq!(Space::open(dir.path(), u64::MAX).unwrap().reserve(), total / 8);
-        assert!(Space::open(&dir.path().join("absent"), 5).is_err());
+        let total = DiskUsage::query(dir.path()).unwrap().total;
+        assert_eq!(DiskSpace::open(dir.path(), 5).unwrap().reserve(), 5);
+        assert_eq!(DiskSpace::open(dir.path(), u64::MAX).unwrap().reserve(), total / 8);
+        assert!(DiskSpace::open(&dir.path().join("absent"), 5).is_err());
     }
 
     #[test]
-    fn levels_begin_at_parts_of_the_reserve() {
+    fn level_thresholds_are_fractions_of_reserve() {
         let space = space(Path::new("/"), 100);
         for (free, level) in [
             (0, Level::Critical),
             (24, Level::Critical),
-            (25, Level::Short),
-            (99, Level::Short),
+            (25, Level::Low),
+            (99, Level::Low),
             (100, Level::Tight),
             (149, Level::Tight),
             (150, Level::Ample),
@@ -281,53 +278,53 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_has_outgrown_its_bound_has_room_again_once_an_eighth_is_free() {
-        let allowance = Allowance::of(80);
+    fn quota_level_is_ample_once_an_eighth_is_free() {
+        let quota = BackendQuota::new(80);
         for (used, level) in [
             (0, Level::Ample),
             (70, Level::Ample),
             (71, Level::Tight),
             (80, Level::Tight),
-            (81, Level::Short),
-            (u64::MAX, Level::Short),
+            (81, Level::Low),
+            (u64::MAX, Level::Low),
         ] {
-            allowance.look(|| used);
-            assert_eq!((allowance.level(), allowance.read()), (level, Some((used, 80))));
+            quota.refresh(|| used);
+            assert_eq!((quota.level(), quota.read()), (level, Some((used, 80))));
         }
-        let unbounded = Allowance::of(0);
-        unbounded.look(|| unreachable!("nobody needs to know"));
+        let unbounded = BackendQuota::new(0);
+        unbounded.refresh(|| unreachable!("the size is not needed without a limit"));
         assert_eq!((unbounded.level(), unbounded.read()), (Level::Ample, None));
     }
 
     #[test]
-    fn a_disk_that_is_never_short_needs_no_reserve() {
+    fn zero_reserve_disables_levels_and_ballast() {
         let dir = tempfile::tempdir().unwrap();
         let space = space(dir.path(), 0);
         assert_eq!(space.level(), Level::Ample);
-        space.keep_ballast().unwrap();
-        space.make_room().unwrap();
+        space.ensure_ballast().unwrap();
+        space.release_ballast_if_full().unwrap();
         assert!(!dir.path().join(BALLAST).exists());
     }
 
     #[test]
-    fn the_ballast_is_made_while_a_disk_fills_up_and_given_back_when_it_is_full() {
+    fn ballast_is_created_as_disk_fills_and_released_when_full() {
         let dir = tempfile::tempdir().unwrap();
         let (path, space) = (dir.path().join(BALLAST), space(dir.path(), 4 * MIB));
         for free in [0, 7 * MIB, 33 * MIB] {
             set_free(&space, free);
-            space.keep_ballast().unwrap();
+            space.ensure_ballast().unwrap();
             assert!(!path.exists(), "{free}");
         }
         set_free(&space, 8 * MIB);
-        space.keep_ballast().unwrap();
+        space.ensure_ballast().unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), MIB);
         set_free(&space, MIB);
-        space.make_room().unwrap();
-        assert!(path.exists(), "there is room");
+        space.release_ballast_if_full().unwrap();
+        assert!(path.exists(), "enough space is free");
         set_free(&space, MIB - 1);
-        space.make_room().unwrap();
+        space.release_ballast_if_full().unwrap();
         assert!(!path.exists());
-        // Without it there is nothing more to give, and the start is still tried.
-        space.make_room().unwrap();
+        // With no ballast left to release, startup still proceeds.
+        space.release_ballast_if_full().unwrap();
     }
 }

@@ -1,13 +1,11 @@
-//! The newest committed changes, kept in memory for those who follow them.
+//! In-memory cache of the latest committed events, for watchers.
 //!
-//! A bounded ring: whoever falls behind it reads the same changes from disk, so
-//! nothing is ever lost by forgetting one here, and nothing here is told apart
-//! from what the store holds. It knows no watcher; it is told whether there are
-//! any and, while there are none, keeps nothing.
+//! It is a bounded ring. A reader that falls behind it reads the same events from disk, so eviction loses
+//! nothing, and cached events are identical to stored ones. The cache does not know individual watchers: it
+//! is only enabled while there are any, and stays empty otherwise.
 //!
-//! Invariants: what the ring holds is a run of whole revisions without gaps that
-//! ends at [`RecentEvents::revision`]; a revision is announced only once the store
-//! has it.
+//! Invariants: the ring holds consecutive, complete revisions ending at [`RecentEvents::revision`], and a
+//! revision is announced only after the store has it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,56 +15,55 @@ use tokio::sync::watch;
 
 use crate::mvcc::{Event, RevisionEvents};
 
-/// Most bytes of changes in the ring. A larger revision is kept alone.
-pub const RECENT_BYTES: usize = 16 << 20;
+/// Maximum size of the cached events. A single larger revision is still cached, on its own.
+pub const EVENT_CACHE_BYTES: usize = 16 << 20;
 
-/// The bytes that a change takes beside its key and values.
+/// Overhead of an event beyond its key and values.
 const EVENT_BYTES: usize = size_of::<Event>();
-/// The bytes that a revision takes beside its changes.
+/// Overhead of a revision beyond its events.
 const REVISION_BYTES: usize = size_of::<RevisionEvents>() + 4 * size_of::<usize>();
 
-/// How much memory `events` holds, in bytes: keys and values, old ones included.
+/// Returns the memory used by `events` in bytes, including keys, values and previous values.
 pub fn retained_bytes(events: &RevisionEvents) -> usize {
-    let of = |event: &Event| EVENT_BYTES + event.bytes();
-    REVISION_BYTES + events.events.iter().map(of).sum::<usize>()
+    let event_bytes = |event: &Event| EVENT_BYTES + event.bytes();
+    REVISION_BYTES + events.events.iter().map(event_bytes).sum::<usize>()
 }
 
-/// The changes that the ring has from some revision on.
+/// The result of looking up events from a given revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Since {
-    /// Revisions from the one asked for on, in order and without gaps; none if it
-    /// is not committed yet.
+    /// Consecutive revisions starting at the requested one; empty if that is not committed yet.
     Events(Vec<Arc<RevisionEvents>>),
-    /// The ring no longer goes back so far: the store has to be read.
-    Behind,
+    /// The revision has been evicted and must be read from the store.
+    Evicted,
 }
 
-/// The ring.
+/// The event cache.
 #[derive(Debug)]
 pub struct RecentEvents {
     ring: Mutex<Ring>,
     limit: usize,
-    /// The last revision; those who wait on it are told only while somebody follows.
+    /// The latest revision. Subscribers are only woken while the cache is enabled.
     revision: watch::Sender<i64>,
 }
 
 #[derive(Debug)]
 struct Ring {
-    /// Each with its size in bytes.
+    /// Each revision with its size in bytes.
     events: VecDeque<(Arc<RevisionEvents>, usize)>,
     bytes: usize,
-    /// The last revision that was committed, in the ring or not.
+    /// The last committed revision, whether or not it is cached.
     revision: i64,
-    is_followed: bool,
+    is_enabled: bool,
 }
 
 impl Ring {
-    /// The least revision that the ring can tell about.
+    /// Returns the lowest revision that the ring can serve.
     fn first(&self) -> i64 {
         self.events.front().map_or(self.revision.saturating_add(1), |(oldest, _)| oldest.revision)
     }
 
-    /// Forgets everything, and hands it back so that no lock is held while it is freed.
+    /// Empties the ring, and returns its contents so that they can be freed outside the lock.
     fn clear(&mut self) -> VecDeque<(Arc<RevisionEvents>, usize)> {
         self.bytes = 0;
         std::mem::take(&mut self.events)
@@ -74,22 +71,22 @@ impl Ring {
 }
 
 impl RecentEvents {
-    /// An empty ring of at most `limit` bytes behind a store at `revision`.
+    /// Creates an empty cache of at most `limit` bytes for a store at `revision`.
     pub fn new(revision: i64, limit: usize) -> Self {
-        let ring = Ring { events: VecDeque::new(), bytes: 0, revision, is_followed: false };
+        let ring = Ring { events: VecDeque::new(), bytes: 0, revision, is_enabled: false };
         Self { ring: Mutex::new(ring), limit, revision: watch::Sender::new(revision) }
     }
 
-    /// Adds what a batch changed. The batch is committed and visible to readers.
+    /// Adds the events of a batch that is committed and visible to readers.
     pub fn push(&self, batch: Vec<RevisionEvents>) {
         let Some(last) = batch.last().map(|events| events.revision) else { return };
-        let mut forgotten = VecDeque::new();
+        let mut evicted = VecDeque::new();
         {
             let mut ring = self.ring.lock();
-            if ring.is_followed {
+            if ring.is_enabled {
                 for events in batch {
                     if events.revision != ring.revision.saturating_add(1) {
-                        forgotten.append(&mut ring.clear());
+                        evicted.append(&mut ring.clear());
                     }
                     let bytes = retained_bytes(&events);
                     ring.revision = events.revision;
@@ -98,58 +95,57 @@ impl RecentEvents {
                     while ring.bytes > self.limit && ring.events.len() > 1 {
                         let Some(oldest) = ring.events.pop_front() else { break };
                         ring.bytes -= oldest.1;
-                        forgotten.push_back(oldest);
+                        evicted.push_back(oldest);
                     }
                 }
             }
             ring.revision = last;
             self.announce(&ring);
         }
-        drop(forgotten);
+        drop(evicted);
     }
 
-    /// Starts again behind a store that came to `revision` without telling what
-    /// happened: whatever did up to it has to be read there.
+    /// Empties the cache after the store has jumped to `revision` without events. Everything up to it must be
+    /// read from the store.
     pub fn reset(&self, revision: i64) {
-        let forgotten = {
+        let evicted = {
             let mut ring = self.ring.lock();
             ring.revision = revision;
             self.announce(&ring);
             ring.clear()
         };
-        drop(forgotten);
+        drop(evicted);
     }
 
-    /// Tells of the last revision. Within the lock: a follower that comes now either
-    /// finds it or is told of it.
+    /// Publishes the latest revision. Called under the lock, so that a new subscriber either sees it or is
+    /// notified.
     fn announce(&self, ring: &Ring) {
         self.revision.send_if_modified(|revision| {
             *revision = ring.revision;
-            ring.is_followed
+            ring.is_enabled
         });
     }
 
-    /// True if anybody follows, so that changes are worth collecting.
-    pub fn is_followed(&self) -> bool {
-        self.ring.lock().is_followed
+    /// Returns whether there are watchers, so that events are worth collecting.
+    pub fn is_enabled(&self) -> bool {
+        self.ring.lock().is_enabled
     }
 
-    /// Says whether anybody follows. While nobody does, the ring stays empty and
-    /// wakes nobody.
-    pub fn follow(&self, is_followed: bool) {
-        let forgotten = {
+    /// Enables or disables the cache. While disabled, it stays empty and wakes no subscriber.
+    pub fn set_enabled(&self, is_enabled: bool) {
+        let evicted = {
             let mut ring = self.ring.lock();
-            ring.is_followed = is_followed;
-            if is_followed { VecDeque::new() } else { ring.clear() }
+            ring.is_enabled = is_enabled;
+            if is_enabled { VecDeque::new() } else { ring.clear() }
         };
-        drop(forgotten);
+        drop(evicted);
     }
 
-    /// Revisions from `from` on, at most `limit` of them.
+    /// Returns up to `limit` revisions, starting at `from`.
     pub fn since(&self, from: i64, limit: usize) -> Since {
         let ring = self.ring.lock();
         if from < ring.first() {
-            return Since::Behind;
+            return Since::Evicted;
         }
         let start = ring.events.partition_point(|(events, _)| events.revision < from);
         Since::Events(
@@ -157,22 +153,22 @@ impl RecentEvents {
         )
     }
 
-    /// The last committed revision.
+    /// Returns the last committed revision.
     pub fn revision(&self) -> i64 {
         self.ring.lock().revision
     }
 
-    /// The least revision that the ring can tell about, present or to come.
+    /// Returns the lowest revision that the cache can serve, which may not be committed yet.
     pub fn first(&self) -> i64 {
         self.ring.lock().first()
     }
 
-    /// Bytes of changes in the ring.
+    /// Returns the size of the cached events in bytes.
     pub fn bytes(&self) -> usize {
         self.ring.lock().bytes
     }
 
-    /// To wait for the next revision, while somebody [follows](Self::follow).
+    /// Subscribes to new revisions, which are announced while the cache is [enabled](Self::set_enabled).
     pub fn subscribe(&self) -> watch::Receiver<i64> {
         self.revision.subscribe()
     }
@@ -197,19 +193,19 @@ mod tests {
     fn revisions(since: Since) -> Option<Vec<i64>> {
         match since {
             Since::Events(events) => Some(events.iter().map(|events| events.revision).collect()),
-            Since::Behind => None,
+            Since::Evicted => None,
         }
     }
 
-    fn followed(limit: usize) -> RecentEvents {
+    fn enabled(limit: usize) -> RecentEvents {
         let recent = RecentEvents::new(1, limit);
-        recent.follow(true);
+        recent.set_enabled(true);
         recent
     }
 
     #[test]
-    fn a_follower_finds_each_revision_from_where_it_asks() {
-        let recent = followed(usize::MAX);
+    fn since_returns_revisions_from_requested_one() {
+        let recent = enabled(usize::MAX);
         recent.push(vec![put(2, 1), put(3, 1)]);
         recent.push(vec![put(4, 1)]);
         assert_eq!(revisions(recent.since(2, 9)), Some(vec![2, 3, 4]));
@@ -219,47 +215,51 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_revisions_go_when_the_bytes_run_out() {
+    fn oldest_revisions_are_evicted_at_size_limit() {
         let one = retained_bytes(&put(2, 100));
-        let recent = followed(2 * one);
+        let recent = enabled(2 * one);
         recent.push((2..=5).map(|revision| put(revision, 100)).collect());
         assert_eq!((revisions(recent.since(3, 9)), revisions(recent.since(4, 9))), (None, Some(vec![4, 5])));
         assert_eq!(recent.bytes(), 2 * one);
         recent.push(vec![put(6, 1_000)]);
-        assert_eq!(revisions(recent.since(6, 9)), Some(vec![6]), "a large revision is kept alone");
+        assert_eq!(
+            revisions(recent.since(6, 9)),
+            Some(vec![6]),
+            "an oversized revision is cached on its own"
+        );
         assert_eq!(recent.first(), 6);
     }
 
     #[test]
-    fn a_reset_forgets_and_moves_on() {
-        let recent = followed(usize::MAX);
+    fn reset_clears_cache_and_advances_revision() {
+        let recent = enabled(usize::MAX);
         recent.push(vec![put(2, 1)]);
-        let mut news = recent.subscribe();
+        let mut revisions_rx = recent.subscribe();
         recent.reset(10);
-        assert!(news.has_changed().unwrap() && *news.borrow_and_update() == 10);
+        assert!(revisions_rx.has_changed().unwrap() && *revisions_rx.borrow_and_update() == 10);
         assert_eq!((revisions(recent.since(10, 9)), revisions(recent.since(11, 9))), (None, Some(vec![])));
         recent.push(vec![put(11, 1)]);
         assert_eq!(revisions(recent.since(11, 9)), Some(vec![11]));
         recent.push(vec![put(15, 1)]);
-        assert_eq!(revisions(recent.since(12, 9)), None, "a gap is never bridged");
+        assert_eq!(revisions(recent.since(12, 9)), None, "the cache never spans a gap");
     }
 
     #[test]
-    fn nothing_is_kept_and_nobody_woken_while_nobody_follows() {
+    fn disabled_cache_keeps_nothing_and_wakes_no_subscriber() {
         let recent = RecentEvents::new(1, usize::MAX);
-        let mut news = recent.subscribe();
+        let mut revisions_rx = recent.subscribe();
         recent.push(vec![put(2, 1)]);
-        assert!(!recent.is_followed() && !news.has_changed().unwrap());
+        assert!(!recent.is_enabled() && !revisions_rx.has_changed().unwrap());
         assert_eq!((recent.bytes(), recent.revision()), (0, 2));
-        recent.follow(true);
+        recent.set_enabled(true);
         recent.push(vec![put(3, 1)]);
-        assert!(news.has_changed().unwrap());
-        assert_eq!(*news.borrow_and_update(), 3);
+        assert!(revisions_rx.has_changed().unwrap());
+        assert_eq!(*revisions_rx.borrow_and_update(), 3);
         assert_eq!((revisions(recent.since(2, 9)), revisions(recent.since(3, 9))), (None, Some(vec![3])));
-        recent.follow(false);
+        recent.set_enabled(false);
         assert_eq!((recent.bytes(), revisions(recent.since(3, 9))), (0, None));
         recent.reset(4);
-        assert!(!news.has_changed().unwrap());
+        assert!(!revisions_rx.has_changed().unwrap());
         assert_eq!(revisions(recent.since(5, 9)), Some(vec![]));
     }
 }

@@ -1,12 +1,11 @@
-//! Generations of the state's folder: which one is in use, and how one takes the
-//! place of another.
+//! Generations of the state directory, and the atomic switch from one to the next.
 //!
-//! The file `CURRENT` names the one in use. It is replaced atomically, so a crash
-//! leaves the old generation or the new one, whole; what else lies in the folder
-//! is left over and goes at the next start. Nothing here knows what a state holds.
+//! The file `CURRENT` names the generation in use. It is replaced atomically, so a crash leaves either the
+//! old or the new generation intact; any others are removed at the next start. This module does not interpret
+//! the state.
 //!
-//! So installing a snapshot is one rename. Readers of the old generation finish on it, and it is deleted in
-//! the background when the last one lets go.
+//! Installing a snapshot is therefore a single rename. Readers of the old generation finish on it, and it is
+//! deleted in the background when the last one drops it.
 
 use std::fs;
 use std::io;
@@ -26,7 +25,7 @@ use crate::mvcc::Store;
 /// The number of the first generation.
 pub(super) const FIRST: u64 = 1;
 
-/// One generation of the state: an open store, and its folder if that must go.
+/// One generation of the state: an open store and its directory, which is deleted on drop if retired.
 #[derive(Debug)]
 pub(super) struct Generation {
     /// Taken by `drop`, which must close RocksDB before it removes files.
@@ -38,16 +37,16 @@ pub(super) struct Generation {
 }
 
 impl Generation {
-    /// The generation `number`, which a start finds under its name in `CURRENT`.
+    /// Opens the generation `number`, as named in `CURRENT`.
     fn open(state: &Path, number: u64, options: &EngineOptions) -> Result<Self, StorageError> {
-        let path = folder(state, number);
+        let path = dir(state, number);
         let store = Store::open(&path, options)?;
         let (retired, removals) = (AtomicBool::new(false), Arc::default());
         Ok(Self { store: Some(store), number, path, retired, removals })
     }
 
-    /// A new generation that holds what `snapshot` holds, to take the place of this one. It
-    /// is on disk when this returns, and goes again unless it is [kept](Self::keep).
+    /// Creates a generation from `snapshot` to replace this one. It is durable on return, and is deleted on
+    /// drop unless it is [kept](Self::keep).
     pub(super) fn successor(
         &self,
         state: &Path,
@@ -55,33 +54,33 @@ impl Generation {
         snapshot: &SnapshotDir,
         options: &EngineOptions,
     ) -> Result<Self, StorageError> {
-        let path = folder(state, number);
+        let path = dir(state, number);
         let (retired, removals) = (AtomicBool::new(true), Arc::clone(&self.removals));
         let mut generation = Self { store: None, number, path, retired, removals };
         link_files(snapshot, &generation.path)?;
         generation.store = Some(Store::open(&generation.path, options)?);
-        // Its name must be on disk before `CURRENT` can say it.
+        // The directory entry must be durable before `CURRENT` refers to it.
         sync_dir(state)?;
         Ok(generation)
     }
 
-    /// Its number, which only goes up.
+    /// Returns the generation number, which increases monotonically.
     pub(super) fn number(&self) -> u64 {
         self.number
     }
 
-    /// Lets the folder stay when this is dropped.
+    /// Keeps the directory when this is dropped.
     pub(super) fn keep(&self) {
         self.retired.store(false, Ordering::Release);
     }
 
-    /// Lets the folder go when the last reader does.
+    /// Deletes the directory when the last reader drops this.
     pub(super) fn retire(&self) {
         self.retired.store(true, Ordering::Release);
     }
 
     pub(super) fn store(&self) -> &Store {
-        self.store.as_ref().expect("a generation that is handed out has its store until drop")
+        self.store.as_ref().expect("an open generation has its store until drop")
     }
 }
 
@@ -97,9 +96,8 @@ impl Drop for Generation {
     }
 }
 
-/// Closes and removes generations on threads of their own: it takes time that whoever lets
-/// go of one last, a request or Raft, must not lose. Dropping this waits for them, so that
-/// the state's folder can be opened again.
+/// Closes and deletes generations on background threads, so that the request or Raft task that drops the last
+/// reference does not block. Dropping this joins the threads, so that the state directory can be reopened.
 #[derive(Debug, Default)]
 struct Removals {
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -107,7 +105,7 @@ struct Removals {
 
 impl Removals {
     fn remove(&self, store: Option<Store>, path: PathBuf) {
-        // A simulation has no threads.
+        // The simulation has no threads.
         if cfg!(feature = "simulation") {
             close_and_remove(store, &path);
             return;
@@ -120,7 +118,7 @@ impl Removals {
                 threads.push(thread);
             }
             Err(error) => {
-                tracing::warn!(%error, "no thread to remove a superseded state; it is removed at the next start");
+                tracing::warn!(%error, "failed to spawn a thread to remove an old state generation; will retry at the next start");
             }
         }
     }
@@ -130,7 +128,7 @@ impl Drop for Removals {
     fn drop(&mut self) {
         for thread in self.threads.get_mut().drain(..) {
             if thread.join().is_err() {
-                tracing::error!("the thread that removes a superseded state panicked");
+                tracing::error!("thread removing an old state generation panicked");
             }
         }
     }
@@ -139,7 +137,7 @@ impl Drop for Removals {
 fn close_and_remove(store: Option<Store>, path: &Path) {
     drop(store);
     if let Err(error) = remove_dir(path) {
-        tracing::warn!(%error, "a superseded state could not be removed; it is retried at the next start");
+        tracing::warn!(%error, "failed to remove an old state generation; will retry at the next start");
     }
 }
 
@@ -147,23 +145,23 @@ fn name_of(number: u64) -> String {
     format!("gen-{number:06}")
 }
 
-/// The folder of the generation `number` in `state`.
-pub(super) fn folder(state: &Path, number: u64) -> PathBuf {
+/// Returns the directory of the generation `number` under `state`.
+pub(super) fn dir(state: &Path, number: u64) -> PathBuf {
     state.join(name_of(number))
 }
 
-/// Opens the generation that is in use, the first one at the first start, and
-/// removes what an interrupted installation left behind.
+/// Opens the current generation, creating the first one on first start, and removes the leftovers of an
+/// interrupted snapshot installation.
 pub(super) fn open_current(state: &Path, options: &EngineOptions) -> Result<Generation, StorageError> {
     let others = names(state)?;
     let Some(number) = current(state)? else {
-        // The first start, or one that was interrupted. Anything else means that
-        // `CURRENT` was lost, and to guess would be to lose the state as well.
+        // This is the first start, possibly after an interrupted one. Any other generation means that
+        // `CURRENT` was lost, and guessing could lose the state too.
         if let Some(name) = others.iter().find(|name| **name != name_of(FIRST)) {
             return Err(StorageError::Inconsistent {
                 action: "opening the state",
                 reason: format!(
-                    "{} holds {name}, but CURRENT, which names the state in use, is missing",
+                    "{} contains {name}, but CURRENT, which names the state in use, is missing",
                     state.display()
                 ),
             });
@@ -174,7 +172,7 @@ pub(super) fn open_current(state: &Path, options: &EngineOptions) -> Result<Gene
         return Ok(generation);
     };
     let current = name_of(number);
-    // An empty state in its place would be one that forgot what it acknowledged.
+    // Creating an empty state instead would lose acknowledged writes.
     if !others.contains(&current) {
         return Err(StorageError::Inconsistent {
             action: "opening the state",
@@ -188,8 +186,9 @@ pub(super) fn open_current(state: &Path, options: &EngineOptions) -> Result<Gene
     Ok(generation)
 }
 
-/// An empty generation for a node whose own can't be read. It is never the one in use, and goes again.
-pub(super) fn open_void(state: &Path, options: &EngineOptions) -> Result<Generation, StorageError> {
+/// Opens an empty placeholder generation for a node whose state is unreadable. It never becomes current, and
+/// is deleted on drop.
+pub(super) fn open_placeholder(state: &Path, options: &EngineOptions) -> Result<Generation, StorageError> {
     let path = state.join("no-state");
     remove_dir(&path)?;
     let store = Store::open(&path, options)?;
@@ -197,7 +196,7 @@ pub(super) fn open_void(state: &Path, options: &EngineOptions) -> Result<Generat
     Ok(Generation { store: Some(store), number: 0, path, retired, removals })
 }
 
-/// The number that `CURRENT` names; `None` if there is no such file.
+/// Returns the generation named in `CURRENT`, or `None` if the file does not exist.
 pub(super) fn current(state: &Path) -> Result<Option<u64>, StorageError> {
     let path = state.join("CURRENT");
     let text = match fs::read(&path) {
@@ -208,19 +207,18 @@ pub(super) fn current(state: &Path) -> Result<Option<u64>, StorageError> {
     let number = text.trim().strip_prefix("gen-").and_then(|number| number.parse().ok());
     number.map(Some).ok_or_else(|| StorageError::Inconsistent {
         action: "opening the state",
-        reason: format!("{} names {text:?}, which is no generation", path.display()),
+        reason: format!("{} contains {text:?}, which is not a generation name", path.display()),
     })
 }
 
-/// Makes the generation `number` the one that the next start opens, at once or
-/// not at all.
+/// Atomically makes the generation `number` the one that the next start opens.
 pub(super) fn set_current(state: &Path, number: u64) -> Result<(), StorageError> {
     write_atomically(state, "CURRENT", name_of(number).as_bytes())
 }
 
-/// The names of all generations that lie in `state`.
+/// Lists the generations in `state`.
 fn names(state: &Path) -> Result<Vec<String>, StorageError> {
-    let failed = |error: io::Error| StorageError::file("reading the folder", state, &error);
+    let failed = |error: io::Error| StorageError::file("reading the directory", state, &error);
     let mut found = Vec::new();
     for entry in fs::read_dir(state).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
@@ -231,8 +229,8 @@ fn names(state: &Path) -> Result<Vec<String>, StorageError> {
     Ok(found)
 }
 
-/// A number after `current` that no folder has: after a switch whose end is not
-/// known, `CURRENT` on disk may already name the next one.
+/// Returns a number above `current` that no directory uses. After a switch with an unknown outcome, `CURRENT`
+/// on disk may already name the next one.
 pub(super) fn unused(state: &Path, current: u64) -> u64 {
     let mut number = current + 1;
     while state.join(name_of(number)).exists() {

@@ -1,11 +1,9 @@
-//! The leases of the replicated state, mirrored in memory on every node.
+//! In-memory index of the replicated leases, kept on every node.
 //!
-//! The state machine tells each change after it was committed, so the mirror is
-//! never ahead of the store and shows whatever an applied entry did. It decides
-//! nothing: that a lease's time is up is found here by the leader, and becomes
-//! true only through the log. The one thing that is this node's own is when it
-//! last saw the lease clock move, from which times to live are answered between
-//! two moves; nothing of the replicated state ever depends on it.
+//! The state machine reports each change after committing it, so the table is never ahead of the store and
+//! reflects every applied entry. It decides nothing: the leader finds expired leases here, but they are only
+//! revoked through the log. The only node-local value is the time at which the lease clock last advanced,
+//! which is used to compute remaining TTLs between ticks. The replicated state never depends on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,32 +16,31 @@ use crate::deadline::millis;
 use crate::error::StorageError;
 use crate::mvcc::{Lease, LeaseChange, Store};
 
-/// The time that a lease gets on top of its time to live, in milliseconds: the clock that it is
-/// counted from may be as much behind the leader's.
+/// Grace period added to a lease's TTL, in milliseconds, because the replicated lease clock may lag the
+/// leader's by this much.
 pub const SLACK_MS: u64 = 500;
-/// For how long the lease clock is taken to run on after it was seen to move. The
-/// leader moves it about twice a second, so one that stood longer stands still.
-const RUNS_ON: Duration = Duration::from_secs(2);
-/// Leases that are read at once when the mirror is filled.
-const LOAD_PAGE: usize = 4_096;
+/// How far the lease clock is extrapolated after its last tick. The leader ticks about twice a second, so a
+/// longer gap means that the clock has stopped.
+const MAX_EXTRAPOLATION: Duration = Duration::from_secs(2);
+/// Number of leases read per page while loading the table.
+const LOAD_PAGE_SIZE: usize = 4_096;
 
-/// The time from which a lease of `ttl` seconds may be ended, if it is granted or renewed at `clock`. It is
-/// part of what the log means.
+/// Returns the lease clock time at which a lease expires if it is granted or renewed at `clock` for `ttl`
+/// seconds. Part of the log's semantics.
 pub(super) fn expiry(clock: u64, ttl: i64) -> u64 {
     let ttl_ms = ttl.unsigned_abs().saturating_mul(1_000);
     clock.saturating_add(ttl_ms).saturating_add(SLACK_MS)
 }
 
-/// The mirror; all its methods take a lock for a short time.
+/// The lease table. Every method briefly takes a lock.
 #[derive(Debug)]
 pub struct LeaseTable {
     inner: RwLock<Inner>,
-    /// Told when there is something to do for whoever ends leases.
+    /// Notified when the lessor has work.
     work: Arc<Notify>,
 }
 
-/// All but the id. About a hundred bytes for each lease, with its places in the
-/// two orders.
+/// A lease without its id. Each lease takes about a hundred bytes, including its index entries.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     expires_at: u64,
@@ -54,26 +51,26 @@ struct Entry {
 #[derive(Debug)]
 struct Inner {
     leases: BTreeMap<i64, Entry>,
-    /// The leases that are not ending, by the time at which they may be ended.
+    /// The live leases, by expiry time.
     by_expiry: BTreeSet<(u64, i64)>,
     ending: BTreeSet<i64>,
     clock: u64,
     clock_seen: Instant,
 }
 
-/// The leases as the next one to end some has to know them.
+/// What the lessor needs to schedule its next tick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Upcoming {
-    /// The time of the replicated lease clock.
+pub struct PendingExpiry {
+    /// The replicated lease clock.
     pub clock: u64,
-    /// When the next lease may be ended; `None` if no lease lives.
+    /// The earliest expiry time; `None` if there is no live lease.
     pub first_expiry: Option<u64>,
-    /// True if there are leases that have ended and still hold keys.
+    /// Whether any revoked lease still has keys to delete.
     pub has_ending: bool,
 }
 
-impl Upcoming {
-    /// True if there is no lease at all.
+impl PendingExpiry {
+    /// Returns whether there are no leases at all.
     pub fn is_empty(&self) -> bool {
         self.first_expiry.is_none() && !self.has_ending
     }
@@ -86,15 +83,15 @@ impl Default for LeaseTable {
 }
 
 impl LeaseTable {
-    /// Replaces the mirror by what `store` holds.
+    /// Reloads the table from `store`.
     ///
     /// # Errors
-    /// When the store can't be read.
+    /// [`StorageError`] if the store cannot be read.
     pub fn load(&self, store: &Store) -> Result<(), StorageError> {
         let mut fresh = Inner::new(store.lease_clock()?);
         let mut after = i64::MIN;
         loop {
-            let page = store.leases(after, LOAD_PAGE)?;
+            let page = store.leases(after, LOAD_PAGE_SIZE)?;
             let Some(last) = page.last() else { break };
             after = last.id;
             for lease in page {
@@ -109,7 +106,7 @@ impl LeaseTable {
         Ok(())
     }
 
-    /// Follows committed changes, in their order.
+    /// Applies committed changes in order.
     pub fn apply(&self, changes: &[LeaseChange]) {
         if changes.is_empty() {
             return;
@@ -128,7 +125,7 @@ impl LeaseTable {
         }
         let is_empty = inner.leases.is_empty();
         if was_empty && !is_empty {
-            // The clock stood while there was no lease.
+            // The clock does not advance while there are no leases.
             inner.clock_seen = Instant::now();
         }
         let has_work = (was_empty && !is_empty) || (!had_ending && !inner.ending.is_empty());
@@ -138,73 +135,72 @@ impl LeaseTable {
         }
     }
 
-    /// Told when the first lease comes, and when one begins to end. Remembers one
-    /// notice for whoever comes too late to wait for it; for one listener only.
+    /// Returns the signal that fires when the first lease is granted, and when an incremental revocation
+    /// starts. It stores one permit for a late waiter, and supports only one listener.
     pub fn work(&self) -> Arc<Notify> {
         Arc::clone(&self.work)
     }
 
-    /// The lease of this id, also while it is ending.
+    /// Returns the lease `id`, even if it is being revoked.
     pub fn get(&self, id: i64) -> Option<Lease> {
         self.inner.read().get(id)
     }
 
-    /// How many whole seconds the living lease `id` is promised at least, with
-    /// the lease itself; `None` if there is none or it is ending.
+    /// Returns the live lease `id` and a lower bound on its remaining TTL in whole seconds, or `None` if it
+    /// does not exist or is being revoked.
     pub fn remaining(&self, id: i64, now: Instant) -> Option<(Lease, i64)> {
         let inner = self.inner.read();
         let lease = inner.get(id).filter(|lease| !lease.ending)?;
-        let since_seen = now.saturating_duration_since(inner.clock_seen).min(RUNS_ON);
+        let since_seen = now.saturating_duration_since(inner.clock_seen).min(MAX_EXTRAPOLATION);
         let running = inner.clock.saturating_add(millis(since_seen));
-        let left = lease.expires_at.saturating_sub(SLACK_MS).saturating_sub(running);
-        Some((lease, i64::try_from(left / 1_000).unwrap_or(i64::MAX)))
+        let remaining = lease.expires_at.saturating_sub(SLACK_MS).saturating_sub(running);
+        Some((lease, i64::try_from(remaining / 1_000).unwrap_or(i64::MAX)))
     }
 
-    /// The time to live of the lease `id`, in seconds, if renewing it would change nothing: it lives, and was
-    /// granted or renewed since the clock last moved.
+    /// Returns the TTL of the lease `id` in seconds if a renewal would be a no-op: the lease is live, and was
+    /// granted or renewed since the last tick.
     pub fn fresh(&self, id: i64) -> Option<i64> {
         let inner = self.inner.read();
         let lease = inner.get(id).filter(|lease| !lease.ending)?;
         (lease.expires_at >= expiry(inner.clock, lease.ttl)).then_some(lease.ttl)
     }
 
-    /// Ids of living leases that may be ended when the clock is at `clock`, the
-    /// longest due first: at most `limit` of them.
+    /// Returns the ids of up to `limit` live leases that have expired at `clock`, oldest expiry first.
     pub fn due(&self, clock: u64, limit: usize) -> Vec<i64> {
         let inner = self.inner.read();
         let due = inner.by_expiry.iter().take_while(|(expires_at, _)| *expires_at <= clock);
         due.take(limit).map(|(_, id)| *id).collect()
     }
 
-    /// Ids of leases that have ended and still hold keys: at most `limit` of them.
+    /// Returns the ids of up to `limit` revoked leases that still have keys.
     pub fn ending(&self, limit: usize) -> Vec<i64> {
         self.inner.read().ending.iter().take(limit).copied().collect()
     }
 
-    /// Ids of the living leases, the next to expire first.
+    /// Returns the ids of the live leases, ordered by expiry.
     pub fn ids(&self) -> Vec<i64> {
         self.inner.read().by_expiry.iter().map(|(_, id)| *id).collect()
     }
 
-    /// How many leases live.
+    /// Returns the number of live leases.
     pub fn len(&self) -> usize {
         self.inner.read().by_expiry.len()
     }
 
-    /// True if no lease lives.
+    /// Returns whether there is no live lease.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The time of the replicated lease clock, in milliseconds.
+    /// Returns the replicated lease clock, in milliseconds.
     pub fn clock(&self) -> u64 {
         self.inner.read().clock
     }
 
-    /// The work that comes next, all as of one moment.
-    pub fn upcoming(&self) -> Upcoming {
+    /// Returns a consistent summary of the pending work.
+    pub fn upcoming(&self) -> PendingExpiry {
         let inner = self.inner.read();
-        Upcoming {
+        PendingExpiry {
             clock: inner.clock,
             first_expiry: inner.by_expiry.first().map(|(expires_at, _)| *expires_at),
             has_ending: !inner.ending.is_empty(),
@@ -232,7 +228,7 @@ impl Inner {
         let Lease { id, ttl, expires_at, ending } = lease;
         let replaced = self.leases.insert(id, Entry { expires_at, ttl, ending });
         if let Some(before) = replaced {
-            self.forget_order(id, before);
+            self.unindex(id, before);
         }
         if ending {
             self.ending.insert(id);
@@ -243,11 +239,11 @@ impl Inner {
 
     fn remove(&mut self, id: i64) {
         if let Some(before) = self.leases.remove(&id) {
-            self.forget_order(id, before);
+            self.unindex(id, before);
         }
     }
 
-    fn forget_order(&mut self, id: i64, before: Entry) {
+    fn unindex(&mut self, id: i64, before: Entry) {
         if before.ending {
             self.ending.remove(&id);
         } else {
@@ -272,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn due_leases_come_in_the_order_of_their_expiry_and_ending_ones_apart() {
+    fn due_leases_are_ordered_by_expiry_and_exclude_revoked() {
         let table = with(&[
             LeaseChange::Set(lease(1, 5, 6_000)),
             LeaseChange::Set(lease(2, 3, 4_000)),
@@ -285,11 +281,11 @@ mod tests {
         assert_eq!(table.ending(10), [4]);
         assert_eq!(table.ids(), [2, 1, 3]);
         assert_eq!((table.len(), table.get(4).map(|lease| lease.ending)), (3, Some(true)));
-        assert_eq!(table.upcoming(), Upcoming { clock: 0, first_expiry: Some(4_000), has_ending: true });
+        assert_eq!(table.upcoming(), PendingExpiry { clock: 0, first_expiry: Some(4_000), has_ending: true });
     }
 
     #[test]
-    fn a_renewed_lease_is_due_at_its_new_time_only() {
+    fn renewed_lease_is_due_only_at_new_expiry() {
         let table = with(&[LeaseChange::Set(lease(1, 5, 6_000)), LeaseChange::Set(lease(1, 5, 9_000))]);
         assert!(table.due(8_999, 10).is_empty());
         assert_eq!(table.due(9_000, 10), [1]);
@@ -298,15 +294,16 @@ mod tests {
     }
 
     #[test]
-    fn the_remaining_time_goes_on_between_two_moves_of_the_clock() {
+    fn remaining_ttl_is_extrapolated_between_ticks() {
         let expires_at = 110_000 + SLACK_MS;
         let table = with(&[LeaseChange::Set(lease(1, 10, expires_at)), LeaseChange::Clock(100_000)]);
         let seen = table.inner.read().clock_seen;
-        let after = |millis| table.remaining(1, seen + Duration::from_millis(millis)).map(|(_, left)| left);
+        let after =
+            |millis| table.remaining(1, seen + Duration::from_millis(millis)).map(|(_, remaining)| remaining);
         assert_eq!(after(0), Some(10));
         assert_eq!(after(1), Some(9));
         assert_eq!(after(1_001), Some(8));
-        // A clock that stands still takes no more time from the lease.
+        // Once the clock has stopped, the TTL no longer decreases.
         assert_eq!(after(600_000), Some(8));
         table.apply(&[LeaseChange::Clock(110_500)]);
         assert_eq!(after(0), Some(0));
@@ -314,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_without_any_lease_is_not_counted() {
+    fn idle_time_without_leases_is_not_counted() {
         let table = with(&[LeaseChange::Clock(100_000)]);
         let long_ago = Instant::now().checked_sub(Duration::from_secs(1)).unwrap();
         table.inner.write().clock_seen = long_ago;
@@ -323,20 +320,20 @@ mod tests {
     }
 
     #[test]
-    fn the_first_lease_and_the_first_ending_one_are_told() {
+    fn first_grant_and_first_revocation_notify_lessor() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         runtime.block_on(async {
-            let told = async |table: &LeaseTable| {
+            let notified = async |table: &LeaseTable| {
                 tokio::time::timeout(Duration::from_millis(1), table.work().notified()).await.is_ok()
             };
             let table = with(&[LeaseChange::Clock(1)]);
-            assert!(!told(&table).await);
+            assert!(!notified(&table).await);
             table.apply(&[LeaseChange::Set(lease(1, 5, 6_000))]);
-            assert!(told(&table).await);
+            assert!(notified(&table).await);
             table.apply(&[LeaseChange::Set(lease(2, 5, 6_000))]);
-            assert!(!told(&table).await);
+            assert!(!notified(&table).await);
             table.apply(&[LeaseChange::Set(Lease { ending: true, ..lease(2, 5, 6_000) })]);
-            assert!(told(&table).await);
+            assert!(notified(&table).await);
         });
     }
 
@@ -353,7 +350,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn both_orders_hold_just_the_leases_that_are_there(changes in changes()) {
+        fn indexes_match_model(changes in changes()) {
             let table = with(&changes);
             let mut model = BTreeMap::new();
             for change in changes {
@@ -363,10 +360,10 @@ mod tests {
                     LeaseChange::Clock(_) => {}
                 }
             }
-            let mut living: Vec<_> =
+            let mut live: Vec<_> =
                 model.values().filter(|lease| !lease.ending).map(|lease| (lease.expires_at, lease.id)).collect();
-            living.sort_unstable();
-            prop_assert_eq!(table.ids(), living.into_iter().map(|(_, id)| id).collect::<Vec<_>>());
+            live.sort_unstable();
+            prop_assert_eq!(table.ids(), live.into_iter().map(|(_, id)| id).collect::<Vec<_>>());
             let ending: Vec<_> = model.values().filter(|lease| lease.ending).map(|lease| lease.id).collect();
             prop_assert_eq!(table.ending(usize::MAX), ending);
             for id in 0..8 {

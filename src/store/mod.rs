@@ -1,8 +1,7 @@
-//! The node's disk: its identity, the Raft log, the replicated state and snapshots of it.
+//! Persistent storage: the node's identity, the Raft log, the replicated state and its snapshots.
 //!
-//! The log is the only thing that is synced on the write path; it knows entries
-//! by index and bytes and nothing of what they mean. The state machine applies
-//! them to the MVCC store and leans on the log for durability.
+//! Only the Raft log is fsynced on the write path. It treats entries as opaque bytes at an index. The state
+//! machine applies them to the MVCC store and relies on the log for durability.
 
 pub mod apply;
 pub mod auth_tokens;
@@ -24,13 +23,14 @@ mod slow_warning;
 #[cfg(test)]
 mod tests;
 
-pub use crate::engine::Reading;
-pub use apply::{KEYS_IN_PART, MAX_ANSWER_BYTES, MAX_LEASES_ENDED};
-pub use disk_space::{Allowance, Level, Space};
+pub use crate::engine::FileVerifier;
+pub use apply::{KEYS_PER_REVOKE_STEP, MAX_LEASES_EXPIRED, MAX_RESPONSE_BYTES};
+pub use disk_space::{BackendQuota, DiskSpace, Level};
 pub use event_cache::{RecentEvents, Since};
 pub use lease_table::LeaseTable;
 pub use log::metrics::LogMetrics;
 pub use log::{
-    FatalHook, LogOptions, LogReader, RocksLogStore, exit_at_once, exit_by, exit_on_failure, stop_catching,
+    FatalHook, LogOptions, LogReader, RocksLogStore, exit_immediately, exit_on_failure, exit_with_signal,
+    reset_signal,
 };
-pub use state_machine::{Milestone, StateMachineStore};
+pub use state_machine::{HashPoint, StateMachineStore};

@@ -1,43 +1,43 @@
-//! Says that the disk is slow, but not with every write: a slow disk is slow all the time.
+//! Rate limit for slow-disk warnings, which a slow disk would otherwise trigger on every write.
 
 use std::time::{Duration, Instant};
 
-/// The shortest time between two words about it.
-const PAUSE: Duration = Duration::from_secs(10);
+/// Minimum interval between warnings.
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Collects what took too long.
+/// Aggregates slow operations between warnings.
 #[derive(Debug)]
-pub(super) struct Slow {
-    /// The time from which on something is slow.
-    bound: Duration,
-    said: Option<Instant>,
+pub(super) struct SlowWarning {
+    /// Latency above which an operation is slow.
+    threshold: Duration,
+    last_warning: Option<Instant>,
     count: u64,
     longest: Duration,
 }
 
-/// The slow writes since the last word about it.
+/// The slow operations since the last warning.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Report {
     pub(super) count: u64,
     pub(super) longest: Duration,
 }
 
-impl Slow {
-    pub(super) fn above(bound: Duration) -> Self {
-        Self { bound, said: None, count: 0, longest: Duration::ZERO }
+impl SlowWarning {
+    pub(super) fn above(threshold: Duration) -> Self {
+        Self { threshold, last_warning: None, count: 0, longest: Duration::ZERO }
     }
 
-    /// Takes note of how long something took. Answers what there is to say, if it is time.
-    pub(super) fn note(&mut self, took: Duration, now: Instant) -> Option<Report> {
-        if took <= self.bound {
+    /// Records an operation's latency. Returns a report if a warning is due.
+    pub(super) fn record(&mut self, took: Duration, now: Instant) -> Option<Report> {
+        if took <= self.threshold {
             return None;
         }
         self.count += 1;
         self.longest = self.longest.max(took);
-        if self.said.is_some_and(|said| now.duration_since(said) < PAUSE) {
+        if self.last_warning.is_some_and(|last_warning| now.duration_since(last_warning) < WARN_INTERVAL) {
             return None;
         }
-        self.said = Some(now);
+        self.last_warning = Some(now);
         let report = Report { count: self.count, longest: self.longest };
         (self.count, self.longest) = (0, Duration::ZERO);
         Some(report)
@@ -49,14 +49,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_is_told_at_once_and_the_next_ones_together() {
-        let mut slow = Slow::above(Duration::from_millis(100));
-        let (begun, millis) = (Instant::now(), Duration::from_millis);
-        assert_eq!(slow.note(millis(100), begun), None);
-        assert_eq!(slow.note(millis(150), begun), Some(Report { count: 1, longest: millis(150) }));
-        assert_eq!(slow.note(millis(900), begun + PAUSE / 2), None);
-        assert_eq!(slow.note(millis(20), begun + PAUSE), None);
-        let later = slow.note(millis(300), begun + PAUSE);
+    fn first_slow_write_warns_and_later_ones_are_aggregated() {
+        let mut slow = SlowWarning::above(Duration::from_millis(100));
+        let (start, millis) = (Instant::now(), Duration::from_millis);
+        assert_eq!(slow.record(millis(100), start), None);
+        assert_eq!(slow.record(millis(150), start), Some(Report { count: 1, longest: millis(150) }));
+        assert_eq!(slow.record(millis(900), start + WARN_INTERVAL / 2), None);
+        assert_eq!(slow.record(millis(20), start + WARN_INTERVAL), None);
+        let later = slow.record(millis(300), start + WARN_INTERVAL);
         assert_eq!(later, Some(Report { count: 2, longest: millis(900) }));
     }
 }

@@ -1,13 +1,12 @@
-//! Snapshots on disk: RocksDB checkpoints, and the folders they lie in.
+//! Snapshots on disk: RocksDB checkpoints and their directories.
 //!
-//! A snapshot is a folder of immutable files. Log id and membership, which say what it covers, are
-//! read out of the checkpoint itself and so can't disagree with its data. A folder is deleted when
-//! the last one who reads it lets go, never earlier: a snapshot that is being sent outlives its
-//! successor's birth.
+//! A snapshot is a directory of immutable files. Its log id and membership are read from the checkpoint
+//! itself, so they cannot disagree with its data. The directory is only deleted when its last reader drops
+//! it, so a snapshot that is being sent survives being superseded.
 //!
-//! To build one, the state is flushed and linked into `snapshots/unfinished-…`, every file is synced, and the
-//! folder renamed. Writes go on meanwhile. A snapshot that can't be built is tried again; only a state that
-//! can't be written any more stops the node.
+//! To build one, the state is flushed and hard-linked into `snapshots/unfinished-…`, every file is fsynced,
+//! and the directory is renamed. Writes continue meanwhile. A failed build is retried; the node only stops if
+//! the state itself can no longer be written.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -19,23 +18,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvorum_backup_format::Header;
-use kvorum_rocksdb_manifest::Fault;
+use kvorum_rocksdb_manifest::ManifestError;
 
 use super::applied_state::Applied;
 pub(super) use super::data_dir::remove_dir;
 use super::data_dir::sync_dir;
-use super::recovery::corruption_reports::Damage;
+use super::recovery::corruption_reports::CorruptionTracker;
 use crate::SnapshotMeta;
 use crate::engine::{EngineOptions, check_files};
 use crate::error::StorageError;
 use crate::mvcc::Store;
 
-/// Prefix of folders that are being written; whatever bears it is removed at boot.
+/// Prefix of directories that are still being written. They are removed at startup.
 pub(super) const UNFINISHED: &str = "unfinished-";
-/// A look into a checkpoint reads a handful of cells.
-pub(super) const LOOK: EngineOptions = EngineOptions::of(1 << 20, 1 << 20);
+/// Options for inspecting a checkpoint, which reads only a few metadata keys.
+pub(super) const INSPECT_OPTIONS: EngineOptions = EngineOptions::new(1 << 20, 1 << 20);
 
-/// A folder of snapshot files, shared by those who send or install it.
+/// A directory of snapshot files, shared by the tasks that send or install it.
 #[derive(Debug, Clone)]
 pub struct SnapshotDir {
     inner: Arc<Inner>,
@@ -44,14 +43,14 @@ pub struct SnapshotDir {
 #[derive(Debug)]
 struct Inner {
     path: PathBuf,
-    /// True if the folder goes when its last user does.
+    /// Whether the directory is deleted when the last reference is dropped.
     retired: AtomicBool,
-    /// True if its files were copies from the start, where the file system has no links.
+    /// Whether the files were copied because the file system has no hard links.
     is_copied: AtomicBool,
 }
 
 impl SnapshotDir {
-    /// A folder that stays.
+    /// Refers to a directory that is kept on drop.
     pub(crate) fn kept(path: PathBuf) -> Self {
         Self::with(path, false)
     }
@@ -61,51 +60,51 @@ impl SnapshotDir {
         Self { inner: Arc::new(Inner { path, retired, is_copied }) }
     }
 
-    /// A new, empty folder for files that arrive from a peer, deleted with its
-    /// last user unless it was installed before.
+    /// Creates an empty directory for files from a peer. It is deleted with the last reference unless it has
+    /// been installed.
     ///
     /// # Errors
-    /// When the folder can't be made.
+    /// [`StorageError`] if the directory cannot be created.
     pub fn incoming(snapshots: &Path, name: &str) -> Result<Self, StorageError> {
         let dir = Self::unfinished(snapshots, name);
         remove_dir(dir.path())?;
         fs::create_dir_all(dir.path())
-            .map_err(|error| StorageError::file("creating the folder", dir.path(), &error))?;
+            .map_err(|error| StorageError::file("creating the directory", dir.path(), &error))?;
         Ok(dir)
     }
 
-    /// A folder that may or may not be there, and goes with its last user.
+    /// Refers to a directory that may not exist yet, and is deleted with the last reference.
     fn unfinished(snapshots: &Path, name: &str) -> Self {
         let path = snapshots.join(format!("{UNFINISHED}{name}"));
         Self::with(path, true)
     }
 
-    /// The folder of the files.
+    /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         &self.inner.path
     }
 
-    /// The snapshot's name.
+    /// Returns the snapshot's name.
     pub fn id(&self) -> String {
         self.inner.path.file_name().unwrap_or_default().to_string_lossy().into_owned()
     }
 
-    /// True if someone else holds the folder too: it is being sent.
+    /// Returns whether there is another reference, which means that the snapshot is being sent.
     pub(super) fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.inner) > 1
     }
 
-    /// Lets the folder go with its last user.
+    /// Deletes the directory when the last reference is dropped.
     pub(super) fn retire(&self) {
         self.inner.retired.store(true, Ordering::Release);
     }
 
-    /// The files of the snapshot with their sizes in bytes, sorted by name.
+    /// Lists the snapshot's files and their sizes in bytes, sorted by name.
     ///
     /// # Errors
-    /// When the folder can't be read.
+    /// [`StorageError`] if the directory cannot be read.
     pub fn files(&self) -> Result<Vec<(String, u64)>, StorageError> {
-        let failed = |error: std::io::Error| StorageError::file("reading the folder", self.path(), &error);
+        let failed = |error: std::io::Error| StorageError::file("reading the directory", self.path(), &error);
         let mut files = Vec::new();
         for entry in fs::read_dir(self.path()).map_err(failed)? {
             let entry = entry.map_err(failed)?;
@@ -118,9 +117,9 @@ impl SnapshotDir {
         Ok(files)
     }
 
-    /// Bytes of the tables in the folder, and of those among them that are nowhere else.
+    /// Returns the size of all table files, and of those with no other hard link.
     fn table_bytes(&self) -> Result<(u64, u64), StorageError> {
-        let failed = |error: std::io::Error| StorageError::file("reading the folder", self.path(), &error);
+        let failed = |error: std::io::Error| StorageError::file("reading the directory", self.path(), &error);
         let (mut all, mut own) = (0, 0);
         for entry in fs::read_dir(self.path()).map_err(failed)? {
             let entry = entry.map_err(failed)?;
@@ -133,83 +132,83 @@ impl SnapshotDir {
         Ok((all, own))
     }
 
-    /// Bytes that would be free if the folder went: files that the state, from which they
-    /// were linked, has given up since.
+    /// Returns the bytes that deleting the snapshot would free: the hard-linked files that the state has
+    /// since deleted.
     pub(super) fn stale_bytes(&self) -> u64 {
         if self.inner.is_copied.load(Ordering::Relaxed) {
             return 0;
         }
-        // A folder that can't be read counts nothing: it may be on its way out.
+        // An unreadable directory counts as zero; it may be being deleted.
         self.table_bytes().map_or(0, |(_, own)| own)
     }
 
-    /// Reads all files from the disk and holds them against the checksums that were made when they were
-    /// written.
+    /// Reads all files and verifies the checksums recorded when they were written.
     ///
     /// # Errors
-    /// [`StorageError::DamagedFile`] names one that does not fit; others mean that one can't be read.
+    /// [`StorageError::CorruptFile`] on a mismatch, or another [`StorageError`] if a file cannot be read.
     pub fn check(&self) -> Result<(), StorageError> {
         check_files(self.path(), &mut |_| ControlFlow::Continue(())).map(drop)
     }
 
-    /// Reads from the checkpoint what it covers.
+    /// Reads the snapshot's metadata from the checkpoint.
     ///
     /// # Errors
-    /// When the files don't make a readable checkpoint.
+    /// [`StorageError`] if the files are not a readable checkpoint.
     pub fn meta(&self) -> Result<SnapshotMeta, StorageError> {
-        Ok(Applied::of(&self.look()?)?.into_meta())
+        Ok(Applied::load(&self.open_read_only()?)?.into_meta())
     }
 
-    /// Reads all of the checkpoint, by the checksums with which it was written, and answers what it covers.
+    /// Verifies the checksums of the whole checkpoint, and returns its metadata.
     ///
     /// # Errors
-    /// When the files don't make a checkpoint all of which can be read.
+    /// [`StorageError`] if any part of the checkpoint is corrupt or unreadable.
     pub(super) fn read_all(&self) -> Result<SnapshotMeta, StorageError> {
         self.check()?;
         self.meta()
     }
 
-    /// The store that the files are, for a short look: no file of it is changed.
+    /// Opens the checkpoint read-only, for brief inspection.
     ///
     /// # Errors
-    /// When the files don't make a readable checkpoint.
-    pub fn look(&self) -> Result<Store, StorageError> {
-        Store::open_read_only(self.path(), &LOOK)
+    /// [`StorageError`] if the files are not a readable checkpoint.
+    pub fn open_read_only(&self) -> Result<Store, StorageError> {
+        Store::open_read_only(self.path(), &INSPECT_OPTIONS)
     }
 }
 
-/// A copy of the state for somebody who takes it elsewhere. It is no snapshot, and goes when this is
-/// dropped, or at the next start.
+/// A checkpoint of the state for a backup. It is not a Raft snapshot, and is deleted on drop or at the next
+/// start.
 #[derive(Debug)]
 pub struct StateCopy {
     /// Its files.
     pub files: SnapshotDir,
-    /// The folder of the state, from which they were linked.
+    /// The state directory from which they were hard-linked.
     pub(super) state: PathBuf,
-    /// The notes of damage of that state.
-    pub(super) damage: Damage,
+    /// The corruption tracker of that state.
+    pub(super) corruption: CorruptionTracker,
 }
 
 impl StateCopy {
-    /// Hands all of a backup of it to `send`, as [`kvorum_backup_format::pack`] does. Files that are not what was
-    /// written to them end it: they are damage of this node, and nothing that anybody should keep.
+    /// Streams a backup of the checkpoint to `send`, like [`kvorum_backup_format::pack`]. A checksum mismatch
+    /// aborts it and is reported as corruption of this node, because such a backup must not be kept.
     ///
     /// # Errors
-    /// As [`kvorum_backup_format::pack`].
+    /// See [`kvorum_backup_format::check`].
     pub fn pack(&self, header: &Header, send: impl FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
         kvorum_backup_format::pack(self.files.path(), header, send).map_err(|error| {
-            let fault = error.get_ref().and_then(|inner| inner.downcast_ref::<Fault>());
-            let damage = fault.map(|fault| StorageError::faulty(&self.state, fault).into());
-            let error = damage.unwrap_or(error);
-            self.damage.note_within(&error);
+            let fault = error.get_ref().and_then(|inner| inner.downcast_ref::<ManifestError>());
+            let corruption = fault.map(|fault| StorageError::from_manifest_error(&self.state, fault).into());
+            let error = corruption.unwrap_or(error);
+            self.corruption.record_io(&error);
             error
         })
     }
 
-    /// Whether the copy keeps room on the disk that the state has given up, or never had where the file
-    /// system has no links. A snapshot may keep the same files, and goes by itself when that is too much.
-    pub fn keeps_room(&self) -> bool {
-        // A folder that can't be read keeps nothing: it is on its way out.
+    /// Returns whether the checkpoint uses disk space of its own: files that the state has since deleted, or
+    /// full copies on a file system without hard links. A snapshot may pin the same files, but is replaced
+    /// automatically when they grow too large.
+    pub fn pins_disk_space(&self) -> bool {
+        // An unreadable directory is being deleted, and so pins nothing.
         let Ok(entries) = fs::read_dir(self.files.path()) else { return false };
         let is_in_use = |name: &OsStr| {
             let [copied, current] = [self.files.path(), &self.state].map(|dir| fs::metadata(dir.join(name)));
@@ -226,18 +225,18 @@ impl Drop for Inner {
         if self.retired.load(Ordering::Acquire)
             && let Err(error) = remove_dir(&self.path)
         {
-            tracing::warn!(%error, "a superseded snapshot could not be removed; it is retried at the next start");
+            tracing::warn!(%error, "failed to remove an old snapshot; will retry at the next start");
         }
     }
 }
 
-/// Builds a snapshot of `store` in `snapshots` and returns what it covers.
+/// Builds a snapshot of `store` in `snapshots`, and returns it with its metadata.
 ///
-/// Writers go on: the checkpoint flushes memtables in the background and links
-/// files instead of copying them. When it fails, nothing is left of it.
+/// Writes continue meanwhile: the checkpoint flushes memtables in the background and hard-links files instead
+/// of copying them. A failed build leaves nothing behind.
 ///
 /// # Errors
-/// When RocksDB or the file system fails.
+/// [`StorageError`] if RocksDB or the file system fails.
 pub(super) fn build(
     store: &Store,
     snapshots: &Path,
@@ -251,11 +250,10 @@ pub(super) fn build(
     Ok((meta, dir))
 }
 
-/// Makes what lies in the folder `unfinished` a snapshot that stays, and covers what `meta` says. Durable when
-/// this returns.
+/// Turns the directory `unfinished` into a permanent snapshot with the metadata `meta`. Durable on return.
 ///
 /// # Errors
-/// When the file system refuses.
+/// [`StorageError`] on I/O errors.
 pub(super) fn finish(
     unfinished: &SnapshotDir,
     meta: &SnapshotMeta,
@@ -267,18 +265,17 @@ pub(super) fn finish(
     let path = snapshots.join(format!("{index:020}-{}", id.strip_prefix(UNFINISHED).unwrap_or(&id)));
     fs::rename(unfinished.path(), &path)
         .map_err(|error| StorageError::file("renaming", unfinished.path(), &error))?;
-    // It goes again if its name can't be made durable: tried again and again, it would fill
-    // the disk.
+    // Delete it again if the rename cannot be made durable, or repeated attempts would fill the disk.
     let dir = SnapshotDir::with(path, true);
     sync_dir(snapshots)?;
     dir.inner.retired.store(false, Ordering::Release);
     Ok(dir)
 }
 
-/// Makes a copy of `store` as it is now, which goes with its last user or at the next start.
+/// Takes a checkpoint of `store`, which is deleted with the last reference or at the next start.
 ///
 /// # Errors
-/// When RocksDB or the file system fails; nothing is left then.
+/// [`StorageError`] if RocksDB or the file system fails. Nothing is left behind.
 pub(super) fn copy(store: &Store, snapshots: &Path, name: &str) -> Result<SnapshotDir, StorageError> {
     let copy = SnapshotDir::unfinished(snapshots, name);
     remove_dir(copy.path())?;
@@ -286,19 +283,19 @@ pub(super) fn copy(store: &Store, snapshots: &Path, name: &str) -> Result<Snapsh
     Ok(copy)
 }
 
-/// The names of the snapshots in the folder that were finished, the newest last.
+/// Returns the names of the finished snapshots, newest last.
 fn finished(snapshots: &Path) -> Result<Vec<String>, StorageError> {
     let is_finished =
         |name: &String| name.split_once('-').is_some_and(|(index, _)| index.parse::<u64>().is_ok());
     let mut names = names(snapshots)?;
     names.retain(is_finished);
-    // They begin with the log index, zero-padded.
+    // The names start with the zero-padded log index.
     names.sort();
     Ok(names)
 }
 
 fn names(snapshots: &Path) -> Result<Vec<String>, StorageError> {
-    let failed = |error: std::io::Error| StorageError::file("reading the folder", snapshots, &error);
+    let failed = |error: std::io::Error| StorageError::file("reading the directory", snapshots, &error);
     let mut names = Vec::new();
     for entry in fs::read_dir(snapshots).map_err(failed)? {
         names.push(entry.map_err(failed)?.file_name().to_string_lossy().into_owned());
@@ -306,24 +303,24 @@ fn names(snapshots: &Path) -> Result<Vec<String>, StorageError> {
     Ok(names)
 }
 
-/// The snapshots in the folder, which may be missing, the newest first, to look at: nothing changes.
+/// Returns the finished snapshots, newest first, without modifying anything. The directory may be missing.
 ///
 /// # Errors
-/// When the folder can't be read.
+/// [`StorageError`] if the directory cannot be read.
 pub(super) fn finished_in(snapshots: &Path) -> Result<Vec<SnapshotDir>, StorageError> {
     let names = if snapshots.exists() { finished(snapshots)? } else { Vec::new() };
     Ok(names.iter().rev().map(|name| SnapshotDir::kept(snapshots.join(name))).collect())
 }
 
-/// Finds the newest snapshot and removes what else lies in the folder: remains
-/// of interrupted builds and transfers, and superseded snapshots.
+/// Finds the newest snapshot, and removes superseded ones and the leftovers of interrupted builds and
+/// transfers.
 ///
-/// A newest one that can't be read is removed too, and none takes its place:
-/// the log may be purged beyond an older one, which would then be of no use to
-/// anyone who asks for it, while Openraft has a new one built if there is none.
+/// If the newest is unreadable, it is removed too, with no fallback. The log may be purged past an older
+/// snapshot, which would make that useless to a follower, whereas Openraft builds a new snapshot if there is
+/// none.
 ///
 /// # Errors
-/// When the folder can't be read or cleared.
+/// [`StorageError`] if the directory cannot be read or cleaned up.
 pub(super) fn recover(snapshots: &Path) -> Result<Option<(SnapshotMeta, SnapshotDir)>, StorageError> {
     for unfinished in names(snapshots)?.iter().filter(|name| name.starts_with(UNFINISHED)) {
         remove_dir(&snapshots.join(unfinished))?;
@@ -337,21 +334,22 @@ pub(super) fn recover(snapshots: &Path) -> Result<Option<(SnapshotMeta, Snapshot
     match dir.meta() {
         Ok(meta) => Ok(Some((meta, dir))),
         Err(error) => {
-            tracing::warn!(%error, snapshot = dir.id(), "a snapshot can't be read and is removed");
+            tracing::warn!(%error, snapshot = dir.id(), "removing unreadable snapshot");
             remove_dir(dir.path())?;
             Ok(None)
         }
     }
 }
 
-/// Puts a snapshot's files into the new folder `target`: immutable table files
-/// are linked, the small rest is copied because RocksDB appends to it.
+/// Populates the new directory `target` from a snapshot. Immutable table files are hard-linked. The other
+/// files are small, and are copied because RocksDB appends to them.
 ///
 /// # Errors
-/// When the file system refuses.
+/// [`StorageError`] on I/O errors.
 pub(super) fn link_files(source: &SnapshotDir, target: &Path) -> Result<(), StorageError> {
     remove_dir(target)?;
-    fs::create_dir_all(target).map_err(|error| StorageError::file("creating the folder", target, &error))?;
+    fs::create_dir_all(target)
+        .map_err(|error| StorageError::file("creating the directory", target, &error))?;
     for (name, _) in source.files()? {
         let (from, to) = (source.path().join(&name), target.join(&name));
         let linked = is_table(name.as_ref()) && fs::hard_link(&from, &to).is_ok();
@@ -362,14 +360,14 @@ pub(super) fn link_files(source: &SnapshotDir, target: &Path) -> Result<(), Stor
     sync_files(target)
 }
 
-/// True if a file is one that never changes.
+/// Returns whether `name` is an immutable SST or blob file.
 fn is_table(name: &OsStr) -> bool {
     Path::new(name).extension().is_some_and(|extension| extension == "sst" || extension == "blob")
 }
 
-/// Makes all files in `dir` and their names durable.
+/// Fsyncs all files in `dir`, and `dir` itself.
 pub(super) fn sync_files(dir: &Path) -> Result<(), StorageError> {
-    let failed = |error: std::io::Error| StorageError::file("syncing the folder", dir, &error);
+    let failed = |error: std::io::Error| StorageError::file("syncing the directory", dir, &error);
     for entry in fs::read_dir(dir).map_err(failed)? {
         File::open(entry.map_err(failed)?.path()).and_then(|file| file.sync_all()).map_err(failed)?;
     }
@@ -381,11 +379,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_keeps_room_once_the_state_has_given_a_table_up_that_a_snapshot_may_have_too() {
+    fn checkpoint_pins_space_once_state_deletes_a_table() {
         let dir = tempfile::tempdir().unwrap();
         let [state, copy, snapshot] = ["state", "copy", "snapshot"].map(|name| dir.path().join(name));
-        for folder in [&state, &copy, &snapshot] {
-            fs::create_dir(folder).unwrap();
+        for dir in [&state, &copy, &snapshot] {
+            fs::create_dir(dir).unwrap();
         }
         for table in ["1.sst", "2.blob"] {
             fs::write(state.join(table), "table").unwrap();
@@ -394,13 +392,13 @@ mod tests {
             }
         }
         fs::write(copy.join("MANIFEST-000005"), "its own").unwrap();
-        let damage = Damage::none();
-        let copy = StateCopy { files: SnapshotDir::kept(copy), state: state.clone(), damage };
-        assert!(!copy.keeps_room());
+        let corruption = CorruptionTracker::new();
+        let copy = StateCopy { files: SnapshotDir::kept(copy), state: state.clone(), corruption };
+        assert!(!copy.pins_disk_space());
         fs::remove_file(state.join("1.sst")).unwrap();
-        assert!(copy.keeps_room());
-        // All of it takes room if there are no links.
+        assert!(copy.pins_disk_space());
+        // Without hard links, every file is a separate copy.
         fs::write(state.join("1.sst"), "table").unwrap();
-        assert!(copy.keeps_room());
+        assert!(copy.pins_disk_space());
     }
 }

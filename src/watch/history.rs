@@ -1,26 +1,24 @@
-//! The source of past changes.
+//! The event source of the watch hub.
 
 use crate::mvcc::{ReadError, RevisionEvents};
 use crate::store::{RecentEvents, StateMachineStore};
 
-/// The changes that the hub distributes: the newest from memory, all others from
-/// a slower place.
+/// The changes that the hub delivers: recent ones from the event cache, older ones from storage.
 pub trait History: Send + Sync + 'static {
-    /// The last revision that a reader can see; it never goes back.
+    /// Returns the latest revision visible to readers. It never decreases.
     fn revision(&self) -> i64;
 
-    /// The revision below which changes are gone; zero if none are.
+    /// Returns the compact revision, or zero if nothing has been compacted.
     fn compacted(&self) -> i64;
 
-    /// The newest changes. It announces a revision only once [`Self::events`] finds it.
+    /// Returns the event cache, which announces a revision only once [`Self::events`] can read it.
     fn recent(&self) -> &RecentEvents;
 
-    /// Changes from revision `from` on, whole revisions in order: until there are
-    /// `limit` changes or `max_bytes` bytes or more, and at least one revision. May
-    /// block.
+    /// Reads whole revisions in order, starting at `from`, until it has `limit` changes or `max_bytes` bytes,
+    /// and at least one revision. May block.
     ///
     /// # Errors
-    /// `Compacted` if those of `from` are gone.
+    /// [`ReadError::Compacted`] if `from` has been compacted, [`ReadError::Storage`] if the read fails.
     fn events(&self, from: i64, limit: usize, max_bytes: usize) -> Result<Vec<RevisionEvents>, ReadError>;
 }
 
@@ -40,7 +38,7 @@ impl History for StateMachineStore {
     fn events(&self, from: i64, limit: usize, max_bytes: usize) -> Result<Vec<RevisionEvents>, ReadError> {
         let events = self.store().events(from, limit, max_bytes);
         if let Err(ReadError::Storage(error)) = &events {
-            self.note_damage(error);
+            self.record_corruption(error);
         }
         events
     }

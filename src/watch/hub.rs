@@ -1,4 +1,4 @@
-//! The watchers, and the cursor that all who are up to date share.
+//! The watcher registry, and the dispatch task whose cursor all synced watchers share.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
@@ -14,8 +14,8 @@ use super::catch_up::{self, ReadSize};
 use super::index::Index;
 use super::metrics::{Counters, WatchCounters, count, get};
 use super::queue::Queue;
-use super::watcher::{Place, Watcher};
-use super::{CancelReason, History, WatchOptions, WatchRefusal, WatchRequest, WatchSession};
+use super::watcher::{Watcher, WatcherState};
+use super::{CancelReason, CreateWatchError, History, WatchOptions, WatchRequest, WatchSession};
 use crate::error::StorageError;
 use crate::mutants::Mutant;
 use crate::mvcc::{OLDEST_REVISION, ReadError, RevisionEvents};
@@ -23,18 +23,17 @@ use crate::store::Since;
 use crate::store::event_cache::retained_bytes;
 use crate::tasks::{self, Handle};
 
-/// Most revisions that dispatch takes from memory at once.
+/// Maximum number of revisions that dispatch takes from the event cache at once.
 const DISPATCH_REVISIONS: usize = 128;
-/// After so many deliveries dispatch lets other tasks run.
+/// Number of deliveries after which dispatch yields to other tasks.
 const DELIVERIES_PER_SLICE: usize = 8_192;
-/// How long to wait before history that could not be read is read again.
-pub(super) const RETRY: Duration = Duration::from_millis(500);
-/// Idle watchers are looked for this often in an interval, so that not all of them
-/// are told at once.
+/// Backoff after a failed history read.
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(500);
+/// Number of checks for idle watchers per progress interval, which spreads out their notifications.
 const PROGRESS_SLICES: u32 = 32;
-const LEAST_TICK: Duration = Duration::from_millis(1);
+const MIN_TICK: Duration = Duration::from_millis(1);
 
-/// The node's watchers; clones share them.
+/// A cloneable handle to the node's watchers.
 #[derive(Clone)]
 pub struct WatchHub {
     hub: Arc<Hub>,
@@ -42,38 +41,38 @@ pub struct WatchHub {
 }
 
 impl WatchHub {
-    /// A hub over `history`. Its tasks run on `runtime` until it [stops](Self::stop)
-    /// or the runtime does.
+    /// Starts a hub over `history`. Its tasks run on `runtime` until it is [stopped](Self::stop) or the
+    /// runtime shuts down.
     pub fn start(history: impl History, options: WatchOptions, runtime: &Handle) -> Self {
         let hub = Arc::new(Hub::new(Arc::new(history), options));
         let tasks = vec![
-            runtime.spawn(dispatch_forever(Arc::clone(&hub))),
-            runtime.spawn(catch_up::serve_forever(Arc::clone(&hub))),
+            runtime.spawn(run_dispatch(Arc::clone(&hub))),
+            runtime.spawn(catch_up::run(Arc::clone(&hub))),
         ];
         Self { hub, tasks: Arc::new(Mutex::new(tasks)) }
     }
 
-    /// A stream of watchers for one client.
+    /// Opens a watch session for one client stream.
     pub fn session(&self) -> WatchSession {
         WatchSession::new(Arc::clone(&self.hub))
     }
 
-    /// Figures for metrics.
+    /// Returns the current metrics.
     pub fn counters(&self) -> WatchCounters {
-        self.hub.figures()
+        self.hub.collect_metrics()
     }
 
-    /// How many revisions wait for clients, each counted once for each watcher. Looks at every session.
+    /// Returns the number of queued revisions, each counted once per watcher. Iterates over all sessions.
     pub fn queued_revisions(&self) -> usize {
         let queues: Vec<_> =
             self.hub.registry.lock().sessions.values().map(|session| Arc::clone(&session.queue)).collect();
         queues.iter().map(|queue| queue.revisions()).sum()
     }
 
-    /// Ends all sessions with [`super::WatchMessage::Closed`], and then the tasks.
+    /// Closes all sessions with [`super::WatchMessage::Closed`], then waits for the tasks to exit.
     ///
     /// # Cancel safety
-    /// Sessions are ended by the first poll; only the waiting for the tasks is lost.
+    /// The first poll closes the sessions; canceling only skips waiting for the tasks.
     pub async fn stop(&self) {
         self.hub.close();
         let tasks = std::mem::take(&mut *self.tasks.lock());
@@ -81,7 +80,7 @@ impl WatchHub {
             if let Err(error) = task.await
                 && error.is_panic()
             {
-                tracing::error!(%error, "a task of the watch hub had failed");
+                tracing::error!(%error, "watch hub task panicked");
             }
         }
     }
@@ -93,16 +92,16 @@ impl fmt::Debug for WatchHub {
     }
 }
 
-/// What the tasks and all sessions share.
+/// State shared by the tasks and all sessions.
 pub(super) struct Hub {
     pub(super) history: Arc<dyn History>,
     pub(super) options: WatchOptions,
     pub(super) counters: Counters,
-    /// Taken before the lock of a queue, never while one is held.
+    /// Lock order: before a queue's lock, never while holding one.
     pub(super) registry: Mutex<Registry>,
-    /// Sessions that stand in line for catch-up. Taken last.
-    pub(super) line: Mutex<VecDeque<Arc<Queue>>>,
-    pub(super) line_grew: Notify,
+    /// Sessions waiting for catch-up, in FIFO order. Lock order: last.
+    pub(super) backlog: Mutex<VecDeque<Arc<Queue>>>,
+    pub(super) backlog_ready: Notify,
     pub(super) read_size: ReadSize,
     closed: watch::Sender<bool>,
     started: Instant,
@@ -111,87 +110,87 @@ pub(super) struct Hub {
 /// An open session.
 struct Session {
     queue: Arc<Queue>,
-    /// Number of its watchers that have not ended.
+    /// Number of its active watchers.
     watchers: usize,
 }
 
-/// All watchers, each in exactly one place.
+/// All watchers, each either synced or unsynced.
 pub(super) struct Registry {
-    /// Dispatch's cursor: synced watchers were given everything up to here, and
-    /// unsynced ones were not.
-    pub(super) at: i64,
-    /// Synced watchers. One that starts in the future is among them.
+    /// The dispatch cursor: synced watchers have been given everything up to this revision, and unsynced ones
+    /// have not.
+    pub(super) cursor: i64,
+    /// Synced watchers, including those with a future start revision.
     synced: Index,
-    /// Synced watchers that were ahead of dispatch when they were placed, by session,
+    /// Synced watchers that were ahead of dispatch when they were inserted, ordered by session,
     /// [`Watcher::min_progress`] and number.
     ahead: BTreeSet<(u64, i64, u64)>,
-    /// Unsynced watchers by session, the revision that each needs next, and number.
+    /// Unsynced watchers, ordered by session, next revision and number.
     pub(super) unsynced: BTreeMap<(u64, i64, u64), Arc<Watcher>>,
     /// Open sessions by number.
     sessions: HashMap<u64, Session>,
-    /// Sessions that asked for progress, and the revision that they must have seen.
-    awaiting: HashMap<u64, (Arc<Queue>, i64)>,
-    /// Watchers that asked for progress, by when they may get it, and number.
+    /// Sessions with a pending progress request, and the revision that they must reach first.
+    progress_requests: HashMap<u64, (Arc<Queue>, i64)>,
+    /// Watchers that requested progress notifications, ordered by due time and number.
     due: BTreeMap<(u64, u64), Arc<Watcher>>,
     watchers: usize,
-    numbers: u64,
+    last_number: u64,
     is_closed: bool,
 }
 
 impl Registry {
-    fn number(&mut self) -> u64 {
-        self.numbers += 1;
-        self.numbers
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 
-    /// Gives a watcher that is nowhere its place. Unsynced ones need a turn.
-    pub(super) fn place(&mut self, watcher: Arc<Watcher>) {
-        if watcher.next() > self.at {
-            watcher.set_place(Place::Synced);
-            if watcher.min_progress() > self.at {
+    /// Inserts a watcher as synced or unsynced. For an unsynced one, the caller must request catch-up.
+    pub(super) fn insert(&mut self, watcher: Arc<Watcher>) {
+        if watcher.next() > self.cursor {
+            watcher.set_state(WatcherState::Synced);
+            if watcher.min_progress() > self.cursor {
                 self.ahead.insert(ahead_key(&watcher));
             }
             self.synced.insert(watcher);
         } else {
-            self.wait_for_history(watcher);
+            self.insert_unsynced(watcher);
         }
     }
 
-    /// Gives a watcher that is nowhere its place among the unsynced ones.
-    fn wait_for_history(&mut self, watcher: Arc<Watcher>) {
-        watcher.set_place(Place::Unsynced);
+    /// Inserts a watcher as unsynced.
+    fn insert_unsynced(&mut self, watcher: Arc<Watcher>) {
+        watcher.set_state(WatcherState::Unsynced);
         self.unsynced.insert(unsynced_key(&watcher), watcher);
     }
 
-    /// Takes a synced watcher away from dispatch.
+    /// Removes a synced watcher from dispatch.
     fn remove_synced(&mut self, watcher: &Arc<Watcher>) {
         self.synced.remove(watcher);
         self.ahead.remove(&ahead_key(watcher));
     }
 
-    /// Takes a watcher out for good, unless it is already. Tells whether it was here.
+    /// Removes a watcher permanently. Returns `false` if it was already removed.
     fn remove(&mut self, watcher: &Arc<Watcher>) -> bool {
-        if watcher.is(Place::Ended) {
+        if watcher.is(WatcherState::Canceled) {
             return false;
         }
-        if watcher.is(Place::Synced) {
+        if watcher.is(WatcherState::Synced) {
             self.remove_synced(watcher);
         } else {
             self.unsynced.remove(&unsynced_key(watcher));
         }
         self.due.remove(&(watcher.progress_due(), watcher.number));
-        watcher.set_place(Place::Ended);
+        watcher.set_state(WatcherState::Canceled);
         self.watchers -= 1;
         if let Some(session) = self.sessions.get_mut(&watcher.queue.number) {
             session.watchers -= 1;
             if session.watchers == 0 {
-                self.awaiting.remove(&watcher.queue.number);
+                self.progress_requests.remove(&watcher.queue.number);
             }
         }
         true
     }
 
-    /// The unsynced watchers of a session that need a revision from `from` to `to` next.
+    /// Returns the unsynced watchers of a session whose next revision is in `from..=to`.
     pub(super) fn unsynced_of(
         &self,
         session: u64,
@@ -205,26 +204,27 @@ impl Registry {
         self.unsynced_of(session, i64::MIN, i64::MAX).next().is_some()
     }
 
-    /// Returns whether dispatch's cursor is too old a resume point for a watcher of the session.
+    /// Returns whether the dispatch cursor is too old to be a resume point for some watcher of the session.
     fn has_ahead(&self, session: u64) -> bool {
-        let beyond = (session, self.at.saturating_add(1), 0)..=(session, i64::MAX, u64::MAX);
+        let beyond = (session, self.cursor.saturating_add(1), 0)..=(session, i64::MAX, u64::MAX);
         self.ahead.range(beyond).next().is_some()
     }
 
-    /// Answers the progress requests of sessions whose watchers can all resume after dispatch's cursor.
-    pub(super) fn answer_progress(&mut self) {
-        if self.awaiting.is_empty() {
+    /// Responds to the progress requests of sessions whose watchers can all resume after the dispatch cursor.
+    pub(super) fn respond_to_progress_requests(&mut self) {
+        if self.progress_requests.is_empty() {
             return;
         }
-        let mut awaiting = std::mem::take(&mut self.awaiting);
-        awaiting.retain(|session, (queue, wanted)| {
-            let is_told = self.at >= *wanted && !self.has_unsynced(*session) && !self.has_ahead(*session);
-            if is_told {
-                queue.all_told(self.at);
+        let mut progress_requests = std::mem::take(&mut self.progress_requests);
+        progress_requests.retain(|session, (queue, wanted)| {
+            let is_caught_up =
+                self.cursor >= *wanted && !self.has_unsynced(*session) && !self.has_ahead(*session);
+            if is_caught_up {
+                queue.push_session_progress(self.cursor);
             }
-            !is_told
+            !is_caught_up
         });
-        self.awaiting = awaiting;
+        self.progress_requests = progress_requests;
     }
 }
 
@@ -238,10 +238,18 @@ impl Registry {
         Arc::clone(&self.sessions.values().next().expect("a session is open").queue)
     }
 
-    /// What each part holds.
+    /// Returns the size of each collection.
     pub(super) fn sizes(&self) -> [usize; 7] {
-        let Self { synced, ahead, unsynced, sessions, awaiting, due, watchers, .. } = self;
-        [synced.len(), ahead.len(), unsynced.len(), sessions.len(), awaiting.len(), due.len(), *watchers]
+        let Self { synced, ahead, unsynced, sessions, progress_requests, due, watchers, .. } = self;
+        [
+            synced.len(),
+            ahead.len(),
+            unsynced.len(),
+            sessions.len(),
+            progress_requests.len(),
+            due.len(),
+            *watchers,
+        ]
     }
 }
 
@@ -256,15 +264,15 @@ fn ahead_key(watcher: &Watcher) -> (u64, i64, u64) {
 impl Hub {
     pub(super) fn new(history: Arc<dyn History>, options: WatchOptions) -> Self {
         let registry = Registry {
-            at: history.recent().revision(),
+            cursor: history.recent().revision(),
             synced: Index::default(),
             ahead: BTreeSet::new(),
             unsynced: BTreeMap::new(),
             sessions: HashMap::new(),
-            awaiting: HashMap::new(),
+            progress_requests: HashMap::new(),
             due: BTreeMap::new(),
             watchers: 0,
-            numbers: 0,
+            last_number: 0,
             is_closed: false,
         };
         Self {
@@ -272,8 +280,8 @@ impl Hub {
             options,
             counters: Counters::default(),
             registry: Mutex::new(registry),
-            line: Mutex::default(),
-            line_grew: Notify::new(),
+            backlog: Mutex::default(),
+            backlog_ready: Notify::new(),
             read_size: ReadSize::new(),
             closed: watch::Sender::new(false),
             started: Instant::now(),
@@ -282,7 +290,7 @@ impl Hub {
 
     pub(super) fn open_session(&self) -> Arc<Queue> {
         let mut registry = self.registry.lock();
-        let queue = Arc::new(Queue::new(registry.number()));
+        let queue = Arc::new(Queue::new(registry.next_number()));
         registry.sessions.insert(queue.number, Session { queue: Arc::clone(&queue), watchers: 0 });
         self.counters.sessions.store(registry.sessions.len(), Ordering::Relaxed);
         if registry.is_closed {
@@ -291,7 +299,7 @@ impl Hub {
         queue
     }
 
-    pub(super) fn end_session<'a>(
+    pub(super) fn close_session<'a>(
         &self,
         queue: &Arc<Queue>,
         watchers: impl Iterator<Item = &'a Arc<Watcher>>,
@@ -303,7 +311,7 @@ impl Hub {
         }
         registry.sessions.remove(&queue.number);
         self.counters.sessions.store(registry.sessions.len(), Ordering::Relaxed);
-        self.follow_while_watched(&registry, before);
+        self.toggle_event_cache(&registry, before);
         queue.abandon(&self.counters);
     }
 
@@ -312,44 +320,43 @@ impl Hub {
         id: i64,
         request: WatchRequest,
         queue: &Arc<Queue>,
-    ) -> Result<Arc<Watcher>, WatchRefusal> {
+    ) -> Result<Arc<Watcher>, CreateWatchError> {
         let mut registry = self.registry.lock();
         if registry.watchers >= self.options.max_watchers {
-            return Err(WatchRefusal::TooMany { limit: self.options.max_watchers });
+            return Err(CreateWatchError::TooMany { limit: self.options.max_watchers });
         }
         let before = registry.watchers;
         registry.watchers += 1;
         if let Some(session) = registry.sessions.get_mut(&queue.number) {
             session.watchers += 1;
         }
-        self.follow_while_watched(&registry, before);
-        self.rest(&mut registry);
-        // After the ring was told to keep what comes, and within the lock: dispatch
-        // must not pass a revision between reading it here and giving the watcher its
-        // place.
+        self.toggle_event_cache(&registry, before);
+        self.fast_forward_if_idle(&mut registry);
+        // Read after enabling the event cache, and under the lock: dispatch must not pass a revision between
+        // this read and the watcher's insertion.
         let (revision, compacted) = (self.history.revision(), self.history.compacted());
         let (from, progress) = (request.from, request.progress);
         let from = from.map(|from| from.max(OLDEST_REVISION));
-        let from = if Mutant::WatchGap.is_awake() { from.map(|from| from.max(compacted)) } else { from };
-        // The oldest revision is that of the empty store: no change made it.
+        let from = if Mutant::WatchGap.is_active() { from.map(|from| from.max(compacted)) } else { from };
+        // The oldest revision is that of the empty store, and has no events.
         let next = from.map_or(revision.saturating_add(1), |from| from.max(OLDEST_REVISION + 1));
         let watcher =
-            Arc::new(Watcher::new(registry.number(), id, request, Arc::clone(queue), next, compacted));
+            Arc::new(Watcher::new(registry.next_number(), id, request, Arc::clone(queue), next, compacted));
         queue.created(id, revision);
         if progress {
             self.schedule_progress(&mut registry, &watcher, self.now_ms());
         }
         if from.is_some_and(|from| from < compacted) {
-            self.end_compacted(&mut registry, &watcher, compacted);
+            self.cancel_compacted(&mut registry, &watcher, compacted);
             return Ok(watcher);
         }
-        // Dispatch tells revision by revision. A start that is committed already is told from
-        // history, in one message, also when dispatch has not come to it yet.
+        // Dispatch delivers one revision at a time. A start revision that is already committed is served by
+        // catch-up, in one message, even if dispatch has not reached it yet.
         if next <= self.history.recent().revision() {
-            registry.wait_for_history(Arc::clone(&watcher));
-            self.want_turn(queue);
+            registry.insert_unsynced(Arc::clone(&watcher));
+            self.request_catch_up(queue);
         } else {
-            registry.place(Arc::clone(&watcher));
+            registry.insert(Arc::clone(&watcher));
         }
         Ok(watcher)
     }
@@ -357,13 +364,13 @@ impl Hub {
     pub(super) fn cancel(&self, watcher: &Arc<Watcher>) -> bool {
         let mut registry = self.registry.lock();
         let before = registry.watchers;
-        let was_here = registry.remove(watcher);
-        if was_here {
-            self.follow_while_watched(&registry, before);
+        let was_active = registry.remove(watcher);
+        if was_active {
+            self.toggle_event_cache(&registry, before);
             watcher.queue.canceled(Arc::clone(watcher), self.history.revision(), CancelReason::ByClient);
-            registry.answer_progress();
+            registry.respond_to_progress_requests();
         }
-        was_here
+        was_active
     }
 
     pub(super) fn request_progress(&self, queue: &Arc<Queue>) {
@@ -372,65 +379,65 @@ impl Hub {
             return;
         }
         let revision = self.history.revision();
-        self.rest(&mut registry);
-        registry.awaiting.insert(queue.number, (Arc::clone(queue), revision));
-        registry.answer_progress();
+        self.fast_forward_if_idle(&mut registry);
+        registry.progress_requests.insert(queue.number, (Arc::clone(queue), revision));
+        registry.respond_to_progress_requests();
     }
 
-    /// Ends a watcher because history no longer has what it needs.
-    pub(super) fn end_compacted(&self, registry: &mut Registry, watcher: &Arc<Watcher>, compacted: i64) {
+    /// Cancels a watcher whose next revision has been compacted.
+    pub(super) fn cancel_compacted(&self, registry: &mut Registry, watcher: &Arc<Watcher>, compacted: i64) {
         let before = registry.watchers;
         if registry.remove(watcher) {
-            self.follow_while_watched(registry, before);
+            self.toggle_event_cache(registry, before);
             count(&self.counters.compacted, 1);
             let reason = CancelReason::Compacted { compacted };
             watcher.queue.canceled(Arc::clone(watcher), self.history.revision(), reason);
         }
     }
 
-    /// Lets recent changes be kept in memory only while anybody needs them.
-    fn follow_while_watched(&self, registry: &Registry, before: usize) {
+    /// Enables the event cache only while there are watchers.
+    fn toggle_event_cache(&self, registry: &Registry, before: usize) {
         let is_watched = registry.watchers > 0;
         if is_watched != (before > 0) {
-            self.history.recent().follow(is_watched);
+            self.history.recent().set_enabled(is_watched);
         }
     }
 
-    /// Moves dispatch's cursor to the end while nobody depends on it.
-    fn rest(&self, registry: &mut Registry) {
+    /// Advances the dispatch cursor to the latest revision while there are no synced watchers.
+    fn fast_forward_if_idle(&self, registry: &mut Registry) {
         if registry.synced.len() == 0 {
-            registry.at = registry.at.max(self.history.recent().revision());
+            registry.cursor = registry.cursor.max(self.history.recent().revision());
         }
     }
 
-    /// Lets a session stand in line for catch-up, or do so once it has room.
-    pub(super) fn want_turn(&self, queue: &Arc<Queue>) {
-        if queue.want_turn(&self.options, &self.counters) {
-            self.stand_in_line(queue);
+    /// Enqueues a session for catch-up, or parks it until its queue has capacity.
+    pub(super) fn request_catch_up(&self, queue: &Arc<Queue>) {
+        if queue.request_catch_up(&self.options, &self.counters) {
+            self.enqueue_for_catch_up(queue);
         }
     }
 
-    pub(super) fn stand_in_line(&self, queue: &Arc<Queue>) {
-        self.line.lock().push_back(Arc::clone(queue));
-        self.line_grew.notify_one();
+    pub(super) fn enqueue_for_catch_up(&self, queue: &Arc<Queue>) {
+        self.backlog.lock().push_back(Arc::clone(queue));
+        self.backlog_ready.notify_one();
     }
 
-    /// The revision that dispatch needs next, if it is committed.
-    pub(super) fn upcoming(&self) -> Option<i64> {
+    /// Returns the next revision to dispatch, if it has been applied.
+    pub(super) fn next_to_dispatch(&self) -> Option<i64> {
         let mut registry = self.registry.lock();
-        self.rest(&mut registry);
-        registry.answer_progress();
-        (registry.at < self.history.recent().revision()).then(|| registry.at.saturating_add(1))
+        self.fast_forward_if_idle(&mut registry);
+        registry.respond_to_progress_requests();
+        (registry.cursor < self.history.recent().revision()).then(|| registry.cursor.saturating_add(1))
     }
 
-    /// Gives a revision to all synced watchers that want it; tells how many got it.
-    /// Those whose session is full become unsynced.
+    /// Offers a revision to all matching synced watchers, and returns their number. Those whose session's
+    /// queue is full become unsynced.
     pub(super) fn dispatch(&self, events: &Arc<RevisionEvents>) -> usize {
         let size = retained_bytes(events);
         let mut delivered = 0;
         let mut behind = Vec::new();
         let mut registry = self.registry.lock();
-        if events.revision <= registry.at {
+        if events.revision <= registry.cursor {
             return 0;
         }
         registry.synced.matching(events, |watcher| {
@@ -442,45 +449,49 @@ impl Hub {
                 behind.push(Arc::clone(watcher));
             }
         });
-        registry.at = events.revision;
+        registry.cursor = events.revision;
         count(&self.counters.fell_behind, behind.len());
         for watcher in behind {
             registry.remove_synced(&watcher);
             watcher.set_next(events.revision);
             let queue = Arc::clone(&watcher.queue);
-            registry.place(watcher);
-            self.want_turn(&queue);
+            registry.insert(watcher);
+            self.request_catch_up(&queue);
         }
         delivered
     }
 
-    /// Ends the synced watchers that need a revision before `oldest`, all of which
-    /// history has lost, and goes on from there.
+    /// Cancels the synced watchers that need a compacted revision, one before `oldest`, and continues
+    /// dispatch from `oldest`.
     pub(super) fn skip_compacted(&self, oldest: i64) {
         let mut registry = self.registry.lock();
         let lost: Vec<_> =
             registry.synced.all().into_iter().filter(|watcher| watcher.next() < oldest).cloned().collect();
         for watcher in lost {
-            self.end_compacted(&mut registry, &watcher, oldest);
+            self.cancel_compacted(&mut registry, &watcher, oldest);
         }
-        registry.at = registry.at.max(oldest - 1);
-        registry.answer_progress();
+        registry.cursor = registry.cursor.max(oldest - 1);
+        registry.respond_to_progress_requests();
     }
 
-    /// Changes from `from` on out of memory; `None` if it doesn't go back so far.
-    pub(super) fn recent(&self, from: i64, revisions: usize) -> Option<Vec<Arc<RevisionEvents>>> {
+    /// Reads changes starting at `from` from the event cache. Returns `None` on a cache miss.
+    pub(super) fn read_cached(&self, from: i64, revisions: usize) -> Option<Vec<Arc<RevisionEvents>>> {
         match self.history.recent().since(from, revisions) {
             Since::Events(events) => Some(events),
-            Since::Behind => None,
+            Since::Evicted => None,
         }
     }
 
-    /// Changes from `from` on out of history; blocks.
-    pub(super) fn past(&self, from: i64, changes: usize) -> Result<Vec<Arc<RevisionEvents>>, ReadError> {
+    /// Reads changes starting at `from` from disk. Blocks.
+    pub(super) fn read_from_disk(
+        &self,
+        from: i64,
+        changes: usize,
+    ) -> Result<Vec<Arc<RevisionEvents>>, ReadError> {
         count(&self.counters.disk_reads, 1);
         let read: Vec<_> =
             self.history.events(from, changes, self.options.queue_bytes)?.into_iter().map(Arc::new).collect();
-        self.read_size.learn(changes, &read);
+        self.read_size.adapt(changes, &read);
         Ok(read)
     }
 
@@ -491,18 +502,21 @@ impl Hub {
         registry.due.insert((due, watcher.number), Arc::clone(watcher));
     }
 
-    /// Tells watchers that asked for it, whose time has come and that were told
-    /// nothing since the last time, how far they are.
-    pub(super) fn tell_progress(&self, now_ms: u64) {
+    /// Sends a progress notification to each watcher that is due for one and has received no events since it
+    /// was last due.
+    pub(super) fn notify_progress(&self, now_ms: u64) {
         let mut registry = self.registry.lock();
-        self.rest(&mut registry);
+        self.fast_forward_if_idle(&mut registry);
         while let Some(entry) = registry.due.first_entry()
             && entry.key().0 <= now_ms
         {
             let watcher = entry.remove();
             let was_active = watcher.take_activity();
-            if !was_active && watcher.is(Place::Synced) && watcher.next() <= registry.at.saturating_add(1) {
-                watcher.queue.told_if_idle(&watcher, registry.at);
+            if !was_active
+                && watcher.is(WatcherState::Synced)
+                && watcher.next() <= registry.cursor.saturating_add(1)
+            {
+                watcher.queue.push_progress_if_idle(&watcher, registry.cursor);
             }
             self.schedule_progress(&mut registry, &watcher, now_ms);
         }
@@ -521,59 +535,58 @@ impl Hub {
         self.closed.send_replace(true);
     }
 
-    /// Ends when the hub is closed.
+    /// Completes when the hub is closed.
     pub(super) async fn closed(&self) {
         let mut closed = self.closed.subscribe();
-        // An error would mean that the sender is gone, which `self` holds.
+        // Cannot fail, because `self` holds the sender.
         if closed.wait_for(|closed| *closed).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    fn figures(&self) -> WatchCounters {
+    fn collect_metrics(&self) -> WatchCounters {
         let registry = self.registry.lock();
         WatchCounters {
             sessions: registry.sessions.len() as u64,
             watchers: registry.watchers as u64,
             unsynced: registry.unsynced.len() as u64,
             queue_bytes: self.counters.queue_bytes.load(Ordering::Relaxed) as u64,
-            recent_bytes: self.history.recent().bytes() as u64,
+            cache_bytes: self.history.recent().bytes() as u64,
             events: get(&self.counters.events),
             fell_behind: get(&self.counters.fell_behind),
-            catch_up_turns: get(&self.counters.catch_up_turns),
+            catch_up_batches: get(&self.counters.catch_up_batches),
             disk_reads: get(&self.counters.disk_reads),
             compacted: get(&self.counters.compacted),
         }
     }
 }
 
-/// Reads history on a thread where blocking is no harm.
-pub(super) async fn past(
+/// Reads history on a blocking thread.
+pub(super) async fn read_history(
     hub: &Arc<Hub>,
     from: i64,
     changes: usize,
 ) -> Result<Vec<Arc<RevisionEvents>>, ReadError> {
     let hub = Arc::clone(hub);
-    let read = tasks::spawn_blocking(move || hub.past(from, changes)).await;
+    let read = tasks::spawn_blocking(move || hub.read_from_disk(from, changes)).await;
     read.unwrap_or_else(|error| {
-        let (action, reason) = ("reading past changes", error.to_string());
+        let (action, reason) = ("reading watch history", error.to_string());
         Err(ReadError::Storage(StorageError::Database { action, reason }))
     })
 }
 
-/// Follows the newest changes until the hub is closed.
-async fn dispatch_forever(hub: Arc<Hub>) {
-    let mut news = hub.history.recent().subscribe();
-    let mut progress =
-        tokio::time::interval((hub.options.progress_interval / PROGRESS_SLICES).max(LEAST_TICK));
+/// Dispatches new revisions until the hub is closed.
+async fn run_dispatch(hub: Arc<Hub>) {
+    let mut new_revisions = hub.history.recent().subscribe();
+    let mut progress = tokio::time::interval((hub.options.progress_interval / PROGRESS_SLICES).max(MIN_TICK));
     progress.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        news.borrow_and_update();
+        new_revisions.borrow_and_update();
         let work = async {
             dispatch_all(&hub).await;
             tokio::select! {
-                _ = news.changed() => {}
-                _ = progress.tick() => hub.tell_progress(hub.now_ms()),
+                _ = new_revisions.changed() => {}
+                _ = progress.tick() => hub.notify_progress(hub.now_ms()),
             }
         };
         tokio::select! {
@@ -583,12 +596,12 @@ async fn dispatch_forever(hub: Arc<Hub>) {
     }
 }
 
-/// Dispatches whatever is committed.
+/// Dispatches all applied revisions.
 async fn dispatch_all(hub: &Arc<Hub>) {
-    while let Some(from) = hub.upcoming() {
-        let events = match hub.recent(from, DISPATCH_REVISIONS) {
+    while let Some(from) = hub.next_to_dispatch() {
+        let events = match hub.read_cached(from, DISPATCH_REVISIONS) {
             Some(events) => Ok(events),
-            None => past(hub, from, hub.read_size.get()).await,
+            None => read_history(hub, from, hub.read_size.get()).await,
         };
         match events {
             Ok(events) if !events.is_empty() => {
@@ -608,12 +621,12 @@ async fn dispatch_all(hub: &Arc<Hub>) {
     }
 }
 
-/// Waits before history is read again that should have given something.
+/// Logs a history read that failed or was unexpectedly empty, and backs off.
 pub(super) async fn retry_later(from: i64, read: Result<Vec<Arc<RevisionEvents>>, ReadError>) {
     if let Err(error) = read {
-        tracing::warn!(%error, from, "watchers wait: past changes could not be read");
+        tracing::warn!(%error, from, "failed to read watch history; retrying");
     } else {
-        tracing::warn!(from, "watchers wait: the store does not show these changes");
+        tracing::warn!(from, "watch history read returned no events; retrying");
     }
-    tokio::time::sleep(RETRY).await;
+    tokio::time::sleep(RETRY_BACKOFF).await;
 }

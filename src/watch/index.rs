@@ -1,7 +1,7 @@
-//! The watchers of a key: single keys by hash, ranges by an interval tree.
+//! Index from keys to watchers: a hash map for single keys, and an interval tree for ranges.
 //!
-//! Watchers of the same key or range form a group, so that a lookup costs what
-//! distinct ranges it meets, not how many watch them.
+//! Watchers of the same key or range form a group, so that the cost of a lookup depends on the number of
+//! distinct matching ranges, not of watchers.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -20,21 +20,21 @@ pub(super) struct Index {
     keys: HashMap<Bytes, Group>,
     ranges: Intervals<Group>,
     len: usize,
-    /// Counts lookups, so that a lookup knows which groups it has met.
+    /// Lookup counter, used to mark the groups that a lookup has already matched.
     lookups: Cell<u64>,
 }
 
 /// The watchers of one range.
 struct Group {
     watchers: Vec<Arc<Watcher>>,
-    met_in: Cell<u64>,
+    matched_in: Cell<u64>,
     kinds: Cell<Kinds>,
 }
 
 impl Group {
-    fn of(watcher: Arc<Watcher>) -> Self {
+    fn new(watcher: Arc<Watcher>) -> Self {
         watcher.set_position(0);
-        Self { watchers: vec![watcher], met_in: Cell::new(0), kinds: Cell::new(Kinds::default()) }
+        Self { watchers: vec![watcher], matched_in: Cell::new(0), kinds: Cell::new(Kinds::default()) }
     }
 
     fn add(&mut self, watcher: Arc<Watcher>) {
@@ -42,11 +42,11 @@ impl Group {
         self.watchers.push(watcher);
     }
 
-    /// Whether it was there, and the group is empty without it.
+    /// Removes `watcher`. Returns whether the group is now empty, or `None` if it was not in the group.
     fn remove(&mut self, watcher: &Arc<Watcher>) -> Option<bool> {
         let position = watcher.position();
-        let is_there = self.watchers.get(position).is_some_and(|there| Arc::ptr_eq(there, watcher));
-        if !is_there {
+        let is_present = self.watchers.get(position).is_some_and(|entry| Arc::ptr_eq(entry, watcher));
+        if !is_present {
             return None;
         }
         self.watchers.swap_remove(position);
@@ -68,19 +68,19 @@ fn bounds(keys: &KeyRange) -> Bounds {
 }
 
 impl Index {
-    /// How many watchers there are.
+    /// Returns the number of watchers.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// Adds a watcher that is in no index.
+    /// Adds a watcher, which must not be in any index.
     pub(super) fn insert(&mut self, watcher: Arc<Watcher>) {
         self.len += 1;
         if let KeyRange::One(key) = &watcher.keys {
             if let Some(group) = self.keys.get_mut(key) {
                 group.add(watcher);
             } else {
-                self.keys.insert(key.clone(), Group::of(watcher));
+                self.keys.insert(key.clone(), Group::new(watcher));
             }
             return;
         }
@@ -88,11 +88,11 @@ impl Index {
         if let Some(group) = self.ranges.get_mut(&bounds) {
             group.add(watcher);
         } else {
-            self.ranges.insert(bounds, Group::of(watcher));
+            self.ranges.insert(bounds, Group::new(watcher));
         }
     }
 
-    /// Takes a watcher out if it is here.
+    /// Removes a watcher if present.
     pub(super) fn remove(&mut self, watcher: &Arc<Watcher>) {
         let is_empty;
         if let KeyRange::One(key) = &watcher.keys {
@@ -113,34 +113,34 @@ impl Index {
         self.len -= usize::from(is_empty.is_some());
     }
 
-    /// Gives each watcher whose range has a change in `events` once, if it wants a
-    /// change of that kind.
+    /// Calls `found` once for each watcher that has a change in `events` within its range and of a kind that
+    /// it wants.
     pub(super) fn matching<'a>(&'a self, events: &RevisionEvents, mut found: impl FnMut(&'a Arc<Watcher>)) {
         let lookup = self.lookups.get().wrapping_add(1);
         self.lookups.set(lookup);
-        let mut met = Vec::new();
+        let mut matched = Vec::new();
         for event in &events.events {
-            let kind = Kinds::of(event.kind);
-            let mut note = |group: &'a Group| {
-                if group.met_in.replace(lookup) == lookup {
+            let kind = Kinds::from_kind(event.kind);
+            let mut mark = |group: &'a Group| {
+                if group.matched_in.replace(lookup) == lookup {
                     group.kinds.set(group.kinds.get().with(kind));
                 } else {
                     group.kinds.set(kind);
-                    met.push(group);
+                    matched.push(group);
                 }
             };
             if let Some(group) = self.keys.get(&event.key) {
-                note(group);
+                mark(group);
             }
-            self.ranges.containing(&event.key, note);
+            self.ranges.containing(&event.key, mark);
         }
-        for group in met {
+        for group in matched {
             let kinds = group.kinds.get();
             group.watchers.iter().filter(|watcher| watcher.wants(kinds)).for_each(&mut found);
         }
     }
 
-    /// All watchers, in no particular order.
+    /// Returns all watchers, in no particular order.
     pub(super) fn all(&self) -> Vec<&Arc<Watcher>> {
         let mut all: Vec<_> = self.keys.values().flat_map(|group| &group.watchers).collect();
         self.ranges.all(|group| all.extend(&group.watchers));

@@ -1,24 +1,21 @@
-//! Ranges of keys, found by a key that lies in them.
+//! Interval tree over key ranges.
 //!
-//! A search tree by where ranges start that knows of each subtree where its
-//! ranges end at the latest, kept balanced by random priorities: adding, removing
-//! and finding takes logarithmic time in the number of distinct ranges, plus what
-//! is found.
+//! A treap ordered by range start, in which each node stores the maximum range end of its subtree. Insertion,
+//! removal and lookup take logarithmic time in the number of distinct ranges, plus the size of the result.
 
 use std::cmp::Ordering;
 use std::hash::{BuildHasher as _, RandomState};
 
 use bytes::Bytes;
 
-/// A range: its first key and the key before which it ends, `None` being the end
-/// of the keyspace.
+/// A half-open range. An end of `None` means the end of the keyspace.
 pub(super) type Bounds = (Bytes, Option<Bytes>);
 
-/// Something for each of a set of ranges.
+/// A map from key ranges to values.
 #[derive(Debug)]
 pub(super) struct Intervals<T> {
     root: Link<T>,
-    /// Nobody who chooses ranges can foresee priorities and unbalance the tree.
+    /// Random priorities keep clients from unbalancing the tree by their choice of ranges.
     random: RandomState,
     added: u64,
 }
@@ -28,8 +25,8 @@ type Link<T> = Option<Box<Node<T>>>;
 #[derive(Debug)]
 struct Node<T> {
     bounds: Bounds,
-    /// The end of the last range of this subtree.
-    last_end: Option<Bytes>,
+    /// The maximum range end in this subtree.
+    max_end: Option<Bytes>,
     priority: u64,
     value: T,
     left: Link<T>,
@@ -42,7 +39,7 @@ impl<T> Default for Intervals<T> {
     }
 }
 
-/// Orders ends of ranges; none is after all others.
+/// Compares range ends, with `None` as the greatest.
 fn cmp_ends(one: Option<&Bytes>, other: Option<&Bytes>) -> Ordering {
     match (one, other) {
         (Some(one), Some(other)) => one.cmp(other),
@@ -57,15 +54,15 @@ fn cmp(one: &Bounds, other: &Bounds) -> Ordering {
 }
 
 impl<T> Node<T> {
-    fn refresh(&mut self) {
-        let below = [&self.left, &self.right].into_iter().flatten().map(|node| node.last_end.as_ref());
+    fn update_max_end(&mut self) {
+        let below = [&self.left, &self.right].into_iter().flatten().map(|node| node.max_end.as_ref());
         let last = below.fold(
             self.bounds.1.as_ref(),
             |last, end| {
                 if cmp_ends(last, end).is_lt() { end } else { last }
             },
         );
-        self.last_end = last.cloned();
+        self.max_end = last.cloned();
     }
 }
 
@@ -74,28 +71,28 @@ fn insert<T>(link: &mut Link<T>, mut new: Box<Node<T>>) {
         Some(node) if node.priority >= new.priority => {
             let side = if cmp(&new.bounds, &node.bounds).is_lt() { &mut node.left } else { &mut node.right };
             insert(side, new);
-            node.refresh();
+            node.update_max_end();
         }
         Some(_) | None => {
             (new.left, new.right) = split(link.take(), &new.bounds);
-            new.refresh();
+            new.update_max_end();
             *link = Some(new);
         }
     }
 }
 
-/// The parts before `bounds` and after them.
+/// Splits a tree into the nodes before `bounds` and the rest.
 fn split<T>(link: Link<T>, bounds: &Bounds) -> (Link<T>, Link<T>) {
     let Some(mut node) = link else { return (None, None) };
     if cmp(&node.bounds, bounds).is_lt() {
         let (before, after) = split(node.right.take(), bounds);
         node.right = before;
-        node.refresh();
+        node.update_max_end();
         (Some(node), after)
     } else {
         let (before, after) = split(node.left.take(), bounds);
         node.left = after;
-        node.refresh();
+        node.update_max_end();
         (before, Some(node))
     }
 }
@@ -106,11 +103,11 @@ fn merge<T>(left: Link<T>, right: Link<T>) -> Link<T> {
         (Some(mut left), Some(mut right)) => {
             if left.priority > right.priority {
                 left.right = merge(left.right.take(), Some(right));
-                left.refresh();
+                left.update_max_end();
                 Some(left)
             } else {
                 right.left = merge(Some(left), right.left.take());
-                right.refresh();
+                right.update_max_end();
                 Some(right)
             }
         }
@@ -124,14 +121,14 @@ fn remove<T>(link: Link<T>, bounds: &Bounds) -> Link<T> {
         Ordering::Less => node.left = remove(node.left.take(), bounds),
         Ordering::Greater => node.right = remove(node.right.take(), bounds),
     }
-    node.refresh();
+    node.update_max_end();
     Some(node)
 }
 
 fn visit<'a, T>(node: Option<&'a Node<T>>, key: &[u8], found: &mut impl FnMut(&'a T)) {
     let Some(node) = node else { return };
     let ends_before = |end: Option<&Bytes>| end.is_some_and(|end| end.as_ref() <= key);
-    if ends_before(node.last_end.as_ref()) {
+    if ends_before(node.max_end.as_ref()) {
         return;
     }
     visit(node.left.as_deref(), key, found);
@@ -151,7 +148,7 @@ fn visit_all<'a, T>(node: Option<&'a Node<T>>, found: &mut impl FnMut(&'a T)) {
 }
 
 impl<T> Intervals<T> {
-    /// The value that is kept for exactly this range.
+    /// Returns the value for exactly this range.
     pub(super) fn get_mut(&mut self, bounds: &Bounds) -> Option<&mut T> {
         let mut link = &mut self.root;
         while let Some(node) = link {
@@ -164,26 +161,26 @@ impl<T> Intervals<T> {
         None
     }
 
-    /// Keeps `value` for a range that has none.
+    /// Inserts a range that is not present yet.
     pub(super) fn insert(&mut self, bounds: Bounds, value: T) {
         self.added += 1;
         let priority = self.random.hash_one(self.added);
-        let last_end = bounds.1.clone();
-        let node = Node { bounds, last_end, priority, value, left: None, right: None };
+        let max_end = bounds.1.clone();
+        let node = Node { bounds, max_end, priority, value, left: None, right: None };
         insert(&mut self.root, Box::new(node));
     }
 
-    /// Forgets what is kept for exactly this range.
+    /// Removes exactly this range.
     pub(super) fn remove(&mut self, bounds: &Bounds) {
         self.root = remove(self.root.take(), bounds);
     }
 
-    /// Gives what is kept for each range that `key` lies in.
+    /// Calls `found` with the value of each range that contains `key`.
     pub(super) fn containing<'a>(&'a self, key: &[u8], mut found: impl FnMut(&'a T)) {
         visit(self.root.as_deref(), key, &mut found);
     }
 
-    /// Gives all that is kept.
+    /// Calls `found` with every value.
     pub(super) fn all<'a>(&'a self, mut found: impl FnMut(&'a T)) {
         visit_all(self.root.as_deref(), &mut found);
     }
@@ -209,7 +206,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_finds_the_ranges_that_contain_it(
+        fn lookup_finds_all_ranges_containing_key(
             steps in proptest::collection::vec((any::<bool>(), bounds()), 0..60),
             wanted in proptest::collection::vec(key(), 8),
         ) {
@@ -239,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_added_in_order_make_a_shallow_tree() {
+    fn sorted_inserts_keep_tree_shallow() {
         let mut intervals = Intervals::default();
         for number in 0..10_000_u32 {
             let start = Bytes::copy_from_slice(&number.to_be_bytes());

@@ -1,31 +1,30 @@
-//! Figures of the hub.
+//! Watch metrics.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// The counts of the hub since it was started, and its present state. No consistent cut:
-/// each figure is exact for itself.
+/// Counters since the hub started, and gauges. Each value is exact, but they are not read atomically
+/// together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WatchCounters {
-    /// Open sessions now.
+    /// Number of open sessions.
     pub sessions: u64,
-    /// Watchers now.
+    /// Number of watchers.
     pub watchers: u64,
-    /// Watchers now that are not up to date and read from history.
+    /// Number of unsynced watchers, which read from history.
     pub unsynced: u64,
-    /// Bytes that wait in sessions now. Counted for each session, though sessions
-    /// share them.
+    /// Bytes queued in sessions. A revision shared by several sessions counts for each.
     pub queue_bytes: u64,
-    /// Bytes of the newest changes, kept for all of them.
-    pub recent_bytes: u64,
-    /// Changes handed to clients, counted for each watcher.
+    /// Size of the shared event cache, in bytes.
+    pub cache_bytes: u64,
+    /// Events delivered to clients, counted per watcher.
     pub events: u64,
-    /// How often a watcher's queue was full, so that it had to catch up later.
+    /// Times a watcher became unsynced because its session's queue was full.
     pub fell_behind: u64,
-    /// Pieces of history read for watchers that catch up.
-    pub catch_up_turns: u64,
+    /// Batches of history read for unsynced watchers.
+    pub catch_up_batches: u64,
     /// Reads of changes from disk.
     pub disk_reads: u64,
-    /// Watchers that ended because what they needed was compacted.
+    /// Watchers canceled because a revision they needed was compacted.
     pub compacted: u64,
 }
 
@@ -35,7 +34,7 @@ pub(super) struct Counters {
     pub(super) queue_bytes: AtomicUsize,
     pub(super) events: AtomicU64,
     pub(super) fell_behind: AtomicU64,
-    pub(super) catch_up_turns: AtomicU64,
+    pub(super) catch_up_batches: AtomicU64,
     pub(super) disk_reads: AtomicU64,
     pub(super) compacted: AtomicU64,
 }

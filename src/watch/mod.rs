@@ -1,9 +1,9 @@
-//! Watches: every change of a range, once, in order, from any revision that is
-//! still there.
+//! Watches: deliver every change to a key range exactly once and in order, from any revision that has not
+//! been compacted.
 //!
-//! A client opens a [`WatchSession`] and creates watchers in it. The store's
-//! `changes` on disk are the truth; this module only moves a cursor for each
-//! watcher over them. Two tasks do all the work, however many watchers there are:
+//! A client opens a [`WatchSession`] and creates watchers in it. The store's `changes` on disk are the source
+//! of truth; this module only advances a cursor over them for each watcher. Two tasks do all the work,
+//! regardless of the number of watchers:
 //!
 //! ```text
 //!             push                 dispatch                     next()
@@ -13,33 +13,30 @@
 //!  store (disk) ───────────┴──── catch up ──▶ unsynced watchers
 //! ```
 //!
-//! - **Dispatch** (`hub`) follows the newest revisions. It looks up who watches
-//!   the changed keys (`index`) and appends a pointer to the shared revision to
-//!   the queue of each such session. All synced watchers share its one cursor.
-//! - **Catch-up** (`catch_up`) serves watchers that began in the past or whose
-//!   session's queue was full, session by session, a bounded piece of history at a
-//!   time. A watcher that has caught up with dispatch is handed over to it under
-//!   the hub's lock, so that no revision is missed or seen twice.
+//! - **Dispatch** (`hub`) follows the latest revisions. It looks up the watchers of the changed keys
+//!   (`index`) and appends a pointer to the shared revision to the queue of each of their sessions. All
+//!   synced watchers share its cursor.
+//! - **Catch-up** (`catch_up`) serves watchers that started at an old revision or whose session's queue was
+//!   full, one session and one bounded batch of history at a time. A watcher that has caught up moves to
+//!   dispatch under the hub's lock, so that no revision is missed or delivered twice.
 //!
-//! Nothing here knows a protocol, Raft or the clock of the cluster. What it keeps:
+//! This module knows nothing of wire protocols, Raft or the cluster's clock. It guarantees:
 //!
-//! - A watcher is given exactly the changes of its range from its start on, each
-//!   once, in the order of revisions and the changes of one revision together
-//!   (split only for those who asked for fragments), or it is canceled and told
-//!   the revision up to which changes were compacted.
+//! - A watcher receives exactly the changes to its range from its start revision on, each once, in revision
+//!   order, with the changes of one revision in one message (unless it requested fragments). Otherwise it is
+//!   canceled with the compact revision.
 //! - A progress message with revision R comes after every change up to R.
-//! - Complete event messages, progress messages, and `Created` for a watcher without
-//!   a start revision are resume points: a client that watches again after their
-//!   revision, on any node, misses and repeats nothing.
-//! - Applying commands never waits for a watcher, and a session that is not read
-//!   holds a bounded queue and nothing else; its watchers go on from where they
-//!   were when there is room again.
-//! - A snapshot from a peer is no event: revisions only grow, and what the new
-//!   state holds up to its revision is read from there.
+//! - Complete event messages, progress messages, and `Created` for a watcher without a start revision are
+//!   resume points: a client that watches again after their revision, on any node, misses and repeats
+//!   nothing.
+//! - Apply never waits for a watcher. A session that is not read holds a bounded queue and nothing else; its
+//!   watchers resume where they left off once the queue drains.
+//! - Installing a peer's snapshot is not an event: revisions only grow, and the changes up to the snapshot's
+//!   revision are read from the new state.
 //!
-//! The fronts pull (`etcd_api/services/watch.rs`, `network/watch.rs`), and encode a large message part by
-//! part as it is read, so that a revision is in memory once however many slow clients are told of it. When
-//! the node stops, the hub ends the sessions first, with a status that sends clients to another node.
+//! The frontends pull messages (`etcd_api/services/watch.rs`, `network/v1/watch.rs`) and encode large ones
+//! incrementally, so that a revision is in memory only once however many slow clients receive it. At
+//! shutdown, the hub closes the sessions first, with a status that makes clients fail over.
 
 use std::fmt;
 use std::sync::Arc;
@@ -47,7 +44,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::auth::AccessRefusal;
+use crate::auth::AuthError;
 use crate::keyspace::{KeyRange, Record};
 use crate::mvcc::{ChangeKind, Event, RevisionEvents};
 
@@ -66,34 +63,34 @@ pub use hub::WatchHub;
 pub use metrics::WatchCounters;
 pub use session::WatchSession;
 
-/// The id in messages that are about all watchers of a session; none has it.
+/// The watch ID in messages that concern all watchers of a session. No watcher has this ID.
 pub const ALL_WATCHERS: i64 = -1;
 
-/// What to watch and how to tell of it.
+/// The key range and options of a new watcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a wish of its own, as clients state them")]
+#[expect(clippy::struct_excessive_bools, reason = "independent options, as in the client's request")]
 pub struct WatchRequest {
-    /// Which keys.
+    /// The keys to watch.
     pub keys: KeyRange,
-    /// The first revision to tell of. `None` is what comes after now.
+    /// The start revision, inclusive. `None` watches future changes only.
     pub from: Option<i64>,
-    /// Tell what a key held before.
+    /// Include the previous record in each event.
     pub with_previous: bool,
-    /// Leave out what was set.
+    /// Filter out put events.
     pub no_put: bool,
-    /// Leave out what was removed.
+    /// Filter out delete events.
     pub no_delete: bool,
-    /// Tell now and then how far an idle watcher is.
+    /// Send periodic progress notifications while the watcher is idle.
     pub progress: bool,
     /// Split a large revision over several messages.
     pub fragment: bool,
-    /// The id that messages carry; `None` chooses one.
+    /// The watch ID. `None` lets the server assign one.
     pub id: Option<i64>,
 }
 
 impl WatchRequest {
-    /// All that happens to `keys` after now.
-    pub fn of(keys: KeyRange) -> Self {
+    /// Returns a request for all future changes to `keys`.
+    pub fn new(keys: KeyRange) -> Self {
         Self {
             keys,
             from: None,
@@ -107,126 +104,124 @@ impl WatchRequest {
     }
 }
 
-/// Why a watcher was not created.
+/// The reason why a watcher could not be created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum WatchRefusal {
-    /// The session has a watcher of this id, or it is [`ALL_WATCHERS`].
-    #[error("the watch id is in use on this stream; choose another or let the server choose")]
+pub enum CreateWatchError {
+    /// The ID is in use in this session, or is [`ALL_WATCHERS`].
+    #[error("the watch ID is already in use on this stream; choose another, or let the server assign one")]
     DuplicateId,
-    /// The session or the node has no room for one more.
-    #[error("no more than {limit} watchers are possible here; cancel some or read the answers that wait")]
+    /// A watcher limit of the session or the node has been reached.
+    #[error("the limit of {limit} watchers has been reached; cancel some, or read the pending responses")]
     TooMany {
-        /// The limit that was met.
+        /// The limit that was reached.
         limit: usize,
     },
 }
 
-/// Why a watcher ended.
+/// The reason why a watcher was canceled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CancelReason {
-    /// The client asked for it.
+    /// The client canceled it.
     ByClient,
-    /// What it should have been told next is gone.
+    /// The next revision that it needs has been compacted.
     Compacted {
         /// The oldest revision from which a new watcher can start.
         compacted: i64,
     },
-    /// Its client may not read the keys any more.
-    Forbidden(AccessRefusal),
+    /// The client has lost read permission on the keys.
+    Forbidden(AuthError),
 }
 
-/// What a session tells its client.
+/// A message from a session to its client.
 #[derive(Debug, Clone)]
 pub enum WatchMessage {
-    /// The watcher exists. Its first message.
+    /// The watcher was created. Always its first message.
     Created {
-        /// The watcher.
+        /// The watch ID.
         id: i64,
-        /// The store's revision when it was created.
+        /// The store's revision at creation.
         revision: i64,
     },
-    /// Changes, in order. Those of one revision are in one message, unless `more`.
+    /// Events in revision order. Those of one revision are in one message, unless `more` is set.
     Events {
-        /// The watcher.
+        /// The watch ID.
         id: i64,
-        /// The revision of the last event. Unless `more`, a client may resume after it.
+        /// The revision of the last event. A client may resume after it, unless `more` is set.
         revision: i64,
-        /// The changes; at least one.
+        /// The events; never empty.
         events: Vec<WatchEvent>,
-        /// Whether the last revision goes on in the next message.
+        /// Whether the last revision continues in the next message.
         more: bool,
     },
-    /// Everything up to `revision` has been told.
+    /// All events up to `revision` have been delivered.
     Progress {
-        /// The watcher; [`ALL_WATCHERS`] when it was asked for.
+        /// The watch ID, or [`ALL_WATCHERS`] in response to a progress request.
         id: i64,
-        /// How far.
+        /// The revision up to which events have been delivered.
         revision: i64,
     },
-    /// The watcher is gone. Its last message, unless the client cancels a compacted watcher.
+    /// The watcher was canceled. Its last message, unless the client then cancels a compacted watcher.
     Canceled {
-        /// The watcher.
+        /// The watch ID.
         id: i64,
-        /// The store's revision.
+        /// The store's current revision.
         revision: i64,
-        /// Why.
+        /// The reason for the cancellation.
         reason: CancelReason,
     },
-    /// The node stops: nothing follows, and nothing was lost that a client can't
-    /// ask another node for.
+    /// The node is shutting down. No message follows, and the client can resume on another node.
     Closed,
 }
 
-/// One change, as a watcher is told of it. Shares the change with all others who
-/// are told.
+/// A change as delivered to a watcher. The underlying data is shared between all watchers.
 #[derive(Clone)]
 pub struct WatchEvent {
-    of: Arc<RevisionEvents>,
-    at: usize,
+    source: Arc<RevisionEvents>,
+    index: usize,
     with_previous: bool,
 }
 
 impl WatchEvent {
-    /// All changes of a revision, with what was there before.
+    /// Returns all events of a revision, with their previous records.
     #[cfg(test)]
-    pub(crate) fn all_of(revision: &Arc<RevisionEvents>) -> Vec<Self> {
-        let of = |at| Self { of: Arc::clone(revision), at, with_previous: true };
-        (0..revision.events.len()).map(of).collect()
+    pub(crate) fn from_revision(revision: &Arc<RevisionEvents>) -> Vec<Self> {
+        let event_at = |at| Self { source: Arc::clone(revision), index: at, with_previous: true };
+        (0..revision.events.len()).map(event_at).collect()
     }
 
-    /// The revision that made the change.
+    /// Returns the revision of the change.
     pub fn revision(&self) -> i64 {
-        self.of.revision
+        self.source.revision
     }
 
-    /// What happened to the key.
+    /// Returns whether the key was put or deleted.
     pub fn kind(&self) -> ChangeKind {
         self.event().kind
     }
 
-    /// The key.
+    /// Returns the key.
     pub fn key(&self) -> &Bytes {
         &self.event().key
     }
 
-    /// What the key holds since; `None` after a deletion.
+    /// Returns the new record, or `None` for a delete.
     pub fn record(&self) -> Option<&Record> {
         self.event().record.as_ref()
     }
 
-    /// What the key held before, if that was asked for, is known and was anything.
+    /// Returns the previous record, if it was requested, existed and has not been compacted.
     pub fn previous(&self) -> Option<&Record> {
         self.event().previous.as_ref().filter(|_| self.with_previous)
     }
 
-    /// Bytes of its key and of the values that are told.
+    /// Returns the size of the key and of the included values, in bytes.
     pub fn bytes(&self) -> usize {
         let value = |record: Option<&Record>| record.map_or(0, |record| record.value.len());
         self.key().len() + value(self.record()) + value(self.previous())
     }
 
     fn event(&self) -> &Event {
-        self.of.events.get(self.at).expect("it was made from the position of an event")
+        self.source.events.get(self.index).expect("the index refers to an event of this revision")
     }
 }
 
@@ -242,27 +237,26 @@ impl fmt::Debug for WatchEvent {
     }
 }
 
-/// Bounds of a hub and its pace.
+/// Limits and intervals of a [`WatchHub`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchOptions {
-    /// After how long an idle watcher that asked for it is told how far it is.
+    /// Interval between progress notifications to an idle watcher that requested them.
     pub progress_interval: Duration,
-    /// Most watchers on the node.
+    /// Maximum number of watchers on the node.
     pub max_watchers: usize,
-    /// Most watchers in one session.
+    /// Maximum number of watchers per session.
     pub max_session_watchers: usize,
-    /// Most answers to requests that a session holds unread before it refuses new
-    /// watchers.
-    pub max_unread_answers: usize,
-    /// Most revisions that wait in one session, each counted once for each watcher.
+    /// Maximum number of unread create and cancel responses before a session rejects new watchers.
+    pub max_unread_responses: usize,
+    /// Maximum number of queued revisions per session, each counted once per watcher.
     pub queue_messages: usize,
-    /// Most bytes that wait in one session. An empty queue takes any one revision.
+    /// Maximum queued bytes per session. An empty queue accepts a revision of any size.
     pub queue_bytes: usize,
-    /// Bytes that wait in all sessions before each is held to an equal share of
-    /// them, so that sessions that aren't read take nothing from those that are.
+    /// Queued bytes across all sessions above which each is limited to an equal share, so that slow clients
+    /// cannot starve the others.
     pub total_queue_bytes: usize,
-    /// Bytes of keys and values after which a message takes no further revision,
-    /// and a single revision is split for those who asked for it.
+    /// Size of keys and values at which a message takes no further revision, and at which a single revision
+    /// is split for watchers that requested fragments.
     pub message_bytes: usize,
 }
 
@@ -272,7 +266,7 @@ impl Default for WatchOptions {
             progress_interval: Duration::from_secs(600),
             max_watchers: 1_000_000,
             max_session_watchers: 100_000,
-            max_unread_answers: 16_384,
+            max_unread_responses: 16_384,
             queue_messages: 32_768,
             queue_bytes: 4 << 20,
             total_queue_bytes: 256 << 20,

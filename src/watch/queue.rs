@@ -1,9 +1,8 @@
-//! The messages that wait in a session to be read by its client.
+//! A session's queue of messages that its client has not read yet.
 //!
-//! Changes are taken as long as the bounds allow; what is refused is not lost, but
-//! read from history later. Everything else is always taken, since there is little
-//! of it: for each watcher that it is created, that it ended and how far it is, and
-//! watchers are created only while few of these wait.
+//! Events are accepted up to the queue's limits; rejected ones are not lost, but read from history later.
+//! Control messages are always accepted, because there are few: created, canceled and progress for each
+//! watcher, and new watchers are rejected while too many are unread.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,12 +16,12 @@ use super::watcher::Watcher;
 use super::{ALL_WATCHERS, CancelReason, WatchEvent, WatchMessage, WatchOptions};
 use crate::mvcc::{Event, RevisionEvents};
 
-/// The size of each waiting item beside the changes that it shares.
+/// Size of a queued item, excluding the events that it shares.
 const ITEM_BYTES: usize = size_of::<Item>();
-/// The most bytes that a record takes in a message beside its key and value.
+/// Upper bound on the encoded size of a record, excluding its key and value.
 const EVENT_OVERHEAD: usize = 64;
-/// A queue that grew past this many items gives the memory back once it is empty.
-const KEPT_ITEMS: usize = 64;
+/// A queue that has grown beyond this capacity frees its memory once it is empty.
+const MAX_IDLE_CAPACITY: usize = 64;
 
 /// The queue of one session.
 pub(super) struct Queue {
@@ -35,93 +34,93 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct State {
     items: VecDeque<Item>,
-    /// Of the revisions that wait.
+    /// Total size of the queued revisions.
     bytes: usize,
-    /// How many items are revisions.
+    /// Number of queued revisions.
     revisions: usize,
-    /// How many items say that a watcher was created or ended.
-    answers: usize,
-    /// Whether a revision was refused since the client last read one. Room for some
-    /// other revision is no room for that one, and to try again would be in vain.
+    /// Number of queued create and cancel responses.
+    responses: usize,
+    /// Whether a revision has been rejected since the client last read one. There may be capacity for a
+    /// smaller revision, but retrying that one would be pointless.
     is_full: bool,
-    /// Up to which of its changes the first item has been told, in fragments.
-    told: usize,
-    /// Whether catch-up is adding to the queue; the client reads nothing meanwhile.
-    is_filling: bool,
-    turn: Turn,
-    /// Where catch-up goes on, so that no watcher of the session holds up another.
+    /// Index of the first event of the front item that has not been sent in a fragment.
+    fragment_offset: usize,
+    /// Whether catch-up is appending a batch, during which the client cannot read.
+    reads_suspended: bool,
+    catch_up: CatchUpState,
+    /// Round-robin cursor of catch-up, so that no watcher of the session starves another.
     cursor: i64,
-    ending: Ending,
+    lifecycle: Lifecycle,
 }
 
 enum Item {
     Created { id: i64, revision: i64 },
     Events { watcher: Arc<Watcher>, events: Arc<RevisionEvents>, bytes: usize },
     Progress { watcher: Arc<Watcher>, revision: i64 },
-    AllTold { revision: i64 },
+    SessionProgress { revision: i64 },
     Canceled { watcher: Arc<Watcher>, revision: i64, reason: CancelReason },
     Released { id: i64, revision: i64 },
 }
 
 impl Item {
-    /// Whether it says that a watcher was created or ended.
-    fn is_answer(&self) -> bool {
+    /// Returns whether this is a create or cancel response.
+    fn is_response(&self) -> bool {
         matches!(self, Self::Created { .. } | Self::Canceled { .. } | Self::Released { .. })
     }
 }
 
-/// Whether the session waits for catch-up.
+/// A session's state with respect to catch-up.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
-enum Turn {
-    /// It needs none, or is being served.
+enum CatchUpState {
+    /// It needs no catch-up, or is being served.
     #[default]
-    None,
-    /// It stands in line.
+    Idle,
+    /// It is in the catch-up backlog.
     Waiting,
-    /// It needs one, but has no room.
+    /// It needs catch-up, but its queue is full.
     Parked,
 }
 
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
-enum Ending {
+enum Lifecycle {
     #[default]
     Open,
-    /// The node stops; the client is to be told.
+    /// The node is shutting down, and the client must be notified.
     Closed,
-    /// The session is gone, and nobody reads any more.
+    /// The session has been dropped.
     Abandoned,
 }
 
-/// What reading the queue gave.
-pub(super) struct Taken {
+/// The result of popping a message from the queue.
+pub(super) struct Popped {
     pub(super) message: WatchMessage,
-    /// The watcher whose last message this is.
-    pub(super) ended: Option<Arc<Watcher>>,
-    /// Whether the session now has to stand in line for catch-up.
-    pub(super) wants_turn: bool,
+    /// The watcher, if this is its last message.
+    pub(super) canceled: Option<Arc<Watcher>>,
+    /// Whether the session must now be enqueued for catch-up.
+    pub(super) needs_catch_up: bool,
 }
 
 impl State {
-    /// Whether it's worth reading history for this session.
-    fn has_room(&self, options: &WatchOptions, counters: &Counters) -> bool {
+    /// Returns whether the queue has enough capacity to make reading history worthwhile.
+    fn has_capacity(&self, options: &WatchOptions, counters: &Counters) -> bool {
         let is_low = self.bytes <= options.queue_bytes / 2 && self.revisions <= options.queue_messages / 2;
-        let is_within = within_all(0, self.bytes, options, counters);
+        let is_within = within_total_limit(0, self.bytes, options, counters);
         self.revisions == 0 || (!self.is_full && is_low && is_within)
     }
 
-    /// What it costs to keep one more item with `events`, `size` bytes large.
+    /// Returns the memory cost of queuing one more item with `events`, whose size is `size`.
     fn cost(&self, events: &Arc<RevisionEvents>, size: usize) -> usize {
-        // Neighbours that share a revision keep it in memory once.
+        // Adjacent items that share a revision hold it in memory once.
         let is_shared = matches!(self.items.back(),
             Some(Item::Events { events: last, .. }) if Arc::ptr_eq(last, events));
         if is_shared { ITEM_BYTES } else { ITEM_BYTES + size }
     }
 
-    fn takes(&self, cost: usize, options: &WatchOptions, counters: &Counters) -> bool {
+    fn accepts(&self, cost: usize, options: &WatchOptions, counters: &Counters) -> bool {
         self.revisions == 0
             || (self.revisions < options.queue_messages
                 && self.bytes.saturating_add(cost) <= options.queue_bytes
-                && within_all(cost, self.bytes, options, counters))
+                && within_total_limit(cost, self.bytes, options, counters))
     }
 
     fn release(&mut self, bytes: usize, counters: &Counters) {
@@ -131,59 +130,58 @@ impl State {
         counters.queue_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Takes what waits first for `watcher`, and what follows for it directly, up to
-    /// `most` bytes. Tells whether the last revision goes on.
-    fn take_events(
+    /// Pops the consecutive revisions for `watcher` at the front of the queue, up to `max_bytes`. Also
+    /// returns whether the last revision continues in the next message.
+    fn pop_events(
         &mut self,
         watcher: &Arc<Watcher>,
-        most: usize,
+        max_bytes: usize,
         counters: &Counters,
     ) -> (Vec<WatchEvent>, bool) {
-        let mut told = Vec::new();
-        let mut told_bytes = 0;
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
         while let Some(Item::Events { watcher: next, events, bytes }) = self.items.front() {
             if !Arc::ptr_eq(next, watcher) {
                 break;
             }
             let with_previous = watcher.with_previous(events.revision);
-            let tell = |at| WatchEvent { of: Arc::clone(events), at, with_previous };
-            let wanted = events.events.iter().enumerate().skip(self.told);
+            let event_at = |at| WatchEvent { source: Arc::clone(events), index: at, with_previous };
+            let wanted = events.events.iter().enumerate().skip(self.fragment_offset);
             let wanted = wanted.filter(|(_, event)| watcher.wants_event(event));
-            let may_split = told.is_empty() && watcher.fragment;
-            if !told.is_empty() {
-                // No further than needed: a revision may have a million changes.
+            let may_split = batch.is_empty() && watcher.fragment;
+            if !batch.is_empty() {
+                // Stop summing at the limit: a revision may have a million events.
                 let within = |sum: usize, (_, event): (usize, &Event)| {
-                    Some(sum + message_bytes(event, with_previous)).filter(|sum| *sum <= most)
+                    Some(sum + message_bytes(event, with_previous)).filter(|sum| *sum <= max_bytes)
                 };
-                if wanted.clone().try_fold(told_bytes, within).is_none() {
+                if wanted.clone().try_fold(batch_bytes, within).is_none() {
                     break;
                 }
             }
             for (at, event) in wanted {
                 let size = message_bytes(event, with_previous);
-                if may_split && !told.is_empty() && told_bytes + size > most {
-                    self.told = at;
-                    return (told, true);
+                if may_split && !batch.is_empty() && batch_bytes + size > max_bytes {
+                    self.fragment_offset = at;
+                    return (batch, true);
                 }
-                told_bytes += size;
-                told.push(tell(at));
+                batch_bytes += size;
+                batch.push(event_at(at));
             }
             let bytes = *bytes;
-            let was_fragmented = std::mem::take(&mut self.told) > 0;
+            let was_fragmented = std::mem::take(&mut self.fragment_offset) > 0;
             self.items.pop_front();
             self.release(bytes, counters);
-            // Clients that merge fragments keep one header, so all fragments must have the same.
+            // Clients that merge fragments keep one header, so all fragments must have the same header.
             if was_fragmented {
                 break;
             }
         }
-        (told, false)
+        (batch, false)
     }
 }
 
-/// Whether a session that holds `bytes` may hold `more` as far as all sessions
-/// together are concerned.
-fn within_all(more: usize, bytes: usize, options: &WatchOptions, counters: &Counters) -> bool {
+/// Returns whether the limit across all sessions allows a session that holds `bytes` to queue `more`.
+fn within_total_limit(more: usize, bytes: usize, options: &WatchOptions, counters: &Counters) -> bool {
     let total = counters.queue_bytes.load(Ordering::Relaxed);
     let share = options.total_queue_bytes / counters.sessions.load(Ordering::Relaxed).max(1);
     total.saturating_add(more) <= options.total_queue_bytes || bytes.saturating_add(more) <= share
@@ -202,8 +200,7 @@ impl Queue {
         Self { number, state: Mutex::default(), wake: Notify::new() }
     }
 
-    /// Adds a revision of `size` bytes for `watcher`, or refuses it because the
-    /// client is too slow.
+    /// Queues a revision of `size` bytes for `watcher`. Returns `false` if the queue is full.
     pub(super) fn offer(
         &self,
         watcher: &Arc<Watcher>,
@@ -214,11 +211,11 @@ impl Queue {
     ) -> bool {
         let was_empty = {
             let mut state = self.state.lock();
-            if state.ending != Ending::Open {
+            if state.lifecycle != Lifecycle::Open {
                 return true;
             }
             let bytes = state.cost(events, size);
-            if !state.takes(bytes, options, counters) {
+            if !state.accepts(bytes, options, counters) {
                 state.is_full = true;
                 return false;
             }
@@ -230,7 +227,7 @@ impl Queue {
             state.items.push_back(Item::Events { watcher, events, bytes });
             was_empty
         };
-        // A reader waits only after it has found the queue empty.
+        // The reader only waits after finding the queue empty.
         if was_empty {
             self.wake.notify_one();
         }
@@ -238,178 +235,183 @@ impl Queue {
     }
 
     pub(super) fn created(&self, id: i64, revision: i64) {
-        self.answer(Item::Created { id, revision });
+        self.push_control(Item::Created { id, revision });
     }
 
     pub(super) fn canceled(&self, watcher: Arc<Watcher>, revision: i64, reason: CancelReason) {
-        self.answer(Item::Canceled { watcher, revision, reason });
+        self.push_control(Item::Canceled { watcher, revision, reason });
     }
 
-    /// Confirms the client's cancellation of a watcher that compaction had already ended.
+    /// Confirms the client's cancellation of a watcher that compaction had already canceled.
     pub(super) fn released(&self, id: i64, revision: i64) {
-        self.answer(Item::Released { id, revision });
+        self.push_control(Item::Released { id, revision });
     }
 
-    /// Says that everything up to `revision` has been told.
-    pub(super) fn all_told(&self, revision: i64) {
-        if let Some(Item::AllTold { revision: told }) = self.state.lock().items.back_mut() {
-            // However often a client asks, its questions take no memory.
-            *told = revision;
+    /// Queues the response to a progress request: all events up to `revision` have been delivered.
+    pub(super) fn push_session_progress(&self, revision: i64) {
+        if let Some(Item::SessionProgress { revision: queued }) = self.state.lock().items.back_mut() {
+            // Coalesce, so that repeated requests use no memory.
+            *queued = revision;
             return;
         }
-        self.answer(Item::AllTold { revision });
+        self.push_control(Item::SessionProgress { revision });
     }
 
-    /// Says that `watcher` was told everything up to `revision`, unless changes wait,
-    /// which may be its own, or the client has not read this the last time.
-    pub(super) fn told_if_idle(&self, watcher: &Arc<Watcher>, revision: i64) {
+    /// Queues a progress notification for `watcher`, unless events are queued, which may be its own, or its
+    /// last notification is still unread.
+    pub(super) fn push_progress_if_idle(&self, watcher: &Arc<Watcher>, revision: i64) {
         let is_idle = self.state.lock().revisions == 0;
-        if is_idle && watcher.may_tell_progress() {
-            self.answer(Item::Progress { watcher: Arc::clone(watcher), revision });
+        if is_idle && watcher.try_mark_progress_queued() {
+            self.push_control(Item::Progress { watcher: Arc::clone(watcher), revision });
         }
     }
 
-    fn answer(&self, item: Item) {
+    fn push_control(&self, item: Item) {
         {
             let mut state = self.state.lock();
-            if state.ending != Ending::Open {
+            if state.lifecycle != Lifecycle::Open {
                 return;
             }
-            state.answers += usize::from(item.is_answer());
+            state.responses += usize::from(item.is_response());
             state.items.push_back(item);
         }
         self.wake.notify_one();
     }
 
-    /// Lets the client read nothing until [`Self::filled_up`]: changes that are read from
-    /// history at once are told in one message, however fast the client is.
-    pub(super) fn fill(&self) {
-        self.state.lock().is_filling = true;
+    /// Blocks reads until [`Self::resume_reads`], so that a batch of history is delivered in one message
+    /// however fast the client is.
+    pub(super) fn suspend_reads(&self) {
+        self.state.lock().reads_suspended = true;
     }
 
-    /// Lets the client read what was added since [`Self::fill`].
-    pub(super) fn filled_up(&self) {
-        let has_news = {
+    /// Lets the client read what was queued since [`Self::suspend_reads`].
+    pub(super) fn resume_reads(&self) {
+        let has_messages = {
             let mut state = self.state.lock();
-            state.is_filling = false;
+            state.reads_suspended = false;
             !state.items.is_empty()
         };
-        if has_news {
+        if has_messages {
             self.wake.notify_one();
         }
     }
 
-    /// How many revisions wait, each counted once for each watcher.
+    /// Returns the number of queued revisions, each counted once per watcher.
     pub(super) fn revisions(&self) -> usize {
         self.state.lock().revisions
     }
 
-    /// How many messages wait that say that a watcher was created or ended.
-    pub(super) fn answers(&self) -> usize {
-        self.state.lock().answers
+    /// Returns the number of queued create and cancel responses.
+    pub(super) fn responses(&self) -> usize {
+        self.state.lock().responses
     }
 
-    /// Takes the first message, of about `most` bytes of changes.
-    pub(super) fn take(&self, most: usize, options: &WatchOptions, counters: &Counters) -> Option<Taken> {
+    /// Pops the next message, with about `max_bytes` of events at most.
+    pub(super) fn pop(
+        &self,
+        max_bytes: usize,
+        options: &WatchOptions,
+        counters: &Counters,
+    ) -> Option<Popped> {
         let mut state = self.state.lock();
-        let mut taken = Taken { message: WatchMessage::Closed, ended: None, wants_turn: false };
-        if state.ending != Ending::Open {
-            return Some(taken);
+        let mut popped = Popped { message: WatchMessage::Closed, canceled: None, needs_catch_up: false };
+        if state.lifecycle != Lifecycle::Open {
+            return Some(popped);
         }
-        if state.is_filling {
+        if state.reads_suspended {
             return None;
         }
         if let Some(Item::Events { watcher, .. }) = state.items.front() {
             let watcher = Arc::clone(watcher);
-            let (events, more) = state.take_events(&watcher, most, counters);
+            let (events, more) = state.pop_events(&watcher, max_bytes, counters);
             // Clients resume after this revision, so it must not be the store's, which may be ahead.
             let revision = events.last().map_or(0, WatchEvent::revision);
-            watcher.note_activity();
-            taken.message = WatchMessage::Events { id: watcher.id, revision, events, more };
+            watcher.record_activity();
+            popped.message = WatchMessage::Events { id: watcher.id, revision, events, more };
         } else {
             let item = state.items.pop_front()?;
-            state.answers -= usize::from(item.is_answer());
-            taken.message = match item {
+            state.responses -= usize::from(item.is_response());
+            popped.message = match item {
                 Item::Created { id, revision } => WatchMessage::Created { id, revision },
-                Item::AllTold { revision } => WatchMessage::Progress { id: ALL_WATCHERS, revision },
+                Item::SessionProgress { revision } => WatchMessage::Progress { id: ALL_WATCHERS, revision },
                 Item::Progress { watcher, revision } => {
-                    watcher.progress_was_told();
+                    watcher.clear_progress_queued();
                     WatchMessage::Progress { id: watcher.id, revision }
                 }
                 Item::Canceled { watcher, revision, reason } => {
                     let id = watcher.id;
-                    taken.ended = Some(watcher);
+                    popped.canceled = Some(watcher);
                     WatchMessage::Canceled { id, revision, reason }
                 }
                 Item::Released { id, revision } => {
                     WatchMessage::Canceled { id, revision, reason: CancelReason::ByClient }
                 }
-                Item::Events { .. } => unreachable!("the branch above takes these"),
+                Item::Events { .. } => unreachable!("handled by the branch above"),
             };
         }
-        if state.items.is_empty() && state.items.capacity() > KEPT_ITEMS {
+        if state.items.is_empty() && state.items.capacity() > MAX_IDLE_CAPACITY {
             state.items = VecDeque::new();
         }
-        if state.turn == Turn::Parked && state.has_room(options, counters) {
-            state.turn = Turn::Waiting;
-            taken.wants_turn = true;
+        if state.catch_up == CatchUpState::Parked && state.has_capacity(options, counters) {
+            state.catch_up = CatchUpState::Waiting;
+            popped.needs_catch_up = true;
         }
-        Some(taken)
+        Some(popped)
     }
 
-    /// Waits until there may be something to take.
-    pub(super) async fn filled(&self) {
+    /// Waits until a message may be available.
+    pub(super) async fn readable(&self) {
         self.wake.notified().await;
     }
 
-    /// Notes that watchers of the session have to catch up. Tells whether it has to
-    /// stand in line now.
-    pub(super) fn want_turn(&self, options: &WatchOptions, counters: &Counters) -> bool {
+    /// Records that the session has unsynced watchers. Returns whether the caller must enqueue it for
+    /// catch-up now.
+    pub(super) fn request_catch_up(&self, options: &WatchOptions, counters: &Counters) -> bool {
         let mut state = self.state.lock();
-        if state.turn != Turn::None || state.ending != Ending::Open {
+        if state.catch_up != CatchUpState::Idle || state.lifecycle != Lifecycle::Open {
             return false;
         }
-        let has_room = state.has_room(options, counters);
-        state.turn = if has_room { Turn::Waiting } else { Turn::Parked };
-        has_room
+        let has_capacity = state.has_capacity(options, counters);
+        state.catch_up = if has_capacity { CatchUpState::Waiting } else { CatchUpState::Parked };
+        has_capacity
     }
 
-    /// Begins the turn that the session stood in line for. Tells from where to look
-    /// for watchers, or nothing if the session has no room any more or is gone.
-    pub(super) fn begin_turn(&self, options: &WatchOptions, counters: &Counters) -> Option<i64> {
+    /// Starts a catch-up batch. Returns the round-robin cursor, or `None` if the queue has filled up or is
+    /// closed.
+    pub(super) fn begin_batch(&self, options: &WatchOptions, counters: &Counters) -> Option<i64> {
         let mut state = self.state.lock();
-        if state.ending != Ending::Open {
+        if state.lifecycle != Lifecycle::Open {
             return None;
         }
-        let has_room = state.has_room(options, counters);
-        state.turn = if has_room { Turn::None } else { Turn::Parked };
-        has_room.then_some(state.cursor)
+        let has_capacity = state.has_capacity(options, counters);
+        state.catch_up = if has_capacity { CatchUpState::Idle } else { CatchUpState::Parked };
+        has_capacity.then_some(state.cursor)
     }
 
-    /// Ends a turn that served watchers before `cursor`.
-    pub(super) fn end_turn(&self, cursor: i64) {
+    /// Finishes a batch that served the watchers before `cursor`.
+    pub(super) fn finish_batch(&self, cursor: i64) {
         self.state.lock().cursor = cursor;
     }
 
-    /// Tells the client that the node stops.
+    /// Closes the queue and notifies the client that the node is shutting down.
     pub(super) fn close(&self, counters: &Counters) {
-        self.end(Ending::Closed, counters);
+        self.shut_down(Lifecycle::Closed, counters);
         self.wake.notify_one();
     }
 
-    /// Lets everything go: nobody reads any more.
+    /// Drops all messages, because the session has been dropped.
     pub(super) fn abandon(&self, counters: &Counters) {
-        self.end(Ending::Abandoned, counters);
+        self.shut_down(Lifecycle::Abandoned, counters);
     }
 
-    fn end(&self, ending: Ending, counters: &Counters) {
+    fn shut_down(&self, lifecycle: Lifecycle, counters: &Counters) {
         let items = {
             let mut state = self.state.lock();
-            state.ending = ending;
+            state.lifecycle = lifecycle;
             counters.queue_bytes.fetch_sub(state.bytes, Ordering::Relaxed);
             state.bytes = 0;
             state.revisions = 0;
-            state.answers = 0;
+            state.responses = 0;
             std::mem::take(&mut state.items)
         };
         drop(items);

@@ -1,4 +1,4 @@
-//! One client's stream of watchers.
+//! A watch session: the watchers of one client stream.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -6,27 +6,25 @@ use std::sync::Arc;
 
 use super::hub::Hub;
 use super::metrics::count;
-use super::queue::{Queue, Taken};
+use super::queue::{Popped, Queue};
 use super::watcher::Watcher;
-use super::{ALL_WATCHERS, WatchMessage, WatchRefusal, WatchRequest};
+use super::{ALL_WATCHERS, CreateWatchError, WatchMessage, WatchRequest};
 use crate::keyspace::KeyRange;
 
-/// Most ids of compacted watchers that a session reserves; some clients never cancel them.
+/// Maximum number of compacted watchers' IDs that a session keeps reserved. Some clients never cancel them.
 const MAX_COMPACTED_IDS: usize = 1_024;
 
-/// The watchers of one stream or connection, and what they have to tell. Dropping
-/// it ends them.
+/// The watchers of one stream or connection, and their pending messages. Dropping it cancels them.
 ///
-/// Its holder reads messages as fast as the client takes them and no faster; what waits
-/// meanwhile is bounded.
+/// The owner reads messages only as fast as the client accepts them; the queue behind it is bounded.
 pub struct WatchSession {
     hub: Arc<Hub>,
     queue: Arc<Queue>,
     watchers: HashMap<i64, Arc<Watcher>>,
-    /// Ids of watchers that compaction has ended. As in etcd, they are in use until the client cancels them.
+    /// IDs of watchers canceled by compaction. As in etcd, they stay in use until the client cancels them.
     compacted: BTreeSet<i64>,
     next_id: i64,
-    /// Bytes of changes in a message, about.
+    /// Approximate maximum size of the events in a message.
     message_bytes: usize,
 }
 
@@ -37,42 +35,42 @@ impl WatchSession {
         Self { hub, queue, watchers: HashMap::new(), compacted: BTreeSet::new(), next_id: 0, message_bytes }
     }
 
-    /// The same with messages that take no further revision after `bytes`, and are split there
-    /// for watchers that ask for it.
+    /// Sets the size at which a message takes no further revision, and at which a revision is split for
+    /// watchers that requested fragments.
     #[must_use]
-    pub fn with_messages_of(mut self, bytes: usize) -> Self {
+    pub fn with_message_bytes(mut self, bytes: usize) -> Self {
         self.message_bytes = bytes;
         self
     }
 
-    /// Creates a watcher; [`WatchMessage::Created`] is the first message with its id.
-    /// One that starts where changes are compacted is canceled at once.
+    /// Creates a watcher and returns its ID. Its first message is [`WatchMessage::Created`]. A watcher with a
+    /// compacted start revision is canceled immediately.
     ///
     /// # Errors
-    /// See [`WatchRefusal`].
-    pub fn create(&mut self, request: WatchRequest) -> Result<i64, WatchRefusal> {
+    /// [`CreateWatchError`] if the ID is in use or a limit has been reached.
+    pub fn create(&mut self, request: WatchRequest) -> Result<i64, CreateWatchError> {
         let options = &self.hub.options;
         if self.watchers.len() >= options.max_session_watchers {
-            return Err(WatchRefusal::TooMany { limit: options.max_session_watchers });
+            return Err(CreateWatchError::TooMany { limit: options.max_session_watchers });
         }
-        if self.queue.answers() >= options.max_unread_answers {
-            return Err(WatchRefusal::TooMany { limit: options.max_unread_answers });
+        if self.queue.responses() >= options.max_unread_responses {
+            return Err(CreateWatchError::TooMany { limit: options.max_unread_responses });
         }
         let id = match request.id {
-            Some(ALL_WATCHERS) => return Err(WatchRefusal::DuplicateId),
+            Some(ALL_WATCHERS) => return Err(CreateWatchError::DuplicateId),
             Some(id) => id,
             None => self.unused_id(),
         };
         if self.is_in_use(id) {
-            return Err(WatchRefusal::DuplicateId);
+            return Err(CreateWatchError::DuplicateId);
         }
         let watcher = self.hub.create(id, request, &self.queue)?;
         self.watchers.insert(id, watcher);
         Ok(id)
     }
 
-    /// Ends a watcher; what waits for it is still told, and then
-    /// [`WatchMessage::Canceled`], even if compaction had already ended it. False if the id is not in use.
+    /// Cancels a watcher. Its queued messages are still delivered, followed by [`WatchMessage::Canceled`],
+    /// even if compaction had already canceled it. Returns `false` if the ID is not in use.
     pub fn cancel(&mut self, id: i64) -> bool {
         let was_in_use = self.is_in_use(id);
         self.compacted.remove(&id);
@@ -83,51 +81,51 @@ impl WatchSession {
         was_in_use
     }
 
-    /// Ends a watcher on the server's behalf. Exactly one [`WatchMessage::Canceled`] follows for each
-    /// id that [`Self::watched`] lists.
+    /// Cancels a watcher on the server's behalf. Exactly one [`WatchMessage::Canceled`] follows for each ID
+    /// that [`Self::watched`] lists.
     pub fn revoke(&mut self, id: i64) {
         if let Some(watcher) = self.watchers.remove(&id) {
             self.hub.cancel(&watcher);
         }
     }
 
-    /// Asks for a [`WatchMessage::Progress`] for [`ALL_WATCHERS`]. It comes once
-    /// everything that was committed here before this call has been told to all
-    /// watchers of the session, and this node has reached the start revision of each.
-    /// One message answers all calls that wait. A session without watchers gets none.
+    /// Requests a [`WatchMessage::Progress`] for [`ALL_WATCHERS`]. It is sent once everything applied on this
+    /// node before the call has been delivered to all watchers of the session, and the node has reached the
+    /// start revision of each. Pending requests are coalesced into one message. A session without watchers
+    /// gets none.
     pub fn request_progress(&mut self) {
         self.hub.request_progress(&self.queue);
     }
 
-    /// The next message, when there is one.
+    /// Waits for the next message.
     ///
     /// # Cancel safety
-    /// May be dropped and called again; no message is lost.
+    /// Cancel safe: no message is lost if the future is dropped.
     pub async fn next(&mut self) -> WatchMessage {
         loop {
             if let Some(message) = self.try_next() {
                 return message;
             }
-            self.queue.filled().await;
+            self.queue.readable().await;
         }
     }
 
-    /// The next message if one waits.
+    /// Returns the next message, if one is queued.
     pub fn try_next(&mut self) -> Option<WatchMessage> {
         let hub = &self.hub;
-        let Taken { message, ended, wants_turn } =
-            self.queue.take(self.message_bytes, &hub.options, &hub.counters)?;
-        if wants_turn {
-            hub.stand_in_line(&self.queue);
+        let Popped { message, canceled, needs_catch_up } =
+            self.queue.pop(self.message_bytes, &hub.options, &hub.counters)?;
+        if needs_catch_up {
+            hub.enqueue_for_catch_up(&self.queue);
         }
-        if let Some(ended) = ended
-            && self.watchers.get(&ended.id).is_some_and(|watcher| Arc::ptr_eq(watcher, &ended))
+        if let Some(canceled) = canceled
+            && self.watchers.get(&canceled.id).is_some_and(|watcher| Arc::ptr_eq(watcher, &canceled))
         {
-            self.watchers.remove(&ended.id);
+            self.watchers.remove(&canceled.id);
             if self.compacted.len() >= MAX_COMPACTED_IDS {
                 self.compacted.pop_first();
             }
-            self.compacted.insert(ended.id);
+            self.compacted.insert(canceled.id);
         }
         if let WatchMessage::Events { events, .. } = &message {
             count(&hub.counters.events, events.len());
@@ -135,22 +133,22 @@ impl WatchSession {
         Some(message)
     }
 
-    /// Waits until there may be a message.
-    pub async fn filled(&self) {
-        self.queue.filled().await;
+    /// Waits until a message may be available.
+    pub async fn readable(&self) {
+        self.queue.readable().await;
     }
 
-    /// The watchers with their keys.
+    /// Returns the ID and key range of each watcher.
     pub fn watched(&self) -> impl Iterator<Item = (i64, &KeyRange)> {
         self.watchers.iter().map(|(id, watcher)| (*id, &watcher.keys))
     }
 
-    /// How many watchers the session has.
+    /// Returns the number of watchers.
     pub fn len(&self) -> usize {
         self.watchers.len()
     }
 
-    /// Whether it has none.
+    /// Returns whether the session has no watchers.
     pub fn is_empty(&self) -> bool {
         self.watchers.is_empty()
     }
@@ -171,7 +169,7 @@ impl WatchSession {
 
 impl Drop for WatchSession {
     fn drop(&mut self) {
-        self.hub.end_session(&self.queue, self.watchers.values());
+        self.hub.close_session(&self.queue, self.watchers.values());
     }
 }
 

@@ -1,5 +1,5 @@
-//! The messages to watchers, over a history in memory. Most tests take the hub's steps
-//! themselves, and but for the measurements none depends on how long anything takes.
+//! Watch tests over an in-memory history. Most tests step the hub by hand, and none except the benchmarks
+//! depends on timing.
 
 mod behaviour;
 mod concurrency;
@@ -15,15 +15,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::catch_up::Turn;
+use super::catch_up::CatchUpBatch;
 use super::hub::Hub;
 use super::{CancelReason, History, WatchEvent, WatchMessage, WatchOptions, WatchRequest, WatchSession};
 use crate::keyspace::{KeyRange, Record};
 use crate::mvcc::{ChangeKind, Event, OLDEST_REVISION, ReadError, RevisionEvents};
 use crate::store::RecentEvents;
 
-/// A store that keeps its changes in memory, and nothing else.
-struct Memory {
+/// An in-memory [`History`].
+struct MemoryHistory {
     state: Mutex<MemoryState>,
     recent: RecentEvents,
     reads: AtomicUsize,
@@ -32,7 +32,7 @@ struct Memory {
 #[derive(Default)]
 struct MemoryState {
     current: BTreeMap<Bytes, Record>,
-    /// In order, the first one being that of revision 2.
+    /// All revisions in order, starting with revision 2.
     revisions: Vec<RevisionEvents>,
     compacted: i64,
 }
@@ -65,17 +65,17 @@ impl MemoryState {
     }
 }
 
-impl Memory {
-    fn new(ring_bytes: usize) -> Self {
+impl MemoryHistory {
+    fn new(cache_bytes: usize) -> Self {
         Self {
             state: Mutex::default(),
-            recent: RecentEvents::new(OLDEST_REVISION, ring_bytes),
+            recent: RecentEvents::new(OLDEST_REVISION, cache_bytes),
             reads: AtomicUsize::new(0),
         }
     }
 }
 
-impl History for Arc<Memory> {
+impl History for Arc<MemoryHistory> {
     fn revision(&self) -> i64 {
         self.state.lock().revision()
     }
@@ -109,22 +109,22 @@ impl History for Arc<Memory> {
     }
 }
 
-/// The result of reading a piece of history.
+/// The result of reading a batch of history.
 type Read = Result<Vec<Arc<RevisionEvents>>, ReadError>;
 
-/// A hub whose steps the test takes.
+/// A hub without tasks, stepped by the test.
 struct Fixture {
-    memory: Arc<Memory>,
+    memory: Arc<MemoryHistory>,
     hub: Arc<Hub>,
 }
 
 impl Fixture {
     fn new(options: WatchOptions) -> Self {
-        Self::with_ring(options, usize::MAX)
+        Self::with_cache(options, usize::MAX)
     }
 
-    fn with_ring(options: WatchOptions, ring_bytes: usize) -> Self {
-        let memory = Arc::new(Memory::new(ring_bytes));
+    fn with_cache(options: WatchOptions, cache_bytes: usize) -> Self {
+        let memory = Arc::new(MemoryHistory::new(cache_bytes));
         let hub = Arc::new(Hub::new(Arc::new(Arc::clone(&memory)), options));
         Self { memory, hub }
     }
@@ -145,7 +145,7 @@ impl Fixture {
         self.write(&[(key.as_bytes(), Some(b"v"))])
     }
 
-    /// Commits revisions as a snapshot from a peer does: without batches.
+    /// Adds revisions as installing a peer's snapshot does, bypassing the event cache.
     fn install(&self, keys: &[&str]) -> i64 {
         let mut state = self.memory.state.lock();
         for key in keys {
@@ -161,7 +161,7 @@ impl Fixture {
         self.memory.state.lock().compacted = revision;
     }
 
-    /// Moves the revision on by `by`; answers it.
+    /// Bumps the revision by `by`, and returns the new one.
     fn bump(&self, by: i64) -> i64 {
         let mut state = self.memory.state.lock();
         let revision = state.revision() + by;
@@ -173,10 +173,14 @@ impl Fixture {
         revision
     }
 
-    /// Hands out one piece of what is committed; false if nothing is left.
+    /// Dispatches up to `revisions` revisions. Returns `false` if none were pending.
     fn dispatch(&self, revisions: usize) -> bool {
-        let Some(from) = self.hub.upcoming() else { return false };
-        match self.hub.recent(from, revisions).map_or_else(|| self.hub.past(from, revisions), Ok) {
+        let Some(from) = self.hub.next_to_dispatch() else { return false };
+        match self
+            .hub
+            .read_cached(from, revisions)
+            .map_or_else(|| self.hub.read_from_disk(from, revisions), Ok)
+        {
             Ok(events) => {
                 assert!(!events.is_empty());
                 for events in &events {
@@ -189,34 +193,36 @@ impl Fixture {
         true
     }
 
-    /// Reads what a turn needs.
-    fn read(&self, turn: &Turn) -> Read {
-        self.hub.recent(turn.from, 4).map_or_else(|| self.hub.past(turn.from, turn.changes), Ok)
+    /// Reads the history for a catch-up batch.
+    fn read(&self, batch: &CatchUpBatch) -> Read {
+        self.hub
+            .read_cached(batch.from, 4)
+            .map_or_else(|| self.hub.read_from_disk(batch.from, batch.changes), Ok)
     }
 
-    fn end_turn(&self, turn: &Turn, read: Read) {
+    fn finish_batch(&self, batch: &CatchUpBatch, read: Read) {
         match read {
             Ok(events) => {
-                assert!(!events.is_empty(), "history has what was committed");
-                self.hub.end_turn(turn, events);
+                assert!(!events.is_empty(), "history contains every committed revision");
+                self.hub.finish_batch(batch, events);
             }
-            Err(ReadError::Compacted { oldest, .. }) => self.hub.end_turn_compacted(turn, oldest),
+            Err(ReadError::Compacted { oldest, .. }) => self.hub.finish_compacted_batch(batch, oldest),
             Err(error) => panic!("{error}"),
         }
     }
 
-    /// Serves the session at the head of the line; false if nobody stands in it.
+    /// Runs one catch-up batch. Returns `false` if no session is waiting.
     fn catch_up(&self) -> bool {
-        let Some(turn) = self.hub.begin_turn() else { return false };
-        let read = self.read(&turn);
-        self.end_turn(&turn, read);
+        let Some(batch) = self.hub.begin_batch() else { return false };
+        let read = self.read(&batch);
+        self.finish_batch(&batch, read);
         true
     }
 
-    /// Takes steps until none is left.
+    /// Steps the hub until it is idle.
     fn settle(&self) {
         let steps = (0..1_000_000).take_while(|_| self.dispatch(3) || self.catch_up());
-        assert!(steps.count() < 1_000_000, "steps that change nothing");
+        assert!(steps.count() < 1_000_000, "the hub makes no progress");
     }
 
     fn unsynced(&self) -> usize {
@@ -225,30 +231,30 @@ impl Fixture {
 }
 
 fn one(key: &str) -> WatchRequest {
-    WatchRequest::of(KeyRange::One(Bytes::copy_from_slice(key.as_bytes())))
+    WatchRequest::new(KeyRange::One(Bytes::copy_from_slice(key.as_bytes())))
 }
 
 fn prefix(prefix: &str) -> WatchRequest {
-    WatchRequest::of(KeyRange::prefix(Bytes::copy_from_slice(prefix.as_bytes())))
+    WatchRequest::new(KeyRange::prefix(Bytes::copy_from_slice(prefix.as_bytes())))
 }
 
 fn drain(session: &mut WatchSession) -> Vec<WatchMessage> {
     std::iter::from_fn(|| session.try_next()).collect()
 }
 
-/// Revision and key of each change, whoever it is for.
-fn told(messages: &[WatchMessage]) -> Vec<(i64, String)> {
+/// Returns the revision and key of each event, for all watchers.
+fn delivered(messages: &[WatchMessage]) -> Vec<(i64, String)> {
     let changes = |message: &WatchMessage| {
         if let WatchMessage::Events { events, .. } = message { events.clone() } else { Vec::new() }
     };
     let name = |event: WatchEvent| {
-        (event.revision(), String::from_utf8(event.key().to_vec()).expect("the tests' keys are text"))
+        (event.revision(), String::from_utf8(event.key().to_vec()).expect("test keys are UTF-8"))
     };
     messages.iter().flat_map(changes).map(name).collect()
 }
 
-/// A message in short, without its changes.
-fn kind(message: &WatchMessage) -> String {
+/// Summarizes a message, without its events.
+fn summary(message: &WatchMessage) -> String {
     match message {
         WatchMessage::Created { id, revision } => format!("created {id} at {revision}"),
         WatchMessage::Events { id, events, more, .. } => {
@@ -256,8 +262,8 @@ fn kind(message: &WatchMessage) -> String {
         }
         WatchMessage::Progress { id, revision } => format!("progress of {id}: {revision}"),
         WatchMessage::Canceled { id, reason: CancelReason::ByClient, .. } => format!("canceled {id}"),
-        WatchMessage::Canceled { id, reason: CancelReason::Forbidden(refusal), .. } => {
-            format!("canceled {id}, {refusal}")
+        WatchMessage::Canceled { id, reason: CancelReason::Forbidden(error), .. } => {
+            format!("canceled {id}, {error}")
         }
         WatchMessage::Canceled { id, reason: CancelReason::Compacted { compacted }, .. } => {
             format!("canceled {id}, compacted {compacted}")
@@ -266,6 +272,6 @@ fn kind(message: &WatchMessage) -> String {
     }
 }
 
-fn kinds(messages: &[WatchMessage]) -> Vec<String> {
-    messages.iter().map(kind).collect()
+fn summaries(messages: &[WatchMessage]) -> Vec<String> {
+    messages.iter().map(summary).collect()
 }

@@ -1,4 +1,4 @@
-//! One watcher: what it wants and how far it is.
+//! A single watcher: its filters and its position in history.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
@@ -10,12 +10,12 @@ use super::queue::Queue;
 use crate::keyspace::KeyRange;
 use crate::mvcc::{ChangeKind, Event};
 
-/// Which kinds of change a revision brings to a range, as bits.
+/// A bit set of change kinds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Kinds(u8);
 
 impl Kinds {
-    pub(super) fn of(kind: ChangeKind) -> Self {
+    pub(super) fn from_kind(kind: ChangeKind) -> Self {
         match kind {
             ChangeKind::Put => Self(1),
             ChangeKind::Delete => Self(2),
@@ -30,27 +30,26 @@ impl Kinds {
         Self(self.0 & !other.0)
     }
 
-    pub(super) fn meets(self, other: Self) -> bool {
+    pub(super) fn intersects(self, other: Self) -> bool {
         self.0 & other.0 != 0
     }
 }
 
-/// Who serves a watcher.
+/// Which task serves a watcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Place {
-    /// Dispatch does.
+pub(super) enum WatcherState {
+    /// Served by dispatch.
     Synced,
-    /// Catch-up does.
+    /// Served by catch-up.
     Unsynced,
-    /// Catch-up did, until the session's queue was full in the turn that runs now.
+    /// Served by catch-up, but its session's queue filled up during the current batch.
     Blocked,
-    /// Nobody any more.
-    Ended,
+    /// Canceled; no longer served.
+    Canceled,
 }
 
-/// A watcher. What changes of it changes under the hub's lock only; the atomics
-/// are there so that sessions may hold it without that lock.
+/// A watcher. It is mutated only under the hub's lock; the atomics let sessions hold it without that lock.
 pub(super) struct Watcher {
     /// Unique within the hub.
     pub(super) number: u64,
@@ -62,22 +61,22 @@ pub(super) struct Watcher {
     previous_after: i64,
     pub(super) fragment: bool,
     pub(super) queue: Arc<Queue>,
-    /// The start revision that the client asked for; zero if none.
+    /// The requested start revision, or zero if none.
     start: i64,
     next: AtomicI64,
-    place: AtomicU8,
-    /// Where the index has it among others of the same range.
+    state: AtomicU8,
+    /// Its position within its group in the index.
     position: AtomicUsize,
-    /// When it may next be told of its progress, in milliseconds since the hub started.
+    /// When its next progress notification is due, in milliseconds since the hub started.
     progress_due: AtomicU64,
-    /// Whether it was told of changes since that was last decided.
+    /// Whether it has received events since a progress notification was last due.
     active: AtomicBool,
-    /// Whether a message about its progress waits to be read.
-    progress_waits: AtomicBool,
+    /// Whether a progress notification for it is queued.
+    progress_queued: AtomicBool,
 }
 
 impl Watcher {
-    /// Creates a watcher that needs revision `next` first, in a store that is compacted at `compacted`.
+    /// Creates a watcher whose first revision is `next`, in a store with compact revision `compacted`.
     pub(super) fn new(
         number: u64,
         id: i64,
@@ -86,39 +85,39 @@ impl Watcher {
         next: i64,
         compacted: i64,
     ) -> Self {
-        let mut wants = Kinds::of(ChangeKind::Put).with(Kinds::of(ChangeKind::Delete));
+        let mut wants = Kinds::from_kind(ChangeKind::Put).with(Kinds::from_kind(ChangeKind::Delete));
         if request.no_put {
-            wants = wants.without(Kinds::of(ChangeKind::Put));
+            wants = wants.without(Kinds::from_kind(ChangeKind::Put));
         }
         if request.no_delete {
-            wants = wants.without(Kinds::of(ChangeKind::Delete));
+            wants = wants.without(Kinds::from_kind(ChangeKind::Delete));
         }
         Self {
             number,
             id,
             keys: owned(request.keys),
             wants,
-            // The cache of recent events may still hold a record that compaction has dropped.
+            // The event cache may still hold a record that compaction has dropped.
             previous_after: if request.with_previous { compacted } else { i64::MAX },
             fragment: request.fragment,
             queue,
             start: request.from.unwrap_or(0),
             next: AtomicI64::new(next),
-            place: AtomicU8::new(Place::Unsynced as u8),
+            state: AtomicU8::new(WatcherState::Unsynced as u8),
             position: AtomicUsize::new(0),
             progress_due: AtomicU64::new(0),
             active: AtomicBool::new(false),
-            progress_waits: AtomicBool::new(false),
+            progress_queued: AtomicBool::new(false),
         }
     }
 
-    /// Whether it is to be told of any change of these kinds.
+    /// Returns whether it wants any of these kinds of change.
     pub(super) fn wants(&self, kinds: Kinds) -> bool {
-        self.wants.meets(kinds)
+        self.wants.intersects(kinds)
     }
 
     pub(super) fn wants_event(&self, event: &Event) -> bool {
-        self.wants(Kinds::of(event.kind)) && self.keys.contains(&event.key)
+        self.wants(Kinds::from_kind(event.kind)) && self.keys.contains(&event.key)
     }
 
     /// Returns whether its events at `revision` include the previous record.
@@ -126,14 +125,14 @@ impl Watcher {
         revision > self.previous_after
     }
 
-    /// The revision before which it has been given everything. While it is synced,
-    /// this is a lower bound and dispatch's cursor is the other.
+    /// Returns the next revision that it needs. For a synced watcher this is only a lower bound, as is the
+    /// dispatch cursor.
     pub(super) fn next(&self) -> i64 {
         self.next.load(Ordering::Relaxed)
     }
 
-    /// Returns the lowest revision that may answer a progress request. A client resumes after that
-    /// answer, so a lower one would bring it events from before its start, or events that it has.
+    /// Returns the lowest revision that a progress response may carry. A client resumes after that revision,
+    /// so a lower one would replay events from before its start, or events that it already has.
     pub(super) fn min_progress(&self) -> i64 {
         self.start.max(self.next() - 1)
     }
@@ -142,12 +141,12 @@ impl Watcher {
         self.next.store(next, Ordering::Relaxed);
     }
 
-    pub(super) fn is(&self, place: Place) -> bool {
-        self.place.load(Ordering::Relaxed) == place as u8
+    pub(super) fn is(&self, state: WatcherState) -> bool {
+        self.state.load(Ordering::Relaxed) == state as u8
     }
 
-    pub(super) fn set_place(&self, place: Place) {
-        self.place.store(place as u8, Ordering::Relaxed);
+    pub(super) fn set_state(&self, state: WatcherState) {
+        self.state.store(state as u8, Ordering::Relaxed);
     }
 
     pub(super) fn position(&self) -> usize {
@@ -166,27 +165,27 @@ impl Watcher {
         self.progress_due.store(due, Ordering::Relaxed);
     }
 
-    pub(super) fn note_activity(&self) {
+    pub(super) fn record_activity(&self) {
         self.active.store(true, Ordering::Relaxed);
     }
 
-    /// Whether no message about its progress waited, so that one may now.
-    pub(super) fn may_tell_progress(&self) -> bool {
-        !self.progress_waits.swap(true, Ordering::Relaxed)
+    /// Marks a progress notification as queued. Returns `false` if one already is.
+    pub(super) fn try_mark_progress_queued(&self) -> bool {
+        !self.progress_queued.swap(true, Ordering::Relaxed)
     }
 
-    pub(super) fn progress_was_told(&self) {
-        self.progress_waits.store(false, Ordering::Relaxed);
+    pub(super) fn clear_progress_queued(&self) {
+        self.progress_queued.store(false, Ordering::Relaxed);
     }
 
-    /// Whether it was told of changes since the last call.
+    /// Returns whether it has received events since the last call.
     pub(super) fn take_activity(&self) -> bool {
         self.active.swap(false, Ordering::Relaxed)
     }
 }
 
-/// The same range in memory of its own: a slice of a request would keep all of
-/// the request as long as the watcher lives.
+/// Copies the range into its own allocation: a slice would keep the whole request alive as long as the
+/// watcher.
 fn owned(keys: KeyRange) -> KeyRange {
     let own = |key: Bytes| Bytes::copy_from_slice(&key);
     match keys {

@@ -1,7 +1,7 @@
-//! Who may do what, over every call of every front: tables that name each call, and a naive model
-//! of rights to ranges of keys.
+//! Authorization tests for every endpoint of every API, driven by tables that list each endpoint and by a
+//! naive model of key range permissions.
 //!
-//! A call that is in no table fails the tests, so that a new one can't be forgotten.
+//! An endpoint missing from the tables fails the tests, so a new one cannot be forgotten.
 
 mod all_apis;
 mod certificates;
@@ -31,102 +31,107 @@ use serde_json::{Value, json};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
 
-use super::support::PATIENCE;
+use super::support::WAIT_TIMEOUT;
 use super::support::cluster::{Builder, TestCluster};
-use super::support::http::{Answer, Http, Trouble};
+use super::support::http::{Http, SendError, TestResponse};
 
 const SECRET: &str = "the-secret-of-the-cluster";
 
-/// How long a stream may be silent before it counts as open.
-const SILENCE: Duration = Duration::from_secs(1);
+/// How long a stream must stay silent to count as open.
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The alarms under which everything is asked again, after the state without any.
+/// The alarm states in which every check is repeated, starting with no alarm.
 const ALARMS: [&str; 3] = ["NONE", "NOSPACE", "CORRUPT"];
 
-/// A call over HTTP: its method, its path and its body.
-type Call = (&'static str, String, String);
+/// An HTTP request: method, path and body.
+type HttpCall = (&'static str, String, String);
 
 fn base64(text: &str) -> String {
     STANDARD.encode(text)
 }
 
-/// The callers of each call, by their `Authorization`.
+/// The test users, identified by their auth tokens.
 #[derive(Clone)]
 struct Callers {
-    /// Shows nothing of itself, unlike the cluster's own, which has its secret.
+    /// Sends no credentials, unlike the cluster's own client, which sends the cluster secret.
     http: Http,
-    /// Tokens of a user without rights, of one who may read and write what begins with `b/`, of one
-    /// who may read and write all keys, and of `root`.
-    nobody: String,
+    /// Tokens of a user without permissions, one with read-write access to the prefix `b/`, one with
+    /// read-write access to all keys, and `root`.
+    unprivileged: String,
     bob: String,
-    keeper: String,
+    all_keys: String,
     root: String,
 }
 
 impl Callers {
-    /// Logs all of them in.
-    async fn of(cluster: &TestCluster) -> Self {
+    /// Logs in all users.
+    async fn log_in_all(cluster: &TestCluster) -> Self {
         Self {
-            http: Http::new().with_timeout(SILENCE),
-            nobody: log_in(cluster, "nobody").await,
+            http: Http::new().with_timeout(STREAM_IDLE_TIMEOUT),
+            unprivileged: log_in(cluster, "nobody").await,
             bob: log_in(cluster, "bob").await,
-            keeper: log_in(cluster, "keeper").await,
+            all_keys: log_in(cluster, "keeper").await,
             root: log_in(cluster, "root").await,
         }
     }
 
-    /// The same ones for calls that must be answered, however long a busy machine takes for that.
-    fn patient(&self) -> Self {
-        Self { http: self.http.with_timeout(PATIENCE), ..self.clone() }
+    /// Returns a copy with a long timeout, for requests that must complete even on a busy machine.
+    fn with_long_timeout(&self) -> Self {
+        Self { http: self.http.with_timeout(WAIT_TIMEOUT), ..self.clone() }
     }
 
-    /// Makes a call in etcd's JSON, with this token.
+    /// Sends a request to etcd's JSON gateway with the given token.
     async fn etcd(
         &self,
         cluster: &TestCluster,
-        who: Option<&str>,
+        token: Option<&str>,
         path: &str,
         body: &Value,
-    ) -> Result<Answer, Trouble> {
-        let headers: Vec<_> = who.map(|token| ("authorization", token)).into_iter().collect();
+    ) -> Result<TestResponse, SendError> {
+        let headers: Vec<_> = token.map(|token| ("authorization", token)).into_iter().collect();
         self.http.send("POST", cluster.addr(1), path, &headers, body.to_string()).await
     }
 
-    /// Makes a call of any front over HTTP, with this token.
-    async fn told(&self, cluster: &TestCluster, who: Option<&str>, (method, path, body): &Call) -> Told {
-        let bearer = who.map(|who| format!("Bearer {who}"));
+    /// Sends a request to any HTTP API with the given token, and classifies the response.
+    async fn auth_outcome(
+        &self,
+        cluster: &TestCluster,
+        token: Option<&str>,
+        (method, path, body): &HttpCall,
+    ) -> AuthOutcome {
+        let bearer = token.map(|token| format!("Bearer {token}"));
         let headers: Vec<_> = bearer.iter().map(|bearer| ("authorization", bearer.as_str())).collect();
-        let answer = self.http.call(method, cluster.addr(1), path, &headers, body.clone()).await;
-        match answer.code().as_str() {
-            "unauthenticated" => Told::Anonymous,
-            "invalid_token" => Told::BadToken,
-            "permission_denied" => Told::Denied,
-            _ => told_by(&answer.text()),
+        let response = self.http.call(method, cluster.addr(1), path, &headers, body.clone()).await;
+        match response.code().as_str() {
+            "unauthenticated" => AuthOutcome::Anonymous,
+            "invalid_token" => AuthOutcome::BadToken,
+            "permission_denied" => AuthOutcome::Denied,
+            _ => classify_text(&response.text()),
         }
     }
 }
 
 async fn log_in(cluster: &TestCluster, name: &str) -> String {
     let login = json!({"name": name, "password": name});
-    let answer = cluster.http.post(cluster.addr(1), "/v3/auth/authenticate", &login).await.ok();
-    answer.json()["token"].as_str().unwrap().to_owned()
+    let response = cluster.http.post(cluster.addr(1), "/v3/auth/authenticate", &login).await.ok();
+    response.json()["token"].as_str().unwrap().to_owned()
 }
 
-/// Makes lease 7, with a key that only `root` may touch later.
-async fn attach_a_key(cluster: &TestCluster) {
+/// Grants lease 7 and attaches a key that the restricted users cannot access.
+async fn grant_lease_with_key(cluster: &TestCluster) {
     cluster.http.post(cluster.addr(1), "/v3/lease/grant", &json!({"ID": "7", "TTL": "600"})).await.ok();
     let attached = json!({"key": base64("secret"), "lease": "7"});
     cluster.http.post(cluster.addr(1), "/v3/kv/put", &attached).await.ok();
 }
 
-/// Raises an alarm of a member that there is not (`ACTIVATE`), or disarms it (`DEACTIVATE`).
+/// Raises (`ACTIVATE`) or disarms (`DEACTIVATE`) an alarm for a nonexistent member.
 async fn set_alarm(cluster: &TestCluster, action: &str, alarm: &str) {
     let body = json!({"action": action, "alarm": alarm, "memberID": "9"});
     cluster.http.post(cluster.addr(1), "/v3/maintenance/alarm", &body).await.ok();
 }
 
-/// Adds the users, and asks everybody who they are from then on.
-async fn guard(cluster: &TestCluster) -> Callers {
+/// Creates the test users and enables authentication.
+async fn enable_auth(cluster: &TestCluster) -> Callers {
     let keys = |start: &str, end: &str| json!({"key": base64(start), "range_end": base64(end), "permType": "READWRITE"});
     for (path, body) in [
         ("user/add", json!({"name": "root", "password": "root"})),
@@ -144,53 +149,56 @@ async fn guard(cluster: &TestCluster) -> Callers {
     ] {
         cluster.http.post(cluster.addr(1), &format!("/v3/auth/{path}"), &body).await.ok();
     }
-    Callers::of(cluster).await
+    Callers::log_in_all(cluster).await
 }
 
-fn fast() -> Builder {
+fn fast_auth_cluster() -> Builder {
     Builder::new().secret(SECRET).options(|options| {
         options.bcrypt_cost = Some(4);
         options.grpc_addr = Some("127.0.0.1:0".to_owned());
     })
 }
 
-/// The outcome of a call, as far as its caller matters: etcd's code and text if it was refused.
+/// The authorization outcome of a request, derived from the error code or etcd's error text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Told {
-    /// Carried out, or refused for another reason.
+enum AuthOutcome {
+    /// Executed, or rejected for an unrelated reason.
     Allowed,
-    /// No user was named.
+    /// Rejected for lack of credentials.
     Anonymous,
-    /// The token is none.
+    /// Rejected for an invalid token.
     BadToken,
     Denied,
-    /// The answer ended without a word.
-    Nothing,
+    /// The response had an empty body.
+    EmptyBody,
 }
 
-/// The outcome of a call of etcd's in JSON.
-fn told(answer: Result<Answer, Trouble>) -> Told {
-    match answer {
-        Ok(answer) if answer.body.is_empty() => Told::Nothing,
-        Ok(answer) => told_by(&answer.text()),
-        // A stream that stays open has let its caller in.
-        Err(_) => Told::Allowed,
+/// Classifies a response of etcd's JSON gateway.
+fn classify_response(response: Result<TestResponse, SendError>) -> AuthOutcome {
+    match response {
+        Ok(response) if response.body.is_empty() => AuthOutcome::EmptyBody,
+        Ok(response) => classify_text(&response.text()),
+        // A stream that stays open has accepted the client.
+        Err(_) => AuthOutcome::Allowed,
     }
 }
 
-fn told_by(text: &str) -> Told {
+fn classify_text(text: &str) -> AuthOutcome {
     let known = [
-        ("etcdserver: user name is empty", Told::Anonymous),
-        ("etcdserver: invalid auth token", Told::BadToken),
-        ("etcdserver: permission denied", Told::Denied),
+        ("etcdserver: user name is empty", AuthOutcome::Anonymous),
+        ("etcdserver: invalid auth token", AuthOutcome::BadToken),
+        ("etcdserver: permission denied", AuthOutcome::Denied),
     ];
-    known.into_iter().find(|(words, _)| text.contains(words)).map_or(Told::Allowed, |(_, told)| told)
+    known
+        .into_iter()
+        .find(|(message, _)| text.contains(message))
+        .map_or(AuthOutcome::Allowed, |(_, outcome)| outcome)
 }
 
-/// The answers to a caller without a token, and to a user without rights; a bad token is refused by
-/// all calls but `Authenticate`, and `root` by none.
-const CALLS: [(&str, Told, Told); 49] = {
-    use Told::{Allowed, Anonymous, Denied, Nothing};
+/// Expected outcomes without a token, and for a user without permissions. Every RPC except `Authenticate`
+/// rejects an invalid token, and none rejects `root`.
+const RPCS: [(&str, AuthOutcome, AuthOutcome); 49] = {
+    use AuthOutcome::{Allowed, Anonymous, Denied, EmptyBody};
     [
         ("/etcdserverpb.KV/Range", Anonymous, Denied),
         ("/etcdserverpb.KV/RangeStream", Anonymous, Denied),
@@ -239,14 +247,14 @@ const CALLS: [(&str, Told, Told); 49] = {
         ("/v3electionpb.Election/Campaign", Anonymous, Denied),
         ("/v3electionpb.Election/Proclaim", Anonymous, Denied),
         ("/v3electionpb.Election/Leader", Anonymous, Denied),
-        ("/v3electionpb.Election/Observe", Nothing, Nothing),
+        ("/v3electionpb.Election/Observe", EmptyBody, EmptyBody),
         ("/v3electionpb.Election/Resign", Anonymous, Denied),
     ]
 };
 
-/// The calls that need rights to keys and nothing else. Of the others, those that are refused to a user
-/// without rights need the role `root`.
-const OF_KEYS: [&str; 16] = [
+/// RPCs that need only key permissions. Any other RPC that denies a user without permissions requires the
+/// `root` role.
+const KEY_RPCS: [&str; 16] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/RangeStream",
     "/etcdserverpb.KV/Put",
@@ -265,8 +273,8 @@ const OF_KEYS: [&str; 16] = [
     "/v3electionpb.Election/Resign",
 ];
 
-/// The calls that change nothing, whatever they are asked.
-const READING: [&str; 19] = [
+/// RPCs that are read-only for any request.
+const READ_ONLY_RPCS: [&str; 19] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/RangeStream",
     "/etcdserverpb.Watch/Watch",
@@ -288,11 +296,11 @@ const READING: [&str; 19] = [
     "/v3electionpb.Election/Observe",
 ];
 
-/// The call that ends all refusals.
-const DISABLE: &str = "/etcdserverpb.Auth/AuthDisable";
+/// The RPC that disables authentication.
+const AUTH_DISABLE: &str = "/etcdserverpb.Auth/AuthDisable";
 
-/// A request that makes sense, where one without fields does not, and changes nothing that another
-/// call needs.
+/// Returns a valid request body for RPCs that reject an empty one. It changes nothing that another RPC
+/// depends on.
 fn request(path: &str) -> Value {
     let leader = json!({"name": base64("e"), "key": base64("e/1"), "rev": "9", "lease": "1"});
     match path.rsplit('/').next().unwrap_or_default() {
@@ -311,7 +319,7 @@ fn request(path: &str) -> Value {
         "UserGrantRole" => json!({"user": "other"}),
         "RoleGrantPermission" => json!({"name": "other", "perm": {"key": base64("a")}}),
         "RoleGet" | "RoleDelete" | "RoleRevokePermission" => json!({"role": "other"}),
-        // With a lease of its own, for an alarm may forbid to grant one.
+        // Pass an existing lease, because an alarm may block lease grants.
         "Lock" | "Campaign" => json!({"name": base64("e"), "lease": "7"}),
         "Leader" | "Observe" => json!({"name": base64("e")}),
         "Proclaim" | "Resign" => json!({"leader": leader}),
@@ -319,23 +327,23 @@ fn request(path: &str) -> Value {
     }
 }
 
-/// A connection of etcd's clients.
+/// Opens a gRPC channel to node 1.
 async fn channel(cluster: &TestCluster) -> Channel {
     let addr = cluster.status(1).await.grpc_addr.unwrap();
     Endpoint::from_shared(format!("http://{addr}")).unwrap().connect().await.unwrap()
 }
 
-/// The request of somebody with this token.
-fn request_by<T>(who: Option<&str>, message: T) -> Request<T> {
+/// Wraps `message` in a gRPC request with the given token.
+fn request_with_token<T>(token: Option<&str>, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    if let Some(token) = who {
+    if let Some(token) = token {
         request.metadata_mut().insert("token", token.parse().unwrap());
     }
     request
 }
 
-/// The answer to a watcher of a range: a refusal ends it, and not the stream.
-async fn watch_of(channel: Channel, who: Option<&str>, (key, end): (&str, &str)) -> Told {
+/// Returns the outcome of watching a range. A denial cancels the watcher, not the stream.
+async fn watch_outcome(channel: Channel, token: Option<&str>, (key, end): (&str, &str)) -> AuthOutcome {
     let create = |watch_id| {
         let create = pb::WatchCreateRequest {
             key: key.to_owned().into(),
@@ -346,137 +354,161 @@ async fn watch_of(channel: Channel, who: Option<&str>, (key, end): (&str, &str))
         pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
     };
     let requests = stream::iter([create(5), create(6)]).chain(stream::pending());
-    let mut answers = WatchClient::new(channel).watch(request_by(who, requests)).await.unwrap().into_inner();
-    let mut told = Vec::new();
+    let mut responses =
+        WatchClient::new(channel).watch(request_with_token(token, requests)).await.unwrap().into_inner();
+    let mut outcomes = Vec::new();
     for id in [5, 6] {
-        let answer = answers.message().await.unwrap().unwrap();
-        let named = if answer.canceled { -1 } else { id };
-        assert_eq!((answer.created, answer.watch_id), (true, named), "{answer:?}");
-        told.push(told_by(&answer.cancel_reason));
+        let response = responses.message().await.unwrap().unwrap();
+        let expected_id = if response.canceled { -1 } else { id };
+        assert_eq!((response.created, response.watch_id), (true, expected_id), "{response:?}");
+        outcomes.push(classify_text(&response.cancel_reason));
     }
-    assert_eq!(told[0], told[1], "the token of a stream is that of all its watchers");
-    told[0]
+    assert_eq!(outcomes[0], outcomes[1], "a stream's token applies to all its watchers");
+    outcomes[0]
 }
 
-/// The answer to the call that only gRPC reaches.
-async fn stream_of(channel: Channel, who: Option<&str>, (key, end): (&str, &str)) -> Told {
+/// Returns the outcome of `RangeStream`, which is available only over gRPC.
+async fn range_stream_outcome(
+    channel: Channel,
+    token: Option<&str>,
+    (key, end): (&str, &str),
+) -> AuthOutcome {
     let range = pb::RangeRequest {
         key: key.to_owned().into(),
         range_end: end.to_owned().into(),
         ..Default::default()
     };
-    let answer = KvClient::new(channel).range_stream(request_by(who, range)).await;
-    let Err(refusal) = answer else { return Told::Allowed };
-    let told = told_by(refusal.message());
-    let code = match told {
-        Told::Anonymous => Code::InvalidArgument,
-        Told::BadToken => Code::Unauthenticated,
-        Told::Denied => Code::PermissionDenied,
-        Told::Allowed | Told::Nothing => return Told::Allowed,
+    let response = KvClient::new(channel).range_stream(request_with_token(token, range)).await;
+    let Err(status) = response else { return AuthOutcome::Allowed };
+    let outcome = classify_text(status.message());
+    let code = match outcome {
+        AuthOutcome::Anonymous => Code::InvalidArgument,
+        AuthOutcome::BadToken => Code::Unauthenticated,
+        AuthOutcome::Denied => Code::PermissionDenied,
+        AuthOutcome::Allowed | AuthOutcome::EmptyBody => return AuthOutcome::Allowed,
     };
-    assert_eq!(refusal.code(), code, "{refusal:?}");
-    told
+    assert_eq!(status.code(), code, "{status:?}");
+    outcome
 }
 
-/// The answer to a call of etcd's.
-async fn ask(cluster: &TestCluster, callers: &Callers, path: &str, who: Option<&str>) -> Told {
+/// Returns the outcome of the etcd RPC at `path`.
+async fn rpc_outcome(
+    cluster: &TestCluster,
+    callers: &Callers,
+    path: &str,
+    token: Option<&str>,
+) -> AuthOutcome {
     match path {
-        // A key that nobody writes meanwhile.
-        "/etcdserverpb.Watch/Watch" => watch_of(channel(cluster).await, who, ("w", "")).await,
-        "/etcdserverpb.KV/RangeStream" => stream_of(channel(cluster).await, who, ("a", "")).await,
+        // A key that is never written during the test.
+        "/etcdserverpb.Watch/Watch" => watch_outcome(channel(cluster).await, token, ("w", "")).await,
+        "/etcdserverpb.KV/RangeStream" => {
+            range_stream_outcome(channel(cluster).await, token, ("a", "")).await
+        }
         _ => {
             let method = METHODS.iter().find(|method| method.path == path).unwrap();
-            // All others take JSON.
-            let at = method.http_paths.first().unwrap();
-            told(callers.etcd(cluster, who, at, &request(path)).await)
+            // All other RPCs are available through the JSON gateway.
+            let http_path = method.http_paths.first().unwrap();
+            classify_response(callers.etcd(cluster, token, http_path, &request(path)).await)
         }
     }
 }
 
-/// Whether somebody with all rights to keys, and no other, may make a call that answers this to a user
-/// without rights.
-fn is_for_keeper(path: &str, nobody: Told) -> bool {
-    nobody == Told::Allowed || OF_KEYS.contains(&path)
+/// Returns whether a non-root user with access to all keys may call `path`, given the outcome for a user
+/// without permissions.
+fn allows_all_keys_user(path: &str, unprivileged: AuthOutcome) -> bool {
+    unprivileged == AuthOutcome::Allowed || KEY_RPCS.contains(&path)
 }
 
-/// Compares the table with the answers to strangers and to users without the right.
-async fn check_refusals(cluster: &TestCluster, callers: &Callers, state: &str) {
-    let patient = &callers.patient();
-    for (path, anyone, nobody) in CALLS {
+/// Checks the table against the outcomes for unauthenticated and unauthorized clients.
+async fn check_denied(cluster: &TestCluster, callers: &Callers, state: &str) {
+    let long_timeout = &callers.with_long_timeout();
+    for (path, anonymous, unprivileged) in RPCS {
         let bad = match path {
-            "/etcdserverpb.Auth/Authenticate" => Told::Allowed,
-            "/v3electionpb.Election/Observe" => Told::Nothing,
-            _ => Told::BadToken,
+            "/etcdserverpb.Auth/Authenticate" => AuthOutcome::Allowed,
+            "/v3electionpb.Election/Observe" => AuthOutcome::EmptyBody,
+            _ => AuthOutcome::BadToken,
         };
-        let mut askers = vec![(None, anyone), (Some("bad"), bad), (Some(callers.nobody.as_str()), nobody)];
-        if !is_for_keeper(path, nobody) {
-            askers.push((Some(callers.keeper.as_str()), Told::Denied));
+        let mut cases =
+            vec![(None, anonymous), (Some("bad"), bad), (Some(callers.unprivileged.as_str()), unprivileged)];
+        if !allows_all_keys_user(path, unprivileged) {
+            cases.push((Some(callers.all_keys.as_str()), AuthOutcome::Denied));
         }
-        let answers = askers.into_iter().map(|(who, expected)| async move {
-            // Only a stream that lets its caller in may stay silent.
-            let by = if expected == Told::Allowed { callers } else { patient };
-            assert_eq!(ask(cluster, by, path, who).await, expected, "{state}: {path} by {who:?}");
+        let checks = cases.into_iter().map(|(token, expected)| async move {
+            // Only an accepted stream may stay silent.
+            let client = if expected == AuthOutcome::Allowed { callers } else { long_timeout };
+            assert_eq!(
+                rpc_outcome(cluster, client, path, token).await,
+                expected,
+                "{state}: {path} by {token:?}"
+            );
         });
-        join_all(answers).await;
+        join_all(checks).await;
     }
 }
 
-/// Compares the table with the answers to those who may make each call. Only after the refusals, for
-/// these calls leave nothing to be refused.
-async fn check_admissions(cluster: &TestCluster, callers: &Callers, state: &str) {
+/// Checks that authorized users may call each RPC. Must run after the denial checks, because these requests
+/// remove the state that those depend on.
+async fn check_allowed(cluster: &TestCluster, callers: &Callers, state: &str) {
     let mut admitted = Vec::new();
-    for (path, _, nobody) in CALLS.into_iter().filter(|(path, ..)| *path != DISABLE) {
-        if is_for_keeper(path, nobody) {
-            admitted.push((path, callers.keeper.as_str()));
+    for (path, _, unprivileged) in RPCS.into_iter().filter(|(path, ..)| *path != AUTH_DISABLE) {
+        if allows_all_keys_user(path, unprivileged) {
+            admitted.push((path, callers.all_keys.as_str()));
         }
         admitted.push((path, callers.root.as_str()));
     }
-    let answers = admitted.into_iter().map(|(path, who)| async move {
-        let told = ask(cluster, callers, path, Some(who)).await;
-        assert_eq!(told, Told::Allowed, "{state}: {path} by {who}");
+    let checks = admitted.into_iter().map(|(path, token)| async move {
+        let outcome = rpc_outcome(cluster, callers, path, Some(token)).await;
+        assert_eq!(outcome, AuthOutcome::Allowed, "{state}: {path} by {token}");
     });
-    join_all(answers).await;
+    join_all(checks).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_call_of_etcd_tells_each_caller_what_etcd_does() {
-    let named: BTreeSet<_> = CALLS.iter().map(|(path, ..)| *path).collect();
+async fn etcd_rpcs_authorize_like_etcd() {
+    let listed: BTreeSet<_> = RPCS.iter().map(|(path, ..)| *path).collect();
     let served: BTreeSet<_> = METHODS.iter().map(|method| method.path).collect();
-    assert_eq!(named, served, "each call has its line in the table");
+    assert_eq!(listed, served, "every RPC has a row in the table");
 
-    let cluster = fast().form(1).await;
-    attach_a_key(&cluster).await;
-    let callers = guard(&cluster).await;
+    let cluster = fast_auth_cluster().bootstrap(1).await;
+    grant_lease_with_key(&cluster).await;
+    let callers = enable_auth(&cluster).await;
     for alarm in ALARMS {
         set_alarm(&cluster, "ACTIVATE", alarm).await;
-        check_refusals(&cluster, &callers, alarm).await;
+        check_denied(&cluster, &callers, alarm).await;
         set_alarm(&cluster, "DEACTIVATE", alarm).await;
     }
     for alarm in ALARMS {
         set_alarm(&cluster, "ACTIVATE", alarm).await;
-        check_admissions(&cluster, &callers, alarm).await;
+        check_allowed(&cluster, &callers, alarm).await;
         set_alarm(&cluster, "DEACTIVATE", alarm).await;
     }
-    let patient = callers.patient();
-    assert_eq!(ask(&cluster, &patient, DISABLE, Some(&callers.root)).await, Told::Allowed);
-    assert_eq!(ask(&cluster, &patient, "/etcdserverpb.KV/Range", None).await, Told::Allowed);
+    let long_timeout = callers.with_long_timeout();
+    assert_eq!(
+        rpc_outcome(&cluster, &long_timeout, AUTH_DISABLE, Some(&callers.root)).await,
+        AuthOutcome::Allowed
+    );
+    assert_eq!(
+        rpc_outcome(&cluster, &long_timeout, "/etcdserverpb.KV/Range", None).await,
+        AuthOutcome::Allowed
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pages_that_may_only_read_change_nothing_by_any_call_of_etcd() {
-    let cluster = fast().form(1).await;
-    attach_a_key(&cluster).await;
+async fn read_only_console_cannot_write_through_etcd_rpcs() {
+    let cluster = fast_auth_cluster().bootstrap(1).await;
+    grant_lease_with_key(&cluster).await;
     let before = cluster.status(1).await.revision;
-    let page = [("x-requested-with", "console")];
-    for method in METHODS.iter().filter(|method| !READING.contains(&method.path)) {
+    let console_headers = [("x-requested-with", "console")];
+    for method in METHODS.iter().filter(|method| !READ_ONLY_RPCS.contains(&method.path)) {
         let body = match method.path {
             "/etcdserverpb.KV/Txn" => json!({"success": [{"request_put": {"key": base64("a")}}]}),
             "/etcdserverpb.Maintenance/Alarm" => json!({"action": "ACTIVATE", "alarm": "NOSPACE"}),
             path => request(path),
         };
-        let at = method.http_paths.first().unwrap();
-        let answer = cluster.http.call("POST", cluster.addr(1), at, &page, body.to_string()).await;
-        assert!(answer.text().contains("may only read"), "{}: {}", method.path, answer.text());
+        let http_path = method.http_paths.first().unwrap();
+        let response =
+            cluster.http.call("POST", cluster.addr(1), http_path, &console_headers, body.to_string()).await;
+        assert!(response.text().contains("is read-only"), "{}: {}", method.path, response.text());
     }
     assert_eq!(cluster.status(1).await.revision, before);
 }

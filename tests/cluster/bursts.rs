@@ -1,5 +1,4 @@
-//! Programs that hold very many leases, and do everything for all of them at once on their only
-//! connection.
+//! Tests clients that hold many leases and grant or renew them all at once over a single connection.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::future::try_join_all;
@@ -15,14 +14,14 @@ use tonic::body::Body;
 use tonic::codegen::Service as _;
 use tonic::transport::{Channel, Endpoint};
 
-use super::support::PATIENCE;
+use super::support::WAIT_TIMEOUT;
 use super::support::cluster::Builder;
 use super::support::node::Mode;
 
 const LEASES: i64 = 10_000;
 const TTL: i64 = 600;
 
-/// Renews all leases on one stream, each by a frame of its own, as etcd's client does.
+/// Renews all leases on one stream with one frame each, as etcd's client does.
 async fn renew_all(channel: &mut Channel, addr: &str) {
     let requests = (1..=LEASES).map(|id| {
         let message = pb::LeaseKeepAliveRequest { id }.encode_to_vec();
@@ -34,9 +33,9 @@ async fn renew_all(channel: &mut Channel, addr: &str) {
         .body(Body::new(StreamBody::new(stream::iter(requests))))
         .unwrap();
     std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
-    let mut answers = channel.call(request).await.unwrap().into_body();
+    let mut responses = channel.call(request).await.unwrap().into_body();
     let (mut received, mut renewed) = (BytesMut::new(), 0);
-    while let Some(part) = answers.frame().await {
+    while let Some(part) = responses.frame().await {
         match part.unwrap().into_data() {
             Ok(data) => received.extend_from_slice(&data),
             Err(end) => {
@@ -48,18 +47,18 @@ async fn renew_all(channel: &mut Channel, addr: &str) {
             && received.len() >= 5 + usize::from(length)
         {
             received.advance(5);
-            let answer = pb::LeaseKeepAliveResponse::decode(received.split_to(length.into())).unwrap();
+            let response = pb::LeaseKeepAliveResponse::decode(received.split_to(length.into())).unwrap();
             renewed += 1;
-            assert_eq!((answer.id, answer.ttl), (renewed, TTL));
+            assert_eq!((response.id, response.ttl), (renewed, TTL));
         }
     }
     assert_eq!(renewed, LEASES);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_leases_are_granted_and_renewed_at_once_on_one_connection() {
+async fn ten_thousand_leases_are_granted_and_renewed_on_one_connection() {
     let options = |options: &mut kvorum::config::Options| options.grpc_addr = Some("127.0.0.1:0".to_owned());
-    let cluster = Builder::new().mode(Mode::InProcess).options(options).form(1).await;
+    let cluster = Builder::new().mode(Mode::InProcess).options(options).bootstrap(1).await;
     let addr = cluster.status(1).await.grpc_addr.unwrap();
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).unwrap();
     let mut channel = endpoint.initial_connection_window_size(64 << 20).connect().await.unwrap();
@@ -67,8 +66,8 @@ async fn ten_thousand_leases_are_granted_and_renewed_at_once_on_one_connection()
         let mut leases = LeaseClient::new(channel.clone());
         async move { leases.lease_grant(pb::LeaseGrantRequest { id, ttl: TTL }).await }
     });
-    tokio::time::timeout(PATIENCE, try_join_all(grants)).await.unwrap().unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, try_join_all(grants)).await.unwrap().unwrap();
     for _ in 0..3 {
-        tokio::time::timeout(PATIENCE, renew_all(&mut channel, &addr)).await.unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, renew_all(&mut channel, &addr)).await.unwrap();
     }
 }

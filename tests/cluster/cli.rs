@@ -1,5 +1,5 @@
-//! The command line against clusters of real nodes: every command is a process, as users
-//! and scripts run it, and knows the cluster by its endpoints alone.
+//! End-to-end tests of the CLI. Each command runs as a process, as it does for users and scripts, and knows
+//! only the cluster's endpoints.
 
 use std::path::Path;
 use std::process::{Output, Stdio};
@@ -13,154 +13,162 @@ use tokio::process::{Child, ChildStdout, Command};
 
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::node::binary;
-use crate::support::{PATIENCE, eventually};
+use crate::support::{WAIT_TIMEOUT, eventually};
 
-/// Runs commands against all nodes of a cluster, the first one first.
+/// Runs CLI commands with all of a cluster's nodes as endpoints, in ID order.
 pub(crate) struct Cli {
     endpoints: String,
 }
 
 impl Cli {
-    pub(crate) fn of(cluster: &TestCluster) -> Self {
+    pub(crate) fn new(cluster: &TestCluster) -> Self {
         Self { endpoints: cluster.addrs().join(",") }
     }
 
-    pub(crate) fn command(&self, words: &[&str]) -> Command {
+    pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(binary());
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("KVORUM_") {
                 command.env_remove(name);
             }
         }
-        // Without the clusters that the developer has logged in to.
-        command.args(words).env("KVORUM_ENDPOINTS", &self.endpoints).env("XDG_CONFIG_HOME", "/nonexistent");
+        // Ignore the developer's saved login contexts.
+        command.args(args).env("KVORUM_ENDPOINTS", &self.endpoints).env("XDG_CONFIG_HOME", "/nonexistent");
         command.env("XDG_STATE_HOME", env!("CARGO_TARGET_TMPDIR"));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
         command
     }
 
-    /// Starts a command that goes on.
-    fn start(&self, words: &[&str]) -> Running {
-        let mut child = self.command(words).spawn().unwrap();
-        let out = BufReader::new(child.stdout.take().unwrap()).lines();
-        Running { child, out }
+    /// Spawns a long-running command.
+    fn start(&self, args: &[&str]) -> RunningCommand {
+        let mut child = self.command(args).spawn().unwrap();
+        let stdout = BufReader::new(child.stdout.take().unwrap()).lines();
+        RunningCommand { child, stdout }
     }
 
-    /// Runs a command to its end.
-    pub(crate) async fn output(&self, words: &[&str], input: &[u8]) -> Output {
-        let mut child = self.command(words).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    /// Runs a command to completion.
+    pub(crate) async fn output(&self, args: &[&str], input: &[u8]) -> Output {
+        let mut child = self.command(args).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut stdin = child.stdin.take().unwrap();
         let exchange = async {
-            // A command that needs no input may have ended before it takes any.
+            // A command that needs no input may exit before reading it.
             let written = async move { stdin.write_all(input).await };
             tokio::join!(child.wait_with_output(), written).0
         };
-        tokio::time::timeout(PATIENCE, exchange).await.expect("the command ends").unwrap()
+        tokio::time::timeout(WAIT_TIMEOUT, exchange).await.expect("the command exits").unwrap()
     }
 
-    /// The output of a command that succeeds.
-    pub(crate) async fn ok(&self, words: &[&str]) -> String {
-        let output = self.output(words, b"").await;
-        assert!(output.status.success(), "{words:?}: {output:?}");
+    /// Runs a command, asserts that it succeeds, and returns its stdout.
+    pub(crate) async fn ok(&self, args: &[&str]) -> String {
+        let output = self.output(args, b"").await;
+        assert!(output.status.success(), "{args:?}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// The exit code of a command.
-    pub(crate) async fn code(&self, words: &[&str]) -> Option<i32> {
-        self.output(words, b"").await.status.code()
+    /// Runs a command and returns its exit code.
+    pub(crate) async fn code(&self, args: &[&str]) -> Option<i32> {
+        self.output(args, b"").await.status.code()
     }
 }
 
-/// A command that goes on, and what it prints.
-struct Running {
+/// A running command and its stdout.
+struct RunningCommand {
     child: Child,
-    out: Lines<BufReader<ChildStdout>>,
+    stdout: Lines<BufReader<ChildStdout>>,
 }
 
-impl Running {
-    /// The next line that it prints; `None` at the end.
+impl RunningCommand {
+    /// Returns the next line of output, or `None` at EOF.
     async fn next_line(&mut self) -> Option<String> {
-        tokio::time::timeout(PATIENCE, self.out.next_line()).await.expect("a line is printed").unwrap()
+        tokio::time::timeout(WAIT_TIMEOUT, self.stdout.next_line()).await.expect("a line is printed").unwrap()
     }
 
     async fn line(&mut self) -> String {
-        self.next_line().await.expect("it goes on")
+        self.next_line().await.expect("the command prints another line")
     }
 
-    /// Sends it a signal. It has not been waited for, so its id is its own.
+    /// Sends a signal. The child has not been reaped, so its PID cannot have been reused.
     fn signal(&self, name: &str) {
         let kill = format!("kill -{name} {}", self.child.id().unwrap());
         assert!(std::process::Command::new("sh").arg("-c").arg(kill).status().unwrap().success());
     }
 
-    /// Its exit code, once it has ended.
-    async fn ended(&mut self) -> Option<i32> {
-        tokio::time::timeout(PATIENCE, self.child.wait()).await.expect("it ends").unwrap().code()
+    /// Waits for the command to exit and returns its exit code.
+    async fn exit_code(&mut self) -> Option<i32> {
+        tokio::time::timeout(WAIT_TIMEOUT, self.child.wait())
+            .await
+            .expect("the command exits")
+            .unwrap()
+            .code()
     }
 }
 
-/// Writes key number `number` once, whatever becomes of nodes meanwhile, and answers the revision.
-async fn put(cluster: &TestCluster, through: NodeId, number: usize) -> i64 {
+/// Writes key `w-{number}` exactly once, retrying through node failures, and returns the revision.
+async fn put(cluster: &TestCluster, node: NodeId, number: usize) -> i64 {
     let path = format!("/v1/kv/w-{number}");
-    let token = format!("write-{number}");
+    let idempotency_key = format!("write-{number}");
     let http = cluster.http.with_timeout(Duration::from_secs(10));
     eventually("the write is acknowledged", async || {
-        let headers = [("idempotency-key", token.as_str())];
-        let answer = http.send("PUT", cluster.addr(through), &path, &headers, number.to_string()).await;
-        match answer {
-            Ok(answer) if (200..300).contains(&answer.status) => {
-                Ok(answer.json()["revision"].as_i64().unwrap())
+        let headers = [("idempotency-key", idempotency_key.as_str())];
+        let response = http.send("PUT", cluster.addr(node), &path, &headers, number.to_string()).await;
+        match response {
+            Ok(response) if (200..300).contains(&response.status) => {
+                Ok(response.json()["revision"].as_i64().unwrap())
             }
-            Ok(answer) => Err(answer.text()),
-            Err(trouble) => Err(trouble.to_string()),
+            Ok(response) => Err(response.text()),
+            Err(error) => Err(error.to_string()),
         }
     })
     .await
 }
 
-/// The revision and the keys of the next change that a watch tells in JSON.
-async fn change(watch: &mut Running) -> (i64, Vec<String>) {
-    let change: Value = serde_json::from_str(&watch.line().await).unwrap();
-    let events = change["events"].as_array().unwrap();
+/// Returns the revision and keys of the next change printed by `watch --json`.
+async fn json(watch: &mut RunningCommand) -> (i64, Vec<String>) {
+    let json: Value = serde_json::from_str(&watch.line().await).unwrap();
+    let events = json["events"].as_array().unwrap();
     let keys = events.iter().map(|event| event["key"].as_str().unwrap().to_owned()).collect();
-    (change["revision"].as_i64().unwrap(), keys)
+    (json["revision"].as_i64().unwrap(), keys)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_outlives_the_nodes_that_serve_it_without_gap_or_repetition() {
-    let mut cluster = Builder::new().form(3).await;
-    let next = (cluster.settle().await.revision + 1).to_string();
-    let mut watch = Cli::of(&cluster).start(&["watch", "--prefix", "w-", "--from-revision", &next, "--json"]);
+async fn watch_survives_node_failures_without_gaps_or_duplicates() {
+    let mut cluster = Builder::new().bootstrap(3).await;
+    let next = (cluster.converge().await.revision + 1).to_string();
+    let mut watch =
+        Cli::new(&cluster).start(&["watch", "--prefix", "w-", "--from-revision", &next, "--json"]);
     let mut written = Vec::new();
-    let mut told = Vec::new();
-    // Its endpoints are served in turn, so each of these nodes serves it when it dies.
-    for dying in [1, 2] {
+    let mut received = Vec::new();
+    // The CLI tries its endpoints in order, so each of these nodes is serving the watch when it is killed.
+    for victim in [1, 2] {
         for round in 0..2 {
             for _ in 0..4 {
                 let number = written.len();
                 written.push((put(&cluster, 3, number).await, vec![format!("w-{number}")]));
             }
             if round == 0 {
-                told.push(change(&mut watch).await);
-                assert!(cluster.counter(dying, "watch_events").await > 0, "another node serves the watch");
-                cluster.node(dying).kill();
+                received.push(json(&mut watch).await);
+                assert!(
+                    cluster.counter(victim, "watch_events").await > 0,
+                    "the watch is served by an unexpected node"
+                );
+                cluster.node(victim).kill();
             }
         }
-        while told.len() < written.len() {
-            told.push(change(&mut watch).await);
+        while received.len() < written.len() {
+            received.push(json(&mut watch).await);
         }
-        cluster.node(dying).start().await;
-        cluster.settle().await;
+        cluster.node(victim).start().await;
+        cluster.converge().await;
     }
-    assert_eq!(told, written);
+    assert_eq!(received, written);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_outlives_the_leader_that_is_killed_as_it_comes() {
-    let mut cluster = Builder::new().form(3).await;
+async fn put_survives_leader_failover() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     for round in 0..3 {
         let leader = cluster.leader().await;
-        let cli = Cli::of(&cluster);
+        let cli = Cli::new(&cluster);
         cluster.node(leader).kill();
         cli.ok(&["put", "round", &round.to_string(), "--timeout", "1m"]).await;
         assert_eq!(cli.ok(&["get", "round", "--timeout", "1m"]).await, round.to_string());
@@ -168,14 +176,14 @@ async fn a_write_outlives_the_leader_that_is_killed_as_it_comes() {
     }
 }
 
-/// How many keys begin with `prefix`.
+/// Counts the keys under `prefix`.
 async fn count(cluster: &TestCluster, prefix: &str) -> i64 {
     let path = format!("/v1/kv?prefix={prefix}&count_only=true");
     cluster.http.get(cluster.addr(1), &path).await.ok().json()["count"].as_i64().unwrap()
 }
 
-async fn until_count(cluster: &TestCluster, prefix: &str, expected: i64) {
-    eventually("so many queue", async || match count(cluster, prefix).await {
+async fn wait_for_count(cluster: &TestCluster, prefix: &str, expected: i64) {
+    eventually("the queue has the expected length", async || match count(cluster, prefix).await {
         found if found == expected => Ok(()),
         found => Err(found.to_string()),
     })
@@ -183,69 +191,69 @@ async fn until_count(cluster: &TestCluster, prefix: &str, expected: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_exclude_each_other_and_are_free_at_once_when_their_holder_is_ended() {
-    let cluster = Builder::new().form(3).await;
-    let cli = Cli::of(&cluster);
+async fn lock_is_exclusive_and_released_when_holder_is_terminated() {
+    let cluster = Builder::new().bootstrap(3).await;
+    let cli = Cli::new(&cluster);
     let script = r#"echo "$$ $KVORUM_LOCK_REVISION"; exec sleep 100"#;
-    // Longer than it may take until the second one has it.
+    // The TTL exceeds the test timeout, so the lock cannot be freed by expiry.
     let mut first = cli.start(&["lock", "l", "--ttl", "10m", "--", "sh", "-c", script]);
     let line = first.line().await;
     let (pid, revision) = line.split_once(' ').unwrap();
-    let holds = Path::new("/proc").join(pid);
-    assert!(holds.exists());
+    let proc_dir = Path::new("/proc").join(pid);
+    assert!(proc_dir.exists());
 
     let mut second = cli.start(&["lock", "l", "--", "sh", "-c", r#"echo "$KVORUM_LOCK_REVISION"; exit 7"#]);
-    until_count(&cluster, "l/", 2).await;
+    wait_for_count(&cluster, "l/", 2).await;
     assert_eq!(cli.code(&["lock", "l", "--wait", "0s", "--", "true"]).await, Some(4));
     assert_eq!(cli.code(&["lock", "l", "--wait", "3s", "--", "true"]).await, Some(4));
-    assert_eq!(count(&cluster, "l/").await, 2, "who has given up does not stay in the queue");
+    assert_eq!(count(&cluster, "l/").await, 2, "a waiter that times out leaves the queue");
 
     first.signal("TERM");
-    assert_eq!(first.ended().await, Some(143));
-    assert!(!holds.exists(), "the command goes on without the lock");
+    assert_eq!(first.exit_code().await, Some(143));
+    assert!(!proc_dir.exists(), "the command outlived its lock");
     let fence = second.line().await;
     assert!(fence.parse::<i64>().unwrap() > revision.parse().unwrap(), "{fence} after {revision}");
-    assert_eq!(second.ended().await, Some(7));
+    assert_eq!(second.exit_code().await, Some(7));
     assert_eq!(count(&cluster, "l/").await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_whose_lease_is_revoked_kills_its_command() {
-    let cluster = Builder::new().form(1).await;
-    let cli = Cli::of(&cluster);
+async fn lock_kills_command_when_lease_is_revoked() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
     let mut holder = cli.start(&["lock", "l", "--ttl", "2s", "--", "sh", "-c", "echo $$; sleep 100; true"]);
-    let holds = Path::new("/proc").join(holder.line().await);
+    let proc_dir = Path::new("/proc").join(holder.line().await);
     let lease = cli.ok(&["lease", "list"]).await;
     cli.ok(&["lease", "revoke", lease.trim()]).await;
-    assert_eq!(holder.ended().await, Some(6));
-    assert!(!holds.exists());
+    assert_eq!(holder.exit_code().await, Some(6));
+    assert!(!proc_dir.exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leaders_follow_one_another_before_the_eyes_of_an_observer() {
-    let cluster = Builder::new().form(3).await;
-    let cli = Cli::of(&cluster);
+async fn elect_observer_sees_each_leader_change() {
+    let cluster = Builder::new().bootstrap(3).await;
+    let cli = Cli::new(&cluster);
     let mut observer = cli.start(&["elect", "e", "--observe"]);
     assert_eq!(observer.line().await, "-");
     let mut first = cli.start(&["elect", "e", "one", "--ttl", "10m"]);
     let key = first.line().await;
     assert_eq!(observer.line().await, format!("{key}\tone"));
     let mut second = cli.start(&["elect", "e", "two", "--ttl", "10m"]);
-    until_count(&cluster, "e/", 2).await;
+    wait_for_count(&cluster, "e/", 2).await;
 
     first.signal("INT");
-    assert_eq!(first.ended().await, Some(0));
+    assert_eq!(first.exit_code().await, Some(0));
     let key = second.line().await;
     assert_eq!(observer.line().await, format!("{key}\ttwo"));
     second.signal("QUIT");
-    assert_eq!(second.ended().await, Some(0));
+    assert_eq!(second.exit_code().await, Some(0));
     assert_eq!(observer.line().await, "-");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_exported_is_imported_byte_by_byte() {
-    let cluster = Builder::new().form(1).await;
-    let cli = Cli::of(&cluster);
+async fn export_import_round_trips_binary_data() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
     let addr = cluster.addr(1);
     let long = b"\x00\x01\"\\\n".repeat(20_000);
     let pairs: [(&str, &[u8]); 6] = [
@@ -268,38 +276,43 @@ async fn what_is_exported_is_imported_byte_by_byte() {
     let removed: Value = serde_json::from_slice(&removed.stdout).unwrap();
     assert_eq!(removed["results"][0]["delete"]["deleted"], pairs.len());
     let imported = cli.output(&["import", "-", "--json"], &exported.stdout).await;
-    let answer: Value = serde_json::from_slice(&imported.stdout).unwrap();
-    assert_eq!((imported.status.code(), &answer["imported"]), (Some(0), &json!(pairs.len())), "{imported:?}");
+    let response: Value = serde_json::from_slice(&imported.stdout).unwrap();
+    assert_eq!(
+        (imported.status.code(), &response["imported"]),
+        (Some(0), &json!(pairs.len())),
+        "{imported:?}"
+    );
     for (key, value) in pairs {
         let found = cluster.http.get(addr, &format!("/v1/kv/{key}")).await.ok();
         assert!(found.body == value, "{key}: {} bytes", found.body.len());
     }
     assert_eq!(cluster.get(1, "other", "local").await.as_deref(), Some("1"));
 
-    // More than a pipe holds, so that its end is noticed however fast it is written.
-    let mut cut = cli.command(&["export", "--prefix", "x"]).stderr(Stdio::null()).spawn().unwrap();
-    drop(cut.stdout.take());
-    let status = tokio::time::timeout(PATIENCE, cut.wait()).await.expect("it ends").unwrap();
-    assert_eq!(status.code(), Some(141), "a part of an export does not seem to be all of it");
+    // The export exceeds the pipe buffer, so it hits the closed pipe however fast it is written.
+    let mut truncated = cli.command(&["export", "--prefix", "x"]).stderr(Stdio::null()).spawn().unwrap();
+    drop(truncated.stdout.take());
+    let status =
+        tokio::time::timeout(WAIT_TIMEOUT, truncated.wait()).await.expect("the command exits").unwrap();
+    assert_eq!(status.code(), Some(141), "a truncated export must not exit with success");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_import_that_the_cluster_refuses_names_the_line() {
-    let cluster = Builder::new().form(1).await;
-    let cli = Cli::of(&cluster);
+async fn import_error_names_rejected_line() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
     let lines = "{\"key\":\"a\",\"value\":\"1\"}\n\n{\"key\":\"\",\"value\":\"2\"}\n{\"key\":\"c\",\"value\":\"3\"}\n";
-    let refused = cli.output(&["import", "-"], lines.as_bytes()).await;
-    let said = String::from_utf8(refused.stderr).unwrap();
-    assert_eq!(refused.status.code(), Some(1), "{said}");
-    assert!(said.contains("line 3: put.key is empty") && said.contains("--from-line 3"), "{said}");
+    let rejected = cli.output(&["import", "-"], lines.as_bytes()).await;
+    let stderr = String::from_utf8(rejected.stderr).unwrap();
+    assert_eq!(rejected.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("line 3: put.key is empty") && stderr.contains("--from-line 3"), "{stderr}");
     assert_eq!(cluster.get(1, "a", "local").await.as_deref(), Some("1"));
     assert_eq!(cluster.get(1, "c", "local").await, None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_tells_what_was_there_before_and_what_was_not() {
-    let cluster = Builder::new().form(1).await;
-    let cli = Cli::of(&cluster);
+async fn txn_reports_present_and_absent_previous_values() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
     cli.ok(&["put", "k", "old"]).await;
     let document = json!({
         "compare": [{ "key": "k", "target": "value", "relation": "=", "value": "old" }],
@@ -310,28 +323,28 @@ async fn a_transaction_tells_what_was_there_before_and_what_was_not() {
         ],
         "else": [{ "get": { "key": "k" } }],
     });
-    let done = cli.output(&["txn", "-", "--json"], document.to_string().as_bytes()).await;
-    let answer: Value = serde_json::from_slice(&done.stdout).unwrap();
-    assert_eq!((done.status.code(), &answer["succeeded"]), (Some(0), &json!(true)));
-    let results = answer["results"].as_array().unwrap();
+    let output = cli.output(&["txn", "-", "--json"], document.to_string().as_bytes()).await;
+    let response: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!((output.status.code(), &response["succeeded"]), (Some(0), &json!(true)));
+    let results = response["results"].as_array().unwrap();
     assert_eq!(results[0]["put"]["previous"]["value"], "old");
-    let asked_for =
+    let previous =
         |index: usize, name: &str| results[index][name].as_object().unwrap().get("previous").cloned();
-    assert_eq!((asked_for(1, "put"), asked_for(2, "delete")), (Some(Value::Null), Some(json!([]))));
+    assert_eq!((previous(1, "put"), previous(2, "delete")), (Some(Value::Null), Some(json!([]))));
 
     let again = cli.output(&["txn", "-"], document.to_string().as_bytes()).await;
-    let said = String::from_utf8(again.stdout).unwrap();
+    let stdout = String::from_utf8(again.stdout).unwrap();
     assert_eq!(again.status.code(), Some(4));
-    assert!(said.starts_with("not succeeded") && said.ends_with("got 1 of 1\nk\tnew\n"), "{said}");
+    assert!(stdout.starts_with("not succeeded") && stdout.ends_with("got 1 of 1\nk\tnew\n"), "{stdout}");
 
-    let twice = br#"{"then":[{"put":{"key":"k","key":"l","value":"x"}}]}"#;
-    assert_eq!(cli.output(&["txn", "-"], twice).await.status.code(), Some(1));
+    let duplicate_field = br#"{"then":[{"put":{"key":"k","key":"l","value":"x"}}]}"#;
+    assert_eq!(cli.output(&["txn", "-"], duplicate_field).await.status.code(), Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_with_an_end_alone_begins_with_the_first_key() {
-    let cluster = Builder::new().form(1).await;
-    let cli = Cli::of(&cluster);
+async fn watch_with_only_end_starts_at_first_key() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
     let from = cluster.put(1, "a", "1").await.ok().json()["revision"].to_string();
     let mut watch = cli.start(&["watch", "--end", "c", "--from-revision", &from]);
     assert_eq!(watch.line().await, format!("{from}\tput\ta\t1"));
@@ -343,80 +356,82 @@ async fn a_watch_with_an_end_alone_begins_with_the_first_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_lives_while_it_is_kept_alive_and_ends_when_it_is_revoked() {
-    let cluster = Builder::new().form(1).await;
-    let cli = Cli::of(&cluster);
+async fn lease_survives_with_keep_alive_until_revoked() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
     let granted: Value = serde_json::from_str(&cli.ok(&["lease", "grant", "2s", "--json"]).await).unwrap();
     let (id, ttl) = (granted["id"].to_string(), granted["ttl"].as_u64().unwrap());
     cli.ok(&["put", "k", "v", "--lease", &id]).await;
     assert_eq!(cli.ok(&["lease", "list"]).await, format!("{id}\n"));
 
-    let begun = Instant::now();
-    let mut keeper = cli.start(&["lease", "keep-alive", &id]);
-    while begun.elapsed() < 2 * Duration::from_secs(ttl) {
-        assert_eq!(keeper.line().await, format!("lease {id} lives {ttl} s"));
+    let started = Instant::now();
+    let mut keep_alive = cli.start(&["lease", "keep-alive", &id]);
+    while started.elapsed() < 2 * Duration::from_secs(ttl) {
+        assert_eq!(keep_alive.line().await, format!("lease {id} renewed with TTL {ttl} s"));
     }
     assert!(cli.ok(&["lease", "show", &id, "--keys"]).await.ends_with("\nk\n"));
 
     assert!(cli.ok(&["lease", "revoke", &id]).await.starts_with(&format!("revoked {id} ")));
     assert_eq!(cluster.get(1, "k", "linearizable").await, None);
-    while keeper.next_line().await.is_some() {}
-    assert_eq!(keeper.ended().await, Some(3));
+    while keep_alive.next_line().await.is_some() {}
+    assert_eq!(keep_alive.exit_code().await, Some(3));
     for again in [["lease", "revoke", &id], ["lease", "show", &id]] {
         assert_eq!(cli.code(&again).await, Some(3), "{again:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_are_made_and_judged_and_who_has_forgotten_the_password_of_root_gets_back_in() {
-    let cluster = Builder::new().options(|options| options.bcrypt_cost = Some(4)).form(1).await;
-    let cli = Cli::of(&cluster);
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("password");
+async fn auth_commands_manage_users_and_recover_root_password() {
+    let cluster = Builder::new().options(|options| options.bcrypt_cost = Some(4)).bootstrap(1).await;
+    let cli = Cli::new(&cluster);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("password");
     std::fs::write(&file, "of bob\n").unwrap();
-    for words in [
+    for args in [
         &["user", "add", "bob", "--new-password-file", file.to_str().unwrap()][..],
         &["role", "add", "billing"],
         &["role", "grant", "billing", "readwrite", "invoices/", "--prefix"],
         &["user", "grant", "bob", "billing"],
     ] {
-        cli.ok(words).await;
+        cli.ok(args).await;
     }
     let enable = ["auth", "enable", "--new-password", "forgotten"];
-    assert_eq!(cli.code(&enable).await, Some(1), "its nodes could not know each other");
+    assert_eq!(cli.code(&enable).await, Some(1), "enabling auth requires peer authentication");
     cli.ok(&[&enable[..], &["--allow-unauthenticated-peers"]].concat()).await;
-    let is_warned = || cluster.nodes[&1].log().contains("nodes can't tell members from strangers");
-    eventually("the node has warned", async || is_warned().then_some(()).ok_or_else(String::new)).await;
+    let is_warned = || cluster.nodes[&1].log().contains("peers are not authenticated, so anyone who poses");
+    eventually("the node logs a warning", async || is_warned().then_some(()).ok_or_else(String::new)).await;
     assert_eq!(cli.ok(&["auth", "status"]).await, "enabled\n");
-    assert_eq!(cli.code(&["get", "invoices/7"]).await, Some(1), "strangers are refused");
+    assert_eq!(cli.code(&["get", "invoices/7"]).await, Some(1), "unauthenticated clients are rejected");
 
-    let run = async |(name, password): (&str, &str), words: &[&str]| {
-        let mut command = cli.command(words);
-        let done = command.env("KVORUM_USER", name).env("KVORUM_PASSWORD", password).output().await.unwrap();
-        (done.status.code(), String::from_utf8(done.stdout).unwrap())
+    let run = async |(name, password): (&str, &str), args: &[&str]| {
+        let mut command = cli.command(args);
+        let output =
+            command.env("KVORUM_USER", name).env("KVORUM_PASSWORD", password).output().await.unwrap();
+        (output.status.code(), String::from_utf8(output.stdout).unwrap())
     };
     let (bob, root) = (("bob", "of bob"), ("root", "forgotten"));
-    for (who, words, code, shown) in [
+    for (user, args, code, expected) in [
         (bob, &["put", "invoices/7", "paid"][..], 0, ""),
         (bob, &["get", "invoices/7"], 0, "paid"),
         (bob, &["put", "payroll/7", "paid"], 1, ""),
         (bob, &["user", "list"], 1, ""),
         (root, &["user", "list"], 0, "bob\nroot\n"),
         (root, &["role", "get", "billing"], 0, "readwrite prefix invoices/\n"),
-        (root, &["auth", "can", "bob", "write", "invoices/7"], 0, "yes, by the role billing\n"),
+        (root, &["auth", "can", "bob", "write", "invoices/7"], 0, "yes, through role billing\n"),
         (root, &["auth", "can", "bob", "read", "payroll/7"], 4, "no\n"),
     ] {
-        let (ended, told) = run(who, words).await;
-        assert!(ended == Some(code) && told.contains(shown), "{words:?}: {ended:?}, {told}");
+        let (exit_code, stdout) = run(user, args).await;
+        assert!(exit_code == Some(code) && stdout.contains(expected), "{args:?}: {exit_code:?}, {stdout}");
     }
 
     let home = tempfile::tempdir().unwrap();
     let login = ["login", "test", "--user", "root:forgotten", "--endpoints", &cli.endpoints];
     let bench = ["bench", "--context", "test", "--ops", "5", "--clients", "1"];
-    for words in [&login[..], &["get", "invoices/7"], &["status"], &bench] {
-        let mut command = cli.command(words);
-        let done = command.env_remove("KVORUM_ENDPOINTS").env("XDG_CONFIG_HOME", home.path()).output().await;
-        assert!(done.as_ref().is_ok_and(|done| done.status.success()), "{words:?}: {done:?}");
+    for args in [&login[..], &["get", "invoices/7"], &["status"], &bench] {
+        let mut command = cli.command(args);
+        let output =
+            command.env_remove("KVORUM_ENDPOINTS").env("XDG_CONFIG_HOME", home.path()).output().await;
+        assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{args:?}: {output:?}");
     }
 
     let token = cluster.nodes[&1].data_dir().join("operator-token");
@@ -427,7 +442,7 @@ async fn users_are_made_and_judged_and_who_has_forgotten_the_password_of_root_ge
     }
 }
 
-/// Writes a snapshot of an etcd whose last write was that of `k` at `revision`.
+/// Writes an etcd snapshot whose last write is a put of `k` at `revision`.
 fn write_snapshot(path: &Path, revision: i64) {
     let file = std::fs::File::options().read(true).write(true).create(true).truncate(true).open(path);
     let info = etcd::SnapshotInfo {
@@ -451,40 +466,40 @@ fn write_snapshot(path: &Path, revision: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn programs_that_remember_more_than_was_restored_are_told_to_read_anew() {
-    let cluster = Builder::new().form(3).await;
-    let cli = Cli::of(&cluster);
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("etcd.db");
+async fn revision_bump_fails_watches_from_before_restore_as_compacted() {
+    let cluster = Builder::new().bootstrap(3).await;
+    let cli = Cli::new(&cluster);
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("etcd.db");
     write_snapshot(&path, 300);
     let imported = cli.ok(&["import", "--etcd-snapshot", path.to_str().unwrap(), "--json"]).await;
     let imported: Value = serde_json::from_str(&imported).unwrap();
     let bumped = 1_000_000_300;
     assert_eq!((&imported["bumped_revision"], &imported["revision"]), (&json!(bumped), &json!(bumped + 1)));
-    assert_eq!(cluster.settle().await.revision, bumped + 1);
+    assert_eq!(cluster.converge().await.revision, bumped + 1);
 
-    // What was written after the snapshot is gone, and who saw it learns that.
-    for through in cluster.ids() {
-        let remembered = cluster.http.get(cluster.addr(through), "/v1/watch?from_revision=305").await;
-        let (_, details) = remembered.error(410, "compacted");
+    // Writes after the snapshot are lost, and clients that saw them get a compaction error.
+    for node in cluster.ids() {
+        let stale_watch = cluster.http.get(cluster.addr(node), "/v1/watch?from_revision=305").await;
+        let (_, details) = stale_watch.error(410, "compacted");
         assert_eq!(details["oldest"], bumped);
-        assert_eq!(cluster.get(through, "k", "linearizable").await.as_deref(), Some("v"));
+        assert_eq!(cluster.get(node, "k", "linearizable").await.as_deref(), Some("v"));
     }
 
-    // A watch that is up to date ends as well, and one that begins then goes on.
+    // An up-to-date watch is canceled too, but one started after the bump works.
     let from = (bumped + 1).to_string();
     let mut watch = cli.start(&["watch", "k", "--from-revision", &from, "--json"]);
-    assert_eq!(change(&mut watch).await, (bumped + 1, vec!["k".to_owned()]));
+    assert_eq!(json(&mut watch).await, (bumped + 1, vec!["k".to_owned()]));
     let again = bumped + 1_000;
     assert_eq!(
         cli.ok(&["bump-revision", &again.to_string(), "--json"]).await,
         format!("{{\"revision\":{again}}}\n")
     );
-    assert_eq!((watch.next_line().await, watch.ended().await), (None, Some(1)));
+    assert_eq!((watch.next_line().await, watch.exit_code().await), (None, Some(1)));
     let mut watch = cli.start(&["watch", "k", "--from-revision", &again.to_string(), "--json"]);
     cli.ok(&["put", "k", "w"]).await;
-    assert_eq!(change(&mut watch).await, (again + 1, vec!["k".to_owned()]));
+    assert_eq!(json(&mut watch).await, (again + 1, vec!["k".to_owned()]));
 
     assert_eq!(cli.code(&["bump-revision", "9000000000000000"]).await, Some(1));
-    assert_eq!(cluster.settle().await.revision, again + 1);
+    assert_eq!(cluster.converge().await.revision, again + 1);
 }

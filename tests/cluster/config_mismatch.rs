@@ -1,4 +1,4 @@
-//! Settings that differ between nodes, and continuous backup that stops: both are reported at every node.
+//! Tests that every node reports configuration mismatches and a stopped continuous backup.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,12 +13,12 @@ use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 use crate::support::node::{binary, free_addr};
 
-/// A cluster made by `kvorum setup`, whose node N is `kvN` at 127.0.0.N.
+/// A cluster created by `kvorum setup`, in which node N is `kvN` at 127.0.0.N.
 struct SetupCluster {
     nodes: BTreeMap<u64, Child>,
     operator: Operator,
-    /// It has no nodes, and limits the number of clusters that run at once.
-    turn: TestCluster,
+    /// An empty cluster, held only for its concurrency permit.
+    permit_holder: TestCluster,
     http_port: String,
 }
 
@@ -45,7 +45,7 @@ impl SetupCluster {
     }
 
     async fn run(&self, command: &str) -> (bool, String) {
-        self.operator.run(&format!("unset KVORUM_ENDPOINTS; {command}"), &self.turn).await
+        self.operator.run(&format!("unset KVORUM_ENDPOINTS; {command}"), &self.permit_holder).await
     }
 
     /// Repeats a command until it succeeds or fails as expected and prints `text`; returns its output.
@@ -74,13 +74,13 @@ impl SetupCluster {
     }
 }
 
-/// Starts three nodes whose operator has added `archive_url` and `access_log` to each file by hand. Returns the
-/// cluster and its peer port.
+/// Starts three nodes after adding `archive_url` and `access_log` to each config file, as an operator would.
+/// Returns the cluster and its peer port.
 async fn cluster_with_backup() -> (SetupCluster, String) {
     let [http_port, peer, grpc] = [(); 3].map(|()| free_addr().rsplit_once(':').unwrap().1.to_owned());
     let ports = format!("--http-port {http_port} --peer-port {peer} --grpc-port {grpc}");
-    let (operator, turn) = (Operator::new(), Builder::new().start(0).await);
-    let mut cluster = SetupCluster { nodes: BTreeMap::new(), operator, turn, http_port };
+    let (operator, permit_holder) = (Operator::new(), Builder::new().start(0).await);
+    let mut cluster = SetupCluster { nodes: BTreeMap::new(), operator, permit_holder, http_port };
     let setup = format!("kvorum setup --nodes kv1=127.0.0.1,kv2=127.0.0.2,kv3=127.0.0.3 {ports}");
     let (_, printed) = cluster.run(&setup).await;
     cluster.operator.set("KVORUM_PASSWORD", printed.lines().last().unwrap().trim());
@@ -104,9 +104,9 @@ async fn replaced_node_inherits_backup_and_one_without_it_is_reported_everywhere
     let restore = format!("kvorum restore --dry-run --from {archive}");
     cluster.kill(3).await;
     let status = cluster.until("kvorum status", true, "2 of 3 voters ready").await;
-    assert!(!status.contains("differs"), "a node that is down is no mismatch: {status}");
+    assert!(!status.contains("differs"), "a node that is down must not count as a mismatch: {status}");
 
-    // The replacement as the manual describes it.
+    // Replace the node as the manual describes.
     cluster
         .until(
             "kvorum setup --nodes kv4=127.0.0.4",
@@ -145,7 +145,7 @@ async fn replaced_node_inherits_backup_and_one_without_it_is_reported_everywhere
         r#"kvorum_config_mismatch{setting="archive_url",values="(hidden) on nodes 1, 2; unset on node 4"} 1"#;
     assert!(metrics.contains(series) && !metrics.contains(&archive), "{metrics}");
 
-    // Another spelling of the same directory resolves it.
+    // A different spelling of the same directory resolves the mismatch.
     cluster.kill(4).await;
     cluster.edit_config(4, |config| format!("{config}archive_url = 'file://{archive}/'\n"));
     cluster.start(4);
@@ -159,7 +159,7 @@ async fn replaced_node_inherits_backup_and_one_without_it_is_reported_everywhere
 
 /// Waits until `backup status` at each of `nodes` exits with `code` and prints `text`.
 async fn until_backup_status(cluster: &TestCluster, nodes: &[u64], code: i32, text: &str) {
-    let cli = Cli::of(cluster);
+    let cli = Cli::new(cluster);
     for id in nodes {
         eventually(&format!("node {id} reports {text:?}"), async || {
             let output = cli.output(&["backup", "status", "--endpoints", cluster.addr(*id)], b"").await;
@@ -173,22 +173,22 @@ async fn until_backup_status(cluster: &TestCluster, nodes: &[u64], code: i32, te
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_status_fails_at_every_node_while_target_or_leader_is_lost() {
     let dir = tempfile::tempdir().unwrap();
-    let [target, away] = ["archive", "away"].map(|name| dir.path().join(name));
+    let [target, moved] = ["archive", "away"].map(|name| dir.path().join(name));
     let builder = Builder::new().options(|options| {
         (options.archive_url, options.archive_interval_seconds) =
             (Some(target.display().to_string()), Some(Seconds(1)));
     });
-    let mut cluster = builder.form(3).await;
+    let mut cluster = builder.bootstrap(3).await;
     until_backup_status(&cluster, &[1, 2, 3], 0, "restorable from").await;
     // The daily test restore starts about 10 s after startup. If it overlapped with the outage, it would
     // fail, and `backup status` would report that until the next one.
-    until_backup_status(&cluster, &[1, 2, 3], 0, ", good: ").await;
+    until_backup_status(&cluster, &[1, 2, 3], 0, ", succeeded: ").await;
 
-    fs::rename(&target, &away).unwrap();
+    fs::rename(&target, &moved).unwrap();
     until_backup_status(&cluster, &[1, 2, 3], 1, "is the leader and cannot archive").await;
     // A node that lists the archive may have created the directory again.
     let _ = fs::remove_dir_all(&target);
-    fs::rename(&away, &target).unwrap();
+    fs::rename(&moved, &target).unwrap();
     until_backup_status(&cluster, &[1, 2, 3], 0, "restorable from").await;
 
     cluster.node(1).kill();
@@ -202,7 +202,7 @@ async fn joining_learner_is_compared_without_revealing_its_secrets() {
     let key = dir.path().join("key");
     fs::write(&key, "5e".repeat(32)).unwrap();
     let target = dir.path().join("archive").display().to_string();
-    let mut cluster = Builder::new().options(|options| options.archive_url = Some(target)).form(1).await;
+    let mut cluster = Builder::new().options(|options| options.archive_url = Some(target)).bootstrap(1).await;
     let options = cluster.options_mut();
     options.archive_url = Some("s3://id:hunter2@bucket/kv".to_owned());
     options.archive_key_file = Some(key);
@@ -212,10 +212,10 @@ async fn joining_learner_is_compared_without_revealing_its_secrets() {
     cluster.add_learner(1, 2).await.ok();
 
     until_backup_status(&cluster, &[1, 2], 1, "s3://***@bucket/kv on node 2").await;
-    let cli = Cli::of(&cluster);
-    let mut shown = eventually("both nodes are compared", async || {
+    let cli = Cli::new(&cluster);
+    let mut printed = eventually("both nodes are compared", async || {
         let status = cli.ok(&["status"]).await;
-        if status.contains("backup fault on node 2") { Ok(status) } else { Err(status) }
+        if status.contains("backup error on node 2") { Ok(status) } else { Err(status) }
     })
     .await;
     for line in [
@@ -223,20 +223,20 @@ async fn joining_learner_is_compared_without_revealing_its_secrets() {
         "auto_compaction_retention differs between nodes: unset on node 1; 90m on node 2",
         "archive_key_file differs between nodes: unset on node 1; key with fingerprint ",
     ] {
-        assert!(shown.contains(line), "{shown}");
+        assert!(printed.contains(line), "{printed}");
     }
     let output = cli.output(&["backup", "status", "--json", "--endpoints", cluster.addr(2)], b"").await;
     let members = cluster.members(1).await;
-    shown.extend([format!("{output:?}"), format!("{members:?}")]);
-    shown += &[cluster.node(1).log(), cluster.node(2).log()].concat();
-    assert!(!shown.contains("hunter2") && !shown.contains("5e5e5e"), "{shown}");
+    printed.extend([format!("{output:?}"), format!("{members:?}")]);
+    printed += &[cluster.node(1).log(), cluster.node(2).log()].concat();
+    assert!(!printed.contains("hunter2") && !printed.contains("5e5e5e"), "{printed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_status_fails_at_a_node_that_cannot_ask_the_others() {
-    let mut cluster = Builder::new().form(2).await;
+async fn backup_status_fails_when_peers_are_unreachable() {
+    let mut cluster = Builder::new().bootstrap(2).await;
     cluster.node(2).kill();
-    eventually("backup status fails", async || match Cli::of(&cluster).code(&["backup", "status"]).await {
+    eventually("backup status fails", async || match Cli::new(&cluster).code(&["backup", "status"]).await {
         Some(1) => Ok(()),
         code => Err(format!("{code:?}")),
     })

@@ -1,9 +1,8 @@
-//! The manual as a script: commands are taken out of the pages in `docs/`, and run as they stand there.
+//! Runs the manual as a script: commands are extracted from the pages in `docs/` and executed as written.
 //!
-//! A comment that no reader of the page sees marks a block whose commands are run: `<!-- run: NAME -->` on
-//! the line before it. Addresses, folders and times are others here. Each line that the manual shows has to
-//! be among those that are printed, in which numbers may be any, and `…` stands for anything. So a manual
-//! that is wrong fails.
+//! An HTML comment, `<!-- run: NAME -->`, on the line before a code block marks it for execution. Addresses,
+//! directories and times are substituted. Every output line in the manual must be printed, where numbers
+//! match any number and `…` matches anything. An incorrect manual therefore fails the tests.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -15,117 +14,119 @@ use tokio::process::Command;
 
 use crate::support::cluster::TestCluster;
 use crate::support::node::binary;
-use crate::support::{PATIENCE, eventually};
+use crate::support::{WAIT_TIMEOUT, eventually};
 
-/// Commands that are repeated until they show what the manual does: those that look, and deletions, for which
-/// a full disk may have no room for a moment.
-const REPEATED: [&str; 3] = ["kvorum status", "kvorum member list", "kvorum del --prefix"];
+/// Commands that are retried until their output matches: status queries, and deletes, which a full disk may
+/// reject temporarily.
+const RETRIED_COMMANDS: [&str; 3] = ["kvorum status", "kvorum member list", "kvorum del --prefix"];
 
-/// A command with all of its lines, and the lines that it is to print.
+/// A possibly multi-line command and its expected output lines.
 #[derive(Debug)]
 pub(crate) struct Step {
     pub(crate) command: String,
-    pub(crate) shown: Vec<String>,
+    pub(crate) expected: Vec<String>,
 }
 
-/// Somebody who does what the manual says, in a folder of their own.
+/// Simulates an operator who follows the manual in a private working directory.
 pub(crate) struct Operator {
-    folder: TempDir,
-    /// Texts of the manual, and those that stand in their places. The first ones count first.
-    texts: Vec<(String, String)>,
+    dir: TempDir,
+    /// Substitutions for text in the manual, applied in order.
+    substitutions: Vec<(String, String)>,
     variables: Vec<(&'static str, String)>,
 }
 
 impl Operator {
     pub(crate) fn new() -> Self {
         let operator =
-            Self { folder: tempfile::tempdir().unwrap(), texts: Vec::new(), variables: Vec::new() };
+            Self { dir: tempfile::tempdir().unwrap(), substitutions: Vec::new(), variables: Vec::new() };
         fs::create_dir(operator.path("bin")).unwrap();
         symlink(binary(), operator.path("bin/kvorum")).unwrap();
         operator
     }
 
-    /// Somebody who has the cluster's secret in a file, as the nodes have.
+    /// Creates an operator who has the cluster secret in a file, as the nodes do.
     pub(crate) fn with_secret(secret: &str) -> Self {
         let mut operator = Self::new();
         let file = operator.path("secret");
         fs::write(&file, secret).unwrap();
-        operator.read_as("/etc/kvorum/secret", &file);
+        operator.substitute("/etc/kvorum/secret", &file);
         operator.set("KVORUM_CLUSTER_SECRET_FILE", &file);
         operator
     }
 
-    /// The path of a file in the operator's folder, in which commands are run.
+    /// Returns the path of a file in the operator's working directory.
     pub(crate) fn path(&self, name: &str) -> String {
-        self.folder.path().join(name).to_str().unwrap().to_owned()
+        self.dir.path().join(name).to_str().unwrap().to_owned()
     }
 
-    /// Has `here` stand where the manual has `there`.
-    pub(crate) fn read_as(&mut self, there: &str, here: &str) {
-        self.texts.push((there.to_owned(), here.to_owned()));
+    /// Replaces `from` in the manual with `to`.
+    pub(crate) fn substitute(&mut self, from: &str, to: &str) {
+        self.substitutions.push((from.to_owned(), to.to_owned()));
     }
 
-    /// Sets a variable for all commands.
+    /// Sets an environment variable for all commands.
     pub(crate) fn set(&mut self, name: &'static str, value: &str) {
         self.variables.push((name, value.to_owned()));
     }
 
-    /// Does what stands in the manual under `name`: on the machine of node `here`, where it names no other
-    /// one. The nodes that it starts go on, and each has its place in `cluster` already.
-    pub(crate) async fn follow(&self, name: &str, cluster: &mut TestCluster, here: NodeId) {
+    /// Runs the manual's block `name` on the host of node `local_node`, unless a command names another. Nodes
+    /// that the block starts keep running, and must already be prepared in `cluster`.
+    pub(crate) async fn follow(&self, name: &str, cluster: &mut TestCluster, local_node: NodeId) {
         for step in steps(name) {
             let served = served_node(&step.command);
-            let step = self.filled(&step, cluster, served.unwrap_or(here));
+            let step = self.resolve(&step, cluster, served.unwrap_or(local_node));
             if let Some(id) = served {
-                cluster.node(id).start_as(&step.command).await;
+                cluster.node(id).start_with_command(&step.command).await;
             } else if step.command.starts_with("systemctl stop kvorum") {
-                assert_eq!(cluster.node(here).terminate().await.0, Some(0));
-            } else if REPEATED.iter().any(|begin| step.command.starts_with(begin)) {
+                assert_eq!(cluster.node(local_node).terminate().await.0, Some(0));
+            } else if RETRIED_COMMANDS.iter().any(|prefix| step.command.starts_with(prefix)) {
                 eventually(&step.command, async || self.attempt(&step, cluster).await).await;
             } else {
-                self.attempt(&step, cluster).await.unwrap_or_else(|trouble| panic!("{trouble}"));
+                self.attempt(&step, cluster).await.unwrap_or_else(|error| panic!("{error}"));
             }
         }
     }
 
-    /// The step with this cluster's addresses, and with the data folder of node `here`.
-    fn filled(&self, step: &Step, cluster: &TestCluster, here: NodeId) -> Step {
-        let mut texts = self.texts.clone();
+    /// Substitutes this cluster's addresses and the data directory of `local_node` into a step.
+    fn resolve(&self, step: &Step, cluster: &TestCluster, local_node: NodeId) -> Step {
+        let mut substitutions = self.substitutions.clone();
         for (id, node) in &cluster.nodes {
-            texts.push((format!("10.0.0.{id}:21001"), node.addr.clone()));
+            substitutions.push((format!("10.0.0.{id}:21001"), node.addr.clone()));
         }
-        if let Some(node) = cluster.nodes.get(&here) {
-            texts.push(("127.0.0.1:21001".to_owned(), node.addr.clone()));
-            texts.push(("/var/lib/kvorum".to_owned(), node.data_dir().to_str().unwrap().to_owned()));
+        if let Some(node) = cluster.nodes.get(&local_node) {
+            substitutions.push(("127.0.0.1:21001".to_owned(), node.addr.clone()));
+            substitutions.push(("/var/lib/kvorum".to_owned(), node.data_dir().to_str().unwrap().to_owned()));
         }
         let fill = |text: &String| {
-            texts.iter().fold(text.clone(), |text, (there, here)| text.replace(there.as_str(), here))
+            substitutions.iter().fold(text.clone(), |text, (from, to)| text.replace(from.as_str(), to))
         };
-        Step { command: fill(&step.command), shown: step.shown.iter().map(fill).collect() }
+        Step { command: fill(&step.command), expected: step.expected.iter().map(fill).collect() }
     }
 
-    /// Carries a step out, and tells if it ends otherwise or prints something else than the manual says.
+    /// Runs a step. Returns an error if its exit status or output differs from the manual.
     async fn attempt(&self, step: &Step, cluster: &TestCluster) -> Result<(), String> {
-        let (succeeds, printed) = self.run(&step.command, cluster).await;
-        let (mut left, mut missing) = (printed.lines().collect::<Vec<_>>(), Vec::new());
-        for shown in &step.shown {
-            // Each stands for a line of its own.
-            match left.iter().position(|line| is_alike(shown, line)) {
+        let (succeeded, printed) = self.run(&step.command, cluster).await;
+        let (mut unmatched, mut missing) = (printed.lines().collect::<Vec<_>>(), Vec::new());
+        for expected in &step.expected {
+            // Each expected line must match a distinct output line.
+            match unmatched.iter().position(|line| line_matches(expected, line)) {
                 Some(at) => {
-                    left.remove(at);
+                    unmatched.remove(at);
                 }
-                None => missing.push(shown),
+                None => missing.push(expected),
             }
         }
-        let fails = step.shown.iter().any(|line| line.starts_with("error: "));
-        if succeeds != fails && missing.is_empty() {
+        let fails = step.expected.iter().any(|line| line.starts_with("error: "));
+        if succeeded != fails && missing.is_empty() {
             return Ok(());
         }
         let command = &step.command;
-        Err(format!("$ {command}\n{printed}\nsucceeds: {succeeds}; the manual also shows {missing:#?}"))
+        Err(format!(
+            "$ {command}\n{printed}\nsucceeded: {succeeded}; missing lines from the manual: {missing:#?}"
+        ))
     }
 
-    /// Runs a command by a shell. Gives whether it succeeds, and all that it prints, as on a terminal.
+    /// Runs a shell command. Returns whether it succeeded, and its combined stdout and stderr.
     pub(crate) async fn run(&self, command: &str, cluster: &TestCluster) -> (bool, String) {
         let mut shell = Command::new("sh");
         for (name, _) in std::env::vars_os() {
@@ -134,121 +135,121 @@ impl Operator {
             }
         }
         let path = format!("{}:{}", self.path("bin"), std::env::var("PATH").unwrap());
-        shell.arg("-c").arg(format!("exec 2>&1\n{command}")).current_dir(self.folder.path());
+        shell.arg("-c").arg(format!("exec 2>&1\n{command}")).current_dir(self.dir.path());
         shell.env("PATH", path).env("KVORUM_ENDPOINTS", cluster.addrs().join(","));
         shell.env("XDG_CONFIG_HOME", self.path("config")).env("XDG_STATE_HOME", self.path("state"));
         shell.envs(self.variables.iter().map(|(name, value)| (*name, value)));
-        let ending = shell.stdin(Stdio::null()).kill_on_drop(true).output();
-        let output = tokio::time::timeout(PATIENCE, ending).await.expect("the command ends").unwrap();
+        let execution = shell.stdin(Stdio::null()).kill_on_drop(true).output();
+        let output = tokio::time::timeout(WAIT_TIMEOUT, execution).await.expect("the command exits").unwrap();
         (output.status.success(), String::from_utf8(output.stdout).unwrap())
     }
 
-    /// Runs a command that is not in the manual, and that succeeds.
+    /// Runs a command that is not in the manual, and asserts that it succeeds.
     pub(crate) async fn ok(&self, command: &str, cluster: &TestCluster) -> String {
-        let (succeeds, printed) = self.run(command, cluster).await;
-        assert!(succeeds, "$ {command}\n{printed}");
+        let (succeeded, printed) = self.run(command, cluster).await;
+        assert!(succeeded, "$ {command}\n{printed}");
         printed
     }
 }
 
-/// All pages of the manual, one after the other.
+/// Returns all pages of the manual, concatenated.
 fn manual() -> String {
     let pages = fs::read_dir(crate::support::repository().join("docs/how-to")).unwrap();
     let pages = pages.map(|page| page.unwrap().path()).filter(|page| page.is_file());
     pages.map(|page| fs::read_to_string(page).unwrap()).collect()
 }
 
-/// The commands of the block with this name, and what the manual shows of their output.
+/// Returns the commands of the named block with their expected output.
 fn steps(name: &str) -> Vec<Step> {
     let (manual, marker) = (manual(), format!("<!-- run: {name} -->\n```"));
     let (_, block) = manual.split_once(&marker).unwrap_or_else(|| panic!("the manual has no block {name}"));
     let (language, block) = block.split_once('\n').unwrap();
     let (text, _) = block.split_once("\n```").unwrap();
     if language == "sh" {
-        // A script, whose first failure is its end.
-        return vec![Step { command: format!("set -e\n{text}"), shown: Vec::new() }];
+        // A script, which stops at its first failure.
+        return vec![Step { command: format!("set -e\n{text}"), expected: Vec::new() }];
     }
-    session(text)
+    parse_transcript(text)
 }
 
-/// The commands of a session on a terminal, and what it shows of their output.
-pub(crate) fn session(text: &str) -> Vec<Step> {
+/// Parses a terminal transcript into commands and their expected output.
+pub(crate) fn parse_transcript(text: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     let mut is_command = false;
     for line in text.lines() {
-        let goes_on = is_command;
-        is_command = (goes_on || line.starts_with("$ ")) && line.ends_with('\\');
-        let begins = line.strip_prefix("$ ").filter(|_| !goes_on);
-        if let Some(command) = begins {
-            steps.push(Step { command: command.to_owned(), shown: Vec::new() });
+        let is_continuation = is_command;
+        is_command = (is_continuation || line.starts_with("$ ")) && line.ends_with('\\');
+        let new_command = line.strip_prefix("$ ").filter(|_| !is_continuation);
+        if let Some(command) = new_command {
+            steps.push(Step { command: command.to_owned(), expected: Vec::new() });
         } else if let Some(step) = steps.last_mut() {
-            if goes_on {
+            if is_continuation {
                 step.command.extend(["\n", line]);
             } else if !["", "…"].contains(&line.trim()) {
-                step.shown.push(line.to_owned());
+                step.expected.push(line.to_owned());
             }
         }
     }
-    // Some say on which machine the next ones are run.
+    // Drop comments, which say on which host the next commands run.
     steps.retain(|step| !step.command.starts_with('#'));
     steps
 }
 
-/// The node that a command starts.
+/// Returns the node that a command starts, if any.
 fn served_node(command: &str) -> Option<NodeId> {
     let (_, addr) = command.strip_prefix("kvorum serve ")?.split_once("--http-addr 10.0.0.")?;
     addr.split(':').next()?.parse().ok()
 }
 
-/// Whether a line is one that the manual shows.
-pub(crate) fn is_alike(shown: &str, printed: &str) -> bool {
-    let (shown, printed) = (blurred(shown), blurred(printed));
-    let Some((begin, end)) = shown.split_once('…') else { return shown == printed };
-    printed.len() >= begin.len() + end.len() && printed.starts_with(begin) && printed.ends_with(end)
+/// Returns whether a printed line matches a line of the manual.
+pub(crate) fn line_matches(expected: &str, printed: &str) -> bool {
+    let (expected, printed) = (normalized(expected), normalized(printed));
+    let Some((prefix, end)) = expected.split_once('…') else { return expected == printed };
+    printed.len() >= prefix.len() + end.len() && printed.starts_with(prefix) && printed.ends_with(end)
 }
 
-/// A line without what differs from one run to the next: numbers, sizes, ids, and the width of columns.
-fn blurred(line: &str) -> String {
+/// Normalizes what varies between runs: numbers, sizes, IDs and column widths.
+fn normalized(line: &str) -> String {
     let is_separator = |c: char| !c.is_ascii_alphanumeric();
-    let mut blurred = String::new();
+    let mut normalized = String::new();
     for part in line.split_inclusive(is_separator) {
         let word = part.trim_end_matches(is_separator);
         if word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            blurred.push('0');
+            normalized.push('0');
         } else {
             for c in word.chars() {
                 match c {
-                    '0'..='9' if blurred.ends_with('0') => {}
-                    '0'..='9' => blurred.push('0'),
-                    c => blurred.push(c),
+                    '0'..='9' if normalized.ends_with('0') => {}
+                    '0'..='9' => normalized.push('0'),
+                    c => normalized.push(c),
                 }
             }
         }
-        blurred.push_str(&part[word.len()..]);
+        normalized.push_str(&part[word.len()..]);
     }
-    while blurred.contains("0.0") {
-        blurred = blurred.replace("0.0", "0");
+    while normalized.contains("0.0") {
+        normalized = normalized.replace("0.0", "0");
     }
     for unit in ["KiB", "MiB", "GiB"] {
-        blurred = blurred.replace(unit, "B");
+        normalized = normalized.replace(unit, "B");
     }
-    blurred.split_whitespace().collect::<Vec<_>>().join(" ")
+    normalized.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[test]
-fn lines_are_alike_whatever_their_numbers_are_and_not_if_they_say_something_else() {
-    let shown = "3   10.0.0.3:21001  voter  -  1.5 MiB  5f0c1d2e3a4b5c6d";
-    assert!(is_alike(shown, "3  127.0.0.1:12007  voter  -  812 B  0123456789abcdef"));
-    assert!(!is_alike(shown, "3  127.0.0.1:12007  learner  -  812 B  0123456789abcdef"));
-    assert!(is_alike("node 3 is unreachable: …", "node 12 is unreachable: Connection refused"));
-    assert!(!is_alike("node 3 is unreachable: …", "node 12 is not ready: no majority"));
+fn line_matching_ignores_numbers_but_not_words() {
+    let expected = "3   10.0.0.3:21001  voter  -  1.5 MiB  5f0c1d2e3a4b5c6d";
+    assert!(line_matches(expected, "3  127.0.0.1:12007  voter  -  812 B  0123456789abcdef"));
+    assert!(!line_matches(expected, "3  127.0.0.1:12007  learner  -  812 B  0123456789abcdef"));
+    assert!(line_matches("node 3 is unreachable: …", "node 12 is unreachable: Connection refused"));
+    assert!(!line_matches("node 3 is unreachable: …", "node 12 is not ready: no majority"));
 }
 
 #[test]
-fn each_block_that_is_marked_is_run() {
+fn every_marked_block_is_run() {
     let tests = [include_str!("disaster_recovery.rs"), include_str!("full_disk.rs")].concat();
     let manual = manual();
     let names = manual.split("<!-- run: ").skip(1).map(|rest| rest.split_once(" -->").unwrap().0);
-    let forgotten: Vec<_> = names.filter(|name| !tests.contains(&format!(".follow(\"{name}\""))).collect();
-    assert!(forgotten.is_empty(), "{forgotten:?}");
+    let unused: Vec<_> = names.filter(|name| !tests.contains(&format!(".follow(\"{name}\""))).collect();
+    assert!(unused.is_empty(), "{unused:?}");
 }

@@ -1,4 +1,4 @@
-//! A node that starts with an empty data directory serves no local read and no watch until it has caught up.
+//! Tests that a node with an empty data directory serves no local reads or watches until it has caught up.
 
 use kvorum::NodeId;
 use kvorum::config::ByteSize;
@@ -13,7 +13,7 @@ use tonic::transport::Endpoint;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 
-/// Requests that a node serves from its own state, with method, path and body.
+/// Requests that a node serves from its own state: method, path and body.
 const LOCAL_READS: [(&str, &str, &str); 12] = [
     ("POST", "/read", r#""k""#),
     ("GET", "/read-all", ""),
@@ -55,9 +55,9 @@ async fn assert_rejects(cluster: &TestCluster, id: NodeId) {
     cluster.http.get(&addr, "/livez").await.ok();
 }
 
-/// Waits until the leader has admitted node `id` and begun to refill it.
+/// Waits until the leader has admitted node `id` and started replicating to it.
 async fn wait_until_admitted(cluster: &TestCluster, id: NodeId) {
-    eventually("the node is being refilled", async || {
+    eventually("the node is catching up", async || {
         let response = cluster.http.get(cluster.addr(id), "/read-all").await.text();
         if response.contains("still receiving its data") { Ok(()) } else { Err(response) }
     })
@@ -73,14 +73,14 @@ async fn wiped_member_rejects_local_reads_and_watches_until_it_has_caught_up() {
         // Sending the snapshot below takes minutes at this rate.
         options.snapshot_rate_bytes_per_second = Some(ByteSize(64 << 10));
     });
-    let mut cluster = builder.form(3).await;
+    let mut cluster = builder.bootstrap(3).await;
     cluster.put(1, "k", "v").await.ok();
     for nth in 0..12 {
         let mut value = vec![0; 1_000_000];
         getrandom::fill(&mut value).unwrap();
         cluster.http.put(cluster.addr(1), &format!("large-{nth}"), value).await.ok();
     }
-    let last = cluster.settle().await.last_log_index;
+    let last = cluster.converge().await.last_log_index;
     for id in [1, 2] {
         eventually("the log is purged", async || {
             cluster.http.call("POST", cluster.addr(id), "/v1/snapshot", &[], "").await.ok();
@@ -90,7 +90,7 @@ async fn wiped_member_rejects_local_reads_and_watches_until_it_has_caught_up() {
         .await;
     }
 
-    // With the others frozen, nobody tells the node that it is a member.
+    // With the others paused, the node cannot learn that it is a member.
     cluster.node(3).kill();
     std::fs::remove_dir_all(cluster.nodes[&3].data_dir()).unwrap();
     for id in [1, 2] {
@@ -124,7 +124,7 @@ async fn wiped_member_rejects_local_reads_and_watches_until_it_has_caught_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_learner_rejects_local_reads_until_it_is_added() {
     let builder = Builder::new().options(|options| options.grpc_addr = Some("127.0.0.1:0".to_owned()));
-    let mut cluster = builder.form(1).await;
+    let mut cluster = builder.bootstrap(1).await;
     cluster.put(1, "k", "v").await.ok();
     cluster.add_node(2).await;
     assert_rejects(&cluster, 2).await;

@@ -1,4 +1,4 @@
-//! Nodes that are started as etcds are: by flags, each with the same list of members and in any order.
+//! Tests nodes started with etcd's flags: each with the same `--initial-cluster`, in any order.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -12,48 +12,48 @@ use tokio::process::{Child, Command};
 
 use super::support::http::Http;
 use super::support::node::{binary, free_addr};
-use super::support::{PATIENCE, eventually};
+use super::support::{WAIT_TIMEOUT, eventually};
 
-/// The name of a member, and its first URLs for members and for clients.
-type Card = [String; 3];
+/// A member's name, first peer URL and first client URL.
+type MemberInfo = [String; 3];
 
-/// A member, and the process that runs it.
+/// A member and its process.
 struct Member {
     name: &'static str,
-    folder: PathBuf,
+    dir: PathBuf,
     peer_url: String,
-    /// The address at which clients call it.
-    client: String,
+    /// The client address.
+    client_addr: String,
     http: Http,
     process: Option<Child>,
 }
 
 impl Member {
-    fn new(folder: &Path, name: &'static str) -> Self {
-        let folder = folder.join(name);
-        fs::create_dir(&folder).unwrap();
+    fn new(dir: &Path, name: &'static str) -> Self {
+        let dir = dir.join(name);
+        fs::create_dir(&dir).unwrap();
         let peer_url = format!("http://{}", free_addr());
-        Self { name, folder, peer_url, client: free_addr(), http: Http::new(), process: None }
+        Self { name, dir, peer_url, client_addr: free_addr(), http: Http::new(), process: None }
     }
 
-    fn card(&self) -> Card {
-        [self.name.to_owned(), self.peer_url.clone(), format!("http://{}", self.client)]
+    fn info(&self) -> MemberInfo {
+        [self.name.to_owned(), self.peer_url.clone(), format!("http://{}", self.client_addr)]
     }
 
-    /// Starts it for the cluster of `members`, which is to be in this state.
+    /// Starts the member with the given `--initial-cluster` and `--initial-cluster-state`.
     fn start(&mut self, members: &str, state: &str) {
         self.start_with(members, state, &[]);
     }
 
     fn start_with(&mut self, members: &str, state: &str, flags: &[&str]) {
         let mut command = Command::new(binary());
-        // Both ways to say that it stands for one.
+        // Cover both ways to select etcd mode: the binary name and the subcommand.
         if self.name == "b" {
             command.arg0("/usr/bin/etcd");
         } else {
             command.arg("etcd");
         }
-        let [_, peer_url, client_url] = self.card();
+        let [_, peer_url, client_url] = self.info();
         for (flag, value) in [
             ("name", self.name),
             ("initial-cluster", members),
@@ -72,55 +72,56 @@ impl Member {
     }
 
     fn data(&self) -> PathBuf {
-        self.folder.join("data")
+        self.dir.join("data")
     }
 
     fn log(&self) -> PathBuf {
-        self.folder.join("log.txt")
+        self.dir.join("log.txt")
     }
 
-    /// Kills it once it has a data folder, and removes that.
-    async fn lose_all(&mut self) {
+    /// Kills the member once its data directory exists, and deletes that directory.
+    async fn wipe(&mut self) {
         let identity = self.data().join("IDENTITY");
-        let begun = async || if identity.exists() { Ok(()) } else { Err("it has no folder".to_owned()) };
-        eventually("it has begun", begun).await;
-        self.process.take().expect("it runs").kill().await.unwrap();
+        let has_started =
+            async || if identity.exists() { Ok(()) } else { Err("no data directory yet".to_owned()) };
+        eventually("the member has started", has_started).await;
+        self.process.take().expect("the member is running").kill().await.unwrap();
         fs::remove_dir_all(self.data()).unwrap();
     }
 
     fn signal(&self, signal: Signal) {
-        let pid = self.process.as_ref().and_then(Child::id).expect("it runs");
+        let pid = self.process.as_ref().and_then(Child::id).expect("the member is running");
         kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal).unwrap();
     }
 
-    /// Waits until it has ended by itself.
-    async fn ended(&mut self) -> ExitStatus {
-        let mut process = self.process.take().expect("it runs");
-        tokio::time::timeout(PATIENCE, process.wait()).await.expect("it ends").unwrap()
+    /// Waits for the process to exit.
+    async fn wait_for_exit(&mut self) -> ExitStatus {
+        let mut process = self.process.take().expect("the member is running");
+        tokio::time::timeout(WAIT_TIMEOUT, process.wait()).await.expect("the process exits").unwrap()
     }
 
-    async fn ask(&self, path: &str, body: &Value) -> Result<Value, String> {
-        let answer = self.http.send("POST", &self.client, path, &[], body.to_string()).await;
-        let answer = answer.map_err(|trouble| trouble.to_string())?;
-        if answer.status == 200 { Ok(answer.json()) } else { Err(answer.text()) }
+    async fn post(&self, path: &str, body: &Value) -> Result<Value, String> {
+        let response = self.http.send("POST", &self.client_addr, path, &[], body.to_string()).await;
+        let response = response.map_err(|error| error.to_string())?;
+        if response.status == 200 { Ok(response.json()) } else { Err(response.text()) }
     }
 
-    /// The cluster and all its members, as this one tells them.
-    async fn list(&self) -> Result<(String, BTreeSet<Card>), String> {
-        let listed = self.ask("/v3/cluster/member/list", &json!({})).await?;
+    /// Returns the cluster ID and the member list, as reported by this member.
+    async fn list(&self) -> Result<(String, BTreeSet<MemberInfo>), String> {
+        let listed = self.post("/v3/cluster/member/list", &json!({})).await?;
         let members = listed["members"].as_array().into_iter().flatten();
-        let cards = members.map(|it| [&it["name"], &it["peerURLs"][0], &it["clientURLs"][0]].map(text));
-        Ok((text(&listed["header"]["cluster_id"]), cards.collect()))
+        let infos = members.map(|it| [&it["name"], &it["peerURLs"][0], &it["clientURLs"][0]].map(text));
+        Ok((text(&listed["header"]["cluster_id"]), infos.collect()))
     }
 }
 
 impl Member {
-    /// Waits until the log has a line with this message, and gives all lines.
-    async fn lines_up_to(&self, message: &str) -> Vec<Value> {
+    /// Waits until the log contains `message`, and returns all lines.
+    async fn wait_for_log(&self, message: &str) -> Vec<Value> {
         eventually(message, async || {
             let log = fs::read_to_string(self.log()).unwrap();
-            let whole = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
-            let lines: Vec<Value> = whole.map(|line| serde_json::from_str(line).expect(line)).collect();
+            let complete = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+            let lines: Vec<Value> = complete.map(|line| serde_json::from_str(line).expect(line)).collect();
             if lines.iter().any(|line| line["msg"] == message) { Ok(lines) } else { Err(log) }
         })
         .await
@@ -131,7 +132,7 @@ impl Drop for Member {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let log = fs::read_to_string(self.log()).unwrap_or_default();
-            eprintln!("the log of {}:\n{log}", self.name);
+            eprintln!("log of {}:\n{log}", self.name);
         }
     }
 }
@@ -140,15 +141,15 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-/// Waits until each of `members` tells all of them and no other, and gives the id of their one cluster.
-async fn agreed(members: &[Member]) -> String {
-    let expected: BTreeSet<_> = members.iter().map(Member::card).collect();
-    let clusters = eventually("all members tell of each other", async || {
+/// Waits until each of `members` lists exactly these members, and returns their common cluster ID.
+async fn wait_for_agreement(members: &[Member]) -> String {
+    let expected: BTreeSet<_> = members.iter().map(Member::info).collect();
+    let clusters = eventually("all members list each other", async || {
         let mut clusters = BTreeSet::new();
         for member in members {
-            let (cluster, told) = member.list().await?;
-            if told != expected {
-                return Err(format!("{} tells of {told:?}", member.name));
+            let (cluster, listed) = member.list().await?;
+            if listed != expected {
+                return Err(format!("{} lists {listed:?}", member.name));
             }
             clusters.insert(cluster);
         }
@@ -160,149 +161,152 @@ async fn agreed(members: &[Member]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_of_one_list_form_one_cluster_whoever_comes_late_or_forgets_all() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = Vec::from(["a", "b", "c"].map(|name| Member::new(folder.path(), name)));
+async fn initial_cluster_bootstraps_once_despite_late_or_wiped_members() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = Vec::from(["a", "b", "c"].map(|name| Member::new(dir.path(), name)));
     let list: Vec<_> = members.iter().map(|it| format!("{}={}", it.name, it.peer_url)).collect();
     let list = list.join(",");
     members[2].start(&list, "new");
     members[0].start(&list, "new");
-    members[0].lose_all().await;
+    members[0].wipe().await;
     members[1].start(&list, "new");
     members[0].start(&list, "new");
-    let cluster = agreed(&members).await;
+    let cluster = wait_for_agreement(&members).await;
     let pair = json!({ "key": "YQ==", "value": "Yg==" });
-    eventually("it is written", async || members[0].ask("/v3/kv/put", &pair).await).await;
-    members[2].lines_up_to("ready to serve client requests").await;
-    let lines = members[2].lines_up_to("published local member to cluster through raft").await;
-    for awaited in ["enabled capabilities for version", "published"] {
-        assert_eq!(lines.iter().filter(|line| line.to_string().contains(awaited)).count(), 1, "{awaited}");
+    eventually("the write succeeds", async || members[0].post("/v3/kv/put", &pair).await).await;
+    members[2].wait_for_log("ready to serve client requests").await;
+    let lines = members[2].wait_for_log("published local member to cluster through raft").await;
+    for message in ["enabled capabilities for version", "published"] {
+        assert_eq!(lines.iter().filter(|line| line.to_string().contains(message)).count(), 1, "{message}");
     }
 
-    // The same flags bring it back, and not into a cluster of its own.
-    members[1].lose_all().await;
+    // With the same flags it rejoins, rather than bootstrapping a new cluster.
+    members[1].wipe().await;
     members[1].start(&list, "new");
-    eventually("the member that had lost its folder has the data again", async || {
-        let read = members[1].ask("/v3/kv/range", &json!({ "key": "YQ==" })).await?;
+    eventually("the wiped member has the data again", async || {
+        let read = members[1].post("/v3/kv/range", &json!({ "key": "YQ==" })).await?;
         if read["kvs"][0]["value"] == pair["value"] { Ok(()) } else { Err(read.to_string()) }
     })
     .await;
-    assert_eq!(agreed(&members).await, cluster);
+    assert_eq!(wait_for_agreement(&members).await, cluster);
 
-    // As one adds a member to an etcd: first there, and then it is started.
-    let mut late = Member::new(folder.path(), "d");
+    // As in etcd: add the member first, then start it.
+    let mut late = Member::new(dir.path(), "d");
     let urls = json!({ "peerURLs": [late.peer_url] });
-    let added = members[0].ask("/v3/cluster/member/add", &urls).await.unwrap();
+    let added = members[0].post("/v3/cluster/member/add", &urls).await.unwrap();
     assert_eq!(added["member"]["peerURLs"], urls["peerURLs"]);
-    assert_eq!(text(&added["member"]["name"]), "", "it has not started");
+    assert_eq!(text(&added["member"]["name"]), "", "an unstarted member has no name");
     late.start(&format!("{list},d={}", late.peer_url), "existing");
     members.push(late);
-    assert_eq!(agreed(&members).await, cluster);
+    assert_eq!(wait_for_agreement(&members).await, cluster);
 
     let id = json!({ "ID": added["member"]["ID"] });
-    members[0].ask("/v3/cluster/member/remove", &id).await.unwrap();
+    members[0].post("/v3/cluster/member/remove", &id).await.unwrap();
     let mut removed = members.pop().unwrap();
-    assert_eq!(removed.ended().await.code(), Some(0));
+    assert_eq!(removed.wait_for_exit().await.code(), Some(0));
     members[2].signal(Signal::TERM);
-    assert_eq!(members[2].ended().await.signal(), Some(Signal::TERM.as_raw()));
+    assert_eq!(members[2].wait_for_exit().await.signal(), Some(Signal::TERM.as_raw()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_only_member_takes_others_in_once_its_new_url_is_known() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = Vec::from(["a", "b"].map(|name| Member::new(folder.path(), name)));
+async fn sole_member_accepts_new_members_after_peer_url_update() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = Vec::from(["a", "b"].map(|name| Member::new(dir.path(), name)));
     let first_url = members[0].peer_url.clone();
     members[0].start(&format!("a={first_url}"), "new");
-    agreed(&members[..1]).await;
+    wait_for_agreement(&members[..1]).await;
     members[0].process.take().unwrap().kill().await.unwrap();
     members[0].peer_url = format!("http://{}", free_addr());
     let list = format!("a={},b={}", members[0].peer_url, members[1].peer_url);
     members[0].start(&list, "new");
 
-    let list_call = json!({ "linearizable": true });
-    let listed =
-        eventually("it serves", async || members[0].ask("/v3/cluster/member/list", &list_call).await).await;
+    let list_request = json!({ "linearizable": true });
+    let listed = eventually("the member serves requests", async || {
+        members[0].post("/v3/cluster/member/list", &list_request).await
+    })
+    .await;
     let urls = json!({ "peerURLs": [members[1].peer_url] });
-    let refusal = members[0].ask("/v3/cluster/member/add", &urls).await.unwrap_err();
-    assert!(refusal.contains("etcdctl member update"), "{refusal}");
+    let error = members[0].post("/v3/cluster/member/add", &urls).await.unwrap_err();
+    assert!(error.contains("etcdctl member update"), "{error}");
     let update = json!({ "ID": listed["members"][0]["ID"], "peerURLs": [members[0].peer_url] });
-    let updated = members[0].ask("/v3/cluster/member/update", &update).await.unwrap();
+    let updated = members[0].post("/v3/cluster/member/update", &update).await.unwrap();
     assert_eq!(updated["members"][0]["peerURLs"], update["peerURLs"]);
 
-    let refusal = members[0].ask("/v3/cluster/member/add", &json!({ "peerURLs": [first_url] })).await;
-    assert!(refusal.unwrap_err().contains("another port"), "it would have the same id");
-    members[0].ask("/v3/cluster/member/add", &urls).await.unwrap();
+    let error = members[0].post("/v3/cluster/member/add", &json!({ "peerURLs": [first_url] })).await;
+    assert!(error.unwrap_err().contains("another port"), "the new member would get the same ID");
+    members[0].post("/v3/cluster/member/add", &urls).await.unwrap();
     members[1].start(&list, "existing");
-    agreed(&members).await;
+    wait_for_agreement(&members).await;
     let pair = json!({ "key": "YQ==", "value": "Yg==" });
-    eventually("the new member reaches it", async || members[1].ask("/v3/kv/put", &pair).await).await;
+    eventually("the new member reaches the first one", async || members[1].post("/v3/kv/put", &pair).await)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_passes_clients_on_to_the_member_that_runs() {
-    let folder = tempfile::tempdir().unwrap();
-    let [mut member, mut gateway] = ["a", "gateway"].map(|name| Member::new(folder.path(), name));
+async fn gateway_proxies_to_running_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut member, mut gateway] = ["a", "gateway"].map(|name| Member::new(dir.path(), name));
     member.start(&format!("a={}", member.peer_url), "new");
     let command = |endpoints: &str| {
         let mut command = Command::new(binary());
-        command.args(["gateway", "--endpoints", endpoints, "start", "--listen-addr", &gateway.client]);
+        command.args(["gateway", "--endpoints", endpoints, "start", "--listen-addr", &gateway.client_addr]);
         command.arg0("etcd").env_clear().kill_on_drop(true);
         command
     };
-    let refusal = async |endpoints: &str| {
-        let ended = tokio::time::timeout(PATIENCE, command(endpoints).output()).await.unwrap().unwrap();
-        assert_eq!(ended.status.code(), Some(1));
-        String::from_utf8(ended.stderr).unwrap()
+    let startup_error = async |endpoints: &str| {
+        let output = tokio::time::timeout(WAIT_TIMEOUT, command(endpoints).output()).await.unwrap().unwrap();
+        assert_eq!(output.status.code(), Some(1));
+        String::from_utf8(output.stderr).unwrap()
     };
-    assert!(refusal(&gateway.client).await.contains("the gateway's own address"));
-    let mut running = command(&format!("{},http://{}", free_addr(), member.client));
+    assert!(startup_error(&gateway.client_addr).await.contains("the gateway's own address"));
+    let mut running = command(&format!("{},http://{}", free_addr(), member.client_addr));
     let running = running.stderr(File::create(gateway.log()).unwrap()).spawn().unwrap();
     let pair = json!({ "key": "YQ==", "value": "Yg==" });
-    eventually("it is written", async || gateway.ask("/v3/kv/put", &pair).await).await;
+    eventually("the write succeeds", async || gateway.post("/v3/kv/put", &pair).await).await;
     assert!(fs::read_to_string(gateway.log()).unwrap().contains("ready to proxy client requests"));
-    assert!(refusal(&member.client).await.contains("choose another --listen-addr"));
+    assert!(startup_error(&member.client_addr).await.contains("choose another --listen-addr"));
     gateway.process = Some(running);
     gateway.signal(Signal::TERM);
-    assert_eq!(gateway.ended().await.signal(), Some(Signal::TERM.as_raw()));
+    assert_eq!(gateway.wait_for_exit().await.signal(), Some(Signal::TERM.as_raw()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_tells_of_slow_requests_and_at_debug_of_all_with_keys_and_without_values() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new(folder.path(), "a");
+async fn slow_and_debug_request_logs_contain_keys_but_no_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new(dir.path(), "a");
     let flags = ["--warning-apply-duration=1ns", "--warning-unary-request-duration=1ns", "--log-level=debug"];
     member.start_with(&format!("a={}", member.peer_url), "new", &flags);
-    member.lines_up_to("ready to serve client requests").await;
+    member.wait_for_log("ready to serve client requests").await;
     // The key `a` with the value `secret`, and the range from `a` to `b`.
-    member.ask("/v3/kv/put", &json!({ "key": "YQ==", "value": "c2VjcmV0" })).await.unwrap();
-    member.ask("/v3/kv/range", &json!({ "key": "YQ==", "range_end": "Yg==" })).await.unwrap();
+    member.post("/v3/kv/put", &json!({ "key": "YQ==", "value": "c2VjcmV0" })).await.unwrap();
+    member.post("/v3/kv/range", &json!({ "key": "YQ==", "range_end": "Yg==" })).await.unwrap();
     member.signal(Signal::TERM);
-    let lines = member.lines_up_to("stopped").await;
+    let lines = member.wait_for_log("stopped").await;
     let (put, range) =
         (r#"[{"permission":"write","key":"a"}]"#, r#"[{"permission":"read","key":"a","range_end":"b"}]"#);
-    let told = |level: &str, message: &str, name: &str| -> Vec<_> {
+    let logged = |level: &str, message: &str, name: &str| -> Vec<_> {
         let lines = lines.iter().filter(|line| line["level"] == level && line["msg"] == message);
         lines.filter(|line| line["took"].is_string()).map(|line| json!([line[name], line["keys"]])).collect()
     };
     for message in ["apply request took too long", "request stats"] {
         assert_eq!(
-            told("warn", message, "request"),
+            logged("warn", message, "request"),
             [json!(["put", put]), json!(["read-only range", range])]
         );
     }
     let calls = [json!(["/etcdserverpb.KV/Put", put]), json!(["/etcdserverpb.KV/Range", range])];
-    assert_eq!(told("debug", "request stats", "method"), calls);
-    assert!(lines.iter().any(|line| line["msg"] == "start: the state is open"));
+    assert_eq!(logged("debug", "request stats", "method"), calls);
+    assert!(lines.iter().any(|line| line["msg"] == "start: opened the state machine"));
     let log = fs::read_to_string(member.log()).unwrap();
     assert!(!log.contains("c2VjcmV0") && !log.contains("\"secret"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_figures_are_those_that_etcd_tells_after_the_same_work() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::new(folder.path(), "a");
+async fn metrics_match_etcd_after_same_workload() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::new(dir.path(), "a");
     member.start_with(&format!("a={}", member.peer_url), "new", &["--metrics=extensive"]);
-    member.lines_up_to("ready to serve client requests").await;
+    member.wait_for_log("ready to serve client requests").await;
     let [a, b, c, z] = ["YQ==", "Yg==", "Yw==", "eg=="];
     let put = |key| json!({ "request_put": { "key": key } });
     let exists = json!([{ "key": a, "target": "VERSION", "result": "GREATER", "version": 0 }]);
@@ -318,15 +322,15 @@ async fn the_figures_are_those_that_etcd_tells_after_the_same_work() {
         ("lease/grant", json!({ "ID": 7, "TTL": 600 })),
         ("lease/keepalive", json!({ "ID": 7 })),
     ] {
-        member.ask(&format!("/v3/{path}"), &body).await.unwrap();
+        member.post(&format!("/v3/{path}"), &body).await.unwrap();
     }
-    let text = member.http.get(&member.client, "/metrics").await.ok().text();
+    let text = member.http.get(&member.client_addr, "/metrics").await.ok().text();
     let renewals =
         r#"{grpc_method="LeaseKeepAlive",grpc_service="etcdserverpb.Lease",grpc_type="bidi_stream"}"#;
     for line in [
         "etcd_mvcc_put_total 4",
         "etcd_mvcc_delete_total 2",
-        // etcd counts one more, which its compaction makes.
+        // etcd counts one more, from its compaction.
         "etcd_mvcc_range_total 4",
         "etcd_mvcc_txn_total 2",
         "etcd_debugging_mvcc_keys_total 1",
@@ -341,74 +345,74 @@ async fn the_figures_are_those_that_etcd_tells_after_the_same_work() {
     ] {
         assert!(text.lines().any(|written| written == line), "{line}\n{text}");
     }
-    // Every name that the manual promises is served. A node alone has no peers.
-    let (_, promised) =
+    // Every metric in the manual is served, except peer metrics: a single node has no peers.
+    let (_, documented) =
         include_str!("../../docs/reference/metrics.md").split_once("## etcd-compatible metrics").unwrap();
     let is_name =
-        |word: &&str| ["etcd_", "grpc_", "os_", "process_"].iter().any(|begin| word.starts_with(begin));
-    for name in promised.split('`').filter(is_name).filter(|name| !name.contains("_peer_")) {
+        |word: &&str| ["etcd_", "grpc_", "os_", "process_"].iter().any(|prefix| word.starts_with(prefix));
+    for name in documented.split('`').filter(is_name).filter(|name| !name.contains("_peer_")) {
         assert!(text.contains(&format!("# TYPE {name} ")), "{name}");
     }
     assert!(!text.contains("\netcd_network_client_grpc_sent_bytes_total 0\n"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_password_is_checked_at_the_port_for_metrics() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut member, probes) = (Member::new(folder.path(), "a"), free_addr());
+async fn metrics_listener_ignores_credentials() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut member, probes) = (Member::new(dir.path(), "a"), free_addr());
     let flag = format!("--listen-metrics-urls=http://{probes}");
     member.start_with(&format!("a={}", member.peer_url), "new", &[&flag]);
-    member.lines_up_to("ready to serve client requests").await;
-    for (call, body) in [
+    member.wait_for_log("ready to serve client requests").await;
+    for (endpoint, body) in [
         ("user/add", json!({ "name": "root", "password": "pw" })),
         ("user/grant", json!({ "user": "root", "role": "root" })),
         ("enable", json!({})),
     ] {
-        member.ask(&format!("/v3/auth/{call}"), &body).await.unwrap();
+        member.post(&format!("/v3/auth/{endpoint}"), &body).await.unwrap();
     }
-    for (addr, is_known) in [(&member.client, true), (&probes, false)] {
+    for (addr, is_authenticated) in [(&member.client_addr, true), (&probes, false)] {
         let headers = [("authorization", "Basic cm9vdDpwdw==")];
-        let figures = member.http.call("GET", addr, "/metrics", &headers, "").await.ok().text();
-        assert_eq!(figures.contains("\netcd_debugging_mvcc_keys_total "), is_known, "{addr}");
+        let metrics = member.http.call("GET", addr, "/metrics", &headers, "").await.ok().text();
+        assert_eq!(metrics.contains("\netcd_debugging_mvcc_keys_total "), is_authenticated, "{addr}");
     }
 }
 
-/// Runs a command of `kvorum`, which has to succeed.
-async fn kvorum(words: &[&str]) {
-    let done = Command::new(binary()).args(words).output().await.unwrap();
-    assert!(done.status.success(), "{words:?}: {}", String::from_utf8_lossy(&done.stderr));
+/// Runs a `kvorum` command and asserts that it succeeds.
+async fn kvorum(args: &[&str]) {
+    let output = Command::new(binary()).args(args).output().await.unwrap();
+    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_member_begins_with_restored_data_and_is_known_when_it_loses_all() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = Vec::from(["a", "b", "c"].map(|name| Member::new(folder.path(), name)));
+async fn first_member_bootstraps_from_restore_and_rejoins_after_wipe() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = Vec::from(["a", "b", "c"].map(|name| Member::new(dir.path(), name)));
     let list: Vec<_> = members.iter().map(|it| format!("{}={}", it.name, it.peer_url)).collect();
-    let (alone, list) = (list[0].clone(), list.join(","));
-    members[0].start(&alone, "new");
+    let (first_only, list) = (list[0].clone(), list.join(","));
+    members[0].start(&first_only, "new");
     let pair = json!({ "key": "YQ==", "value": "Yg==" });
-    eventually("it is written", async || members[0].ask("/v3/kv/put", &pair).await).await;
-    let copy = folder.path().join("etcd.db");
+    eventually("the write succeeds", async || members[0].post("/v3/kv/put", &pair).await).await;
+    let copy = dir.path().join("etcd.db");
     let (copy, data) = (copy.to_str().unwrap(), members[0].data());
-    kvorum(&["migrate", "--from", &members[0].client, "--save", copy]).await;
-    members[0].lose_all().await;
+    kvorum(&["migrate", "--from", &members[0].client_addr, "--save", copy]).await;
+    members[0].wipe().await;
     kvorum(&["restore", "--from", copy, "--data-dir", data.to_str().unwrap()]).await;
 
     for member in &mut members {
         member.start(&list, "new");
     }
-    eventually("the restored one serves", async || members[0].list().await).await;
+    eventually("the restored member serves requests", async || members[0].list().await).await;
     for late in &members[1..] {
         let urls = json!({ "peerURLs": [late.peer_url] });
-        members[0].ask("/v3/cluster/member/add", &urls).await.unwrap();
+        members[0].post("/v3/cluster/member/add", &urls).await.unwrap();
     }
-    let cluster = agreed(&members).await;
-    members[0].lose_all().await;
+    let cluster = wait_for_agreement(&members).await;
+    members[0].wipe().await;
     members[0].start(&list, "new");
-    eventually("it has the restored data again", async || {
-        let read = members[0].ask("/v3/kv/range", &json!({ "key": "YQ==" })).await?;
+    eventually("the member has the restored data again", async || {
+        let read = members[0].post("/v3/kv/range", &json!({ "key": "YQ==" })).await?;
         if read["kvs"][0]["value"] == pair["value"] { Ok(()) } else { Err(read.to_string()) }
     })
     .await;
-    assert_eq!(agreed(&members).await, cluster);
+    assert_eq!(wait_for_agreement(&members).await, cluster);
 }

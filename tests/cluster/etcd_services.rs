@@ -1,4 +1,4 @@
-//! Clusters as etcd's clients see and change them: members, leadership, hashes and snapshots.
+//! Tests etcd's cluster and maintenance services: membership, leadership, hashes, alarms and snapshots.
 
 use std::io::Write as _;
 
@@ -20,7 +20,7 @@ use tonic::{Code, Request, Status, Streaming};
 use super::support::cluster::{Builder, TestCluster};
 use super::support::eventually;
 
-const UNKNOWN: u64 = 0x1234_5678_90ab_cdef;
+const UNKNOWN_ID: u64 = 0x1234_5678_90ab_cdef;
 
 fn with_grpc() -> Builder {
     Builder::new().options(|options| options.grpc_addr = Some("127.0.0.1:0".to_owned()))
@@ -31,8 +31,8 @@ async fn channel(cluster: &TestCluster, id: NodeId) -> Channel {
     Endpoint::from_shared(format!("http://{addr}")).unwrap().connect().await.unwrap()
 }
 
-/// A connection whose streams let the server send 64 KiB ahead.
-async fn narrow_channel(cluster: &TestCluster, id: NodeId) -> Channel {
+/// Opens a channel with a 64 KiB stream flow-control window.
+async fn small_window_channel(cluster: &TestCluster, id: NodeId) -> Channel {
     let addr = cluster.status(id).await.grpc_addr.unwrap();
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).unwrap();
     endpoint.initial_stream_window_size(64 << 10).connect().await.unwrap()
@@ -46,29 +46,29 @@ async fn maintenance_client(cluster: &TestCluster, id: NodeId) -> MaintenanceCli
     MaintenanceClient::new(channel(cluster, id).await)
 }
 
-/// All members as node `id` tells them: id, URL for clients, whether a learner.
+/// Returns the members listed by node `id`: ID, client URLs, and whether each is a learner.
 async fn members(cluster: &TestCluster, id: NodeId) -> Vec<(u64, Vec<String>, bool)> {
     let request = pb::MemberListRequest { linearizable: true };
     let listed = cluster_client(cluster, id).await.member_list(request).await.unwrap().into_inner();
     let header = listed.header.unwrap();
     assert_eq!((header.revision, header.member_id), (0, id));
-    let shown = listed.members.into_iter().map(|member| {
+    let rows = listed.members.into_iter().map(|member| {
         assert_eq!(member.name, format!("node-{}", member.id));
         assert_eq!(member.peer_ur_ls, [format!("http://{}", cluster.nodes[&member.id].advertised)]);
         (member.id, member.client_ur_ls, member.is_learner)
     });
-    shown.collect()
+    rows.collect()
 }
 
 #[track_caller]
-fn assert_refused<T: std::fmt::Debug>(answer: Result<T, Status>, code: Code, message: &str) {
-    let status = answer.expect_err(message);
+fn assert_rejected<T: std::fmt::Debug>(response: Result<T, Status>, code: Code, message: &str) {
+    let status = response.expect_err(message);
     assert_eq!((status.code(), status.message()), (code, message));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_lists_all_members_also_one_that_is_down() {
-    let mut cluster = with_grpc().form(3).await;
+async fn member_list_includes_down_member_on_every_node() {
+    let mut cluster = with_grpc().bootstrap(3).await;
     let mut expected = Vec::new();
     for id in 1..=3 {
         let addr = cluster.status(id).await.grpc_addr.unwrap();
@@ -79,16 +79,16 @@ async fn every_node_lists_all_members_also_one_that_is_down() {
     }
     cluster.node(3).kill();
     cluster.leader().await;
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     for id in 1..=2 {
         assert_eq!(members(&cluster, id).await, expected);
     }
-    assert!(begun.elapsed() < std::time::Duration::from_secs(5), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < std::time::Duration::from_secs(5), "{:?}", started.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_without_a_majority_is_alive_and_not_healthy() {
-    let mut cluster = with_grpc().form(3).await;
+async fn leader_without_quorum_is_live_but_unhealthy() {
+    let mut cluster = with_grpc().bootstrap(3).await;
     let leader = cluster.leader().await;
     let addr = cluster.status(leader).await.grpc_addr.unwrap();
     for path in ["/health", "/livez", "/readyz"] {
@@ -97,15 +97,20 @@ async fn a_leader_without_a_majority_is_alive_and_not_healthy() {
     for other in (1..=3).filter(|id| *id != leader) {
         cluster.node(other).kill();
     }
-    // At once, when it still takes itself for the leader, and later.
+    // Check once while it still believes that it is the leader, and again later.
     for _ in 0..2 {
-        let answer = cluster.http.get(&addr, "/health").await;
-        assert_eq!((answer.status, &answer.json()["health"]), (503, &json!("false")), "{}", answer.text());
-        let answer = cluster.http.get(&addr, "/readyz").await;
-        assert!(
-            answer.status == 503 && answer.text().contains("[-]linearizable_read failed: "),
+        let response = cluster.http.get(&addr, "/health").await;
+        assert_eq!(
+            (response.status, &response.json()["health"]),
+            (503, &json!("false")),
             "{}",
-            answer.text()
+            response.text()
+        );
+        let response = cluster.http.get(&addr, "/readyz").await;
+        assert!(
+            response.status == 503 && response.text().contains("[-]linearizable_read failed: "),
+            "{}",
+            response.text()
         );
         for path in ["/livez", "/health?serializable=true", "/readyz?exclude=linearizable_read"] {
             assert_eq!(cluster.http.get(&addr, path).await.status, 200, "{path}");
@@ -115,12 +120,12 @@ async fn a_leader_without_a_majority_is_alive_and_not_healthy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_agree_on_leader_and_hashes() {
-    let cluster = with_grpc().form(3).await;
+    let cluster = with_grpc().bootstrap(3).await;
     for number in 0..20 {
         cluster.put(1, &format!("key-{number}"), "value").await.ok();
     }
     let leader = cluster.leader().await;
-    let revision = cluster.settle().await.revision;
+    let revision = cluster.converge().await.revision;
     let mut seen = Vec::new();
     for id in 1..=3 {
         let mut client = maintenance_client(&cluster, id).await;
@@ -136,7 +141,7 @@ async fn nodes_agree_on_leader_and_hashes() {
         assert_eq!((past.hash_revision, past.header.unwrap().revision), (5, revision));
         assert_ne!(past.hash, now.hash);
         seen.push((now.hash, past.hash));
-        assert_refused(
+        assert_rejected(
             client.hash_kv(pb::HashKvRequest { revision: revision + 1 }).await,
             Code::OutOfRange,
             "etcdserver: mvcc: required revision is a future revision",
@@ -147,16 +152,16 @@ async fn nodes_agree_on_leader_and_hashes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_leader_moves_leadership_and_only_to_voters() {
-    let cluster = with_grpc().form(3).await;
+async fn move_leader_requires_leader_and_voter_target() {
+    let cluster = with_grpc().bootstrap(3).await;
     let leader = cluster.leader().await;
     let other = cluster.other_than(leader);
     let to = |target_id| pb::MoveLeaderRequest { target_id };
     let mut client = maintenance_client(&cluster, other).await;
-    assert_refused(client.move_leader(to(other)).await, Code::FailedPrecondition, "etcdserver: not leader");
+    assert_rejected(client.move_leader(to(other)).await, Code::FailedPrecondition, "etcdserver: not leader");
     let mut client = maintenance_client(&cluster, leader).await;
-    for target in [0, UNKNOWN] {
-        assert_refused(
+    for target in [0, UNKNOWN_ID] {
+        assert_rejected(
             client.move_leader(to(target)).await,
             Code::FailedPrecondition,
             "etcdserver: bad leader transferee",
@@ -170,39 +175,39 @@ async fn only_the_leader_moves_leadership_and_only_to_voters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_come_and_go_through_etcds_calls() {
-    let mut cluster = with_grpc().form(1).await;
+async fn member_add_promote_update_and_remove_match_etcd() {
+    let mut cluster = with_grpc().bootstrap(1).await;
     cluster.add_node(2).await;
     cluster.add_node(3).await;
     let mut client = cluster_client(&cluster, 1).await;
     let add = |urls: &[String], is_learner| pb::MemberAddRequest { peer_ur_ls: urls.to_vec(), is_learner };
     let url = |cluster: &TestCluster, id: NodeId| format!("http://{}", cluster.nodes[&id].advertised);
 
-    // One that does not run yet is awaited, and harms nobody if it never comes.
+    // A member that has not started is pending, and is harmless if it never starts.
     let nowhere = "http://127.0.0.1:9".to_owned();
-    let awaited = client.member_add(add(std::slice::from_ref(&nowhere), true)).await.unwrap().into_inner();
-    let listed = awaited.members.iter().map(|member| (member.name.as_str(), member.is_learner));
+    let pending = client.member_add(add(std::slice::from_ref(&nowhere), true)).await.unwrap().into_inner();
+    let listed = pending.members.iter().map(|member| (member.name.as_str(), member.is_learner));
     assert_eq!(listed.collect::<std::collections::BTreeSet<_>>(), [("", true), ("node-1", false)].into());
-    let awaited = awaited.member.unwrap();
-    assert_eq!((awaited.peer_ur_ls, awaited.client_ur_ls), (vec![nowhere.clone()], Vec::<String>::new()));
-    assert_refused(
+    let pending = pending.member.unwrap();
+    assert_eq!((pending.peer_ur_ls, pending.client_ur_ls), (vec![nowhere.clone()], Vec::<String>::new()));
+    assert_rejected(
         client.member_add(add(&[nowhere], true)).await,
         Code::FailedPrecondition,
         "etcdserver: Peer URLs already exists",
     );
-    assert_refused(
-        client.member_promote(pb::MemberPromoteRequest { id: awaited.id }).await,
+    assert_rejected(
+        client.member_promote(pb::MemberPromoteRequest { id: pending.id }).await,
         Code::FailedPrecondition,
         "etcdserver: can only promote a learner member which is in sync with leader",
     );
-    let given_up = client.member_remove(pb::MemberRemoveRequest { id: awaited.id }).await.unwrap();
-    assert_eq!(given_up.into_inner().members.len(), 1);
-    assert_refused(
+    let canceled = client.member_remove(pb::MemberRemoveRequest { id: pending.id }).await.unwrap();
+    assert_eq!(canceled.into_inner().members.len(), 1);
+    assert_rejected(
         client.member_add(add(&[], true)).await,
         Code::InvalidArgument,
         "etcdserver: given member URLs are invalid",
     );
-    assert_refused(
+    assert_rejected(
         client.member_add(add(&[url(&cluster, 1)], true)).await,
         Code::FailedPrecondition,
         "etcdserver: Peer URLs already exists",
@@ -216,30 +221,30 @@ async fn members_come_and_go_through_etcds_calls() {
     let promote = |id| pb::MemberPromoteRequest { id };
     let promoted = client.member_promote(promote(2)).await.unwrap().into_inner();
     assert!(promoted.members.iter().all(|member| !member.is_learner));
-    assert_refused(
+    assert_rejected(
         client.member_promote(promote(2)).await,
         Code::FailedPrecondition,
         "etcdserver: can only promote a learner member",
     );
-    assert_refused(
-        client.member_promote(promote(UNKNOWN)).await,
+    assert_rejected(
+        client.member_promote(promote(UNKNOWN_ID)).await,
         Code::NotFound,
         "etcdserver: member not found",
     );
 
-    // Through a follower, and as a voter at once.
+    // Add through a follower, directly as a voter.
     let mut follower = cluster_client(&cluster, 2).await;
     let added = follower.member_add(add(&[url(&cluster, 3)], false)).await.unwrap().into_inner();
     assert_eq!((added.member.unwrap().is_learner, added.members.len()), (false, 3));
     assert_eq!(cluster.voters(1).await, [1, 2, 3]);
 
     let update = |id, url: &str| pb::MemberUpdateRequest { id, peer_ur_ls: vec![url.to_owned()] };
-    assert_refused(
-        client.member_update(update(UNKNOWN, "http://127.0.0.1:9")).await,
+    assert_rejected(
+        client.member_update(update(UNKNOWN_ID, "http://127.0.0.1:9")).await,
         Code::NotFound,
         "etcdserver: member not found",
     );
-    assert_refused(
+    assert_rejected(
         client.member_update(update(3, &url(&cluster, 2))).await,
         Code::FailedPrecondition,
         "etcdserver: Peer URLs already exists",
@@ -247,35 +252,36 @@ async fn members_come_and_go_through_etcds_calls() {
     client.member_update(update(3, &url(&cluster, 3))).await.unwrap();
 
     let remove = |id| pb::MemberRemoveRequest { id };
-    assert_refused(
-        client.member_remove(remove(UNKNOWN)).await,
+    assert_rejected(
+        client.member_remove(remove(UNKNOWN_ID)).await,
         Code::NotFound,
         "etcdserver: member not found",
     );
     let removed = client.member_remove(remove(3)).await.unwrap().into_inner();
     assert_eq!(removed.members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2]);
     cluster.node(2).kill();
-    // Alone, neither of the two is a majority that could decide, so nothing is.
+    // Neither of the two has a quorum alone, so the removal cannot commit.
     let last = client.member_remove(remove(1)).await.unwrap_err();
     assert!([Code::FailedPrecondition, Code::Unavailable].contains(&last.code()), "{last:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_asked_to_remove_itself_answers_with_the_others() {
-    let cluster = with_grpc().form(3).await;
+async fn member_removing_itself_returns_remaining_members() {
+    let cluster = with_grpc().bootstrap(3).await;
     let leader = cluster.leader().await;
-    let gone = (1..=3).find(|id| *id != leader).unwrap();
-    let mut client = cluster_client(&cluster, gone).await;
-    let removed = client.member_remove(pb::MemberRemoveRequest { id: gone }).await.unwrap().into_inner();
-    let left: Vec<_> = removed.members.iter().map(|member| member.id).collect();
-    assert_eq!(left, (1..=3).filter(|id| *id != gone).collect::<Vec<_>>());
+    let removed_id = (1..=3).find(|id| *id != leader).unwrap();
+    let mut client = cluster_client(&cluster, removed_id).await;
+    let removed =
+        client.member_remove(pb::MemberRemoveRequest { id: removed_id }).await.unwrap().into_inner();
+    let remaining: Vec<_> = removed.members.iter().map(|member| member.id).collect();
+    assert_eq!(remaining, (1..=3).filter(|id| *id != removed_id).collect::<Vec<_>>());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_voter_can_not_be_removed() {
-    let cluster = with_grpc().form(1).await;
+async fn last_voter_cannot_be_removed() {
+    let cluster = with_grpc().bootstrap(1).await;
     let removed = cluster_client(&cluster, 1).await.member_remove(pb::MemberRemoveRequest { id: 1 }).await;
-    assert_refused(
+    assert_rejected(
         removed,
         Code::FailedPrecondition,
         "etcdserver: re-configuration failed due to not enough started members",
@@ -283,59 +289,59 @@ async fn the_last_voter_can_not_be_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_of_the_cluster_need_its_secret() {
-    let cluster = with_grpc().secret("open-sesame-for-the-cluster").form(1).await;
+async fn admin_rpcs_require_cluster_secret() {
+    let cluster = with_grpc().secret("open-sesame-for-the-cluster").bootstrap(1).await;
     let mut client = maintenance_client(&cluster, 1).await;
-    let moving = |headers: &[(&'static str, &str)]| {
+    let move_leader_request = |headers: &[(&'static str, &str)]| {
         let mut request = Request::new(pb::MoveLeaderRequest { target_id: 1 });
         for (name, value) in headers {
             request.metadata_mut().insert(*name, value.parse().unwrap());
         }
         request
     };
-    let wrong: [&[(&str, &str)]; 3] = [&[], &[("token", "open")], &[("authorization", "Bearer no")]];
-    for headers in wrong {
-        let refused = client.move_leader(moving(headers)).await.unwrap_err();
-        assert_eq!(refused.code(), Code::PermissionDenied, "{headers:?}");
+    let invalid: [&[(&str, &str)]; 3] = [&[], &[("token", "open")], &[("authorization", "Bearer no")]];
+    for headers in invalid {
+        let rejected = client.move_leader(move_leader_request(headers)).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::PermissionDenied, "{headers:?}");
     }
-    // As etcd's gateway takes tokens: with and without the name of the scheme.
-    let right = [
+    // Like etcd's gateway, accept tokens with or without the scheme.
+    let valid = [
         ("token", "open-sesame-for-the-cluster"),
         ("authorization", "Bearer open-sesame-for-the-cluster"),
         ("authorization", "open-sesame-for-the-cluster"),
     ];
-    for headers in right {
-        client.move_leader(moving(&[headers])).await.unwrap();
+    for headers in valid {
+        client.move_leader(move_leader_request(&[headers])).await.unwrap();
     }
-    let refused = cluster_client(&cluster, 1).await.member_remove(pb::MemberRemoveRequest { id: 1 }).await;
-    assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
+    let rejected = cluster_client(&cluster, 1).await.member_remove(pb::MemberRemoveRequest { id: 1 }).await;
+    assert_eq!(rejected.unwrap_err().code(), Code::PermissionDenied);
     let alarm = |action: AlarmAction| pb::AlarmRequest {
         action: action.into(),
         member_id: 0,
         alarm: pb::AlarmType::Nospace.into(),
     };
     for action in [AlarmAction::Activate, AlarmAction::Deactivate] {
-        let refused = client.alarm(alarm(action)).await.unwrap_err();
-        assert_eq!(refused.code(), Code::PermissionDenied);
+        let rejected = client.alarm(alarm(action)).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::PermissionDenied);
     }
     assert_eq!(client.alarm(alarm(AlarmAction::Get)).await.unwrap().into_inner().alarms, []);
-    assert_eq!(members(&cluster, 1).await.len(), 1, "reading needs none");
+    assert_eq!(members(&cluster, 1).await.len(), 1, "reads need no secret");
 }
 
-/// Receives a whole snapshot, and holds the pieces against what they say is left.
-async fn receive(client: &mut MaintenanceClient<Channel>) -> Reader {
+/// Receives a complete snapshot and checks each chunk's `remaining_bytes`.
+async fn receive_snapshot(client: &mut MaintenanceClient<Channel>) -> Reader {
     let mut stream = client.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
     let mut file = tempfile::tempfile().unwrap();
-    let mut pieces = Vec::new();
-    while let Some(piece) = stream.message().await.unwrap() {
-        assert_eq!(piece.version, "3.5.0");
-        file.write_all(&piece.blob).unwrap();
-        pieces.push((piece.blob.len() as u64, piece.remaining_bytes));
+    let mut chunks = Vec::new();
+    while let Some(chunk) = stream.message().await.unwrap() {
+        assert_eq!(chunk.version, "3.5.0");
+        file.write_all(&chunk.blob).unwrap();
+        chunks.push((chunk.blob.len() as u64, chunk.remaining_bytes));
     }
-    assert_eq!(pieces.pop(), Some((32, 0)), "the checksum comes last");
-    let database: u64 = pieces.iter().map(|(size, _)| size).sum();
+    assert_eq!(chunks.pop(), Some((32, 0)), "the checksum comes last");
+    let database: u64 = chunks.iter().map(|(size, _)| size).sum();
     let mut sent = 0;
-    for (size, remaining) in pieces {
+    for (size, remaining) in chunks {
         sent += size;
         assert_eq!(remaining, database - sent);
     }
@@ -343,15 +349,15 @@ async fn receive(client: &mut MaintenanceClient<Channel>) -> Reader {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_holds_all_keys_and_leaves_nothing_behind() {
-    let cluster = with_grpc().form(1).await;
-    // More than connections hold by themselves of what nobody reads.
+async fn snapshot_contains_all_keys_and_releases_its_slot() {
+    let cluster = with_grpc().bootstrap(1).await;
+    // More than the connection can buffer when the client does not read.
     let value = "v".repeat(40_000);
     for number in 0..200 {
         cluster.put(1, &format!("key-{number:03}"), &value).await.ok();
     }
     let mut client = maintenance_client(&cluster, 1).await;
-    let reader = receive(&mut client).await;
+    let reader = receive_snapshot(&mut client).await;
     assert_eq!(reader.revision().unwrap(), cluster.status(1).await.revision);
     assert!(reader.has_checksum());
     let keys = reader.keys().map(|event| match event.unwrap().1 {
@@ -360,19 +366,19 @@ async fn a_snapshot_holds_all_keys_and_leaves_nothing_behind() {
     });
     let expected = (0..200).map(|number| (format!("key-{number:03}"), 40_000));
     assert_eq!(keys.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
-    let told: Vec<_> = reader.members().map(Result::unwrap).map(|member| member.id).collect();
-    assert_eq!(told, [1]);
+    let member_ids: Vec<_> = reader.members().map(Result::unwrap).map(|member| member.id).collect();
+    assert_eq!(member_ids, [1]);
 
-    // Two at once, and a place again when one of them is given up.
+    // Two snapshots may run concurrently, and canceling one frees its slot.
     let first = client.snapshot(pb::SnapshotRequest {}).await.unwrap();
     let _second = client.snapshot(pb::SnapshotRequest {}).await.unwrap();
-    assert_refused(
+    assert_rejected(
         client.snapshot(pb::SnapshotRequest {}).await,
         Code::ResourceExhausted,
         "etcdserver: too many requests",
     );
     drop(first);
-    eventually("there is a place for a snapshot", async || {
+    eventually("a snapshot slot is free", async || {
         client.snapshot(pb::SnapshotRequest {}).await.map(|_| ()).map_err(|status| status.to_string())
     })
     .await;
@@ -382,21 +388,21 @@ async fn a_snapshot_holds_all_keys_and_leaves_nothing_behind() {
 async fn alarms_are_raised_listed_and_disarmed_through_any_node() {
     use AlarmAction::{Activate, Deactivate, Get};
     use pb::AlarmType::{Corrupt, None as Any, Nospace};
-    let cluster = with_grpc().form(3).await;
+    let cluster = with_grpc().bootstrap(3).await;
     let (one, two) = (maintenance_client(&cluster, 1).await, maintenance_client(&cluster, 2).await);
     assert_eq!(alarms(&one, Get, 0, Any).await, []);
     assert_eq!(alarms(&one, Activate, 0, Any).await, []);
     assert_eq!(alarms(&one, Deactivate, 0, Nospace).await, []);
     assert_eq!(alarms(&one, Activate, 2, Nospace).await, [(2, Nospace)]);
-    assert_eq!(alarms(&two, Activate, 2, Nospace).await, [(2, Nospace)], "it is raised already");
+    assert_eq!(alarms(&two, Activate, 2, Nospace).await, [(2, Nospace)], "raising an alarm is idempotent");
     assert_eq!(alarms(&two, Activate, 0, Nospace).await, [(0, Nospace)]);
     assert_eq!(alarms(&one, Activate, 1, Corrupt).await, [(1, Corrupt)]);
     for client in [&one, &two] {
         assert_eq!(alarms(client, Get, 7, Any).await, [(0, Nospace), (2, Nospace), (1, Corrupt)]);
         assert_eq!(alarms(client, Get, 0, Corrupt).await, [(1, Corrupt)]);
         let status = client.clone().status(pb::StatusRequest {}).await.unwrap().into_inner();
-        let told = ["alarm:NOSPACE", "memberID:2 alarm:NOSPACE", "memberID:1 alarm:CORRUPT"];
-        assert_eq!(status.errors, told);
+        let expected = ["alarm:NOSPACE", "memberID:2 alarm:NOSPACE", "memberID:1 alarm:CORRUPT"];
+        assert_eq!(status.errors, expected);
     }
     for id in [1, 2] {
         let raised = cluster.http.get(cluster.addr(id), "/v1/status").await.ok().json()["alarms"].take();
@@ -414,7 +420,7 @@ async fn alarms_are_raised_listed_and_disarmed_through_any_node() {
     assert_eq!(one.clone().alarm(unknown).await.unwrap_err().code(), Code::InvalidArgument);
 }
 
-/// The alarms in the answer to such a request.
+/// Sends an alarm request and returns the alarms in the response.
 async fn alarms(
     client: &MaintenanceClient<Channel>,
     action: AlarmAction,
@@ -422,27 +428,27 @@ async fn alarms(
     alarm: pb::AlarmType,
 ) -> Vec<(u64, pb::AlarmType)> {
     let request = pb::AlarmRequest { action: action.into(), member_id, alarm: alarm.into() };
-    let answer = client.clone().alarm(request).await.unwrap().into_inner();
-    assert!(answer.header.is_some_and(|header| header.revision > 0));
-    answer.alarms.into_iter().map(|found| (found.member_id, found.alarm())).collect()
+    let response = client.clone().alarm(request).await.unwrap().into_inner();
+    assert!(response.header.is_some_and(|header| header.revision > 0));
+    response.alarms.into_iter().map(|found| (found.member_id, found.alarm())).collect()
 }
 
-/// The parts of a streamed range put together; only the last may tell of the whole.
-async fn merged(mut parts: Streaming<pb::RangeStreamResponse>) -> Result<pb::RangeResponse, Status> {
-    let mut whole = pb::RangeResponse::default();
-    while let Some(part) = parts.message().await? {
-        let part = part.range_response.unwrap();
-        assert_eq!(whole.header, None, "a part after the last");
-        let before = std::mem::take(&mut whole.kvs);
-        whole = pb::RangeResponse { kvs: [before, part.kvs].concat(), ..part };
+/// Merges the chunks of a streamed range. Only the last one may have a header.
+async fn merge_chunks(mut chunks: Streaming<pb::RangeStreamResponse>) -> Result<pb::RangeResponse, Status> {
+    let mut combined = pb::RangeResponse::default();
+    while let Some(chunk) = chunks.message().await? {
+        let chunk = chunk.range_response.unwrap();
+        assert_eq!(combined.header, None, "received a chunk after the final one");
+        let before = std::mem::take(&mut combined.kvs);
+        combined = pb::RangeResponse { kvs: [before, chunk.kvs].concat(), ..chunk };
     }
-    assert!(whole.header.is_some());
-    Ok(whole)
+    assert!(combined.header.is_some());
+    Ok(combined)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_streamed_range_merges_to_what_a_range_answers() {
-    let cluster = with_grpc().form(1).await;
+async fn range_stream_merges_to_same_result_as_range() {
+    let cluster = with_grpc().bootstrap(1).await;
     let mut keys = KvClient::new(channel(&cluster, 1).await);
     for number in 0..40 {
         let puts = (0..25).map(|part| {
@@ -475,34 +481,34 @@ async fn a_streamed_range_merges_to_what_a_range_answers() {
     ] {
         let ranged = keys.range(request.clone()).await.unwrap().into_inner();
         let streamed = keys.range_stream(request.clone()).await.unwrap().into_inner();
-        assert_eq!(merged(streamed).await.unwrap(), ranged, "{request:?}");
+        assert_eq!(merge_chunks(streamed).await.unwrap(), ranged, "{request:?}");
     }
     let future = pb::RangeRequest { revision: 1_000, ..all.clone() };
-    let refused = keys.range_stream(future).await.map(drop);
-    assert_refused(refused, Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision");
+    let rejected = keys.range_stream(future).await.map(drop);
+    assert_rejected(rejected, Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision");
 
-    // A stream that a compaction overtakes can't be read to its end, and says so.
-    let mut narrow = KvClient::new(narrow_channel(&cluster, 1).await);
+    // A stream whose revision is compacted midway fails with an error.
+    let mut narrow = KvClient::new(small_window_channel(&cluster, 1).await);
     let mut overtaken =
         narrow.range_stream(pb::RangeRequest { revision: 30, ..all }).await.unwrap().into_inner();
     overtaken.message().await.unwrap().unwrap();
     keys.compact(pb::CompactionRequest { revision: 35, physical: false }).await.unwrap();
     let compacted = "etcdserver: mvcc: required revision has been compacted";
-    assert_refused(merged(overtaken).await, Code::OutOfRange, compacted);
+    assert_rejected(merge_chunks(overtaken).await, Code::OutOfRange, compacted);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_beyond_what_may_be_in_flight_are_refused_and_hide_no_write() {
+async fn responses_over_memory_budget_are_rejected_without_hiding_writes() {
     let small = |options: &mut Options| {
         options.max_value_bytes = Some(ByteSize(100 << 10));
         options.max_request_bytes = Some(ByteSize(200 << 10));
         options.max_inflight_bytes = Some(ByteSize(1 << 20));
     };
-    let cluster = with_grpc().options(small).form(3).await;
+    let cluster = with_grpc().options(small).bootstrap(3).await;
     for number in 0..12 {
         cluster.put(1, &format!("k{number}"), &"v".repeat(95 << 10)).await.ok();
     }
-    cluster.settle().await;
+    cluster.converge().await;
     let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
     let few = pb::RangeRequest { limit: 5, ..all.clone() };
     let put_and_read = |key: &str, range: &pb::RangeRequest| {
@@ -512,58 +518,54 @@ async fn answers_beyond_what_may_be_in_flight_are_refused_and_hide_no_write() {
         let success = success.map(|request| pb::RequestOp { request: Some(request) }).to_vec();
         pb::TxnRequest { success, ..pb::TxnRequest::default() }
     };
-    for through in cluster.ids() {
-        let mut keys = KvClient::new(channel(&cluster, through).await);
+    for via in cluster.ids() {
+        let mut keys = KvClient::new(channel(&cluster, via).await);
         let too_many = "etcdserver: too many requests";
-        assert_refused(keys.range(all.clone()).await, Code::ResourceExhausted, too_many);
-        let key = format!("written-{through}");
+        assert_rejected(keys.range(all.clone()).await, Code::ResourceExhausted, too_many);
+        let key = format!("written-{via}");
         let lost = keys.txn(put_and_read(&key, &all)).await.unwrap_err();
         assert_eq!(lost.code(), Code::DataLoss, "{lost}");
-        assert!(lost.message().contains("was carried out at revision"), "{lost}");
-        assert_eq!(cluster.get(through, &key, "linearizable").await.as_deref(), Some(""));
+        assert!(lost.message().contains("was executed at revision"), "{lost}");
+        assert_eq!(cluster.get(via, &key, "linearizable").await.as_deref(), Some(""));
 
-        let reading = json!({"then": [{"get": {"prefix": "k"}}]});
-        cluster.http.post(cluster.addr(through), "/v1/txn", &reading).await.error(429, "overloaded");
-        let writing = json!({"then": [{"put": {"key": key, "value": "v"}}, {"get": {"prefix": "k"}}]});
-        cluster
-            .http
-            .post(cluster.addr(through), "/v1/txn", &writing)
-            .await
-            .error(409, "response_unavailable");
-        assert_eq!(cluster.get(through, &key, "linearizable").await.as_deref(), Some("v"));
+        let read_txn = json!({"then": [{"get": {"prefix": "k"}}]});
+        cluster.http.post(cluster.addr(via), "/v1/txn", &read_txn).await.error(429, "overloaded");
+        let write_txn = json!({"then": [{"put": {"key": key, "value": "v"}}, {"get": {"prefix": "k"}}]});
+        cluster.http.post(cluster.addr(via), "/v1/txn", &write_txn).await.error(409, "response_unavailable");
+        assert_eq!(cluster.get(via, &key, "linearizable").await.as_deref(), Some("v"));
 
-        // Answers that fit are given, and nothing stays counted.
+        // Responses that fit succeed, and no reservation leaks.
         for _ in 0..3 {
             assert_eq!(keys.range(few.clone()).await.unwrap().into_inner().kvs.len(), 5);
             keys.txn(put_and_read(&key, &few)).await.unwrap();
         }
     }
-    // A stream holds little at a time, but there may be many that nobody reads.
-    let mut keys = KvClient::new(narrow_channel(&cluster, 2).await);
+    // Each stream buffers little, but unread streams add up.
+    let mut keys = KvClient::new(small_window_channel(&cluster, 2).await);
     let unread =
         [keys.range_stream(all.clone()).await.unwrap(), keys.range_stream(all.clone()).await.unwrap()];
     let third = keys.range_stream(all.clone()).await;
-    assert_refused(third.map(drop), Code::ResourceExhausted, "etcdserver: too many requests");
+    assert_rejected(third.map(drop), Code::ResourceExhausted, "etcdserver: too many requests");
     drop(unread);
-    eventually("there is room for a stream", async || {
+    eventually("there is memory budget for a stream", async || {
         let streamed = keys.range_stream(all.clone()).await.map_err(|status| status.to_string())?;
-        assert_eq!(merged(streamed.into_inner()).await.unwrap().kvs.len(), 12);
+        assert_eq!(merge_chunks(streamed.into_inner()).await.unwrap().kvs.len(), 12);
         Ok(())
     })
     .await;
     for id in cluster.ids() {
         eventually("nothing is in flight", async || {
             let text = [("accept", "application/openmetrics-text")];
-            let figures = cluster.http.call("GET", cluster.addr(id), "/metrics", &text, "").await.ok().text();
-            if figures.contains("\nkvorum_inflight_bytes 0\n") { Ok(()) } else { Err(figures) }
+            let metrics = cluster.http.call("GET", cluster.addr(id), "/metrics", &text, "").await.ok().text();
+            if metrics.contains("\nkvorum_inflight_bytes 0\n") { Ok(()) } else { Err(metrics) }
         })
         .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_raised_alarm_is_told_in_etcds_words_and_over_http() {
-    let cluster = with_grpc().form(3).await;
+async fn alarms_reject_requests_with_etcd_and_http_errors() {
+    let cluster = with_grpc().bootstrap(3).await;
     let client = maintenance_client(&cluster, 1).await;
     let mut keys = KvClient::new(channel(&cluster, 2).await);
     let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..pb::PutRequest::default() };
@@ -573,7 +575,7 @@ async fn a_raised_alarm_is_told_in_etcds_words_and_over_http() {
 
     let no_space = "etcdserver: mvcc: database space exceeded";
     alarms(&client, AlarmAction::Activate, 3, pb::AlarmType::Nospace).await;
-    assert_refused(keys.put(put.clone()).await, Code::ResourceExhausted, no_space);
+    assert_rejected(keys.put(put.clone()).await, Code::ResourceExhausted, no_space);
     let (message, details) = cluster.put(3, "k", "v").await.error(507, "no_space");
     assert!(message.contains("NOSPACE") && message.contains("member 3"), "{message}");
     assert!(message.contains("etcdctl alarm disarm"), "{message}");
@@ -583,16 +585,16 @@ async fn a_raised_alarm_is_told_in_etcds_words_and_over_http() {
     keys.delete_range(delete.clone()).await.unwrap();
     assert_eq!(alarms(&client, AlarmAction::Get, 0, pb::AlarmType::None).await.len(), 1);
     let text = [("accept", "application/openmetrics-text")];
-    let figures = cluster.http.call("GET", cluster.addr(1), "/metrics", &text, "").await.ok().text();
-    assert!(figures.contains("\nkvorum_alarms 1\n"), "{figures}");
+    let metrics = cluster.http.call("GET", cluster.addr(1), "/metrics", &text, "").await.ok().text();
+    assert!(metrics.contains("\nkvorum_alarms 1\n"), "{metrics}");
 
     let corrupt = "etcdserver: corrupt cluster";
     alarms(&client, AlarmAction::Activate, 3, pb::AlarmType::Corrupt).await;
-    assert_refused(keys.put(put.clone()).await, Code::DataLoss, corrupt);
-    assert_refused(keys.delete_range(delete).await, Code::DataLoss, corrupt);
-    assert_refused(keys.range(range(false)).await, Code::DataLoss, corrupt);
-    // The refusal of a linearizable read has shown that this node knows.
-    assert_refused(keys.range(range(true)).await, Code::DataLoss, corrupt);
+    assert_rejected(keys.put(put.clone()).await, Code::DataLoss, corrupt);
+    assert_rejected(keys.delete_range(delete).await, Code::DataLoss, corrupt);
+    assert_rejected(keys.range(range(false)).await, Code::DataLoss, corrupt);
+    // The rejected linearizable read shows that this node has applied the alarm.
+    assert_rejected(keys.range(range(true)).await, Code::DataLoss, corrupt);
     cluster.put(3, "k", "v").await.error(500, "corrupt_alarm");
     for path in ["/v1/kv/k", "/v1/kv?prefix=k"] {
         cluster.http.get(cluster.addr(3), path).await.error(500, "corrupt_alarm");
@@ -608,29 +610,29 @@ async fn a_raised_alarm_is_told_in_etcds_words_and_over_http() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tiny_quota_is_used_up_by_history_and_freed_by_a_compaction() {
+async fn backend_quota_is_exhausted_by_history_and_freed_by_compaction() {
     const QUOTA: i64 = 16 << 10;
     let builder = with_grpc().options(|options| options.quota_bytes = Some(ByteSize(QUOTA as u64)));
-    let cluster = builder.form(1).await;
+    let cluster = builder.bootstrap(1).await;
     let client = maintenance_client(&cluster, 1).await;
     let mut keys = KvClient::new(channel(&cluster, 1).await);
     let put = pb::PutRequest { key: "k".into(), value: vec![7; 1 << 10].into(), ..pb::PutRequest::default() };
     let status_with = async |alarms: usize| {
-        eventually("the alarm follows the size", async || {
+        eventually("the alarm matches the database size", async || {
             let status = client.clone().status(pb::StatusRequest {}).await.unwrap().into_inner();
             if status.errors.len() == alarms { Ok(status) } else { Err(format!("{status:?}")) }
         })
         .await
     };
 
-    // The last of these may be refused already.
+    // The last of these puts may already be rejected.
     for _ in 0..20 {
         let _ = keys.put(put.clone()).await;
     }
     let full = status_with(1).await;
     assert!((QUOTA..4 * QUOTA).contains(&full.db_size), "{full:?}");
     let no_space = "etcdserver: mvcc: database space exceeded";
-    assert_refused(keys.put(put.clone()).await, Code::ResourceExhausted, no_space);
+    assert_rejected(keys.put(put.clone()).await, Code::ResourceExhausted, no_space);
 
     let revision = full.header.unwrap().revision;
     keys.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
@@ -639,8 +641,8 @@ async fn a_tiny_quota_is_used_up_by_history_and_freed_by_a_compaction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn downgrades_are_told_as_by_an_etcd_without_any() {
-    let cluster = with_grpc().form(1).await;
+async fn downgrade_responds_like_etcd_with_no_downgrade_in_progress() {
+    let cluster = with_grpc().bootstrap(1).await;
     let mut client = maintenance_client(&cluster, 1).await;
     assert_eq!(client.defragment(pb::DefragmentRequest {}).await.unwrap().into_inner().header, None);
     let to = |action: DowngradeAction, version: &str| pb::DowngradeRequest {
@@ -651,7 +653,7 @@ async fn downgrades_are_told_as_by_an_etcd_without_any() {
         client.downgrade(to(DowngradeAction::Validate, "3.6.0")).await.unwrap().into_inner().version,
         "3.7"
     );
-    assert_refused(
+    assert_rejected(
         client.downgrade(to(DowngradeAction::Cancel, "")).await,
         Code::FailedPrecondition,
         "etcdserver: no inflight downgrade job",
@@ -663,41 +665,45 @@ async fn downgrades_are_told_as_by_an_etcd_without_any() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_and_roles_are_told_as_by_an_etcd_without_any() {
-    let cluster = with_grpc().form(1).await;
+async fn auth_rpcs_respond_like_etcd_with_empty_auth_store() {
+    let cluster = with_grpc().bootstrap(1).await;
     let mut auth = AuthClient::new(channel(&cluster, 1).await);
     let status = auth.auth_status(pb::AuthStatusRequest {}).await.unwrap().into_inner();
     assert_eq!((status.enabled, status.auth_revision, status.header.is_some()), (false, 1, true));
     assert!(auth.auth_disable(pb::AuthDisableRequest {}).await.unwrap().into_inner().header.is_some());
     let (precondition, invalid) = (Code::FailedPrecondition, Code::InvalidArgument);
-    assert_refused(
+    assert_rejected(
         auth.auth_enable(pb::AuthEnableRequest {}).await,
         precondition,
         "etcdserver: root user does not exist",
     );
     let login = pb::AuthenticateRequest { name: "root".to_owned(), password: "x".to_owned() };
-    assert_refused(auth.authenticate(login).await, precondition, "etcdserver: authentication is not enabled");
-    let nobody = pb::AuthUserGetRequest { name: "nobody".to_owned() };
-    assert_refused(auth.user_get(nobody).await, precondition, "etcdserver: user name not found");
-    let nothing = pb::AuthRoleGetRequest { role: "nothing".to_owned() };
-    assert_refused(auth.role_get(nothing).await, precondition, "etcdserver: role name not found");
+    assert_rejected(
+        auth.authenticate(login).await,
+        precondition,
+        "etcdserver: authentication is not enabled",
+    );
+    let unknown_user = pb::AuthUserGetRequest { name: "nobody".to_owned() };
+    assert_rejected(auth.user_get(unknown_user).await, precondition, "etcdserver: user name not found");
+    let unknown_role = pb::AuthRoleGetRequest { role: "nothing".to_owned() };
+    assert_rejected(auth.role_get(unknown_role).await, precondition, "etcdserver: role name not found");
     let no_name = pb::AuthUserAddRequest::default();
-    assert_refused(auth.user_add(no_name).await, invalid, "etcdserver: user name is empty");
+    assert_rejected(auth.user_add(no_name).await, invalid, "etcdserver: user name is empty");
     let grant = pb::AuthRoleGrantPermissionRequest::default();
-    assert_refused(auth.role_grant_permission(grant).await, invalid, "etcdserver: permission not given");
+    assert_rejected(auth.role_grant_permission(grant).await, invalid, "etcdserver: permission not given");
     let user = pb::AuthUserAddRequest { name: "root".to_owned(), ..Default::default() };
     assert!(auth.user_add(user).await.unwrap().into_inner().header.is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_of_keys_may_be_larger_than_one_with_values() {
-    let cluster = with_grpc().form(1).await;
+async fn keys_only_range_may_exceed_response_limit() {
+    let cluster = with_grpc().bootstrap(1).await;
     let mut keys = KvClient::new(channel(&cluster, 1).await).max_decoding_message_size(usize::MAX);
-    // Keys of 4,000 bytes: 80 MB altogether.
-    let (requests, each) = (200, 100);
+    // Keys of 4,000 bytes, 80 MB in total.
+    let (requests, keys_per_request) = (200, 100);
     for request in 0..requests {
-        let puts = (0..each).map(|n| {
-            let key = format!("{:04000}", request * each + n).into();
+        let puts = (0..keys_per_request).map(|n| {
+            let key = format!("{:04000}", request * keys_per_request + n).into();
             pb::RequestOp {
                 request: Some(request_op::Request::RequestPut(pb::PutRequest { key, ..Default::default() })),
             }
@@ -706,8 +712,8 @@ async fn a_list_of_keys_may_be_larger_than_one_with_values() {
     }
     let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
     let listed = keys.range(pb::RangeRequest { keys_only: true, ..all.clone() }).await.unwrap().into_inner();
-    assert_eq!((listed.count, listed.kvs.len()), (requests * each, 20_000));
-    let refused = keys.range(all).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert!(refused.message().contains("67108864 bytes"), "{refused}");
+    assert_eq!((listed.count, listed.kvs.len()), (requests * keys_per_request, 20_000));
+    let rejected = keys.range(all).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::ResourceExhausted);
+    assert!(rejected.message().contains("67108864 bytes"), "{rejected}");
 }

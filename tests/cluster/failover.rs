@@ -1,4 +1,4 @@
-//! Nodes that stop or die: leadership moves on, and nothing acknowledged is lost.
+//! Tests failover: when nodes stop or crash, a new leader takes over and no acknowledged write is lost.
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +9,8 @@ use crate::support::eventually;
 use crate::support::load::Load;
 use crate::support::node::Mode;
 
-async fn fails_over(mode: Mode) {
-    let mut cluster = Builder::new().mode(mode).form(3).await;
+async fn check_failover(mode: Mode) {
+    let mut cluster = Builder::new().mode(mode).bootstrap(3).await;
     let old = cluster.leader().await;
     cluster.put(old, "before", "1").await.ok();
 
@@ -20,7 +20,7 @@ async fn fails_over(mode: Mode) {
     cluster.put(new, "after", "2").await.ok();
 
     cluster.node(old).start().await;
-    cluster.settle().await;
+    cluster.converge().await;
     for id in cluster.ids() {
         for consistency in ["linearizable", "local"] {
             assert_eq!(cluster.get(id, "before", consistency).await.as_deref(), Some("1"));
@@ -30,8 +30,8 @@ async fn fails_over(mode: Mode) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_tells_who_leads_since_when_and_who_the_members_are() {
-    let mut cluster = Builder::new().form(3).await;
+async fn startup_leader_changes_and_membership_are_logged() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     let old = cluster.leader().await;
     cluster.node(old).kill();
     let new = cluster.leader().await;
@@ -41,34 +41,34 @@ async fn the_log_tells_who_leads_since_when_and_who_the_members_are() {
     let start = ["the node is running", "version=", "cluster=", "revision=", "max_inflight_bytes="];
     let start = start.map(str::to_owned).into_iter().chain([format!("data_dir={}", data.display())]);
     let previous = format!("previous={old}");
-    let members = ["the members of the cluster", "voters=", cluster.addr(old)].map(str::to_owned);
+    let members = ["cluster membership", "voters=", cluster.addr(old)].map(str::to_owned);
     for (id, line) in [
         (old, start.collect::<Vec<_>>()),
-        (new, vec!["this node leads".to_owned(), "term=".to_owned(), previous.clone()]),
-        (follower, vec![format!("there is a leader leader={new}"), "term=".to_owned(), previous]),
+        (new, vec!["became leader".to_owned(), "term=".to_owned(), previous.clone()]),
+        (follower, vec![format!("following leader leader={new}"), "term=".to_owned(), previous]),
         (follower, members.to_vec()),
     ] {
-        eventually("the log says so", async || {
+        eventually("the expected line is logged", async || {
             let log = cluster.nodes[&id].log();
-            let is_there = log.lines().any(|found| line.iter().all(|part| found.contains(part)));
-            if is_there { Ok(()) } else { Err(format!("{line:?} in {log}")) }
+            let is_logged = log.lines().any(|found| line.iter().all(|part| found.contains(part)));
+            if is_logged { Ok(()) } else { Err(format!("{line:?} in {log}")) }
         })
         .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_processes_elect_another_leader_when_it_dies() {
-    fails_over(Mode::Process).await;
+async fn failover_after_leader_process_is_killed() {
+    check_failover(Mode::Process).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_nodes_in_process_elect_another_leader_when_it_is_dropped() {
-    fails_over(Mode::InProcess).await;
+async fn failover_after_in_process_leader_is_dropped() {
+    check_failover(Mode::InProcess).await;
 }
 
-/// Nodes whose election timeout is longer than any test waits.
-fn patient() -> Builder {
+/// Returns a builder whose election timeout is longer than any test waits.
+fn long_election_timeout() -> Builder {
     Builder::new().options(|options| {
         (options.election_timeout_min_ms, options.election_timeout_max_ms) =
             (Some(Millis(300_000)), Some(Millis(400_000)));
@@ -76,50 +76,50 @@ fn patient() -> Builder {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_process_is_gone_is_replaced_without_an_election_timeout() {
-    let mut cluster = patient().form(3).await;
+async fn dead_leader_is_replaced_before_election_timeout() {
+    let mut cluster = long_election_timeout().bootstrap(3).await;
     let old = cluster.leader().await;
     cluster.put(old, "before", "1").await.ok();
-    cluster.settle().await;
+    cluster.converge().await;
     cluster.node(old).kill();
     let new = cluster.leader().await;
     assert_eq!(cluster.get(new, "before", "linearizable").await.as_deref(), Some("1"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn neither_closed_connections_nor_pauses_nor_voters_that_are_refused_in_turn_depose_a_leader() {
-    let mut cluster = patient().with_links().form(3).await;
+async fn leader_survives_resets_pauses_and_false_suspicion_by_one_voter_at_a_time() {
+    let mut cluster = long_election_timeout().with_links().bootstrap(3).await;
     let leader = cluster.leader().await;
-    let (doubter, term) = (cluster.other_than(leader), cluster.status(leader).await.term);
-    let other = 6 - leader - doubter;
+    let (first_follower, term) = (cluster.other_than(leader), cluster.status(leader).await.term);
+    let other = 6 - leader - first_follower;
     let load = Load::start(&[cluster.addr(leader).to_owned()], 2);
     for _ in 0..3 {
         cluster.links.reset(leader, other);
-        cluster.links.reset(leader, doubter);
+        cluster.links.reset(leader, first_follower);
         load.progress(20).await;
     }
-    // Its system still takes connections, and nobody answers on them.
+    // The kernel still accepts connections for a paused process, but nothing responds.
     cluster.node(leader).pause();
-    cluster.links.reset(leader, doubter);
+    cluster.links.reset(leader, first_follower);
     cluster.links.reset(leader, other);
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.node(leader).resume();
     load.progress(20).await;
-    let doubts = |id| cluster.nodes[&id].log().contains("refuses new ones");
-    assert!(!doubts(doubter) && !doubts(other));
+    let suspects_leader = |id| cluster.nodes[&id].log().contains("refuses new ones");
+    assert!(!suspects_leader(first_follower) && !suspects_leader(other));
 
-    for id in [doubter, other] {
-        // Long enough for the other one to have found the leader again.
+    for id in [first_follower, other] {
+        // Long enough for the other follower to have reconnected to the leader.
         load.progress(500).await;
-        cluster.links.shut(leader, true);
-        eventually("it takes the leader for gone", async || {
+        cluster.links.set_port_closed(leader, true);
+        eventually("the follower suspects the leader", async || {
             cluster.links.reset(id, leader);
             cluster.links.reset(leader, id);
-            if doubts(id) { Ok(()) } else { Err("not yet".to_owned()) }
+            if suspects_leader(id) { Ok(()) } else { Err("not yet".to_owned()) }
         })
         .await;
         load.progress(200).await;
-        cluster.links.shut(leader, false);
+        cluster.links.set_port_closed(leader, false);
     }
     load.stop().await;
     for id in cluster.ids() {
@@ -128,8 +128,8 @@ async fn neither_closed_connections_nor_pauses_nor_voters_that_are_refused_in_tu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killing_the_leader_under_load_loses_nothing_acknowledged() {
-    let mut cluster = Builder::new().form(3).await;
+async fn leader_crash_under_load_loses_no_acknowledged_write() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     let load = Load::start(&cluster.addrs(), 6);
     for _ in 0..3 {
         load.progress(100).await;
@@ -143,8 +143,8 @@ async fn killing_the_leader_under_load_loses_nothing_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killing_all_nodes_at_once_under_load_loses_nothing_acknowledged() {
-    let mut cluster = Builder::new().form(3).await;
+async fn full_cluster_crash_under_load_loses_no_acknowledged_write() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     let load = Load::start(&cluster.addrs(), 6);
     for _ in 0..3 {
         load.progress(100).await;
@@ -152,7 +152,7 @@ async fn killing_all_nodes_at_once_under_load_loses_nothing_acknowledged() {
             cluster.node(id).kill();
         }
         for id in cluster.ids() {
-            cluster.node(id).start_at_once().await;
+            cluster.node(id).start_without_waiting().await;
         }
     }
     load.progress(50).await;
@@ -161,8 +161,8 @@ async fn killing_all_nodes_at_once_under_load_loses_nothing_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_restarted_one_after_the_other_under_load_lose_nothing_acknowledged() {
-    let mut cluster = Builder::new().form(3).await;
+async fn rolling_restart_under_load_loses_no_acknowledged_write() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     let load = Load::start(&cluster.addrs(), 4);
     for id in cluster.ids() {
         load.progress(50).await;
@@ -176,42 +176,44 @@ async fn nodes_restarted_one_after_the_other_under_load_lose_nothing_acknowledge
     cluster.assert_has_all(&acknowledged).await;
 }
 
-/// A leader that lost its power says nothing on connections that are there.
+/// A leader that loses power goes silent without closing its connections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_through_a_follower_do_not_wait_for_a_leader_that_fell_silent() {
-    let mut cluster =
-        Builder::new().options(|options| options.request_timeout_ms = Some(Millis(600_000))).form(3).await;
+async fn forwarded_requests_do_not_hang_on_silent_leader() {
+    let mut cluster = Builder::new()
+        .options(|options| options.request_timeout_ms = Some(Millis(600_000)))
+        .bootstrap(3)
+        .await;
     let old = cluster.leader().await;
     cluster.put(old, "k", "v").await.ok();
     let followers: Vec<_> = cluster.ids().into_iter().filter(|id| *id != old).collect();
     for id in &followers {
-        // So that there are connections.
+        // Establish connections to the leader.
         assert_eq!(cluster.get(*id, "k", "linearizable").await.as_deref(), Some("v"));
         cluster.put(*id, "k", "v").await.ok();
     }
     cluster.node(old).pause();
-    let calls = followers.iter().map(|id| {
+    let requests = followers.iter().map(|id| {
         let cluster = &cluster;
         async move {
             assert_eq!(cluster.get(*id, "k", "linearizable").await.as_deref(), Some("v"), "node {id}");
-            let answer = cluster.put(*id, "k", "v").await;
-            assert!(matches!(answer.status, 200 | 504), "{}: {}", answer.status, answer.text());
+            let response = cluster.put(*id, "k", "v").await;
+            assert!(matches!(response.status, 200 | 504), "{}: {}", response.status, response.text());
         }
     });
-    futures_util::future::join_all(calls).await;
+    futures_util::future::join_all(requests).await;
     cluster.node(old).resume();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_is_told_to_stop_answers_the_writes_under_way() {
-    let mut cluster = Builder::new().with_links().form(3).await;
+async fn follower_shutdown_completes_in_flight_writes() {
+    let mut cluster = Builder::new().with_links().bootstrap(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.other_than(leader);
     let before = cluster.counter(follower, "writes_forwarded").await;
     cluster.links.delay(leader, follower, Duration::from_millis(200));
     let (http, addr) = (cluster.http.clone(), cluster.addr(follower).to_owned());
     let writing = tokio::spawn(async move { http.put(&addr, "k", "v".to_owned()).await });
-    eventually("the write is under way", async || {
+    eventually("the write is in flight", async || {
         match cluster.counter(follower, "writes_forwarded").await {
             count if count == before => Err("not yet".to_owned()),
             _ => Ok(()),
@@ -222,10 +224,10 @@ async fn a_follower_that_is_told_to_stop_answers_the_writes_under_way() {
     writing.await.unwrap().ok();
 }
 
-/// It builds snapshots and catches up meanwhile.
+/// The node is building snapshots and catching up when it is stopped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_busy_node_that_is_told_to_stop_ends_well() {
-    let mut cluster = Builder::new().short_log().form(3).await;
+async fn busy_node_shuts_down_cleanly() {
+    let mut cluster = Builder::new().short_log().bootstrap(3).await;
     let leader = cluster.leader().await;
     let busy = cluster.other_than(leader);
     let load = Load::start(&[cluster.addr(leader).to_owned()], 8);
@@ -240,36 +242,36 @@ async fn a_busy_node_that_is_told_to_stop_ends_well() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_stopped_as_a_whole_comes_back_as_it_was() {
-    let mut cluster = Builder::new().form(3).await;
+async fn full_cluster_restart_preserves_state() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     let load = Load::start(&cluster.addrs(), 4);
     load.progress(100).await;
     let acknowledged = load.stop().await;
-    let before = cluster.settle().await;
+    let before = cluster.converge().await;
     for id in cluster.ids() {
         assert_eq!(cluster.node(id).terminate().await.0, Some(0));
     }
     for id in cluster.ids() {
         cluster.node(id).start().await;
     }
-    let after = cluster.settle().await;
+    let after = cluster.converge().await;
     assert_eq!((after.revision, &after.state_hash), (before.revision, &before.state_hash));
     assert_eq!(cluster.voters(1).await, [1, 2, 3]);
     cluster.assert_has_all(&acknowledged).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_told_to_stop_hands_leadership_over_first() {
-    let mut cluster = Builder::new().form(3).await;
+async fn leader_transfers_leadership_on_shutdown() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     let old = cluster.leader().await;
     let (code, took) = cluster.node(old).terminate().await;
     let stopped = Instant::now();
     assert_eq!(code, Some(0));
     assert!(took < Duration::from_secs(10), "stopping took {took:?}");
-    // Handed over before it ended, so the others need not wait for its silence.
+    // Leadership was transferred before the exit, so the others need not wait for an election timeout.
     let new = cluster.leader().await;
     assert_ne!(new, old);
     assert!(stopped.elapsed() < Duration::from_secs(2), "there was no leader for {:?}", stopped.elapsed());
-    assert!(cluster.nodes[&old].log().contains("handed leadership over"));
+    assert!(cluster.nodes[&old].log().contains("transferred leadership"));
     cluster.put(new, "k", "v").await.ok();
 }

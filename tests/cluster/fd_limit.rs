@@ -1,4 +1,4 @@
-//! Nodes that may open few files, and many clients that keep connections.
+//! Tests nodes with a low file descriptor limit and many idle connections.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -12,7 +12,7 @@ use crate::support::eventually;
 const OPEN_FILES: usize = 1_024;
 const IDLE_CLIENTS: usize = 650;
 
-/// A client that was served once and stays connected.
+/// Opens a connection, completes one request, and leaves it open.
 fn idle_client(addr: &str) -> Option<TcpStream> {
     let mut stream = TcpStream::connect(addr).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(10))).ok()?;
@@ -22,11 +22,11 @@ fn idle_client(addr: &str) -> Option<TcpStream> {
     status.ends_with(b"200").then_some(stream)
 }
 
-async fn figure(cluster: &TestCluster, id: u64, name: &str) -> usize {
-    eventually("the node tells its figures", async || {
+async fn metric(cluster: &TestCluster, id: u64, name: &str) -> usize {
+    eventually("the node serves its metrics", async || {
         let headers = [("accept", "text/plain")];
-        let answer = cluster.http.send("GET", cluster.addr(id), "/metrics", &headers, "").await;
-        let text = answer.map_err(|trouble| trouble.to_string())?.text();
+        let response = cluster.http.send("GET", cluster.addr(id), "/metrics", &headers, "").await;
+        let text = response.map_err(|error| error.to_string())?.text();
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.and_then(|value| value.parse().ok()).ok_or(text)
     })
@@ -34,12 +34,12 @@ async fn figure(cluster: &TestCluster, id: u64, name: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_clients_use_up_no_file_that_a_write_needs() {
+async fn idle_connections_do_not_exhaust_file_descriptors_for_writes() {
     kvorum::fd_limit::raise_limit();
     let small_files = |options: &mut kvorum::config::Options| {
         options.write_buffer_bytes = Some(ByteSize(1 << 20));
     };
-    let cluster = Builder::new().open_files(OPEN_FILES).options(small_files).form(3).await;
+    let cluster = Builder::new().open_files(OPEN_FILES).options(small_files).bootstrap(3).await;
     let mut idle = Vec::new();
     for id in cluster.ids() {
         for _ in 0..IDLE_CLIENTS {
@@ -55,26 +55,26 @@ async fn idle_clients_use_up_no_file_that_a_write_needs() {
     for nth in 0..15 {
         for id in cluster.ids() {
             let path = format!("/v1/kv/large-{nth}");
-            eventually("a large write is carried out", async || {
+            eventually("a large write succeeds", async || {
                 let value = vec![b'v'; 1_000_000];
                 match cluster.http.send("PUT", cluster.addr(id), &path, &[], value).await {
-                    Ok(answer) if answer.status < 300 => Ok(()),
-                    Ok(answer) => Err(answer.text()),
-                    Err(trouble) => Err(trouble.to_string()),
+                    Ok(response) if response.status < 300 => Ok(()),
+                    Ok(response) => Err(response.text()),
+                    Err(error) => Err(error.to_string()),
                 }
             })
             .await;
         }
     }
     for id in cluster.ids() {
-        assert_eq!(figure(&cluster, id, "process_max_fds").await, OPEN_FILES);
+        assert_eq!(metric(&cluster, id, "process_max_fds").await, OPEN_FILES);
         let (open, connections) = (
-            figure(&cluster, id, "process_open_fds").await,
-            figure(&cluster, id, "kvorum_connections").await,
+            metric(&cluster, id, "process_open_fds").await,
+            metric(&cluster, id, "kvorum_connections").await,
         );
-        assert!(connections > 300, "idle clients may stay while there is room: {connections}");
-        assert!(open < connections + 350, "one for each connection: {open} for {connections}");
+        assert!(connections > 300, "idle connections are kept while there is capacity: {connections}");
+        assert!(open < connections + 350, "expected one descriptor per connection: {open} for {connections}");
     }
     drop(idle);
-    cluster.settle().await;
+    cluster.converge().await;
 }

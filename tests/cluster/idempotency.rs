@@ -1,4 +1,4 @@
-//! A write that is sent twice under one token happens once.
+//! Tests that a write sent twice with the same idempotency key is applied once.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
@@ -7,21 +7,21 @@ use kvorum_client::{Client, Operation, Range, Txn};
 use serde_json::json;
 
 use crate::support::cluster::{Builder, TestCluster};
-use crate::support::http::Answer;
-use crate::support::{PATIENCE, eventually};
+use crate::support::http::TestResponse;
+use crate::support::{WAIT_TIMEOUT, eventually};
 
-async fn put_once(cluster: &TestCluster, through: u64, token: &str, value: &str) -> Answer {
-    let headers = [("idempotency-key", token)];
-    cluster.http.call("PUT", cluster.addr(through), "/v1/kv/k", &headers, value.to_owned()).await
+async fn put_once(cluster: &TestCluster, via: u64, idempotency_key: &str, value: &str) -> TestResponse {
+    let headers = [("idempotency-key", idempotency_key)];
+    cluster.http.call("PUT", cluster.addr(via), "/v1/kv/k", &headers, value.to_owned()).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_same_write_under_the_same_key_applies_once_across_failover_and_restart() {
-    let mut cluster = Builder::new().form(3).await;
+async fn idempotent_write_applies_once_across_failover_and_restart() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     let old = cluster.leader().await;
     let first = put_once(&cluster, old, "token-1", "v").await.ok();
-    for through in cluster.ids() {
-        let again = put_once(&cluster, through, "token-1", "v").await;
+    for via in cluster.ids() {
+        let again = put_once(&cluster, via, "token-1", "v").await;
         assert_eq!((again.status, again.json()), (first.status, first.json()));
     }
     cluster.put(old, "k", "later").await.ok();
@@ -41,13 +41,13 @@ async fn the_same_write_under_the_same_key_applies_once_across_failover_and_rest
     let again = put_once(&cluster, old, "token-1", "v").await;
     assert_eq!((again.status, again.json()), (first.status, first.json()));
     assert_eq!(cluster.get(old, "k", "linearizable").await.as_deref(), Some("later"));
-    let settled = cluster.settle().await;
-    assert_eq!(settled.revision, first.json()["revision"].as_i64().unwrap() + 1);
+    let converged = cluster.converge().await;
+    assert_eq!(converged.revision, first.json()["revision"].as_i64().unwrap() + 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_memory_of_keys_travels_with_a_snapshot() {
-    let mut cluster = Builder::new().form(1).await;
+async fn idempotency_keys_are_included_in_snapshots() {
+    let mut cluster = Builder::new().bootstrap(1).await;
     let first = put_once(&cluster, 1, "token-1", "v").await.ok();
     cluster.http.call("POST", cluster.addr(1), "/v1/snapshot", &[], "").await.ok();
     for id in [2, 3] {
@@ -63,11 +63,11 @@ async fn the_memory_of_keys_travels_with_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_write_under_a_used_key_is_refused() {
-    let cluster = Builder::new().form(3).await;
+async fn idempotency_key_reuse_with_different_write_is_rejected() {
+    let cluster = Builder::new().bootstrap(3).await;
     put_once(&cluster, 1, "token-1", "v").await.ok();
-    for through in cluster.ids() {
-        put_once(&cluster, through, "token-1", "w").await.error(409, "idempotency_mismatch");
+    for via in cluster.ids() {
+        put_once(&cluster, via, "token-1", "w").await.error(409, "idempotency_mismatch");
     }
     let headers = [("idempotency-key", "token-1"), ("content-type", "application/json")];
     let body = json!({"Del": {"key": "k"}}).to_string();
@@ -77,40 +77,41 @@ async fn another_write_under_a_used_key_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writers_of_the_rust_client_hear_nothing_of_a_killed_leader_and_write_nothing_twice() {
-    let mut cluster = Builder::new().form(3).await;
+async fn rust_client_hides_failover_without_duplicate_writes() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     let leader = cluster.leader().await;
-    let before = cluster.settle().await.revision;
-    // The leader first, so that their own connections break. The time limit is for a busy machine.
+    let before = cluster.converge().await.revision;
+    // List the leader first, so that the writers' own connections break. The long timeout allows for a busy
+    // machine.
     let mut endpoints = cluster.addrs();
     endpoints.sort_by_key(|addr| addr != cluster.addr(leader));
-    let (written, is_over) = (AtomicI64::new(0), AtomicBool::new(false));
+    let (written, stop) = (AtomicI64::new(0), AtomicBool::new(false));
     let write = async |writer: usize| {
-        let client = Client::builder().endpoints(&endpoints).timeout(PATIENCE).build().unwrap();
+        let client = Client::builder().endpoints(&endpoints).timeout(WAIT_TIMEOUT).build().unwrap();
         let key = format!("writer/{writer}");
         let txn = Txn::new().then(Operation::put(&key, "2")).then(Operation::get(Range::key(&key)));
-        while !is_over.load(Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) {
             assert!(client.put(&key, "1").await.unwrap().created);
             client.txn(&txn).await.unwrap();
             assert_eq!(client.delete(&key).await.unwrap().deleted, 1);
             written.fetch_add(3, Ordering::Relaxed);
         }
     };
-    let go_on = async || {
-        let wanted = written.load(Ordering::Relaxed) + 100;
-        eventually("the writers go on", async || {
+    let wait_for_progress = async || {
+        let target = written.load(Ordering::Relaxed) + 100;
+        eventually("the writers make progress", async || {
             let now = written.load(Ordering::Relaxed);
-            if now >= wanted { Ok(()) } else { Err(format!("{now} of {wanted}")) }
+            if now >= target { Ok(()) } else { Err(format!("{now} of {target}")) }
         })
         .await;
     };
     tokio::join!(join_all((0..8).map(write)), async {
-        go_on().await;
+        wait_for_progress().await;
         cluster.node(leader).kill();
-        go_on().await;
-        is_over.store(true, Ordering::Relaxed);
+        wait_for_progress().await;
+        stop.store(true, Ordering::Relaxed);
     });
-    // Each write that happens takes one revision.
+    // Each applied write uses exactly one revision.
     cluster.node(leader).start().await;
-    assert_eq!(cluster.settle().await.revision, before + written.into_inner());
+    assert_eq!(cluster.converge().await.revision, before + written.into_inner());
 }

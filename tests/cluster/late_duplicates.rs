@@ -1,12 +1,13 @@
-//! An attempt that arrives long after the client has finished its write elsewhere changes nothing.
+//! Tests that a delayed duplicate, arriving long after the client completed its write on another node,
+//! changes nothing.
 //!
-//! A proxy stands in for a frozen node: it holds the first attempt back, and the test delivers it later.
+//! A proxy simulates a frozen node: it holds the first attempt back, and the test delivers it later.
 
 use std::sync::Arc;
 
 use kvorum::NodeId;
 use kvorum::config::Millis;
-use kvorum_client::{Client, Operation, Range, Right, Txn};
+use kvorum_client::{Client, Operation, PermissionType, Range, Txn};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -15,24 +16,24 @@ use tokio::task::JoinSet;
 
 use crate::cli::Cli;
 use crate::support::cluster::{Builder, TestCluster};
-use crate::support::http::{Answer, Http};
-use crate::support::{PATIENCE, eventually};
+use crate::support::http::{Http, TestResponse};
+use crate::support::{WAIT_TIMEOUT, eventually};
 
 /// An HTTP request as the client sent it.
 #[derive(Debug)]
-struct Held {
+struct HeldRequest {
     method: String,
     target: String,
     headers: Vec<(String, String)>,
     body: Vec<u8>,
 }
 
-impl Held {
+impl HeldRequest {
     async fn read(stream: &mut BufReader<TcpStream>) -> Option<Self> {
         let mut lines = (&mut *stream).lines();
         let first = lines.next_line().await.ok()??;
-        let mut words = first.split(' ').map(str::to_owned);
-        let (method, target) = (words.next()?, words.next()?);
+        let mut parts = first.split(' ').map(str::to_owned);
+        let (method, target) = (parts.next()?, parts.next()?);
         let (mut headers, mut body) = (Vec::new(), Vec::new());
         while let Some((name, value)) = lines.next_line().await.ok()??.split_once(": ") {
             match name {
@@ -45,18 +46,18 @@ impl Held {
         Some(Self { method, target, headers, body })
     }
 
-    async fn deliver(&self, http: &Http, addr: &str) -> Answer {
+    async fn deliver(&self, http: &Http, addr: &str) -> TestResponse {
         let headers: Vec<_> =
             self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         http.call(&self.method, addr, &self.target, &headers, self.body.clone()).await
     }
 }
 
-/// Forwards reads to node 1, and keeps writes without responding.
+/// Forwards reads to node 1, and holds writes without responding.
 struct Proxy {
-    /// The proxy, and then node 1.
+    /// The proxy, then node 1.
     endpoints: [String; 2],
-    held: Arc<Mutex<Vec<Held>>>,
+    held: Arc<Mutex<Vec<HeldRequest>>>,
     _task: JoinSet<()>,
 }
 
@@ -66,22 +67,22 @@ impl Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (http, node) = (cluster.http.clone(), cluster.addr(1).to_owned());
         let endpoints = [listener.local_addr().unwrap().to_string(), node.clone()];
-        let (held, mut task) = (Arc::<Mutex<Vec<Held>>>::default(), JoinSet::new());
+        let (held, mut task) = (Arc::<Mutex<Vec<HeldRequest>>>::default(), JoinSet::new());
         let kept = Arc::clone(&held);
         task.spawn(async move {
             loop {
                 let mut stream = BufReader::new(listener.accept().await.unwrap().0);
-                let Some(request) = Held::read(&mut stream).await else { continue };
+                let Some(request) = HeldRequest::read(&mut stream).await else { continue };
                 if request.method != "GET" {
                     kept.lock().push(request);
                     continue;
                 }
-                let Answer { status, body, .. } = request.deliver(&http, &node).await;
+                let TestResponse { status, body, .. } = request.deliver(&http, &node).await;
                 let response = format!(
                     "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
                     body.len()
                 );
-                // The client may have stopped waiting for a status.
+                // The client may have stopped waiting for the response.
                 let _ = stream.write_all(&[response.as_bytes(), &body].concat()).await;
             }
         });
@@ -90,10 +91,10 @@ impl Proxy {
 
     /// Returns a client whose first write goes to the proxy first.
     fn client(&self) -> Client {
-        Client::builder().endpoints(&self.endpoints).timeout(PATIENCE).build().unwrap()
+        Client::builder().endpoints(&self.endpoints).timeout(WAIT_TIMEOUT).build().unwrap()
     }
 
-    fn take(&self) -> Vec<Held> {
+    fn take(&self) -> Vec<HeldRequest> {
         std::mem::take(&mut self.held.lock())
     }
 }
@@ -106,19 +107,19 @@ async fn wait_for_stamps(cluster: &TestCluster) -> String {
     .await
 }
 
-/// Builds clusters that forget an idempotency key at once.
-fn forgetful() -> Builder {
+/// Returns a builder for clusters whose idempotency keys expire immediately.
+fn short_idempotency_ttl() -> Builder {
     Builder::new().options(|options| options.idempotency_ttl_ms = Some(Millis(1)))
 }
 
-fn client_of(cluster: &TestCluster) -> Client {
-    Client::builder().endpoints(cluster.addrs()).timeout(PATIENCE).build().unwrap()
+fn new_client(cluster: &TestCluster) -> Client {
+    Client::builder().endpoints(cluster.addrs()).timeout(WAIT_TIMEOUT).build().unwrap()
 }
 
-/// Delivers `request` until it is rejected for its stamp. Until then it gets the remembered outcome.
-async fn assert_rejected(cluster: &TestCluster, through: NodeId, request: &Held) {
+/// Delivers `request` until it is rejected for its stale stamp. Until then it gets the cached outcome.
+async fn assert_rejected(cluster: &TestCluster, via: NodeId, request: &HeldRequest) {
     eventually("the duplicate is rejected", async || {
-        let response = request.deliver(&cluster.http, cluster.addr(through)).await;
+        let response = request.deliver(&cluster.http, cluster.addr(via)).await;
         let is_stale = response.status == 409
             && response.headers.get("x-kvorum-error").is_some_and(|code| code == "stale_stamp");
         if is_stale { Ok(()) } else { Err(format!("{request:?}: {}", response.text())) }
@@ -128,20 +129,20 @@ async fn assert_rejected(cluster: &TestCluster, through: NodeId, request: &Held)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_duplicates_overwrite_no_key_quota_user_role_or_lease() {
-    let mut cluster = forgetful().form(3).await;
-    let (proxy, client) = (Proxy::start(&cluster).await, client_of(&cluster));
-    let (keys, ttl) = (Range::prefix("app/"), PATIENCE * 100);
+    let mut cluster = short_idempotency_ttl().bootstrap(3).await;
+    let (proxy, client) = (Proxy::start(&cluster).await, new_client(&cluster));
+    let (keys, ttl) = (Range::prefix("app/"), WAIT_TIMEOUT * 100);
     client.user_add("bob", None).await.unwrap();
     client.role_add("app").await.unwrap();
     client.lease_grant_with_id(ttl, 7).await.unwrap();
 
-    Cli::of(&cluster).ok(&["put", "put", "first", "--endpoints", &proxy.endpoints.join(",")]).await;
+    Cli::new(&cluster).ok(&["put", "put", "first", "--endpoints", &proxy.endpoints.join(",")]).await;
     proxy.client().delete("deleted").await.unwrap();
     proxy.client().txn(&Txn::new().then(Operation::put("txn", "first"))).await.unwrap();
     proxy.client().set_quota("team/", 1 << 20).await.unwrap();
     proxy.client().remove_quota("other/").await.unwrap();
     proxy.client().user_grant("bob", "app").await.unwrap();
-    proxy.client().role_grant("app", Right::ReadWrite, &keys).await.unwrap();
+    proxy.client().role_grant("app", PermissionType::ReadWrite, &keys).await.unwrap();
     proxy.client().role_add("gone").await.unwrap();
     proxy.client().lease_revoke(7).await.unwrap();
     proxy.client().raise("NOSPACE", 9).await.unwrap();
@@ -160,14 +161,14 @@ async fn late_duplicates_overwrite_no_key_quota_user_role_or_lease() {
     client.role_delete("gone").await.unwrap();
     client.lease_grant_with_id(ttl, 7).await.unwrap();
 
-    // Neither a failover nor a restart lets them in.
+    // The duplicates are still rejected after a failover and a restart.
     let old = cluster.leader().await;
     cluster.node(old).kill();
     cluster.leader().await;
     cluster.node(old).start().await;
-    cluster.settle().await;
-    for (request, through) in held.iter().zip(cluster.ids().into_iter().cycle()) {
-        assert_rejected(&cluster, through, request).await;
+    cluster.converge().await;
+    for (request, via) in held.iter().zip(cluster.ids().into_iter().cycle()) {
+        assert_rejected(&cluster, via, request).await;
     }
 
     for key in ["put", "deleted", "txn"] {
@@ -176,16 +177,16 @@ async fn late_duplicates_overwrite_no_key_quota_user_role_or_lease() {
     let limits: Vec<_> = client.quotas().await.unwrap().iter().map(|quota| quota.limit_bytes).collect();
     assert_eq!(limits, [1 << 30, 1 << 30]);
     assert_eq!(client.user_roles("bob").await.unwrap(), [""; 0]);
-    assert_eq!(client.role_rights("app").await.unwrap(), []);
-    assert_eq!(client.role_rights("gone").await.unwrap_err().code(), "role_not_found");
+    assert_eq!(client.role_permissions("app").await.unwrap(), []);
+    assert_eq!(client.role_permissions("gone").await.unwrap_err().code(), "role_not_found");
     assert_eq!(client.leases().await.unwrap().leases, [7]);
     assert_eq!(client.alarms().await.unwrap().alarms, []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_that_joined_by_snapshot_rejects_a_late_duplicate() {
-    let mut cluster = forgetful().form(1).await;
-    let (proxy, client) = (Proxy::start(&cluster).await, client_of(&cluster));
+async fn node_that_joined_by_snapshot_rejects_late_duplicate() {
+    let mut cluster = short_idempotency_ttl().bootstrap(1).await;
+    let (proxy, client) = (Proxy::start(&cluster).await, new_client(&cluster));
     proxy.client().put("k", "first").await.unwrap();
     client.put("k", "second").await.unwrap();
     let held = proxy.take();
@@ -202,13 +203,13 @@ async fn node_that_joined_by_snapshot_rejects_a_late_duplicate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn client_with_a_stale_cached_stamp_sees_no_error() {
-    let cluster = forgetful().form(1).await;
-    let (proxy, idle) = (Proxy::start(&cluster).await, client_of(&cluster));
+async fn client_with_stale_cached_stamp_sees_no_error() {
+    let cluster = short_idempotency_ttl().bootstrap(1).await;
+    let (proxy, idle) = (Proxy::start(&cluster).await, new_client(&cluster));
     idle.put("k", "first").await.unwrap();
     idle.role_add("first").await.unwrap();
     for round in 0..2 {
-        // Another client's key is forgotten, which makes the cached stamp stale.
+        // Another client's idempotency key expires, which makes the cached stamp stale.
         proxy.client().put("other", "v").await.unwrap();
         assert_rejected(&cluster, 1, &proxy.take()[0]).await;
         if round == 0 {
@@ -220,10 +221,10 @@ async fn client_with_a_stale_cached_stamp_sees_no_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn remembered_revocation_of_a_large_lease_spares_a_new_lease_with_its_id() {
-    let cluster = Builder::new().form(1).await;
-    let (proxy, client) = (Proxy::start(&cluster).await, client_of(&cluster));
-    client.lease_grant_with_id(PATIENCE * 100, 7).await.unwrap();
+async fn duplicate_revoke_of_large_lease_spares_new_lease_with_same_id() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let (proxy, client) = (Proxy::start(&cluster).await, new_client(&cluster));
+    client.lease_grant_with_id(WAIT_TIMEOUT * 100, 7).await.unwrap();
     // More keys than one command removes.
     let put = |number| json!({ "put": { "key": format!("leased/{number}"), "value": "v", "lease": 7 } });
     let operations: Vec<_> = (0..1_001).map(put).collect();
@@ -231,22 +232,23 @@ async fn remembered_revocation_of_a_large_lease_spares_a_new_lease_with_its_id()
     proxy.client().lease_revoke(7).await.unwrap();
     assert!(cluster.scan(1, "leased/", "linearizable").await.is_empty());
 
-    client.lease_grant_with_id(PATIENCE * 100, 7).await.unwrap();
+    client.lease_grant_with_id(WAIT_TIMEOUT * 100, 7).await.unwrap();
     proxy.take()[0].deliver(&cluster.http, cluster.addr(1)).await.ok();
     assert_eq!(client.leases().await.unwrap().leases, [7]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_duplicate_of_a_migration_restores_no_deleted_key() {
-    let with_grpc = || forgetful().options(|options| options.grpc_addr = Some("127.0.0.1:0".to_owned()));
-    let (old, new) = (with_grpc().form(1).await, with_grpc().beside_another().form(1).await);
+async fn late_duplicate_of_migration_restores_no_deleted_key() {
+    let with_grpc =
+        || short_idempotency_ttl().options(|options| options.grpc_addr = Some("127.0.0.1:0".to_owned()));
+    let (old, new) = (with_grpc().bootstrap(1).await, with_grpc().second_cluster().bootstrap(1).await);
     old.put(1, "k", "v").await.ok();
     wait_for_stamps(&new).await;
     let (from, to) = (old.status(1).await.grpc_addr.unwrap(), new.status(1).await.grpc_addr.unwrap());
 
     // Records the HTTP/2 connection to the new cluster.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let through = listener.local_addr().unwrap().to_string();
+    let via = listener.local_addr().unwrap().to_string();
     let record = async {
         let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
         let (mut from_node, mut to_node) = TcpStream::connect(&to).await.unwrap().into_split();
@@ -257,12 +259,12 @@ async fn late_duplicate_of_a_migration_restores_no_deleted_key() {
         }
         sent
     };
-    let (cli, migrate) = (Cli::of(&old), ["migrate", "--from", &from, "--to", &through, "--cutover"]);
+    let (cli, migrate) = (Cli::new(&old), ["migrate", "--from", &from, "--to", &via, "--cutover"]);
     let (sent, _) = tokio::join!(record, cli.ok(&migrate));
-    assert_eq!(client_of(&new).delete("k").await.unwrap().deleted, 1);
+    assert_eq!(new_client(&new).delete("k").await.unwrap().deleted, 1);
 
     let mut late = TcpStream::connect(&to).await.unwrap();
-    late.write_all(without_goodbye(&sent)).await.unwrap();
+    late.write_all(strip_goaway(&sent)).await.unwrap();
     eventually("the duplicate is rejected", async || {
         let metrics = new.http.get(new.addr(1), "/metrics/prometheus").await.text();
         if metrics.contains("stale_stamp") { Ok(()) } else { Err("no write has failed yet".to_owned()) }
@@ -271,8 +273,9 @@ async fn late_duplicate_of_a_migration_restores_no_deleted_key() {
     assert_eq!(new.get(1, "k", "linearizable").await, None);
 }
 
-/// Cuts a client's side of an HTTP/2 connection before its `GOAWAY` frame, which would cancel its requests.
-fn without_goodbye(sent: &[u8]) -> &[u8] {
+/// Truncates the client's side of an HTTP/2 connection before its `GOAWAY` frame, which would cancel its
+/// requests.
+fn strip_goaway(sent: &[u8]) -> &[u8] {
     const GOAWAY: u8 = 7;
     let mut end = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
     while let Some(&[high, middle, low, kind]) = sent.get(end..end + 4)

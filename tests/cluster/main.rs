@@ -1,10 +1,10 @@
-//! Clusters of real nodes: what they promise while nodes stop, die, freeze, are
-//! cut off, join and leave.
+//! Integration tests of clusters of real nodes: their guarantees while nodes stop, crash, pause, are
+//! partitioned, join and leave.
 //!
-//! Most tests run the server's binary, one process for each node; the basics run
-//! in this process too. See `support` for how nodes are started and watched.
+//! Most tests run the server binary, one process per node. The basic ones also run in-process. See `support`
+//! for how nodes are started and monitored.
 
-// The attribute tells Clippy that helpers are test code as well.
+// The attribute tells Clippy that the helpers are test code too.
 #[cfg(test)]
 mod auth;
 #[cfg(test)]
@@ -57,6 +57,7 @@ mod locks;
 mod membership;
 #[cfg(test)]
 mod migrate;
+#[cfg(test)]
 mod partition;
 #[cfg(test)]
 mod peers;

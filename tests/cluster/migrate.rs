@@ -1,5 +1,5 @@
-//! A cluster that takes the place of another one. Both are Kvorum's here; `tests/etcd/migrate.sh` does the
-//! same with an etcd, there and back.
+//! Tests migration between two Kvorum clusters. `tests/etcd/migrate.sh` tests migration from and back to a
+//! real etcd.
 
 use serde_json::{Value, json};
 
@@ -10,12 +10,12 @@ fn with_grpc() -> Builder {
     Builder::new().options(|options| options.grpc_addr = Some("127.0.0.1:0".to_owned()))
 }
 
-/// The address at which node 1 serves etcd's API.
-async fn place(cluster: &TestCluster) -> String {
+/// Returns the address of node 1's etcd API.
+async fn etcd_addr(cluster: &TestCluster) -> String {
     cluster.status(1).await.grpc_addr.unwrap()
 }
 
-/// Sets `count` keys, which begin with `prefix`, in a few transactions.
+/// Writes `count` keys under `prefix` in a few transactions.
 async fn put_many(cluster: &TestCluster, prefix: &str, count: usize) {
     let put = |number: usize| json!({ "put": { "key": format!("{prefix}{number:04}"), "value": "v" } });
     let operations: Vec<_> = (0..count).map(put).collect();
@@ -23,9 +23,9 @@ async fn put_many(cluster: &TestCluster, prefix: &str, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_cluster_goes_on_with_the_revisions_the_history_and_the_leases_of_the_old_one() {
-    let old = with_grpc().form(1).await;
-    let cli = Cli::of(&old);
+async fn migration_preserves_revisions_history_and_leases() {
+    let old = with_grpc().bootstrap(1).await;
+    let cli = Cli::new(&old);
     for value in ["first", "second"] {
         old.put(1, "k-a", value).await.ok();
     }
@@ -34,66 +34,66 @@ async fn a_new_cluster_goes_on_with_the_revisions_the_history_and_the_leases_of_
     cli.ok(&["lease", "grant", "10m", "--id", "7"]).await;
     cli.ok(&["put", "leased", "v", "--lease", "7"]).await;
 
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("old.db");
-    let (file, from) = (file.to_str().unwrap(), place(&old).await);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("old.db");
+    let (file, from) = (file.to_str().unwrap(), etcd_addr(&old).await);
     let saved = cli.ok(&["migrate", "--from", &from, "--save", file, "--json"]).await;
     let saved: Value = serde_json::from_str(&saved).unwrap();
-    assert_eq!(saved["revision"], old.settle().await.revision);
-    let mut new = with_grpc().beside_another().start(0).await;
-    new.place_node(1);
+    assert_eq!(saved["revision"], old.converge().await.revision);
+    let mut new = with_grpc().second_cluster().start(0).await;
+    new.prepare_node(1);
     let data = new.nodes[&1].data_dir();
     let data = data.to_str().unwrap();
-    let told = cli.ok(&["restore", "--from", file, "--data-dir", data, "--keep-revisions"]).await;
-    assert!(told.contains("--http-addr HOST:PORT --grpc-addr HOST:2379\n"), "{told}");
+    let printed = cli.ok(&["restore", "--from", file, "--data-dir", data, "--keep-revisions"]).await;
+    assert!(printed.contains("--http-addr HOST:PORT --grpc-addr HOST:2379\n"), "{printed}");
     new.node(1).start().await;
     new.leader().await;
-    // It has the history from revision 1 on, and yet it did not begin empty.
-    assert_eq!(Cli::of(&new).code(&["diff", "--from", "1d ago"]).await, Some(3));
+    // The cluster has history from revision 1, but did not start out empty.
+    assert_eq!(Cli::new(&new).code(&["diff", "--from", "1d ago"]).await, Some(3));
 
-    // More at once than a transaction has operations side by side.
+    // More changes in one revision than a transaction may have operations.
     cli.ok(&["del", "--prefix", "k-many-"]).await;
     put_many(&old, "k-later-", 300).await;
     old.put(1, "k-a", "third").await.ok();
-    let (keys, revision) = (old.scan(1, "k-", "linearizable").await, old.settle().await.revision);
-    let to = place(&new).await;
+    let (keys, revision) = (old.scan(1, "k-", "linearizable").await, old.converge().await.revision);
+    let to = etcd_addr(&new).await;
     let migrate = ["migrate", "--from", &from, "--to", &to, "--cutover", "--json"];
-    let done: Value = serde_json::from_str(&cli.ok(&migrate).await).unwrap();
-    assert_eq!((&done["cutover_revision"], &done["leases"]), (&json!(revision), &json!(1)), "{done}");
-    assert_eq!((keys.len(), &done["keys"]), (301, &json!(302)));
+    let report: Value = serde_json::from_str(&cli.ok(&migrate).await).unwrap();
+    assert_eq!((&report["cutover_revision"], &report["leases"]), (&json!(revision), &json!(1)), "{report}");
+    assert_eq!((keys.len(), &report["keys"]), (301, &json!(302)));
 
     assert_eq!(new.scan(1, "k-", "linearizable").await, keys);
-    let there = Cli::of(&new);
-    let lease = there.ok(&["lease", "show", "7", "--keys"]).await;
-    assert!(lease.contains("of 600 s\nleased"), "{lease}");
+    let new_cli = Cli::new(&new);
+    let lease = new_cli.ok(&["lease", "show", "7", "--keys"]).await;
+    assert!(lease.contains("of its 600 s TTL\nleased"), "{lease}");
     for (revision, value) in [(first, "first"), (first + 1, "second"), (revision, "third")] {
-        assert_eq!(there.ok(&["get", "k-a", "--revision", &revision.to_string()]).await, value);
+        assert_eq!(new_cli.ok(&["get", "k-a", "--revision", &revision.to_string()]).await, value);
     }
     new.put(1, "k-a", "fourth").await.ok();
-    assert_eq!(old.put(1, "k-a", "lost").await.status, 500, "the old cluster takes no writes");
-    assert_eq!(cli.code(&migrate).await, Some(1), "what was handed over is not taken up again");
+    assert_eq!(old.put(1, "k-a", "lost").await.status, 500, "the old cluster rejects writes");
+    assert_eq!(cli.code(&migrate).await, Some(1), "a migration cannot be resumed after cutover");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_is_no_copy_is_left_alone_and_an_empty_one_gets_all_of_the_history() {
-    let old = with_grpc().form(1).await;
+async fn migration_rejects_unrelated_target_and_copies_full_history_to_empty_one() {
+    let old = with_grpc().bootstrap(1).await;
     for number in 0..5 {
         old.put(1, "k-a", &number.to_string()).await.ok();
     }
-    let (cli, from) = (Cli::of(&old), place(&old).await);
-    let other = with_grpc().beside_another().form(1).await;
+    let (cli, from) = (Cli::new(&old), etcd_addr(&old).await);
+    let other = with_grpc().second_cluster().bootstrap(1).await;
     other.put(1, "k-b", "other").await.ok();
-    let to = place(&other).await;
+    let to = etcd_addr(&other).await;
     assert_eq!(cli.code(&["migrate", "--from", &from, "--to", &to, "--cutover"]).await, Some(4));
     assert_eq!(other.scan(1, "k-", "linearizable").await.len(), 1);
     assert_eq!(cli.code(&["migrate", "--from", &from, "--to", &from, "--cutover"]).await, Some(4));
     old.put(1, "k-a", "last").await.ok();
 
-    let new = with_grpc().beside_another().form(1).await;
-    let to = place(&new).await;
+    let new = with_grpc().second_cluster().bootstrap(1).await;
+    let to = etcd_addr(&new).await;
     cli.ok(&["migrate", "--from", &from, "--to", &to, "--cutover", "--no-alarms"]).await;
     old.put(1, "k-a", "goes on").await.ok();
-    let there = Cli::of(&new);
-    assert_eq!(there.ok(&["get", "k-a"]).await, "last");
-    assert_eq!(there.ok(&["get", "k-a", "--revision", "2"]).await, "0");
+    let new_cli = Cli::new(&new);
+    assert_eq!(new_cli.ok(&["get", "k-a"]).await, "last");
+    assert_eq!(new_cli.ok(&["get", "k-a", "--revision", "2"]).await, "0");
 }

@@ -1,4 +1,5 @@
-//! A node that can't serve says so on every front, and ends the watches that it can't feed.
+//! Tests that a node that cannot serve reports this on every API, and closes the watches that it cannot keep
+//! current.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,83 +20,87 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::node::binary;
-use crate::support::{PATIENCE, eventually};
+use crate::support::{WAIT_TIMEOUT, eventually};
 
-/// A node as its clients find it.
-struct Fronts<'a> {
+/// Client connections to all APIs of one node.
+struct NodeApis<'a> {
     cluster: &'a TestCluster,
     id: NodeId,
     grpc_addr: String,
     channel: Channel,
 }
 
-impl<'a> Fronts<'a> {
-    async fn of(cluster: &'a TestCluster, id: NodeId) -> Self {
+impl<'a> NodeApis<'a> {
+    async fn connect(cluster: &'a TestCluster, id: NodeId) -> Self {
         let grpc_addr = cluster.status(id).await.grpc_addr.unwrap();
         let endpoint = Endpoint::from_shared(format!("http://{grpc_addr}")).unwrap();
         Self { cluster, id, grpc_addr, channel: endpoint.connect().await.unwrap() }
     }
 
-    /// The answer of each front: whether the node serves.
-    async fn tell(&self) -> BTreeMap<&'static str, bool> {
+    /// Returns whether the node is ready according to each API.
+    async fn readiness(&self) -> BTreeMap<&'static str, bool> {
         let (http, addr) = (&self.cluster.http, self.cluster.addr(self.id));
-        let mut told = BTreeMap::new();
-        told.insert("/ready", http.get(addr, "/ready").await.status == 200);
+        let mut reports = BTreeMap::new();
+        reports.insert("/ready", http.get(addr, "/ready").await.status == 200);
         for path in ["/health", "/readyz?exclude=non_learner"] {
-            told.insert(path, http.get(&self.grpc_addr, path).await.status == 200);
+            reports.insert(path, http.get(&self.grpc_addr, path).await.status == 200);
         }
         let checked = HealthClient::new(self.channel.clone()).check(HealthCheckRequest::default()).await;
         let serving = checked.unwrap().into_inner().status == i32::from(ServingStatus::Serving);
-        told.insert("gRPC health", serving);
+        reports.insert("gRPC health", serving);
 
         let status = self.cluster.status(self.id).await;
         assert_eq!(status.ready, status.not_ready_reason.is_none());
-        told.insert("status, ready", status.ready);
-        told.insert("status, leader", status.leader_id.is_some());
+        reports.insert("status, ready", status.ready);
+        reports.insert("status, leader", status.leader_id.is_some());
         let members = self.cluster.members(self.id).await;
         assert_eq!(members.leader_id.is_some(), members.members.iter().any(|member| member.leader));
-        told.insert("members", members.leader_id.is_some());
+        reports.insert("members", members.leader_id.is_some());
         let request = pb::StatusRequest {};
         let status = MaintenanceClient::new(self.channel.clone()).status(request).await.unwrap().into_inner();
-        let is_told = status.errors.iter().any(|error| error == "etcdserver: no leader");
-        assert_eq!(status.leader == 0, is_told, "{status:?}");
-        told.insert("etcd's status", status.leader != 0);
+        let reports_no_leader = status.errors.iter().any(|error| error == "etcdserver: no leader");
+        assert_eq!(status.leader == 0, reports_no_leader, "{status:?}");
+        reports.insert("etcd's status", status.leader != 0);
 
         let headers = [("accept", "text/plain")];
         let metrics = http.call("GET", addr, "/metrics", &headers, "").await.ok().text();
         for name in ["kvorum_raft_has_leader", "kvorum_ready"] {
-            told.insert(name, metrics.lines().any(|line| line == format!("{name} 1")));
+            reports.insert(name, metrics.lines().any(|line| line == format!("{name} 1")));
         }
         let raft = http.get(addr, "/metrics").await.ok().json();
-        told.insert("Raft's metrics", !raft["current_leader"].is_null());
+        reports.insert("Raft's metrics", !raft["current_leader"].is_null());
         let mut command = Command::new(binary());
-        let ended = command.args(["status", "--endpoints", addr]).output().await.unwrap();
-        assert!(matches!(ended.status.code(), Some(0 | 5)), "{ended:?}");
-        told.insert("kvorum status", ended.status.success());
-        told
+        let output = command.args(["status", "--endpoints", addr]).output().await.unwrap();
+        assert!(matches!(output.status.code(), Some(0 | 5)), "{output:?}");
+        reports.insert("kvorum status", output.status.success());
+        reports
     }
 
-    /// Waits until all fronts agree on whether the node serves.
-    async fn agree(&self, serves: bool) {
-        eventually(&format!("all say that node {} serves: {serves}", self.id), async || {
-            let told = self.tell().await;
-            if told.values().all(|told| *told == serves) { Ok(()) } else { Err(format!("{told:?}")) }
+    /// Waits until every API reports readiness as `ready`.
+    async fn wait_for_readiness(&self, ready: bool) {
+        eventually(&format!("all APIs of node {} report ready={ready}", self.id), async || {
+            let reports = self.readiness().await;
+            if reports.values().all(|reports| *reports == ready) {
+                Ok(())
+            } else {
+                Err(format!("{reports:?}"))
+            }
         })
         .await;
     }
 
-    /// Watches over HTTP from the first revision on, for which no leader is asked; gives all that
-    /// was told once the stream has ended.
+    /// Watches over HTTP from revision 1, which needs no leader. The task returns the whole body once the
+    /// stream closes.
     fn watch_events(&self) -> JoinHandle<String> {
-        let http = self.cluster.http.with_timeout(2 * PATIENCE);
+        let http = self.cluster.http.with_timeout(2 * WAIT_TIMEOUT);
         let addr = self.cluster.addr(self.id).to_owned();
         tokio::spawn(async move { http.get(&addr, "/v1/watch?key=k&from_revision=1").await.ok().text() })
     }
 
-    /// Watches over gRPC; gives the error with which the stream has ended.
+    /// Watches over gRPC. The task returns the error that closed the stream.
     async fn watch(&self, needs_leader: bool) -> JoinHandle<Status> {
-        let wanted = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
-        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(wanted)) };
+        let create_request = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create_request)) };
         let mut request = Request::new(tokio_stream::iter([create]));
         if needs_leader {
             request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
@@ -106,7 +111,7 @@ impl<'a> Fronts<'a> {
             loop {
                 match responses.message().await {
                     Ok(Some(_)) => {}
-                    Ok(None) => panic!("a watch ended without a reason"),
+                    Ok(None) => panic!("the watch closed without an error"),
                     Err(status) => return status,
                 }
             }
@@ -118,64 +123,64 @@ fn with_grpc() -> Builder {
     Builder::new().options(|options| options.grpc_addr = Some("127.0.0.1:0".to_owned()))
 }
 
-async fn assert_ended_with(watch: JoinHandle<Status>, message: &str) {
+async fn assert_closed_with(watch: JoinHandle<Status>, message: &str) {
     let status = watch.await.unwrap();
     assert_eq!((status.code(), status.message()), (Code::Unavailable, message));
 }
 
-async fn assert_told_to_go(events: JoinHandle<String>) {
-    let told = events.await.unwrap();
-    let last = told.trim_end().rsplit("\n\n").next().unwrap();
-    assert!(last.starts_with("event: error\n") && last.contains("\"unavailable\""), "{told}");
+async fn assert_closed_as_unavailable(events: JoinHandle<String>) {
+    let body = events.await.unwrap();
+    let last = body.trim_end().rsplit("\n\n").next().unwrap();
+    assert!(last.starts_with("event: error\n") && last.contains("\"unavailable\""), "{body}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_hears_nothing_says_so_and_ends_its_watches() {
-    let mut cluster = with_grpc().with_links().form(2).await;
+async fn node_without_inbound_traffic_is_unready_and_closes_watches() {
+    let mut cluster = with_grpc().with_links().bootstrap(2).await;
     let leader = cluster.leader().await;
-    // A voter that hears nothing may win an election, and then it needs to hear nothing.
-    let deaf = 3;
-    cluster.add_node(deaf).await;
-    cluster.add_learner(leader, deaf).await.ok();
-    let fronts = Fronts::of(&cluster, deaf).await;
-    fronts.agree(true).await;
-    let events = fronts.watch_events();
-    let (with_leader, without) = (fronts.watch(true).await, fronts.watch(false).await);
+    // Use a learner: a voter could win an election, and a leader needs no inbound requests.
+    let firewalled = 3;
+    cluster.add_node(firewalled).await;
+    cluster.add_learner(leader, firewalled).await.ok();
+    let apis = NodeApis::connect(&cluster, firewalled).await;
+    apis.wait_for_readiness(true).await;
+    let events = apis.watch_events();
+    let (with_leader, without_leader) = (apis.watch(true).await, apis.watch(false).await);
 
-    for other in cluster.ids().into_iter().filter(|id| *id != deaf) {
-        cluster.links.refuse(other, deaf);
+    for other in cluster.ids().into_iter().filter(|id| *id != firewalled) {
+        cluster.links.block_requests(other, firewalled);
     }
-    fronts.agree(false).await;
-    assert_told_to_go(events).await;
-    assert_ended_with(with_leader, "etcdserver: no leader").await;
-    // Other nodes have news for it.
-    assert_ended_with(without, "etcdserver: server stopped").await;
+    apis.wait_for_readiness(false).await;
+    assert_closed_as_unavailable(events).await;
+    assert_closed_with(with_leader, "etcdserver: no leader").await;
+    // Other nodes have events that this watcher would miss.
+    assert_closed_with(without_leader, "etcdserver: server stopped").await;
     let revision = cluster.put(leader, "k", "v").await.ok().json()["revision"].clone();
-    let (message, _) = cluster.put(deaf, "k", "lost").await.error(503, "unavailable");
-    assert!(message.contains(&format!("its messages don't reach node {deaf}")), "{message}");
-    cluster.http.get(cluster.addr(deaf), "/v1/kv/k").await.error(503, "unavailable");
+    let (message, _) = cluster.put(firewalled, "k", "lost").await.error(503, "unavailable");
+    assert!(message.contains(&format!("its messages don't reach node {firewalled}")), "{message}");
+    cluster.http.get(cluster.addr(firewalled), "/v1/kv/k").await.error(503, "unavailable");
     assert_eq!(cluster.status(leader).await.revision, revision);
 
     cluster.links.heal();
-    fronts.agree(true).await;
-    assert_eq!(cluster.get(deaf, "k", "linearizable").await.as_deref(), Some("v"));
+    apis.wait_for_readiness(true).await;
+    assert_eq!(cluster.get(firewalled, "k", "linearizable").await.as_deref(), Some("v"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_node_serves_nothing_until_it_is_added_again() {
-    let cluster = with_grpc().form(3).await;
+async fn removed_node_serves_nothing_until_added_again() {
+    let cluster = with_grpc().bootstrap(3).await;
     let leader = cluster.leader().await;
     let removed = cluster.other_than(leader);
-    let fronts = Fronts::of(&cluster, removed).await;
-    let events = fronts.watch_events();
-    let (with_leader, without) = (fronts.watch(true).await, fronts.watch(false).await);
+    let apis = NodeApis::connect(&cluster, removed).await;
+    let events = apis.watch_events();
+    let (with_leader, without_leader) = (apis.watch(true).await, apis.watch(false).await);
 
     let path = format!("/v1/members/{removed}");
     cluster.http.call("DELETE", cluster.addr(leader), &path, &[], "").await.ok();
-    fronts.agree(false).await;
-    assert_told_to_go(events).await;
-    assert_ended_with(with_leader, "etcdserver: no leader").await;
-    assert_ended_with(without, "etcdserver: server stopped").await;
+    apis.wait_for_readiness(false).await;
+    assert_closed_as_unavailable(events).await;
+    assert_closed_with(with_leader, "etcdserver: no leader").await;
+    assert_closed_with(without_leader, "etcdserver: server stopped").await;
     assert!(cluster.nodes[&removed].log().contains("was removed from the cluster"));
     let revision = cluster.status(leader).await.revision;
     let (message, _) = cluster.put(removed, "k", "lost").await.error(503, "unavailable");
@@ -184,67 +189,67 @@ async fn a_removed_node_serves_nothing_until_it_is_added_again() {
         let path = format!("/v1/kv/k?consistency={consistency}");
         cluster.http.get(cluster.addr(removed), &path).await.error(503, "unavailable");
     }
-    // A supervisor that restarts nodes that are not alive would do so for ever.
-    cluster.http.get(&fronts.grpc_addr, "/livez").await.ok();
+    // A supervisor that restarts on failed liveness probes would otherwise loop forever.
+    cluster.http.get(&apis.grpc_addr, "/livez").await.ok();
     assert_eq!(cluster.status(leader).await.revision, revision);
 
     cluster.add_learner(leader, removed).await.ok();
-    eventually("the node reads again", async || {
-        let answer = cluster.http.get(cluster.addr(removed), "/v1/kv/k").await;
-        if answer.status == 404 { Ok(()) } else { Err(answer.text()) }
+    eventually("the node serves reads again", async || {
+        let response = cluster.http.get(cluster.addr(removed), "/v1/kv/k").await;
+        if response.status == 404 { Ok(()) } else { Err(response.text()) }
     })
     .await;
 }
 
-/// Whoever leads then has never spoken to it.
+/// The new leader has never contacted the removed node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_removed_while_it_was_away_finds_out_and_does_not_forget() {
-    let mut cluster = Builder::new().form(3).await;
+async fn node_removed_while_down_discovers_and_remembers_removal() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     let removed = cluster.leader().await;
     cluster.node(removed).kill();
     let leader = cluster.leader().await;
     let path = format!("/v1/members/{removed}");
     cluster.http.call("DELETE", cluster.addr(leader), &path, &[], "").await.ok();
     cluster.node(removed).start().await;
-    let says_so = async || {
-        let answer = cluster.http.get(cluster.addr(removed), "/ready").await.text();
-        if answer.contains("was removed from the cluster") { Ok(()) } else { Err(answer) }
+    let reports_removal = async || {
+        let response = cluster.http.get(cluster.addr(removed), "/ready").await.text();
+        if response.contains("was removed from the cluster") { Ok(()) } else { Err(response) }
     };
-    eventually("it says that it was removed", says_so).await;
+    eventually("the node reports its removal", reports_removal).await;
     let addr = cluster.addr(removed).to_owned();
     let http = cluster.http.clone();
     cluster.node(leader).kill();
     for _ in 0..20 {
-        let answer = http.get(&addr, "/ready").await.text();
-        assert!(answer.contains("was removed from the cluster"), "{answer}");
+        let response = http.get(&addr, "/ready").await.text();
+        assert!(response.contains("was removed from the cluster"), "{response}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     cluster.node(leader).start().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_a_majority_names_no_leader() {
-    let mut cluster = with_grpc().form(3).await;
-    // The last one left is a follower first, and then the leader itself.
+async fn node_without_quorum_reports_no_leader() {
+    let mut cluster = with_grpc().bootstrap(3).await;
+    // The surviving node is a follower in the first round, and the leader in the second.
     for keeps_leader in [false, true] {
         let leader = cluster.leader().await;
-        let left = if keeps_leader { leader } else { cluster.other_than(leader) };
-        let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != left).collect();
-        let fronts = Fronts::of(&cluster, left).await;
-        fronts.agree(true).await;
-        let (events, watch) = (fronts.watch_events(), fronts.watch(true).await);
-        drop(fronts);
+        let survivor = if keeps_leader { leader } else { cluster.other_than(leader) };
+        let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != survivor).collect();
+        let apis = NodeApis::connect(&cluster, survivor).await;
+        apis.wait_for_readiness(true).await;
+        let (events, watch) = (apis.watch_events(), apis.watch(true).await);
+        drop(apis);
         for other in &others {
             cluster.node(*other).kill();
         }
-        let fronts = Fronts::of(&cluster, left).await;
-        fronts.agree(false).await;
-        assert_told_to_go(events).await;
-        assert_ended_with(watch, "etcdserver: no leader").await;
-        drop(fronts);
+        let apis = NodeApis::connect(&cluster, survivor).await;
+        apis.wait_for_readiness(false).await;
+        assert_closed_as_unavailable(events).await;
+        assert_closed_with(watch, "etcdserver: no leader").await;
+        drop(apis);
         for other in &others {
             cluster.node(*other).start().await;
         }
-        Fronts::of(&cluster, left).await.agree(true).await;
+        NodeApis::connect(&cluster, survivor).await.wait_for_readiness(true).await;
     }
 }

@@ -1,35 +1,35 @@
-//! The README as a script: every `console` block is run on a cluster of `kvorum local`, and has to print what
-//! the page shows. Only ports and process ids are replaced.
+//! Runs the README as a script: every `console` block is executed against a `kvorum local` cluster and must
+//! print what the page shows. Only ports and process IDs are substituted.
 
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
 
-use crate::docs::{Operator, Step, is_alike, session};
+use crate::docs::{Operator, Step, line_matches, parse_transcript};
 use crate::support::cluster::Builder;
 use crate::support::eventually;
 use crate::support::node::{binary, free_addr};
 
-/// The README's ports: those of the HTTP API, then those of etcd's.
+/// The README's ports: the HTTP API's, then the etcd API's.
 const PORTS: [&str; 6] = [":21001", ":21002", ":21003", ":2379", ":22379", ":32379"];
 
-/// The language and the text of each code block on a page.
+/// Returns the language and text of each code block on a page.
 fn blocks(page: &str) -> Vec<(String, String)> {
     let text = fs::read_to_string(crate::support::repository().join(page)).unwrap();
     let blocks = text.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap());
     blocks.map(|(language, text)| (language.to_owned(), text.to_owned())).collect()
 }
 
-/// `kvorum local`, which stops its nodes when it is dropped.
-struct Local(Child);
+/// A `kvorum local` process, which stops its nodes on drop.
+struct LocalCluster(Child);
 
-impl Drop for Local {
+impl Drop for LocalCluster {
     fn drop(&mut self) {
         let _ = Command::new("kill").arg(self.0.id().to_string()).status();
         let _ = self.0.wait();
     }
 }
 
-/// Free ports in a row, as `kvorum local` counts them up.
+/// Finds consecutive free ports, as `kvorum local` assigns them.
 fn free_ports() -> [u16; 6] {
     loop {
         let ports = PORTS.map(|_| free_addr().rsplit(':').next().unwrap().parse::<u16>().unwrap());
@@ -39,26 +39,28 @@ fn free_ports() -> [u16; 6] {
     }
 }
 
-/// Checks that each line which the step shows was printed. `is_same` compares two lines.
-fn shows(step: &Step, printed: &str, is_same: fn(&str, &str) -> bool) -> Result<(), String> {
-    match step.shown.iter().find(|shown| !printed.lines().any(|line| is_same(shown, line))) {
-        Some(missing) => Err(format!("$ {}\n{printed}\nthe README also shows {missing:?}", step.command)),
+/// Checks that every expected line of the step was printed, comparing lines with `is_same`.
+fn check_output(step: &Step, printed: &str, is_same: fn(&str, &str) -> bool) -> Result<(), String> {
+    match step.expected.iter().find(|expected| !printed.lines().any(|line| is_same(expected, line))) {
+        Some(missing) => {
+            Err(format!("$ {}\n{printed}\nmissing line from the README: {missing:?}", step.command))
+        }
         None => Ok(()),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_commands_of_the_readme_print_what_it_shows() {
+async fn readme_commands_print_expected_output() {
     let ports = free_ports();
     let sessions = blocks("README.md").into_iter().filter(|(language, _)| language == "console");
     let text =
         PORTS.iter().zip(ports).fold(sessions.map(|(_, text)| text).collect::<String>(), |text, port| {
             text.replace(port.0, &format!(":{}", port.1))
         });
-    let mut steps = session(&text);
+    let mut steps = parse_transcript(&text);
     let mut take =
-        |begin: &str| steps.remove(steps.iter().position(|it| it.command.starts_with(begin)).unwrap());
-    // The page opens with an example, and sets things up for it afterwards. The binary is built already.
+        |prefix: &str| steps.remove(steps.iter().position(|it| it.command.starts_with(prefix)).unwrap());
+    // The page opens with an example and does the setup for it later. The binary is already built.
     let (start, _, export) = (take("./run.sh"), take("alias kvorum="), take("export KVORUM_ENDPOINTS="));
     let (mut operator, no_cluster) = (Operator::new(), Builder::new().start(0).await);
     operator.set("KVORUM_ENDPOINTS", export.command.split_once('=').unwrap().1);
@@ -68,37 +70,39 @@ async fn the_commands_of_the_readme_print_what_it_shows() {
     let mut local = Command::new(binary());
     local.args(["local", "--base-port", &ports[0].to_string(), "--grpc-base-port", &ports[3].to_string()]);
     local.current_dir(operator.path("")).env_clear().stdin(Stdio::null());
-    let _local = Local(local.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
-    let greeting = eventually("the cluster is ready", async || {
+    let _local = LocalCluster(local.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
+    let banner = eventually("the cluster is ready", async || {
         let printed = fs::read_to_string(operator.path("terminal")).unwrap();
-        shows(&start, &printed, is_alike).map(|()| printed)
+        check_output(&start, &printed, line_matches).map(|()| printed)
     })
     .await;
 
     let has_etcdctl = operator.run("command -v etcdctl", &no_cluster).await.0;
     for step in steps.iter().filter(|step| has_etcdctl || !step.command.contains(" etcdctl ")) {
         if step.command.starts_with("kill -9 ") {
-            let leader = eventually("a node leads", async || {
+            let leader = eventually("there is a leader", async || {
                 let (_, status) = operator.run("kvorum status", &no_cluster).await;
                 let row = status.lines().find(|row| row.contains("leader *"));
                 row.map(|row| format!("  node {} ", &row[..1])).ok_or_else(|| status.clone())
             })
             .await;
-            let (_, pid) = greeting.split_once(&leader).unwrap().1.split_once(" pid ").unwrap();
+            let (_, pid) = banner.split_once(&leader).unwrap().1.split_once(" pid ").unwrap();
             operator.ok(&format!("kill -9 {}", pid.split(' ').next().unwrap()), &no_cluster).await;
         } else if step.command == "kvorum status" {
-            let look = async || shows(step, &operator.run(&step.command, &no_cluster).await.1, is_alike);
-            eventually(&step.command, look).await;
+            let check =
+                async || check_output(step, &operator.run(&step.command, &no_cluster).await.1, line_matches);
+            eventually(&step.command, check).await;
         } else {
-            // Revisions have to be exact, because later commands name them.
+            // Revisions must match exactly, because later commands refer to them.
             let printed = operator.ok(&step.command, &no_cluster).await;
-            shows(step, &printed, |shown, line| shown == line).unwrap_or_else(|trouble| panic!("{trouble}"));
+            check_output(step, &printed, |expected, line| expected == line)
+                .unwrap_or_else(|error| panic!("{error}"));
         }
     }
 }
 
 #[test]
-fn the_chinese_readme_has_the_same_commands_and_output() {
+fn chinese_readme_has_same_commands_and_output() {
     let without_comments = |page| -> Vec<String> {
         let text: String = blocks(page).into_iter().map(|(_, text)| text).collect();
         text.lines().map(|line| line.split("  # ").next().unwrap().to_owned()).collect()

@@ -1,4 +1,4 @@
-//! Any node takes any call, and a linearizable read misses nothing.
+//! Tests that any node serves any request, and that linearizable reads are never stale.
 
 use kvorum::config::Millis;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use crate::support::cluster::Builder;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_follower_forwards_writes_and_serves_linearizable_reads() {
-    let cluster = Builder::new().form(3).await;
+    let cluster = Builder::new().bootstrap(3).await;
     let leader = cluster.leader().await;
     for id in cluster.ids().into_iter().filter(|id| *id != leader) {
         let addr = cluster.addr(id);
@@ -32,8 +32,8 @@ async fn every_follower_forwards_writes_and_serves_linearizable_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_linearizable_read_on_a_follower_sees_what_the_leader_just_acknowledged() {
-    let cluster = Builder::new().form(3).await;
+async fn linearizable_follower_read_sees_latest_acknowledged_write() {
+    let cluster = Builder::new().bootstrap(3).await;
     let leader = cluster.leader().await;
     for number in 0..300_u32 {
         let value = number.to_string();
@@ -45,24 +45,24 @@ async fn a_linearizable_read_on_a_follower_sees_what_the_leader_just_acknowledge
     }
 }
 
-/// The leader needs one follower to confirm it and asks two.
+/// The leader needs one follower's confirmation but asks both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn linearizable_reads_share_the_connections_that_are_there() {
+async fn linearizable_reads_reuse_peer_connections() {
     const READS: u64 = 200;
-    let cluster = Builder::new().with_links().form(3).await;
+    let cluster = Builder::new().with_links().bootstrap(3).await;
     let leader = cluster.leader().await;
     cluster.put(leader, "k", "v").await.ok();
     let before = cluster.links.connections();
     for _ in 0..READS {
         assert_eq!(cluster.get(leader, "k", "linearizable").await.as_deref(), Some("v"));
     }
-    let made = cluster.links.connections() - before;
-    assert!(made < READS / 4, "{READS} reads made {made} connections");
+    let opened = cluster.links.connections() - before;
+    assert!(opened < READS / 4, "{READS} reads opened {opened} connections");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_condition_holds_whichever_node_takes_the_write() {
-    let cluster = Builder::new().form(3).await;
+async fn conditional_write_works_through_any_node() {
+    let cluster = Builder::new().bootstrap(3).await;
     let mut revision = cluster.put(1, "k", "0").await.ok().json()["revision"].as_i64().unwrap();
     for number in 0..12_u64 {
         let addr = cluster.addr(1 + number % 3);
@@ -76,11 +76,11 @@ async fn a_condition_holds_whichever_node_takes_the_write() {
     }
 }
 
-/// Local reads promise nothing about others' writes, but whoever was told by a node
-/// that a write took place finds it there.
+/// Local reads guarantee nothing about other clients' writes, but a client can read its own write on the node
+/// that acknowledged it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_acknowledges_a_write_has_applied_it() {
-    let cluster = Builder::new().form(3).await;
+async fn follower_applies_write_before_acknowledging_it() {
+    let cluster = Builder::new().bootstrap(3).await;
     let leader = cluster.leader().await;
     let writers =
         cluster.ids().into_iter().filter(|id| *id != leader).flat_map(|id| [(id, 0), (id, 1), (id, 2)]);
@@ -97,12 +97,12 @@ async fn a_follower_that_acknowledges_a_write_has_applied_it() {
     futures_util::future::join_all(writing).await;
 }
 
-/// Tens of millions of keys to look at take far longer than the seconds that there are.
+/// Scanning tens of millions of keys takes far longer than the request timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn long_reads_end_with_their_time_and_keep_no_short_one_waiting() {
+async fn long_reads_time_out_without_blocking_short_reads() {
     const KEYS: usize = 160_000;
     let cluster =
-        Builder::new().options(|options| options.request_timeout_ms = Some(Millis(3_000))).form(1).await;
+        Builder::new().options(|options| options.request_timeout_ms = Some(Millis(3_000))).bootstrap(1).await;
     let addr = cluster.addr(1);
     for first in (0..KEYS).step_by(20_000) {
         let put = |key: usize| json!({"put": {"key": format!("key {key:07}"), "value": ""}});
@@ -112,7 +112,7 @@ async fn long_reads_end_with_their_time_and_keep_no_short_one_waiting() {
     let all = json!({"get": {"prefix": "", "count_only": true}});
     let exist = json!({"prefix": "", "target": "version", "relation": ">", "number": 0});
     let counts = json!({"compare": vec![exist; 128], "then": vec![all; 128]});
-    // Clients that are gone before they are answered leave nothing behind.
+    // Clients that disconnect before the response must leave no work behind.
     let body = counts.to_string();
     let request =
         format!("POST /v1/txn HTTP/1.1\r\nHost: {addr}\r\nContent-Length: {}\r\n\r\n{body}", body.len());

@@ -1,4 +1,4 @@
-//! What `kvorum recover` claims about acknowledged writes, given directories that real nodes have left.
+//! Tests what `kvorum recover` claims about acknowledged writes, given data directories from real nodes.
 
 use std::path::PathBuf;
 
@@ -6,16 +6,16 @@ use kvorum::NodeId;
 use serde_json::Value;
 
 use crate::cli::Cli;
-use crate::rollback::{lead_by_node_1, roll_back, take_copy};
+use crate::rollback::{make_node_1_leader, roll_back, take_copy};
 use crate::support::cluster::{Builder, TestCluster};
 
-/// Returns what `recover` prints about `directories`, and checks that its JSON agrees.
+/// Returns the output of `recover` for `directories`, and checks that its JSON output agrees.
 async fn report(cluster: &TestCluster, directories: &[&PathBuf]) -> String {
     let options: Vec<_> = directories.iter().map(|path| format!("--data-dir={}", path.display())).collect();
-    let mut words: Vec<_> = ["recover"].into_iter().chain(options.iter().map(String::as_str)).collect();
-    let text = Cli::of(cluster).ok(&words).await;
-    words.push("--json");
-    let json: Value = serde_json::from_str(&Cli::of(cluster).ok(&words).await).unwrap();
+    let mut args: Vec<_> = ["recover"].into_iter().chain(options.iter().map(String::as_str)).collect();
+    let text = Cli::new(cluster).ok(&args).await;
+    args.push("--json");
+    let json: Value = serde_json::from_str(&Cli::new(cluster).ok(&args).await).unwrap();
     assert_eq!(json["may_lack_writes"], !claims_no_loss(&text), "{text}");
     text
 }
@@ -30,18 +30,18 @@ fn stop(cluster: &mut TestCluster, id: NodeId) -> PathBuf {
     cluster.nodes[&id].data_dir()
 }
 
-async fn write(cluster: &TestCluster, through: NodeId) {
+async fn write(cluster: &TestCluster, via: NodeId) {
     for _ in 0..5 {
-        cluster.put(through, "k", "v").await.ok();
+        cluster.put(via, "k", "v").await.ok();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recover_does_not_vouch_for_directories_of_removed_voters_or_learners() {
-    let mut cluster = Builder::new().form(3).await;
+async fn recover_makes_no_guarantee_from_removed_voters_or_learners() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     cluster.add_node(4).await;
     cluster.add_learner(1, 4).await.ok();
-    lead_by_node_1(&cluster).await;
+    make_node_1_leader(&cluster).await;
     cluster.change_membership(1, &[1]).await.ok();
     let [two, three, learner] = [2, 3, 4].map(|id| stop(&mut cluster, id));
     write(&cluster, 1).await;
@@ -55,9 +55,9 @@ async fn recover_does_not_vouch_for_directories_of_removed_voters_or_learners() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recover_does_not_count_the_former_directory_of_a_member_that_was_added_again() {
-    let mut cluster = Builder::new().form(3).await;
-    lead_by_node_1(&cluster).await;
+async fn recover_ignores_old_directory_of_readded_member() {
+    let mut cluster = Builder::new().bootstrap(3).await;
+    make_node_1_leader(&cluster).await;
     let three = stop(&mut cluster, 3);
     let former = three.with_extension("former");
     std::fs::rename(&three, &former).unwrap();
@@ -66,7 +66,7 @@ async fn recover_does_not_count_the_former_directory_of_a_member_that_was_added_
     cluster.add_learner(1, 3).await.ok();
     cluster.change_membership(1, &[1, 2, 3]).await.ok();
     write(&cluster, 1).await;
-    cluster.settle().await;
+    cluster.converge().await;
     let two = stop(&mut cluster, 2);
     write(&cluster, 1).await;
     stop(&mut cluster, 3);
@@ -79,44 +79,44 @@ async fn recover_does_not_count_the_former_directory_of_a_member_that_was_added_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recover_notices_directories_from_different_times_and_histories() {
-    let mut cluster = Builder::new().form(3).await;
+async fn recover_detects_directories_from_different_times_and_histories() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     write(&cluster, 1).await;
-    cluster.settle().await;
+    cluster.converge().await;
     let (old_two, old_three) = (take_copy(&mut cluster, 2).await, take_copy(&mut cluster, 3).await);
-    lead_by_node_1(&cluster).await;
+    make_node_1_leader(&cluster).await;
     for _ in 0..4 {
         write(&cluster, 1).await;
     }
-    cluster.settle().await;
-    // Only one of three directories has the committed entries. The last write saves the commit index.
+    cluster.converge().await;
+    // Only one of the three directories has the committed entries. The last write persists the commit index.
     write(&cluster, 1).await;
     let one = stop(&mut cluster, 1);
     let copies = report(&cluster, &[&one, &old_two, &old_three]).await;
     assert!(copies.contains("from different times"), "{copies}");
-    // Node 1 knows of a campaign that the copy of node 2 has forgotten.
+    // Node 1 knows of an election that the copy of node 2 does not.
     cluster.node(1).start().await;
     for to in [1, 2] {
-        cluster.settle().await;
+        cluster.converge().await;
         cluster
             .http
             .post(cluster.addr(to), "/v1/leader/transfer", &serde_json::json!({ "to": to }))
             .await
             .ok();
     }
-    cluster.settle().await;
+    cluster.converge().await;
     cluster.node(1).terminate().await;
     let copies = report(&cluster, &[&one, &old_two]).await;
     assert!(copies.contains("from different times"), "{copies}");
 
-    // The copies elect a leader of their own, whose log ends with a later term than that of node 1.
-    let term = cluster.settle().await.term;
+    // The copies elect their own leader, whose log ends in a later term than node 1's.
+    let term = cluster.converge().await.term;
     roll_back(&mut cluster, 2, old_two);
     roll_back(&mut cluster, 3, old_three);
     for id in [2, 3] {
         cluster.node(id).start().await;
     }
-    while cluster.settle().await.term <= term {
+    while cluster.converge().await.term <= term {
         let leader = cluster.leader().await;
         cluster.http.post(cluster.addr(leader), "/v1/leader/transfer", &serde_json::json!({})).await;
     }

@@ -1,5 +1,4 @@
-//! Dead members that are replaced, learners that ask for their vote, and nodes that join by
-//! themselves.
+//! Tests replacing dead members, automatic promotion of learners, and joining with `--join`.
 
 use std::time::Duration;
 
@@ -15,42 +14,42 @@ use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 use crate::tls::Certificates;
 
-/// Waits until these vote and no others, as node `from` tells those who send `headers`.
-pub(crate) async fn until_voters(
+/// Waits until node `from`, queried with `headers`, lists exactly the `expected` voters.
+pub(crate) async fn wait_for_voters(
     cluster: &TestCluster,
     from: NodeId,
     headers: &[(&str, &str)],
-    wanted: &[NodeId],
+    expected: &[NodeId],
 ) {
-    eventually("the voters are those that are to be", async || {
-        let answer = cluster.http.call("GET", cluster.addr(from), "/v1/members", headers, "").await.ok();
-        let members: ClusterStatus = serde_json::from_value(answer.json()).unwrap();
+    eventually("the voters are as expected", async || {
+        let response = cluster.http.call("GET", cluster.addr(from), "/v1/members", headers, "").await.ok();
+        let members: ClusterStatus = serde_json::from_value(response.json()).unwrap();
         let voters = members.members.into_iter().filter(|member| member.role == "voter");
         let voters: Vec<_> = voters.map(|member| member.id).collect();
-        if voters == wanted { Ok(()) } else { Err(format!("{voters:?}")) }
+        if voters == expected { Ok(()) } else { Err(format!("{voters:?}")) }
     })
     .await;
 }
 
-/// Waits until a node's log says something.
-pub(crate) async fn until_logged(cluster: &TestCluster, id: NodeId, words: &str) {
-    eventually("the node says so", async || {
+/// Waits until a node's log contains `text`.
+pub(crate) async fn wait_for_log(cluster: &TestCluster, id: NodeId, text: &str) {
+    eventually("the expected text is logged", async || {
         let log = cluster.nodes[&id].log();
-        if log.contains(words) { Ok(()) } else { Err(format!("nothing of {words:?}")) }
+        if log.contains(text) { Ok(()) } else { Err(format!("{text:?} not found")) }
     })
     .await;
 }
 
-/// Three voters whose snapshot takes a new node some seconds, and which have no log without it.
-async fn slow_to_copy() -> TestCluster {
+/// Starts three voters with purged logs, whose snapshot takes several seconds to transfer.
+async fn cluster_with_slow_snapshot() -> TestCluster {
     let slow = |options: &mut kvorum::config::Options| {
         options.snapshot_rate_bytes_per_second = Some(ByteSize(64 << 10));
     };
-    let cluster = Builder::new().options(slow).form(3).await;
+    let cluster = Builder::new().options(slow).bootstrap(3).await;
     let mut value = vec![0; 400_000];
     getrandom::fill(&mut value).unwrap();
     cluster.http.put(cluster.addr(1), "large", value).await.ok();
-    let last = cluster.settle().await.last_log_index;
+    let last = cluster.converge().await.last_log_index;
     for id in cluster.ids() {
         cluster.http.call("POST", cluster.addr(id), "/v1/snapshot", &[], "").await.ok();
         eventually("the log is purged", async || {
@@ -62,94 +61,94 @@ async fn slow_to_copy() -> TestCluster {
     cluster
 }
 
-/// Runs a command about node 4 and kills it as soon as that is a learner.
-async fn break_off(cluster: &TestCluster, from: NodeId, cli: &Cli, words: &[&str]) {
-    let mut command = cli.command(words).spawn().unwrap();
+/// Runs a command that adds node 4, and kills it as soon as that node is a learner.
+async fn run_and_interrupt(cluster: &TestCluster, from: NodeId, cli: &Cli, args: &[&str]) {
+    let mut command = cli.command(args).spawn().unwrap();
     eventually("the new node is a learner", async || {
         let members = cluster.members(from).await.members;
         if members.iter().any(|member| member.id == 4) { Ok(()) } else { Err(format!("{members:?}")) }
     })
     .await;
     command.kill().await.unwrap();
-    assert_eq!(cluster.voters(from).await, [1, 2, 3], "it has caught up already");
+    assert_eq!(cluster.voters(from).await, [1, 2, 3], "the learner caught up too early");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replacement_that_was_killed_half_way_is_run_again() {
-    let mut cluster = slow_to_copy().await;
+async fn interrupted_member_replace_can_be_rerun() {
+    let mut cluster = cluster_with_slow_snapshot().await;
     let leader = cluster.leader().await;
     let dead = cluster.other_than(leader);
     cluster.node(dead).kill();
-    let cli = Cli::of(&cluster);
+    let cli = Cli::new(&cluster);
     cluster.add_node(4).await;
-    let (gone, addr) = (dead.to_string(), cluster.addr(4).to_owned());
-    let line = ["member", "replace", &gone, &addr];
-    break_off(&cluster, leader, &cli, &line).await;
-    assert!(cli.ok(&line).await.ends_with("is a voter\n"));
-    let staying: Vec<_> = cluster.ids().into_iter().filter(|id| *id != dead).collect();
-    until_voters(&cluster, leader, &[], &staying).await;
-    cluster.settle().await;
+    let (dead_id, addr) = (dead.to_string(), cluster.addr(4).to_owned());
+    let args = ["member", "replace", &dead_id, &addr];
+    run_and_interrupt(&cluster, leader, &cli, &args).await;
+    assert!(cli.ok(&args).await.ends_with("is a voter\n"));
+    let remaining: Vec<_> = cluster.ids().into_iter().filter(|id| *id != dead).collect();
+    wait_for_voters(&cluster, leader, &[], &remaining).await;
+    cluster.converge().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_gets_its_vote_though_nobody_waits_for_it_and_another_node_leads() {
-    let mut cluster = slow_to_copy().await;
+async fn learner_is_promoted_after_cli_exit_and_failover() {
+    let mut cluster = cluster_with_slow_snapshot().await;
     let leader = cluster.leader().await;
     let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
-    let cli = Cli::of(&cluster);
+    let cli = Cli::new(&cluster);
     cluster.add_node(4).await;
     let addr = cluster.addr(4).to_owned();
-    // A follower's knowledge of the members is not lost with the leader.
-    break_off(&cluster, others[0], &cli, &["member", "add", "4", &addr, "--promote"]).await;
+    // Query a follower, whose view of the membership survives the leader's crash.
+    run_and_interrupt(&cluster, others[0], &cli, &["member", "add", "4", &addr, "--promote"]).await;
     cluster.node(leader).kill();
     let next = cluster.leader_among(&others).await;
     cluster.node(leader).start().await;
-    until_voters(&cluster, next, &[], &[1, 2, 3, 4]).await;
-    cluster.settle().await;
+    wait_for_voters(&cluster, next, &[], &[1, 2, 3, 4]).await;
+    cluster.converge().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_founded_on_one_node_and_the_others_join_by_themselves() {
+async fn nodes_join_automatically_after_init_on_one_node() {
     let mut cluster = Builder::new().start(1).await;
     let first = cluster.addr(1).to_owned();
     cluster.options_mut().join = Some(vec![first.clone()]);
     for id in [2, 3] {
         cluster.add_node(id).await;
     }
-    until_logged(&cluster, 2, "kvorum init").await;
+    wait_for_log(&cluster, 2, "kvorum init").await;
     cluster.http.post(&first, "/init", &json!([])).await.ok();
-    until_voters(&cluster, 1, &[], &[1, 2, 3]).await;
+    wait_for_voters(&cluster, 1, &[], &[1, 2, 3]).await;
     cluster.put(3, "k", "v").await.ok();
-    cluster.settle().await;
+    cluster.converge().await;
 
-    // The option stays where it is, and brings back nobody who was removed.
+    // The option can stay in the configuration: it does not re-add a removed node.
     cluster.http.call("DELETE", &first, "/v1/members/3", &[], "").await.ok();
     cluster.node(3).kill();
     cluster.node(3).start().await;
-    until_logged(&cluster, 3, "--join is ignored").await;
-    until_voters(&cluster, 1, &[], &[1, 2]).await;
+    wait_for_log(&cluster, 3, "ignoring --join").await;
+    wait_for_voters(&cluster, 1, &[], &[1, 2]).await;
     assert_eq!(cluster.members(1).await.members.len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_not_taken_in_says_why_and_what_to_do() {
-    let cluster = Builder::new().secret("correct-horse-battery-staple").form(1).await;
+async fn rejected_join_logs_cause_and_remedy() {
+    let cluster = Builder::new().secret("correct-horse-battery-staple").bootstrap(1).await;
     let join = vec![cluster.addr(1).to_owned()];
     for (secret, id, advice) in [
         ("wrong-horse-battery-staple", 2, "start all nodes with the same --cluster-secret-file"),
         ("correct-horse-battery-staple", 1, "[1] are taken, 2 is free"),
     ] {
-        let outside = Builder::new().secret(secret).beside_another();
+        let outside = Builder::new().secret(secret).second_cluster();
         let mut outside = outside.options(|options| options.join = Some(join.clone())).start(0).await;
         outside.add_node(id).await;
-        until_logged(&outside, id, advice).await;
+        wait_for_log(&outside, id, advice).await;
         assert_eq!(outside.status(id).await.role, "uninitialized");
     }
     assert_eq!(cluster.members(1).await.members.len(), 1);
 }
 
-/// Has the cluster require a login, and gives the `Authorization` of its administrator.
-async fn guard(cluster: &TestCluster) -> String {
+/// Enables authentication and returns the `Authorization` header for `root`.
+async fn enable_auth(cluster: &TestCluster) -> String {
     for (path, body) in [
         ("user/add", json!({ "name": "root", "password": "p" })),
         ("user/grant", json!({ "user": "root", "role": "root" })),
@@ -160,11 +159,11 @@ async fn guard(cluster: &TestCluster) -> String {
     format!("Basic {}", STANDARD.encode("root:p"))
 }
 
-/// The leader looks for a node that asks, and operators' changes have their turn meanwhile.
+/// While the leader probes a joining node, operators' membership changes must still proceed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_asks_in_vain_keeps_no_change_waiting() {
-    let mut cluster = Builder::new().form(1).await;
-    // Connections to it are made, and nobody answers on them.
+async fn unreachable_joiner_does_not_block_membership_changes() {
+    let mut cluster = Builder::new().bootstrap(1).await;
+    // This address accepts connections but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let join = vec![cluster.addr(1).to_owned()];
     cluster.add_node(2).await;
@@ -173,31 +172,31 @@ async fn a_node_that_asks_in_vain_keeps_no_change_waiting() {
     options.join = Some(join);
     options.advertise_addr = Some(silent.local_addr().unwrap().to_string());
     cluster.node(2).start().await;
-    until_logged(&cluster, 2, "did not answer").await;
-    // Over more than one of its attempts.
+    wait_for_log(&cluster, 2, "did not respond").await;
+    // Span more than one join attempt.
     for _ in 0..30 {
-        let nobody = cluster.http.call("DELETE", cluster.addr(1), "/v1/members/7", &[], "").await;
-        nobody.error(404, "not_found");
+        let removal = cluster.http.call("DELETE", cluster.addr(1), "/v1/members/7", &[], "").await;
+        removal.error(404, "not_found");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(cluster.members(1).await.members.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_secret_a_new_node_is_added_by_root_whatever_its_certificate() {
+async fn without_secret_only_root_adds_node_regardless_of_certificate() {
     let certificates = Certificates::new("a cluster");
     let plain = Builder::new().options(|options| options.bcrypt_cost = Some(4));
     let secured = plain.clone().http(certificates.http()).options(|options| certificates.configure(options));
     for builder in [secured, plain] {
-        let mut cluster = builder.form(1).await;
-        let root = guard(&cluster).await;
+        let mut cluster = builder.bootstrap(1).await;
+        let root = enable_auth(&cluster).await;
         let as_root = [("authorization", root.as_str())];
         cluster.options_mut().join = Some(vec![cluster.addr(1).to_owned()]);
         cluster.add_node(2).await;
-        until_logged(&cluster, 2, "kvorum member add 2").await;
+        wait_for_log(&cluster, 2, "kvorum member add 2").await;
         let body = json!({ "addr": cluster.addr(2), "promote": true }).to_string();
         cluster.http.call("POST", cluster.addr(1), "/v1/members", &as_root, body).await.ok();
-        until_voters(&cluster, 1, &as_root, &[1, 2]).await;
-        until_logged(&cluster, 2, "this node is a member now").await;
+        wait_for_voters(&cluster, 1, &as_root, &[1, 2]).await;
+        wait_for_log(&cluster, 2, "this node is now a cluster member").await;
     }
 }

@@ -1,4 +1,4 @@
-//! Nodes that start from an older copy of their data directory, as after the rollback of a virtual machine.
+//! Tests nodes that start from an older copy of their data directory, as after a VM rollback.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,22 +9,22 @@ use kvorum::config::{ByteSize, Millis};
 use serde_json::json;
 
 use crate::cli::Cli;
-use crate::replace::until_logged;
+use crate::replace::wait_for_log;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 use crate::support::load::Load;
 use crate::support::node::copy_dir;
 
-const LOSS: &str = "has lost log entries that it had acknowledged";
+const LOG_LOSS_MESSAGE: &str = "has lost log entries that it had acknowledged";
 
 /// Makes node 1 the leader, and waits until all running nodes have its log.
-pub(crate) async fn lead_by_node_1(cluster: &TestCluster) {
+pub(crate) async fn make_node_1_leader(cluster: &TestCluster) {
     cluster.leader().await;
     cluster.http.post(cluster.addr(1), "/v1/leader/transfer", &json!({ "to": 1 })).await.ok();
-    cluster.settle().await;
+    cluster.converge().await;
 }
 
-/// Copies the data directory of node `id`, which is stopped meanwhile.
+/// Stops node `id`, copies its data directory, and restarts it.
 pub(crate) async fn take_copy(cluster: &mut TestCluster, id: NodeId) -> PathBuf {
     let directory = cluster.nodes[&id].data_dir();
     let copy = directory.with_extension("old");
@@ -34,7 +34,7 @@ pub(crate) async fn take_copy(cluster: &mut TestCluster, id: NodeId) -> PathBuf 
     copy
 }
 
-/// Kills node `id` and puts `copy` in the place of its data directory.
+/// Kills node `id` and replaces its data directory with `copy`.
 pub(crate) fn roll_back(cluster: &mut TestCluster, id: NodeId, copy: PathBuf) {
     let directory = cluster.nodes[&id].data_dir();
     cluster.node(id).kill();
@@ -42,54 +42,54 @@ pub(crate) fn roll_back(cluster: &mut TestCluster, id: NodeId, copy: PathBuf) {
     fs::rename(copy, directory).unwrap();
 }
 
-/// Three voters, of which node 1 leads with timeouts that survive a busy machine.
-async fn steady(builder: Builder) -> TestCluster {
+/// Starts three voters with node 1 as leader, and election timeouts that tolerate a busy machine.
+async fn stable_cluster(builder: Builder) -> TestCluster {
     let builder = builder.options(|options| {
         options.election_timeout_min_ms = Some(Millis(2_000));
         options.election_timeout_max_ms = Some(Millis(3_000));
     });
-    let cluster = Box::pin(builder.form(3)).await;
-    lead_by_node_1(&cluster).await;
+    let cluster = Box::pin(builder.bootstrap(3)).await;
+    make_node_1_leader(&cluster).await;
     cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_leader_refills_rolled_back_follower_also_over_a_slow_link() {
-    let mut cluster = steady(Builder::new().with_links()).await;
+async fn idle_leader_resyncs_rolled_back_follower_even_over_slow_link() {
+    let mut cluster = stable_cluster(Builder::new().with_links()).await;
     // Longer than the heartbeat interval, after which Openraft stops waiting for a response.
     for delay in [Duration::ZERO, Duration::from_millis(150)] {
         let copy = take_copy(&mut cluster, 3).await;
         for number in 0..20 {
             cluster.put(1, "k", &format!("{delay:?} {number}")).await.ok();
         }
-        let before = cluster.settle().await;
+        let before = cluster.converge().await;
         roll_back(&mut cluster, 3, copy);
         cluster.links.delay(1, 3, delay);
         cluster.node(3).start().await;
-        let after = cluster.settle().await;
+        let after = cluster.converge().await;
         assert_eq!((after.term, after.last_log_index), (before.term, before.last_log_index));
         assert_eq!(cluster.get(3, "k", "linearizable").await, Some(format!("{delay:?} 19")));
         assert_eq!(cluster.status(3).await.cannot_vote, None);
     }
-    assert_eq!(cluster.nodes[&1].log().matches(LOSS).count(), 2);
+    assert_eq!(cluster.nodes[&1].log().matches(LOG_LOSS_MESSAGE).count(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rolled_back_follower_neither_votes_nor_confirms_reads_until_refilled() {
+async fn rolled_back_follower_neither_votes_nor_confirms_reads_until_caught_up() {
     let slow = Builder::new().options(|options| {
         options.snapshot_rate_bytes_per_second = Some(ByteSize(64 << 10));
         options.request_timeout_ms = Some(Millis(2_000));
     });
-    let mut cluster = steady(slow).await;
+    let mut cluster = stable_cluster(slow).await;
     let copy = take_copy(&mut cluster, 3).await;
-    // Only nodes 1 and 3 have the write, and the refill takes a slow snapshot.
-    cluster.settle().await;
+    // Only nodes 1 and 3 have the write, and catching up requires a slow snapshot transfer.
+    cluster.converge().await;
     cluster.node(2).kill();
     let mut large = vec![0; 1_000_000];
     getrandom::fill(&mut large).unwrap();
     cluster.http.put(cluster.addr(1), "large", large).await.ok();
     cluster.put(1, "k", "acknowledged").await.ok();
-    let last = cluster.settle().await.last_log_index;
+    let last = cluster.converge().await.last_log_index;
     cluster.http.call("POST", cluster.addr(1), "/v1/snapshot", &[], "").await.ok();
     eventually("the log is purged", async || {
         let purged = cluster.status(1).await.purged_index;
@@ -102,15 +102,19 @@ async fn rolled_back_follower_neither_votes_nor_confirms_reads_until_refilled() 
     eventually("node 3 stops voting", async || {
         let members = cluster.members(3).await.members;
         assert_ne!(members[2].lag, Some(0));
-        members[2].status.as_ref().and_then(|status| status.cannot_vote.clone()).ok_or("it votes".to_owned())
+        members[2]
+            .status
+            .as_ref()
+            .and_then(|status| status.cannot_vote.clone())
+            .ok_or("the node can still vote".to_owned())
     })
     .await;
     assert_ne!(cluster.members(1).await.members[2].lag, Some(0));
-    until_logged(&cluster, 1, LOSS).await;
+    wait_for_log(&cluster, 1, LOG_LOSS_MESSAGE).await;
     let read = cluster.http.get(cluster.addr(1), "/v1/kv/k").await;
     assert!(matches!(read.status, 503 | 504), "node 3 confirmed a read: {}", read.text());
 
-    // Nodes 2 and 3 would elect a leader without the write, and a restart must not allow it.
+    // Nodes 2 and 3 could elect a leader that lacks the write. A restart must not allow that.
     cluster.node(1).kill();
     cluster.node(3).kill();
     for id in [2, 3] {
@@ -119,19 +123,19 @@ async fn rolled_back_follower_neither_votes_nor_confirms_reads_until_refilled() 
     let vote = json!({ "vote": { "leader_id": { "term": 99, "node_id": 2 }, "committed": false },
         "last_log_id": null, "leadership_transfer": false });
     cluster.http.post(cluster.addr(3), "/vote", &vote).await.error(409, "may_not_vote");
-    let status = String::from_utf8(Cli::of(&cluster).output(&["status"], b"").await.stdout).unwrap();
+    let status = String::from_utf8(Cli::new(&cluster).output(&["status"], b"").await.stdout).unwrap();
     assert!(status.contains(&format!("node 3 at {} may not vote yet", cluster.addr(3))), "{status}");
 
     cluster.node(1).options_mut().snapshot_rate_bytes_per_second = None;
     cluster.node(1).start().await;
-    cluster.settle().await;
+    cluster.converge().await;
     assert_eq!(cluster.get(3, "k", "linearizable").await.as_deref(), Some("acknowledged"));
     assert_eq!(cluster.status(3).await.cannot_vote, None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crashed_follower_is_not_reported_as_rolled_back() {
-    let mut cluster = steady(Builder::new().short_log()).await;
+    let mut cluster = stable_cluster(Builder::new().short_log()).await;
     let load = Load::start(&[cluster.addr(1).to_owned()], 8);
     // The second outage is long enough to need a snapshot.
     for missed in [10, 300, 10] {
@@ -141,20 +145,21 @@ async fn crashed_follower_is_not_reported_as_rolled_back() {
         cluster.node(3).start().await;
     }
     cluster.assert_has_all(&load.stop().await).await;
-    assert!(cluster.nodes.values().all(|node| !node.log().contains(LOSS)));
+    assert!(cluster.nodes.values().all(|node| !node.log().contains(LOG_LOSS_MESSAGE)));
 }
 
-/// Two of three voters are rolled back while the leader is down, so nobody notices and they elect one of them.
+/// Two of three voters are rolled back while the leader is down, so no node detects it and they elect a new
+/// leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_whose_committed_log_contradicts_the_leader_serves_nothing_and_keeps_its_data() {
-    let mut cluster = Builder::new().form(3).await;
+async fn node_whose_committed_log_conflicts_with_leader_stops_serving_and_keeps_data() {
+    let mut cluster = Builder::new().bootstrap(3).await;
     cluster.put(1, "k", "old").await.ok();
-    cluster.settle().await;
+    cluster.converge().await;
     let copies = [(2, take_copy(&mut cluster, 2).await), (3, take_copy(&mut cluster, 3).await)];
     for _ in 0..20 {
         cluster.put(1, "k", "only on node 1").await.ok();
     }
-    let revision = cluster.settle().await.revision;
+    let revision = cluster.converge().await.revision;
     for (id, copy) in copies {
         roll_back(&mut cluster, id, copy);
     }
@@ -164,7 +169,7 @@ async fn node_whose_committed_log_contradicts_the_leader_serves_nothing_and_keep
         cluster.node(id).start().await;
     }
     // They need a term that node 1 has not seen, or its longer log would win the next election.
-    while cluster.settle().await.term <= term {
+    while cluster.converge().await.term <= term {
         let leader = cluster.leader().await;
         cluster.http.post(cluster.addr(leader), "/v1/leader/transfer", &json!({})).await;
     }
@@ -177,7 +182,7 @@ async fn node_whose_committed_log_contradicts_the_leader_serves_nothing_and_keep
         cluster.node(1).start().await;
         let read = cluster.http.get(cluster.addr(1), "/v1/kv/k").await;
         assert!(matches!(read.status, 503 | 504), "{}", read.text());
-        let status = eventually("node 1 finds the contradiction", async || {
+        let status = eventually("node 1 detects the conflict", async || {
             let status = cluster.status(1).await;
             if status.corruption.is_some() { Ok(status) } else { Err(format!("{status:?}")) }
         })
@@ -189,23 +194,23 @@ async fn node_whose_committed_log_contradicts_the_leader_serves_nothing_and_keep
         cluster.put(1, "k", "new").await.error(503, "unavailable");
         assert_eq!(cluster.get(2, "k", "linearizable").await.as_deref(), Some("old"));
         assert_ne!(cluster.members(2).await.members[0].lag, Some(0));
-        assert_eq!(Cli::of(&cluster).code(&["status"]).await, Some(1));
+        assert_eq!(Cli::new(&cluster).code(&["status"]).await, Some(1));
         assert_eq!(cluster.node(1).terminate().await.0, Some(0));
     }
 }
 
-/// Node 2 leads a late term with node 1, forgets that, and wins an earlier term with node 3, which was down.
+/// Node 2 leads a high term with node 1, is rolled back, and wins a lower term with node 3, which was down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolled_back_leader_does_not_resume_its_forgotten_term() {
-    let mut cluster = steady(Builder::new()).await;
+    let mut cluster = stable_cluster(Builder::new()).await;
     cluster.put(1, "k", "old").await.ok();
-    cluster.settle().await;
+    cluster.converge().await;
     let copy = take_copy(&mut cluster, 2).await;
-    cluster.settle().await;
+    cluster.converge().await;
     cluster.node(3).kill();
     // Far more terms than the later election can use up.
     for to in [1, 2].repeat(8) {
-        eventually("leadership moves", async || {
+        eventually("leadership is transferred", async || {
             let moved =
                 cluster.http.post(cluster.addr(to), "/v1/leader/transfer", &json!({ "to": to })).await;
             if moved.status == 200 { Ok(()) } else { Err(format!("{moved:?}")) }
@@ -213,7 +218,7 @@ async fn rolled_back_leader_does_not_resume_its_forgotten_term() {
         .await;
     }
     cluster.put(2, "k", "forgotten").await.ok();
-    let forgotten = cluster.settle().await.term;
+    let forgotten = cluster.converge().await.term;
     cluster.node(1).kill();
     roll_back(&mut cluster, 2, copy);
     for id in [2, 3] {

@@ -1,4 +1,4 @@
-//! A node as whoever supervises its process hears of it.
+//! Tests the `sd_notify` messages that a node sends to its supervisor.
 
 use std::process::Stdio;
 
@@ -8,72 +8,73 @@ use tempfile::TempDir;
 use tokio::net::UnixDatagram;
 use tokio::process::{Child, Command};
 
-use crate::support::PATIENCE;
+use crate::support::WAIT_TIMEOUT;
 use crate::support::http::Http;
 use crate::support::node::{binary, free_addr};
 
 struct Supervisor {
-    folder: TempDir,
+    dir: TempDir,
     socket: UnixDatagram,
-    /// The address of the node.
+    /// The node's address.
     addr: String,
 }
 
 impl Supervisor {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let socket = UnixDatagram::bind(folder.path().join("notify")).unwrap();
-        Self { folder, socket, addr: free_addr() }
+        let dir = tempfile::tempdir().unwrap();
+        let socket = UnixDatagram::bind(dir.path().join("notify")).unwrap();
+        Self { dir, socket, addr: free_addr() }
     }
 
     fn start(&self) -> Child {
         let mut command = Command::new(binary());
         command.args(["serve", "--id", "1", "--http-addr", &self.addr, "--data-dir"]);
-        command.arg(self.folder.path().join("data"));
-        // It tells how it is three times within this time.
+        command.arg(self.dir.path().join("data"));
+        // The node reports its status three times per watchdog interval.
         command.env_clear().env("WATCHDOG_USEC", "1500000");
-        command.env("NOTIFY_SOCKET", self.folder.path().join("notify"));
+        command.env("NOTIFY_SOCKET", self.dir.path().join("notify"));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         command.kill_on_drop(true).spawn().unwrap()
     }
 
-    /// Waits for news with these words, whatever comes before.
-    async fn hears(&self, words: &str) {
-        let news = async {
+    /// Waits for a notification that contains `text`, skipping any others.
+    async fn wait_for(&self, text: &str) {
+        let notification = async {
             let mut buffer = [0; 4_096];
             loop {
                 let length = self.socket.recv(&mut buffer).await.unwrap();
-                if String::from_utf8_lossy(&buffer[..length]).contains(words) {
+                if String::from_utf8_lossy(&buffer[..length]).contains(text) {
                     return;
                 }
             }
         };
-        let heard = tokio::time::timeout(PATIENCE, news).await;
-        assert!(heard.is_ok(), "never heard of: {words}");
+        let received = tokio::time::timeout(WAIT_TIMEOUT, notification).await;
+        assert!(received.is_ok(), "no notification contained: {text}");
     }
 
     async fn stop(&self, mut node: Child) {
-        let pid = node.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)).expect("it runs");
+        let pid =
+            node.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)).expect("the node is running");
         kill_process(pid, Signal::TERM).unwrap();
-        self.hears("STOPPING=1").await;
+        self.wait_for("STOPPING=1").await;
         assert_eq!(node.wait().await.unwrap().code(), Some(0));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_supervisor_hears_when_a_node_serves_how_it_is_and_when_it_stops() {
+async fn sd_notify_reports_readiness_status_and_shutdown() {
     let (supervisor, http) = (Supervisor::new(), Http::new());
     let node = supervisor.start();
-    supervisor.hears("EXTEND_TIMEOUT_USEC=").await;
-    // Nobody could make a cluster of it if that had to be there first.
-    supervisor.hears("READY=1").await;
-    supervisor.hears("node 1 is not initialized").await;
+    supervisor.wait_for("EXTEND_TIMEOUT_USEC=").await;
+    // Readiness cannot wait for a cluster, or the node could never be initialized.
+    supervisor.wait_for("READY=1").await;
+    supervisor.wait_for("node 1 is not initialized").await;
     http.post(&supervisor.addr, "/init", &json!([])).await.ok();
-    supervisor.hears("STATUS=serving").await;
+    supervisor.wait_for("STATUS=serving").await;
     supervisor.stop(node).await;
 
     let node = supervisor.start();
-    supervisor.hears("READY=1").await;
+    supervisor.wait_for("READY=1").await;
     http.get(&supervisor.addr, "/ready").await.ok();
     supervisor.stop(node).await;
 }

@@ -1,11 +1,11 @@
-//! A cluster of one.
+//! Tests a single-node cluster.
 
 use serde_json::json;
 
 use crate::support::cluster::Builder;
 use crate::support::node::Mode;
 
-async fn keeps_its_data(mode: Mode) {
+async fn check_durability(mode: Mode) {
     let mut cluster = Builder::new().mode(mode).start(1).await;
     let addr = cluster.addr(1).to_owned();
     let early = cluster.put(1, "k", "v").await;
@@ -15,7 +15,7 @@ async fn keeps_its_data(mode: Mode) {
     cluster.http.post(&addr, "/init", &json!([])).await.error(409, "already_initialized");
     let written = cluster.http.post(&addr, "/write", &json!({"Put": {"key": "k", "value": "v"}})).await;
     assert_eq!(written.ok().json(), json!("Ok"));
-    let before = cluster.settle().await;
+    let before = cluster.converge().await;
 
     let (code, _) = cluster.node(1).terminate().await;
     assert_eq!(code, Some(0));
@@ -33,30 +33,30 @@ async fn keeps_its_data(mode: Mode) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_process_keeps_its_data_when_stopped_and_when_killed() {
-    keeps_its_data(Mode::Process).await;
+async fn single_process_keeps_data_across_stop_and_crash() {
+    check_durability(Mode::Process).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_node_in_process_keeps_its_data_when_stopped_and_when_dropped() {
-    keeps_its_data(Mode::InProcess).await;
+async fn single_in_process_node_keeps_data_across_stop_and_drop() {
+    check_durability(Mode::InProcess).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_that_fail_are_counted_by_their_code() {
+async fn failed_writes_are_counted_by_error_code() {
     let cluster = Builder::new().mode(Mode::InProcess).start(1).await;
     let addr = cluster.addr(1).to_owned();
     cluster.put(1, "k", "v").await.error(503, "unavailable");
     cluster.http.post(&addr, "/init", &json!([])).await.ok();
     cluster.leader().await;
     cluster.put(1, "k", "v").await.ok();
-    let once = [("if-none-match", "*")];
+    let if_absent = [("if-none-match", "*")];
     for _ in 0..2 {
-        let refused = cluster.http.call("PUT", &addr, "/v1/kv/k", &once, "w").await;
-        refused.error(412, "condition_failed");
+        let rejected = cluster.http.call("PUT", &addr, "/v1/kv/k", &if_absent, "w").await;
+        rejected.error(412, "condition_failed");
     }
     let text = [("accept", "text/plain")];
-    let figures = cluster.http.call("GET", &addr, "/metrics", &text, "").await.ok().text();
+    let metrics = cluster.http.call("GET", &addr, "/metrics", &text, "").await.ok().text();
     for line in [
         "kvorum_writes_total 4",
         "kvorum_writes_failed_total{code=\"condition_failed\"} 2",
@@ -65,6 +65,6 @@ async fn writes_that_fail_are_counted_by_their_code() {
         "kvorum_write_duration_seconds_count 1",
         "kvorum_http_requests_total{method=\"PUT\",route=\"/v1/kv/{key}\",status=\"412\"} 2",
     ] {
-        assert!(figures.lines().any(|written| written == line), "{line}\n{figures}");
+        assert!(metrics.lines().any(|written| written == line), "{line}\n{metrics}");
     }
 }

@@ -1,4 +1,4 @@
-//! Logins that outlive a node, and what is kept of requests: limits of users, and the access log.
+//! Tests JWTs, which survive restarts, and per-request accounting: per-user limits and the access log.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +14,12 @@ use tonic::{Code, Request};
 
 use super::support::cluster::{Builder, TestCluster};
 use super::support::eventually;
-use super::support::http::{Answer, Http};
+use super::support::http::{Http, TestResponse};
 use super::support::node::Mode;
 
 const SECRET: &str = "the-secret-of-the-cluster";
 
-/// Of all users.
+/// The password of all users.
 const PASSWORD: &str = "correct-horse-battery-staple-battery-staple";
 
 fn base64(text: &str) -> String {
@@ -30,8 +30,8 @@ fn builder() -> Builder {
     Builder::new().mode(Mode::InProcess).secret(SECRET).options(|options| options.bcrypt_cost = Some(4))
 }
 
-/// Makes `root`, and `bob`, who may do everything with keys that begin with `b`.
-async fn guard(cluster: &TestCluster) {
+/// Creates `root`, and `bob` with read-write access to the prefix `b`, and enables authentication.
+async fn enable_auth(cluster: &TestCluster) {
     let perm = json!({ "key": base64("b"), "range_end": base64("c"), "permType": "READWRITE" });
     for (path, body) in [
         ("user/add", json!({ "name": "root", "password": PASSWORD })),
@@ -48,80 +48,80 @@ async fn guard(cluster: &TestCluster) {
 
 async fn log_in(addr: &str, name: &str) -> String {
     let login = json!({ "name": name, "password": PASSWORD });
-    let answer = Http::new().post(addr, "/v3/auth/authenticate", &login).await.ok();
-    answer.json()["token"].as_str().unwrap().to_owned()
+    let response = Http::new().post(addr, "/v3/auth/authenticate", &login).await.ok();
+    response.json()["token"].as_str().unwrap().to_owned()
 }
 
-async fn ask(addr: &str, token: &str, path: &str, body: &Value) -> Answer {
+async fn post_as(addr: &str, token: &str, path: &str, body: &Value) -> TestResponse {
     Http::new().call("POST", addr, path, &[("authorization", token)], body.to_string()).await
 }
 
 #[tokio::test]
-async fn a_signed_token_is_good_on_all_members_and_after_restarts_until_the_rules_change() {
+async fn jwt_is_valid_on_all_members_and_across_restarts_until_auth_store_changes() {
     let dir = tempfile::tempdir().unwrap();
     let key = dir.path().join("key");
     std::fs::write(&key, "a secret of all nodes").unwrap();
-    let kind = format!("jwt,sign-method=HS256,priv-key={}", key.display());
-    let mut cluster = builder().options(|options| options.auth_token = Some(kind)).form(3).await;
-    guard(&cluster).await;
+    let jwt_options = format!("jwt,sign-method=HS256,priv-key={}", key.display());
+    let mut cluster = builder().options(|options| options.auth_token = Some(jwt_options)).bootstrap(3).await;
+    enable_auth(&cluster).await;
     let token = log_in(cluster.addr(1), "bob").await;
     assert_eq!(token.split('.').count(), 3);
     let put = json!({ "key": base64("b"), "value": base64("1") });
     for id in [3, 2, 1] {
-        ask(cluster.addr(id), &token, "/v3/kv/put", &put).await.ok();
+        post_as(cluster.addr(id), &token, "/v3/kv/put", &put).await.ok();
     }
     cluster.node(2).kill();
     cluster.node(2).start().await;
-    eventually("the node has come back", async || {
-        let answer = ask(cluster.addr(2), &token, "/v3/kv/put", &put).await;
-        if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
+    eventually("the restarted node accepts the token", async || {
+        let response = post_as(cluster.addr(2), &token, "/v3/kv/put", &put).await;
+        if response.status == 200 { Ok(()) } else { Err(response.text()) }
     })
     .await;
 
     cluster.http.post(cluster.addr(1), "/v3/auth/role/add", &json!({ "name": "other" })).await.ok();
     for id in [1, 2, 3] {
-        eventually("the change has arrived", async || {
-            let answer = ask(cluster.addr(id), &token, "/v3/maintenance/status", &json!({})).await;
-            let is_refused = answer.text().contains("etcdserver: revision of auth store is old");
-            if is_refused { Ok(()) } else { Err(answer.text()) }
+        eventually("the node has applied the auth change", async || {
+            let response = post_as(cluster.addr(id), &token, "/v3/maintenance/status", &json!({})).await;
+            let is_rejected = response.text().contains("etcdserver: revision of auth store is old");
+            if is_rejected { Ok(()) } else { Err(response.text()) }
         })
         .await;
     }
     let token = log_in(cluster.addr(3), "bob").await;
-    ask(cluster.addr(1), &token, "/v3/kv/put", &put).await.ok();
+    post_as(cluster.addr(1), &token, "/v3/kv/put", &put).await.ok();
 }
 
-/// Writes as `bob` over `/v1` and over gRPC, many times at once, until each has refused some of it. All
-/// the while somebody else writes.
-async fn crowd(cluster: &TestCluster, token: &str) {
+/// Sends concurrent writes as `bob` over `/v1` and gRPC until both APIs have throttled some. Another client's
+/// writes must keep succeeding.
+async fn burst_until_throttled(cluster: &TestCluster, token: &str) {
     let grpc = cluster.status(1).await.grpc_addr.unwrap();
     let channel = Endpoint::from_shared(format!("http://{grpc}")).unwrap().connect().await.unwrap();
     let (http, as_bob) = (Http::new(), [("authorization", token)]);
-    eventually("a part of a crowd is refused by each front", async || {
+    eventually("both APIs throttle part of the burst", async || {
         let puts = (0..40).map(|_| http.call("PUT", cluster.addr(1), "/v1/kv/b", &as_bob, "v"));
-        let calls = (0..40).map(|_| {
+        let rpcs = (0..40).map(|_| {
             let mut request = Request::new(PutRequest { key: "b".into(), ..Default::default() });
             request.metadata_mut().insert("token", token.parse().unwrap());
             let mut client = KvClient::new(channel.clone());
             async move { client.put(request).await }
         });
         let other = cluster.put(1, "other", "v");
-        let (puts, calls, other) = tokio::join!(join_all(puts), join_all(calls), other);
+        let (puts, rpcs, other) = tokio::join!(join_all(puts), join_all(rpcs), other);
         other.ok();
-        let refused: Vec<_> = puts.iter().filter(|put| put.status / 100 != 2).collect();
-        for put in &refused {
+        let rejected: Vec<_> = puts.iter().filter(|put| put.status / 100 != 2).collect();
+        for put in &rejected {
             put.error(429, "throttled");
         }
-        let codes: Vec<_> = calls.into_iter().filter_map(Result::err).map(|refusal| refusal.code()).collect();
+        let codes: Vec<_> = rpcs.into_iter().filter_map(Result::err).map(|status| status.code()).collect();
         assert!(codes.iter().all(|code| *code == Code::ResourceExhausted), "{codes:?}");
-        let counts = (refused.len(), codes.len());
+        let counts = (rejected.len(), codes.len());
         if counts.0 > 0 && counts.1 > 0 { Ok(()) } else { Err(format!("{counts:?}")) }
     })
     .await;
 }
 
 #[tokio::test]
-async fn requests_of_every_front_are_limited_by_user_and_told_in_the_access_log() {
+async fn user_limits_and_access_log_cover_every_api() {
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("access.jsonl");
     let cluster = builder().options(|options| {
@@ -132,18 +132,20 @@ async fn requests_of_every_front_are_limited_by_user_and_told_in_the_access_log(
         options.max_user_inflight_requests = Some(4);
         options.grpc_addr = Some("127.0.0.1:0".to_owned());
     });
-    let cluster = cluster.form(1).await;
-    guard(&cluster).await;
+    let cluster = cluster.bootstrap(1).await;
+    enable_auth(&cluster).await;
     let addr = cluster.addr(1);
     let token = log_in(addr, "bob").await;
     let value = "v".repeat(50_000);
     for key in ["b1", "b2", "b3"] {
-        ask(addr, &token, "/v3/kv/put", &json!({ "key": base64(key), "value": base64(&value) })).await.ok();
+        post_as(addr, &token, "/v3/kv/put", &json!({ "key": base64(key), "value": base64(&value) }))
+            .await
+            .ok();
     }
-    // Long answers count for their user, and not for the cluster's own.
+    // Large responses count against the user's limit, but not for a client with the cluster secret.
     let all = json!({ "key": base64("b"), "range_end": base64("c") });
-    let answer = ask(addr, &token, "/v3/kv/range", &all).await;
-    assert_eq!((answer.status, &answer.json()["code"]), (429, &json!(8)), "{}", answer.text());
+    let response = post_as(addr, &token, "/v3/kv/range", &all).await;
+    assert_eq!((response.status, &response.json()["code"]), (429, &json!(8)), "{}", response.text());
     cluster.http.post(addr, "/v3/kv/range", &all).await.ok();
 
     let as_bob = [("authorization", token.as_str())];
@@ -153,7 +155,7 @@ async fn requests_of_every_front_are_limited_by_user_and_told_in_the_access_log(
     let basic = format!("Basic {login}");
     assert_eq!(http.call("GET", addr, "/v1/kv/b", &[("authorization", &basic)], "").await.status, 404);
     assert_eq!(http.call("GET", addr, "/v1/kv/a", &as_bob, "").await.status, 403);
-    crowd(&cluster, &token).await;
+    burst_until_throttled(&cluster, &token).await;
     assert_eq!(http.call("GET", addr, "/nowhere", &[], "").await.status, 404);
 
     let seen = eventually("all lines are written", async || {
@@ -163,7 +165,7 @@ async fn requests_of_every_front_are_limited_by_user_and_told_in_the_access_log(
         if text.contains("/nowhere") { Ok(lines) } else { Err(text) }
     })
     .await;
-    let told: BTreeSet<_> = seen
+    let logged: BTreeSet<_> = seen
         .iter()
         .map(|line| {
             let text = |name: &str| line[name].as_str().unwrap_or("-").to_owned();
@@ -182,7 +184,7 @@ async fn requests_of_every_front_are_limited_by_user_and_told_in_the_access_log(
         "bob grpc /etcdserverpb.KV/Put ResourceExhausted",
         "- http GET /nowhere 404",
     ] {
-        assert!(told.contains(line), "{line}\n{told:#?}");
+        assert!(logged.contains(line), "{line}\n{logged:#?}");
     }
     let text = std::fs::read_to_string(&log).unwrap();
     for secret in [&value[..100], &token, PASSWORD, &login, SECRET] {

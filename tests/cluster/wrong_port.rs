@@ -1,4 +1,4 @@
-//! A client or a node that is given the wrong port of a node is told so, and which port to use.
+//! Tests that a client or peer using the wrong port gets an error that names the right one.
 
 use serde_json::json;
 
@@ -15,9 +15,9 @@ struct Ports {
 }
 
 impl Ports {
-    /// Starts the new node `id`, without a cluster and with a port for each party.
+    /// Starts an uninitialized node `id` with separate client, peer and etcd ports.
     async fn start(cluster: &mut TestCluster, id: u64, join: Option<&str>) -> Self {
-        cluster.place_node(id);
+        cluster.prepare_node(id);
         let ports = Self { client: cluster.addr(id).to_owned(), peer: free_addr(), etcd: free_addr() };
         let options = cluster.node(id).options_mut();
         options.peer_addr = Some(ports.peer.clone());
@@ -29,25 +29,32 @@ impl Ports {
     }
 }
 
-/// The words for a caller that reached the `found` port and needs the `wanted` one at `addr`.
-fn advice(found: &str, wanted: &str, addr: &str) -> String {
-    format!("this is the node's {found} port; use its {wanted} port, {}", addr.rsplit_once(':').unwrap().1)
+/// Returns the error text for a caller that reached the `found` port and needs the `wanted_port` one at
+/// `addr`.
+fn wrong_port_message(found: &str, wanted_port: &str, addr: &str) -> String {
+    format!(
+        "this is the node's {found} port; use its {wanted_port} port, {}",
+        addr.rsplit_once(':').unwrap().1
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn client_at_another_port_is_never_told_that_a_key_is_absent() {
+async fn wrong_port_is_never_reported_as_missing_key() {
     let mut cluster = Builder::new().start(0).await;
     let ports = Ports::start(&mut cluster, 1, None).await;
-    let cli = Cli::of(&cluster);
+    let cli = Cli::new(&cluster);
     cli.ok(&["init"]).await;
     cli.ok(&["put", "k", "v"]).await;
 
     for (found, addr) in [("peer", &ports.peer), ("etcd", &ports.etcd)] {
         for command in [&["get", "k"][..], &["put", "k", "w"], &["lease", "revoke", "7"], &["watch", "k"]] {
             let output = cli.output(&[command, &["--endpoints", addr]].concat(), b"").await;
-            let said = String::from_utf8_lossy(&output.stderr);
-            assert!(said.contains(&advice(found, "client", &ports.client)), "{command:?}: {said}");
-            assert_eq!(output.status.code(), Some(5), "{command:?}: {said}");
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert!(
+                stderr.contains(&wrong_port_message(found, "client", &ports.client)),
+                "{command:?}: {stderr}"
+            );
+            assert_eq!(output.status.code(), Some(5), "{command:?}: {stderr}");
         }
     }
     let both = format!("{},{}", ports.peer, ports.client);
@@ -63,22 +70,23 @@ async fn client_at_another_port_is_never_told_that_a_key_is_absent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn client_port_is_rejected_as_a_peer_address() {
+async fn client_port_is_rejected_as_peer_address() {
     for builder in [Builder::new(), Builder::new().secret("a-secret-of-the-cluster")] {
         let mut cluster = builder.start(0).await;
         let one = Ports::start(&mut cluster, 1, None).await;
         let two = Ports::start(&mut cluster, 2, None).await;
-        let rejected = async |path: &str, body, expected: String| {
+        let assert_rejected = async |path: &str, body, expected: String| {
             let (message, _) = cluster.http.post(&one.client, path, &body).await.error(409, "wrong_port");
             assert!(message.contains(&expected), "{path}: {message}");
         };
-        let use_two = |found| advice(found, "peer", &two.peer);
-        rejected("/init", json!([[1, one.peer], [2, two.client]]), use_two("client")).await;
-        rejected("/init", json!([[1, one.client]]), advice("client", "peer", &one.peer)).await;
+        let use_two = |found| wrong_port_message(found, "peer", &two.peer);
+        assert_rejected("/init", json!([[1, one.peer], [2, two.client]]), use_two("client")).await;
+        assert_rejected("/init", json!([[1, one.client]]), wrong_port_message("client", "peer", &one.peer))
+            .await;
         cluster.http.post(&one.client, "/init", &json!([])).await.ok();
-        rejected("/add-learner", json!([2, two.client]), use_two("client")).await;
-        rejected("/add-learner", json!([2, two.etcd]), use_two("etcd")).await;
-        rejected("/v1/members", json!({ "addr": two.client }), use_two("client")).await;
+        assert_rejected("/add-learner", json!([2, two.client]), use_two("client")).await;
+        assert_rejected("/add-learner", json!([2, two.etcd]), use_two("etcd")).await;
+        assert_rejected("/v1/members", json!({ "addr": two.client }), use_two("client")).await;
         cluster.http.post(&one.client, "/add-learner", &json!([2, two.peer])).await.ok();
         let update = json!({ "addr": two.client }).to_string();
         let response = cluster.http.call("PATCH", &one.client, "/v1/members/2", &[], update).await;
@@ -86,7 +94,7 @@ async fn client_port_is_rejected_as_a_peer_address() {
         assert!(message.contains(&use_two("client")), "{message}");
 
         Ports::start(&mut cluster, 3, Some(&one.client)).await;
-        let expected = advice("client", "peer", &one.peer);
+        let expected = wrong_port_message("client", "peer", &one.peer);
         let joining = cluster.node(3);
         eventually("the log names the port for --join", async || {
             let log = joining.log();

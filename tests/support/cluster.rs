@@ -1,4 +1,4 @@
-//! A cluster under test: how it is made, changed, watched and compared.
+//! Test clusters: building, reconfiguring, inspecting and checking them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,16 +13,16 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::disk::SmallDisk;
 use super::eventually;
-use super::http::{Answer, Http};
+use super::http::{Http, TestResponse};
 use super::links::Links;
 use super::load::Acknowledged;
 use super::node::{Mode, TestNode, free_addr};
 
-/// Clusters that run at once, whatever the number of test threads: with more of
-/// them, elections on a small machine begin to depend on luck.
-static CLUSTERS: Semaphore = Semaphore::const_new(4);
+/// Limits concurrent clusters, regardless of the number of test threads. With more, elections become flaky on
+/// a small machine.
+static CLUSTER_PERMITS: Semaphore = Semaphore::const_new(4);
 
-/// How a cluster is to be made.
+/// Builder for a [`TestCluster`].
 #[derive(Debug, Clone)]
 pub(crate) struct Builder {
     mode: Mode,
@@ -55,14 +55,13 @@ impl Builder {
         self
     }
 
-    /// Sets options of all nodes.
+    /// Sets options for all nodes.
     pub(crate) fn options(mut self, set: impl FnOnce(&mut Options)) -> Self {
         set(&mut self.options);
         self
     }
 
-    /// A snapshot every few entries, and few entries kept behind it: a node that
-    /// was away needs a snapshot to come back.
+    /// Snapshots often and retains few log entries, so that a lagging node needs a snapshot to catch up.
     pub(crate) fn short_log(self) -> Self {
         self.options(|options| {
             options.snapshot_log_entries = Some(100);
@@ -75,40 +74,40 @@ impl Builder {
         self
     }
 
-    /// Calls the nodes by `http`, for those that speak TLS.
+    /// Sets the HTTP client, for nodes that use TLS.
     pub(crate) fn http(mut self, http: Http) -> Self {
         self.http = Some(http);
         self
     }
 
-    /// Lets each node's process open no more files than `limit`.
+    /// Limits each node's process to `limit` file descriptors.
     pub(crate) fn open_files(mut self, limit: usize) -> Self {
         self.open_files = Some(limit);
         self
     }
 
-    /// Puts links between the nodes that can be cut and slowed down.
+    /// Routes peer traffic through proxies that can inject partitions and delays.
     pub(crate) fn with_links(mut self) -> Self {
         self.with_links = true;
         self
     }
 
-    /// Gives each node a disk of its own of this size; see [`SmallDisk`].
-    pub(crate) fn disks_of(mut self, bytes: u64) -> Self {
+    /// Gives each node its own disk of this size. See [`SmallDisk`].
+    pub(crate) fn disk_size(mut self, bytes: u64) -> Self {
         self.disk_bytes = Some(bytes);
         self
     }
 
-    /// A cluster beside one that the same test already has: it takes no second
-    /// turn, for which two tests could wait for each other.
-    pub(crate) fn beside_another(mut self) -> Self {
+    /// Marks a test's second cluster. It takes no concurrency permit, because two tests that each hold one
+    /// could deadlock.
+    pub(crate) fn second_cluster(mut self) -> Self {
         self.is_second = true;
         self
     }
 
-    /// Starts nodes 1 to `nodes`, which belong to no cluster yet.
+    /// Starts nodes 1 to `nodes`, uninitialized.
     pub(crate) async fn start(self, nodes: u64) -> TestCluster {
-        let turn = if self.is_second { None } else { Some(CLUSTERS.acquire().await.unwrap()) };
+        let permit = if self.is_second { None } else { Some(CLUSTER_PERMITS.acquire().await.unwrap()) };
         let http = self.http.clone().unwrap_or_else(Http::new).with_secret(self.secret.as_deref());
         let mut cluster = TestCluster {
             nodes: BTreeMap::new(),
@@ -117,7 +116,7 @@ impl Builder {
             builder: self,
             disks: BTreeMap::new(),
             root: tempfile::tempdir().unwrap(),
-            _turn: turn,
+            _permit: permit,
         };
         for id in 1..=nodes {
             cluster.add_node(id).await;
@@ -125,9 +124,9 @@ impl Builder {
         cluster
     }
 
-    /// Starts nodes 1 to `nodes` and makes them a cluster of that many voters, as
-    /// the seed does: one by one.
-    pub(crate) async fn form(self, nodes: u64) -> TestCluster {
+    /// Starts nodes 1 to `nodes` and bootstraps a cluster of that many voters through the base API, adding
+    /// one node at a time.
+    pub(crate) async fn bootstrap(self, nodes: u64) -> TestCluster {
         let cluster = self.start(nodes).await;
         let first = cluster.addr(1).to_owned();
         cluster.http.post(&first, "/init", &json!([])).await.ok();
@@ -138,32 +137,32 @@ impl Builder {
             let voters: Vec<_> = (1..=nodes).collect();
             cluster.http.post(&first, "/change-membership", &json!(voters)).await.ok();
         }
-        cluster.settle().await;
+        cluster.converge().await;
         cluster
     }
 }
 
-/// Some nodes, usually of one cluster.
+/// A set of nodes, usually of one cluster.
 pub(crate) struct TestCluster {
     pub(crate) nodes: BTreeMap<NodeId, TestNode>,
     pub(crate) http: Http,
     pub(crate) links: Links,
     builder: Builder,
-    /// After the nodes, which use them, and before the folder that they are in.
+    /// Must drop after the nodes, which use the disks, and before the directory that contains them.
     pub(crate) disks: BTreeMap<NodeId, SmallDisk>,
     root: TempDir,
-    _turn: Option<SemaphorePermit<'static>>,
+    _permit: Option<SemaphorePermit<'static>>,
 }
 
 impl TestCluster {
-    /// Starts one more node with an empty folder.
+    /// Starts another node with an empty data directory.
     pub(crate) async fn add_node(&mut self, id: NodeId) {
-        self.place_node(id);
+        self.prepare_node(id);
         self.node(id).start().await;
     }
 
-    /// Gives one more node addresses and an empty folder, and does not start it.
-    pub(crate) fn place_node(&mut self, id: NodeId) {
+    /// Allocates addresses and an empty data directory for another node, without starting it.
+    pub(crate) fn prepare_node(&mut self, id: NodeId) {
         let dir = self.fresh_dir(id);
         let advertised = if self.builder.with_links {
             let (outer, inner) = (free_addr(), free_addr());
@@ -183,7 +182,7 @@ impl TestCluster {
         self.nodes.insert(id, node);
     }
 
-    /// The options of the nodes that are added from here on.
+    /// Returns the options for nodes added from now on.
     pub(crate) fn options_mut(&mut self) -> &mut Options {
         &mut self.builder.options
     }
@@ -213,31 +212,31 @@ impl TestCluster {
         self.nodes.values().filter(|node| node.is_responsive())
     }
 
-    /// Any node but this one.
+    /// Returns any node other than `id`.
     pub(crate) fn other_than(&self, id: NodeId) -> NodeId {
         self.ids().into_iter().find(|other| *other != id).unwrap()
     }
 
-    pub(crate) async fn add_learner(&self, through: NodeId, id: NodeId) -> Answer {
+    pub(crate) async fn add_learner(&self, via: NodeId, id: NodeId) -> TestResponse {
         let body = json!([id, self.nodes[&id].advertised]);
-        self.http.post(self.addr(through), "/add-learner", &body).await
+        self.http.post(self.addr(via), "/add-learner", &body).await
     }
 
-    pub(crate) async fn change_membership(&self, through: NodeId, voters: &[NodeId]) -> Answer {
-        self.http.post(self.addr(through), "/change-membership", &json!(voters)).await
+    pub(crate) async fn change_membership(&self, via: NodeId, voters: &[NodeId]) -> TestResponse {
+        self.http.post(self.addr(via), "/change-membership", &json!(voters)).await
     }
 
-    pub(crate) async fn put(&self, through: NodeId, key: &str, value: &str) -> Answer {
-        self.http.put(self.addr(through), key, value.to_owned()).await
+    pub(crate) async fn put(&self, via: NodeId, key: &str, value: &str) -> TestResponse {
+        self.http.put(self.addr(via), key, value.to_owned()).await
     }
 
-    /// Reads `key` and gives its value; `None` when it is absent.
+    /// Returns the value of `key`, or `None` if it does not exist.
     pub(crate) async fn get(&self, from: NodeId, key: &str, consistency: &str) -> Option<String> {
         let path = format!("/v1/kv/{key}?consistency={consistency}");
-        let answer = self.http.get(self.addr(from), &path).await;
-        match answer.status {
+        let response = self.http.get(self.addr(from), &path).await;
+        match response.status {
             404 => None,
-            _ => Some(answer.ok().text()),
+            _ => Some(response.ok().text()),
         }
     }
 
@@ -247,22 +246,22 @@ impl TestCluster {
 
     async fn try_status(&self, node: &TestNode) -> Result<Status, String> {
         let http = self.http.with_timeout(Duration::from_secs(5));
-        let answer = http.send("GET", &node.addr, "/v1/status", &[], "").await;
-        let answer = answer.map_err(|trouble| trouble.to_string())?;
-        serde_json::from_slice(&answer.body).map_err(|error| error.to_string())
+        let response = http.send("GET", &node.addr, "/v1/status", &[], "").await;
+        let response = response.map_err(|error| error.to_string())?;
+        serde_json::from_slice(&response.body).map_err(|error| error.to_string())
     }
 
     pub(crate) async fn members(&self, from: NodeId) -> ClusterStatus {
         serde_json::from_value(self.http.get(self.addr(from), "/v1/members").await.ok().json()).unwrap()
     }
 
-    /// The ids of the voters, as node `from` sees them.
+    /// Returns the voter IDs as seen by node `from`.
     pub(crate) async fn voters(&self, from: NodeId) -> Vec<NodeId> {
         let members = self.members(from).await.members;
         members.into_iter().filter(|member| member.role == "voter").map(|member| member.id).collect()
     }
 
-    /// A counter of a node's metrics.
+    /// Returns the value of a node's counter metric.
     pub(crate) async fn counter(&self, id: NodeId, name: &str) -> u64 {
         let headers = [("accept", "application/openmetrics-text")];
         let text = self.http.call("GET", self.addr(id), "/metrics", &headers, "").await.ok().text();
@@ -270,13 +269,12 @@ impl TestCluster {
         line.unwrap_or_else(|| panic!("no counter {name} in {text}")).trim().parse().unwrap()
     }
 
-    /// Waits until one of the running nodes leads and the others that belong to
-    /// the cluster follow it.
+    /// Waits until one responsive node is the leader and all other initialized ones follow it.
     pub(crate) async fn leader(&self) -> NodeId {
         self.leader_among(&self.responsive().map(|node| node.id).collect::<Vec<_>>()).await
     }
 
-    /// Waits until one of `nodes` leads and the others of them follow it.
+    /// Waits until one of `nodes` is the leader and the others follow it.
     pub(crate) async fn leader_among(&self, nodes: &[NodeId]) -> NodeId {
         eventually("there is a leader", async || {
             let mut seen = Vec::new();
@@ -289,7 +287,10 @@ impl TestCluster {
             let Some((leader, _, term, _)) = seen.iter().find(|(_, role, _, _)| role == "leader") else {
                 return Err(format!("{seen:?}"));
             };
-            if seen.iter().all(|(_, _, theirs, known)| theirs == term && *known == Some(*leader)) {
+            if seen
+                .iter()
+                .all(|(_, _, node_term, leader_id)| node_term == term && *leader_id == Some(*leader))
+            {
                 Ok(*leader)
             } else {
                 Err(format!("{seen:?}"))
@@ -298,32 +299,32 @@ impl TestCluster {
         .await
     }
 
-    /// Waits until all running nodes have applied the same log to its end, and
-    /// checks that this gave the same state.
-    pub(crate) async fn settle(&self) -> Status {
-        eventually("all nodes have applied the same", async || {
+    /// Waits until all responsive nodes have applied the same complete log, and asserts that their state
+    /// hashes match.
+    pub(crate) async fn converge(&self) -> Status {
+        eventually("all nodes have applied the same log", async || {
             let mut statuses = Vec::new();
             for node in self.responsive() {
                 statuses.push(self.try_status(node).await?);
             }
-            let first = statuses.first().ok_or("no node runs")?.clone();
-            let reached = |status: &Status| (status.last_log_index, status.term, status.leader_id);
-            let even = statuses.iter().all(|status| {
+            let first = statuses.first().ok_or("no node is running")?.clone();
+            let position = |status: &Status| (status.last_log_index, status.term, status.leader_id);
+            let is_converged = statuses.iter().all(|status| {
                 status.applied_index == status.last_log_index
                     && status.leader_id.is_some()
-                    && reached(status) == reached(&first)
+                    && position(status) == position(&first)
             });
-            if !even {
-                let short = statuses.iter().map(|status| {
+            if !is_converged {
+                let summary = statuses.iter().map(|status| {
                     (status.node_id, &status.role, status.term, status.last_log_index, status.applied_index)
                 });
-                return Err(format!("{:?}", short.collect::<Vec<_>>()));
+                return Err(format!("{:?}", summary.collect::<Vec<_>>()));
             }
             for status in &statuses {
                 assert_eq!(
                     (status.revision, &status.state_hash),
                     (first.revision, &first.state_hash),
-                    "nodes {} and {} have applied the same log and differ",
+                    "nodes {} and {} diverged after applying the same log",
                     status.node_id,
                     first.node_id
                 );
@@ -333,7 +334,7 @@ impl TestCluster {
         .await
     }
 
-    /// All keys that begin with `prefix`, with value and modification revision.
+    /// Returns all keys under `prefix` with their values and mod revisions.
     pub(crate) async fn scan(
         &self,
         from: NodeId,
@@ -355,10 +356,10 @@ impl TestCluster {
         }
     }
 
-    /// Checks that every running node has every acknowledged write, at the
-    /// revision that was acknowledged, by linearizable and by local reads.
+    /// Asserts that every responsive node has every acknowledged write at its acknowledged revision, using
+    /// both linearizable and local reads.
     pub(crate) async fn assert_has_all(&self, acknowledged: &BTreeMap<String, Acknowledged>) {
-        self.settle().await;
+        self.converge().await;
         let revisions: std::collections::BTreeSet<_> = acknowledged.values().map(|it| it.revision).collect();
         assert_eq!(revisions.len(), acknowledged.len(), "a revision was acknowledged twice");
         for node in self.responsive() {
@@ -376,7 +377,7 @@ impl Drop for TestCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for node in self.nodes.values() {
-                node.show_log();
+                node.print_log_tail();
             }
         }
     }

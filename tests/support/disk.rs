@@ -1,52 +1,52 @@
-//! Small disks for the folders of nodes, which a test can fill.
+//! Small disks for data directories, which a test can fill up.
 //!
-//! Each is a file system in memory. To mount one takes root on Linux.
+//! Each is a tmpfs. Mounting one requires root on Linux.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The file with which a test takes room away, as another program may.
+/// The file that consumes disk space, as another program might.
 const FILLER: &str = "filler";
 
-/// A disk of its own; dropping it removes it with all it holds.
+/// A dedicated disk. Dropping it unmounts it and discards its contents.
 pub(crate) struct SmallDisk {
-    at: PathBuf,
+    mount_point: PathBuf,
 }
 
 impl SmallDisk {
-    /// Mounts an empty disk of so many bytes at the folder `at`, which is made.
-    pub(crate) fn mount(at: &Path, bytes: u64) -> Result<Self, String> {
-        fs::create_dir_all(at).map_err(|error| error.to_string())?;
+    /// Creates the directory `mount_point` and mounts an empty disk of `bytes` there.
+    pub(crate) fn mount(mount_point: &Path, bytes: u64) -> Result<Self, String> {
+        fs::create_dir_all(mount_point).map_err(|error| error.to_string())?;
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "kvorum-test"]).arg(at);
+        mount.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "kvorum-test"]).arg(mount_point);
         let output = mount.output().map_err(|error| error.to_string())?;
         if output.status.success() {
-            return Ok(Self { at: at.into() });
+            return Ok(Self { mount_point: mount_point.into() });
         }
         Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
     }
 
-    /// Writes until nothing more goes onto it.
+    /// Fills the disk completely.
     pub(crate) fn fill(&self) {
-        let mut filler = File::create(self.at.join(FILLER)).unwrap();
-        for piece in [1 << 20, 4 << 10] {
-            let piece = vec![1; piece];
-            let error = std::iter::repeat_with(|| filler.write_all(&piece)).find_map(Result::err).unwrap();
+        let mut filler = File::create(self.mount_point.join(FILLER)).unwrap();
+        for chunk in [1 << 20, 4 << 10] {
+            let chunk = vec![1; chunk];
+            let error = std::iter::repeat_with(|| filler.write_all(&chunk)).find_map(Result::err).unwrap();
             assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
         }
     }
 
-    /// Takes back what [`Self::fill`] wrote.
-    pub(crate) fn empty(&self) {
-        fs::remove_file(self.at.join(FILLER)).unwrap();
+    /// Frees the space taken by [`Self::fill`].
+    pub(crate) fn remove_filler(&self) {
+        fs::remove_file(self.mount_point.join(FILLER)).unwrap();
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: a node that has just been killed may still hold it for a moment.
-        let _ = Command::new("umount").arg("--lazy").arg(&self.at).status();
+        // Unmount lazily, because a node that was just killed may still have files open.
+        let _ = Command::new("umount").arg("--lazy").arg(&self.mount_point).status();
     }
 }

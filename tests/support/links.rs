@@ -1,8 +1,7 @@
-//! Directed links between nodes, cut and slowed down without root.
+//! Directed links between nodes, for injecting partitions and delays without root.
 //!
-//! In front of each node's port for peers stands a proxy of the rig, whose address is the
-//! one that the node advertises. A cut link holds bytes back as a real partition does, and
-//! delivers them late when it heals.
+//! Each node advertises the address of a rig proxy in front of its peer port. A cut link holds bytes back, as
+//! a real partition does, and delivers them late when it heals.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use kvorum::NodeId;
 use kvorum_rig::links::{self, Effect, RuleId, between};
 use kvorum_rig::proxy::{Callers, Proxy};
 
-/// All links of a cluster, with the proxies that obey them.
+/// All links of a cluster, and the proxies that implement them.
 #[derive(Debug, Default)]
 pub(crate) struct Links {
     links: links::Links,
@@ -18,63 +17,63 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    /// Nothing passes from `from` to `to` any more; the other way still does.
+    /// Blocks traffic from `from` to `to`. The reverse direction is unaffected.
     pub(crate) fn cut(&self, from: NodeId, to: NodeId) -> RuleId {
-        self.links.lay([(from, to)], Effect::cut())
+        self.links.add_rule([(from, to)], Effect::cut())
     }
 
-    /// Bytes that a cut holds back arrive, and the link is whole again.
-    pub(crate) fn mend(&self, cut: RuleId) {
-        self.links.lift(cut);
+    /// Removes a cut and delivers the bytes that it held back.
+    pub(crate) fn restore(&self, cut: RuleId) {
+        self.links.remove_rule(cut);
     }
 
-    /// No new connection of `from` reaches `to`; those that are there go on, and so do
-    /// answers on connections that `to` has made.
-    pub(crate) fn bar(&self, from: NodeId, to: NodeId) {
-        self.links.lay([(from, to)], Effect::barred());
+    /// Blocks new connections from `from` to `to`. Existing connections keep working, as do responses on
+    /// connections opened by `to`.
+    pub(crate) fn block_new_connections(&self, from: NodeId, to: NodeId) {
+        self.links.add_rule([(from, to)], Effect::blocks_connect());
     }
 
-    /// Calls that `from` makes of its own accord do not reach `to` any more, as behind a
-    /// firewall. `to` still calls `from` and is answered.
-    pub(crate) fn refuse(&self, from: NodeId, to: NodeId) {
-        self.bar(from, to);
+    /// Blocks all requests from `from` to `to`, as a firewall would. Requests from `to` still get responses.
+    pub(crate) fn block_requests(&self, from: NodeId, to: NodeId) {
+        self.block_new_connections(from, to);
         self.links.reset_opened([(from, to)]);
     }
 
-    /// Closes the connections that `from` has made to `to`; new ones get through.
+    /// Resets the connections that `from` has opened to `to`. New ones are allowed.
     pub(crate) fn reset(&self, from: NodeId, to: NodeId) {
         self.links.reset_opened([(from, to)]);
     }
 
-    /// While `node` is shut, the system refuses new connections to it, as if its process were gone.
-    pub(crate) fn shut(&self, node: NodeId, is_shut: bool) {
+    /// Closes or reopens `node`'s port. While it is closed, connections fail with `ECONNREFUSED`, as if the
+    /// process had exited.
+    pub(crate) fn set_port_closed(&self, node: NodeId, is_closed: bool) {
         for (_, proxy) in self.proxies.iter().filter(|(target, _)| *target == node) {
-            proxy.set_open(!is_shut);
+            proxy.set_open(!is_closed);
         }
     }
 
-    /// Cuts `node` off from `others`, both ways.
+    /// Partitions `node` from `others` in both directions.
     pub(crate) fn isolate(&self, node: NodeId, others: impl IntoIterator<Item = NodeId>) {
         let others: Vec<_> = others.into_iter().collect();
-        self.links.lay(between(&[node], &others), Effect::cut());
+        self.links.add_rule(between(&[node], &others), Effect::cut());
     }
 
-    /// Bytes from `from` to `to` take this much longer.
+    /// Adds latency to traffic from `from` to `to`.
     pub(crate) fn delay(&self, from: NodeId, to: NodeId, delay: Duration) {
-        self.links.lay([(from, to)], Effect { delay, ..Effect::default() });
+        self.links.add_rule([(from, to)], Effect { delay, ..Effect::default() });
     }
 
-    /// How many connections were made between nodes so far.
+    /// Returns the number of peer connections opened so far.
     pub(crate) fn connections(&self) -> u64 {
         self.links.connections()
     }
 
-    /// All links are whole and fast again.
+    /// Removes all faults.
     pub(crate) fn heal(&self) {
         self.links.heal();
     }
 
-    /// Serves `target`'s advertised address `outer`, passing on to `inner`.
+    /// Proxies `target`'s advertised address `outer` to `inner`.
     pub(crate) fn serve(&mut self, target: NodeId, outer: String, inner: String) {
         let proxy = Proxy::new(&self.links, Callers::Peers, target, outer, inner);
         proxy.set_open(true);

@@ -1,4 +1,4 @@
-//! Writers that never stop trying, and what was acknowledged to them.
+//! Background write load that records acknowledged writes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 use tokio::task::JoinHandle;
 
 use super::http::Http;
-use super::{PATIENCE, POLL, eventually};
+use super::{POLL_INTERVAL, WAIT_TIMEOUT, eventually};
 
-/// A writer's pause after a write. Without one, a load takes all of the processor that it gets, and
-/// leaves as many keys to be compared.
-const PACE: Duration = Duration::from_millis(4);
+/// Delay between a writer's requests. Without it, the load would use all available CPU and leave too many
+/// keys to verify.
+const WRITE_INTERVAL: Duration = Duration::from_millis(4);
 
 /// A write that the cluster acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(crate) struct Acknowledged {
     pub(crate) revision: i64,
 }
 
-/// Some writers, each putting one new key after the other.
+/// A set of writers, each putting a sequence of new keys.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
     count: Arc<AtomicU64>,
@@ -31,14 +31,14 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Starts `writers` tasks that write to `addrs` in turn; a node that does not
-    /// acknowledge is left for the next one, and a key is never written again.
+    /// Starts `writers` tasks that write to `addrs`. After a failed write, a writer moves on to the next node
+    /// and never retries the key.
     pub(crate) fn start(addrs: &[String], writers: usize) -> Self {
         Self::start_with(&Http::new(), addrs, 0..writers)
     }
 
-    /// The same by way of `http`, with writers of these numbers. Each writes keys of its own, so that
-    /// another load needs others.
+    /// Starts the writers with the given IDs, using `http`. Keys contain the writer ID, so a second load
+    /// needs different IDs.
     pub(crate) fn start_with(http: &Http, addrs: &[String], writers: Range<usize>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let count = Arc::new(AtomicU64::new(0));
@@ -50,7 +50,7 @@ impl Load {
         Self { writers: writers.collect(), stop, count }
     }
 
-    /// Waits until this many more writes are acknowledged.
+    /// Waits until `more` additional writes are acknowledged.
     pub(crate) async fn progress(&self, more: u64) {
         let target = self.count.load(Ordering::Relaxed) + more;
         eventually("more writes are acknowledged", async || {
@@ -60,12 +60,12 @@ impl Load {
         .await;
     }
 
-    /// Ends the writers and gives what was acknowledged, by key.
+    /// Stops the writers and returns the acknowledged writes by key.
     pub(crate) async fn stop(self) -> BTreeMap<String, Acknowledged> {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = BTreeMap::new();
         for writer in self.writers {
-            all.append(&mut tokio::time::timeout(PATIENCE, writer).await.unwrap().unwrap());
+            all.append(&mut tokio::time::timeout(WAIT_TIMEOUT, writer).await.unwrap().unwrap());
         }
         all
     }
@@ -79,32 +79,32 @@ async fn write(
     count: &AtomicU64,
 ) -> BTreeMap<String, Acknowledged> {
     let mut acknowledged = BTreeMap::new();
-    let mut at = writer;
+    let mut node_index = writer;
     let mut number = 0_u64;
     while !stop.load(Ordering::Relaxed) {
         number += 1;
         let key = format!("load-{writer}-{number:06}");
         let value = format!("value of {key}");
-        let addr = &addrs[at % addrs.len()];
+        let addr = &addrs[node_index % addrs.len()];
         match http.send("PUT", addr, &format!("/v1/kv/{key}"), &[], value.clone()).await {
-            Ok(answer) if answer.status == 201 => {
-                let revision = answer.json()["revision"].as_i64().unwrap();
+            Ok(response) if response.status == 201 => {
+                let revision = response.json()["revision"].as_i64().unwrap();
                 acknowledged.insert(key, Acknowledged { value, revision });
                 count.fetch_add(1, Ordering::Relaxed);
-                tokio::time::sleep(PACE).await;
+                tokio::time::sleep(WRITE_INTERVAL).await;
             }
             Ok(_) | Err(_) => {
-                at += 1;
-                // A cluster without a leader would otherwise be asked in a spin.
-                tokio::time::sleep(POLL).await;
+                node_index += 1;
+                // Avoid busy-looping while the cluster has no leader.
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
     acknowledged
 }
 
-/// A megabyte that no compression makes smaller.
+/// Returns 1 MB of incompressible data.
 pub(crate) fn noise(seed: u64) -> Vec<u8> {
-    let mut dice = Dice::new(seed);
-    (0..125_000).flat_map(|_| dice.next().to_le_bytes()).collect()
+    let mut rng = SeededRng::new(seed);
+    (0..125_000).flat_map(|_| rng.next().to_le_bytes()).collect()
 }

@@ -1,9 +1,8 @@
-//! Clusters for tests: nodes as real processes or in this one, links that can be
-//! cut and slowed down, and a load whose acknowledged writes are remembered.
+//! Test harness: nodes as real processes or in-process, network links with fault injection, and a write load
+//! that records acknowledged writes.
 //!
-//! Nothing here sleeps for a fixed time to let something happen: tests wait for
-//! conditions, with a deadline that a busy machine keeps easily. Only processes
-//! that were started here are ended.
+//! Nothing here sleeps for a fixed time to wait for an event. Tests poll for conditions, with a deadline that
+//! is generous even on a busy machine. Only processes started here are killed.
 
 pub(crate) mod cluster;
 pub(crate) mod disk;
@@ -14,22 +13,20 @@ pub(crate) mod node;
 
 use std::time::{Duration, Instant};
 
-/// How long a condition may take to come true. Ample: it only costs time when a
-/// test fails.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for waiting on a condition. It is generous because it only costs time when a test fails.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often a condition is looked at.
-pub(crate) const POLL: Duration = Duration::from_millis(20);
+/// Interval between checks of a condition.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Probes until the answer is `Ok`; panics with the last reason when it takes
-/// longer than [`PATIENCE`].
+/// Polls `probe` until it returns `Ok`. Panics with the last error after [`WAIT_TIMEOUT`].
 pub(crate) async fn eventually<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match probe().await {
             Ok(value) => return value,
-            Err(reason) if Instant::now() >= deadline => panic!("gave up waiting until {what}: {reason}"),
-            Err(_) => tokio::time::sleep(POLL).await,
+            Err(reason) if Instant::now() >= deadline => panic!("timed out waiting until {what}: {reason}"),
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One node under test, as a process of its own or inside this one.
+//! A test node, running as a child process or in-process.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -12,69 +12,67 @@ use kvorum::config::{Config, Options, Secret, ServeArgs};
 use kvorum::{Node, NodeId, start_node};
 
 use super::http::Http;
-use super::{PATIENCE, POLL};
+use super::{POLL_INTERVAL, WAIT_TIMEOUT};
 
-/// The server's binary: the one that `TESTED_BINARY` names, or else the one that cargo has built
-/// with these tests. `./test.sh` names the one for users, which needs a tenth of the processor.
+/// Returns the server binary: `TESTED_BINARY` if set, otherwise the one that Cargo built with these tests.
+/// `./test.sh` sets it to the release build, which uses a tenth of the CPU.
 pub(crate) fn binary() -> String {
     std::env::var("TESTED_BINARY").unwrap_or_else(|_| env!("CARGO_BIN_EXE_kvorum").to_owned())
 }
 
-/// Lines of a node's log that are shown when a test fails.
+/// Number of log lines printed per node when a test fails.
 const LOG_TAIL: usize = 60;
 
 /// How a node runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// As a process: it can be killed, paused and asked for its exit code.
+    /// As a child process, which can be killed or paused and has an exit code.
     Process,
-    /// In the test's process; killing it drops it.
+    /// Inside the test process. Killing the node drops it.
     InProcess,
 }
 
-enum Running {
-    Nothing,
+enum Instance {
+    Stopped,
     Process(Child),
     InProcess(Box<Node>),
 }
 
-/// A node: its folder and addresses, and what runs of it.
+/// A node's directory, addresses and running instance.
 pub(crate) struct TestNode {
     pub(crate) id: NodeId,
-    /// The address at which clients call it.
+    /// The client address.
     pub(crate) addr: String,
-    /// The address at which peers are told to call it.
+    /// The address advertised to peers.
     pub(crate) advertised: String,
     dir: PathBuf,
     options: Options,
-    /// The cluster's secret with which it starts the next time.
+    /// The cluster secret for the next start.
     pub(crate) secret: Option<String>,
-    /// How many files its process may open, if not as many as this one.
+    /// The file descriptor limit. `None` inherits the test process's.
     pub(crate) open_files: Option<usize>,
-    /// The line of a shell that starts it, in place of its options.
-    line: Option<String>,
+    /// A shell command that starts the node, overriding `options`.
+    shell_command: Option<String>,
     mode: Mode,
-    /// Asks whether it is alive.
+    /// Client for health checks.
     pub(crate) http: Http,
-    running: Running,
+    instance: Instance,
     paused: bool,
 }
 
-/// An address on loopback that nothing listens on.
+/// Returns an unused loopback address.
 ///
-/// A node keeps its address across restarts, so the port is chosen below the
-/// range that the system gives to outgoing connections, one of which could
-/// otherwise hold it while the node is down. Another process may still take it
-/// between this look and the node's start; [`TestNode::start`] then tries again
-/// for a while.
+/// A node keeps its address across restarts, so the port is chosen below the ephemeral range: an outgoing
+/// connection could otherwise take it while the node is down. Another process may still take it between this
+/// check and the node's start, in which case [`TestNode::start`] retries for a while.
 pub(crate) fn free_addr() -> String {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     const FIRST: u32 = 12_000;
-    // The ports that follow are the torture's.
+    // Higher ports are reserved for the torture test.
     const COUNT: u32 = 8_000;
     loop {
         let nth = u32::from(NEXT.fetch_add(1, Ordering::Relaxed));
-        // Test binaries that run side by side begin at different places.
+        // Concurrent test binaries start at different offsets.
         let port = FIRST + (std::process::id().wrapping_mul(331).wrapping_add(nth)) % COUNT;
         let addr = format!("127.0.0.1:{port}");
         if TcpListener::bind(&addr).is_ok() {
@@ -102,38 +100,50 @@ impl TestNode {
         options.advertise_addr = Some(advertised.clone());
         let secret = secret.map(str::to_owned);
         fs::create_dir_all(&dir).unwrap();
-        let (open_files, line, running, paused) = (None, None, Running::Nothing, false);
+        let (open_files, line, instance, paused) = (None, None, Instance::Stopped, false);
         let http = Http::new();
-        Self { id, addr, advertised, dir, options, secret, open_files, line, mode, http, running, paused }
+        Self {
+            id,
+            addr,
+            advertised,
+            dir,
+            options,
+            secret,
+            open_files,
+            shell_command: line,
+            mode,
+            http,
+            instance,
+            paused,
+        }
     }
 
     pub(crate) fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// Has it listen at `addr` from its next start on.
-    pub(crate) fn move_to(&mut self, addr: &str) {
+    /// Sets the address for the next start.
+    pub(crate) fn set_addr(&mut self, addr: &str) {
         (self.addr, self.advertised) = (addr.to_owned(), addr.to_owned());
         self.options.http_addr = Some(addr.to_owned());
         self.options.advertise_addr = Some(addr.to_owned());
     }
 
-    /// The options with which it starts the next time.
+    /// Returns the options for the next start.
     pub(crate) fn options_mut(&mut self) -> &mut Options {
         &mut self.options
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        !matches!(self.running, Running::Nothing)
+        !matches!(self.instance, Instance::Stopped)
     }
 
-    /// True if it runs and is not paused.
+    /// Returns whether the node is running and not paused.
     pub(crate) fn is_responsive(&self) -> bool {
         self.is_running() && !self.paused
     }
 
-    /// A process of this node's configuration that has just been started, with
-    /// its log at the end of the node's.
+    /// Spawns a process with this node's configuration, appending to the node's log.
     pub(crate) fn spawn(&self) -> Child {
         let log = File::options().create(true).append(true).open(self.log_path()).unwrap();
         let mut command = self.command();
@@ -142,18 +152,18 @@ impl TestNode {
                 command.env_remove(name);
             }
         }
-        // A line says all that it needs.
-        if let Some(secret) = self.secret.as_ref().filter(|_| self.line.is_none()) {
+        // A shell command carries its own configuration.
+        if let Some(secret) = self.secret.as_ref().filter(|_| self.shell_command.is_none()) {
             command.env("KVORUM_CLUSTER_SECRET", secret);
         }
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap()
     }
 
     fn command(&self) -> Command {
-        if let Some(line) = &self.line {
-            let words = line.strip_prefix("kvorum ").expect("it starts a node");
+        if let Some(line) = &self.shell_command {
+            let args = line.strip_prefix("kvorum ").expect("the command starts with `kvorum`");
             let mut shell = Command::new("sh");
-            shell.arg("-c").arg(format!("exec '{}' {words}", binary()));
+            shell.arg("-c").arg(format!("exec '{}' {args}", binary()));
             return shell;
         }
         let config = self.dir.join("kvorum.toml");
@@ -162,7 +172,7 @@ impl TestNode {
             None => Command::new(binary()),
             Some(limit) => {
                 let mut shell = Command::new("sh");
-                // The limit that it begins with is lower, as on most systems.
+                // Start with a lower soft limit, as on most systems.
                 let script = "ulimit -Sn 256 && ulimit -Hn \"$0\" && exec \"$@\"";
                 shell.args(["-c", script, &limit.to_string(), &binary()]);
                 shell
@@ -172,135 +182,138 @@ impl TestNode {
         command
     }
 
-    /// Starts it by this line of a shell, now and from then on, and waits until it answers.
-    pub(crate) async fn start_as(&mut self, line: &str) {
-        self.line = Some(line.to_owned());
+    /// Starts the node with this shell command, also on later restarts, and waits until it responds.
+    pub(crate) async fn start_with_command(&mut self, shell_command: &str) {
+        self.shell_command = Some(shell_command.to_owned());
         self.start().await;
     }
 
-    /// Starts it and waits until it answers.
+    /// Starts the node and waits until it responds.
     pub(crate) async fn start(&mut self) {
-        self.start_at_once().await;
+        self.start_without_waiting().await;
         self.wait_until_alive().await;
     }
 
-    /// Starts it without waiting until it answers.
-    pub(crate) async fn start_at_once(&mut self) {
-        assert!(!self.is_running(), "node {} runs already", self.id);
-        self.running = match self.mode {
-            Mode::Process => Running::Process(self.spawn()),
-            Mode::InProcess => Running::InProcess(Box::new(self.start_here().await)),
+    /// Starts the node without waiting for it to respond.
+    pub(crate) async fn start_without_waiting(&mut self) {
+        assert!(!self.is_running(), "node {} is already running", self.id);
+        self.instance = match self.mode {
+            Mode::Process => Instance::Process(self.spawn()),
+            Mode::InProcess => Instance::InProcess(Box::new(self.start_in_process().await)),
         };
     }
 
-    async fn start_here(&self) -> Node {
+    async fn start_in_process(&self) -> Node {
         let mut options = self.options.clone();
         options.cluster_secret = self.secret.clone().map(Secret::from);
         let config = Config::load(ServeArgs { options, ..ServeArgs::default() }).unwrap();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let config = config.clone();
-            let fatal = Arc::new(|error: &_| panic!("the log can't be written: {error}"));
-            // It builds a runtime of its own, which must not happen inside another.
+            let fatal = Arc::new(|error: &_| panic!("failed to write the Raft log: {error}"));
+            // The node builds its own runtime, which must not happen inside another runtime.
             let started = tokio::task::spawn_blocking(move || start_node(&config, fatal)).await.unwrap();
             match started {
                 Ok(node) => return node,
-                // Tasks in the background of a dropped node may hold its folder for a
-                // moment longer.
+                // Background tasks of a dropped node may briefly keep its data directory locked.
                 Err(error) if Instant::now() >= deadline => panic!("node {}: {error}", self.id),
-                Err(_) => tokio::time::sleep(POLL).await,
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 
     async fn wait_until_alive(&mut self) {
         let http = self.http.with_timeout(Duration::from_secs(5));
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let answer = http.send("GET", &self.addr, "/health", &[], "").await;
-            if answer.is_ok_and(|answer| answer.status == 200) {
+            let response = http.send("GET", &self.addr, "/health", &[], "").await;
+            if response.is_ok_and(|response| response.status == 200) {
                 return;
             }
-            let ended = match &mut self.running {
-                Running::Process(child) => child.try_wait().unwrap(),
-                Running::Nothing | Running::InProcess(_) => None,
+            let exit_status = match &mut self.instance {
+                Instance::Process(child) => child.try_wait().unwrap(),
+                Instance::Stopped | Instance::InProcess(_) => None,
             };
-            assert!(Instant::now() < deadline, "node {} does not answer (ended: {ended:?})", self.id);
-            if ended.is_some() {
-                // Somebody else's connection may hold the port for a moment.
+            assert!(
+                Instant::now() < deadline,
+                "node {} is not responding (exit status: {exit_status:?})",
+                self.id
+            );
+            if exit_status.is_some() {
+                // Another process's connection may briefly hold the port.
                 let log = self.log();
                 let retry = log.lines().last().is_some_and(|line| line.contains("listen_failed"));
-                assert!(retry, "node {} ended: {ended:?}", self.id);
-                self.running = Running::Process(self.spawn());
+                assert!(retry, "node {} exited: {exit_status:?}", self.id);
+                self.instance = Instance::Process(self.spawn());
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Ends it as a crash would: `kill -9`. A process that has ended by itself is
-    /// a failure of the test.
+    /// Simulates a crash with `SIGKILL`. Panics if the process has already exited.
     pub(crate) fn kill(&mut self) {
-        if let Running::Process(child) = &mut self.running {
-            let ended = child.try_wait().unwrap();
-            assert!(ended.is_none(), "node {} ended by itself: {ended:?}", self.id);
+        if let Instance::Process(child) = &mut self.instance {
+            let exit_status = child.try_wait().unwrap();
+            assert!(exit_status.is_none(), "node {} exited unexpectedly: {exit_status:?}", self.id);
         }
-        self.end();
+        self.force_stop();
     }
 
-    fn end(&mut self) {
+    fn force_stop(&mut self) {
         self.paused = false;
-        match std::mem::replace(&mut self.running, Running::Nothing) {
-            Running::Nothing => {}
-            Running::Process(mut child) => {
+        match std::mem::replace(&mut self.instance, Instance::Stopped) {
+            Instance::Stopped => {}
+            Instance::Process(mut child) => {
                 child.kill().unwrap();
                 child.wait().unwrap();
             }
-            Running::InProcess(node) => drop(node),
+            Instance::InProcess(node) => drop(node),
         }
     }
 
-    /// Tells it to stop and waits until it has; gives the exit code and how long
-    /// it took.
+    /// Stops the node gracefully and waits for it to exit. Returns the exit code and the time taken.
     pub(crate) async fn terminate(&mut self) -> (Option<i32>, Duration) {
-        let begun = Instant::now();
-        match std::mem::replace(&mut self.running, Running::Nothing) {
-            Running::Nothing => panic!("node {} does not run", self.id),
-            Running::Process(mut child) => {
+        let started = Instant::now();
+        match std::mem::replace(&mut self.instance, Instance::Stopped) {
+            Instance::Stopped => panic!("node {} is not running", self.id),
+            Instance::Process(mut child) => {
                 signal(&child, "TERM");
                 loop {
                     if let Some(status) = child.try_wait().unwrap() {
-                        return (status.code(), begun.elapsed());
+                        return (status.code(), started.elapsed());
                     }
-                    if begun.elapsed() > PATIENCE {
-                        self.running = Running::Process(child);
-                        panic!("node {} does not stop", self.id);
+                    if started.elapsed() > WAIT_TIMEOUT {
+                        self.instance = Instance::Process(child);
+                        panic!("node {} did not stop in time", self.id);
                     }
-                    tokio::time::sleep(POLL).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }
-            Running::InProcess(node) => {
+            Instance::InProcess(node) => {
                 node.stop().await.unwrap();
-                (Some(0), begun.elapsed())
+                (Some(0), started.elapsed())
             }
         }
     }
 
-    /// Stops it in its tracks: it keeps all connections and answers nothing.
+    /// Pauses the node with `SIGSTOP`. Its connections stay open, but it does not respond.
     pub(crate) fn pause(&mut self) {
         signal(self.child(), "STOP");
         self.paused = true;
     }
 
-    /// Lets a paused node go on.
+    /// Resumes a paused node.
     pub(crate) fn resume(&mut self) {
         signal(self.child(), "CONT");
         self.paused = false;
     }
 
     fn child(&self) -> &Child {
-        match &self.running {
-            Running::Process(child) => child,
-            Running::Nothing | Running::InProcess(_) => panic!("node {} is no running process", self.id),
+        match &self.instance {
+            Instance::Process(child) => child,
+            Instance::Stopped | Instance::InProcess(_) => {
+                panic!("node {} is not running as a process", self.id)
+            }
         }
     }
 
@@ -308,16 +321,16 @@ impl TestNode {
         self.dir.join("log.txt")
     }
 
-    /// All that it has logged so far, over all its runs.
+    /// Returns the node's log across all its runs.
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
-    /// Shows the end of its log; called when a test has failed.
-    pub(crate) fn show_log(&self) {
+    /// Prints the tail of the node's log. Called when a test fails.
+    pub(crate) fn print_log_tail(&self) {
         let log = self.log();
         let lines: Vec<_> = log.lines().collect();
-        println!("--- node {} at {}, the end of its log:", self.id, self.addr);
+        println!("--- log tail of node {} at {}:", self.id, self.addr);
         for line in lines.iter().skip(lines.len().saturating_sub(LOG_TAIL)) {
             println!("{line}");
         }
@@ -326,18 +339,17 @@ impl TestNode {
 
 impl Drop for TestNode {
     fn drop(&mut self) {
-        self.end();
+        self.force_stop();
     }
 }
 
-/// Sends a signal to a process that was started here and not yet waited for, so
-/// that its id can't belong to another.
+/// Sends a signal to a child that has not been reaped, so its PID cannot have been reused.
 fn signal(child: &Child, name: &str) {
     let sent = Command::new("sh").arg("-c").arg(format!("kill -{name} {}", child.id())).status().unwrap();
-    assert!(sent.success(), "signal {name} could not be sent");
+    assert!(sent.success(), "failed to send signal {name}");
 }
 
-/// Copies a folder with all that is in it.
+/// Copies a directory recursively.
 pub(crate) fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {

@@ -1,42 +1,42 @@
-//! The archive of one cluster: its bases and the log behind them.
+//! The archive of one cluster: its base backups and the log segments after them.
 
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::chain::{followed, stray};
-use crate::encryption::Fault;
+use crate::chain::{find_stray, resolve_forks};
+use crate::encryption::ContentError;
 use crate::error::ArchiveError;
 use crate::object_io::{Listing, Objects};
-use crate::position::{Link, Position, Stored, begin_of_sum};
-use crate::segment::{Front, MOST_FRONT_BYTES, MOST_SEGMENT_BYTES, Segment, SegmentHeader};
+use crate::position::{Link, Position, StoredObject, checksum_prefix};
+use crate::segment::{MAX_PREAMBLE_BYTES, MAX_SEGMENT_BYTES, Preamble, Segment, SegmentHeader};
 
-/// The bytes of a segment that are read for a look at its front, first and second. The first are enough
-/// unless it has very many marks. Sealing adds some.
-const FRONT_PARTS: [u64; 2] = [72 << 10, MOST_FRONT_BYTES as u64 + (72 << 10)];
+/// Bytes read in the first and second attempt to get a segment's preamble. The first suffices unless the
+/// segment has very many marks. Both allow for encryption overhead.
+const PREAMBLE_READ_BYTES: [u64; 2] = [72 << 10, MAX_PREAMBLE_BYTES as u64 + (72 << 10)];
 
-/// The archive of one cluster; clones share it.
+/// A cloneable handle to the archive of one cluster.
 #[derive(Clone, Debug)]
 pub struct Archive {
     pub(crate) objects: Arc<Objects>,
     cluster_id: Arc<str>,
 }
 
-/// The end of what was archived.
+/// The end of the archived log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct End {
-    /// The position there.
+pub struct ChainEnd {
+    /// The last archived position.
     pub position: Position,
-    /// The sum of the segment that ends there, by which the next one names it; empty if there is none, as
-    /// behind the first base and behind one that follows a gap.
-    pub sum: String,
+    /// The checksum of the segment that ends there, which the next segment records. Empty if there is no such
+    /// segment, as after the first base or one that follows a gap.
+    pub checksum: String,
 }
 
-/// A segment as it is stored: sealed perhaps, and compressed, so that it may take a small part of its room.
-pub struct PackedSegment {
+/// A segment as stored: compressed and possibly encrypted, so it may be much smaller than when decoded.
+pub struct RawSegment {
     objects: Arc<Objects>,
-    segment: Stored,
+    segment: StoredObject,
     name: String,
     stored: Bytes,
 }
@@ -46,190 +46,200 @@ impl Archive {
         Self { objects, cluster_id: cluster_id.into() }
     }
 
-    /// The cluster: its id, and behind a dash the digits of this archive if it is not the first one with that
-    /// id.
+    /// Returns the archive's name: the cluster ID, followed by a dash and a timeline suffix if this is not
+    /// the first archive with that ID.
     pub fn cluster_id(&self) -> &str {
         &self.cluster_id
     }
 
-    /// The bases, the oldest first, by their names alone.
+    /// Lists the base backups, oldest first, without reading them.
     ///
     /// # Errors
-    /// When the target can't be read.
-    pub async fn bases(&self) -> Result<Vec<Stored>, ArchiveError> {
-        in_order(self.objects.list(&self.folder("base"), None)).await
+    /// [`ArchiveError::Store`] if the target cannot be read.
+    pub async fn bases(&self) -> Result<Vec<StoredObject>, ArchiveError> {
+        collect_sorted(self.objects.list(&self.subdir("base"), None)).await
     }
 
-    /// The same without those that don't bear this archive's seal, if there is a key.
+    /// Lists the base backups, omitting those that fail authentication if there is a key.
     ///
     /// # Errors
-    /// When the target can't be read.
-    pub async fn own_bases(&self) -> Result<Vec<Stored>, ArchiveError> {
-        let mut own = Vec::new();
+    /// [`ArchiveError::Store`] if the target cannot be read.
+    pub async fn authenticated_bases(&self) -> Result<Vec<StoredObject>, ArchiveError> {
+        let mut authenticated = Vec::new();
         for base in self.bases().await? {
-            match self.check_seal(&base).await {
-                Ok(()) => own.push(base),
+            match self.authenticate_base(&base).await {
+                Ok(()) => authenticated.push(base),
                 Err(error @ ArchiveError::Store { .. }) => return Err(error),
                 Err(_) => {}
             }
         }
-        Ok(own)
+        Ok(authenticated)
     }
 
-    /// Opens the begin of a base if there is a key, for anybody may have made up a name.
+    /// Decrypts the start of a base backup if there is a key, because anyone with write access could have
+    /// forged the object.
     ///
     /// # Errors
-    /// As for [`Archive::read_segment`].
-    pub async fn check_seal(&self, base: &Stored) -> Result<(), ArchiveError> {
+    /// The same as [`Archive::read_segment`].
+    pub async fn authenticate_base(&self, base: &StoredObject) -> Result<(), ArchiveError> {
         if self.objects.has_key() {
             self.read_base(&base.begin).await?.next().await?;
         }
         Ok(())
     }
 
-    /// The segments that begin at `from` or later and follow each other, the oldest first. A busy cluster
-    /// writes 17,000 a day.
+    /// Lists the chain of segments that start at or after `from`, oldest first. A busy cluster writes 17,000
+    /// per day.
     ///
     /// # Errors
-    /// When the target can't be read.
-    pub async fn segments(&self, from: &Position) -> Result<Vec<Stored>, ArchiveError> {
-        Ok(followed(self.all_segments(from).await?))
+    /// [`ArchiveError::Store`] if the target cannot be read.
+    pub async fn segments(&self, from: &Position) -> Result<Vec<StoredObject>, ArchiveError> {
+        Ok(resolve_forks(self.all_segments(from).await?))
     }
 
-    /// The last segment that begins at `from` or later, and does not lead to `end`: somebody else has
-    /// written it.
+    /// Returns the last segment at or after `from` that is not on the chain to `end`, and so was written by
+    /// another node.
     ///
     /// # Errors
-    /// When the target can't be read.
-    pub async fn stray(&self, from: &Position, end: &End) -> Result<Option<Stored>, ArchiveError> {
-        Ok(stray(&self.all_segments(from).await?, begin_of_sum(&end.sum)))
+    /// [`ArchiveError::Store`] if the target cannot be read.
+    pub async fn stray_segment(
+        &self,
+        from: &Position,
+        end: &ChainEnd,
+    ) -> Result<Option<StoredObject>, ArchiveError> {
+        Ok(find_stray(&self.all_segments(from).await?, checksum_prefix(&end.checksum)))
     }
 
-    async fn all_segments(&self, from: &Position) -> Result<Vec<Stored>, ArchiveError> {
-        let mut segments = in_order(self.segments_about(from)).await?;
+    async fn all_segments(&self, from: &Position) -> Result<Vec<StoredObject>, ArchiveError> {
+        let mut segments = collect_sorted(self.list_segments_from(from)).await?;
         segments.retain(|segment| segment.begin >= *from);
         Ok(segments)
     }
 
-    /// Reads a segment, and checks every sum in it.
+    /// Reads a segment and verifies all its checksums.
     ///
     /// # Errors
-    /// `Missing` if there is none, `Damaged` if it is not as it was written, `Sealed` if it needs another
-    /// key, `Unsealed` if it lacks its seal, and `Store` when the target can't be read.
-    pub async fn read_segment(&self, segment: &Stored) -> Result<Segment, ArchiveError> {
-        Ok(self.fetch_segment(segment).await?.unpack().await?.0)
+    /// - [`ArchiveError::Missing`] if it does not exist.
+    /// - [`ArchiveError::Corrupt`] if it fails verification.
+    /// - [`ArchiveError::WrongKey`] if it is encrypted and the key is missing or different.
+    /// - [`ArchiveError::Unencrypted`] if there is a key and it is not encrypted.
+    /// - [`ArchiveError::Store`] if the target cannot be read.
+    pub async fn read_segment(&self, segment: &StoredObject) -> Result<Segment, ArchiveError> {
+        Ok(self.fetch_segment(segment).await?.decode().await?.0)
     }
 
-    /// Reads a segment, and leaves it packed.
+    /// Downloads a segment without decoding it.
     ///
     /// # Errors
-    /// `Missing` if there is none, and `Store` when the target can't be read.
-    pub async fn fetch_segment(&self, segment: &Stored) -> Result<PackedSegment, ArchiveError> {
+    /// [`ArchiveError::Missing`] if it does not exist, [`ArchiveError::Store`] if the target cannot be read.
+    pub async fn fetch_segment(&self, segment: &StoredObject) -> Result<RawSegment, ArchiveError> {
         let name = self.segment_name(segment);
-        let stored = self.objects.read(&name, MOST_SEGMENT_BYTES).await?;
-        Ok(PackedSegment { objects: Arc::clone(&self.objects), segment: *segment, name, stored })
+        let stored = self.objects.read(&name, MAX_SEGMENT_BYTES).await?;
+        Ok(RawSegment { objects: Arc::clone(&self.objects), segment: *segment, name, stored })
     }
 
-    /// The end of the newest chain, from where an archivist goes on: behind the last segment after the newest
-    /// base. `None` if there is no base.
+    /// Returns the position from which the archiver continues: the end of the last segment after the latest
+    /// base, or `None` if there is no base.
     ///
     /// # Errors
-    /// As for [`Archive::read_segment`]. When the last segment is damaged, or it or its base lacks the seal,
-    /// nothing can follow it: a new base begins a new chain.
-    pub async fn end(&self) -> Result<Option<End>, ArchiveError> {
+    /// The same as [`Archive::read_segment`]. If the last segment is corrupt, or it or its base is
+    /// unencrypted, the chain cannot be continued, and a new base must start a new one.
+    pub async fn end(&self) -> Result<Option<ChainEnd>, ArchiveError> {
         let mut bases = self.bases().await?;
         let Some(base) = bases.pop() else { return Ok(None) };
-        self.check_seal(&base).await?;
+        self.authenticate_base(&base).await?;
         if let Some(last) = self.segments(&base.begin).await?.pop() {
-            let front = self.front(&last).await?;
-            return Ok(Some(End { position: front.header.end, sum: front.sum }));
+            let preamble = self.preamble(&last).await?;
+            return Ok(Some(ChainEnd { position: preamble.header.end, checksum: preamble.checksum }));
         }
-        // Nothing is behind the base yet. The log before it may lead there all the same.
+        // No segment follows the base yet, but the log before it may lead up to it.
         let before = match bases.pop() {
             Some(before) => self.segments(&before.begin).await?.pop(),
             None => None,
         };
-        let sum = match before {
-            Some(before) => self.sum_at(&before, &base.begin).await?,
+        let checksum = match before {
+            Some(before) => self.checksum_at(&before, &base.begin).await?,
             None => String::new(),
         };
-        Ok(Some(End { position: base.begin, sum }))
+        Ok(Some(ChainEnd { position: base.begin, checksum }))
     }
 
-    /// The sum of a segment if it ends at `end`; else, or if nobody can tell any more, nothing.
-    async fn sum_at(&self, segment: &Stored, end: &Position) -> Result<String, ArchiveError> {
-        match self.front(segment).await {
-            Ok(front) if front.header.end == *end => Ok(front.sum),
-            Err(error) if !error.is_of_one_object() => Err(error),
+    /// Returns the checksum of `segment` if it ends at `end`. Returns an empty string if it does not, or is
+    /// unreadable.
+    async fn checksum_at(&self, segment: &StoredObject, end: &Position) -> Result<String, ArchiveError> {
+        match self.preamble(segment).await {
+            Ok(preamble) if preamble.header.end == *end => Ok(preamble.checksum),
+            Err(error) if !error.is_object_error() => Err(error),
             Ok(_) | Err(_) => Ok(String::new()),
         }
     }
 
-    /// The device and the number of the folder in which the archive is; `None` in a bucket. They are others
-    /// once another folder has its path, as when a disk is mounted there, or is not any more.
+    /// Returns the device and inode numbers of the target directory, or `None` for a bucket. They change when
+    /// the path refers to a different directory, as when a disk is mounted or unmounted there.
     ///
     /// # Errors
-    /// When there is no folder, or it does not answer.
-    pub async fn place(&self) -> Result<Option<(u64, u64)>, ArchiveError> {
-        self.objects.place().await
+    /// [`ArchiveError::Store`] if the directory does not exist or the file system hangs.
+    pub async fn dir_identity(&self) -> Result<Option<(u64, u64)>, ArchiveError> {
+        self.objects.dir_identity().await
     }
 
-    /// Writes a segment behind the end, and answers its sum, by which the next one has to name it. It may be
-    /// repeated when its outcome is not known. No other segment has its name: whatever somebody else writes,
-    /// and however late that arrives, it stays.
+    /// Appends a segment and returns its checksum, which the next segment must record. Idempotent, so it can
+    /// be retried after an unknown outcome. Its name is unique, so no other writer can overwrite it, however
+    /// late that write arrives.
     ///
     /// # Errors
-    /// `Damaged` if it could not be read again: one that does not end behind its begin, has marks that are not
-    /// in order, or is too long. `Store` when the target can't be written; the segment may be there all the
-    /// same.
+    /// [`ArchiveError::Corrupt`] if the segment could not be read back: it does not end after its start, has
+    /// unordered marks, or is too large. [`ArchiveError::Store`] if the write fails; the segment may exist
+    /// anyway.
     pub async fn append(&self, segment: &Segment) -> Result<String, ArchiveError> {
-        let (archive, own) = (self.clone(), segment.clone());
+        let (archive, owned_segment) = (self.clone(), segment.clone());
         let encode = move || {
-            let (begin, objects) = (own.header.begin, &archive.objects);
-            let unnamed = archive.segment_name(&Stored::base(begin, 0));
-            let (content, sum) = own.encode().map_err(|fault| objects.fault(&unnamed, fault))?;
-            let link = Link::new(&own.header.end, &own.header.previous, &sum);
-            let name = archive.segment_name(&Stored { begin, bytes: 0, link: Some(link) });
-            Ok::<_, ArchiveError>((objects.sealed(&name, content), name, sum))
+            let (begin, objects) = (owned_segment.header.begin, &archive.objects);
+            let unnamed = archive.segment_name(&StoredObject::base(begin, 0));
+            let (content, checksum) =
+                owned_segment.encode().map_err(|error| objects.content_error(&unnamed, error))?;
+            let link = Link::new(&owned_segment.header.end, &owned_segment.header.previous, &checksum);
+            let name = archive.segment_name(&StoredObject { begin, bytes: 0, link: Some(link) });
+            Ok::<_, ArchiveError>((objects.encrypt(&name, content), name, checksum))
         };
-        let (content, name, sum) = self.objects.aside("a segment", encode).await??;
+        let (content, name, checksum) = self.objects.run_blocking("a segment", encode).await??;
         self.objects.replace(&name, content).await?;
-        Ok(sum)
+        Ok(checksum)
     }
 
-    /// The front of a segment, of which no more than that is read.
-    pub(crate) async fn front(&self, segment: &Stored) -> Result<Front, ArchiveError> {
+    /// Reads only the preamble of a segment.
+    pub(crate) async fn preamble(&self, segment: &StoredObject) -> Result<Preamble, ArchiveError> {
         let name = self.segment_name(segment);
-        let failed = |fault| self.objects.fault(&name, fault);
-        for most in FRONT_PARTS {
-            let length = segment.bytes.min(most);
+        let failed = |error| self.objects.content_error(&name, error);
+        for max_bytes in PREAMBLE_READ_BYTES {
+            let length = segment.bytes.min(max_bytes);
             if length == 0 {
                 break;
             }
-            let stored = self.objects.read_part(&name, 0..length, None).await?;
-            let content = self.objects.opened(&name, &stored, length == segment.bytes)?;
-            if let Some(front) = Front::read(&content).map_err(failed)? {
-                is_named(&front.header, &front.sum, segment).map_err(failed)?;
-                return Ok(front);
+            let stored = self.objects.read_range(&name, 0..length, None).await?;
+            let content = self.objects.decrypt(&name, &stored, length == segment.bytes)?;
+            if let Some(preamble) = Preamble::read(&content).map_err(failed)? {
+                check_name_matches(&preamble.header, &preamble.checksum, segment).map_err(failed)?;
+                return Ok(preamble);
             }
         }
-        Err(failed(Fault::damaged("the rest of it is missing")))
+        Err(failed(ContentError::corrupt("it is truncated")))
     }
 
-    /// The segments from there on, in the order of the target, and perhaps a few from before.
-    pub(crate) fn segments_about(&self, from: &Position) -> Listing<'_> {
-        // Names have one length, so that this is before the name and behind almost all earlier ones.
+    /// Lists the segments starting at `from`, in the target's order, and possibly a few earlier ones.
+    pub(crate) fn list_segments_from(&self, from: &Position) -> Listing<'_> {
+        // Names have a fixed width, so this offset sorts before the name and after almost all earlier ones.
         let mut before = from.name();
         before.pop();
-        self.objects.list(&self.folder("log"), Some(&before))
+        self.objects.list(&self.subdir("log"), Some(&before))
     }
 
-    /// One of the folders of the archive.
-    pub(crate) fn folder(&self, name: &str) -> String {
+    /// Returns the path of one of the archive's subdirectories.
+    pub(crate) fn subdir(&self, name: &str) -> String {
         format!("{}/{name}", self.cluster_id)
     }
 
-    pub(crate) fn segment_name(&self, segment: &Stored) -> String {
+    pub(crate) fn segment_name(&self, segment: &StoredObject) -> String {
         format!("{}/log/{}", self.cluster_id, segment.name())
     }
 
@@ -238,33 +248,37 @@ impl Archive {
     }
 }
 
-impl PackedSegment {
-    /// Unpacks it, and checks every sum in it. Answers its own with it, by which the next one names it.
+impl RawSegment {
+    /// Decodes the segment and verifies all its checksums. Also returns its own checksum, which the next
+    /// segment records.
     ///
     /// # Errors
-    /// `Damaged` if it is not as it was written, and `Sealed` if it needs another key.
-    pub async fn unpack(self) -> Result<(Segment, String), ArchiveError> {
+    /// [`ArchiveError::Corrupt`] if it fails verification, [`ArchiveError::WrongKey`] or
+    /// [`ArchiveError::Unencrypted`] if it does not match the key.
+    pub async fn decode(self) -> Result<(Segment, String), ArchiveError> {
         let Self { objects, segment: named, name, stored } = self;
-        let (own, object) = (Arc::clone(&objects), name.clone());
+        let (shared, object) = (Arc::clone(&objects), name.clone());
         let read = move || {
-            let content = own.opened(&object, &stored, true)?;
+            let content = shared.decrypt(&object, &stored, true)?;
             drop(stored);
-            let (segment, sum) = Segment::decode(&content).map_err(|fault| own.fault(&object, fault))?;
-            is_named(&segment.header, &sum, &named).map_err(|fault| own.fault(&object, fault))?;
-            Ok::<_, ArchiveError>((segment, sum))
+            let (segment, checksum) =
+                Segment::decode(&content).map_err(|error| shared.content_error(&object, error))?;
+            check_name_matches(&segment.header, &checksum, &named)
+                .map_err(|error| shared.content_error(&object, error))?;
+            Ok::<_, ArchiveError>((segment, checksum))
         };
-        objects.aside(&name, read).await?
+        objects.run_blocking(&name, read).await?
     }
 }
 
-impl fmt::Debug for PackedSegment {
+impl fmt::Debug for RawSegment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PackedSegment").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-/// All that is listed, in order.
-async fn in_order(mut listing: Listing<'_>) -> Result<Vec<Stored>, ArchiveError> {
+/// Collects a listing, sorted by position.
+async fn collect_sorted(mut listing: Listing<'_>) -> Result<Vec<StoredObject>, ArchiveError> {
     let mut found = Vec::new();
     while let Some(stored) = listing.next_stored().await? {
         found.push(stored);
@@ -273,11 +287,15 @@ async fn in_order(mut listing: Listing<'_>) -> Result<Vec<Stored>, ArchiveError>
     Ok(found)
 }
 
-/// Refuses a segment that lies under the name of another one.
-fn is_named(header: &SegmentHeader, sum: &str, name: &Stored) -> Result<(), Fault> {
-    let link = Link::new(&header.end, &header.previous, sum);
+/// Checks that a segment is stored under its own name.
+fn check_name_matches(
+    header: &SegmentHeader,
+    checksum: &str,
+    name: &StoredObject,
+) -> Result<(), ContentError> {
+    let link = Link::new(&header.end, &header.previous, checksum);
     if header.begin == name.begin && name.link == Some(link) {
         return Ok(());
     }
-    Err(Fault::damaged("it is another segment than its name says"))
+    Err(ContentError::corrupt("its contents do not match its name"))
 }

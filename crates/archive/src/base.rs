@@ -1,4 +1,4 @@
-//! Bases: backups of a cluster's whole state, written and read as a stream.
+//! Streaming reads and writes of base backups.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,79 +7,79 @@ use bytes::{Bytes, BytesMut};
 use object_store::MultipartUpload;
 
 use crate::archive::Archive;
-use crate::encryption::{Fault, Opener, Sealer};
+use crate::encryption::{ContentError, Decryptor, Encryptor};
 use crate::error::ArchiveError;
-use crate::object_io::{Objects, limited};
+use crate::object_io::{Objects, with_timeout};
 use crate::position::Position;
 
-/// The bytes of a part in which a base is written. Some buckets want all but the last one to have one size.
+/// Size of one part of a multipart upload. Some object stores require equal sizes for all but the last part.
 const PART_BYTES: usize = 16 << 20;
-/// Buckets take 10,000 parts. Behind so many, 125 GiB, parts are larger, so that 375 GiB find room.
-const USUAL_PARTS: usize = 8_000;
+/// S3 allows 10,000 parts. After this many (125 GiB), larger parts raise the maximum size to 375 GiB.
+const MAX_SMALL_PARTS: usize = 8_000;
 const LARGE_PART_BYTES: usize = 128 << 20;
-/// The bytes that are read the first time: often only the begin of a backup is wanted.
-const FIRST_BYTES: u64 = 256 << 10;
-/// The bytes that are read at a time from a bucket, which takes its time for each request.
-const BUCKET_PIECE_BYTES: u64 = 8 << 20;
-/// The same from a folder. The memory of such a piece is used again for the next one; from 8 MiB on the
-/// allocator gives it back at once, and the system has to clear other pages for each piece.
-const FOLDER_PIECE_BYTES: u64 = 2 << 20;
+/// Size of the first read. Callers often need only the start of a backup.
+const FIRST_READ_BYTES: u64 = 256 << 10;
+/// Size of each read from a bucket, where every request has high latency.
+const BUCKET_READ_BYTES: u64 = 8 << 20;
+/// Size of each read from a directory. At this size the allocator reuses the buffer; from 8 MiB on it returns
+/// it to the OS, which must then zero new pages for every chunk.
+const DIR_READ_BYTES: u64 = 2 << 20;
 
-/// A base that is being written. It is there once [`BaseWriter::finish`] has ended, and nothing of it before.
+/// A base backup being uploaded. It becomes visible only when [`BaseWriter::finish`] completes.
 ///
-/// One that is dropped instead is no object either, but its parts may take room in a bucket until a rule of
-/// the bucket ends abandoned uploads; [`BaseWriter::abort`] removes them.
+/// Dropping the writer creates no object, but the uploaded parts may use space in the bucket until a
+/// lifecycle rule removes them; [`BaseWriter::abort`] removes them immediately.
 pub struct BaseWriter {
     objects: Arc<Objects>,
     name: String,
     upload: Box<dyn MultipartUpload>,
-    sealer: Sealer,
-    /// The part in the making, and how many were sent.
+    encryptor: Encryptor,
+    /// The part being filled, and the number of parts uploaded.
     part: BytesMut,
     parts: usize,
-    /// The bytes that were sent.
+    /// Bytes uploaded so far.
     bytes: u64,
 }
 
-/// A base that is being read.
+/// A base backup being downloaded.
 pub struct BaseReader {
     objects: Arc<Objects>,
     name: String,
-    /// The mark of the version that is read, if the target gives marks.
-    mark: Option<String>,
-    /// All bytes that are stored, and how many of them were read.
+    /// The `ETag` of the version being read, if the target provides one.
+    etag: Option<String>,
+    /// The object's size, and the number of bytes read so far.
     bytes: u64,
     read: u64,
-    /// `None` after the end.
-    opener: Option<Opener>,
+    /// `None` after the end of the object.
+    decryptor: Option<Decryptor>,
 }
 
 impl Archive {
-    /// Begins to write the backup of the state at exactly this position. It takes the place of one that is
-    /// there already.
+    /// Starts uploading a base backup of the state at exactly this position, replacing any existing one.
     ///
     /// # Errors
-    /// When the target can't be written.
+    /// [`ArchiveError::Store`] if the target cannot be written.
     pub async fn write_base(&self, at: &Position) -> Result<BaseWriter, ArchiveError> {
         let (objects, name) = (Arc::clone(&self.objects), self.base_name(at));
         let upload = objects.upload(&name).await?;
         let mut part = BytesMut::new();
-        let sealer = objects.sealer(&name, &mut part);
-        Ok(BaseWriter { objects, name, upload, sealer, part, parts: 0, bytes: 0 })
+        let encryptor = objects.encryptor(&name, &mut part);
+        Ok(BaseWriter { objects, name, upload, encryptor, part, parts: 0, bytes: 0 })
     }
 
-    /// Begins to read the backup of the state at this position.
+    /// Opens the base backup at this position.
     ///
     /// # Errors
-    /// `Missing` if there is none, `Store` when the target can't be read.
+    /// [`ArchiveError::Missing`] if it does not exist, [`ArchiveError::Corrupt`] if it is empty,
+    /// [`ArchiveError::Store`] if the target cannot be read.
     pub async fn read_base(&self, at: &Position) -> Result<BaseReader, ArchiveError> {
         let (objects, name) = (Arc::clone(&self.objects), self.base_name(at));
-        let (bytes, mark) = objects.look(&name).await?;
+        let (bytes, etag) = objects.head(&name).await?;
         if bytes == 0 {
-            return Err(objects.fault(&name, Fault::damaged("it is empty")));
+            return Err(objects.content_error(&name, ContentError::corrupt("it is empty")));
         }
-        let opener = Some(objects.opener(&name));
-        Ok(BaseReader { objects, name, mark, bytes, read: 0, opener })
+        let decryptor = Some(objects.decryptor(&name));
+        Ok(BaseReader { objects, name, etag, bytes, read: 0, decryptor })
     }
 }
 
@@ -96,19 +96,20 @@ impl fmt::Debug for BaseReader {
 }
 
 impl BaseWriter {
-    /// Takes the next bytes of the backup, and sends them when there are enough.
+    /// Buffers the next chunk of the backup, and uploads every full part.
     ///
     /// # Errors
-    /// When the target can't be written. Nothing but [`BaseWriter::abort`] makes sense then.
-    pub async fn write(&mut self, piece: Bytes) -> Result<(), ArchiveError> {
-        self.sealer.push(&piece, &mut self.part);
+    /// [`ArchiveError::Store`] if the upload fails. The caller should then call [`BaseWriter::abort`].
+    pub async fn write(&mut self, chunk: Bytes) -> Result<(), ArchiveError> {
+        self.encryptor.push(&chunk, &mut self.part);
         self.send_full_parts().await
     }
 
-    /// Ends the base, which is there from then on, and answers the bytes that it takes in the target.
+    /// Completes the upload, which makes the base visible, and returns its stored size.
     ///
     /// # Errors
-    /// When the target can't be written. There is no base then, unless only its answer was lost.
+    /// [`ArchiveError::Store`] if the upload fails. The base then does not exist, unless only the response
+    /// was lost.
     pub async fn finish(mut self) -> Result<u64, ArchiveError> {
         let finished = self.complete().await;
         if finished.is_err() {
@@ -117,28 +118,29 @@ impl BaseWriter {
         finished
     }
 
-    /// Removes what was sent.
+    /// Aborts the upload and removes its parts.
     pub async fn abort(mut self) {
-        // If that fails too, the parts are left to the rules of the bucket; they are no object.
-        let _ = limited(0, self.upload.abort()).await;
+        // If this fails too, the parts are left to the bucket's lifecycle rules; they are not visible as an
+        // object.
+        let _ = with_timeout(0, self.upload.abort()).await;
     }
 
     async fn complete(&mut self) -> Result<u64, ArchiveError> {
-        self.sealer.finish(&mut self.part);
+        self.encryptor.finish(&mut self.part);
         self.send_full_parts().await?;
         if !self.part.is_empty() {
             let last = self.part.split().freeze();
             self.send(last).await?;
         }
-        // All of it may have to be synced, or put together.
-        let completed = limited(self.bytes, self.upload.complete()).await;
-        completed.map_err(|error| self.objects.failed("finishing", &self.name, &error))?;
+        // The target may have to fsync or assemble the whole object.
+        let completed = with_timeout(self.bytes, self.upload.complete()).await;
+        completed.map_err(|error| self.objects.store_error("finishing", &self.name, &error))?;
         Ok(self.bytes)
     }
 
     async fn send_full_parts(&mut self) -> Result<(), ArchiveError> {
         loop {
-            let length = if self.parts < USUAL_PARTS { PART_BYTES } else { LARGE_PART_BYTES };
+            let length = if self.parts < MAX_SMALL_PARTS { PART_BYTES } else { LARGE_PART_BYTES };
             if self.part.len() < length {
                 return Ok(());
             }
@@ -149,8 +151,8 @@ impl BaseWriter {
 
     async fn send(&mut self, part: Bytes) -> Result<(), ArchiveError> {
         let bytes = part.len() as u64;
-        let sent = limited(bytes, self.upload.put_part(part.into())).await;
-        sent.map_err(|error| self.objects.failed("writing", &self.name, &error))?;
+        let sent = with_timeout(bytes, self.upload.put_part(part.into())).await;
+        sent.map_err(|error| self.objects.store_error("writing", &self.name, &error))?;
         self.bytes += bytes;
         self.parts += 1;
         Ok(())
@@ -158,35 +160,37 @@ impl BaseWriter {
 }
 
 impl BaseReader {
-    /// The next bytes of the backup; `None` at its end. The backup has checksums of its own.
+    /// Returns the next chunk of the backup, or `None` at its end. The backup has its own checksums, which
+    /// are not verified here.
     ///
     /// # Errors
-    /// `Sealed` if it needs another key, `Damaged` if it is not as it was written, as far as that can be
-    /// told without the backup's own sums, and `Store` when the target can't be read.
+    /// [`ArchiveError::WrongKey`] or [`ArchiveError::Unencrypted`] if it does not match the key,
+    /// [`ArchiveError::Corrupt`] if it is truncated or fails authentication, [`ArchiveError::Store`] if the
+    /// target cannot be read.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ArchiveError> {
         let mut content = BytesMut::new();
         while content.is_empty() {
             if self.read == self.bytes {
-                let Some(opener) = self.opener.take() else { return Ok(None) };
-                let end = opener.finish(&mut content);
-                end.map_err(|fault| self.objects.fault(&self.name, fault))?;
+                let Some(decryptor) = self.decryptor.take() else { return Ok(None) };
+                let end = decryptor.finish(&mut content);
+                end.map_err(|error| self.objects.content_error(&self.name, error))?;
                 return Ok(Some(content.freeze()).filter(|rest| !rest.is_empty()));
             }
             let length = match self.read {
-                0 => FIRST_BYTES,
-                _ if self.objects.is_folder() => FOLDER_PIECE_BYTES,
-                _ => BUCKET_PIECE_BYTES,
+                0 => FIRST_READ_BYTES,
+                _ if self.objects.is_local() => DIR_READ_BYTES,
+                _ => BUCKET_READ_BYTES,
             };
             let end = self.bytes.min(self.read + length);
-            let piece = self.objects.read_part(&self.name, self.read..end, self.mark.as_deref()).await?;
+            let chunk = self.objects.read_range(&self.name, self.read..end, self.etag.as_deref()).await?;
             self.read = end;
-            if let Some(opener) = &mut self.opener {
-                if opener.is_plain() {
-                    // Without a copy, for there is much of it.
-                    return Ok(Some(piece));
+            if let Some(decryptor) = &mut self.decryptor {
+                if decryptor.is_plain() {
+                    // Avoid a copy: backups are large.
+                    return Ok(Some(chunk));
                 }
-                let opened = opener.push(&piece, &mut content);
-                opened.map_err(|fault| self.objects.fault(&self.name, fault))?;
+                let decrypted = decryptor.push(&chunk, &mut content);
+                decrypted.map_err(|error| self.objects.content_error(&self.name, error))?;
             }
         }
         Ok(Some(content.freeze()))

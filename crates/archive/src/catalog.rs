@@ -1,127 +1,130 @@
-//! The moments that an archive can give back, and the end of those that nobody needs any more.
+//! The archive's catalog of restorable time ranges, chain verification, and pruning.
 
 use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
-use crate::chain::followed;
-use crate::encryption::Fault;
+use crate::chain::resolve_forks;
+use crate::encryption::ContentError;
 use crate::error::ArchiveError;
-use crate::position::{Position, Stored};
+use crate::position::{Position, StoredObject};
 use crate::segment::SegmentHeader;
 
-/// Segments that are removed between two looks at the list of them, and how often that is done at a time.
-const BATCH: usize = 10_000;
-const MOST_BATCHES: usize = 100;
-/// The milliseconds of a day.
+/// Number of segments deleted per listing, and maximum number of listings per prune.
+const BATCH_SIZE: usize = 10_000;
+const MAX_BATCHES: usize = 100;
+/// Milliseconds per day.
 const DAY_MS: u64 = 86_400_000;
 
-/// A stretch of the history of which every moment can be restored.
+/// A range of history in which every point in time can be restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window {
-    /// Its first moment: that of its first base, or an earlier one that is in the history of this.
+    /// The earliest restorable position: that of its first base, or an earlier one within that base's MVCC
+    /// history.
     pub from: Position,
-    /// Its last moment.
+    /// The latest restorable position.
     pub to: Position,
 }
 
 /// The contents of an archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Survey {
-    /// The stretches that can be restored, the oldest first. Between them are gaps: there the log was lost
-    /// before it could be archived, and the next base has no history of it.
+pub struct Catalog {
+    /// The restorable ranges, oldest first. In the gaps between them, the log was lost before it was
+    /// archived, and the next base's history does not cover it.
     pub windows: Vec<Window>,
-    /// Bases.
+    /// Number of base backups.
     pub bases: u64,
-    /// Segments.
+    /// Number of segments.
     pub segments: u64,
-    /// The bytes of both in the target.
+    /// Total stored size of both, in bytes.
     pub bytes: u64,
 }
 
-/// Objects that were removed.
+/// Totals of the objects that were deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pruned {
-    /// How many.
+    /// Number of objects.
     pub objects: u64,
-    /// Their bytes in the target.
+    /// Their total stored size, in bytes.
     pub bytes: u64,
 }
 
 impl Pruned {
-    /// Counts an object that has so many bytes.
+    /// Counts one object of this size.
     pub(crate) fn add(&mut self, bytes: u64) {
         self.objects += 1;
         self.bytes += bytes;
     }
 
-    fn join(&mut self, other: Self) {
+    fn merge(&mut self, other: Self) {
         self.objects += other.objects;
         self.bytes += other.bytes;
     }
 }
 
 impl Archive {
-    /// Looks at what can be restored. All objects are listed for it, and of one segment for each base the
-    /// front is read: the last one before the next base tells whether the log leads there. With hundreds of
-    /// thousands of segments this takes tens of seconds.
+    /// Determines what can be restored. Lists all objects, and reads the preamble of the last segment before
+    /// each next base to see whether the log reaches it. Takes tens of seconds with hundreds of thousands of
+    /// segments.
     ///
     /// # Errors
-    /// When the target can't be read or needs another key, and when none of its bases bears the seal.
-    pub async fn survey(&self) -> Result<Survey, ArchiveError> {
+    /// [`ArchiveError::Store`] if the target cannot be read, [`ArchiveError::WrongKey`] if it needs another
+    /// key, [`ArchiveError::Unencrypted`] if there is a key and no base is encrypted.
+    pub async fn catalog(&self) -> Result<Catalog, ArchiveError> {
         let bases = self.bases().await?;
         let bytes = bases.iter().map(|base| base.bytes).sum();
-        let mut survey = Survey { windows: Vec::new(), bases: bases.len() as u64, segments: 0, bytes };
+        let mut catalog = Catalog { windows: Vec::new(), bases: bases.len() as u64, segments: 0, bytes };
         let mut segments = Vec::new();
-        let mut listing = self.objects.list(&self.folder("log"), None);
+        let mut listing = self.objects.list(&self.subdir("log"), None);
         while let Some(segment) = listing.next_stored().await? {
-            survey.segments += 1;
-            survey.bytes += segment.bytes;
+            catalog.segments += 1;
+            catalog.bytes += segment.bytes;
             segments.push(segment);
         }
-        // For each base the first and the last segment before the next one.
-        let mut ends: Vec<Option<(Stored, Stored)>> = vec![None; bases.len()];
-        for segment in followed(segments) {
-            // Segments before the first base are remains, and follow none.
+        // For each base, the first and last segment before the next base.
+        let mut ends: Vec<Option<(StoredObject, StoredObject)>> = vec![None; bases.len()];
+        for segment in resolve_forks(segments) {
+            // Segments before the first base are leftovers of pruning.
             let next = bases.partition_point(|base| base.begin <= segment.begin);
             if let Some(ends) = ends.get_mut(next.wrapping_sub(1)) {
                 *ends = Some((ends.map_or(segment, |(first, _)| first), segment));
             }
         }
-        let own = self.own_bases().await?;
-        if let Some(newest) = bases.last().filter(|_| own.is_empty()) {
-            self.check_seal(newest).await?;
+        let authenticated = self.authenticated_bases().await?;
+        if let Some(newest) = bases.last().filter(|_| authenticated.is_empty()) {
+            self.authenticate_base(newest).await?;
         }
-        for (base, ends) in bases.iter().zip(&ends).filter(|(base, _)| own.contains(base)) {
+        for (base, ends) in bases.iter().zip(&ends).filter(|(base, _)| authenticated.contains(base)) {
             let to = match ends {
-                Some((_, last)) => self.reach(last).await?,
+                Some((_, last)) => self.reachable_end(last).await?,
                 None => base.begin,
             };
-            let reached = survey.windows.last().map(|window| window.to);
+            let reached = catalog.windows.last().map(|window| window.to);
             let from = match ends {
-                // The log leads to it, and nobody needs its history.
+                // The log reaches this base, so its history is not needed.
                 _ if reached.is_some_and(|reached| reached.index >= base.begin.index) => reached,
                 Some((first, _)) => self.history_before(first).await?,
                 None => None,
             };
             let from = from.unwrap_or(base.begin);
-            if let Some(window) = survey.windows.last_mut()
+            if let Some(window) = catalog.windows.last_mut()
                 && window.to.revision >= from.revision
             {
                 window.to = window.to.max(to);
             } else {
-                survey.windows.push(Window { from, to });
+                catalog.windows.push(Window { from, to });
             }
         }
-        Ok(survey)
+        Ok(catalog)
     }
 
-    /// The first moment that can be restored; `None` if there is no base. One segment is looked for.
+    /// Returns the earliest restorable position, or `None` if there is no base. Reads one segment at most.
     ///
     /// # Errors
-    /// When the target can't be read, or needs another key.
-    pub async fn begin(&self) -> Result<Option<Position>, ArchiveError> {
+    /// [`ArchiveError::Store`] if the target cannot be read, [`ArchiveError::WrongKey`] if it needs another
+    /// key.
+    pub async fn earliest_position(&self) -> Result<Option<Position>, ArchiveError> {
         let Some(base) = self.bases().await?.first().copied() else { return Ok(None) };
-        let mut listing = self.segments_about(&base.begin);
+        let mut listing = self.list_segments_from(&base.begin);
         while let Some(segment) = listing.next_stored().await? {
             if segment.begin == base.begin {
                 return Ok(Some(self.history_before(&segment).await?.unwrap_or(base.begin)));
@@ -132,105 +135,109 @@ impl Archive {
 
     /// The first moment in the history of the base behind which a segment begins, as that tells; `None` if it
     /// tells of none.
-    async fn history_before(&self, segment: &Stored) -> Result<Option<Position>, ArchiveError> {
-        let marks = match self.front(segment).await {
-            Ok(front) => front.header.marks,
-            Err(error) if error.is_of_one_object() => return Ok(None),
+    async fn history_before(&self, segment: &StoredObject) -> Result<Option<Position>, ArchiveError> {
+        let marks = match self.preamble(segment).await {
+            Ok(preamble) => preamble.header.marks,
+            Err(error) if error.is_object_error() => return Ok(None),
             Err(error) => return Err(error),
         };
         let first = marks.first().filter(|first| first.revision < segment.begin.revision);
         Ok(first.map(|first| Position { revision: first.revision, time_ms: first.time_ms, ..segment.begin }))
     }
 
-    /// The position to which a segment leads.
-    async fn reach(&self, segment: &Stored) -> Result<Position, ArchiveError> {
-        match self.front(segment).await {
-            Ok(front) => Ok(front.header.end),
-            // The log leads as far as to it.
-            Err(error) if error.is_of_one_object() => Ok(segment.begin),
+    /// Returns the position up to which the log is usable with `segment`.
+    async fn reachable_end(&self, segment: &StoredObject) -> Result<Position, ArchiveError> {
+        match self.preamble(segment).await {
+            Ok(preamble) => Ok(preamble.header.end),
+            // The log is usable up to the start of the unreadable segment.
+            Err(error) if error.is_object_error() => Ok(segment.begin),
             Err(error) => Err(error),
         }
     }
 
-    /// Looks whether the log leads from the base at `from` to its end, by the fronts of all segments there.
-    /// It may begin anew at a base, where the first segment tells of the gap by naming none before it.
+    /// Verifies that the log is contiguous from the base at `from` to its end, by reading the preambles of
+    /// all segments. It may restart at a base, where the first segment marks the gap by recording no
+    /// predecessor.
     ///
     /// # Errors
-    /// `Missing` with the segment that would have to follow, `Damaged` with one that is not as it was or does
-    /// not belong there, and what [`Archive::read_segment`] fails with.
-    pub async fn trace(&self, from: &Position) -> Result<(), ArchiveError> {
+    /// [`ArchiveError::Missing`] with the first missing segment, [`ArchiveError::Corrupt`] with one that is
+    /// corrupt or from another chain, and the errors of [`Archive::read_segment`].
+    pub async fn verify_chain(&self, from: &Position) -> Result<(), ArchiveError> {
         let bases = self.bases().await?;
-        let traced = self.trace_between(from, &bases).await;
-        if traced.is_err() && !self.bases().await?.iter().any(|base| base.begin == *from) {
-            // It was pruned meanwhile, with its log.
+        let verified = self.verify_chain_from(from, &bases).await;
+        if verified.is_err() && !self.bases().await?.iter().any(|base| base.begin == *from) {
+            // The base and its log were pruned concurrently.
             return Ok(());
         }
-        traced
+        verified
     }
 
-    async fn trace_between(&self, from: &Position, bases: &[Stored]) -> Result<(), ArchiveError> {
+    async fn verify_chain_from(&self, from: &Position, bases: &[StoredObject]) -> Result<(), ArchiveError> {
         let mut reached = *from;
-        // Two leaders that have begun anew at once leave segments that overlap.
+        // Two leaders that start new chains at the same time leave overlapping segments.
         let mut ends: Vec<(Position, String)> = Vec::new();
         for segment in self.segments(from).await? {
-            let front = self.front(&segment).await?;
-            let SegmentHeader { begin, end, previous, .. } = front.header;
-            let begins_anew = previous.is_empty() && bases.iter().any(|base| base.begin == begin);
-            if begin.index > reached.index && !begins_anew {
-                // A folder that grows while it is listed may show the next one alone.
+            let preamble = self.preamble(&segment).await?;
+            let SegmentHeader { begin, end, previous, .. } = preamble.header;
+            let starts_new_chain = previous.is_empty() && bases.iter().any(|base| base.begin == begin);
+            if begin.index > reached.index && !starts_new_chain {
+                // Listing a growing directory may miss a segment but show its successor.
                 let listed = self.segments(&reached).await?;
                 if listed.first().is_some_and(|next| next.begin == reached) {
                     return Ok(());
                 }
-                let object = self.segment_name(&Stored::base(reached, 0));
+                let object = self.segment_name(&StoredObject::base(reached, 0));
                 return Err(ArchiveError::Missing { target: self.objects.location().to_owned(), object });
             }
             ends.retain(|(end, _)| *end >= begin);
             let mut before = ends.iter().filter(|(end, _)| *end == begin).peekable();
-            if !previous.is_empty() && before.peek().is_some() && before.all(|(_, sum)| *sum != previous) {
-                let fault = Fault::damaged("it follows another segment than the one that is there");
-                return Err(self.objects.fault(&self.segment_name(&segment), fault));
+            if !previous.is_empty()
+                && before.peek().is_some()
+                && before.all(|(_, checksum)| *checksum != previous)
+            {
+                let error = ContentError::corrupt("it does not follow the preceding segment");
+                return Err(self.objects.content_error(&self.segment_name(&segment), error));
             }
-            ends.push((end, front.sum));
+            ends.push((end, preamble.checksum));
             reached = reached.max(end);
         }
         Ok(())
     }
 
-    /// Removes what no moment from `keep_from_ms` on needs, in milliseconds of Unix time: the newest base
-    /// that is not younger stays, and everything behind it. Clocks may have been wrong when bases were named,
-    /// or be so now: the `least` newest ones stay in any case.
+    /// Deletes everything that is not needed to restore any time from `keep_from_ms` (Unix milliseconds) on:
+    /// keeps the latest base at or before that time, and everything after it. Since clocks may be or have
+    /// been wrong, the latest `min_bases` bases are always kept.
     ///
     /// # Errors
-    /// When the target can't be read, or does not remove. Something may be removed then; a base that is left
-    /// has its log at any time.
-    pub async fn prune(&self, keep_from_ms: u64, least: usize) -> Result<Pruned, ArchiveError> {
+    /// [`ArchiveError::Store`] if listing or deleting fails. Some objects may have been deleted, but every
+    /// remaining base still has its log.
+    pub async fn prune(&self, keep_from_ms: u64, min_bases: usize) -> Result<Pruned, ArchiveError> {
         let bases = self.bases().await?;
         let old = bases.iter().rposition(|base| base.begin.time_ms <= keep_from_ms).unwrap_or(0);
-        let (needless, kept) = bases.split_at(old.min(bases.len().saturating_sub(least.max(1))));
+        let (obsolete, kept) = bases.split_at(old.min(bases.len().saturating_sub(min_bases.max(1))));
         let Some(oldest) = kept.first() else { return Ok(Pruned::default()) };
-        let needless: Vec<_> = needless.iter().map(|it| (self.base_name(&it.begin), it.bytes)).collect();
-        // Bases go before their log: one without it must never be offered.
-        let mut pruned = self.objects.remove(&needless).await?;
-        for _ in 0..MOST_BATCHES {
-            let needless = self.segments_before(&oldest.begin).await?;
-            pruned.join(self.objects.remove(&needless).await?);
-            if needless.len() < BATCH {
+        let obsolete: Vec<_> = obsolete.iter().map(|it| (self.base_name(&it.begin), it.bytes)).collect();
+        // Delete bases first: a base without its log must never be offered for restore.
+        let mut pruned = self.objects.remove(&obsolete).await?;
+        for _ in 0..MAX_BATCHES {
+            let obsolete = self.segments_before(&oldest.begin).await?;
+            pruned.merge(self.objects.remove(&obsolete).await?);
+            if obsolete.len() < BATCH_SIZE {
                 break;
             }
         }
-        pruned.join(self.prune_checks(keep_from_ms / DAY_MS).await?);
-        for folder in ["base", "log", "check"] {
-            self.objects.remove_unfinished(&self.folder(folder)).await?;
+        pruned.merge(self.prune_test_restores(keep_from_ms / DAY_MS).await?);
+        for dir in ["base", "log", "check"] {
+            self.objects.remove_unfinished(&self.subdir(dir)).await?;
         }
         Ok(pruned)
     }
 
-    /// Segments that begin before a position, with their sizes; a batch at most.
+    /// Lists up to one batch of segments that start before `end`, with their sizes.
     async fn segments_before(&self, end: &Position) -> Result<Vec<(String, u64)>, ArchiveError> {
         let mut found = Vec::new();
-        let mut listing = self.objects.list(&self.folder("log"), None);
-        while found.len() < BATCH
+        let mut listing = self.objects.list(&self.subdir("log"), None);
+        while found.len() < BATCH_SIZE
             && let Some(segment) = listing.next_stored().await?
         {
             if segment.begin < *end {
@@ -240,13 +247,13 @@ impl Archive {
         Ok(found)
     }
 
-    /// Removes the checks of days before this one, but for those of the last day that has any.
-    async fn prune_checks(&self, day: u64) -> Result<Pruned, ArchiveError> {
-        let checks = self.checks().await?;
-        let Some((newest, _)) = checks.last() else { return Ok(Pruned::default()) };
+    /// Deletes the test restore records of days before `day`, except those of the latest day that has any.
+    async fn prune_test_restores(&self, day: u64) -> Result<Pruned, ArchiveError> {
+        let records = self.list_test_restores().await?;
+        let Some((newest, _)) = records.last() else { return Ok(Pruned::default()) };
         let day = day.min(newest.day());
-        let needless = checks.iter().filter(|(id, _)| id.day() < day);
-        let needless: Vec<_> = needless.map(|(id, bytes)| (self.check_name(*id), *bytes)).collect();
-        self.objects.remove(&needless).await
+        let obsolete = records.iter().filter(|(id, _)| id.day() < day);
+        let obsolete: Vec<_> = obsolete.map(|(id, bytes)| (self.test_restore_name(*id), *bytes)).collect();
+        self.objects.remove(&obsolete).await
     }
 }

@@ -1,4 +1,4 @@
-//! Folders that hold archives.
+//! The local directory backend.
 
 use std::fs::{self, DirBuilder, DirEntry, File};
 use std::io;
@@ -8,49 +8,51 @@ use std::time::Duration;
 
 use object_store::local::LocalFileSystem;
 
-/// From this age on, counted from its last write, an unfinished file belongs to nobody any more.
-const OLDEST_UPLOAD: Duration = Duration::from_secs(86_400);
+/// An unfinished upload that has not been written to for this long is considered abandoned.
+const ABANDONED_UPLOAD_AGE: Duration = Duration::from_secs(86_400);
 
-/// The folder, which is made if it is missing, for its owner alone; and its full path.
+/// Opens the directory as an object store, creating it with mode 0700 if it is missing. Also returns its
+/// canonical path.
 ///
 /// # Errors
-/// Why it can't be used.
+/// A message that says why the directory cannot be used.
 pub(crate) fn open(path: &Path) -> Result<(LocalFileSystem, PathBuf), String> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    let path = made.and_then(|()| fs::canonicalize(path));
-    let path = path.map_err(|error| format!("opening or making the folder failed: {error}"))?;
-    let folder = LocalFileSystem::new_with_prefix(&path).map_err(|error| error.to_string())?;
-    Ok((folder.with_fsync(true), path))
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    let path = created.and_then(|()| fs::canonicalize(path));
+    let path = path.map_err(|error| format!("failed to open or create the directory: {error}"))?;
+    let store = LocalFileSystem::new_with_prefix(&path).map_err(|error| error.to_string())?;
+    Ok((store.with_fsync(true), path))
 }
 
-/// Makes the folder of one archive, unless it is there, and closes it to all but its owner: the
-/// target around it may have been there before, and be open to everybody.
+/// Creates the directory of one archive with mode 0700, unless it exists. The target directory around it may
+/// be older, and world-readable.
 ///
 /// # Errors
-/// When the file system refuses.
-pub(crate) fn make_private(folder: &Path) -> io::Result<()> {
-    if folder.exists() {
+/// [`io::Error`] if the directory cannot be created or its parent fsynced.
+pub(crate) fn create_private(dir: &Path) -> io::Result<()> {
+    if dir.exists() {
         return Ok(());
     }
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    // Its name has to last as long as what will be in it.
-    folder.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    // The directory entry must be as durable as the files in it.
+    dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
-/// Removes from `folder` the files of objects that were never finished because their process ended. They
-/// have the object's name, `#` and a number, and no listing shows them.
+/// Removes the temporary files that crashed processes left in `dir`. They are named `<object>#<number>`, and
+/// listings hide them.
 ///
 /// # Errors
-/// When the folder can't be read, or a file not removed. A missing folder has none.
-pub(crate) fn remove_unfinished(folder: &Path) -> io::Result<()> {
+/// [`io::Error`] if the directory cannot be read or a file cannot be removed. A missing directory is not an
+/// error.
+pub(crate) fn remove_unfinished(dir: &Path) -> io::Result<()> {
     let is_missing = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
-    let entries = match fs::read_dir(folder) {
+    let entries = match fs::read_dir(dir) {
         Err(error) if is_missing(&error) => return Ok(()),
         entries => entries?,
     };
     for entry in entries {
         let removed = entry.and_then(|entry| remove_if_abandoned(&entry));
-        // Another node may have been quicker.
+        // Another node may have removed it first.
         if let Err(error) = removed
             && !is_missing(&error)
         {
@@ -66,9 +68,9 @@ fn remove_if_abandoned(entry: &DirEntry) -> io::Result<()> {
     if number.is_empty() || !number.bytes().all(|digit| digit.is_ascii_digit()) {
         return Ok(());
     }
-    // One that was written in the future stays until then.
+    // A file with a modification time in the future is kept until then.
     let age = entry.metadata()?.modified()?.elapsed().unwrap_or_default();
-    if age > OLDEST_UPLOAD { fs::remove_file(entry.path()) } else { Ok(()) }
+    if age > ABANDONED_UPLOAD_AGE { fs::remove_file(entry.path()) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -79,9 +81,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_folder_is_made_for_its_owner_alone() {
-        let place = tempfile::tempdir().unwrap();
-        let path = place.path().join("a/b");
+    fn missing_directory_is_created_private() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("a/b");
         let (_, full) = open(&path).unwrap();
         assert_eq!(fs::metadata(&full).unwrap().permissions().mode() & 0o777, 0o700);
         let file = full.join("file");
@@ -91,18 +93,18 @@ mod tests {
 
     #[test]
     fn only_old_unfinished_files_are_removed() {
-        let place = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         for name in ["7#1", "7#x", "7", "8#1"] {
-            let file = File::create(place.path().join(name)).unwrap();
+            let file = File::create(temp_dir.path().join(name)).unwrap();
             if name != "8#1" {
                 file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
             }
         }
-        remove_unfinished(place.path()).unwrap();
-        let left = fs::read_dir(place.path()).unwrap().map(|entry| entry.unwrap().file_name());
-        let mut left: Vec<_> = left.map(|name| name.into_string().unwrap()).collect();
-        left.sort();
-        assert_eq!(left, ["7", "7#x", "8#1"]);
-        remove_unfinished(&place.path().join("none")).unwrap();
+        remove_unfinished(temp_dir.path()).unwrap();
+        let remaining = fs::read_dir(temp_dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
+        let mut remaining: Vec<_> = remaining.map(|name| name.into_string().unwrap()).collect();
+        remaining.sort();
+        assert_eq!(remaining, ["7", "7#x", "8#1"]);
+        remove_unfinished(&temp_dir.path().join("none")).unwrap();
     }
 }

@@ -1,162 +1,168 @@
-//! Sealing: an object that nobody without the key can read, or change unnoticed.
+//! Authenticated encryption of archive objects.
 //!
-//! A sealed object is a head and chunks, each encrypted and signed by AES-256-GCM under a key that only this
-//! object has. The number of a chunk and whether it is the last one are in its nonce, and the object's name,
-//! which begins with its cluster's id, is signed with each. So chunks that are missing, doubled or in another
-//! place are found, and so is an object that lies under another's name, or in another cluster's archive.
+//! An encrypted object is a header followed by chunks, each encrypted with AES-256-GCM under a per-object
+//! key. The nonce contains the chunk's number and a last-chunk flag, and the associated data is the object's
+//! name, which starts with the cluster ID. This detects missing, duplicated and reordered chunks, as well as
+//! an object that was renamed or moved to another cluster's archive.
 //!
-//! Without a key a [`Sealer`] and an [`Opener`] pass everything on as it is. With one, an object that is not
-//! sealed is refused: anybody who can write to the target may have made it.
+//! Without a key, [`Encryptor`] and [`Decryptor`] pass data through unchanged. With a key, unencrypted
+//! objects are rejected, because anyone with write access to the target could have forged them.
 
 use bytes::BytesMut;
 use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::rand::{SystemRandom, generate};
 
-use crate::key::{Key, PROOF_BYTES};
+use crate::key::{KEY_CHECK_BYTES, Key};
 
-/// The first bytes of a sealed object.
+/// The first bytes of an encrypted object.
 const MAGIC: [u8; 8] = *b"KVSEALED";
 /// The format version that this release writes, and the highest that it reads.
 const FORMAT: u32 = 1;
 const FORMAT_BYTES: usize = 4;
 const SALT_BYTES: usize = 32;
-/// The bytes before the first chunk: magic, format version, salt and proof of the key.
-const HEAD_BYTES: usize = MAGIC.len() + FORMAT_BYTES + SALT_BYTES + PROOF_BYTES;
-/// The bytes of a chunk before it is sealed; the last one has what is left, which may be nothing.
+/// Size of the header: magic, format version, salt and key check value.
+const HEADER_BYTES: usize = MAGIC.len() + FORMAT_BYTES + SALT_BYTES + KEY_CHECK_BYTES;
+/// Plaintext size of a chunk. The last chunk holds the remainder, and may be empty.
 const CHUNK_BYTES: usize = 64 << 10;
-/// The bytes by which sealing makes a chunk longer.
+/// Size of the authentication tag appended to each chunk.
 const TAG_BYTES: usize = 16;
 
-/// Why the content of an object can't be used.
+/// The reason why an object's content is unusable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Fault {
-    /// It is sealed, and not with the key that is there.
-    Sealed(&'static str),
-    /// It is not sealed, and there is a key.
-    Unsealed,
-    /// It is not as it was written.
-    Damaged(String),
+pub(crate) enum ContentError {
+    /// It is encrypted, and the key is missing or different.
+    WrongKey(&'static str),
+    /// It is not encrypted, although there is a key.
+    Unencrypted,
+    /// It is corrupt.
+    Corrupt(String),
 }
 
-impl Fault {
-    pub(crate) fn damaged(reason: impl Into<String>) -> Self {
-        Self::Damaged(reason.into())
+impl ContentError {
+    pub(crate) fn corrupt(reason: impl Into<String>) -> Self {
+        Self::Corrupt(reason.into())
     }
 }
 
-/// Seals an object while it is written.
-pub(crate) struct Sealer {
+/// Encrypts an object as it is written.
+pub(crate) struct Encryptor {
     key: Option<LessSafeKey>,
-    /// The object.
+    /// The object's name.
     name: String,
-    /// The number of the chunk in the making.
+    /// The number of the chunk being filled.
     number: u64,
     chunk: Vec<u8>,
 }
 
-impl Sealer {
-    /// Begins the object with this name in `out`.
+impl Encryptor {
+    /// Starts encrypting the object `name`, and writes its header to `out`.
     pub(crate) fn new(key: Option<&Key>, name: &str, out: &mut BytesMut) -> Self {
         let key = key.map(|key| {
             let salt = generate::<[u8; SALT_BYTES]>(&SystemRandom::new());
-            let salt = salt.expect("the system has random numbers").expose();
-            let (key, proof) = key.derive(&salt);
+            let salt = salt.expect("the OS random number generator works").expose();
+            let (key, key_check) = key.derive(&salt);
             out.extend_from_slice(&MAGIC);
             out.extend_from_slice(&FORMAT.to_le_bytes());
             out.extend_from_slice(&salt);
-            out.extend_from_slice(&proof);
+            out.extend_from_slice(&key_check);
             key
         });
         Self { key, name: name.to_owned(), number: 0, chunk: Vec::new() }
     }
 
-    /// Takes the next bytes of the object, and writes to `out` what is ready.
-    pub(crate) fn push(&mut self, mut piece: &[u8], out: &mut BytesMut) {
+    /// Consumes the next plaintext bytes, and writes completed chunks to `out`.
+    pub(crate) fn push(&mut self, mut input: &[u8], out: &mut BytesMut) {
         if self.key.is_none() {
-            out.extend_from_slice(piece);
+            out.extend_from_slice(input);
             return;
         }
-        while !piece.is_empty() {
-            // Only now it is known that it is not the last one.
+        while !input.is_empty() {
+            // Only now is the full chunk known not to be the last.
             if self.chunk.len() == CHUNK_BYTES {
-                self.seal(false, out);
+                self.encrypt_chunk(false, out);
             }
-            let room = CHUNK_BYTES - self.chunk.len();
-            let (taken, rest) = piece.split_at(room.min(piece.len()));
+            let remaining = CHUNK_BYTES - self.chunk.len();
+            let (taken, rest) = input.split_at(remaining.min(input.len()));
             self.chunk.extend_from_slice(taken);
-            piece = rest;
+            input = rest;
         }
     }
 
-    /// Writes the end of the object. Nothing may follow.
+    /// Writes the last chunk. Nothing may be pushed afterwards.
     pub(crate) fn finish(&mut self, out: &mut BytesMut) {
-        self.seal(true, out);
+        self.encrypt_chunk(true, out);
     }
 
-    fn seal(&mut self, is_last: bool, out: &mut BytesMut) {
+    fn encrypt_chunk(&mut self, is_last: bool, out: &mut BytesMut) {
         let Some(key) = &self.key else { return };
         let name = Aad::from(self.name.as_bytes());
-        let sealed = key.seal_in_place_append_tag(nonce(self.number, is_last), name, &mut self.chunk);
-        sealed.expect("a chunk is short enough to be sealed");
+        let encrypted = key.seal_in_place_append_tag(nonce(self.number, is_last), name, &mut self.chunk);
+        encrypted.expect("a chunk is within the AES-GCM size limit");
         out.extend_from_slice(&self.chunk);
         self.chunk.clear();
         self.number += 1;
     }
 }
 
-/// Opens an object while it is read.
-pub(crate) struct Opener {
+/// Decrypts an object as it is read.
+pub(crate) struct Decryptor {
     key: Option<Key>,
-    /// The object.
+    /// The object's name.
     name: String,
-    form: Form,
+    encoding: Encoding,
     /// The number of the next chunk.
     number: u64,
-    /// The bytes that are not opened yet.
+    /// Input that has not been decrypted yet.
     buffer: BytesMut,
 }
 
-/// The form in which an object was written.
-enum Form {
-    /// Too little of it has come.
+/// Whether an object is encrypted.
+enum Encoding {
+    /// Too few bytes have arrived to decide.
     Unknown,
     Plain,
-    Sealed(Box<LessSafeKey>),
+    Encrypted(Box<LessSafeKey>),
 }
 
-impl Opener {
-    /// Begins to read the object with this name.
+impl Decryptor {
+    /// Starts decrypting the object `name`.
     pub(crate) fn new(key: Option<&Key>, name: &str) -> Self {
         let (key, name) = (key.cloned(), name.to_owned());
-        Self { key, name, form: Form::Unknown, number: 0, buffer: BytesMut::new() }
+        Self { key, name, encoding: Encoding::Unknown, number: 0, buffer: BytesMut::new() }
     }
 
-    /// Whether the rest of the object is its content as it is.
+    /// Returns whether the object is known to be plaintext.
     pub(crate) fn is_plain(&self) -> bool {
-        matches!(self.form, Form::Plain)
+        matches!(self.encoding, Encoding::Plain)
     }
 
-    /// Takes the next bytes of the object, and writes to `out` what can be opened of them.
+    /// Consumes the next stored bytes, and writes the plaintext of complete chunks to `out`.
     ///
     /// # Errors
-    /// When it needs another key, lacks its seal, or is damaged. Nothing that follows is of use then.
-    pub(crate) fn push(&mut self, piece: &[u8], out: &mut BytesMut) -> Result<(), Fault> {
+    /// [`ContentError`] if the object needs another key, is unencrypted, or is corrupt. The decryptor is
+    /// unusable afterwards.
+    pub(crate) fn push(&mut self, input: &[u8], out: &mut BytesMut) -> Result<(), ContentError> {
         if self.is_plain() {
-            out.extend_from_slice(piece);
+            out.extend_from_slice(input);
             return Ok(());
         }
-        self.buffer.extend_from_slice(piece);
-        if matches!(self.form, Form::Unknown) {
-            self.form = self.read_head()?;
+        self.buffer.extend_from_slice(input);
+        if matches!(self.encoding, Encoding::Unknown) {
+            self.encoding = self.read_header()?;
         }
-        match &self.form {
-            Form::Unknown => {}
-            Form::Plain => out.extend_from_slice(&self.buffer.split()),
-            Form::Sealed(key) => {
-                // A chunk with nothing behind it may be the last one.
+        match &self.encoding {
+            Encoding::Unknown => {}
+            Encoding::Plain => out.extend_from_slice(&self.buffer.split()),
+            Encoding::Encrypted(key) => {
+                // A chunk with nothing after it may be the last.
                 while self.buffer.len() > CHUNK_BYTES + TAG_BYTES {
                     let mut chunk = self.buffer.split_to(CHUNK_BYTES + TAG_BYTES);
-                    out.extend_from_slice(open(key, nonce(self.number, false), &self.name, &mut chunk)?);
+                    out.extend_from_slice(decrypt_chunk(
+                        key,
+                        nonce(self.number, false),
+                        &self.name,
+                        &mut chunk,
+                    )?);
                     self.number += 1;
                 }
             }
@@ -164,74 +170,76 @@ impl Opener {
         Ok(())
     }
 
-    /// Opens the rest, when all of the object has come.
+    /// Decrypts the last chunk, once the whole object has been pushed.
     ///
     /// # Errors
-    /// When the end is missing or damaged.
-    pub(crate) fn finish(mut self, out: &mut BytesMut) -> Result<(), Fault> {
-        match &self.form {
-            Form::Unknown if self.buffer.starts_with(&MAGIC) => {
-                return Err(Fault::damaged("the rest of it is missing"));
+    /// [`ContentError`] if the object is truncated, corrupt or unencrypted.
+    pub(crate) fn finish(mut self, out: &mut BytesMut) -> Result<(), ContentError> {
+        match &self.encoding {
+            Encoding::Unknown if self.buffer.starts_with(&MAGIC) => {
+                return Err(ContentError::corrupt("it is truncated"));
             }
-            Form::Unknown | Form::Plain => {
-                self.plain()?;
+            Encoding::Unknown | Encoding::Plain => {
+                self.accept_plaintext()?;
                 out.extend_from_slice(&self.buffer);
             }
-            Form::Sealed(key) => {
-                let end = open(key, nonce(self.number, true), &self.name, &mut self.buffer)?;
+            Encoding::Encrypted(key) => {
+                let end = decrypt_chunk(key, nonce(self.number, true), &self.name, &mut self.buffer)?;
                 out.extend_from_slice(end);
             }
         }
         Ok(())
     }
 
-    /// The form of an object that has no seal, if it may do without.
-    fn plain(&self) -> Result<Form, Fault> {
-        let is_excused = self.key.as_ref().is_none_or(|key| key.excuses(&self.name));
-        if is_excused { Ok(Form::Plain) } else { Err(Fault::Unsealed) }
+    /// Accepts an unencrypted object if the key allows that.
+    fn accept_plaintext(&self) -> Result<Encoding, ContentError> {
+        let is_allowed = self.key.as_ref().is_none_or(|key| key.allows_unencrypted(&self.name));
+        if is_allowed { Ok(Encoding::Plain) } else { Err(ContentError::Unencrypted) }
     }
 
-    /// The form of the object, once its first bytes have come.
-    fn read_head(&mut self) -> Result<Form, Fault> {
-        let begun = self.buffer.len().min(MAGIC.len());
-        if !MAGIC.starts_with(self.buffer.get(..begun).unwrap_or_default()) {
-            return self.plain();
+    /// Detects the encoding, and parses the header once it is complete.
+    fn read_header(&mut self) -> Result<Encoding, ContentError> {
+        let prefix_len = self.buffer.len().min(MAGIC.len());
+        if !MAGIC.starts_with(self.buffer.get(..prefix_len).unwrap_or_default()) {
+            return self.accept_plaintext();
         }
-        if self.buffer.len() < HEAD_BYTES {
-            return Ok(Form::Unknown);
+        if self.buffer.len() < HEADER_BYTES {
+            return Ok(Encoding::Unknown);
         }
-        let head = self.buffer.split_to(HEAD_BYTES);
-        let mut rest = head.get(MAGIC.len()..).unwrap_or_default();
-        let found = u32::from_le_bytes(front(&mut rest));
+        let header = self.buffer.split_to(HEADER_BYTES);
+        let mut rest = header.get(MAGIC.len()..).unwrap_or_default();
+        let found = u32::from_le_bytes(take_array(&mut rest));
         if found != FORMAT {
-            return Err(newer(found, FORMAT));
+            return Err(unsupported_format(found, FORMAT));
         }
-        let salt: [u8; SALT_BYTES] = front(&mut rest);
+        let salt: [u8; SALT_BYTES] = take_array(&mut rest);
         let Some(key) = &self.key else {
-            return Err(Fault::Sealed("it is sealed, and no key is given; name the file with the key"));
+            return Err(ContentError::WrongKey(
+                "it is encrypted, and no key was given; specify the key file",
+            ));
         };
-        let (key, proof) = key.derive(&salt);
-        if rest != proof {
-            return Err(Fault::Sealed(
+        let (key, key_check) = key.derive(&salt);
+        if rest != key_check {
+            return Err(ContentError::WrongKey(
                 "it is encrypted with another key; use the key file that the archive was written with",
             ));
         }
-        Ok(Form::Sealed(Box::new(key)))
+        Ok(Encoding::Encrypted(Box::new(key)))
     }
 }
 
-/// An object of a format version that this release does not know.
-pub(crate) fn newer(found: u32, known: u32) -> Fault {
+/// Returns the error for an unknown format version.
+pub(crate) fn unsupported_format(found: u32, known: u32) -> ContentError {
     let reason = format!(
-        "its format version is {found}, and this release reads up to {known}; if a newer release has \
-         written it, use that one"
+        "its format version is {found}, but this release only reads up to {known}; if a newer release \
+         wrote it, use that release"
     );
-    Fault::Damaged(reason)
+    ContentError::Corrupt(reason)
 }
 
-/// Takes the next bytes of a part that is known to have them.
-pub(crate) fn front<const N: usize>(part: &mut &[u8]) -> [u8; N] {
-    let (bytes, rest) = part.split_first_chunk().expect("a part is read once it is there");
+/// Takes the next `N` bytes from `part`, which must be long enough.
+pub(crate) fn take_array<const N: usize>(part: &mut &[u8]) -> [u8; N] {
+    let (bytes, rest) = part.split_first_chunk().expect("the caller has checked the length");
     *part = rest;
     *bytes
 }
@@ -245,10 +253,16 @@ fn nonce(number: u64, is_last: bool) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// Opens a chunk in its place.
-fn open<'a>(key: &LessSafeKey, nonce: Nonce, name: &str, chunk: &'a mut [u8]) -> Result<&'a mut [u8], Fault> {
-    let opened = key.open_in_place(nonce, Aad::from(name.as_bytes()), chunk);
-    opened.map_err(|_| Fault::damaged("a part of it was changed, is missing, or belongs to another object"))
+/// Decrypts a chunk in place.
+fn decrypt_chunk<'a>(
+    key: &LessSafeKey,
+    nonce: Nonce,
+    name: &str,
+    chunk: &'a mut [u8],
+) -> Result<&'a mut [u8], ContentError> {
+    let decrypted = key.open_in_place(nonce, Aad::from(name.as_bytes()), chunk);
+    decrypted
+        .map_err(|_| ContentError::corrupt("a chunk was modified, is missing, or belongs to another object"))
 }
 
 #[cfg(test)]

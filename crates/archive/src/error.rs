@@ -1,80 +1,82 @@
-//! Why an archive can't be used.
+//! Archive errors.
 
-/// Why an archive, or something in it, can't be written or read. Each message names the target and the
-/// object, says what failed, and what to do.
+/// An error reading or writing an archive. Each message names the target and the object, says what failed,
+/// and suggests a fix.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
-    /// The text names no folder or bucket that can be used.
-    #[error("{location:?} can't hold archives: {reason}")]
+    /// The location is not a usable directory or bucket.
+    #[error("invalid archive location {location:?}: {reason}")]
     Location {
-        /// The text.
+        /// The location as given, with credentials redacted.
         location: String,
-        /// Why not, and what to do.
+        /// What is wrong, and how to fix it.
         reason: String,
     },
-    /// There is no such object.
-    #[error("{object} is not in {target}: it was removed, or never there; look at what else the archive has")]
+    /// The object does not exist.
+    #[error(
+        "{object} not found in {target}: it was removed or never existed; check what else the archive contains"
+    )]
     Missing {
-        /// The target.
+        /// The target's location.
         target: String,
-        /// The name of the object in it.
+        /// The object's name.
         object: String,
     },
-    /// An object is not as it was written, or could not be read again if it were written.
+    /// An object is corrupt, or could not be read back if it were written.
     #[error(
-        "{object} in {target} is damaged: {reason}; bring it back from another copy of the archive, or do \
+        "{object} in {target} is corrupt: {reason}; restore it from another copy of the archive, or do \
          without it"
     )]
-    Damaged {
-        /// The target.
+    Corrupt {
+        /// The target's location.
         target: String,
-        /// The name of the object in it.
+        /// The object's name.
         object: String,
-        /// How it shows.
+        /// Which check failed.
         reason: String,
     },
-    /// An object is sealed, and not with the key that is given.
-    #[error("{object} in {target} can't be opened: {reason}")]
-    Sealed {
-        /// The target.
+    /// An object is encrypted, and the key is missing or different.
+    #[error("cannot decrypt {object} in {target}: {reason}")]
+    WrongKey {
+        /// The target's location.
         target: String,
-        /// The name of the object in it.
+        /// The object's name.
         object: String,
-        /// Whether there is no key or another one, and what to do.
+        /// Whether the key is missing or different, and how to fix it.
         reason: &'static str,
     },
-    /// An object is not sealed, although a key is given.
+    /// An object is not encrypted, although a key is configured.
     #[error(
-        "{object} in {target} is not sealed, so anybody who can write there may have made it; if it is from \
-         before the archive had a key and you trust it, read it with --unencrypted-until TIME, the time at \
-         which the key came"
+        "{object} in {target} is not encrypted, so anyone with write access could have forged it; if it \
+         predates the archive's key and you trust it, pass --unencrypted-until TIME, with the time at \
+         which the key was introduced"
     )]
-    Unsealed {
-        /// The target.
+    Unencrypted {
+        /// The target's location.
         target: String,
-        /// The name of the object in it.
+        /// The object's name.
         object: String,
     },
-    /// The target did not do as it was asked, or can't be reached.
+    /// An operation on the target failed, or the target is unreachable.
     #[error("{action} {object} in {target} failed: {reason}; {remedy}")]
     Store {
-        /// The target.
+        /// The target's location.
         target: String,
-        /// The thing that was to be done.
+        /// The operation that failed.
         action: &'static str,
-        /// The name of the object in it.
+        /// The object's name.
         object: String,
-        /// Its answer, or the system's.
+        /// The error from the object store or the OS.
         reason: String,
-        /// The way out.
+        /// The suggested fix.
         remedy: &'static str,
     },
 }
 
 impl ArchiveError {
-    /// Whether one object is to blame, so that the others may still be of use: it is missing, damaged or
-    /// not sealed.
-    pub fn is_of_one_object(&self) -> bool {
-        matches!(self, Self::Missing { .. } | Self::Damaged { .. } | Self::Unsealed { .. })
+    /// Returns whether the error affects only one object (missing, corrupt or unencrypted), so that others
+    /// may still be usable.
+    pub fn is_object_error(&self) -> bool {
+        matches!(self, Self::Missing { .. } | Self::Corrupt { .. } | Self::Unencrypted { .. })
     }
 }

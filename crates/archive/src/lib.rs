@@ -1,29 +1,28 @@
-//! Archives of clusters: everything that happened in one, in a folder or a bucket of S3, so that each
-//! moment can be restored.
+//! Backup archives for point-in-time recovery: the history of a cluster, stored in a directory or an S3
+//! bucket.
 //!
-//! A [`Target`] is such a place. Each cluster has an [`Archive`] in it, which holds
+//! A [`Target`] is such a storage location. Each cluster has an [`Archive`] in it, which holds:
 //!
-//! - **bases**, backups of the whole state ([`BaseWriter`], [`BaseReader`]),
-//! - **segments** of the log that was applied behind them ([`Segment`]), and
-//! - **checks**, the test restores that prove it ([`Check`]).
+//! - **bases**, base backups of the whole state ([`BaseWriter`], [`BaseReader`]),
+//! - **segments** of the log applied after them ([`Segment`]), and
+//! - **test restore records**, which show that it can be restored ([`TestRestoreRecord`]).
 //!
-//! It also tells whose place its cluster has taken ([`Archive::formers`]).
+//! It also records which clusters this one has succeeded ([`Archive::predecessors`]).
 //!
-//! A [`Position`] lies between two entries of the log. Objects are named by the one at which they begin, so
-//! that a listing alone tells which are needed, and in which order. Nothing here knows what is in a log entry
-//! or in a backup, nor the server. `docs/design/storage-format.md` describes every byte.
+//! A [`Position`] lies between two log entries. Objects are named by their start position, so a listing alone
+//! shows which are needed, and in which order. This crate knows nothing of the server or of the contents of
+//! log entries and backups. `docs/design/storage-format.md` specifies the format.
 //!
-//! - **One history.** Each segment names the SHA-256 of the one before it, and is named by that and its own.
-//!   So nothing is ever written over, and of two leaders that go on from the same end each has a chain of its
-//!   own. Who reads follows the one that leads furthest.
-//! - **All or nothing.** An object is there once all of it is, synced where that is up to us.
-//! - **A base has its log.** What is pruned goes in an order that leaves no base without the segments behind
-//!   it, whenever that ends.
-//! - **Nothing is taken on trust.** Lengths are checked before memory is taken by them, and sums before
-//!   anything is used. With a [`Key`], objects are sealed, each for its own name and cluster, and no
-//!   others are read.
-//! - **Every call ends.** A target that is away is told as an error after some ten seconds, and the caller
-//!   tries again when it suits.
+//! - **One history.** Each segment records the SHA-256 of its predecessor, and its name contains both that
+//!   and its own. So no segment is ever overwritten, and two leaders that continue from the same end create
+//!   separate chains. Readers follow the chain that reaches furthest.
+//! - **Atomic writes.** An object becomes visible only when it is complete, and fsynced if it is a file.
+//! - **A base has its log.** Pruning deletes in an order that never leaves a base without its segments, even
+//!   if it is interrupted.
+//! - **Input is untrusted.** Lengths are checked before allocating, and checksums before use. With a [`Key`],
+//!   each object is encrypted and bound to its name and cluster, and unencrypted objects are rejected.
+//! - **Every operation times out.** An unreachable target yields an error within tens of seconds, and
+//!   retrying is up to the caller.
 
 mod archive;
 mod base;
@@ -43,12 +42,12 @@ mod test_restore;
 #[cfg(test)]
 mod tests;
 
-pub use archive::{Archive, End, PackedSegment};
+pub use archive::{Archive, ChainEnd, RawSegment};
 pub use base::{BaseReader, BaseWriter};
-pub use catalog::{Pruned, Survey, Window};
+pub use catalog::{Catalog, Pruned, Window};
 pub use error::ArchiveError;
 pub use key::{Key, KeyError};
-pub use position::{Mark, Position, Stored};
-pub use segment::{MOST_ENTRY_BYTES, Segment, SegmentHeader};
+pub use position::{Mark, Position, StoredObject};
+pub use segment::{MAX_ENTRY_BYTES, Segment, SegmentHeader};
 pub use target::Target;
-pub use test_restore::{Check, CheckId};
+pub use test_restore::{TestRestoreId, TestRestoreRecord};

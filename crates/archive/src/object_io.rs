@@ -1,4 +1,4 @@
-//! The objects of a target: written whole, listed, read and removed, each call within a time that is known.
+//! Object store access: writes, lists, reads and deletes the objects of a target, each with a timeout.
 
 use std::error::Error;
 use std::fmt;
@@ -17,33 +17,34 @@ use object_store::{GetOptions, MultipartUpload, ObjectMeta, ObjectStore, PutMode
 
 use crate::catalog::Pruned;
 use crate::directory;
-use crate::encryption::{Fault, Opener, Sealer};
+use crate::encryption::{ContentError, Decryptor, Encryptor};
 use crate::error::ArchiveError;
 use crate::key::Key;
-use crate::position::Stored;
+use crate::position::StoredObject;
 
-/// How long an answer may take that moves no bytes to speak of.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// The bytes that a target moves in a second at least.
-const LEAST_RATE: u64 = 256 << 10;
-/// A folder is passed through up to the first name that is wanted, and the log of weeks has hundreds of
-/// thousands. That may take as long as the way of so many bytes.
-const FOLDER_BYTES: u64 = 32 << 20;
+/// Timeout of a request that transfers almost no data.
+const BASE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Minimum expected throughput of a target, by which timeouts grow with the transfer size.
+const MIN_BYTES_PER_SEC: u64 = 256 << 10;
+/// Listing a directory scans it up to the first match, and weeks of log are hundreds of thousands of files.
+/// That gets the timeout of a transfer of this size.
+const DIR_LISTING_BYTES: u64 = 32 << 20;
 
-/// The words for a server that has sent a part, or all of an object, with the answer for a whole one.
-const NO_PARTS: &str = "non-partial response";
-const PARTS_NEEDED: &str = "use a server that answers a request for a part with 206; until then, a copy of the \
-                            bucket in a folder can be restored, for all that was written is there";
+/// Text of the `object_store` error for a server that responds to a range request with 200 instead of 206.
+const NON_PARTIAL_RESPONSE: &str = "non-partial response";
+const RANGE_REQUEST_REMEDY: &str = "use a server that responds to range requests with 206; until then, you can \
+                            copy the bucket to a directory and restore from there, since everything was \
+                            written correctly";
 
-/// All objects below one folder of a store. Their names are paths in it.
+/// All objects under one prefix of a store, named by their paths relative to it.
 pub(crate) struct Objects {
     store: Box<dyn ObjectStore>,
-    /// The folder in the store; the root if it has no parts.
+    /// The prefix; empty for the root of the store.
     root: ObjectPath,
-    /// The target, as it was named.
+    /// The target's location, for error messages.
     location: String,
-    /// The folder that the store is, if it is one.
-    folder: Option<PathBuf>,
+    /// The store's directory, if it is local.
+    dir: Option<PathBuf>,
     key: Option<Key>,
 }
 
@@ -58,10 +59,10 @@ impl Objects {
         store: Box<dyn ObjectStore>,
         root: ObjectPath,
         location: &str,
-        folder: Option<PathBuf>,
+        dir: Option<PathBuf>,
         key: Option<Key>,
     ) -> Self {
-        Self { store, root, location: location.to_owned(), folder, key }
+        Self { store, root, location: location.to_owned(), dir, key }
     }
 
     pub(crate) fn location(&self) -> &str {
@@ -70,225 +71,235 @@ impl Objects {
 
     /// Returns the canonical path of the directory; `None` for a bucket.
     pub(crate) fn directory(&self) -> Option<&std::path::Path> {
-        self.folder.as_deref()
+        self.dir.as_deref()
     }
 
-    /// Whether they are files in a folder.
-    pub(crate) fn is_folder(&self) -> bool {
-        self.folder.is_some()
+    /// Returns whether the store is a local directory.
+    pub(crate) fn is_local(&self) -> bool {
+        self.dir.is_some()
     }
 
-    /// Whether they have to be sealed.
+    /// Returns whether objects must be encrypted.
     pub(crate) fn has_key(&self) -> bool {
         self.key.is_some()
     }
 
-    /// Writes an object if there is none of that name; answers whether there was none.
+    /// Writes an object unless it exists. Returns whether it was created.
     pub(crate) async fn create(&self, name: &str, content: Bytes) -> Result<bool, ArchiveError> {
         match self.put(name, content, PutMode::Create).await {
             Ok(()) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            Err(error) => Err(self.failed("writing", name, &error)),
+            Err(error) => Err(self.store_error("writing", name, &error)),
         }
     }
 
-    /// Writes an object, in the place of the one that has the name.
+    /// Writes an object, overwriting any existing one.
     pub(crate) async fn replace(&self, name: &str, content: Bytes) -> Result<(), ArchiveError> {
         let put = self.put(name, content, PutMode::Overwrite).await;
-        put.map_err(|error| self.failed("writing", name, &error))
+        put.map_err(|error| self.store_error("writing", name, &error))
     }
 
     async fn put(&self, name: &str, content: Bytes, mode: PutMode) -> object_store::Result<()> {
         let (path, bytes) = (self.path(name), content.len() as u64);
-        limited(bytes, self.store.put_opts(&path, content.into(), mode.into())).await.map(drop)
+        with_timeout(bytes, self.store.put_opts(&path, content.into(), mode.into())).await.map(drop)
     }
 
-    /// Begins an object that is written in parts.
+    /// Starts a multipart upload.
     pub(crate) async fn upload(&self, name: &str) -> Result<Box<dyn MultipartUpload>, ArchiveError> {
-        if let Some((root, (cluster, _))) = self.folder.as_ref().zip(name.split_once('/')) {
-            // An archive begins with an object that is written so.
-            let folder = root.join(cluster);
-            let made: io::Result<()> = self.aside(name, move || directory::make_private(&folder)).await?;
-            made.map_err(|error| self.refused("making the folder of", name, error.to_string()))?;
+        if let Some((root, (cluster, _))) = self.dir.as_ref().zip(name.split_once('/')) {
+            // The first object of an archive is always a multipart upload.
+            let dir = root.join(cluster);
+            let created: io::Result<()> =
+                self.run_blocking(name, move || directory::create_private(&dir)).await?;
+            created.map_err(|error| {
+                self.operation_error("creating the directory of", name, error.to_string())
+            })?;
         }
         let path = self.path(name);
-        let begun = limited(0, self.store.put_multipart_opts(&path, PutMultipartOptions::default())).await;
-        begun.map_err(|error| self.failed("writing", name, &error))
+        let upload =
+            with_timeout(0, self.store.put_multipart_opts(&path, PutMultipartOptions::default())).await;
+        upload.map_err(|error| self.store_error("writing", name, &error))
     }
 
-    /// The size of an object, and the mark of this version of it.
-    pub(crate) async fn look(&self, name: &str) -> Result<(u64, Option<String>), ArchiveError> {
+    /// Returns the size and `ETag` of an object.
+    pub(crate) async fn head(&self, name: &str) -> Result<(u64, Option<String>), ArchiveError> {
         let path = self.path(name);
-        let found = limited(0, self.store.get_opts(&path, GetOptions::new().with_head(true))).await;
-        let found = found.map_err(|error| self.unreadable(name, &error))?;
+        let found = with_timeout(0, self.store.get_opts(&path, GetOptions::new().with_head(true))).await;
+        let found = found.map_err(|error| self.read_error(name, &error))?;
         Ok((found.meta.size, found.meta.e_tag))
     }
 
-    /// Reads a whole object, which can't have more than `most` bytes.
-    pub(crate) async fn read(&self, name: &str, most: u64) -> Result<Bytes, ArchiveError> {
+    /// Reads a whole object of at most `max_bytes`.
+    pub(crate) async fn read(&self, name: &str, max_bytes: u64) -> Result<Bytes, ArchiveError> {
         let path = self.path(name);
-        let found = limited(0, self.store.get_opts(&path, GetOptions::default())).await;
-        let found = found.map_err(|error| self.unreadable(name, &error))?;
+        let found = with_timeout(0, self.store.get_opts(&path, GetOptions::default())).await;
+        let found = found.map_err(|error| self.read_error(name, &error))?;
         let size = found.meta.size;
-        if size > most {
-            return Err(self.fault(name, Fault::damaged("it is larger than it can be")));
+        if size > max_bytes {
+            return Err(self.content_error(name, ContentError::corrupt("it exceeds the maximum size")));
         }
-        limited(size, found.bytes()).await.map_err(|error| self.unreadable(name, &error))
+        with_timeout(size, found.bytes()).await.map_err(|error| self.read_error(name, &error))
     }
 
-    /// Reads a part of an object, of the version with this mark if there is one.
-    pub(crate) async fn read_part(
+    /// Reads a byte range of an object, requiring the version with `etag` if given.
+    pub(crate) async fn read_range(
         &self,
         name: &str,
-        part: Range<u64>,
-        mark: Option<&str>,
+        range: Range<u64>,
+        etag: Option<&str>,
     ) -> Result<Bytes, ArchiveError> {
-        let (path, bytes) = (self.path(name), part.end.saturating_sub(part.start));
-        let options = GetOptions::new().with_range(Some(part)).with_if_match(mark);
+        let (path, bytes) = (self.path(name), range.end.saturating_sub(range.start));
+        let options = GetOptions::new().with_range(Some(range)).with_if_match(etag);
         let read = async { self.store.get_opts(&path, options).await?.bytes().await };
-        let read = limited(bytes, read).await.map_err(|error| self.unreadable(name, &error))?;
+        let read = with_timeout(bytes, read).await.map_err(|error| self.read_error(name, &error))?;
         if read.len() as u64 != bytes {
-            return Err(self.fault(name, Fault::damaged("it is shorter than it was")));
+            return Err(self.content_error(name, ContentError::corrupt("it was truncated while being read")));
         }
         Ok(read)
     }
 
-    /// The objects in a folder; only those whose names are behind `after`, if that is given.
-    pub(crate) fn list(&self, folder: &str, after: Option<&str>) -> Listing<'_> {
-        let path = self.path(folder);
+    /// Lists the objects in `dir`; if `after` is given, only those whose names sort after it.
+    pub(crate) fn list(&self, dir: &str, after: Option<&str>) -> Listing<'_> {
+        let path = self.path(dir);
         let found = match after {
             Some(after) => self.store.list_with_offset(Some(&path), &path.clone().join(after)),
             None => self.store.list(Some(&path)),
         };
-        Listing { objects: self, folder: folder.to_owned(), prefix: format!("{path}/"), found }
+        Listing { objects: self, dir: dir.to_owned(), prefix: format!("{path}/"), found }
     }
 
-    /// The names of the folders at the top, in order.
-    pub(crate) async fn folders(&self) -> Result<Vec<String>, ArchiveError> {
-        let found = limited(0, self.store.list_with_delimiter(Some(&self.root))).await;
-        let found = found.map_err(|error| self.failed("listing", "the clusters", &error))?;
+    /// Lists the top-level directories, in order.
+    pub(crate) async fn list_dirs(&self) -> Result<Vec<String>, ArchiveError> {
+        let found = with_timeout(0, self.store.list_with_delimiter(Some(&self.root))).await;
+        let found = found.map_err(|error| self.store_error("listing", "the clusters", &error))?;
         Ok(found.common_prefixes.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
     }
 
-    /// Removes objects, in no order. One that has gone already is no failure.
+    /// Deletes objects, in any order. An object that is already gone is not an error.
     pub(crate) async fn remove(&self, objects: &[(String, u64)]) -> Result<Pruned, ArchiveError> {
         let paths = objects.iter().map(|(name, _)| Ok(self.path(name)));
         let paths: Vec<object_store::Result<ObjectPath>> = paths.collect();
         let mut removed = self.store.delete_stream(stream::iter(paths).boxed());
         let mut pruned = Pruned::default();
         for (name, bytes) in objects {
-            match limited(0, removed.try_next()).await {
+            match with_timeout(0, removed.try_next()).await {
                 Ok(Some(_)) => pruned.add(*bytes),
                 Ok(None) => break,
                 Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(self.failed("removing", name, &error)),
+                Err(error) => return Err(self.store_error("removing", name, &error)),
             }
         }
         Ok(pruned)
     }
 
-    /// Removes the files of objects in a folder that were never finished. Buckets have none: a rule of theirs
-    /// ends abandoned uploads.
-    pub(crate) async fn remove_unfinished(&self, folder: &str) -> Result<(), ArchiveError> {
-        let Some(path) = self.folder.as_ref().map(|root| root.join(folder)) else { return Ok(()) };
-        let removed: io::Result<()> = self.aside(folder, move || directory::remove_unfinished(&path)).await?;
-        removed.map_err(|error| self.refused("removing unfinished files of", folder, error.to_string()))
+    /// Removes abandoned uploads from `dir`. Does nothing for a bucket, where a lifecycle rule must do that.
+    pub(crate) async fn remove_unfinished(&self, dir: &str) -> Result<(), ArchiveError> {
+        let Some(path) = self.dir.as_ref().map(|root| root.join(dir)) else { return Ok(()) };
+        let removed: io::Result<()> =
+            self.run_blocking(dir, move || directory::remove_unfinished(&path)).await?;
+        removed
+            .map_err(|error| self.operation_error("removing unfinished uploads in", dir, error.to_string()))
     }
 
-    /// Device and number of the folder that the store is; `None` for a bucket.
-    pub(crate) async fn place(&self) -> Result<Option<(u64, u64)>, ArchiveError> {
-        let Some(path) = self.folder.clone() else { return Ok(None) };
-        let (action, name) = ("finding", "the folder");
-        let look = move || {
+    /// Returns the device and inode numbers of the store's directory, or `None` for a bucket.
+    pub(crate) async fn dir_identity(&self) -> Result<Option<(u64, u64)>, ArchiveError> {
+        let Some(path) = self.dir.clone() else { return Ok(None) };
+        let (action, name) = ("accessing", "the directory");
+        let stat = move || {
             let found = fs::metadata(path).map_err(|error| error.to_string())?;
-            found.is_dir().then(|| (found.dev(), found.ino())).ok_or_else(|| "it is none".to_owned())
+            found.is_dir().then(|| (found.dev(), found.ino())).ok_or_else(|| "not a directory".to_owned())
         };
-        let looked = tokio::time::timeout(PATIENCE, self.aside(name, look)).await;
-        let found = looked.unwrap_or_else(|_| Ok(Err("it does not answer".to_owned())))?;
-        found.map(Some).map_err(|reason| self.refused(action, name, reason))
+        let result = tokio::time::timeout(BASE_TIMEOUT, self.run_blocking(name, stat)).await;
+        let found = result.unwrap_or_else(|_| Ok(Err("timed out".to_owned())))?;
+        found.map(Some).map_err(|reason| self.operation_error(action, name, reason))
     }
 
-    /// The bytes to store for an object with this content.
-    pub(crate) fn sealed(&self, name: &str, content: Vec<u8>) -> Bytes {
+    /// Returns the bytes to store for `content`, encrypted if there is a key.
+    pub(crate) fn encrypt(&self, name: &str, content: Vec<u8>) -> Bytes {
         if self.key.is_none() {
             return content.into();
         }
         let mut out = BytesMut::with_capacity(content.len());
-        let mut sealer = self.sealer(name, &mut out);
-        sealer.push(&content, &mut out);
-        sealer.finish(&mut out);
+        let mut encryptor = self.encryptor(name, &mut out);
+        encryptor.push(&content, &mut out);
+        encryptor.finish(&mut out);
         out.freeze()
     }
 
-    /// The content of an object of which this is stored; or the begin of the content, if it is only a part.
-    pub(crate) fn opened(&self, name: &str, stored: &[u8], is_whole: bool) -> Result<BytesMut, ArchiveError> {
-        let (mut opener, mut content) = (self.opener(name), BytesMut::new());
-        let pushed = opener.push(stored, &mut content);
-        let read = pushed.and_then(|()| if is_whole { opener.finish(&mut content) } else { Ok(()) });
-        read.map(|()| content).map_err(|fault| self.fault(name, fault))
+    /// Decrypts a stored object, or its start if `is_whole` is false.
+    pub(crate) fn decrypt(
+        &self,
+        name: &str,
+        stored: &[u8],
+        is_whole: bool,
+    ) -> Result<BytesMut, ArchiveError> {
+        let (mut decryptor, mut content) = (self.decryptor(name), BytesMut::new());
+        let pushed = decryptor.push(stored, &mut content);
+        let read = pushed.and_then(|()| if is_whole { decryptor.finish(&mut content) } else { Ok(()) });
+        read.map(|()| content).map_err(|error| self.content_error(name, error))
     }
 
-    pub(crate) fn sealer(&self, name: &str, out: &mut BytesMut) -> Sealer {
-        Sealer::new(self.key.as_ref(), name, out)
+    pub(crate) fn encryptor(&self, name: &str, out: &mut BytesMut) -> Encryptor {
+        Encryptor::new(self.key.as_ref(), name, out)
     }
 
-    pub(crate) fn opener(&self, name: &str) -> Opener {
-        Opener::new(self.key.as_ref(), name)
+    pub(crate) fn decryptor(&self, name: &str) -> Decryptor {
+        Decryptor::new(self.key.as_ref(), name)
     }
 
-    /// Does on a thread for such what takes a processor or a disk for long.
-    pub(crate) async fn aside<T: Send + 'static>(
+    /// Runs CPU- or disk-intensive work on a blocking thread.
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         name: &str,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ArchiveError> {
         let done = tokio::task::spawn_blocking(work).await;
-        done.map_err(|error| self.refused("working on", name, error.to_string()))
+        done.map_err(|error| self.operation_error("processing", name, error.to_string()))
     }
 
-    /// The error for content that can't be used.
-    pub(crate) fn fault(&self, name: &str, fault: Fault) -> ArchiveError {
+    /// Converts a content error into an [`ArchiveError`] for object `name`.
+    pub(crate) fn content_error(&self, name: &str, error: ContentError) -> ArchiveError {
         let (target, object) = (self.location.clone(), name.to_owned());
-        match fault {
-            Fault::Sealed(reason) => ArchiveError::Sealed { target, object, reason },
-            Fault::Unsealed => ArchiveError::Unsealed { target, object },
-            Fault::Damaged(reason) => ArchiveError::Damaged { target, object, reason },
+        match error {
+            ContentError::WrongKey(reason) => ArchiveError::WrongKey { target, object, reason },
+            ContentError::Unencrypted => ArchiveError::Unencrypted { target, object },
+            ContentError::Corrupt(reason) => ArchiveError::Corrupt { target, object, reason },
         }
     }
 
-    /// The error for something that the target did not do.
-    pub(crate) fn failed(
+    /// Converts an object store error into an [`ArchiveError::Store`].
+    pub(crate) fn store_error(
         &self,
         action: &'static str,
         name: &str,
         error: &object_store::Error,
     ) -> ArchiveError {
-        self.refused(action, name, reason_of(error))
+        self.operation_error(action, name, format_error(error))
     }
 
-    /// The same, with the reason in words.
-    pub(crate) fn refused(&self, action: &'static str, name: &str, reason: String) -> ArchiveError {
-        let remedy = if self.folder.is_some() {
+    /// Builds an [`ArchiveError::Store`] from a reason, with the fix that suits the backend.
+    pub(crate) fn operation_error(&self, action: &'static str, name: &str, reason: String) -> ArchiveError {
+        let remedy = if self.dir.is_some() {
             "check that the directory is mounted and writable, has free space, and supports hard links"
         } else {
-            "see whether the bucket can be reached from here, and whether the credentials (AWS_…, or the \
-             role of the machine) may list, read, write and remove there"
+            "check that the bucket is reachable from here, and that the credentials (AWS_* variables or \
+             instance role) allow listing, reading, writing and deleting in it"
         };
         let (target, object) = (self.location.clone(), name.to_owned());
         ArchiveError::Store { target, action, object, reason, remedy }
     }
 
-    fn unreadable(&self, name: &str, error: &object_store::Error) -> ArchiveError {
+    fn read_error(&self, name: &str, error: &object_store::Error) -> ArchiveError {
         let (target, object) = (self.location.clone(), name.to_owned());
         if matches!(error, object_store::Error::NotFound { .. }) {
             return ArchiveError::Missing { target, object };
         }
-        let reason = reason_of(error);
-        if reason.contains(NO_PARTS) {
-            let (action, remedy) = ("reading a part of", PARTS_NEEDED);
+        let reason = format_error(error);
+        if reason.contains(NON_PARTIAL_RESPONSE) {
+            let (action, remedy) = ("reading a range of", RANGE_REQUEST_REMEDY);
             return ArchiveError::Store { target, action, object, reason, remedy };
         }
-        self.refused("reading", name, reason)
+        self.operation_error("reading", name, reason)
     }
 
     fn path(&self, name: &str) -> ObjectPath {
@@ -298,22 +309,22 @@ impl Objects {
     }
 }
 
-/// Objects as they are listed, page by page. Folders have no order, buckets that of the names.
+/// A paginated listing of objects. Buckets list in name order, directories in no order.
 pub(crate) struct Listing<'a> {
     objects: &'a Objects,
-    folder: String,
-    /// The part of all paths that is before the names.
+    dir: String,
+    /// The common prefix of all listed paths.
     prefix: String,
     found: BoxStream<'static, object_store::Result<ObjectMeta>>,
 }
 
 impl Listing<'_> {
-    /// The next object's name in the folder, and its size; `None` after the last one.
+    /// Returns the next object's name and size, or `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<(String, u64)>, ArchiveError> {
         loop {
-            let bytes = if self.objects.folder.is_some() { FOLDER_BYTES } else { 0 };
-            let found = limited(bytes, self.found.try_next()).await;
-            let found = found.map_err(|error| self.objects.failed("listing", &self.folder, &error))?;
+            let bytes = if self.objects.dir.is_some() { DIR_LISTING_BYTES } else { 0 };
+            let found = with_timeout(bytes, self.found.try_next()).await;
+            let found = found.map_err(|error| self.objects.store_error("listing", &self.dir, &error))?;
             let Some(found) = found else { return Ok(None) };
             if let Some(name) = found.location.as_ref().strip_prefix(&self.prefix) {
                 return Ok(Some((name.to_owned(), found.size)));
@@ -321,10 +332,10 @@ impl Listing<'_> {
         }
     }
 
-    /// The next object that is named by a position. Others are not ours.
-    pub(crate) async fn next_stored(&mut self) -> Result<Option<Stored>, ArchiveError> {
+    /// Returns the next object that is named by a position, skipping foreign ones.
+    pub(crate) async fn next_stored(&mut self) -> Result<Option<StoredObject>, ArchiveError> {
         while let Some((name, bytes)) = self.next().await? {
-            if let Some(stored) = Stored::of_name(&name, bytes) {
+            if let Some(stored) = StoredObject::from_name(&name, bytes) {
                 return Ok(Some(stored));
             }
         }
@@ -332,21 +343,21 @@ impl Listing<'_> {
     }
 }
 
-/// Gives work up that takes longer than the way of so many bytes may.
-pub(crate) async fn limited<T>(
+/// Runs `work` with a timeout that allows for transferring `bytes`.
+pub(crate) async fn with_timeout<T>(
     bytes: u64,
     work: impl Future<Output = object_store::Result<T>>,
 ) -> object_store::Result<T> {
-    let longest = PATIENCE + Duration::from_secs(bytes / LEAST_RATE);
-    tokio::time::timeout(longest, work).await.unwrap_or_else(|_| {
-        let source = format!("there was no answer for {} seconds", longest.as_secs()).into();
+    let timeout = BASE_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SEC);
+    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
+        let source = format!("timed out after {} seconds", timeout.as_secs()).into();
         Err(object_store::Error::Generic { store: "archive", source })
     })
 }
 
-/// The reason of an error in one line, with the cause at its root, which is mostly the one to act on.
-fn reason_of(error: &object_store::Error) -> String {
-    // In others the store's own words are only a part of the message.
+/// Formats an error on one line, including its root cause, which is usually the actionable part.
+fn format_error(error: &object_store::Error) -> String {
+    // The `Generic` variant only adds the store's name to its source.
     let mut reason = if let object_store::Error::Generic { source, .. } = error {
         source.to_string()
     } else {

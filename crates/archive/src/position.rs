@@ -1,72 +1,75 @@
-//! Positions in the history of a cluster, and the names that they give to objects.
+//! Positions in a cluster's history, and the object names derived from them.
 
 use serde::{Deserialize, Serialize};
 
-/// The digits of a sum that are part of a name.
-const SUM_DIGITS: usize = 16;
+/// Number of hexadecimal digits of a checksum that go into an object name.
+const CHECKSUM_PREFIX_DIGITS: usize = 16;
 
-/// A place between two entries of the log, and the state there. Positions of one cluster are ordered as its
-/// log is.
+/// A point between two log entries, and the state at that point. Within a cluster, positions are ordered like
+/// the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Position {
     /// The index of the next log entry.
     pub index: u64,
     /// The revision of the state.
     pub revision: i64,
-    /// When the state was there, in milliseconds of Unix time.
+    /// When the state was reached, in Unix milliseconds.
     pub time_ms: u64,
 }
 
-/// A revision, and a time at which it had been reached.
+/// A revision, and a time by which it had been reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
-    /// The time, in milliseconds of Unix time.
+    /// The time, in Unix milliseconds.
     pub time_ms: u64,
     /// The revision.
     pub revision: i64,
 }
 
-/// An object as a listing tells of it.
+/// A base or segment, as described by a listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stored {
-    /// The position at which it begins, by which it is named.
+pub struct StoredObject {
+    /// Its start position, which is also its name.
     pub begin: Position,
-    /// Its size in the target.
+    /// Its stored size in bytes.
     pub bytes: u64,
-    /// The place of a segment in its chain; `None` for a base.
+    /// A segment's link in its chain; `None` for a base.
     pub(crate) link: Option<Link>,
 }
 
-/// The place of a segment in a chain. The begins of its sums belong to no other segment.
+/// A segment's link in a chain. The checksum prefixes identify segments uniquely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Link {
-    /// The index of the log entry behind its last one.
+    /// The index after its last log entry.
     pub(crate) end: u64,
-    /// The sum of the segment before it; zero if there is none.
+    /// The checksum prefix of the previous segment, or zero if there is none.
     pub(crate) previous: u64,
-    /// Its own.
+    /// Its own checksum prefix.
     pub(crate) own: u64,
 }
 
 impl Link {
-    /// The link of a segment that ends there and has these sums.
+    /// Returns the link of a segment with this end and these checksums.
     pub(crate) fn new(end: &Position, previous: &str, own: &str) -> Self {
-        Self { end: end.index, previous: begin_of_sum(previous), own: begin_of_sum(own) }
+        Self { end: end.index, previous: checksum_prefix(previous), own: checksum_prefix(own) }
     }
 }
 
-/// The number at the begin of a sum; zero for an empty one.
-pub(crate) fn begin_of_sum(sum: &str) -> u64 {
-    sum.get(..SUM_DIGITS).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or_default()
+/// Returns the first 64 bits of a hexadecimal checksum, or zero if it is empty.
+pub(crate) fn checksum_prefix(checksum: &str) -> u64 {
+    checksum
+        .get(..CHECKSUM_PREFIX_DIGITS)
+        .and_then(|digits| u64::from_str_radix(digits, 16).ok())
+        .unwrap_or_default()
 }
 
-impl Stored {
-    /// A copy of the state.
+impl StoredObject {
+    /// Describes a base backup.
     pub fn base(begin: Position, bytes: u64) -> Self {
         Self { begin, bytes, link: None }
     }
 
-    /// The name of the object in its folder.
+    /// Returns the object's name within its directory.
     pub(crate) fn name(&self) -> String {
         let position = self.begin.name();
         match self.link {
@@ -75,37 +78,37 @@ impl Stored {
         }
     }
 
-    /// The object of this name and size; `None` for a name that is no position's.
-    pub(crate) fn of_name(name: &str, bytes: u64) -> Option<Self> {
-        if let Some(begin) = Position::of_name(name) {
+    /// Parses an object name. Returns `None` if it does not start with a position.
+    pub(crate) fn from_name(name: &str, bytes: u64) -> Option<Self> {
+        if let Some(begin) = Position::from_name(name) {
             return Some(Self { begin, bytes, link: None });
         }
         let mut parts = name.rsplitn(4, '-');
         let mut number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
         let (own, previous, end) = (number(16)?, number(16)?, number(10)?);
-        let begin = Position::of_name(parts.next()?)?;
+        let begin = Position::from_name(parts.next()?)?;
         let stored = Self { begin, bytes, link: Some(Link { end, previous, own }) };
-        // Numbers can be written in other ways too.
+        // Reject non-canonical spellings of the numbers.
         (stored.name() == name).then_some(stored)
     }
 }
 
 impl Position {
-    /// The name of an object that begins here. Names have the order of positions.
+    /// Returns the name of an object that starts here. Names sort like positions.
     pub(crate) fn name(&self) -> String {
         let Self { index, revision, time_ms } = self;
         format!("{index:020}-{revision:019}-{time_ms:013}")
     }
 
-    /// The position of an object with this name; `None` for a name that is no position's.
-    pub(crate) fn of_name(name: &str) -> Option<Self> {
+    /// Parses an object name. Returns `None` if it is not a position.
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         let mut numbers = name.split('-');
         let position = Self {
             index: numbers.next()?.parse().ok()?,
             revision: numbers.next()?.parse().ok()?,
             time_ms: numbers.next()?.parse().ok()?,
         };
-        // Numbers can be written in other ways too.
+        // Reject non-canonical spellings of the numbers.
         (position.name() == name).then_some(position)
     }
 }
@@ -115,33 +118,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_the_order_of_positions_and_lead_back_to_them() {
+    fn names_sort_like_positions_and_round_trip() {
         let at = |index, revision, time_ms| Position { index, revision, time_ms };
         let positions =
             [at(0, 1, 0), at(9, 3, 7), at(10, 2, 1_700_000_000_000), at(10, 3, 5), at(u64::MAX, i64::MAX, 9)];
         let names: Vec<_> = positions.iter().map(Position::name).collect();
         assert!(names.is_sorted());
         assert_eq!(names[2], "00000000000000000010-0000000000000000002-1700000000000");
-        assert!(names.iter().zip(positions).all(|(name, at)| Position::of_name(name) == Some(at)));
+        assert!(names.iter().zip(positions).all(|(name, at)| Position::from_name(name) == Some(at)));
     }
 
     #[test]
-    fn a_segment_is_named_by_its_end_and_two_sums_too() {
+    fn segment_name_includes_end_and_checksums() {
         let begin = Position { index: 7, revision: 7, time_ms: 7 };
         let link = Link::new(&Position { index: 9, ..begin }, "", "00000000000000abcdef");
         assert_eq!(link, Link { end: 9, previous: 0, own: 0xab });
-        let stored = Stored { begin, bytes: 9, link: Some(link) };
+        let stored = StoredObject { begin, bytes: 9, link: Some(link) };
         let rest = "00000000000000000009-0000000000000000-00000000000000ab";
         assert_eq!(stored.name(), format!("{}-{rest}", begin.name()));
-        assert_eq!(Stored::of_name(&stored.name(), 9), Some(stored));
-        assert_eq!(Stored::of_name(&begin.name(), 9), Some(Stored::base(begin, 9)));
+        assert_eq!(StoredObject::from_name(&stored.name(), 9), Some(stored));
+        assert_eq!(StoredObject::from_name(&begin.name(), 9), Some(StoredObject::base(begin, 9)));
         for other in [&format!("{}-ab", begin.name()), &stored.name().replace("ab", "AB"), "a-b-c"] {
-            assert_eq!(Stored::of_name(other, 9), None, "{other}");
+            assert_eq!(StoredObject::from_name(other, 9), None, "{other}");
         }
     }
 
     #[test]
-    fn other_names_are_no_positions() {
+    fn malformed_names_are_rejected() {
         let name = Position { index: 7, revision: 7, time_ms: 7 }.name();
         let others = [
             "",
@@ -152,6 +155,6 @@ mod tests {
             &name.replacen('0', "+", 1),
             &name.replacen('0', "", 1),
         ];
-        assert!(others.iter().all(|other| Position::of_name(other).is_none()));
+        assert!(others.iter().all(|other| Position::from_name(other).is_none()));
     }
 }

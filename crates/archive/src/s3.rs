@@ -1,8 +1,8 @@
-//! Buckets of S3, and of servers that speak as it does.
+//! The backend for S3 and S3-compatible servers.
 //!
-//! Region, endpoint and credentials come from the variables `AWS_…`, or from the role of the machine. The
-//! HTTP client has the TLS of all clients here: ring's cryptography and the system's authorities, whatever
-//! else the process has installed.
+//! Region, endpoint and credentials come from the `AWS_*` variables or the instance role. The HTTP client
+//! uses the same TLS setup as Kvorum's other clients, ring and the system's CAs, regardless of the
+//! process-wide default.
 
 use std::error::Error;
 use std::time::Duration;
@@ -13,38 +13,38 @@ use object_store::client::{HttpClient, HttpConnector};
 use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig};
 use reqwest::Url;
 
-/// How long it may take to connect. It is tried three times, and then the target is away.
-const LONGEST_CONNECT: Duration = Duration::from_secs(3);
-/// How often a request is repeated, and until when.
-const RETRIES: usize = 2;
-const LONGEST_RETRY: Duration = Duration::from_secs(8);
+/// Connect timeout. The target counts as unreachable after three attempts.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of retries of a request, and their total timeout.
+const MAX_RETRIES: usize = 2;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The bucket, to which `settings` lead. Nothing is sent yet.
+/// Builds the client for `bucket`. Sends no request.
 ///
 /// # Errors
-/// Why it can't be used, and what to do.
+/// A message that says which setting is invalid, and how to fix it.
 pub(crate) fn open(settings: AmazonS3Builder, bucket: &str) -> Result<AmazonS3, String> {
     let is_plain = |text: &str| text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
     if bucket.is_empty() || !is_plain(bucket) {
-        return Err("it names no bucket; write s3://BUCKET/PREFIX".to_owned());
+        return Err("missing or invalid bucket name; use s3://BUCKET/PREFIX".to_owned());
     }
     if let Some(region) = settings.get_config_value(&AmazonS3ConfigKey::Region)
         && !is_plain(&region)
     {
-        return Err(format!("AWS_REGION is {region:?}, which is no region"));
+        return Err(format!("AWS_REGION is {region:?}, which is not a valid region"));
     }
     let retries = RetryConfig {
         backoff: BackoffConfig { max_backoff: Duration::from_secs(2), ..BackoffConfig::default() },
-        max_retries: RETRIES,
-        retry_timeout: LONGEST_RETRY,
+        max_retries: MAX_RETRIES,
+        retry_timeout: RETRY_TIMEOUT,
     };
     let settings = with_endpoint(settings)?.with_bucket_name(bucket).with_retry(retries);
-    // Some servers answer a request to remove many in their own way, and all know how to remove one.
+    // Servers differ in their responses to bulk deletes, but all support single deletes.
     let settings = settings.with_disable_bulk_delete(true);
     settings.with_http_connector(Connector).build().map_err(|error| error.to_string())
 }
 
-/// The same settings, with their endpoint as a URL that can be used.
+/// Validates and normalizes the endpoint URL, if one is set.
 fn with_endpoint(settings: AmazonS3Builder) -> Result<AmazonS3Builder, String> {
     let own = settings.get_config_value(&AmazonS3ConfigKey::S3Endpoint);
     let Some(endpoint) = own.or_else(|| settings.get_config_value(&AmazonS3ConfigKey::Endpoint)) else {
@@ -52,24 +52,24 @@ fn with_endpoint(settings: AmazonS3Builder) -> Result<AmazonS3Builder, String> {
     };
     let url = Url::parse(endpoint.trim()).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
     let url = url.ok_or_else(|| {
-        format!("the endpoint {endpoint:?} (AWS_ENDPOINT_URL) is not an address; write https://HOST:PORT")
+        format!("the endpoint {endpoint:?} (AWS_ENDPOINT_URL) is not a valid URL; use https://HOST:PORT")
     })?;
     let allows_http = AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp);
-    if url.scheme() == "http" && !is_yes(settings.get_config_value(&allows_http)) {
+    if url.scheme() == "http" && !is_truthy(settings.get_config_value(&allows_http)) {
         return Err(format!(
-            "the endpoint {url} does not speak TLS, so that everything could be read on the way; set \
-             AWS_ALLOW_HTTP=true if that is all right"
+            "the endpoint {url} does not use TLS, so data would be sent in plaintext; set \
+             AWS_ALLOW_HTTP=true to allow that"
         ));
     }
     Ok(settings.with_config(AmazonS3ConfigKey::S3Endpoint, url.as_str().trim_end_matches('/')))
 }
 
-fn is_yes(value: Option<String>) -> bool {
+fn is_truthy(value: Option<String>) -> bool {
     let words = ["1", "true", "on", "yes", "y"];
     value.is_some_and(|value| words.iter().any(|word| value.eq_ignore_ascii_case(word)))
 }
 
-/// Makes the HTTP clients: for the bucket, and for those who give credentials.
+/// Builds the HTTP clients for the bucket and for credential providers.
 #[derive(Debug)]
 struct Connector;
 
@@ -77,10 +77,10 @@ impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let failed =
             |source: Box<dyn Error + Send + Sync>| object_store::Error::Generic { store: "HTTP", source };
-        let allows_http = is_yes(options.get_config_value(&ClientConfigKey::AllowHttp));
+        let allows_http = is_truthy(options.get_config_value(&ClientConfigKey::AllowHttp));
         let tls = Tls::new().config(&["http/1.1"]);
-        // A system without authorities will do if TLS need not be spoken.
-        let tls = if allows_http && matches!(tls, Err(kvorum_client_tls::Error::NoAuthority)) {
+        // Plain HTTP works on a system without CA certificates.
+        let tls = if allows_http && matches!(tls, Err(kvorum_client_tls::Error::NoCa)) {
             no_tls()
         } else {
             tls.map_err(|error| failed(error.into()))?
@@ -88,8 +88,8 @@ impl HttpConnector for Connector {
         let client = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
             .https_only(!allows_http)
-            .connect_timeout(LONGEST_CONNECT)
-            // Objects come as they are, whatever the client could unpack.
+            .connect_timeout(CONNECT_TIMEOUT)
+            // Objects must arrive as stored, without transparent decompression.
             .no_gzip()
             .no_brotli()
             .no_zstd()

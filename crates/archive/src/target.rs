@@ -1,4 +1,4 @@
-//! Targets: folders and buckets in which archives of clusters lie.
+//! Targets: the directories and buckets that hold archives.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,30 +15,30 @@ use crate::object_io::Objects;
 use crate::segment::hex;
 use crate::{directory, s3};
 
-/// The digits of a cluster's id.
+/// Number of hexadecimal digits in a cluster ID.
 const ID_DIGITS: usize = 16;
-/// The digits by which archives of clusters with one id are told from each other.
-const LINE_DIGITS: usize = 8;
+/// Number of hexadecimal digits in the suffix that distinguishes timelines with the same cluster ID.
+const TIMELINE_DIGITS: usize = 8;
 
-/// A folder or bucket with archives of clusters; clones share it.
+/// A cloneable handle to a directory or bucket that holds archives.
 #[derive(Clone, Debug)]
 pub struct Target {
     objects: Arc<Objects>,
 }
 
-/// The bucket or folder that a text names.
+/// A parsed target location.
 enum Location<'a> {
-    /// A bucket, and the folder in it.
+    /// A bucket, and the prefix within it.
     Bucket(&'a str, ObjectPath),
-    Folder(PathBuf),
+    Directory(PathBuf),
 }
 
 impl Target {
-    /// Whether a text names a bucket, or a folder that exists, and so no file.
+    /// Returns whether `text` names a bucket or an existing directory, rather than a file.
     pub fn is_target(text: &str) -> bool {
         match Location::parse(text) {
             Ok(Location::Bucket(..)) => true,
-            Ok(Location::Folder(path)) => path.is_dir(),
+            Ok(Location::Directory(path)) => path.is_dir(),
             Err(_) => false,
         }
     }
@@ -47,15 +47,15 @@ impl Target {
     /// access the location, so symbolic links stay unresolved.
     ///
     /// # Errors
-    /// `Location` when the text names neither a bucket nor a directory.
+    /// [`ArchiveError::Location`] if it names neither a bucket nor a directory.
     pub fn normalize(location: &str) -> Result<String, ArchiveError> {
-        let refused = |reason| ArchiveError::Location { location: Self::redact(location), reason };
-        match Location::parse(location).map_err(refused)? {
+        let invalid_location = |reason| ArchiveError::Location { location: Self::redact(location), reason };
+        match Location::parse(location).map_err(invalid_location)? {
             Location::Bucket(bucket, prefix) => {
                 Ok(format!("s3://{bucket}/{prefix}").trim_end_matches('/').to_owned())
             }
-            Location::Folder(path) => {
-                let path = std::path::absolute(path).map_err(|error| refused(error.to_string()))?;
+            Location::Directory(path) => {
+                let path = std::path::absolute(path).map_err(|error| invalid_location(error.to_string()))?;
                 Ok(path.components().collect::<PathBuf>().to_string_lossy().into_owned())
             }
         }
@@ -69,32 +69,32 @@ impl Target {
         // A secret key may contain slashes, so the user information can extend beyond the first one.
         let has_user = rest.split('/').next().is_some_and(|host| host.contains([':', '@']));
         match rest.rsplit_once('@') {
-            Some((_, place)) if has_user => format!("{scheme}://***@{place}{query}"),
+            Some((_, rest_of_url)) if has_user => format!("{scheme}://***@{rest_of_url}{query}"),
             None if has_user && !query.is_empty() => format!("{scheme}://***"),
             Some(_) | None => format!("{scheme}://{rest}{query}"),
         }
     }
 
-    /// Opens `s3://BUCKET/PREFIX` or a folder, as a path or `file:///PATH`. A folder that is missing is made,
-    /// for its owner alone. A bucket is not asked for anything yet.
+    /// Opens `s3://BUCKET/PREFIX`, or a directory given as a path or `file:///PATH`. A missing directory is
+    /// created with mode 0700. No request is sent to a bucket yet.
     ///
-    /// Region, endpoint and credentials of a bucket come from the usual variables `AWS_…`, or from the role
-    /// of the machine. With a key, all that is written is sealed, and nothing else is read, unless
-    /// [`Key::unencrypted_until`] says so.
+    /// A bucket's region, endpoint and credentials come from the usual `AWS_*` variables or the instance
+    /// role. With a key, everything written is encrypted, and unencrypted objects are rejected unless
+    /// [`Key::unencrypted_until`] allows them.
     ///
     /// # Errors
-    /// `Location` when the text names neither, or the place can't be used.
+    /// [`ArchiveError::Location`] if the location is invalid or unusable.
     pub fn open(location: &str, key: Option<Key>) -> Result<Self, ArchiveError> {
-        let shown = Self::redact(location);
-        let refused = |reason| ArchiveError::Location { location: shown.clone(), reason };
-        let objects = match Location::parse(location).map_err(refused)? {
+        let redacted = Self::redact(location);
+        let invalid_location = |reason| ArchiveError::Location { location: redacted.clone(), reason };
+        let objects = match Location::parse(location).map_err(invalid_location)? {
             Location::Bucket(bucket, prefix) => {
-                let store = s3::open(AmazonS3Builder::from_env(), bucket).map_err(refused)?;
-                Objects::new(Box::new(store), prefix, &shown, None, key)
+                let store = s3::open(AmazonS3Builder::from_env(), bucket).map_err(invalid_location)?;
+                Objects::new(Box::new(store), prefix, &redacted, None, key)
             }
-            Location::Folder(path) => {
-                let (store, path) = directory::open(&path).map_err(refused)?;
-                Objects::new(Box::new(store), ObjectPath::default(), &shown, Some(path), key)
+            Location::Directory(path) => {
+                let (store, path) = directory::open(&path).map_err(invalid_location)?;
+                Objects::new(Box::new(store), ObjectPath::default(), &redacted, Some(path), key)
             }
         };
         Ok(Self::new(objects))
@@ -104,7 +104,7 @@ impl Target {
         Self { objects: Arc::new(objects) }
     }
 
-    /// The text by which it was opened, [redacted](Self::redact).
+    /// Returns the location that it was opened with, [redacted](Self::redact).
     pub fn location(&self) -> &str {
         self.objects.location()
     }
@@ -114,75 +114,83 @@ impl Target {
         self.objects.directory()
     }
 
-    /// Writes an object, reads it and a part of it, and removes it.
+    /// Checks that the target works: writes an object, reads all and part of it, and deletes it.
     ///
     /// # Errors
-    /// The first thing that can't be done. The object is removed all the same.
+    /// The [`ArchiveError`] of the first step that fails. The object is deleted regardless.
     pub async fn probe(&self) -> Result<(), ArchiveError> {
-        let chosen = generate::<[u8; 16]>(&SystemRandom::new());
-        let chosen = chosen.expect("the system has random numbers").expose();
-        let name = format!("probe-{}", hex(&chosen));
-        // If not even this works, there is nothing to remove.
-        self.objects.replace(&name, self.objects.sealed(&name, chosen.to_vec())).await?;
-        let tried = self.try_object(&name, &chosen).await;
+        let content = generate::<[u8; 16]>(&SystemRandom::new());
+        let content = content.expect("the OS random number generator works").expose();
+        let name = format!("probe-{}", hex(&content));
+        // If the write fails, there is nothing to delete.
+        self.objects.replace(&name, self.objects.encrypt(&name, content.to_vec())).await?;
+        let checked = self.check_object(&name, &content).await;
         let removed = self.objects.remove(&[(name, 0)]).await;
-        tried.and(removed.map(drop))
+        checked.and(removed.map(drop))
     }
 
-    async fn try_object(&self, name: &str, content: &[u8]) -> Result<(), ArchiveError> {
+    async fn check_object(&self, name: &str, content: &[u8]) -> Result<(), ArchiveError> {
         let stored = self.objects.read(name, 1 << 10).await?;
-        if self.objects.opened(name, &stored, true)? != content {
-            return Err(self.objects.refused("reading", name, "it gives something else back".to_owned()));
+        if self.objects.decrypt(name, &stored, true)? != content {
+            return Err(self.objects.operation_error(
+                "reading",
+                name,
+                "the data read differs from the data written".to_owned(),
+            ));
         }
-        // Copies of the state are read in parts.
-        let part = self.objects.read_part(name, 1..stored.len() as u64, None).await?;
+        // Base backups are read with range requests.
+        let part = self.objects.read_range(name, 1..stored.len() as u64, None).await?;
         if Some(&part[..]) != stored.get(1..) {
-            return Err(self.objects.refused("reading a part of", name, "it is another one".to_owned()));
+            return Err(self.objects.operation_error(
+                "reading a range of",
+                name,
+                "the wrong range was returned".to_owned(),
+            ));
         }
         Ok(())
     }
 
-    /// The clusters that have an archive here, by its name, in order: see [`Archive::cluster_id`].
+    /// Lists the names of the archives in this target, in order. See [`Archive::cluster_id`].
     ///
     /// # Errors
-    /// When the target can't be read.
+    /// [`ArchiveError::Store`] if the target cannot be read.
     pub async fn clusters(&self) -> Result<Vec<String>, ArchiveError> {
-        let mut clusters = self.objects.folders().await?;
+        let mut clusters = self.objects.list_dirs().await?;
         clusters.retain(|name| is_archive(name));
         Ok(clusters)
     }
 
-    /// The archive of this name, which may be empty; mostly the id of a cluster.
+    /// Returns the archive with this name, usually a cluster ID. It may be empty.
     pub fn archive(&self, cluster_id: &str) -> Archive {
         Archive::new(Arc::clone(&self.objects), cluster_id)
     }
 }
 
-/// Whether a folder with this name is the archive of a cluster: the name is its id, and has other digits
-/// behind a dash if it is not the first one with that id.
+/// Returns whether `name` is an archive name: a cluster ID, optionally followed by a dash and a timeline
+/// suffix.
 pub(crate) fn is_archive(name: &str) -> bool {
     let is_number = |text: &str, digits| {
         let is_digit = |digit: u8| digit.is_ascii_digit() || (b'a'..=b'f').contains(&digit);
         text.len() == digits && text.bytes().all(is_digit)
     };
-    let (id, line) = name.split_once('-').map_or((name, None), |(id, line)| (id, Some(line)));
-    is_number(id, ID_DIGITS) && line.is_none_or(|line| is_number(line, LINE_DIGITS))
+    let (id, timeline) = name.split_once('-').map_or((name, None), |(id, timeline)| (id, Some(timeline)));
+    is_number(id, ID_DIGITS) && timeline.is_none_or(|timeline| is_number(timeline, TIMELINE_DIGITS))
 }
 
-/// The id of the cluster whose archive has this name.
-pub(crate) fn cluster_of(name: &str) -> &str {
+/// Returns the cluster ID in an archive name.
+pub(crate) fn cluster_id_of(name: &str) -> &str {
     name.split_once('-').map_or(name, |(id, _)| id)
 }
 
 impl<'a> Location<'a> {
     /// # Errors
-    /// Why the text names none, and what to write.
+    /// A message that says what is wrong, and the expected syntax.
     fn parse(text: &'a str) -> Result<Self, String> {
-        if let Some(place) = text.strip_prefix("s3://") {
-            let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
+        if let Some(rest_of_url) = text.strip_prefix("s3://") {
+            let (bucket, prefix) = rest_of_url.split_once('/').unwrap_or((rest_of_url, ""));
             if bucket.contains([':', '@']) {
                 return Err(
-                    "write s3://BUCKET/PREFIX; credentials and the endpoint belong in the AWS_ variables"
+                    "use s3://BUCKET/PREFIX; credentials and the endpoint belong in the AWS_ variables"
                         .to_owned(),
                 );
             }
@@ -195,13 +203,13 @@ impl<'a> Location<'a> {
             let url = Url::parse(text).ok().filter(|_| text.starts_with("file:///"));
             let path = url.and_then(|url| url.to_file_path().ok());
             return path
-                .map(Self::Folder)
-                .ok_or_else(|| "write the full path, as in file:///PATH".to_owned());
+                .map(Self::Directory)
+                .ok_or_else(|| "use an absolute path, as in file:///PATH".to_owned());
         }
         if text.trim().is_empty() || text.contains("://") {
-            return Err("name a folder, or a bucket as s3://BUCKET/PREFIX".to_owned());
+            return Err("expected a directory, or a bucket as s3://BUCKET/PREFIX".to_owned());
         }
-        Ok(Self::Folder(Path::new(text).to_owned()))
+        Ok(Self::Directory(Path::new(text).to_owned()))
     }
 }
 
@@ -211,16 +219,16 @@ mod tests {
 
     #[test]
     fn credentials_in_location_are_redacted() {
-        for (location, shown) in [
+        for (location, redacted) in [
             ("s3://id:hunter2@b/p", "s3://***@b/p"),
             ("s3://id:x/hunter2@b", "s3://***@b"),
             ("s3://id:hunter2?x@b", "s3://***"),
             ("s3://b/p?secret-access-key=x//hunter2", "s3://b/p?***"),
             ("https://id:hunter2@host/b", "https://***@host/b"),
         ] {
-            assert_eq!(Target::redact(location), shown);
+            assert_eq!(Target::redact(location), redacted);
             let error = Target::open(location, None).unwrap_err().to_string();
-            assert!(error.contains(shown) && !error.contains("hunter2"), "{error}");
+            assert!(error.contains(redacted) && !error.contains("hunter2"), "{error}");
         }
         for plain in ["s3://b/team@prod", "/mnt/a@b?c", "file:///mnt/a@b"] {
             assert_eq!(Target::redact(plain), plain);

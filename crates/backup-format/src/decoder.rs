@@ -1,106 +1,108 @@
-//! Takes a backup apart as its bytes come, wherever these are cut.
+//! Incremental backup decoder, which accepts input split at any byte.
 
 use std::path::{Component, Path};
 
-use kvorum_rocksdb_manifest::Passing;
+use kvorum_rocksdb_manifest::StreamVerifier;
 
 use crate::{
-    CHUNK_BYTES, FORMAT, Header, MAGIC, MOST_HEADER_BYTES, START_BYTES, SUM_BYTES, checksum, chunk_bytes,
+    CHECKSUM_BYTES, CHUNK_BYTES, FORMAT, Header, MAGIC, MAX_HEADER_BYTES, START_BYTES, checksum, chunk_bytes,
 };
 
-/// The bytes before a name: its length.
+/// Size of the length field before a file name.
 const LENGTH_BYTES: usize = 2;
-/// The bytes behind a name: the size of the file.
+/// Size of the file size field after a file name.
 const SIZE_BYTES: usize = 8;
 
-/// Why something is no whole backup that this release can read.
+/// The reason why the input is not a complete backup that this release can read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
-    /// It does not begin as backups do.
-    #[error("this is no backup of a Kvorum cluster")]
+pub enum FormatError {
+    /// The magic bytes are wrong.
+    #[error("not a Kvorum backup")]
     NotBackup,
-    /// A newer release has made it.
-    #[error("its format version is {found}, and this release reads up to {FORMAT}")]
+    /// A newer release created it.
+    #[error("its format version is {found}, but this release only reads up to {FORMAT}")]
     Newer {
         /// Its format version.
         found: u32,
     },
-    /// It is not as it was made.
-    #[error("it is damaged at byte {at}: {why}")]
-    Damaged {
-        /// The place where the damaged part begins.
+    /// It was corrupted after it was created.
+    #[error("it is corrupt at byte {at}: {reason}")]
+    Corrupt {
+        /// The offset of the corrupt part.
         at: u64,
-        /// How the damage shows.
-        why: &'static str,
+        /// Which check failed.
+        reason: &'static str,
     },
-    /// It is as it was made, and a file in it was damaged by then.
-    #[error("the state in it was damaged before it was made: {0}")]
-    Spoiled(kvorum_rocksdb_manifest::Fault),
+    /// The backup itself is intact, but a file in it was already corrupt.
+    #[error("the state was already corrupt when the backup was created: {0}")]
+    CorruptSource(kvorum_rocksdb_manifest::ManifestError),
 }
 
-impl Fault {
-    /// The way out, for somebody who has this as a file.
+impl FormatError {
+    /// Returns the suggested fix for a backup file.
     pub(crate) fn remedy(&self) -> &'static str {
         match self {
-            Self::NotBackup => "name a file that `kvorum backup create` has made",
-            Self::Newer { .. } => "use the release that has made it, or a newer one",
-            Self::Damaged { .. } => "take another copy of it, or another backup",
-            Self::Spoiled(_) => "take another backup, and look at the node that has made it: `kvorum status`",
+            Self::NotBackup => "specify a file created by `kvorum backup create`",
+            Self::Newer { .. } => "use the release that created it, or a newer one",
+            Self::Corrupt { .. } => "use another copy of it, or another backup",
+            Self::CorruptSource(_) => {
+                "use another backup, and check the node that created it: `kvorum status`"
+            }
         }
     }
 }
 
-/// A part of a backup, in the order in which they come.
+/// A decoded part of a backup. The variants are in stream order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
-    /// The header; the first part.
+    /// The header; always the first part.
     Header(Header),
-    /// A file begins, and its bytes follow.
+    /// The start of a file, followed by its data.
     File {
-        /// Its name, a plain one. Files come in the order of their names.
+        /// The file name, without directories. Files are sorted by name.
         name: String,
         /// Its size in bytes.
         size: u64,
     },
-    /// The next bytes of the file.
+    /// The next chunk of the file.
     Data(Vec<u8>),
-    /// All files were whole; the last part.
+    /// All files were complete; always the last part.
     End,
 }
 
-/// Takes a backup apart. It holds one part at a time, and none that is larger than a chunk.
+/// Decodes a backup incrementally. It buffers one part at a time, of at most one chunk.
 #[derive(Debug)]
 pub struct Decoder {
-    /// The bytes of the part under way.
+    /// The bytes received of the current part.
     buffer: Vec<u8>,
-    /// How many of them tell the next thing about it, or are all of it.
+    /// The buffer length at which the part is complete, or its length is known.
     needed: usize,
     expected: Expected,
-    /// The place where the part begins.
+    /// The offset of the current part.
     at: u64,
-    /// The checksum of the part before.
-    sum: u64,
+    /// The checksum of the previous part.
+    previous_checksum: u64,
     files: u64,
     /// The name of the last file.
     name: String,
-    /// Holds the files against the checksums that were made when they were written.
-    passing: Passing,
+    /// Verifies the files against the checksums recorded when they were written.
+    verifier: StreamVerifier,
 }
 
-/// The next thing to come.
+/// The decoder's state: what it expects next.
 #[derive(Debug, Clone, Copy)]
 enum Expected {
-    /// Magic, format version and length of the header.
+    /// Magic, format version and header length.
     Start,
-    /// The same with the header behind it.
+    /// The header that follows them.
     Header,
-    /// The length of a name.
+    /// The length of a file name.
     Length,
-    /// The same with the name and the size of a file, or the end.
+    /// The name and size of a file, or the end marker.
     Entry,
-    /// A chunk of a file of which so many bytes are left.
-    Chunk { left: u64 },
-    /// Nothing more.
+    /// A chunk of a file with `remaining` bytes to go.
+    Chunk { remaining: u64 },
+    /// The end of input.
     Nothing,
 }
 
@@ -111,26 +113,26 @@ impl Default for Decoder {
             needed: START_BYTES,
             expected: Expected::Start,
             at: 0,
-            sum: 0,
+            previous_checksum: 0,
             files: 0,
             name: String::new(),
-            passing: Passing::default(),
+            verifier: StreamVerifier::default(),
         }
     }
 }
 
 impl Decoder {
-    /// Takes bytes from the front of `input` until a part is whole; `None` once nothing is left.
+    /// Consumes bytes from `input` until a part is complete. Returns `None` once `input` is exhausted.
     ///
     /// # Errors
-    /// The first fault. Nothing that follows it makes sense any more.
-    pub fn next(&mut self, input: &mut &[u8]) -> Result<Option<Part>, Fault> {
+    /// [`FormatError`] at the first invalid part. The decoder is unusable afterwards.
+    pub fn next(&mut self, input: &mut &[u8]) -> Result<Option<Part>, FormatError> {
         loop {
             if matches!(self.expected, Expected::Nothing) {
                 if input.is_empty() {
                     return Ok(None);
                 }
-                return Err(damaged(self.at, "there is more after its end"));
+                return Err(corrupt(self.at, "there is trailing data after its end"));
             }
             let missing = self.needed.saturating_sub(self.buffer.len());
             self.buffer.reserve_exact(missing);
@@ -146,156 +148,155 @@ impl Decoder {
         }
     }
 
-    /// Checks that nothing is missing, when there are no more bytes.
+    /// Checks that the backup was complete, at the end of input.
     ///
     /// # Errors
-    /// When the end did not come.
-    pub fn finish(&self) -> Result<(), Fault> {
+    /// [`FormatError::Corrupt`] if it is truncated, [`FormatError::NotBackup`] if even the magic bytes are
+    /// missing.
+    pub fn finish(&self) -> Result<(), FormatError> {
         match self.expected {
             Expected::Nothing => Ok(()),
-            Expected::Start if !self.buffer.starts_with(&MAGIC) => Err(Fault::NotBackup),
+            Expected::Start if !self.buffer.starts_with(&MAGIC) => Err(FormatError::NotBackup),
             Expected::Start
             | Expected::Header
             | Expected::Length
             | Expected::Entry
-            | Expected::Chunk { .. } => {
-                Err(damaged(self.at + self.buffer.len() as u64, "the rest of it is missing"))
-            }
+            | Expected::Chunk { .. } => Err(corrupt(self.at + self.buffer.len() as u64, "it is truncated")),
         }
     }
 
-    /// The bytes of memory that it takes for a part.
+    /// Returns the capacity of the part buffer.
     #[cfg(test)]
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn buffer_capacity(&self) -> usize {
         self.buffer.capacity()
     }
 
-    fn wait_for(&mut self, expected: Expected, needed: usize) {
+    fn expect_next(&mut self, expected: Expected, needed: usize) {
         (self.expected, self.needed) = (expected, needed);
     }
 
-    /// Waits for the next chunk of a file, or for what follows the file.
-    fn wait_for_chunk(&mut self, left: u64) {
-        if left == 0 {
-            self.wait_for(Expected::Length, LENGTH_BYTES);
+    /// Expects the next chunk of a file, or the next entry after its last chunk.
+    fn expect_chunk(&mut self, remaining: u64) {
+        if remaining == 0 {
+            self.expect_next(Expected::Length, LENGTH_BYTES);
         } else {
-            self.wait_for(Expected::Chunk { left }, chunk_bytes(left) + SUM_BYTES);
+            self.expect_next(Expected::Chunk { remaining }, chunk_bytes(remaining) + CHECKSUM_BYTES);
         }
     }
 
-    /// Reads the part that is whole, or how long it will be.
-    fn read(&mut self) -> Result<Option<Part>, Fault> {
+    /// Parses the buffer: either a complete part, or the prefix that gives its length.
+    fn read(&mut self) -> Result<Option<Part>, FormatError> {
         match self.expected {
             Expected::Start => {
                 let length = header_bytes(&self.buffer)?;
-                self.wait_for(Expected::Header, START_BYTES + length + SUM_BYTES);
+                self.expect_next(Expected::Header, START_BYTES + length + CHECKSUM_BYTES);
                 Ok(None)
             }
             Expected::Header => {
-                let (at, part) = self.checked()?;
+                let (at, part) = self.take_verified_part()?;
                 let json = part.get(START_BYTES..).unwrap_or_default();
                 let header =
-                    serde_json::from_slice(json).map_err(|_| damaged(at, "its header can't be read"))?;
-                self.wait_for(Expected::Length, LENGTH_BYTES);
+                    serde_json::from_slice(json).map_err(|_| corrupt(at, "its header is malformed"))?;
+                self.expect_next(Expected::Length, LENGTH_BYTES);
                 Ok(Some(Part::Header(header)))
             }
             Expected::Length => {
-                let length = u16::from_le_bytes(front(&mut self.buffer.as_slice()));
-                let needed = LENGTH_BYTES + usize::from(length) + SIZE_BYTES + SUM_BYTES;
-                self.wait_for(Expected::Entry, needed);
+                let length = u16::from_le_bytes(take_array(&mut self.buffer.as_slice()));
+                let needed = LENGTH_BYTES + usize::from(length) + SIZE_BYTES + CHECKSUM_BYTES;
+                self.expect_next(Expected::Entry, needed);
                 Ok(None)
             }
             Expected::Entry => {
-                let (at, part) = self.checked()?;
+                let (at, part) = self.take_verified_part()?;
                 self.entry(at, &part).map(Some)
             }
-            Expected::Chunk { left } => {
-                let (_, data) = self.checked()?;
-                self.passing.add(&data);
-                self.wait_for_chunk(left.saturating_sub(data.len() as u64));
+            Expected::Chunk { remaining } => {
+                let (_, data) = self.take_verified_part()?;
+                self.verifier.add(&data);
+                self.expect_chunk(remaining.saturating_sub(data.len() as u64));
                 Ok(Some(Part::Data(data)))
             }
             Expected::Nothing => Ok(None),
         }
     }
 
-    /// The part that is whole, without its checksum, and the place where it begins.
-    fn checked(&mut self) -> Result<(u64, Vec<u8>), Fault> {
+    /// Verifies the buffered part. Returns its offset, and its contents without the checksum.
+    fn take_verified_part(&mut self) -> Result<(u64, Vec<u8>), FormatError> {
         let at = self.at;
         let mut part = std::mem::take(&mut self.buffer);
-        let (content, told) =
-            part.split_last_chunk::<SUM_BYTES>().expect("every part ends with its checksum");
-        let sum = checksum(self.sum, content);
-        if sum != u64::from_le_bytes(*told) {
-            return Err(damaged(at, "the checksum does not fit"));
+        let (content, stored) =
+            part.split_last_chunk::<CHECKSUM_BYTES>().expect("every part ends with its checksum");
+        let computed = checksum(self.previous_checksum, content);
+        if computed != u64::from_le_bytes(*stored) {
+            return Err(corrupt(at, "checksum mismatch"));
         }
-        self.sum = sum;
+        self.previous_checksum = computed;
         self.at += part.len() as u64;
-        part.truncate(part.len() - SUM_BYTES);
+        part.truncate(part.len() - CHECKSUM_BYTES);
         Ok((at, part))
     }
 
-    /// A file begins; or, without a name, this is the end, and the size the number of files.
-    fn entry(&mut self, at: u64, part: &[u8]) -> Result<Part, Fault> {
+    /// Parses a file entry. An empty name marks the end, and its size field is the number of files.
+    fn entry(&mut self, at: u64, part: &[u8]) -> Result<Part, FormatError> {
         let (name, size) = part.split_last_chunk::<SIZE_BYTES>().expect("an entry ends with a size");
         let size = u64::from_le_bytes(*size);
         let name = name.get(LENGTH_BYTES..).unwrap_or_default();
         if name.is_empty() {
             if size != self.files {
-                return Err(damaged(at, "it has another number of files than it says"));
+                return Err(corrupt(at, "its file count does not match"));
             }
-            self.passing.finish().map_err(Fault::Spoiled)?;
-            self.wait_for(Expected::Nothing, 0);
+            self.verifier.finish().map_err(FormatError::CorruptSource)?;
+            self.expect_next(Expected::Nothing, 0);
             return Ok(Part::End);
         }
-        let name = str::from_utf8(name).ok().filter(|name| is_plain(name));
-        let name = name.ok_or_else(|| damaged(at, "a file in it has a name that is none"))?;
-        // So each stands for one file, without a list of them.
+        let name = str::from_utf8(name).ok().filter(|name| is_plain_file_name(name));
+        let name = name.ok_or_else(|| corrupt(at, "it contains an invalid file name"))?;
+        // Strict ordering rules out duplicates without keeping a list of names.
         if name <= self.name.as_str() {
-            return Err(damaged(at, "its files are not in order"));
+            return Err(corrupt(at, "its files are not sorted"));
         }
         name.clone_into(&mut self.name);
-        self.passing.begin(name);
+        self.verifier.begin(name);
         self.files += 1;
-        self.wait_for_chunk(size);
+        self.expect_chunk(size);
         Ok(Part::File { name: name.to_owned(), size })
     }
 }
 
-fn damaged(at: u64, why: &'static str) -> Fault {
-    Fault::Damaged { at, why }
+fn corrupt(at: u64, reason: &'static str) -> FormatError {
+    FormatError::Corrupt { at, reason }
 }
 
-/// Takes the next bytes of a part that is known to have them.
-fn front<const N: usize>(part: &mut &[u8]) -> [u8; N] {
-    let (bytes, rest) = part.split_first_chunk().expect("a part is read once it is there");
+/// Takes the next `N` bytes from `part`, which must be long enough.
+fn take_array<const N: usize>(part: &mut &[u8]) -> [u8; N] {
+    let (bytes, rest) = part.split_first_chunk().expect("the caller has checked the length");
     *part = rest;
     *bytes
 }
 
-/// The length of the header behind these first bytes.
-fn header_bytes(mut start: &[u8]) -> Result<usize, Fault> {
-    let magic: [u8; MAGIC.len()] = front(&mut start);
+/// Validates the first bytes of a backup, and returns the header length.
+fn header_bytes(mut start: &[u8]) -> Result<usize, FormatError> {
+    let magic: [u8; MAGIC.len()] = take_array(&mut start);
     if magic != MAGIC {
-        return Err(Fault::NotBackup);
+        return Err(FormatError::NotBackup);
     }
-    let found = u32::from_le_bytes(front(&mut start));
+    let found = u32::from_le_bytes(take_array(&mut start));
     if found > FORMAT {
-        return Err(Fault::Newer { found });
+        return Err(FormatError::Newer { found });
     }
-    let length = usize::try_from(u32::from_le_bytes(front(&mut start))).unwrap_or(usize::MAX);
-    if found == 0 || length > MOST_HEADER_BYTES {
-        return Err(damaged(MAGIC.len() as u64, "its first bytes make no sense"));
+    let length = usize::try_from(u32::from_le_bytes(take_array(&mut start))).unwrap_or(usize::MAX);
+    if found == 0 || length > MAX_HEADER_BYTES {
+        return Err(corrupt(MAGIC.len() as u64, "its format version or header length is invalid"));
     }
     Ok(length)
 }
 
-/// Whether a name leads to a file in the folder to which it is joined, and nowhere else.
-fn is_plain(name: &str) -> bool {
+/// Returns whether `name` is a single path component, which cannot escape the directory that it is joined to.
+fn is_plain_file_name(name: &str) -> bool {
     let mut parts = Path::new(name).components();
     let (first, second) = (parts.next(), parts.next());
     let is_one = matches!(first, Some(Component::Normal(part)) if part == name) && second.is_none();
     is_one && !name.contains('\0')
 }
 
-const _: () = assert!(START_BYTES + MOST_HEADER_BYTES <= CHUNK_BYTES, "a chunk is the largest part");
+const _: () = assert!(START_BYTES + MAX_HEADER_BYTES <= CHUNK_BYTES, "a chunk is the largest part");

@@ -1,38 +1,38 @@
-//! Makes a backup of a folder, one piece after the other.
+//! Streams the files of a directory as a backup.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use kvorum_rocksdb_manifest::Passing;
+use kvorum_rocksdb_manifest::StreamVerifier;
 
-use crate::{FORMAT, Header, MAGIC, MOST_HEADER_BYTES, SUM_BYTES, checksum, chunk_bytes};
+use crate::{CHECKSUM_BYTES, FORMAT, Header, MAGIC, MAX_HEADER_BYTES, checksum, chunk_bytes};
 
-/// Hands all of a backup of the files in `folder` to `send`, in pieces of at most
-/// [`LARGEST_PIECE`](crate::LARGEST_PIECE) bytes. Nobody may change the files meanwhile; folders
-/// among them are left out.
+/// Passes a backup of the files in `dir` to `send`, in chunks of at most
+/// [`MAX_CHUNK_BYTES`](crate::MAX_CHUNK_BYTES). The files must not change meanwhile. Subdirectories are
+/// skipped.
 ///
 /// # Errors
-/// When a file can't be read, and whatever `send` fails with; and a [`kvorum_rocksdb_manifest::Fault`] within the error
-/// if a file is not what was written. The pieces so far are no backup then.
-pub fn pack(folder: &Path, header: &Header, send: impl FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
-    let files = files_in(folder).map_err(|error| naming(folder, &error))?;
-    let mut packer = Packer { send, sum: 0, passing: Passing::default() };
+/// [`io::Error`] if a file cannot be read or `send` fails. If a file is corrupt, it wraps a
+/// [`kvorum_rocksdb_manifest::Fault`]. The chunks sent so far are then not a valid backup.
+pub fn pack(dir: &Path, header: &Header, send: impl FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
+    let files = files_in(dir).map_err(|error| with_path(dir, &error))?;
+    let mut packer = Packer { send, previous_checksum: 0, verifier: StreamVerifier::default() };
     packer.header(header)?;
     for (name, size) in &files {
         packer.entry(name, *size)?;
-        packer.passing.begin(name);
-        packer.content(&folder.join(name), *size)?;
+        packer.verifier.begin(name);
+        packer.content(&dir.join(name), *size)?;
     }
-    // Others could not tell it from a good one without reading all of it.
-    packer.passing.finish().map_err(io::Error::other)?;
+    // Fail before the end marker, or readers could only detect the corruption by verifying the whole backup.
+    packer.verifier.finish().map_err(io::Error::other)?;
     packer.entry("", files.len() as u64)
 }
 
-/// Names and sizes of the files, in the order of their names.
-fn files_in(folder: &Path) -> io::Result<Vec<(String, u64)>> {
+/// Returns the names and sizes of the files, sorted by name.
+fn files_in(dir: &Path) -> io::Result<Vec<(String, u64)>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
         if metadata.is_file() {
@@ -49,24 +49,24 @@ fn files_in(folder: &Path) -> io::Result<Vec<(String, u64)>> {
 
 struct Packer<F> {
     send: F,
-    /// The checksum of the last part.
-    sum: u64,
-    /// Holds the files against the checksums that were made when they were written.
-    passing: Passing,
+    /// The checksum of the previous part.
+    previous_checksum: u64,
+    /// Verifies the files against the checksums recorded when they were written.
+    verifier: StreamVerifier,
 }
 
 impl<F: FnMut(Vec<u8>) -> io::Result<()>> Packer<F> {
-    /// Sends a part with its checksum behind it.
+    /// Sends a part, followed by its checksum.
     fn part(&mut self, mut part: Vec<u8>) -> io::Result<()> {
-        self.sum = checksum(self.sum, &part);
-        part.extend_from_slice(&self.sum.to_le_bytes());
+        self.previous_checksum = checksum(self.previous_checksum, &part);
+        part.extend_from_slice(&self.previous_checksum.to_le_bytes());
         (self.send)(part)
     }
 
     fn header(&mut self, header: &Header) -> io::Result<()> {
         let json = serde_json::to_vec(header)?;
-        let length = u32::try_from(json.len()).ok().filter(|_| json.len() <= MOST_HEADER_BYTES);
-        let length = length.ok_or_else(|| io::Error::other("the header of a backup is too long"))?;
+        let length = u32::try_from(json.len()).ok().filter(|_| json.len() <= MAX_HEADER_BYTES);
+        let length = length.ok_or_else(|| io::Error::other("the backup header is too long"))?;
         let mut part = MAGIC.to_vec();
         part.extend_from_slice(&FORMAT.to_le_bytes());
         part.extend_from_slice(&length.to_le_bytes());
@@ -74,7 +74,7 @@ impl<F: FnMut(Vec<u8>) -> io::Result<()>> Packer<F> {
         self.part(part)
     }
 
-    /// Sends what comes before a file; or, without a name, the end, whose size is the number of files.
+    /// Sends a file entry. An empty name marks the end, and its size field is the number of files.
     fn entry(&mut self, name: &str, size: u64) -> io::Result<()> {
         let length = u16::try_from(name.len()).map_err(io::Error::other)?;
         let mut part = length.to_le_bytes().to_vec();
@@ -85,23 +85,23 @@ impl<F: FnMut(Vec<u8>) -> io::Result<()>> Packer<F> {
 
     /// Sends the first `size` bytes of a file, chunk by chunk.
     fn content(&mut self, path: &Path, size: u64) -> io::Result<()> {
-        let failed = |error: io::Error| naming(path, &error);
+        let failed = |error: io::Error| with_path(path, &error);
         let mut file = File::open(path).map_err(failed)?;
-        let mut left = size;
-        while left > 0 {
-            let length = chunk_bytes(left);
-            let mut chunk = Vec::with_capacity(length + SUM_BYTES);
+        let mut remaining = size;
+        while remaining > 0 {
+            let length = chunk_bytes(remaining);
+            let mut chunk = Vec::with_capacity(length + CHECKSUM_BYTES);
             chunk.resize(length, 0);
             file.read_exact(&mut chunk).map_err(failed)?;
-            left -= length as u64;
-            self.passing.add(&chunk);
+            remaining -= length as u64;
+            self.verifier.add(&chunk);
             self.part(chunk)?;
         }
         Ok(())
     }
 }
 
-/// The same error, with the file that it is about.
-fn naming(path: &Path, error: &io::Error) -> io::Error {
+/// Adds the path to an error's message.
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("reading {} failed: {error}", path.display()))
 }

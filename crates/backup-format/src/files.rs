@@ -1,4 +1,4 @@
-//! Backups in files: known, looked at, checked and unpacked.
+//! Detection, verification and extraction of backup files.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -7,33 +7,33 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 
-use crate::{Decoder, Fault, Header, MAGIC, Part};
+use crate::{Decoder, FormatError, Header, MAGIC, Part};
 
-/// Bytes that are read from the disk at a time.
+/// Size of each disk read.
 const READ_BYTES: usize = 64 << 10;
-/// Whole files that may wait to be synced. Their bytes are in memory until then.
-const SYNCS_BEHIND: usize = 4;
+/// Maximum number of complete files waiting for fsync. Their data stays in the page cache until then.
+const MAX_PENDING_SYNCS: usize = 4;
 
-/// Why a backup file can't be used. Each message names the file and says what to do.
+/// An error reading a backup file. Each message names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// A file could not be read or written.
     #[error("{action} {path} failed: {error}", path = path.display())]
     File {
-        /// The thing that was done to it.
+        /// The operation that failed.
         action: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// The system's reason.
+        /// The I/O error.
         error: io::Error,
     },
-    /// The file is no whole backup that this release can read.
-    #[error("{path}: {fault}; {remedy}", path = path.display(), remedy = fault.remedy())]
+    /// The file is not a complete backup that this release can read.
+    #[error("{path}: {reason}; {remedy}", path = path.display(), remedy = reason.remedy())]
     Unusable {
-        /// The file.
+        /// The backup file.
         path: PathBuf,
-        /// Its fault.
-        fault: Fault,
+        /// What is wrong with it.
+        reason: FormatError,
     },
 }
 
@@ -43,101 +43,102 @@ impl ReadError {
     }
 }
 
-/// Whether a file is a backup, by its first bytes. It may be damaged all the same.
+/// Returns whether a file starts with the backup magic. It may still be corrupt.
 ///
 /// # Errors
-/// When it can't be read.
+/// [`io::Error`] if the file cannot be read.
 pub fn is_backup(path: &Path) -> io::Result<bool> {
-    let mut begin = Vec::with_capacity(MAGIC.len());
-    File::open(path)?.take(MAGIC.len() as u64).read_to_end(&mut begin)?;
-    Ok(begin == MAGIC)
+    let mut magic = Vec::with_capacity(MAGIC.len());
+    File::open(path)?.take(MAGIC.len() as u64).read_to_end(&mut magic)?;
+    Ok(magic == MAGIC)
 }
 
-/// Reads the header of a backup, and nothing behind it.
+/// Reads only the header of a backup.
 ///
 /// # Errors
-/// When the file can't be read, is no backup, or its header is damaged.
+/// [`ReadError::File`] if the file cannot be read, [`ReadError::Unusable`] if it is not a backup or its
+/// header is corrupt.
 pub fn read_header(path: &Path) -> Result<Header, ReadError> {
-    Parts::open(path)?.header()
+    PartReader::open(path)?.header()
 }
 
-/// A backup that is whole.
+/// The result of verifying a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verified {
-    /// The facts that it tells of itself.
+    /// The backup's header.
     pub header: Header,
-    /// The bytes of the files in it.
+    /// The total size of the files in it.
     pub bytes: u64,
 }
 
-/// Reads everything and checks every sum: that of the backup, and those that were made of the files in it
-/// when they were written.
+/// Reads the whole backup and verifies its own checksums, and those recorded when its files were written.
 ///
 /// # Errors
-/// When the file can't be read, is not whole, or was made of damaged files.
+/// [`ReadError::File`] if the file cannot be read, [`ReadError::Unusable`] if it is corrupt or was created
+/// from corrupt files.
 pub fn verify(path: &Path) -> Result<Verified, ReadError> {
     read(path, |_| Ok(()))
 }
 
-/// Writes the files into the folder `into`, which exists and is empty; every file is synced.
+/// Extracts and fsyncs the files into the existing, empty directory `into`.
 ///
 /// # Errors
-/// When a file can't be read or written, and as [`verify`]. The folder may then hold a part of the backup,
-/// which is of no use.
-pub fn unpack(path: &Path, into: &Path) -> Result<Verified, ReadError> {
-    let mut unpacker = Unpacker::new(into);
-    let verified = read(path, |part| unpacker.take(part))?;
-    unpacker.finish()?;
+/// [`ReadError::File`] if a file cannot be written, and the errors of [`verify`]. The directory may then hold
+/// an unusable part of the backup.
+pub fn extract(path: &Path, into: &Path) -> Result<Verified, ReadError> {
+    let mut extractor = Extractor::new(into);
+    let verified = read(path, |part| extractor.write_part(part))?;
+    extractor.finish()?;
     Ok(verified)
 }
 
-/// Hands all parts of a backup but its header to `take`.
-fn read(path: &Path, mut take: impl FnMut(Part) -> Result<(), ReadError>) -> Result<Verified, ReadError> {
-    let mut parts = Parts::open(path)?;
+/// Passes every part of a backup except its header to `on_part`.
+fn read(path: &Path, mut on_part: impl FnMut(Part) -> Result<(), ReadError>) -> Result<Verified, ReadError> {
+    let mut parts = PartReader::open(path)?;
     let (header, mut bytes) = (parts.header()?, 0);
     while let Some(part) = parts.next()? {
         if let Part::Data(data) = &part {
             bytes += data.len() as u64;
         }
-        take(part)?;
+        on_part(part)?;
     }
     Ok(Verified { header, bytes })
 }
 
-/// Writes the files of a backup into a folder as its parts come, from wherever a [`Decoder`] gets them.
+/// Writes the files of a backup into a directory as a [`Decoder`] yields its parts.
 ///
-/// Whole files are synced by a thread of its own while others are written, so that the disk has work all the
-/// time, and nobody waits for it but at the end.
+/// A background thread fsyncs complete files while the next ones are written, which keeps the disk busy, so
+/// that the caller waits only at the end.
 #[derive(Debug)]
-pub struct Unpacker {
+pub struct Extractor {
     into: PathBuf,
-    /// The file whose bytes come.
-    target: Option<Target>,
-    /// `None` until a file is whole.
+    /// The file being written.
+    output: Option<OutputFile>,
+    /// `None` until the first file is complete.
     syncer: Option<Syncer>,
 }
 
-impl Unpacker {
-    /// Writes into the folder `into`, which exists and is empty.
+impl Extractor {
+    /// Creates an extractor for the existing, empty directory `into`.
     pub fn new(into: &Path) -> Self {
-        Self { into: into.to_owned(), target: None, syncer: None }
+        Self { into: into.to_owned(), output: None, syncer: None }
     }
 
-    /// Takes the next part.
+    /// Writes the next part.
     ///
     /// # Errors
-    /// When a file can't be written, or one before it not synced. The folder may then hold a part of the
-    /// backup, which is of no use.
-    pub fn take(&mut self, part: Part) -> Result<(), ReadError> {
+    /// [`ReadError::File`] if a file cannot be written, or an earlier one fsynced. The directory may then
+    /// hold an unusable part of the backup.
+    pub fn write_part(&mut self, part: Part) -> Result<(), ReadError> {
         match part {
             Part::File { name, size: _ } => {
-                if let Some(whole) = self.target.replace(Target::create(self.into.join(name))?) {
-                    self.sync(whole)?;
+                if let Some(complete) = self.output.replace(OutputFile::create(self.into.join(name))?) {
+                    self.sync(complete)?;
                 }
             }
             Part::Data(data) => {
-                if let Some(target) = &mut self.target {
-                    target.write(&data)?;
+                if let Some(output) = &mut self.output {
+                    output.write(&data)?;
                 }
             }
             Part::Header(_) | Part::End => {}
@@ -145,49 +146,50 @@ impl Unpacker {
         Ok(())
     }
 
-    /// Has a whole file synced while others come.
-    fn sync(&mut self, whole: Target) -> Result<(), ReadError> {
+    /// Queues a complete file for fsync.
+    fn sync(&mut self, complete: OutputFile) -> Result<(), ReadError> {
         let syncer = self.syncer.take().map_or_else(|| Syncer::start(&self.into), Ok)?;
-        if syncer.files.send(whole).is_err() {
-            // It ends before the last file only if one can't be synced.
+        if syncer.files.send(complete).is_err() {
+            // The thread exits early only if an fsync failed.
             return syncer.finish();
         }
         self.syncer = Some(syncer);
         Ok(())
     }
 
-    /// Waits until all files and their names are on disk, once the decoder says that nothing is missing.
+    /// Waits until all files and the directory are fsynced. Call this once the decoder has confirmed that the
+    /// backup is complete.
     ///
     /// # Errors
-    /// As [`Self::take`].
+    /// The same as [`Self::write_part`].
     pub fn finish(mut self) -> Result<(), ReadError> {
-        if let Some(last) = self.target.take() {
+        if let Some(last) = self.output.take() {
             self.sync(last)?;
         }
         let Self { into, syncer, .. } = self;
         syncer.map_or(Ok(()), Syncer::finish)?;
-        let synced = File::open(&into).and_then(|folder| folder.sync_all());
-        synced.map_err(|error| ReadError::file("syncing the folder", &into, error))
+        let synced = File::open(&into).and_then(|dir| dir.sync_all());
+        synced.map_err(|error| ReadError::file("syncing the directory", &into, error))
     }
 }
 
-/// Syncs files one after the other.
+/// A thread that fsyncs files in order.
 #[derive(Debug)]
 struct Syncer {
-    files: SyncSender<Target>,
+    files: SyncSender<OutputFile>,
     thread: JoinHandle<Result<(), ReadError>>,
 }
 
 impl Syncer {
-    fn start(folder: &Path) -> Result<Self, ReadError> {
-        let (files, whole) = sync_channel::<Target>(SYNCS_BEHIND);
+    fn start(dir: &Path) -> Result<Self, ReadError> {
+        let (files, complete) = sync_channel::<OutputFile>(MAX_PENDING_SYNCS);
         let thread = thread::Builder::new().name("kvorum-sync".to_owned());
-        let started = thread.spawn(move || whole.into_iter().try_for_each(Target::sync));
-        let thread = started.map_err(|error| ReadError::file("starting a thread for", folder, error))?;
+        let started = thread.spawn(move || complete.into_iter().try_for_each(OutputFile::sync));
+        let thread = started.map_err(|error| ReadError::file("starting a thread for", dir, error))?;
         Ok(Self { files, thread })
     }
 
-    /// Waits until all of them are on disk.
+    /// Waits until all queued files are fsynced.
     fn finish(self) -> Result<(), ReadError> {
         drop(self.files);
         match self.thread.join() {
@@ -197,56 +199,56 @@ impl Syncer {
     }
 }
 
-/// The parts of a backup file.
-struct Parts<'a> {
+/// Reads the parts of a backup file.
+struct PartReader<'a> {
     path: &'a Path,
     file: BufReader<File>,
     decoder: Decoder,
 }
 
-impl<'a> Parts<'a> {
+impl<'a> PartReader<'a> {
     fn open(path: &'a Path) -> Result<Self, ReadError> {
         let file = File::open(path).map_err(|error| ReadError::file("opening", path, error))?;
         Ok(Self { path, file: BufReader::with_capacity(READ_BYTES, file), decoder: Decoder::default() })
     }
 
-    /// The next part; `None` at the end of the file, which is that of the backup too.
+    /// Returns the next part, or `None` at the end of a complete backup.
     fn next(&mut self) -> Result<Option<Part>, ReadError> {
-        let unusable = |fault| ReadError::Unusable { path: self.path.to_owned(), fault };
+        let unusable = |reason| ReadError::Unusable { path: self.path.to_owned(), reason };
         loop {
-            let piece = self.file.fill_buf().map_err(|error| ReadError::file("reading", self.path, error))?;
-            if piece.is_empty() {
+            let chunk = self.file.fill_buf().map_err(|error| ReadError::file("reading", self.path, error))?;
+            if chunk.is_empty() {
                 return self.decoder.finish().map(|()| None).map_err(unusable);
             }
-            let mut rest = piece;
+            let mut rest = chunk;
             let part = self.decoder.next(&mut rest);
-            let taken = piece.len() - rest.len();
-            self.file.consume(taken);
+            let consumed = chunk.len() - rest.len();
+            self.file.consume(consumed);
             if let Some(part) = part.map_err(unusable)? {
                 return Ok(Some(part));
             }
         }
     }
 
-    /// The first part.
+    /// Reads the first part, which must be the header.
     fn header(&mut self) -> Result<Header, ReadError> {
         match self.next()? {
             Some(Part::Header(header)) => Ok(header),
             Some(Part::File { .. } | Part::Data(_) | Part::End) | None => {
-                Err(ReadError::Unusable { path: self.path.to_owned(), fault: Fault::NotBackup })
+                Err(ReadError::Unusable { path: self.path.to_owned(), reason: FormatError::NotBackup })
             }
         }
     }
 }
 
-/// A file that is being unpacked.
+/// A file being extracted.
 #[derive(Debug)]
-struct Target {
+struct OutputFile {
     path: PathBuf,
     file: File,
 }
 
-impl Target {
+impl OutputFile {
     fn create(path: PathBuf) -> Result<Self, ReadError> {
         match File::create_new(&path) {
             Ok(file) => Ok(Self { path, file }),

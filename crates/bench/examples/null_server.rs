@@ -1,8 +1,7 @@
-//! A server that answers every operation and stores nothing.
+//! A server that responds to every operation and stores nothing.
 //!
-//! The load generator measures against it the cost of HTTP and of itself:
-//! `null_server 127.0.0.1:24190`, then `kvorum-bench --endpoints 127.0.0.1:24190`. It
-//! serves on one thread.
+//! Use it to measure the overhead of HTTP and of the load generator itself: run
+//! `null_server 127.0.0.1:24190`, then `kvorum-bench --endpoints 127.0.0.1:24190`. It is single-threaded.
 
 use std::convert::Infallible;
 
@@ -17,11 +16,11 @@ use tokio::net::TcpListener;
 
 const VALUE: &[u8] = &[b'v'; 256];
 
-async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
-    let (head, body) = request.into_parts();
-    // A body cut short is the client's matter; the answer is the same.
+async fn respond(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+    let (parts, body) = request.into_parts();
+    // A truncated body does not change the response.
     let _ = body.collect().await;
-    let body: &[u8] = match (head.method, head.uri.path()) {
+    let body: &[u8] = match (parts.method, parts.uri.path()) {
         (Method::POST, "/write") => b"\"Ok\"",
         (_, "/v1/status") => br#"{"role":"leader","term":1}"#,
         (Method::PUT, _) => br#"{"revision":1,"created":false,"version":1}"#,
@@ -34,13 +33,13 @@ async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Inf
 async fn main() -> std::io::Result<()> {
     let addr = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:24190".to_owned());
     let listener = TcpListener::bind(&addr).await?;
-    eprintln!("answering at {}", listener.local_addr()?);
+    eprintln!("listening on {}", listener.local_addr()?);
     loop {
         let (stream, _) = listener.accept().await?;
         stream.set_nodelay(true)?;
         tokio::spawn(async move {
-            // A client that breaks off ends only its own connection.
-            let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(answer)).await;
+            // A client error affects only its own connection.
+            let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(respond)).await;
         });
     }
 }

@@ -1,11 +1,9 @@
-//! The closed-loop clients: ask, wait for the answer, ask again.
+//! Closed-loop clients: send a request, wait for the response, repeat.
 //!
-//! A driver plays one client, or several that take turns because their protocol
-//! answers one request of a connection at a time: their order is fixed, so it
-//! only remembers since when each of them waits. Latency counts from when a
-//! client wants to ask. How the server is asked is in [`Ask`]; what is asked,
-//! when it counts and how long is waited after a failure is here, and the same
-//! for every protocol.
+//! A driver runs one client, or several round-robin if the protocol allows only one request at a time per
+//! connection. Their order is fixed, so the driver tracks only when each began waiting. Latency is measured
+//! from when a client is ready to send. [`Requester`] implements the protocol; this module decides, for every
+//! protocol, which operations to send, which to measure, and how to back off after a failure.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,75 +17,78 @@ use crate::run::Shared;
 use crate::stats::{Gap, Stats};
 use crate::workload::Operation;
 
-/// The first wait after a failure; doubled up to the longest.
-const FIRST_BACK_OFF: Duration = Duration::from_millis(5);
-const LONGEST_BACK_OFF: Duration = Duration::from_millis(80);
-/// A connection that idled this long is made anew: the server may have closed it.
-const LONGEST_IDLE: Duration = Duration::from_secs(1);
-/// How often a waiting client looks whether the run is over.
-const LOOK: Duration = Duration::from_millis(100);
+/// Initial backoff after a failure. It doubles up to `MAX_BACKOFF`.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_millis(80);
+/// A connection that is idle for this long is reopened, because the server may have closed it.
+const MAX_IDLE: Duration = Duration::from_secs(1);
+/// How often a client that is backing off checks whether the run is over.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How an operation ended. Failures carry a short name, under which they are
-/// counted, and what is shown of one of them.
+/// The outcome of an operation. Failures carry a short `kind` to count them by, and a `detail` that the
+/// report shows as an example.
 #[derive(Debug)]
-pub(crate) enum Ended {
+pub(crate) enum OpOutcome {
     Succeeded { absent: bool },
-    Refused { kind: String, detail: String, retry_after: Option<Duration> },
+    Rejected { kind: String, detail: String, retry_after: Option<Duration> },
     Wrong { detail: String },
-    Broke { kind: String, detail: String },
+    Failed { kind: String, detail: String },
 }
 
-/// Asks one server at a time, in one protocol.
-pub(crate) trait Ask: Send + 'static {
-    /// Chooses a server and connects. A server that is down shows as failed
-    /// operations once the run began.
+/// A protocol-specific client that talks to one server at a time.
+pub(crate) trait Requester: Send + 'static {
+    /// Chooses a server and connects. If the server is down, that shows as failed operations once the run
+    /// starts.
     fn prepare(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// Carries an operation out, within the plan's time limit.
-    fn ask(&mut self, operation: Operation, key: u64, rng: &mut StdRng)
-    -> impl Future<Output = Ended> + Send;
+    /// Executes an operation within the plan's timeout.
+    fn execute(
+        &mut self,
+        operation: Operation,
+        key: u64,
+        rng: &mut StdRng,
+    ) -> impl Future<Output = OpOutcome> + Send;
 
-    /// Learns that a while will pass before the next operation.
-    fn rest(&mut self);
+    /// Signals that the connection will be idle for a while.
+    fn on_idle(&mut self);
 
-    /// Goes on where it makes sense after the server refused.
-    fn after_refusal(&mut self) -> impl Future<Output = ()> + Send;
+    /// Chooses the server for the next operation after a rejection.
+    fn on_rejection(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// Goes on where it makes sense after the server broke off.
-    fn after_break(&mut self) -> impl Future<Output = ()> + Send;
+    /// Chooses the server for the next operation after a transport failure.
+    fn on_failure(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// The `host:port` that is asked.
+    /// Returns the `host:port` of the current server.
     fn server(&self) -> &str;
 }
 
-/// One client, or several that take turns.
+/// Runs one client, or several round-robin.
 pub(crate) struct Driver<A> {
     shared: Arc<Shared>,
     stats: Arc<Mutex<Stats>>,
-    asker: A,
+    requester: A,
     clients: usize,
     rng: StdRng,
-    back_off: Duration,
+    backoff: Duration,
 }
 
-impl<A: Ask> Driver<A> {
-    /// The driver `number` of a run, whose `clients` ask by `asker`.
+impl<A: Requester> Driver<A> {
+    /// Creates driver `number` of a run, whose `clients` share `requester`.
     pub(crate) fn new(
         shared: Arc<Shared>,
         stats: Arc<Mutex<Stats>>,
         number: usize,
-        asker: A,
+        requester: A,
         clients: usize,
     ) -> Self {
         let rng = StdRng::seed_from_u64(shared.plan.args.seed.wrapping_add(number as u64).wrapping_add(1));
-        Self { shared, stats, asker, clients, rng, back_off: FIRST_BACK_OFF }
+        Self { shared, stats, requester, clients, rng, backoff: INITIAL_BACKOFF }
     }
 
-    /// Connects, waits for all others to have done so, and works until the run
-    /// is over.
+    /// Connects, waits until all other drivers have connected, and sends operations until the run is over.
     pub(crate) async fn drive(mut self) {
         let shared = Arc::clone(&self.shared);
-        self.asker.prepare().await;
+        self.requester.prepare().await;
         let began = shared.begin().await;
         let mut waiting: VecDeque<Instant> = std::iter::repeat_n(began, self.clients).collect();
         let mut now = began;
@@ -95,27 +96,27 @@ impl<A: Ask> Driver<A> {
             let Some(ticket) = shared.next(now, &mut self.rng) else { break };
             let measured = shared.is_measured(now);
             loop {
-                let ended = self.asker.ask(ticket.operation, ticket.key, &mut self.rng).await;
+                let outcome = self.requester.execute(ticket.operation, ticket.key, &mut self.rng).await;
                 now = Instant::now();
-                self.count(ticket.operation, ticket.key, &ended, measured, since, now);
-                match ended {
-                    Ended::Succeeded { .. } => break self.back_off = FIRST_BACK_OFF,
-                    // Not asked again: the server believes that it was carried out.
-                    Ended::Wrong { .. } => break,
-                    Ended::Refused { retry_after, .. } => {
-                        let asked = retry_after.filter(|_| !shared.plan.args.ignore_retry_after);
-                        let wait = asked.unwrap_or_else(|| self.next_back_off());
+                self.record(ticket.operation, ticket.key, &outcome, measured, since, now);
+                match outcome {
+                    OpOutcome::Succeeded { .. } => break self.backoff = INITIAL_BACKOFF,
+                    // Do not retry: the server considers the operation executed.
+                    OpOutcome::Wrong { .. } => break,
+                    OpOutcome::Rejected { retry_after, .. } => {
+                        let requested = retry_after.filter(|_| !shared.plan.args.ignore_retry_after);
+                        let wait = requested.unwrap_or_else(|| self.next_backoff());
                         self.wait(wait).await;
-                        self.asker.after_refusal().await;
+                        self.requester.on_rejection().await;
                     }
-                    Ended::Broke { .. } => {
-                        let wait = self.next_back_off();
+                    OpOutcome::Failed { .. } => {
+                        let wait = self.next_backoff();
                         self.wait(wait).await;
-                        self.asker.after_break().await;
+                        self.requester.on_failure().await;
                     }
                 }
                 now = Instant::now();
-                if !ticket.until_done || shared.is_over(now) {
+                if !ticket.retry_until_success || shared.is_over(now) {
                     break;
                 }
             }
@@ -123,53 +124,55 @@ impl<A: Ask> Driver<A> {
         }
     }
 
-    fn count(
+    fn record(
         &self,
         operation: Operation,
         key: u64,
-        ended: &Ended,
+        outcome: &OpOutcome,
         measured: bool,
         since: Instant,
         now: Instant,
     ) {
         let shared = &self.shared;
-        shared.live.count(matches!(ended, Ended::Succeeded { .. }));
+        shared.live.record(matches!(outcome, OpOutcome::Succeeded { .. }));
         if !measured {
             return;
         }
         let at = shared.since_start(now);
-        // Nothing in here panics half-way, so counts behind a poisoned lock are whole.
+        // Nothing here panics midway, so the counts behind a poisoned lock are consistent.
         let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
-        let (kind, what) = match ended {
-            Ended::Succeeded { absent } => {
+        let (kind, what) = match outcome {
+            OpOutcome::Succeeded { absent } => {
                 stats.absent = stats.absent.saturating_add(u64::from(*absent));
-                stats.succeeded(operation, at, now.saturating_duration_since(since));
+                stats.record_success(operation, at, now.saturating_duration_since(since));
                 if operation.is_write() {
-                    let before = shared.live.acknowledged(at);
-                    stats.gap(Gap { length: at.saturating_sub(before), began: before });
+                    let before = shared.live.record_ack(at);
+                    stats.record_gap(Gap { length: at.saturating_sub(before), began: before });
                 }
                 return;
             }
-            Ended::Wrong { detail } => {
+            OpOutcome::Wrong { detail } => {
                 stats.wrong = stats.wrong.saturating_add(1);
-                ("wrong answer", detail)
+                ("wrong response", detail)
             }
-            Ended::Refused { kind, detail, .. } | Ended::Broke { kind, detail } => (kind.as_str(), detail),
+            OpOutcome::Rejected { kind, detail, .. } | OpOutcome::Failed { kind, detail } => {
+                (kind.as_str(), detail)
+            }
         };
-        let server = self.asker.server();
-        stats.failed(kind, &format!("{} of key {key} at {server}: {what}", operation.name()), at);
+        let server = self.requester.server();
+        stats.record_failure(kind, &format!("{} of key {key} at {server}: {what}", operation.name()), at);
     }
 
-    fn next_back_off(&mut self) -> Duration {
-        let longest = self.back_off;
-        self.back_off = longest.saturating_mul(2).min(LONGEST_BACK_OFF);
-        // Spread out, so that a server that comes back is not met by all at once.
-        longest.mul_f64(self.rng.random_range(0.5..1.0))
+    fn next_backoff(&mut self) -> Duration {
+        let max_delay = self.backoff;
+        self.backoff = max_delay.saturating_mul(2).min(MAX_BACKOFF);
+        // Add jitter, so that a recovering server is not hit by all clients at once.
+        max_delay.mul_f64(self.rng.random_range(0.5..1.0))
     }
 
     async fn wait(&mut self, wait: Duration) {
-        if wait >= LONGEST_IDLE {
-            self.asker.rest();
+        if wait >= MAX_IDLE {
+            self.requester.on_idle();
         }
         let until = Instant::now() + wait;
         loop {
@@ -177,7 +180,7 @@ impl<A: Ask> Driver<A> {
             if now >= until || self.shared.is_over(now) {
                 return;
             }
-            sleep_until(until.min(now + LOOK)).await;
+            sleep_until(until.min(now + POLL_INTERVAL)).await;
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Connections to servers, by TLS or without.
+//! Connections to servers, with or without TLS.
 
 use std::io;
 use std::sync::Arc;
 
-use kvorum_client_tls::{Fault, Options, Tls};
+use kvorum_client_tls::{Options, Tls, TlsFault};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -12,22 +12,22 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 use crate::exchange::Failure;
-use crate::plan::{Api, Invalid};
+use crate::plan::{Api, InvalidOptions};
 
 /// A connection to a server.
 pub(crate) type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// Connects to the servers of a run, which all speak TLS or all do not.
+/// Connects to the servers of a run. Either all of them use TLS or none does.
 #[derive(Debug, Clone)]
 pub(crate) struct Connector {
     tls: Option<Arc<ClientConfig>>,
 }
 
 impl Connector {
-    /// A connector for endpoints as they were given. Those without a scheme are asked by TLS if one
-    /// of its options is given.
-    pub(crate) fn new(endpoints: &[String], options: &Options, api: Api) -> Result<Self, Invalid> {
-        let tls = options.tls().map_err(|message| Invalid(message.to_owned()))?;
+    /// Creates a connector for the endpoints on the command line. Endpoints without a scheme use TLS if any
+    /// TLS option is given.
+    pub(crate) fn new(endpoints: &[String], options: &Options, api: Api) -> Result<Self, InvalidOptions> {
+        let tls = options.tls().map_err(|message| InvalidOptions(message.to_owned()))?;
         let is_secure = |text: &String| match text.trim().split_once("://") {
             Some((scheme, _)) => scheme == "https",
             None => tls.is_some(),
@@ -37,17 +37,17 @@ impl Connector {
             return Ok(Self { tls: None });
         }
         if secure < endpoints.len() {
-            return Err(Invalid("--endpoints: a run speaks TLS to all of them or to none".to_owned()));
+            return Err(InvalidOptions("--endpoints: cannot mix TLS and plaintext endpoints".to_owned()));
         }
         let protocol = match api {
             Api::Http => "http/1.1",
             Api::Grpc => "h2",
         };
         let config = tls.unwrap_or_else(Tls::new).config(&[protocol]);
-        Ok(Self { tls: Some(Arc::new(config.map_err(|error| Invalid(error.to_string()))?)) })
+        Ok(Self { tls: Some(Arc::new(config.map_err(|error| InvalidOptions(error.to_string()))?)) })
     }
 
-    /// The scheme of the servers' addresses.
+    /// Returns the URL scheme of the servers.
     pub(crate) fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "https" } else { "http" }
     }
@@ -66,8 +66,8 @@ impl Connector {
             Ok(stream) => return Ok(Either::Right(Box::new(stream))),
             Err(error) => error,
         };
-        let Some(fault) = Fault::of_handshake(&error) else { return Err(Failure::Connect(error)) };
-        // The advice names the port of the HTTP API, which is of no use to a run over gRPC.
+        let Some(fault) = TlsFault::from_handshake_error(&error) else { return Err(Failure::Connect(error)) };
+        // The advice names the HTTP API's port, which does not help a gRPC run.
         let is_grpc = tls.alpn_protocols == [b"h2"];
         Err(Failure::Tls { fault: if is_grpc { fault } else { fault.or_wrong_port(addr).await } })
     }

@@ -1,4 +1,4 @@
-//! One request and its answer on a TCP stream, and what can go wrong with it.
+//! One HTTP request-response exchange on a stream, and its errors.
 
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
@@ -6,18 +6,18 @@ use std::pin::{Pin, pin};
 use std::task::Poll;
 
 use http::HeaderValue;
-use kvorum_client_tls::Fault;
+use kvorum_client_tls::TlsFault;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, Sleep};
 
-use crate::client::Ended;
+use crate::client::OpOutcome;
 use crate::connect::{Connector, Stream};
 use crate::http1::{Malformed, RequestTemplate, Response, ResponseReader, Shape};
 
-/// A status, or the answer to a login, is a few hundred bytes.
+/// Ample for a status or login response, which is a few hundred bytes.
 const MAX_BODY_BYTES: usize = 64 * 1024;
 
-/// Why there is no answer.
+/// Why a request got no valid response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error("connect: {0}")]
@@ -26,51 +26,53 @@ pub(crate) enum Failure {
     Transport(io::Error),
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    #[error("no answer in time")]
+    #[error("request timed out")]
     Timeout,
-    #[error("the answer is not a status")]
-    NoStatus,
+    #[error("the response is not a valid status")]
+    InvalidStatus,
     #[error("HTTP/2: {0}")]
     Http2(hyper::Error),
-    #[error("{fault}; {}", .fault.remedy())]
-    Tls { fault: Fault },
-    #[error("the answer is not one message of the kind asked for")]
-    NoMessage,
+    #[error("{fault}; {}", .fault.hint())]
+    Tls { fault: TlsFault },
+    #[error("the response is not a single message of the expected type")]
+    InvalidMessage,
 }
 
 impl Failure {
-    /// A short name under which such failures are counted.
+    /// Returns the short name under which this failure is counted.
     pub(crate) fn kind(&self) -> String {
         match self {
             Self::Connect(error) => format!("connect: {}", error.kind()),
             Self::Transport(error) => format!("transport: {}", error.kind()),
-            Self::Malformed(_) | Self::NoStatus | Self::NoMessage => "malformed answer".to_owned(),
+            Self::Malformed(_) | Self::InvalidStatus | Self::InvalidMessage => {
+                "malformed response".to_owned()
+            }
             Self::Http2(_) => "transport: HTTP/2".to_owned(),
             Self::Tls { .. } => "connect: TLS".to_owned(),
             Self::Timeout => "timeout".to_owned(),
         }
     }
 
-    /// The failure of a connection that was there.
+    /// Classifies an I/O error on an established connection.
     fn transport(error: io::Error) -> Self {
-        Fault::of(&error).map_or_else(|| Self::Transport(error), |fault| Self::Tls { fault })
+        TlsFault::from_error(&error).map_or_else(|| Self::Transport(error), |fault| Self::Tls { fault })
     }
 }
 
 impl From<hyper::Error> for Failure {
     fn from(error: hyper::Error) -> Self {
-        Fault::of(&error).map_or_else(|| Self::Http2(error), |fault| Self::Tls { fault })
+        TlsFault::from_error(&error).map_or_else(|| Self::Http2(error), |fault| Self::Tls { fault })
     }
 }
 
-impl From<Failure> for Ended {
+impl From<Failure> for OpOutcome {
     fn from(failure: Failure) -> Self {
-        Self::Broke { kind: failure.kind(), detail: failure.to_string() }
+        Self::Failed { kind: failure.kind(), detail: failure.to_string() }
     }
 }
 
-/// Asks once, on a connection of its own, and answers the body. `start` is the method and the path.
-pub(crate) async fn ask_once(
+/// Sends one request on a new connection and returns the response body. `start` is the method and path.
+pub(crate) async fn request_once(
     connector: &Connector,
     endpoint: &str,
     token: Option<&HeaderValue>,
@@ -85,10 +87,10 @@ pub(crate) async fn ask_once(
     Ok(reader.body_start().to_vec())
 }
 
-/// Sends the request with `value` in it and reads the whole answer.
+/// Sends the request with `value` inserted, and reads the whole response.
 ///
 /// # Cancel safety
-/// None: a stream on which this was dropped half-way must be closed.
+/// Not cancel safe: if the future is dropped midway, the stream must be closed.
 pub(crate) async fn exchange(
     stream: &mut Stream,
     request: &RequestTemplate,
@@ -127,11 +129,11 @@ async fn write_parts(stream: &mut Stream, mut parts: &mut [IoSlice<'_>]) -> io::
     Ok(())
 }
 
-/// Waits for `work` until `deadline`; `None` when it is past.
+/// Awaits `work`, or returns `None` once `deadline` has passed.
 ///
-/// The timer is set again only when it fires, not for every operation: setting
-/// one costs about as much as all the rest that is done for an answer here.
-pub(crate) async fn by_deadline<F: Future>(
+/// The timer is reset only when it fires, not for every operation: resetting it costs about as much as all
+/// other work per response.
+pub(crate) async fn with_deadline<F: Future>(
     timer: &mut Pin<Box<Sleep>>,
     deadline: Instant,
     work: F,

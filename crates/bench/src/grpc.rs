@@ -1,9 +1,8 @@
-//! Single calls of etcd's API: one message there, one message back.
+//! Minimal gRPC client for the unary RPCs of etcd's API.
 //!
-//! The framing of gRPC is two headers, five bytes before a message and a status
-//! in the trailers, so it is written here, straight on an HTTP/2 connection.
-//! A general client allocates more for one call than all of this does, and the
-//! load generator takes its CPU time from the servers that it measures.
+//! gRPC framing is just two headers, a five-byte message prefix and a status in the trailers, so it is
+//! implemented directly on an HTTP/2 connection. A general-purpose client allocates more per request than all
+//! of this does, and the load generator competes for CPU with the servers it measures.
 
 use std::io;
 use std::str::FromStr as _;
@@ -16,7 +15,7 @@ use hyper::body::Buf as _;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvorum_etcd_proto::{etcdserverpb as pb, v3lockpb};
-use kvorum_write_coalescing::Gathering;
+use kvorum_write_coalescing::CoalescingStream;
 use prost::Message;
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -25,22 +24,22 @@ use crate::connect::Connector;
 use crate::exchange::Failure;
 use crate::route::CONNECT_TIMEOUT;
 
-/// The largest answer that is taken.
-const MAX_ANSWER: usize = 64 << 20;
-/// A flag that says whether the message is compressed, and its length.
+/// Maximum response size.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// Size of the message prefix: a compression flag and the length.
 const PREFIX: usize = 5;
 
-/// Why a call has no answer.
+/// Error of an RPC.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CallError {
-    /// The server says that it did not do it, or does not know.
+pub(crate) enum RpcError {
+    /// The server returned an error status: the request was not executed, or its outcome is unknown.
     #[error("{code:?}: {message}")]
-    Refused { code: Code, message: String },
+    Rejected { code: Code, message: String },
     #[error(transparent)]
-    Broke(#[from] Failure),
+    Failed(#[from] Failure),
 }
 
-/// A call: what is asked, where, and what is answered.
+/// The request message of a unary RPC, with its path and response type.
 pub(crate) trait Call: Message {
     /// `/package.Service/Method`.
     const PATH: &'static str;
@@ -48,10 +47,10 @@ pub(crate) trait Call: Message {
 }
 
 macro_rules! calls {
-    ($($path:literal: $ask:ty => $answer:ty),+ $(,)?) => {
-        $(impl Call for $ask {
+    ($($path:literal: $request:ty => $response:ty),+ $(,)?) => {
+        $(impl Call for $request {
             const PATH: &'static str = $path;
-            type Response = $answer;
+            type Response = $response;
         })+
     };
 }
@@ -69,18 +68,18 @@ calls! {
     "/v3lockpb.Lock/Unlock": v3lockpb::UnlockRequest => v3lockpb::UnlockResponse,
 }
 
-/// An HTTP/2 connection; clones share it, and their calls run side by side.
+/// An HTTP/2 connection. Clones share it, and their requests run concurrently.
 #[derive(Debug, Clone)]
 pub(crate) struct Connection {
     sender: SendRequest<Full<Bytes>>,
-    /// `http://host:port`, or `https://`.
+    /// `http://host:port` or `https://host:port`.
     server: Uri,
     headers: HeaderMap,
 }
 
 impl Connection {
-    /// Connects to `host:port`, for calls that show `token`. The task that moves the bytes runs until all
-    /// clones are dropped.
+    /// Connects to `host:port`, for requests that carry `token`. The connection task runs until all clones
+    /// are dropped.
     pub(crate) async fn open(
         connector: &Connector,
         host: &str,
@@ -91,13 +90,13 @@ impl Connection {
         let connecting = async {
             let stream = connector.connect(host).await?;
             Ok::<_, Failure>(
-                http2::handshake(TokioExecutor::new(), TokioIo::new(Gathering::new(stream))).await?,
+                http2::handshake(TokioExecutor::new(), TokioIo::new(CoalescingStream::new(stream))).await?,
             )
         };
         let connected = timeout(CONNECT_TIMEOUT, connecting).await;
         let (sender, connection) =
             connected.map_err(|_| Failure::Connect(io::ErrorKind::TimedOut.into()))??;
-        // A connection that breaks shows in the calls on it.
+        // A connection error surfaces in the requests that use it.
         tokio::spawn(async { drop(connection.await) });
         let mut headers = HeaderMap::with_capacity(3);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -108,25 +107,25 @@ impl Connection {
         Ok(Self { sender, server, headers })
     }
 
-    /// The address to which calls of type `C` go.
+    /// Returns the URI of the RPC `C`.
     pub(crate) fn target<C: Call>(&self) -> Uri {
         let mut parts = self.server.clone().into_parts();
         parts.path_and_query = Some(http::uri::PathAndQuery::from_static(C::PATH));
-        Uri::from_parts(parts).expect("a server and a path make an address")
+        Uri::from_parts(parts).expect("a server URI and a path form a valid URI")
     }
 
-    /// Calls, and waits for the answer.
-    pub(crate) async fn call<C: Call>(&mut self, message: &C) -> Result<C::Response, CallError> {
+    /// Sends a request and waits for the response.
+    pub(crate) async fn call<C: Call>(&mut self, message: &C) -> Result<C::Response, RpcError> {
         let target = self.target::<C>();
         self.call_at(target, message).await
     }
 
-    /// The same, at a target made beforehand.
+    /// Sends a request to a precomputed `target` and waits for the response.
     pub(crate) async fn call_at<C: Call>(
         &mut self,
         target: Uri,
         message: &C,
-    ) -> Result<C::Response, CallError> {
+    ) -> Result<C::Response, RpcError> {
         let len = message.encoded_len();
         let mut frame = BytesMut::with_capacity(PREFIX.saturating_add(len));
         frame.put_u8(0);
@@ -140,31 +139,31 @@ impl Connection {
         let response = self.sender.send_request(request).await.map_err(Failure::from)?;
         if response.status() != http::StatusCode::OK {
             let message = format!("HTTP status {}", response.status());
-            return Err(CallError::Refused { code: Code::Unknown, message });
+            return Err(RpcError::Rejected { code: Code::Unknown, message });
         }
-        // An answer without a message has its status where others have their headers.
+        // A trailers-only response carries its status in the headers.
         status(response.headers())?;
-        let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(|error| Failure::Transport(io::Error::other(error)))?;
         if let Some(trailers) = body.trailers() {
             status(trailers)?;
         }
         let mut body = body.to_bytes();
         if body.len() < PREFIX || body.get_u8() != 0 || body.get_u32() as usize != body.len() {
-            return Err(Failure::NoMessage.into());
+            return Err(Failure::InvalidMessage.into());
         }
-        Ok(C::Response::decode(body).map_err(|_| Failure::NoMessage)?)
+        Ok(C::Response::decode(body).map_err(|_| Failure::InvalidMessage)?)
     }
 }
 
-/// The status among headers or trailers, if it is there and no success.
-fn status(headers: &HeaderMap) -> Result<(), CallError> {
+/// Returns an error if the headers or trailers contain a non-OK gRPC status.
+fn status(headers: &HeaderMap) -> Result<(), RpcError> {
     match headers.get("grpc-status") {
         None => Ok(()),
         Some(status) if status == "0" => Ok(()),
         Some(_) => {
             let status = Status::from_header_map(headers).unwrap_or_else(|| Status::unknown(""));
-            Err(CallError::Refused { code: status.code(), message: status.message().to_owned() })
+            Err(RpcError::Rejected { code: status.code(), message: status.message().to_owned() })
         }
     }
 }

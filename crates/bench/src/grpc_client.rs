@@ -1,4 +1,4 @@
-//! Asks over gRPC with etcd's API; clients that share a connection ask side by side.
+//! Requester for etcd's gRPC API. Clients that share a connection send requests concurrently.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,51 +10,51 @@ use rand::rngs::StdRng;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::client::{Ask, Ended};
-use crate::exchange::{Failure, by_deadline};
-use crate::grpc::{CallError, Connection};
+use crate::client::{OpOutcome, Requester};
+use crate::exchange::{Failure, with_deadline};
+use crate::grpc::{Connection, RpcError};
 use crate::run::Shared;
 use crate::workload::{Operation, Verdict, write_key};
 
-/// A connection that several clients share, and its successors when it breaks.
+/// A connection that several clients share. It is replaced when it fails.
 #[derive(Debug)]
 pub(crate) struct SharedConnection(Mutex<Current>);
 
 #[derive(Debug)]
 struct Current {
     endpoint: usize,
-    /// Counts the connections, so that one that broke is replaced once, however
-    /// many clients notice.
+    /// Incremented on every replacement, so that a failed connection is replaced once, however many clients
+    /// notice.
     generation: u64,
     connection: Option<Connection>,
 }
 
 impl SharedConnection {
-    /// The connection `number` of a run, not yet made.
+    /// Creates connection `number` of a run, without connecting yet.
     pub(crate) fn new(number: usize) -> Self {
         Self(Mutex::new(Current { endpoint: number, generation: 0, connection: None }))
     }
 }
 
-/// A client of a shared connection.
-pub(crate) struct GrpcAsker {
+/// One client on a shared connection.
+pub(crate) struct GrpcRequester {
     shared: Arc<Shared>,
-    common: Arc<SharedConnection>,
+    shared_connection: Arc<SharedConnection>,
     generation: u64,
     endpoint: usize,
-    /// With the addresses of its calls.
+    /// The connection, with the URIs of `Put` and `Range`.
     connection: Option<(Connection, Uri, Uri)>,
     timer: Pin<Box<Sleep>>,
 }
 
-impl GrpcAsker {
-    pub(crate) fn new(shared: Arc<Shared>, common: Arc<SharedConnection>) -> Self {
+impl GrpcRequester {
+    pub(crate) fn new(shared: Arc<Shared>, shared_connection: Arc<SharedConnection>) -> Self {
         let timer = Box::pin(sleep(shared.plan.args.timeout));
-        Self { shared, common, generation: 0, endpoint: 0, connection: None, timer }
+        Self { shared, shared_connection, generation: 0, endpoint: 0, connection: None, timer }
     }
 
     async fn connect(&mut self) -> Result<(), Failure> {
-        let mut current = self.common.0.lock().await;
+        let mut current = self.shared_connection.0.lock().await;
         self.generation = current.generation;
         self.endpoint = current.endpoint;
         let connection = if let Some(connection) = &current.connection {
@@ -70,58 +70,59 @@ impl GrpcAsker {
     }
 }
 
-impl Ask for GrpcAsker {
+impl Requester for GrpcRequester {
     async fn prepare(&mut self) {
         let _ = self.connect().await;
     }
 
-    async fn ask(&mut self, operation: Operation, number: u64, rng: &mut StdRng) -> Ended {
+    async fn execute(&mut self, operation: Operation, number: u64, rng: &mut StdRng) -> OpOutcome {
         if self.connection.is_none()
             && let Err(failure) = self.connect().await
         {
             return failure.into();
         }
         let Self { shared, connection, timer, .. } = self;
-        let (connection, put, range) = connection.as_mut().expect("it was connected above");
+        let (connection, put, range) = connection.as_mut().expect("connected above");
         let values = &shared.values;
         let mut key = vec![0; shared.plan.args.key_size];
         write_key(&mut key, number);
         let key = Bytes::from(key);
         let deadline = Instant::now() + shared.plan.args.timeout;
-        let answer = if operation.is_write() {
+        let response = if operation.is_write() {
             let request = pb::PutRequest { key, value: values.pick_shared(rng), ..Default::default() };
-            let answer = by_deadline(timer, deadline, connection.call_at(put.clone(), &request)).await;
-            answer.map(|answer| answer.map(|answer| judge_put(&answer)))
+            let response = with_deadline(timer, deadline, connection.call_at(put.clone(), &request)).await;
+            response.map(|response| response.map(|response| check_put(&response)))
         } else {
             let serializable = operation == Operation::GetLocal;
             let request = pb::RangeRequest { key, serializable, ..Default::default() };
-            let answer = by_deadline(timer, deadline, connection.call_at(range.clone(), &request)).await;
-            answer.map(|answer| answer.map(|answer| judge_range(&answer, &request.key, values.size())))
+            let response = with_deadline(timer, deadline, connection.call_at(range.clone(), &request)).await;
+            response
+                .map(|response| response.map(|response| check_range(&response, &request.key, values.size())))
         };
-        match answer.unwrap_or(Err(Failure::Timeout.into())) {
-            Ok(Verdict::Done) => Ended::Succeeded { absent: false },
-            Ok(Verdict::Absent) => Ended::Succeeded { absent: true },
-            Ok(Verdict::Wrong | Verdict::Refused) => {
-                Ended::Wrong { detail: "it is not what was asked for".to_owned() }
+        match response.unwrap_or(Err(Failure::Timeout.into())) {
+            Ok(Verdict::Done) => OpOutcome::Succeeded { absent: false },
+            Ok(Verdict::Absent) => OpOutcome::Succeeded { absent: true },
+            Ok(Verdict::Wrong | Verdict::Rejected) => {
+                OpOutcome::Wrong { detail: "the response does not match the request".to_owned() }
             }
-            Err(CallError::Refused { code, message }) => Ended::Refused {
+            Err(RpcError::Rejected { code, message }) => OpOutcome::Rejected {
                 kind: format!("gRPC {code:?}"),
                 detail: format!("{code:?}: {message}"),
                 retry_after: None,
             },
-            Err(CallError::Broke(failure)) => failure.into(),
+            Err(RpcError::Failed(failure)) => failure.into(),
         }
     }
 
-    fn rest(&mut self) {}
+    fn on_idle(&mut self) {}
 
-    async fn after_refusal(&mut self) {}
+    async fn on_rejection(&mut self) {}
 
-    async fn after_break(&mut self) {
+    async fn on_failure(&mut self) {
         self.connection = None;
-        let mut current = self.common.0.lock().await;
+        let mut current = self.shared_connection.0.lock().await;
         if current.generation == self.generation {
-            current.endpoint = self.shared.route.after_break(current.endpoint).await;
+            current.endpoint = self.shared.route.after_failure(current.endpoint).await;
             current.generation = current.generation.wrapping_add(1);
             current.connection = None;
         }
@@ -132,16 +133,16 @@ impl Ask for GrpcAsker {
     }
 }
 
-fn judge_put(answer: &pb::PutResponse) -> Verdict {
-    match &answer.header {
+fn check_put(response: &pb::PutResponse) -> Verdict {
+    match &response.header {
         Some(header) if header.revision > 0 => Verdict::Done,
         _ => Verdict::Wrong,
     }
 }
 
-fn judge_range(answer: &pb::RangeResponse, key: &[u8], value_size: usize) -> Verdict {
-    match answer.kvs.as_slice() {
-        [] if answer.count == 0 && answer.header.is_some() => Verdict::Absent,
+fn check_range(response: &pb::RangeResponse, key: &[u8], value_size: usize) -> Verdict {
+    match response.kvs.as_slice() {
+        [] if response.count == 0 && response.header.is_some() => Verdict::Absent,
         [found] if found.key == key && found.value.len() == value_size => Verdict::Done,
         _ => Verdict::Wrong,
     }

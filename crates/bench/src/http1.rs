@@ -1,42 +1,39 @@
-//! The little of HTTP/1.1 that a load generator needs: fixed request heads with
-//! a hole for the key, and an incremental reader of answers.
+//! Minimal HTTP/1.1 for the load generator: request templates with a placeholder for the key, and an
+//! incremental response parser.
 //!
-//! Why not an HTTP library: the generator shares the machine with the servers
-//! it measures, so its own CPU time distorts the result. All requests of a run
-//! have the same shape, so a head is written once per connection and patched in
-//! place, and nothing is allocated per operation. Against one and the same
-//! server that does nothing, 256-byte puts cost 5.9 µs of CPU each at 64 clients
-//! and 9.5 µs at 1,000; with hyper's low-level client and no bookkeeping at all
-//! they cost 7.4 and 14.5 µs.
+//! An HTTP library is not used because the generator shares the machine with the servers it measures, so its
+//! own CPU time distorts the result. All requests of a run have the same shape, so the headers are built once
+//! per connection and patched in place, and nothing is allocated per operation. Against the same no-op
+//! server, 256-byte puts cost 5.9 µs of CPU each with 64 clients and 9.5 µs with 1,000; hyper's low-level
+//! client, without any bookkeeping, costs 7.4 and 14.5 µs.
 //!
-//! Nothing here knows sockets, clocks or keys. The reader ends in a [`Response`] or in
-//! [`Malformed`], whatever a server sends; it keeps a bounded part of the body and never
-//! panics.
+//! This module does no I/O and knows nothing of clocks or keys. Whatever a server sends, the parser yields a
+//! [`Response`] or [`Malformed`], keeps a bounded prefix of the body, and never panics.
 
 use std::io::Write as _;
 
 use http::HeaderValue;
 
-/// The longest line of an answer's head that is accepted.
+/// Maximum length of a status or header line.
 const MAX_LINE: usize = 16 * 1024;
-/// The most header lines that are accepted.
+/// Maximum number of header lines.
 const MAX_HEADERS: usize = 256;
 
-/// Why the bytes of a server are no HTTP/1.1 answer.
+/// The server's bytes are not a valid HTTP/1.1 response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("malformed answer: {0}")]
+#[error("malformed response: {0}")]
 pub(crate) struct Malformed(&'static str);
 
-/// A whole answer, apart from the part of the body that was kept.
+/// A complete response, without its body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Response {
     /// The status code.
     pub(crate) status: u16,
-    /// How many bytes the body had.
+    /// Body length in bytes.
     pub(crate) body_len: u64,
-    /// The `Retry-After` header, when it was a number of seconds.
+    /// The `Retry-After` header, if it is a number of seconds.
     pub(crate) retry_after_seconds: Option<u64>,
-    /// True if the server closes the connection after this answer.
+    /// Whether the server closes the connection after this response.
     pub(crate) close: bool,
 }
 
@@ -48,11 +45,11 @@ enum State {
         seen: usize,
     },
     Body {
-        left: u64,
+        remaining: u64,
     },
     ChunkSize,
     Chunk {
-        left: u64,
+        remaining: u64,
     },
     ChunkEnd,
     Trailers {
@@ -61,14 +58,14 @@ enum State {
     Done,
 }
 
-/// Reads answers to requests other than HEAD, fed in pieces of any size.
+/// Incremental parser for responses to any request except HEAD. Accepts input in chunks of any size.
 #[derive(Debug, Default)]
 pub(crate) struct ResponseReader {
     state: State,
     response: Response,
     content_length: Option<u64>,
     chunked: bool,
-    /// The start of a line whose end has not arrived.
+    /// The buffered start of an incomplete line.
     line: Vec<u8>,
     /// The first bytes of the body.
     kept: Vec<u8>,
@@ -76,12 +73,12 @@ pub(crate) struct ResponseReader {
 }
 
 impl ResponseReader {
-    /// A reader that keeps at most the first `keep` bytes of each body.
+    /// Creates a parser that keeps at most the first `keep` bytes of each body.
     pub(crate) fn new(keep: usize) -> Self {
         Self { keep, ..Self::default() }
     }
 
-    /// Forgets the answer and gets ready for the next one.
+    /// Resets the parser for the next response.
     pub(crate) fn reset(&mut self) {
         self.state = State::StatusLine;
         self.response = Response::default();
@@ -91,28 +88,28 @@ impl ResponseReader {
         self.kept.clear();
     }
 
-    /// The first bytes of the body that has arrived so far.
+    /// Returns the kept prefix of the body received so far.
     pub(crate) fn body_start(&self) -> &[u8] {
         &self.kept
     }
 
-    /// Takes the next bytes from the server.
+    /// Parses the next bytes from the server. Returns the response once it is complete.
     ///
     /// # Errors
-    /// [`Malformed`] if they can't be the continuation of an answer. Bytes past
-    /// the answer's end are malformed too: nothing was asked that they answer.
+    /// [`Malformed`] if the bytes cannot continue a response. Bytes after the end of the response are
+    /// malformed too, because no other request is outstanding.
     pub(crate) fn feed(&mut self, mut input: &[u8]) -> Result<Option<Response>, Malformed> {
         while !input.is_empty() {
             match self.state {
-                State::Body { left } => {
-                    let left = self.take_body(&mut input, left);
-                    self.state = if left == 0 { State::Done } else { State::Body { left } };
+                State::Body { remaining } => {
+                    let remaining = self.take_body(&mut input, remaining);
+                    self.state = if remaining == 0 { State::Done } else { State::Body { remaining } };
                 }
-                State::Chunk { left } => {
-                    let left = self.take_body(&mut input, left);
-                    self.state = if left == 0 { State::ChunkEnd } else { State::Chunk { left } };
+                State::Chunk { remaining } => {
+                    let remaining = self.take_body(&mut input, remaining);
+                    self.state = if remaining == 0 { State::ChunkEnd } else { State::Chunk { remaining } };
                 }
-                State::Done => return Err(Malformed("bytes after the end of the answer")),
+                State::Done => return Err(Malformed("bytes after the end of the response")),
                 State::StatusLine
                 | State::Headers { .. }
                 | State::ChunkSize
@@ -123,20 +120,20 @@ impl ResponseReader {
         Ok((self.state == State::Done).then_some(self.response))
     }
 
-    fn take_body(&mut self, input: &mut &[u8], left: u64) -> u64 {
-        let here = usize::try_from(left).unwrap_or(usize::MAX).min(input.len());
+    fn take_body(&mut self, input: &mut &[u8], remaining: u64) -> u64 {
+        let here = usize::try_from(remaining).unwrap_or(usize::MAX).min(input.len());
         let (body, rest) = input.split_at(here);
         *input = rest;
         let wanted = self.keep.saturating_sub(self.kept.len()).min(here);
         self.kept.extend(body.iter().take(wanted));
         self.response.body_len = self.response.body_len.saturating_add(here as u64);
-        left.saturating_sub(here as u64)
+        remaining.saturating_sub(here as u64)
     }
 
     fn take_line(&mut self, input: &mut &[u8]) -> Result<(), Malformed> {
         let Some(end) = input.iter().position(|&byte| byte == b'\n') else {
             if self.line.len().saturating_add(input.len()) > MAX_LINE {
-                return Err(Malformed("a line of the head is too long"));
+                return Err(Malformed("a header line is too long"));
             }
             self.line.extend_from_slice(input);
             *input = &[];
@@ -145,31 +142,32 @@ impl ResponseReader {
         let (here, rest) = input.split_at(end);
         *input = rest.get(1..).unwrap_or_default();
         if self.line.is_empty() {
-            return self.line_read(here);
+            return self.parse_line(here);
         }
         let mut line = std::mem::take(&mut self.line);
         line.extend_from_slice(here);
-        let outcome = self.line_read(&line);
+        let outcome = self.parse_line(&line);
         line.clear();
         self.line = line;
         outcome
     }
 
-    fn line_read(&mut self, line: &[u8]) -> Result<(), Malformed> {
+    fn parse_line(&mut self, line: &[u8]) -> Result<(), Malformed> {
         if line.len() > MAX_LINE {
-            return Err(Malformed("a line of the head is too long"));
+            return Err(Malformed("a header line is too long"));
         }
         let line = line.strip_suffix(b"\r").unwrap_or(line);
         match self.state {
             State::StatusLine => self.status_line(line),
-            State::Headers { .. } if line.is_empty() => self.head_read(),
+            State::Headers { .. } if line.is_empty() => self.finish_headers(),
             State::Headers { seen } => {
                 self.state = State::Headers { seen: count_header(seen)? };
                 self.header(line)
             }
             State::ChunkSize => {
-                let left = chunk_size(line)?;
-                self.state = if left == 0 { State::Trailers { seen: 0 } } else { State::Chunk { left } };
+                let remaining = chunk_size(line)?;
+                self.state =
+                    if remaining == 0 { State::Trailers { seen: 0 } } else { State::Chunk { remaining } };
                 Ok(())
             }
             State::ChunkEnd if line.is_empty() => {
@@ -185,15 +183,13 @@ impl ResponseReader {
                 self.state = State::Trailers { seen: count_header(seen)? };
                 Ok(())
             }
-            State::Body { .. } | State::Chunk { .. } | State::Done => {
-                Err(Malformed("a line where none can be"))
-            }
+            State::Body { .. } | State::Chunk { .. } | State::Done => Err(Malformed("unexpected line")),
         }
     }
 
     fn status_line(&mut self, line: &[u8]) -> Result<(), Malformed> {
         let rest = line.strip_prefix(b"HTTP/1.1 ").ok_or(Malformed("it does not begin with HTTP/1.1"))?;
-        let (&code, reason) = rest.split_first_chunk::<3>().ok_or(Malformed("the status is cut"))?;
+        let (&code, reason) = rest.split_first_chunk::<3>().ok_or(Malformed("the status is truncated"))?;
         if !reason.is_empty() && !reason.starts_with(b" ") {
             return Err(Malformed("the status is not three digits"));
         }
@@ -213,7 +209,7 @@ impl ResponseReader {
         if name.eq_ignore_ascii_case(b"content-length") {
             let length = number(value, 10).ok_or(Malformed("the content length is not a number"))?;
             if self.content_length.is_some_and(|other| other != length) {
-                return Err(Malformed("two content lengths disagree"));
+                return Err(Malformed("conflicting content lengths"));
             }
             self.content_length = Some(length);
         } else if name.eq_ignore_ascii_case(b"transfer-encoding") {
@@ -231,11 +227,11 @@ impl ResponseReader {
         Ok(())
     }
 
-    fn head_read(&mut self) -> Result<(), Malformed> {
+    fn finish_headers(&mut self) -> Result<(), Malformed> {
         self.state = match (self.response.status, self.chunked, self.content_length) {
             (101, _, _) => return Err(Malformed("the server switched protocols")),
             (100..200, _, _) => {
-                // An interim answer; the one that counts follows.
+                // An informational response; the final one follows.
                 self.reset();
                 return Ok(());
             }
@@ -244,7 +240,7 @@ impl ResponseReader {
             }
             (204 | 304, _, _) | (_, false, Some(0)) => State::Done,
             (_, true, None) => State::ChunkSize,
-            (_, false, Some(left)) => State::Body { left },
+            (_, false, Some(remaining)) => State::Body { remaining },
             (_, false, None) => {
                 return Err(Malformed("it has neither a content length nor chunks"));
             }
@@ -260,7 +256,7 @@ fn count_header(seen: usize) -> Result<usize, Malformed> {
     Ok(seen.saturating_add(1))
 }
 
-/// A number without sign; `None` for anything else or on overflow.
+/// Parses an unsigned number. Returns `None` on invalid digits or overflow.
 fn number(digits: &[u8], radix: u32) -> Option<u64> {
     if digits.is_empty() {
         return None;
@@ -279,23 +275,21 @@ fn chunk_size(line: &[u8]) -> Result<u64, Malformed> {
     number(digits, 16).ok_or(Malformed("a chunk's size is not a hexadecimal number"))
 }
 
-/// A request with fixed bytes around a key of fixed size, and around a value
-/// when it carries one.
+/// A prebuilt request with a fixed-size slot for the key and, optionally, a gap for a value.
 #[derive(Debug, Clone)]
 pub(crate) struct RequestTemplate {
-    /// Everything before the value, with a hole for the key.
+    /// Everything before the value, with a placeholder for the key.
     head: Vec<u8>,
     key_at: usize,
     key_size: usize,
-    /// The place of the idempotency key in `head`, if there is one.
+    /// Offset of the idempotency key in `head`, if there is one.
     idempotency_at: Option<usize>,
     /// The bytes after the value.
     tail: &'static [u8],
     has_value: bool,
 }
 
-/// The fixed parts of a request: method and start of the path, the rest of the
-/// path, and what of the body surrounds key and value.
+/// The fixed parts of a request: the method, the path around the key, and the body around the key and value.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Shape {
     /// Method and path up to the key, or the whole path.
@@ -308,12 +302,12 @@ pub(crate) struct Shape {
     pub(crate) body_middle: &'static str,
     /// The body after the value.
     pub(crate) body_end: &'static str,
-    /// True if the body holds a value.
+    /// Whether the body contains a value.
     pub(crate) has_value: bool,
 }
 
 impl RequestTemplate {
-    /// Prepares requests of `shape` to the host `host`, which show `token`.
+    /// Builds a template for requests of `shape` to `host` that carry `token`.
     pub(crate) fn new(
         shape: Shape,
         host: &str,
@@ -344,7 +338,7 @@ impl RequestTemplate {
         Self { head, key_at, key_size, idempotency_at: None, tail: body_end.as_bytes(), has_value }
     }
 
-    /// Gives the request this idempotency key, in 32 hexadecimal digits, in place of the one it had.
+    /// Sets or replaces the idempotency key, written as 32 hexadecimal digits.
     pub(crate) fn set_idempotency_key(&mut self, key: u128) {
         const NAME: &str = "Idempotency-Key: ";
         let at = *self.idempotency_at.get_or_insert_with(|| {
@@ -354,22 +348,22 @@ impl RequestTemplate {
             self.head.splice(at..at, line.bytes());
             at + NAME.len()
         });
-        let mut hole = self.head.get_mut(at..).unwrap_or_default();
-        write!(hole, "{key:032x}").expect("the hole was made for 32 digits");
+        let mut slot = self.head.get_mut(at..).unwrap_or_default();
+        write!(slot, "{key:032x}").expect("the slot holds 32 digits");
     }
 
-    /// The bytes of the key, to be overwritten before the request is sent.
+    /// Returns the key's slot, to be overwritten before the request is sent.
     pub(crate) fn key_mut(&mut self) -> &mut [u8] {
         let end = self.key_at.saturating_add(self.key_size);
-        self.head.get_mut(self.key_at..end).expect("the hole was made for a key of this size")
+        self.head.get_mut(self.key_at..end).expect("the slot holds a key of this size")
     }
 
-    /// The bytes before the value and after it.
+    /// Returns the bytes before and after the value.
     pub(crate) fn parts(&self) -> (&[u8], &'static [u8]) {
         (&self.head, self.tail)
     }
 
-    /// True if a value stands between the two parts.
+    /// Returns whether a value goes between the two parts.
     pub(crate) fn has_value(&self) -> bool {
         self.has_value
     }
@@ -385,12 +379,12 @@ mod tests {
         b"HTTP/1.1 503 Service Unavailable\r\nTransfer-Encoding: chunked\r\nConnection: x, close\r\n\r\n\
         3\r\nabc\r\nA;ext=1\r\n0123456789\r\n0\r\nTrailer: t\r\n\r\n";
 
-    fn read_in_pieces(input: &[u8], size: usize) -> (Result<Option<Response>, Malformed>, Vec<u8>) {
+    fn read_in_chunks(input: &[u8], size: usize) -> (Result<Option<Response>, Malformed>, Vec<u8>) {
         let mut reader = ResponseReader::new(64);
         let mut last = Ok(None);
-        for piece in input.chunks(size) {
-            assert_eq!(last, Ok(None), "only the last piece ends the answer");
-            last = reader.feed(piece);
+        for chunk in input.chunks(size) {
+            assert_eq!(last, Ok(None), "only the last chunk completes the response");
+            last = reader.feed(chunk);
             if last.is_err() {
                 break;
             }
@@ -399,17 +393,17 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_whatever_the_pieces() {
+    fn response_parses_at_any_chunk_size() {
         let plain = Response { status: 200, body_len: 5, retry_after_seconds: Some(7), close: false };
         let chunked = Response { status: 503, body_len: 13, retry_after_seconds: None, close: true };
         for size in 1..=CHUNKED.len() {
-            assert_eq!(read_in_pieces(PLAIN, size), (Ok(Some(plain)), b"hello".to_vec()));
-            assert_eq!(read_in_pieces(CHUNKED, size), (Ok(Some(chunked)), b"abc0123456789".to_vec()));
+            assert_eq!(read_in_chunks(PLAIN, size), (Ok(Some(plain)), b"hello".to_vec()));
+            assert_eq!(read_in_chunks(CHUNKED, size), (Ok(Some(chunked)), b"abc0123456789".to_vec()));
         }
     }
 
     #[test]
-    fn every_cut_answer_asks_for_more() {
+    fn truncated_response_is_incomplete() {
         for whole in [PLAIN, CHUNKED] {
             for end in 0..whole.len() {
                 assert_eq!(ResponseReader::new(8).feed(&whole[..end]), Ok(None));
@@ -418,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_answers_are_refused() {
+    fn malformed_responses_are_rejected() {
         let bad: &[&[u8]] = &[
             b"SSH-2.0-x\r\n",
             b"HTTP/1.0 200 OK\r\n",
@@ -444,24 +438,24 @@ mod tests {
         for input in bad {
             for size in [1, 7, input.len()] {
                 let mut reader = ResponseReader::new(64);
-                let refused = input.chunks(size).any(|piece| reader.feed(piece).is_err());
-                assert!(refused, "{:?} in pieces of {size}", String::from_utf8_lossy(input));
+                let rejected = input.chunks(size).any(|chunk| reader.feed(chunk).is_err());
+                assert!(rejected, "{:?} in chunks of {size}", String::from_utf8_lossy(input));
             }
         }
         let mut endless = ResponseReader::new(8);
-        assert!((0..MAX_LINE).any(|_| endless.feed(b"HT").is_err()), "a line has a longest size");
+        assert!((0..MAX_LINE).any(|_| endless.feed(b"HT").is_err()), "line length is limited");
         let mut many = ResponseReader::new(8);
         many.feed(b"HTTP/1.1 200 OK\r\n").unwrap();
-        assert!((0..=MAX_HEADERS).any(|_| many.feed(b"a: b\r\n").is_err()), "headers have a greatest number");
+        assert!((0..=MAX_HEADERS).any(|_| many.feed(b"a: b\r\n").is_err()), "header count is limited");
     }
 
     #[test]
-    fn an_interim_answer_is_passed_over_and_a_reader_can_be_used_again() {
+    fn reader_skips_1xx_and_is_reusable() {
         let mut reader = ResponseReader::new(2);
         let first =
             reader.feed(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 201 Created\r\nContent-Length: 3\r\n\r\nabc");
         assert_eq!(first.unwrap().unwrap().status, 201);
-        assert_eq!(reader.body_start(), b"ab", "only as much as asked is kept");
+        assert_eq!(reader.body_start(), b"ab", "only the requested prefix is kept");
         reader.reset();
         let second = reader.feed(b"HTTP/1.1 304 Not Modified\r\n\r\n").unwrap().unwrap();
         assert_eq!((second.status, second.body_len), (304, 0));

@@ -1,4 +1,4 @@
-//! Asks over HTTP/1.1, with a connection of its own.
+//! Requester for the HTTP/1.1 API, with a dedicated connection.
 
 use std::io::ErrorKind;
 use std::pin::Pin;
@@ -9,33 +9,33 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use crate::client::{Ask, Ended};
+use crate::client::{OpOutcome, Requester};
 use crate::connect::Stream;
-use crate::exchange::{Failure, by_deadline, exchange};
+use crate::exchange::{Failure, exchange, with_deadline};
 use crate::http1::{RequestTemplate, Response, ResponseReader};
 use crate::plan::Args;
 use crate::route::CONNECT_TIMEOUT;
 use crate::run::Shared;
 use crate::workload::{Operation, Verdict, write_key};
 
-/// How much of a body is kept: enough for any error answer.
+/// Number of body bytes to keep: enough for any error response.
 const KEPT_BODY: usize = 512;
 
-/// A connection over which one request at a time is answered.
-pub(crate) struct HttpAsker {
+/// A connection that carries one request at a time.
+pub(crate) struct HttpRequester {
     shared: Arc<Shared>,
     endpoint: usize,
     stream: Option<Stream>,
     requests: Vec<(Operation, RequestTemplate)>,
-    /// The endpoint that `requests` name as their host.
+    /// The endpoint in the `Host` header of `requests`.
     requests_for: Option<usize>,
     reader: ResponseReader,
     buffer: Vec<u8>,
     timer: Pin<Box<Sleep>>,
 }
 
-impl HttpAsker {
-    /// The connection `number` of a run.
+impl HttpRequester {
+    /// Creates connection `number` of a run.
     pub(crate) fn new(shared: Arc<Shared>, number: usize) -> Self {
         let plan = &shared.plan;
         let buffer = vec![0; plan.args.value_size.saturating_add(1024).clamp(4 * 1024, 64 * 1024)];
@@ -58,7 +58,7 @@ impl HttpAsker {
             let plan = &shared.plan;
             let (token, Args { key_size, value_size, .. }) = (shared.token.as_ref(), &plan.args);
             let request =
-                |of: Operation| RequestTemplate::new(of.shape(), host, token, *key_size, *value_size);
+                |op: Operation| RequestTemplate::new(op.shape(), host, token, *key_size, *value_size);
             self.requests =
                 plan.operations().iter().map(|&operation| (operation, request(operation))).collect();
             self.requests_for = Some(self.endpoint);
@@ -69,20 +69,20 @@ impl HttpAsker {
         Ok(())
     }
 
-    fn refused(&self, response: Response) -> Ended {
+    fn rejected(&self, response: Response) -> OpOutcome {
         let body = String::from_utf8_lossy(self.reader.body_start());
         let code = error_code(&body).map(|code| format!(" {code}")).unwrap_or_default();
-        Ended::Refused {
+        OpOutcome::Rejected {
             kind: format!("status {}{code}", response.status),
             detail: format!("status {}: {body}", response.status),
             retry_after: response.retry_after_seconds.map(Duration::from_secs),
         }
     }
 
-    fn wrong(&self, response: Response) -> Ended {
+    fn wrong(&self, response: Response) -> OpOutcome {
         let body = String::from_utf8_lossy(self.reader.body_start());
         let len = response.body_len;
-        Ended::Wrong { detail: format!("status {}, {len} bytes: {body}", response.status) }
+        OpOutcome::Wrong { detail: format!("status {}, {len} bytes: {body}", response.status) }
     }
 
     fn move_to(&mut self, endpoint: usize) {
@@ -93,35 +93,37 @@ impl HttpAsker {
     }
 }
 
-impl Ask for HttpAsker {
+impl Requester for HttpRequester {
     async fn prepare(&mut self) {
         let shared = Arc::clone(&self.shared);
         self.endpoint = shared.route.first(self.endpoint).await;
         let _ = self.connect().await;
     }
 
-    async fn ask(&mut self, operation: Operation, key: u64, rng: &mut StdRng) -> Ended {
+    async fn execute(&mut self, operation: Operation, key: u64, rng: &mut StdRng) -> OpOutcome {
         if self.stream.is_none()
             && let Err(failure) = self.connect().await
         {
             return failure.into();
         }
         let Self { shared, stream, requests, reader, buffer, timer, .. } = self;
-        let stream_now = stream.as_mut().expect("it was connected above");
+        let open_stream = stream.as_mut().expect("connected above");
         let (_, request) = requests
             .iter_mut()
             .find(|(other, _)| *other == operation)
             .expect("connecting prepares a request for every operation of the plan");
         write_key(request.key_mut(), key);
         if shared.plan.args.idempotency_keys && operation.is_write() {
-            // The time and then chance, as in the client's keys: their order matters to the nodes' files.
+            // Timestamp first, then random bits, as in the client's keys: key order affects the nodes'
+            // storage files.
             let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
             request.set_idempotency_key(now_ms << 80 | u128::from(rng.random::<u64>()));
         }
         let value = if request.has_value() { shared.values.pick(rng) } else { b"" };
         let deadline = Instant::now() + shared.plan.args.timeout;
-        let answer = by_deadline(timer, deadline, exchange(stream_now, request, value, reader, buffer)).await;
-        let response = match answer.unwrap_or(Err(Failure::Timeout)) {
+        let result =
+            with_deadline(timer, deadline, exchange(open_stream, request, value, reader, buffer)).await;
+        let response = match result.unwrap_or(Err(Failure::Timeout)) {
             Ok(response) => response,
             Err(failure) => {
                 *stream = None;
@@ -131,25 +133,25 @@ impl Ask for HttpAsker {
         if response.close {
             *stream = None;
         }
-        match operation.judge(&response, reader.body_start(), shared.values.size()) {
-            Verdict::Done => Ended::Succeeded { absent: false },
-            Verdict::Absent => Ended::Succeeded { absent: true },
+        match operation.classify(&response, reader.body_start(), shared.values.size()) {
+            Verdict::Done => OpOutcome::Succeeded { absent: false },
+            Verdict::Absent => OpOutcome::Succeeded { absent: true },
             Verdict::Wrong => self.wrong(response),
-            Verdict::Refused => self.refused(response),
+            Verdict::Rejected => self.rejected(response),
         }
     }
 
-    fn rest(&mut self) {
+    fn on_idle(&mut self) {
         self.stream = None;
     }
 
-    async fn after_refusal(&mut self) {
-        let endpoint = self.shared.route.after_refusal(self.endpoint).await;
+    async fn on_rejection(&mut self) {
+        let endpoint = self.shared.route.after_rejection(self.endpoint).await;
         self.move_to(endpoint);
     }
 
-    async fn after_break(&mut self) {
-        let endpoint = self.shared.route.after_break(self.endpoint).await;
+    async fn on_failure(&mut self) {
+        let endpoint = self.shared.route.after_failure(self.endpoint).await;
         self.move_to(endpoint);
     }
 
@@ -158,7 +160,7 @@ impl Ask for HttpAsker {
     }
 }
 
-/// The `code` of an error answer.
+/// Extracts the `code` of an error response.
 fn error_code(body: &str) -> Option<&str> {
     let (_, rest) = body.split_once("\"code\":\"")?;
     let (code, _) = rest.split_once('"')?;
@@ -170,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_codes_are_found_in_error_answers_only() {
+    fn error_code_is_extracted_from_error_responses_only() {
         assert_eq!(error_code(r#"{"error":{"code":"not_leader","message":"x"}}"#), Some("not_leader"));
         assert_eq!(error_code(r#"{"error":{"code":"<b>","message":"x"}}"#), None);
         assert_eq!(error_code("<html>"), None);

@@ -1,12 +1,10 @@
-//! The load generator of Kvorum, `kvorum bench`.
+//! Kvorum's load generator, `kvorum bench`.
 //!
-//! Closed-loop clients over HTTP/1.1 or gRPC: each asks, waits for the answer, checks
-//! it and asks again. Failures are counted and the run goes on, so that it can
-//! measure how long writes stop while a leader fails. It shares the machine
-//! with the servers it measures and is therefore built to use little of it;
-//! `http1` and `grpc` say what that cost and brought. It knows the servers by
-//! their public interfaces only: Kvorum's over HTTP, and etcd's, which any other
-//! server of it may answer just as well.
+//! It runs closed-loop clients over HTTP/1.1 or gRPC: each sends a request, waits for the response, validates
+//! it and sends the next. Failures are counted without stopping the run, so that it can measure write
+//! downtime during a failover. It shares the machine with the servers it measures, so it is built to use
+//! little CPU; `http1` and `grpc` explain the trade-offs. It uses only public APIs: Kvorum's over HTTP, and
+//! etcd's, which works against any compatible server.
 
 mod client;
 mod connect;
@@ -37,47 +35,46 @@ pub use crate::plan::{Api, Args, Output};
 pub use crate::scenario::Scenario;
 pub use crate::workload::Workload;
 
-const DONE: u8 = 0;
+const SUCCESS: u8 = 0;
 const FAILED: u8 = 1;
 const USAGE: u8 = 2;
 const UNAVAILABLE: u8 = 5;
 
-/// Runs the load that the options describe and prints the report.
+/// Runs the benchmark that `args` describes and prints the report.
 ///
-/// Gives the exit code: 0 when the run ended as planned (refused and broken
-/// operations are in the report and are no failure of the run), 1 when a server
-/// gave a wrong answer or the report could not be written, 2 for options that
-/// make no sense, 5 when no operation succeeded or the run was given up.
+/// Returns the exit code: 0 if the run finished as planned (rejected and failed operations appear in the
+/// report, but do not fail the run); 1 if a server sent a wrong response or the report could not be written;
+/// 2 for invalid options; 5 if no operation succeeded or the run was aborted.
 ///
-/// Blocks until then, and must not be called by an asynchronous task. Only thus is all that it waits
-/// for compiled here, and not again for the binary.
+/// Blocks, so it must not be called from an async task. Keeping it synchronous means that its futures are
+/// compiled in this crate, and not again in the binary.
 pub fn run(args: Args) -> u8 {
     let runtime = tokio::runtime::Runtime::new().map_err(|error| (FAILED, error.to_string()));
-    runtime.and_then(|runtime| runtime.block_on(carry_out(args))).unwrap_or_else(|(code, message)| {
+    runtime.and_then(|runtime| runtime.block_on(execute(args))).unwrap_or_else(|(code, message)| {
         eprintln!("error: {message}");
         code
     })
 }
 
-/// The exit code; if it fails, with what is to be said.
+/// An exit code; on failure, with the error message.
 type Exit = Result<u8, (u8, String)>;
 
-async fn carry_out(mut args: Args) -> Exit {
+async fn execute(mut args: Args) -> Exit {
     if let Some(scenario) = args.scenario.take() {
         return run_scenario(&scenario).await;
     }
     let plan = Plan::new(args).map_err(|error| (USAGE, error.to_string()))?;
-    let outcome = run::carry_out(plan).await.map_err(|error| match error {
+    let outcome = run::execute(plan).await.map_err(|error| match error {
         RunError::NoLeader(_) | RunError::NoLogin(_) => (UNAVAILABLE, error.to_string()),
         RunError::NoProcess(_) => (USAGE, error.to_string()),
         RunError::Threads(_) | RunError::ThreadLost => (FAILED, error.to_string()),
     })?;
-    publish(&outcome).map_err(|error| (FAILED, format!("the report cannot be written: {error}")))?;
+    publish(&outcome).map_err(|error| (FAILED, format!("failed to write the report: {error}")))?;
     Ok(exit_code(&outcome))
 }
 
 async fn run_scenario(scenario: &Scenario) -> Exit {
-    let figures = scenario.carry_out().await.map_err(|error| {
+    let results = scenario.execute().await.map_err(|error| {
         let code = match error {
             ScenarioError::Invalid(_) | ScenarioError::Run(RunError::NoProcess(_)) => USAGE,
             ScenarioError::Wrong(_)
@@ -86,17 +83,17 @@ async fn run_scenario(scenario: &Scenario) -> Exit {
             | ScenarioError::TaskLost => FAILED,
             ScenarioError::Connect { .. }
             | ScenarioError::Stream(_)
-            | ScenarioError::Call(_)
-            | ScenarioError::TooLate(_) => UNAVAILABLE,
+            | ScenarioError::Rpc(_)
+            | ScenarioError::Timeout(_) => UNAVAILABLE,
         };
         (code, error.to_string())
     })?;
     let text = match scenario.servers().output {
-        Output::Text => figures.text(),
-        Output::Json => format!("{:#}", figures.json()),
+        Output::Text => results.text(),
+        Output::Json => format!("{:#}", results.json()),
     };
-    print(text).map_err(|error| (FAILED, format!("the figures cannot be written: {error}")))?;
-    Ok(DONE)
+    print(text).map_err(|error| (FAILED, format!("failed to write the results: {error}")))?;
+    Ok(SUCCESS)
 }
 
 fn print(mut text: String) -> io::Result<()> {
@@ -112,7 +109,7 @@ fn exit_code(outcome: &Outcome) -> u8 {
     } else if outcome.aborted || outcome.stats.operations() == 0 {
         UNAVAILABLE
     } else {
-        DONE
+        SUCCESS
     }
 }
 

@@ -1,4 +1,4 @@
-//! The load generator as a program of its own; the same as `kvorum bench`.
+//! Standalone binary of the load generator, equivalent to `kvorum bench`.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! The options of a run, and what they come to once checked.
+//! Command-line options of a run, and their validation.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,115 +12,113 @@ use crate::login::{Login, LoginOptions};
 use crate::scenario::Scenario;
 use crate::workload::{Operation, Workload, key_size_needed};
 
-/// How long a run lasts when neither its time nor its operations are bounded.
+/// Duration of a run that has neither a time limit nor an operation limit.
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 
-/// Bytes per key, unless the options say otherwise.
+/// Default key size in bytes.
 pub(crate) const KEY_SIZE: usize = 16;
 
-/// Measures servers under load: throughput, latency, errors, and the longest
-/// time without an acknowledged write.
+/// Measures servers under load: throughput, latency, errors, and the longest gap between acknowledged writes.
 #[derive(Debug, Clone, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
+#[expect(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 pub struct Args {
-    /// Something else than a workload, of servers of etcd's API.
+    /// A scenario to run against etcd's API instead of a workload.
     #[command(subcommand)]
     pub scenario: Option<Scenario>,
-    /// Servers, as HOST:PORT; connections are spread over them in turn [default: those of the last
+    /// Servers as HOST:PORT; connections are distributed round-robin [default: those of the last
     /// `kvorum login`, or 127.0.0.1:21001].
     #[arg(long, value_delimiter = ',', env = "KVORUM_ENDPOINTS", value_name = "A,B,C")]
     pub endpoints: Vec<String>,
-    /// Ask /v1/status who leads, and talk to the leader only.
+    /// Find the leader through /v1/status, and send requests only to it.
     #[arg(long)]
     pub leader_only: bool,
-    /// What the servers speak at these endpoints.
+    /// API that the endpoints serve.
     #[arg(long, value_enum, default_value = "http")]
     pub api: Api,
-    /// What to ask of the servers.
+    /// Workload to run.
     #[arg(long, value_enum, default_value = "put")]
     pub workload: Workload,
-    /// Closed-loop clients: each has one request outstanding.
+    /// Number of closed-loop clients, each with one request in flight.
     #[arg(long, default_value_t = 64, value_name = "N")]
     pub clients: usize,
-    /// Keep-alive connections [default: one per client]. Over HTTP clients that
-    /// share one take turns, and their latency includes the wait; over gRPC they
-    /// ask side by side.
+    /// Number of keep-alive connections [default: one per client]. Over HTTP, clients that share a connection
+    /// queue for it, and their latency includes the wait; over gRPC they run concurrently.
     #[arg(long, value_name = "N")]
     pub connections: Option<usize>,
-    /// Threads that the connections are spread over.
+    /// Number of threads to spread the connections over.
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub threads: usize,
-    /// Distinct keys.
+    /// Number of distinct keys.
     #[arg(long, default_value_t = 1_000_000, value_name = "N")]
     pub keys: u64,
     /// Bytes per key.
     #[arg(long, default_value_t = KEY_SIZE, value_name = "BYTES", value_parser = kvorum_units::size::<usize>)]
     pub key_size: usize,
-    /// Bytes per value; an answer with another size counts as wrong.
+    /// Bytes per value; a response with a different size counts as wrong.
     #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = kvorum_units::size::<usize>)]
     pub value_size: usize,
-    /// Take the keys in order instead of at random (`load` always does).
+    /// Use keys in order instead of at random (`load` always does).
     #[arg(long)]
     pub sequential: bool,
-    /// Send each write with an Idempotency-Key of its own, as the Rust client does.
+    /// Send a unique Idempotency-Key with each write, as the Rust client does.
     #[arg(long)]
     pub idempotency_keys: bool,
-    /// Reads among the operations of `mixed`, in percent.
+    /// Percentage of reads in the `mixed` workload.
     #[arg(long, default_value_t = 50, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
     pub read_percent: u8,
-    /// How long to measure [default: 10, unless --ops or `load` bounds the run].
+    /// How long to measure [default: 10, unless --ops or `load` limits the run].
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     pub duration: Option<Duration>,
-    /// How many operations to measure, failed ones included.
+    /// Number of operations to measure, including failed ones.
     #[arg(long, value_name = "N")]
     pub ops: Option<u64>,
-    /// How long to run before measuring (`load` has none).
+    /// How long to run before measuring (ignored for `load`).
     #[arg(long, default_value = "0", value_name = "SECONDS", value_parser = seconds)]
     pub warmup: Duration,
-    /// How long to wait for an answer.
+    /// Request timeout.
     #[arg(long, default_value = "10", value_name = "SECONDS", value_parser = seconds)]
     pub timeout: Duration,
-    /// Give up when nothing succeeded for so long.
+    /// Abort if no operation succeeds for this long.
     #[arg(long, default_value = "60", value_name = "SECONDS", value_parser = seconds)]
     pub abort_after: Duration,
-    /// After a refusal wait a few milliseconds, whatever its Retry-After says.
+    /// Ignore Retry-After, and back off only a few milliseconds after a rejection.
     #[arg(long)]
     pub ignore_retry_after: bool,
-    /// Seed of the choice of keys and values.
+    /// Random seed for choosing keys and values.
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub seed: u64,
-    /// Print progress to standard error this often; 0 for never.
+    /// Print progress to standard error at this interval; 0 disables it.
     #[arg(long, default_value = "1", value_name = "SECONDS", value_parser = seconds)]
     pub interval: Duration,
-    /// Write operations, errors and highest latency of every 100 ms to this CSV file.
+    /// Write the operations, errors and maximum latency of every 100 ms to this CSV file.
     #[arg(long, value_name = "FILE")]
     pub timeline: Option<PathBuf>,
-    /// Servers' process ids; adds their CPU time and memory to the report (Linux).
+    /// Process ids of the servers; adds their CPU time and memory to the report (Linux).
     #[arg(long, value_delimiter = ',', value_name = "A,B,C")]
     pub pids: Vec<u32>,
-    /// Form of the report on standard output.
+    /// Format of the report on standard output.
     #[arg(short, long, value_enum, default_value = "text")]
     pub output: Output,
-    /// The authorities to trust and the certificate to show.
+    /// The trusted CAs and the client certificate.
     #[command(flatten)]
     pub tls: TlsOptions,
-    /// The user of the run.
+    /// The credentials of the run.
     #[command(flatten)]
     pub login: LoginOptions,
 }
 
-/// The interface by which servers are asked.
+/// The API used to reach the servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Api {
-    /// Kvorum's own, over HTTP/1.1.
+    /// Kvorum's native API, over HTTP/1.1.
     Http,
-    /// etcd's v3 API, of Kvorum or of etcd.
+    /// etcd's v3 API, served by Kvorum or etcd.
     Grpc,
 }
 
 impl Api {
-    /// The name in reports; stable.
+    /// Returns the stable name used in reports.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Http => "http",
@@ -129,17 +127,17 @@ impl Api {
     }
 }
 
-/// Form of the report.
+/// Report format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Output {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For programs; fields are only ever added.
+    /// Machine-readable JSON; fields are only ever added.
     Json,
 }
 
 impl Default for Args {
-    /// The options that an empty command line gives.
+    /// Returns the options of an empty command line.
     fn default() -> Self {
         let command = Self::augment_args(clap::Command::new("bench"));
         let matches = command.try_get_matches_from(["bench"]).expect("every option has a default");
@@ -151,15 +149,15 @@ pub(crate) fn seconds(text: &str) -> Result<Duration, String> {
     kvorum_units::duration(text, Duration::from_secs(1))
 }
 
-/// The options are at odds with each other or out of range.
+/// The options conflict or are out of range.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Invalid(pub(crate) String);
+pub(crate) struct InvalidOptions(pub(crate) String);
 
-/// Checked options.
+/// Validated options.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
-    /// The options, with those filled in that follow from others, and endpoints as `host:port`.
+    /// The options, with derived values filled in and endpoints normalized to `host:port`.
     pub(crate) args: Args,
     pub(crate) connector: Connector,
     pub(crate) connections: usize,
@@ -167,8 +165,8 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Checks the options and fills in what follows from others.
-    pub(crate) fn new(mut args: Args) -> Result<Self, Invalid> {
+    /// Validates the options and fills in derived values.
+    pub(crate) fn new(mut args: Args) -> Result<Self, InvalidOptions> {
         let load = args.workload == Workload::Load;
         let grpc = args.api == Api::Grpc;
         let connections = args.connections.unwrap_or(args.clients);
@@ -183,19 +181,25 @@ impl Plan {
             ),
             (
                 args.key_size >= needed,
-                format!("--key-size must be at least {needed} to tell {} keys apart", args.keys),
+                format!("--key-size must be at least {needed} for {} distinct keys", args.keys),
             ),
-            (!args.timeout.is_zero(), "--timeout must be above 0".to_owned()),
-            (!(grpc && args.leader_only), "--leader-only asks by HTTP, not by --api grpc".to_owned()),
+            (!args.timeout.is_zero(), "--timeout must be greater than 0".to_owned()),
+            (
+                !(grpc && args.leader_only),
+                "--leader-only requires HTTP and cannot be used with --api grpc".to_owned(),
+            ),
             (
                 !(grpc && matches!(args.workload, Workload::SimplePut | Workload::SimpleRead)),
-                "the simple workloads are calls by HTTP, not by --api grpc".to_owned(),
+                "the simple workloads require HTTP and cannot be used with --api grpc".to_owned(),
             ),
-            (!(grpc && args.idempotency_keys), "--api grpc has no --idempotency-keys".to_owned()),
-            (!(load && args.ops.is_some()), "--ops makes no sense with `load`; use --keys".to_owned()),
+            (
+                !(grpc && args.idempotency_keys),
+                "--idempotency-keys cannot be used with --api grpc".to_owned(),
+            ),
+            (!(load && args.ops.is_some()), "--ops cannot be used with `load`; use --keys".to_owned()),
         ];
-        if let Some((_, message)) = checks.into_iter().find(|(holds, _)| !holds) {
-            return Err(Invalid(message));
+        if let Some((_, message)) = checks.into_iter().find(|(is_valid, _)| !is_valid) {
+            return Err(InvalidOptions(message));
         }
         if args.endpoints.is_empty() {
             args.endpoints.push("127.0.0.1:21001".to_owned());
@@ -211,7 +215,7 @@ impl Plan {
         Ok(Self { login: args.login.login()?, args, connector, connections })
     }
 
-    /// The kinds of operation that the workload is made of.
+    /// Returns the kinds of operation in the workload.
     pub(crate) fn operations(&self) -> &'static [Operation] {
         match self.args.workload {
             Workload::Put | Workload::Load | Workload::Failover => &[Operation::Put],
@@ -223,18 +227,18 @@ impl Plan {
         }
     }
 
-    /// The workload's name on the command line.
+    /// Returns the workload's command-line name.
     pub(crate) fn workload_name(&self) -> String {
         self.args.workload.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// True if the workload writes.
+    /// Returns whether the workload writes.
     pub(crate) fn writes(&self) -> bool {
         self.operations().iter().any(|operation| operation.is_write())
     }
 }
 
-pub(crate) fn endpoint(text: &str) -> Result<String, Invalid> {
+pub(crate) fn endpoint(text: &str) -> Result<String, InvalidOptions> {
     let text = text.trim();
     let host = ["http://", "https://"].iter().find_map(|scheme| text.strip_prefix(scheme)).unwrap_or(text);
     let host = host.trim_end_matches('/');
@@ -244,7 +248,7 @@ pub(crate) fn endpoint(text: &str) -> Result<String, Invalid> {
     if valid && !host.contains('/') {
         Ok(host.to_owned())
     } else {
-        Err(Invalid(format!("--endpoints: `{text}` is not HOST:PORT")))
+        Err(InvalidOptions(format!("--endpoints: `{text}` is not HOST:PORT")))
     }
 }
 
@@ -259,30 +263,30 @@ pub(crate) mod tests {
         args: Args,
     }
 
-    /// The options that the words of a command line give.
+    /// Parses `words` as a command line.
     pub(crate) fn args(words: &[&str]) -> Args {
         Cli::try_parse_from([&["bench"], words].concat())
             .map_or_else(|error| panic!("{error}"), |cli| cli.args)
     }
 
     #[test]
-    fn options_out_of_range_are_refused_by_name() {
-        let refused = |words: &[&str]| Plan::new(args(words)).unwrap_err().to_string();
-        assert!(refused(&["--clients", "0"]).contains("--clients"));
-        assert!(refused(&["--clients", "2", "--connections", "3"]).contains("--connections"));
-        assert!(refused(&["--connections", "0"]).contains("--connections"));
-        assert!(refused(&["--keys", "1000", "--key-size", "3"]).contains("at least 4"));
-        assert!(refused(&["--endpoints", "a:1,b"]).contains('b'));
-        assert!(refused(&["--endpoints", "a:1/x"]).contains("HOST:PORT"));
-        assert!(refused(&["--workload", "load", "--ops", "3"]).contains("--ops"));
-        assert!(refused(&["--api", "grpc", "--workload", "simple-put"]).contains("--api grpc"));
-        assert!(refused(&["--api", "grpc", "--leader-only"]).contains("--leader-only"));
+    fn invalid_option_error_names_the_option() {
+        let error = |words: &[&str]| Plan::new(args(words)).unwrap_err().to_string();
+        assert!(error(&["--clients", "0"]).contains("--clients"));
+        assert!(error(&["--clients", "2", "--connections", "3"]).contains("--connections"));
+        assert!(error(&["--connections", "0"]).contains("--connections"));
+        assert!(error(&["--keys", "1000", "--key-size", "3"]).contains("at least 4"));
+        assert!(error(&["--endpoints", "a:1,b"]).contains('b'));
+        assert!(error(&["--endpoints", "a:1/x"]).contains("HOST:PORT"));
+        assert!(error(&["--workload", "load", "--ops", "3"]).contains("--ops"));
+        assert!(error(&["--api", "grpc", "--workload", "simple-put"]).contains("--api grpc"));
+        assert!(error(&["--api", "grpc", "--leader-only"]).contains("--leader-only"));
         assert!(Cli::try_parse_from(["bench", "--read-percent", "101"]).is_err());
         assert!(Cli::try_parse_from(["bench", "--duration", "-1"]).is_err());
     }
 
     #[test]
-    fn what_is_not_said_follows_from_the_rest() {
+    fn omitted_options_are_derived() {
         let plan =
             Plan::new(args(&["--clients", "5", "--endpoints", "http://a:1/,b:2", "--threads", "9"])).unwrap();
         assert_eq!((plan.connections, plan.args.threads, plan.args.duration), (5, 5, Some(DEFAULT_DURATION)));

@@ -1,4 +1,4 @@
-//! The result as JSON, as text, and as a timeline.
+//! Output of a run's results as JSON, text or a CSV timeline.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::process::Watched;
+use crate::process::ProcessMonitor;
 use crate::run::Outcome;
 use crate::stats::{SLOT, Slot};
 
-/// The JSON form of a result. Fields are only ever added.
+/// The JSON report. Fields are only ever added.
 #[derive(Debug, Serialize)]
 pub(crate) struct Report {
     workload: String,
@@ -24,26 +24,26 @@ pub(crate) struct Report {
     keys: u64,
     key_size: usize,
     value_size: usize,
-    /// From the start of the measurement to the last answer.
+    /// Time from the start of measurement to the last response.
     seconds: f64,
     /// Operations that succeeded.
     operations: u64,
     operations_per_second: f64,
-    kinds: Vec<OfKind>,
-    /// Reads whose key was not there; they are among the operations.
+    kinds: Vec<OperationStats>,
+    /// Reads of keys that did not exist. Included in `operations`.
     absent: u64,
     errors: Errors,
     /// Null when the workload only reads.
     writes: Option<Writes>,
     client: Client,
     servers: Vec<Server>,
-    /// CPU time of all named servers per operation, microseconds.
+    /// Total CPU time of the monitored servers per operation, in microseconds.
     servers_cpu_us_per_operation: Option<f64>,
     aborted: bool,
 }
 
 #[derive(Debug, Serialize)]
-struct OfKind {
+struct OperationStats {
     #[serde(rename = "kind")]
     name: &'static str,
     operations: u64,
@@ -76,9 +76,9 @@ struct ErrorKind {
 
 #[derive(Debug, Serialize)]
 struct Writes {
-    /// The longest time without an acknowledged write.
+    /// The longest gap between acknowledged writes.
     longest_gap_ms: f64,
-    /// When it began, from the start of the measurement.
+    /// When that gap began, relative to the start of measurement.
     gap_began_at_seconds: f64,
 }
 
@@ -106,7 +106,7 @@ impl Report {
         };
         let kinds = stats.latencies().map(|(operation, latencies)| {
             let at = |quantile| latencies.value_at_quantile(quantile) as f64 / 1e3;
-            OfKind {
+            OperationStats {
                 name: operation.name(),
                 operations: latencies.len(),
                 operations_per_second: rate(latencies.len()),
@@ -125,7 +125,7 @@ impl Report {
         let by_kind =
             stats.errors.iter().map(|(kind, &count)| ErrorKind { kind: kind.clone(), count }).collect();
         let errors = Errors { total: stats.error_count(), by_kind, samples: stats.samples.clone() };
-        let server = |process: &Watched| Server {
+        let server = |process: &ProcessMonitor| Server {
             pid: process.pid,
             cpu_seconds: process.cpu().as_secs_f64(),
             cpu_us_per_operation: per_operation(process.cpu()),
@@ -156,13 +156,13 @@ impl Report {
             client: Client { cpu_us_per_operation: client.and_then(|process| per_operation(process.cpu())) },
             servers: servers.iter().map(server).collect(),
             servers_cpu_us_per_operation: (!servers.is_empty())
-                .then(|| per_operation(servers.iter().map(Watched::cpu).sum()))
+                .then(|| per_operation(servers.iter().map(ProcessMonitor::cpu).sum()))
                 .flatten(),
             aborted: *aborted,
         }
     }
 
-    /// The report for people.
+    /// Formats the report as human-readable text.
     pub(crate) fn text(&self) -> Result<String, std::fmt::Error> {
         let mut out = String::new();
         writeln!(
@@ -198,12 +198,12 @@ impl Report {
             writeln!(out, "  {count:>8}  {kind}")?;
         }
         for sample in &self.errors.samples {
-            writeln!(out, "  such as: {sample}")?;
+            writeln!(out, "  example: {sample}")?;
         }
         if let Some(Writes { longest_gap_ms, gap_began_at_seconds }) = &self.writes {
             writeln!(
                 out,
-                "longest time without an acknowledged write: {longest_gap_ms:.1} ms, from {gap_began_at_seconds:.1} s on"
+                "longest time without an acknowledged write: {longest_gap_ms:.1} ms, starting at {gap_began_at_seconds:.1} s"
             )?;
         }
         if let Some(cpu) = self.client.cpu_us_per_operation {
@@ -216,7 +216,7 @@ impl Report {
             let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
             writeln!(
                 out,
-                "  process {}: {:.1} µs per operation, {:.0} MiB resident before, {:.0} at most, {:.0} after",
+                "  process {}: {:.1} µs per operation, {:.0} MiB resident before, {:.0} peak, {:.0} after",
                 server.pid,
                 server.cpu_us_per_operation.unwrap_or_default(),
                 mib(server.resident_bytes_before),
@@ -225,7 +225,7 @@ impl Report {
             )?;
         }
         if self.aborted {
-            writeln!(out, "gave up: nothing succeeded any more")?;
+            writeln!(out, "aborted: no operation succeeded within --abort-after")?;
         }
         Ok(out)
     }

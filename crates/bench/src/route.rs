@@ -1,4 +1,4 @@
-//! Which server a connection talks to: the endpoints in turn, or the leader only.
+//! Endpoint selection for connections: round-robin, or the leader only.
 
 use std::time::{Duration, Instant};
 
@@ -8,14 +8,14 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::connect::Connector;
-use crate::exchange::{Failure, ask_once};
+use crate::exchange::{Failure, request_once};
 use crate::plan::Plan;
 
-/// How long a connection may take to be made, and a server to tell its role.
+/// Timeout for connecting, and for a server's status response.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an answer about the leader holds: many connections fail at once
-/// when a leader ends, and one question serves them all.
-const LEADER_HOLDS: Duration = Duration::from_millis(50);
+/// How long a leader lookup is cached. Many connections fail at once when a leader dies, and one lookup
+/// serves them all.
+const LEADER_CACHE_TTL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Deserialize)]
 struct Status {
@@ -30,24 +30,24 @@ struct KnownLeader {
     at: Instant,
 }
 
-/// The endpoints of a run and the way to choose among them.
+/// The endpoints of a run, and the policy for choosing among them.
 #[derive(Debug)]
 pub(crate) struct Route {
     endpoints: Vec<String>,
     connector: Connector,
     token: Option<HeaderValue>,
     leader_only: bool,
-    found: Mutex<Option<KnownLeader>>,
+    cached: Mutex<Option<KnownLeader>>,
 }
 
 impl Route {
-    /// The route of `plan`, whose user shows `token`.
+    /// Creates the route for `plan`. Status requests carry `token`.
     pub(crate) fn new(plan: &Plan, token: Option<HeaderValue>) -> Self {
         let (endpoints, connector) = (plan.args.endpoints.clone(), plan.connector.clone());
-        Self { endpoints, connector, token, leader_only: plan.args.leader_only, found: Mutex::new(None) }
+        Self { endpoints, connector, token, leader_only: plan.args.leader_only, cached: Mutex::new(None) }
     }
 
-    /// The `host:port` of an endpoint; numbers wrap around.
+    /// Returns the `host:port` of endpoint `number`, wrapping around.
     pub(crate) fn endpoint(&self, number: usize) -> &str {
         number
             .checked_rem(self.endpoints.len())
@@ -55,27 +55,26 @@ impl Route {
             .map_or("", String::as_str)
     }
 
-    /// The endpoint at which the connection `number` begins.
+    /// Returns the initial endpoint for connection `number`.
     pub(crate) async fn first(&self, number: usize) -> usize {
         if self.leader_only { self.leader().await.unwrap_or(number) } else { number }
     }
 
-    /// The endpoint at which a connection goes on whose server `current` broke off.
-    pub(crate) async fn after_break(&self, current: usize) -> usize {
+    /// Returns the endpoint to use after a transport failure at `current`.
+    pub(crate) async fn after_failure(&self, current: usize) -> usize {
         if self.leader_only { self.leader().await.unwrap_or(current) } else { current.wrapping_add(1) }
     }
 
-    /// The endpoint at which a connection goes on whose server `current` refused a
-    /// request.
-    pub(crate) async fn after_refusal(&self, current: usize) -> usize {
+    /// Returns the endpoint to use after `current` rejected a request.
+    pub(crate) async fn after_rejection(&self, current: usize) -> usize {
         if self.leader_only { self.leader().await.unwrap_or(current) } else { current }
     }
 
-    /// The endpoint that says it leads, at the highest term if several do.
+    /// Returns the endpoint that reports being the leader; if several do, the one with the highest term.
     pub(crate) async fn leader(&self) -> Option<usize> {
-        let mut found = self.found.lock().await;
-        if let Some(known) = found.as_ref()
-            && known.at.elapsed() < LEADER_HOLDS
+        let mut cached = self.cached.lock().await;
+        if let Some(known) = cached.as_ref()
+            && known.at.elapsed() < LEADER_CACHE_TTL
         {
             return known.leader;
         }
@@ -85,17 +84,18 @@ impl Route {
                 Ok(Ok(status)) if status.role == "leader" => {
                     leader = leader.max(Some((status.term, index)));
                 }
-                // A server that is down or still a follower is no leader.
+                // Skip servers that are down or are not the leader.
                 Ok(Ok(_) | Err(_)) | Err(_) => {}
             }
         }
         let leader = leader.map(|(_, index)| index);
-        *found = Some(KnownLeader { leader, at: Instant::now() });
+        *cached = Some(KnownLeader { leader, at: Instant::now() });
         leader
     }
 
     async fn status(&self, endpoint: &str) -> Result<Status, Failure> {
-        let body = ask_once(&self.connector, endpoint, self.token.as_ref(), "GET /v1/status", None).await?;
-        serde_json::from_slice(&body).map_err(|_| Failure::NoStatus)
+        let body =
+            request_once(&self.connector, endpoint, self.token.as_ref(), "GET /v1/status", None).await?;
+        serde_json::from_slice(&body).map_err(|_| Failure::InvalidStatus)
     }
 }

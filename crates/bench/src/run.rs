@@ -1,8 +1,7 @@
-//! One run from start to end: threads, phases, progress and samples.
+//! Execution of one run: threads, phases, progress output and sampling.
 //!
-//! Connections live on threads of their own, each with a single-threaded
-//! runtime, so that no answer crosses threads. All of them share [`Shared`]: atomics only
-//! on the path of an operation.
+//! Connections run on dedicated threads, each with a single-threaded runtime, so that no response crosses
+//! threads. All of them share [`Shared`], which uses only atomics on the hot path.
 
 use std::io;
 use std::pin::pin;
@@ -19,53 +18,53 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::client::Driver;
-use crate::grpc_client::{GrpcAsker, SharedConnection};
-use crate::http_client::HttpAsker;
+use crate::grpc_client::{GrpcRequester, SharedConnection};
+use crate::http_client::HttpRequester;
 use crate::login::log_in;
 use crate::plan::{Api, Plan};
-use crate::process::Watched;
+use crate::process::ProcessMonitor;
 use crate::route::Route;
 use crate::stats::{Gap, Stats, nanos};
 use crate::workload::{Operation, Values, Workload};
 
-/// How often processes are sampled and the end conditions looked at.
+/// Interval for sampling processes and checking the stop conditions.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Why there is no result.
+/// Why a run produced no result.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RunError {
-    #[error("no endpoint of {0} says that it is the leader")]
+    #[error("none of the endpoints {0} reports being the leader")]
     NoLeader(String),
-    #[error("the user can't log in: {0}")]
+    #[error("login failed: {0}")]
     NoLogin(String),
-    #[error("there is no process {0}, or this system has no /proc")]
+    #[error("process {0} does not exist, or this system has no /proc")]
     NoProcess(u32),
-    #[error("the load generator's threads cannot run: {0}")]
+    #[error("failed to start the load generator's threads: {0}")]
     Threads(#[from] io::Error),
-    #[error("a thread of the load generator ended before its work")]
+    #[error("a load generator thread exited unexpectedly")]
     ThreadLost,
 }
 
-/// Counts that the progress lines need while the run goes on.
+/// Live counters for progress output.
 #[derive(Debug, Default)]
-pub(crate) struct Live {
+pub(crate) struct LiveCounters {
     succeeded: AtomicU64,
     failed: AtomicU64,
-    /// When the last write was acknowledged, nanoseconds from the start.
+    /// When the last write was acknowledged, in nanoseconds since the start.
     last_acknowledged: AtomicU64,
-    /// The longest time between two such moments since the last progress line.
+    /// The longest gap between acknowledged writes since the last progress line.
     longest_gap: AtomicU64,
 }
 
-impl Live {
-    pub(crate) fn count(&self, succeeded: bool) {
+impl LiveCounters {
+    pub(crate) fn record(&self, succeeded: bool) {
         let counter = if succeeded { &self.succeeded } else { &self.failed };
         counter.fetch_add(1, Relaxed);
     }
 
-    /// Notes that a write was acknowledged at `at` from the start, and gives
-    /// when the one before was.
-    pub(crate) fn acknowledged(&self, at: Duration) -> Duration {
+    /// Records a write acknowledged at `at`, relative to the start. Returns the time of the previous
+    /// acknowledgement.
+    pub(crate) fn record_ack(&self, at: Duration) -> Duration {
         let at = nanos(at);
         let before = self.last_acknowledged.fetch_max(at, Relaxed);
         self.longest_gap.fetch_max(at.saturating_sub(before), Relaxed);
@@ -77,14 +76,14 @@ impl Live {
     }
 }
 
-/// The next step of a client.
+/// A client's next operation.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ticket {
+pub(crate) struct NextOp {
     pub(crate) operation: Operation,
-    /// The number of the key.
+    /// The key's index.
     pub(crate) key: u64,
-    /// True if it is tried again until it succeeds.
-    pub(crate) until_done: bool,
+    /// Whether to retry until it succeeds.
+    pub(crate) retry_until_success: bool,
 }
 
 /// State that all connections share.
@@ -92,17 +91,17 @@ pub(crate) struct Ticket {
 pub(crate) struct Shared {
     pub(crate) plan: Plan,
     pub(crate) route: Route,
-    /// The token of the run's user.
+    /// The auth token for all requests.
     pub(crate) token: Option<HeaderValue>,
     pub(crate) values: Values,
-    pub(crate) live: Live,
+    pub(crate) live: LiveCounters,
     ready: Barrier,
     /// When the warm-up began.
     began: OnceLock<Instant>,
     stop: AtomicBool,
-    /// Operations of a bounded run that were handed out.
+    /// Number of operations handed out, in a run limited by `--ops`.
     claimed: AtomicU64,
-    /// Keys of a sequential run that were handed out.
+    /// Number of keys handed out, in a sequential run.
     sequence: AtomicU64,
 }
 
@@ -112,7 +111,7 @@ impl Shared {
             route: Route::new(&plan, token.clone()),
             token,
             values: Values::new(plan.args.value_size, plan.args.seed),
-            live: Live::default(),
+            live: LiveCounters::default(),
             ready: Barrier::new(match plan.args.api {
                 Api::Http => plan.connections,
                 Api::Grpc => plan.args.clients,
@@ -125,35 +124,35 @@ impl Shared {
         }
     }
 
-    /// Waits until every driver is ready; all get the same moment.
+    /// Waits until every driver is ready, and returns the same start time to all.
     pub(crate) async fn begin(&self) -> Instant {
         self.ready.wait().await;
         *self.began.get_or_init(Instant::now)
     }
 
-    /// When measuring starts; unknown while connections are being made.
+    /// Returns when measurement starts; `None` while drivers are still connecting.
     fn start(&self) -> Option<Instant> {
         self.began.get().map(|began| *began + self.plan.args.warmup)
     }
 
-    /// True if an operation that begins now counts.
+    /// Returns whether an operation that starts at `now` is measured.
     pub(crate) fn is_measured(&self, now: Instant) -> bool {
         self.start().is_some_and(|start| now >= start)
     }
 
-    /// The time since measuring started; zero before.
+    /// Returns the time since measurement started; zero before that.
     pub(crate) fn since_start(&self, now: Instant) -> Duration {
         self.start().map_or(Duration::ZERO, |start| now.saturating_duration_since(start))
     }
 
-    /// True if no further operation may begin.
+    /// Returns whether the run is over, so that no more operations may start.
     pub(crate) fn is_over(&self, now: Instant) -> bool {
         let is_past = |duration| self.is_measured(now) && self.since_start(now) >= duration;
         self.plan.args.duration.is_some_and(is_past) || self.stop.load(Relaxed)
     }
 
-    /// The next operation; `None` when the run is over.
-    pub(crate) fn next(&self, now: Instant, rng: &mut StdRng) -> Option<Ticket> {
+    /// Returns the next operation, or `None` if the run is over.
+    pub(crate) fn next(&self, now: Instant, rng: &mut StdRng) -> Option<NextOp> {
         if self.is_over(now) {
             return None;
         }
@@ -174,7 +173,7 @@ impl Shared {
         } else {
             rng.random_range(0..plan.args.keys)
         };
-        Some(Ticket { operation, key, until_done: plan.args.workload == Workload::Load })
+        Some(NextOp { operation, key, retry_until_success: plan.args.workload == Workload::Load })
     }
 }
 
@@ -185,21 +184,21 @@ pub(crate) struct Outcome {
     pub(crate) stats: Stats,
     pub(crate) elapsed: Duration,
     /// The load generator itself.
-    pub(crate) client: Option<Watched>,
-    pub(crate) servers: Vec<Watched>,
-    /// True if the run ended because nothing succeeded any more.
+    pub(crate) client: Option<ProcessMonitor>,
+    pub(crate) servers: Vec<ProcessMonitor>,
+    /// Whether the run was aborted because operations stopped succeeding.
     pub(crate) aborted: bool,
 }
 
-/// Carries the plan out. Ctrl-C ends it early with what was counted so far.
-pub(crate) async fn carry_out(plan: Plan) -> Result<Outcome, RunError> {
-    carry_out_until(plan, std::future::pending()).await
+/// Executes the plan. Ctrl-C stops it early, keeping the results so far.
+pub(crate) async fn execute(plan: Plan) -> Result<Outcome, RunError> {
+    execute_until(plan, std::future::pending()).await
 }
 
-/// Carries the plan out, and ends it early when `enough` is over.
-pub(crate) async fn carry_out_until(
+/// Executes the plan, stopping early when `stop_signal` completes.
+pub(crate) async fn execute_until(
     plan: Plan,
-    enough: impl Future<Output = ()>,
+    stop_signal: impl Future<Output = ()>,
 ) -> Result<Outcome, RunError> {
     let token = log_in(&plan).await?;
     let shared = Arc::new(Shared::new(plan, token));
@@ -207,7 +206,8 @@ pub(crate) async fn carry_out_until(
     if plan.args.leader_only && shared.route.leader().await.is_none() {
         return Err(RunError::NoLeader(plan.args.endpoints.join(", ")));
     }
-    let servers = plan.args.pids.iter().map(|&pid| Watched::start(pid).ok_or(RunError::NoProcess(pid)));
+    let servers =
+        plan.args.pids.iter().map(|&pid| ProcessMonitor::start(pid).ok_or(RunError::NoProcess(pid)));
     let mut observer = Observer::new(Arc::clone(&shared), servers.collect::<Result<_, _>>()?);
     let mut threads = (0..plan.args.threads)
         .map(|thread| spawn(Arc::clone(&shared), thread))
@@ -216,8 +216,8 @@ pub(crate) async fn carry_out_until(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut interrupt = pin!(tokio::signal::ctrl_c());
     let mut interrupted = false;
-    let mut enough = pin!(enough);
-    let mut is_enough = false;
+    let mut stop_signal = pin!(stop_signal);
+    let mut stop_requested = false;
     let mut stats = Stats::default();
     loop {
         tokio::select! {
@@ -226,14 +226,14 @@ pub(crate) async fn carry_out_until(
                 None => break,
             },
             _ = ticks.tick() => observer.tick(Instant::now()),
-            // Not while connections are being made, or a busy machine would measure nothing.
-            () = &mut enough, if !is_enough && shared.since_start(Instant::now()) > Duration::ZERO => {
-                is_enough = true;
+            // Do not stop while still connecting, or a busy machine would measure nothing.
+            () = &mut stop_signal, if !stop_requested && shared.since_start(Instant::now()) > Duration::ZERO => {
+                stop_requested = true;
                 shared.stop.store(true, Relaxed);
             }
             outcome = &mut interrupt, if !interrupted => {
                 interrupted = true;
-                // Without a handler for the signal, the signal ends the process.
+                // If the handler could not be installed, the signal terminates the process.
                 if outcome.is_ok() {
                     shared.stop.store(true, Relaxed);
                 }
@@ -241,21 +241,21 @@ pub(crate) async fn carry_out_until(
         }
     }
     observer.sample();
-    // A timed run lasts its time even when nothing was answered towards its end.
+    // A timed run counts its full duration, even if no responses arrived near the end.
     let early = plan.args.ops.is_some() || shared.stop.load(Relaxed);
-    let least = plan.args.duration.filter(|_| !early).unwrap_or_default();
-    let elapsed = stats.last_end.max(least);
+    let min_elapsed = plan.args.duration.filter(|_| !early).unwrap_or_default();
+    let elapsed = stats.last_end.max(min_elapsed);
     if plan.writes() {
-        // A run that ended while no write was acknowledged must not look better
-        // than one in which they came back.
+        // Count a gap that is still open, so that a run in which writes never resumed does not look better
+        // than one in which they did.
         let began = shared.live.last_acknowledged();
-        stats.gap(Gap { length: elapsed.saturating_sub(began), began });
+        stats.record_gap(Gap { length: elapsed.saturating_sub(began), began });
     }
     let Observer { client, servers, aborted, .. } = observer;
     Ok(Outcome { plan: plan.clone(), stats, elapsed, client, servers, aborted })
 }
 
-/// Starts a thread for every `threads`-th connection; the task ends with its counts.
+/// Spawns a thread that drives every `threads`-th connection. The returned future yields its statistics.
 fn spawn(
     shared: Arc<Shared>,
     thread: usize,
@@ -268,19 +268,19 @@ fn spawn(
         runtime.block_on(async {
             let mut drivers = JoinSet::new();
             for number in (thread..connections).step_by(threads) {
-                let clients = share(shared.plan.args.clients, connections, number);
+                let clients = clients_on_connection(shared.plan.args.clients, connections, number);
                 start(&mut drivers, &shared, &stats, number, clients);
             }
             drivers.join_all().await;
         });
         let stats = std::mem::take(&mut *stats.lock().unwrap_or_else(PoisonError::into_inner));
-        // Nobody waits for the counts when the run was abandoned.
+        // The receiver is gone if the run was abandoned.
         let _ = done.send(stats);
     })?;
     Ok(async move { result.await.ok() })
 }
 
-/// Starts what drives the connection `number`, which carries `clients`.
+/// Spawns the drivers for connection `number`, which carries `clients` clients.
 fn start(
     drivers: &mut JoinSet<()>,
     shared: &Arc<Shared>,
@@ -290,32 +290,35 @@ fn start(
 ) {
     match shared.plan.args.api {
         Api::Http => {
-            let asker = HttpAsker::new(Arc::clone(shared), number);
-            drivers.spawn(Driver::new(Arc::clone(shared), Arc::clone(stats), number, asker, clients).drive());
+            let requester = HttpRequester::new(Arc::clone(shared), number);
+            drivers.spawn(
+                Driver::new(Arc::clone(shared), Arc::clone(stats), number, requester, clients).drive(),
+            );
         }
         Api::Grpc => {
             let connection = Arc::new(SharedConnection::new(number));
             for client in 0..clients {
                 let number = number.saturating_add(client.saturating_mul(shared.plan.connections));
-                let asker = GrpcAsker::new(Arc::clone(shared), Arc::clone(&connection));
-                drivers.spawn(Driver::new(Arc::clone(shared), Arc::clone(stats), number, asker, 1).drive());
+                let requester = GrpcRequester::new(Arc::clone(shared), Arc::clone(&connection));
+                drivers
+                    .spawn(Driver::new(Arc::clone(shared), Arc::clone(stats), number, requester, 1).drive());
             }
         }
     }
 }
 
-/// How many of `clients` the connection `number` of `connections` carries.
-pub(crate) fn share(clients: usize, connections: usize, number: usize) -> usize {
+/// Returns how many of `clients` run on connection `number` of `connections`.
+pub(crate) fn clients_on_connection(clients: usize, connections: usize, number: usize) -> usize {
     let each = clients.checked_div(connections).unwrap_or_default();
     let left_over = clients.checked_rem(connections).unwrap_or_default();
     each.saturating_add(usize::from(number < left_over))
 }
 
-/// Watches the run from outside: progress lines, processes, end conditions.
+/// Monitors the run: prints progress, samples processes and checks the stop conditions.
 struct Observer {
     shared: Arc<Shared>,
-    client: Option<Watched>,
-    servers: Vec<Watched>,
+    client: Option<ProcessMonitor>,
+    servers: Vec<ProcessMonitor>,
     measuring: bool,
     aborted: bool,
     last_line: Instant,
@@ -324,11 +327,11 @@ struct Observer {
 }
 
 impl Observer {
-    fn new(shared: Arc<Shared>, servers: Vec<Watched>) -> Self {
+    fn new(shared: Arc<Shared>, servers: Vec<ProcessMonitor>) -> Self {
         let now = Instant::now();
         Self {
             shared,
-            client: Watched::start(std::process::id()),
+            client: ProcessMonitor::start(std::process::id()),
             servers,
             measuring: false,
             aborted: false,
@@ -349,7 +352,7 @@ impl Observer {
         if !self.measuring && self.shared.is_measured(now) {
             self.measuring = true;
             for process in self.client.iter_mut().chain(&mut self.servers) {
-                process.rebase();
+                process.reset_baseline();
             }
         }
         let succeeded = self.shared.live.succeeded.load(Relaxed);
@@ -369,16 +372,16 @@ impl Observer {
         let live = &self.shared.live;
         let failed = live.failed.load(Relaxed);
         let (succeeded_before, failed_before) = self.seen;
-        let passed = now.saturating_duration_since(self.last_line);
-        let rate = succeeded.saturating_sub(succeeded_before) as f64 / passed.as_secs_f64();
+        let elapsed = now.saturating_duration_since(self.last_line);
+        let rate = succeeded.saturating_sub(succeeded_before) as f64 / elapsed.as_secs_f64();
         let errors = failed.saturating_sub(failed_before);
         let at = self.shared.since_start(now);
         let phase =
             if self.measuring { format!("{:6.1} s", at.as_secs_f64()) } else { " warm-up".to_owned() };
         let gap = if self.measuring && self.shared.plan.writes() {
-            let ended = Duration::from_nanos(live.longest_gap.swap(0, Relaxed));
+            let closed = Duration::from_nanos(live.longest_gap.swap(0, Relaxed));
             let open = at.saturating_sub(live.last_acknowledged());
-            let ms = ended.max(open).as_secs_f64() * 1e3;
+            let ms = closed.max(open).as_secs_f64() * 1e3;
             format!("  longest gap between acknowledged writes {ms:.1} ms")
         } else {
             String::new()
@@ -394,22 +397,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_client_is_on_one_connection() {
+    fn clients_are_spread_evenly_over_connections() {
         for (clients, connections) in [(1, 1), (10, 3), (1000, 1000), (7, 5)] {
             let shares: Vec<usize> =
-                (0..connections).map(|number| share(clients, connections, number)).collect();
+                (0..connections).map(|number| clients_on_connection(clients, connections, number)).collect();
             assert_eq!(shares.iter().sum::<usize>(), clients);
             assert!(shares.iter().max().unwrap() - shares.iter().min().unwrap() <= 1);
         }
     }
 
     #[test]
-    fn a_gap_counts_from_the_latest_acknowledgement() {
-        let live = Live::default();
+    fn write_gap_counts_from_latest_ack() {
+        let live = LiveCounters::default();
         let ms = Duration::from_millis;
-        assert_eq!(live.acknowledged(ms(5)), Duration::ZERO);
-        assert_eq!(live.acknowledged(ms(3)), ms(5), "an older one that comes late opens no gap");
-        assert_eq!(live.acknowledged(ms(9)), ms(5));
+        assert_eq!(live.record_ack(ms(5)), Duration::ZERO);
+        assert_eq!(live.record_ack(ms(3)), ms(5), "a late, older acknowledgement opens no gap");
+        assert_eq!(live.record_ack(ms(9)), ms(5));
         assert_eq!(live.longest_gap.load(Relaxed), 5_000_000);
     }
 }

@@ -1,8 +1,7 @@
-//! The counts that are kept while a run goes on, and how those of several threads become
-//! one.
+//! Per-thread statistics of a run, and how they are merged.
 //!
-//! Latencies are of successful operations only; failures are counted by kind
-//! and show in the gap between acknowledged writes.
+//! Latencies cover only successful operations. Failures are counted by kind, and show up in the gap between
+//! acknowledged writes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,18 +10,18 @@ use hdrhistogram::Histogram;
 
 use crate::workload::Operation;
 
-/// Latencies above this count as this.
-const LONGEST: Duration = Duration::from_secs(10 * 60);
-/// The most kinds of error that are told apart; the rest count as one kind.
+/// Latencies are clamped to this value.
+const MAX_LATENCY: Duration = Duration::from_secs(10 * 60);
+/// Maximum number of distinct error kinds; the rest are counted as `other`.
 const MAX_ERROR_KINDS: usize = 32;
-/// How many errors are shown in full.
+/// Maximum number of errors that are shown in full.
 const MAX_SAMPLES: usize = 5;
 /// The length of one slot of the timeline.
 pub(crate) const SLOT: Duration = Duration::from_millis(100);
-/// A day of slots; what comes later counts into the last one.
+/// One day of slots; anything later is counted in the last one.
 const MAX_SLOTS: usize = 864_000;
 
-/// Counts of one stretch of 100 ms.
+/// Counts for one 100 ms slot of the timeline.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Slot {
     pub(crate) operations: u64,
@@ -30,15 +29,15 @@ pub(crate) struct Slot {
     pub(crate) max_latency: Duration,
 }
 
-/// A time in which no write was acknowledged.
+/// A period in which no write was acknowledged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Gap {
     pub(crate) length: Duration,
-    /// When it began, from the start of the measurement.
+    /// When it began, relative to the start of measurement.
     pub(crate) began: Duration,
 }
 
-/// The counts of one thread, or of all of them.
+/// Statistics of one thread, or the merged statistics of all.
 #[derive(Debug, Default)]
 pub(crate) struct Stats {
     latencies: BTreeMap<Operation, Histogram<u64>>,
@@ -48,22 +47,22 @@ pub(crate) struct Stats {
     pub(crate) samples: Vec<String>,
     pub(crate) slots: Vec<Slot>,
     pub(crate) longest_gap: Gap,
-    /// When the last operation ended, from the start of the measurement.
+    /// When the last operation finished, relative to the start of measurement.
     pub(crate) last_end: Duration,
 }
 
 impl Stats {
-    /// Counts an operation that succeeded at `at` from the start.
-    pub(crate) fn succeeded(&mut self, operation: Operation, at: Duration, latency: Duration) {
-        self.histogram(operation).saturating_record(nanos(latency.min(LONGEST)));
+    /// Records an operation that succeeded at `at`, relative to the start.
+    pub(crate) fn record_success(&mut self, operation: Operation, at: Duration, latency: Duration) {
+        self.histogram(operation).saturating_record(nanos(latency.min(MAX_LATENCY)));
         self.last_end = self.last_end.max(at);
         let slot = self.slot(at);
         slot.operations = slot.operations.saturating_add(1);
         slot.max_latency = slot.max_latency.max(latency);
     }
 
-    /// Counts an operation that failed at `at`.
-    pub(crate) fn failed(&mut self, kind: &str, detail: &str, at: Duration) {
+    /// Records an operation that failed at `at`.
+    pub(crate) fn record_failure(&mut self, kind: &str, detail: &str, at: Duration) {
         self.last_end = self.last_end.max(at);
         let slot = self.slot(at);
         slot.errors = slot.errors.saturating_add(1);
@@ -72,14 +71,14 @@ impl Stats {
         self.add_sample(detail);
     }
 
-    /// Counts a time without an acknowledged write.
-    pub(crate) fn gap(&mut self, gap: Gap) {
+    /// Records a gap between acknowledged writes.
+    pub(crate) fn record_gap(&mut self, gap: Gap) {
         if gap.length > self.longest_gap.length {
             self.longest_gap = gap;
         }
     }
 
-    /// Adds what another thread counted.
+    /// Merges in another thread's statistics.
     pub(crate) fn merge(&mut self, other: &Self) {
         for (operation, latencies) in &other.latencies {
             self.histogram(*operation).add(latencies).expect("all histograms have the same bounds");
@@ -100,22 +99,21 @@ impl Stats {
             mine.errors = mine.errors.saturating_add(theirs.errors);
             mine.max_latency = mine.max_latency.max(theirs.max_latency);
         }
-        self.gap(other.longest_gap);
+        self.record_gap(other.longest_gap);
         self.last_end = self.last_end.max(other.last_end);
     }
 
-    /// Latencies in nanoseconds, by kind of operation; kinds that never
-    /// succeeded are left out.
+    /// Returns the latencies in nanoseconds by kind of operation, omitting kinds that never succeeded.
     pub(crate) fn latencies(&self) -> impl Iterator<Item = (Operation, &Histogram<u64>)> {
         self.latencies.iter().map(|(operation, latencies)| (*operation, latencies))
     }
 
-    /// How many operations succeeded.
+    /// Returns the number of successful operations.
     pub(crate) fn operations(&self) -> u64 {
         self.latencies.values().map(Histogram::len).sum()
     }
 
-    /// How many failed.
+    /// Returns the number of failed operations.
     pub(crate) fn error_count(&self) -> u64 {
         self.errors.values().sum()
     }
@@ -130,7 +128,7 @@ impl Stats {
         if self.slots.len() <= index {
             self.slots.resize(index.saturating_add(1), Slot::default());
         }
-        self.slots.get_mut(index).expect("the timeline was made long enough")
+        self.slots.get_mut(index).expect("the timeline was resized above")
     }
 
     fn add_sample(&mut self, sample: &str) {
@@ -140,9 +138,9 @@ impl Stats {
     }
 }
 
-/// An empty histogram of nanoseconds.
+/// Creates an empty histogram of latencies in nanoseconds.
 pub(crate) fn latency_histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, nanos(LONGEST), 3).expect("the bounds are valid")
+    Histogram::new_with_bounds(1, nanos(MAX_LATENCY), 3).expect("the bounds are valid")
 }
 
 pub(crate) fn nanos(duration: Duration) -> u64 {
@@ -158,17 +156,17 @@ mod tests {
     }
 
     #[test]
-    fn merged_counts_are_those_of_one_thread_that_did_it_all() {
+    fn merged_stats_equal_single_thread_stats() {
         let mut parts = [Stats::default(), Stats::default()];
         let mut whole = Stats::default();
         for n in 0..1_000_u64 {
             let operation = if n % 3 == 0 { Operation::Put } else { Operation::Get };
             for stats in [&mut parts[(n % 2) as usize], &mut whole] {
-                stats.succeeded(operation, millis(n), Duration::from_micros(n * 7));
+                stats.record_success(operation, millis(n), Duration::from_micros(n * 7));
                 if n % 10 == 0 {
-                    stats.failed("status 503", "no leader", millis(n));
+                    stats.record_failure("status 503", "no leader", millis(n));
                 }
-                stats.gap(Gap { length: millis(n % 100), began: millis(n) });
+                stats.record_gap(Gap { length: millis(n % 100), began: millis(n) });
             }
         }
         let [mut merged, second] = parts;
@@ -190,18 +188,18 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_within_a_thousandth() {
+    fn percentiles_are_accurate_to_a_thousandth() {
         let mut stats = Stats::default();
-        (1..=10_000).for_each(|n| stats.succeeded(Operation::Put, millis(1), Duration::from_micros(n)));
+        (1..=10_000).for_each(|n| stats.record_success(Operation::Put, millis(1), Duration::from_micros(n)));
         let (_, latencies) = stats.latencies().next().unwrap();
         let p99 = latencies.value_at_quantile(0.99) as f64;
         assert!((p99 / 9_900_000.0 - 1.0).abs() < 0.001, "{p99}");
     }
 
     #[test]
-    fn kinds_of_error_are_bounded() {
+    fn error_kinds_are_limited() {
         let mut stats = Stats::default();
-        (0..1_000).for_each(|n| stats.failed(&format!("kind {n}"), "detail", millis(n)));
+        (0..1_000).for_each(|n| stats.record_failure(&format!("kind {n}"), "detail", millis(n)));
         assert!(stats.errors.len() <= MAX_ERROR_KINDS + 1);
         assert_eq!(stats.error_count(), 1_000);
     }

@@ -1,5 +1,5 @@
-//! Whole runs against small servers in this process that keep what they are
-//! sent, count what they are asked, and fail on demand.
+//! End-to-end runs against in-process fake servers that store what they receive, count requests, and fail on
+//! demand.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,21 +15,21 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
-use kvorum_mock_server::{Secured, Terms};
+use kvorum_mock_server::{TlsProxy, TlsSettings};
 use tokio::net::TcpListener;
 
 use crate::plan::Plan;
 use crate::plan::tests::args;
 use crate::report::Report;
-use crate::run::{Outcome, RunError, carry_out};
-use crate::{DONE, FAILED, UNAVAILABLE, exit_code};
+use crate::run::{Outcome, RunError, execute};
+use crate::{FAILED, SUCCESS, UNAVAILABLE, exit_code};
 
-/// The fault that a server shows with every n-th operation.
+/// The fault that a server injects on every n-th operation.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    Refuse { retry_after: &'static str },
-    BreakOff,
-    AnswerNonsense,
+    Reject { retry_after: &'static str },
+    Disconnect,
+    WrongResponse,
     Hang,
 }
 
@@ -39,7 +39,7 @@ struct Fake {
     operations: AtomicU64,
     faults: Option<(u64, Fault)>,
     role: &'static str,
-    /// The token that it wants to see, if it requires a login.
+    /// The expected token, if authentication is required.
     token: Option<&'static str>,
 }
 
@@ -52,10 +52,10 @@ impl Fake {
         Self { role: "leader", faults: Some((every, fault)), ..Self::default() }
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> io::Result<Response<Full<Bytes>>> {
-        let (head, body) = request.into_parts();
+    async fn respond(&self, request: Request<Incoming>) -> io::Result<Response<Full<Bytes>>> {
+        let (parts, body) = request.into_parts();
         let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
-        let path = head.uri.path();
+        let path = parts.uri.path();
         if path == "/v3/auth/authenticate" {
             let login: serde_json::Value = serde_json::from_slice(&body)?;
             return Ok(if login == serde_json::json!({ "name": "bob", "password": "a:b" }) {
@@ -64,8 +64,8 @@ impl Fake {
                 response(400, r#"{"code":3,"message":"wrong password"}"#)
             });
         }
-        let shown = head.headers.get("authorization").and_then(|value| value.to_str().ok());
-        if self.token.is_some() && shown != self.token {
+        let presented = parts.headers.get("authorization").and_then(|value| value.to_str().ok());
+        if self.token.is_some() && presented != self.token {
             return Ok(response(401, r#"{"error":{"code":"unauthenticated","message":"m","details":{}}}"#));
         }
         if path == "/v1/status" {
@@ -74,23 +74,23 @@ impl Fake {
         let number = self.operations.fetch_add(1, SeqCst) + 1;
         match self.faults {
             Some((every, fault)) if number.is_multiple_of(every) => match fault {
-                Fault::Refuse { retry_after } => {
-                    let mut refused =
+                Fault::Reject { retry_after } => {
+                    let mut rejected =
                         response(503, r#"{"error":{"code":"unavailable","message":"m","details":{}}}"#);
-                    refused
+                    rejected
                         .headers_mut()
                         .insert("retry-after", retry_after.parse().map_err(io::Error::other)?);
-                    return Ok(refused);
+                    return Ok(rejected);
                 }
-                Fault::BreakOff => return Err(io::ErrorKind::ConnectionAborted.into()),
-                Fault::AnswerNonsense => return Ok(response(200, "nonsense")),
+                Fault::Disconnect => return Err(io::ErrorKind::ConnectionAborted.into()),
+                Fault::WrongResponse => return Ok(response(200, "nonsense")),
                 Fault::Hang => std::future::pending().await,
             },
             _ => {}
         }
         let mut keys = self.keys.lock().unwrap();
         let text = std::str::from_utf8(&body).map_err(io::Error::other)?;
-        Ok(match (&head.method, path, path.strip_prefix("/v1/kv/")) {
+        Ok(match (&parts.method, path, path.strip_prefix("/v1/kv/")) {
             (&Method::PUT, _, Some(key)) => {
                 let created = keys.insert(key.to_owned(), body).is_none();
                 let status = if created { 201 } else { 200 };
@@ -111,7 +111,7 @@ impl Fake {
                 let value = keys.get(&key).cloned().unwrap_or_default();
                 response(200, serde_json::json!({"Ok": String::from_utf8_lossy(&value)}).to_string())
             }
-            _ => response(404, "no such call"),
+            _ => response(404, "no such route"),
         })
     }
 
@@ -126,7 +126,7 @@ fn response(status: u16, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
     response
 }
 
-/// Serves at a free port until the test's runtime ends.
+/// Serves on a free port until the test's runtime shuts down.
 async fn serve(fake: Fake) -> (Arc<Fake>, SocketAddr) {
     let fake = Arc::new(fake);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -136,7 +136,7 @@ async fn serve(fake: Fake) -> (Arc<Fake>, SocketAddr) {
         while let Ok((stream, _)) = listener.accept().await {
             let fake = Arc::clone(&served);
             tokio::spawn(async move {
-                let service = service_fn(|request| fake.answer(request));
+                let service = service_fn(|request| fake.respond(request));
                 let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
             });
         }
@@ -148,11 +148,11 @@ async fn bench(addrs: &[SocketAddr], words: &[&str]) -> Result<Outcome, RunError
     let endpoints: Vec<String> = addrs.iter().map(ToString::to_string).collect();
     let endpoints = endpoints.join(",");
     let words = [&["--endpoints", &endpoints, "--interval", "0", "--keys", "100"], words].concat();
-    carry_out(Plan::new(args(&words)).unwrap()).await
+    execute(Plan::new(args(&words)).unwrap()).await
 }
 
 #[tokio::test]
-async fn load_writes_every_key_once_and_reads_find_them_all() {
+async fn load_writes_every_key_once_and_reads_find_them() {
     let (fake, addr) = serve(Fake::new("leader")).await;
     let loaded = bench(&[addr], &["--workload", "load", "--clients", "7"]).await.unwrap();
     assert_eq!((loaded.stats.operations(), loaded.stats.error_count()), (100, 0));
@@ -163,23 +163,26 @@ async fn load_writes_every_key_once_and_reads_find_them_all() {
         let words = ["--workload", workload, "--ops", "300", "--clients", "5"];
         let read = bench(&[addr], &words).await.unwrap();
         assert_eq!((read.stats.operations(), read.stats.error_count(), read.stats.absent), (300, 0, 0));
-        assert_eq!(exit_code(&read), DONE);
+        assert_eq!(exit_code(&read), SUCCESS);
     }
     assert_eq!(fake.operations(), 100 + 3 * 300);
 }
 
 #[tokio::test]
-async fn a_run_logs_its_user_in_and_shows_the_token_with_each_request() {
+async fn run_logs_in_and_sends_token_with_each_request() {
     let (fake, addr) = serve(Fake { token: Some("letters.7"), ..Fake::new("leader") }).await;
     let words = ["--leader-only", "--clients", "2", "--ops", "20", "--user"];
     let run = bench(&[addr], &[&words[..], &["bob:a:b"]].concat()).await.unwrap();
     assert_eq!((run.stats.operations(), run.stats.error_count(), fake.operations()), (20, 0, 20));
-    let refused = bench(&[addr], &[&words[..], &["bob:b"]].concat()).await.unwrap_err();
-    assert!(matches!(&refused, RunError::NoLogin(why) if why.ends_with("wrong password")), "{refused}");
+    let rejected = bench(&[addr], &[&words[..], &["bob:b"]].concat()).await.unwrap_err();
+    assert!(
+        matches!(&rejected, RunError::NoLogin(reason) if reason.ends_with("wrong password")),
+        "{rejected}"
+    );
 }
 
 #[tokio::test]
-async fn both_ways_to_write_store_the_same_keys() {
+async fn put_and_simple_put_write_same_keys() {
     let (fake, addr) = serve(Fake::new("leader")).await;
     let words = ["--ops", "100", "--sequential", "--clients", "2", "--workload"];
     for (workload, value_size) in [("put", "10"), ("simple-put", "20")] {
@@ -193,23 +196,23 @@ async fn both_ways_to_write_store_the_same_keys() {
 }
 
 #[tokio::test]
-async fn operations_are_counted_alike_on_both_sides_and_spread_over_servers_and_threads() {
+async fn operation_counts_match_across_servers_and_threads() {
     let (one, first) = serve(Fake::new("leader")).await;
     let (two, second) = serve(Fake::new("follower")).await;
-    // Three threads, so that each has connections to both servers: the system may let one
-    // thread do nearly all of the work before another one begins.
+    // Use three threads, so that each has connections to both servers: the OS may let one thread do nearly
+    // all the work before another starts.
     let words =
         ["--workload", "mixed", "--clients", "9", "--connections", "6", "--threads", "3", "--ops", "1000"];
     let run = bench(&[first, second], &words).await.unwrap();
     assert_eq!(run.stats.operations(), 1_000);
     assert_eq!(one.operations() + two.operations(), 1_000);
     assert!(one.operations() > 100 && two.operations() > 100);
-    assert_eq!(run.stats.latencies().count(), 2, "puts and gets are told apart");
+    assert_eq!(run.stats.latencies().count(), 2, "puts and gets are recorded separately");
     assert_eq!(run.stats.slots.iter().map(|slot| slot.operations).sum::<u64>(), 1_000);
 }
 
 #[tokio::test]
-async fn a_timed_run_measures_after_its_warm_up_and_ends_in_time() {
+async fn timed_run_excludes_warmup_and_stops_on_time() {
     let (fake, addr) = serve(Fake::new("leader")).await;
     let run = bench(&[addr], &["--clients", "3", "--warmup", "0.2", "--duration", "0.4"]).await.unwrap();
     assert!(run.elapsed >= Duration::from_millis(400) && run.elapsed < Duration::from_secs(4), "{run:?}");
@@ -218,54 +221,54 @@ async fn a_timed_run_measures_after_its_warm_up_and_ends_in_time() {
 }
 
 #[tokio::test]
-async fn refused_and_broken_writes_are_counted_and_tried_again() {
+async fn failed_writes_are_counted_and_retried() {
     for (fault, kind) in [
-        (Fault::Refuse { retry_after: "0" }, "status 503 unavailable"),
-        (Fault::BreakOff, "transport: unexpected end of file"),
+        (Fault::Reject { retry_after: "0" }, "status 503 unavailable"),
+        (Fault::Disconnect, "transport: unexpected end of file"),
     ] {
         let (fake, addr) = serve(Fake::failing(10, fault)).await;
         let run = bench(&[addr], &["--workload", "load", "--clients", "3"]).await.unwrap();
-        assert_eq!(fake.keys.lock().unwrap().len(), 100, "every key is written in the end");
+        assert_eq!(fake.keys.lock().unwrap().len(), 100, "every key is eventually written");
         assert_eq!(run.stats.operations(), 100);
         assert_eq!(run.stats.errors.get(kind), Some(&11), "{:?}", run.stats.errors);
         assert_eq!(run.stats.operations() + run.stats.error_count(), fake.operations());
-        assert_eq!(exit_code(&run), DONE);
+        assert_eq!(exit_code(&run), SUCCESS);
     }
 }
 
 #[tokio::test]
-async fn retry_after_is_waited_for_unless_told_otherwise() {
+async fn retry_after_is_honored_unless_ignored() {
     let words = ["--clients", "1", "--ops", "4"];
-    let (_, addr) = serve(Fake::failing(3, Fault::Refuse { retry_after: "1" })).await;
-    let patient = bench(&[addr], &words).await.unwrap();
-    assert!(patient.elapsed >= Duration::from_secs(1));
+    let (_, addr) = serve(Fake::failing(3, Fault::Reject { retry_after: "1" })).await;
+    let honored = bench(&[addr], &words).await.unwrap();
+    assert!(honored.elapsed >= Duration::from_secs(1));
     assert!(
-        patient.stats.longest_gap.length >= Duration::from_secs(1),
-        "no write was acknowledged meanwhile"
+        honored.stats.longest_gap.length >= Duration::from_secs(1),
+        "no write was acknowledged during the wait"
     );
-    let (_, addr) = serve(Fake::failing(3, Fault::Refuse { retry_after: "1000" })).await;
+    let (_, addr) = serve(Fake::failing(3, Fault::Reject { retry_after: "1000" })).await;
     let words = [&words[..], &["--ignore-retry-after"]].concat();
     assert!(bench(&[addr], &words).await.unwrap().elapsed < Duration::from_secs(100));
 }
 
 #[tokio::test]
-async fn a_server_that_hangs_costs_a_timeout() {
+async fn hung_request_counts_as_timeout() {
     let (_, addr) = serve(Fake::failing(3, Fault::Hang)).await;
     let run = bench(&[addr], &["--clients", "1", "--ops", "4", "--timeout", "0.1"]).await.unwrap();
     assert_eq!((run.stats.operations(), run.stats.errors.get("timeout")), (3, Some(&1)));
 }
 
 #[tokio::test]
-async fn nonsense_answers_fail_the_run() {
-    let (_, addr) = serve(Fake::failing(5, Fault::AnswerNonsense)).await;
+async fn wrong_response_fails_the_run() {
+    let (_, addr) = serve(Fake::failing(5, Fault::WrongResponse)).await;
     let run = bench(&[addr], &["--clients", "2", "--ops", "10"]).await.unwrap();
-    assert_eq!((run.stats.operations(), run.stats.errors.get("wrong answer")), (8, Some(&2)));
+    assert_eq!((run.stats.operations(), run.stats.errors.get("wrong response")), (8, Some(&2)));
     assert!(run.stats.samples[0].contains("nonsense"));
     assert_eq!(exit_code(&run), FAILED);
 }
 
 #[tokio::test]
-async fn the_leader_alone_is_asked_when_so_told() {
+async fn leader_only_skips_followers() {
     let (follower, first) = serve(Fake::new("follower")).await;
     let (leader, second) = serve(Fake::new("leader")).await;
     let run = bench(&[first, second], &["--leader-only", "--clients", "4", "--ops", "50"]).await.unwrap();
@@ -275,23 +278,23 @@ async fn the_leader_alone_is_asked_when_so_told() {
 }
 
 #[tokio::test]
-async fn a_run_speaks_tls_where_it_is_told_whom_to_trust() {
+async fn run_uses_tls_when_given_a_ca() {
     let (fake, plain) = serve(Fake::new("leader")).await;
-    let terms = Terms { wants_certificates: true, ..Terms::default() };
-    let server = Secured::start(&plain.to_string(), terms).await;
-    let (authority, [certificate, key]) = (server.authority(), server.client("bench"));
-    let [authority, certificate, key] = [&authority, &certificate, &key].map(|path| path.to_str().unwrap());
+    let terms = TlsSettings { require_client_cert: true, ..TlsSettings::default() };
+    let server = TlsProxy::start(&plain.to_string(), terms).await;
+    let (ca, [certificate, key]) = (server.ca(), server.client("bench"));
+    let [ca, certificate, key] = [&ca, &certificate, &key].map(|path| path.to_str().unwrap());
     let addr = server.addr().parse().unwrap();
-    let words = ["--leader-only", "--clients", "4", "--ops", "50", "--cacert", authority];
+    let words = ["--leader-only", "--clients", "4", "--ops", "50", "--cacert", ca];
     let run = bench(&[addr], &[&words[..], &["--cert", certificate, "--key", key]].concat()).await.unwrap();
     assert_eq!((run.stats.operations(), run.stats.errors.len(), fake.operations()), (50, 0, 50));
-    let refused = bench(&[addr], &["--clients", "1", "--ops", "1", "--cacert", authority]).await.unwrap();
-    assert_eq!(refused.stats.errors.get("connect: TLS"), Some(&1), "{:?}", refused.stats.errors);
-    assert!(refused.stats.samples[0].contains("--cert and --key"), "{:?}", refused.stats.samples);
+    let rejected = bench(&[addr], &["--clients", "1", "--ops", "1", "--cacert", ca]).await.unwrap();
+    assert_eq!(rejected.stats.errors.get("connect: TLS"), Some(&1), "{:?}", rejected.stats.errors);
+    assert!(rejected.stats.samples[0].contains("--cert and --key"), "{:?}", rejected.stats.samples);
 }
 
 #[tokio::test]
-async fn a_dead_server_s_clients_go_on_at_the_next_one() {
+async fn clients_fail_over_from_dead_server() {
     let dead = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dead_addr = dead.local_addr().unwrap();
     drop(dead);
@@ -301,16 +304,16 @@ async fn a_dead_server_s_clients_go_on_at_the_next_one() {
     assert_eq!((run.stats.operations(), fake.operations()), (100, 100));
     assert_eq!(run.stats.errors.get("connect: connection refused"), Some(&1), "{:?}", run.stats.errors);
 
-    let alone = bench(&[dead_addr], &["--workload", "failover", "--clients", "2", "--abort-after", "0.3"])
+    let all_dead = bench(&[dead_addr], &["--workload", "failover", "--clients", "2", "--abort-after", "0.3"])
         .await
         .unwrap();
-    assert!(alone.aborted && alone.stats.operations() == 0);
-    assert_eq!(exit_code(&alone), UNAVAILABLE);
-    assert!(alone.stats.longest_gap.length >= Duration::from_millis(100), "a gap without end is a gap");
+    assert!(all_dead.aborted && all_dead.stats.operations() == 0);
+    assert_eq!(exit_code(&all_dead), UNAVAILABLE);
+    assert!(all_dead.stats.longest_gap.length >= Duration::from_millis(100), "an open-ended gap counts too");
 }
 
 #[tokio::test]
-async fn the_report_names_what_scripts_read() {
+async fn report_has_fields_that_scripts_read() {
     let (_, addr) = serve(Fake::new("leader")).await;
     let pid = std::process::id().to_string();
     let run = bench(&[addr], &["--clients", "2", "--ops", "100", "--pids", &pid]).await.unwrap();
@@ -339,7 +342,7 @@ async fn the_report_names_what_scripts_read() {
 }
 
 #[test]
-fn the_timeline_has_a_line_per_slot() {
+fn timeline_has_one_line_per_slot() {
     let path = std::env::temp_dir().join(format!("kvorum-bench-timeline-{}.csv", std::process::id()));
     let slot = crate::stats::Slot { operations: 3, errors: 1, max_latency: Duration::from_micros(1_500) };
     crate::report::write_timeline(&path, &[slot, slot]).unwrap();

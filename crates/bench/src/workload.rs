@@ -1,8 +1,7 @@
-//! The work that is asked of the servers: kinds of operation, keys, values, and the
-//! answers that are right.
+//! Workload definitions: operations, keys, values and expected responses.
 //!
-//! Nothing here knows sockets or time. Keys are a function of their number, so
-//! that a later run finds what an earlier one loaded.
+//! This module does no I/O and reads no clock. A key is a function of its number, so a later run finds what
+//! an earlier one loaded.
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
@@ -10,14 +9,14 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::http1::{Response, Shape};
 
-/// The mix of operations of a run.
+/// The mix of operations in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Workload {
     /// Writes to random keys: `PUT /v1/kv/{key}`.
     Put,
     /// Linearizable reads of random keys: `GET /v1/kv/{key}`.
     Get,
-    /// Reads of random keys from the state of the node that is asked.
+    /// Local (serializable) reads of random keys.
     GetLocal,
     /// Writes and linearizable reads; see `--read-percent`.
     Mixed,
@@ -25,13 +24,13 @@ pub enum Workload {
     SimplePut,
     /// Local reads through `POST /read`.
     SimpleRead,
-    /// Writes every key exactly once, in order, and retries what failed.
+    /// Writes every key exactly once, in order, retrying failures.
     Load,
-    /// Steady writes, to measure how long none is acknowledged while a leader fails.
+    /// Steady writes, to measure write downtime during a leader failover.
     Failover,
 }
 
-/// One kind of operation; latencies are kept apart by kind.
+/// A kind of operation. Latencies are recorded per kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Operation {
     Put,
@@ -42,7 +41,7 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    /// The name in reports; stable.
+    /// Returns the stable name used in reports.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Put => "put",
@@ -57,7 +56,7 @@ impl Operation {
         matches!(self, Self::Put | Self::SimplePut)
     }
 
-    /// The fixed parts of the request.
+    /// Returns the fixed parts of the request.
     pub(crate) fn shape(self) -> Shape {
         let empty = Shape::default();
         match self {
@@ -78,8 +77,8 @@ impl Operation {
         }
     }
 
-    /// Judges an answer of which `body` is the start.
-    pub(crate) fn judge(self, response: &Response, body: &[u8], value_size: usize) -> Verdict {
+    /// Classifies a response. `body` is a prefix of its body.
+    pub(crate) fn classify(self, response: &Response, body: &[u8], value_size: usize) -> Verdict {
         const EMPTY_READ: &[u8] = br#"{"Ok":""}"#;
         let value_size = value_size as u64;
         match (self, response.status) {
@@ -94,36 +93,35 @@ impl Operation {
             }
             (Self::SimpleRead, 200) if body == EMPTY_READ => Verdict::Absent,
             (_, 200..300) => Verdict::Wrong,
-            _ => Verdict::Refused,
+            _ => Verdict::Rejected,
         }
     }
 }
 
-/// The meaning of an answer.
+/// The classification of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The operation was carried out.
+    /// The operation was executed.
     Done,
-    /// A read was carried out, and the key is not there.
+    /// A read was executed, and the key does not exist.
     Absent,
-    /// The server says that it did, but the answer is not the one expected.
+    /// The server reported success, but the response is not the expected one.
     Wrong,
-    /// The server did not carry it out, or does not say so.
-    Refused,
+    /// The server did not execute the operation, or did not confirm it.
+    Rejected,
 }
 
 fn contains(haystack: &[u8], needle: &[u8]) -> bool {
     haystack.windows(needle.len()).any(|window| window == needle)
 }
 
-/// How many digits the key `number` needs, and one letter in front.
+/// Returns the minimum key size for `keys` distinct keys: one letter plus the digits of the highest number.
 pub(crate) fn key_size_needed(keys: u64) -> usize {
     keys.saturating_sub(1).to_string().len().saturating_add(1)
 }
 
-/// Writes the key of the given number: the letter `b`, then the number in
-/// decimal, padded with zeros to the size of `key`. Only unreserved characters,
-/// so it stands in a path and in JSON as it is.
+/// Writes the key for `number`: the letter `b`, then the number in decimal, zero-padded to fill `key`. These
+/// characters need no escaping in a URL path or in JSON.
 pub(crate) fn write_key(key: &mut [u8], number: u64) {
     let Some((first, digits)) = key.split_first_mut() else { return };
     *first = b'b';
@@ -136,11 +134,10 @@ pub(crate) fn write_key(key: &mut [u8], number: u64) {
 
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
-/// Random printable bytes from which values are cut at random places.
+/// A pool of random printable bytes, from which values are sliced at random offsets.
 ///
-/// Filling every value anew would cost CPU time that the servers need. A pool a
-/// mebibyte longer than a value makes it unlikely that one compressed block of a
-/// server holds the same bytes twice.
+/// Generating every value afresh would cost CPU time that the servers need. The pool is 1 MiB longer than a
+/// value, which makes it unlikely that one compressed block on a server contains the same bytes twice.
 #[derive(Debug)]
 pub(crate) struct Values {
     pool: Bytes,
@@ -160,18 +157,18 @@ impl Values {
         Self { pool: pool.into(), size }
     }
 
-    /// A value; never one with a character that JSON would escape.
+    /// Returns a random value. It contains no characters that JSON would escape.
     pub(crate) fn pick(&self, rng: &mut StdRng) -> &[u8] {
         let at = rng.random_range(0..Self::SPREAD);
-        self.pool.get(at..at.saturating_add(self.size)).expect("the pool is longer than any place by a value")
+        self.pool.get(at..at.saturating_add(self.size)).expect("the pool extends one value beyond any offset")
     }
 
-    /// A value to keep.
+    /// Returns a random value as `Bytes` that share the pool.
     pub(crate) fn pick_shared(&self, rng: &mut StdRng) -> Bytes {
         self.pool.slice_ref(self.pick(rng))
     }
 
-    /// The size of every value in bytes.
+    /// Returns the size of every value in bytes.
     pub(crate) fn size(&self) -> usize {
         self.size
     }
@@ -183,7 +180,7 @@ mod tests {
     use crate::http1::RequestTemplate;
 
     #[test]
-    fn keys_have_the_size_asked_for_and_differ() {
+    fn keys_are_fixed_size_and_unique() {
         let mut key = [0; 12];
         write_key(&mut key, 9_876);
         assert_eq!(&key, b"b00000009876");
@@ -195,13 +192,13 @@ mod tests {
                 key
             })
             .collect();
-        assert!(all.is_sorted(), "the order of keys is that of their numbers");
+        assert!(all.is_sorted(), "keys sort in numeric order");
         all.dedup();
         assert_eq!(all.len(), 1_000);
     }
 
     #[test]
-    fn values_are_printable_of_the_size_asked_for_and_differ() {
+    fn values_are_printable_fixed_size_and_distinct() {
         let values = Values::new(100, 1);
         let mut rng = StdRng::seed_from_u64(2);
         let first = values.pick(&mut rng).to_vec();
@@ -213,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn each_request_carries_the_idempotency_key_that_was_set_last() {
+    fn request_carries_latest_idempotency_key() {
         for operation in [Operation::Put, Operation::SimplePut] {
             let mut template = RequestTemplate::new(operation.shape(), "h:1", None, 4, 3);
             template.set_idempotency_key(u128::MAX);
@@ -226,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_carry_key_and_value_where_they_belong() {
+    fn request_templates_place_key_and_value() {
         let request = |operation: Operation| {
             let mut template = RequestTemplate::new(operation.shape(), "h:1", None, 4, 3);
             write_key(template.key_mut(), 42);
@@ -257,23 +254,23 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_judged_by_status_and_body() {
+    fn response_is_classified_by_status_and_body() {
         use Operation::{Get, Put, SimplePut, SimpleRead};
-        let judge = |operation: Operation, status, body: &[u8]| {
+        let classify = |operation: Operation, status, body: &[u8]| {
             let response = Response { status, body_len: body.len() as u64, ..Response::default() };
-            operation.judge(&response, body, 3)
+            operation.classify(&response, body, 3)
         };
-        assert_eq!(judge(Put, 201, br#"{"revision":7,"created":true,"version":1}"#), Verdict::Done);
-        assert_eq!(judge(Put, 200, b"whatever"), Verdict::Wrong);
-        assert_eq!(judge(Put, 503, b"{}"), Verdict::Refused);
-        assert_eq!(judge(Get, 200, b"abc"), Verdict::Done);
-        assert_eq!(judge(Get, 200, b"abcd"), Verdict::Wrong);
-        assert_eq!(judge(Get, 404, br#"{"error":{"code":"not_found"}}"#), Verdict::Absent);
-        assert_eq!(judge(Get, 404, b"no such route"), Verdict::Refused);
-        assert_eq!(judge(SimplePut, 200, b"\"Ok\""), Verdict::Done);
-        assert_eq!(judge(SimplePut, 200, b"\"No\""), Verdict::Wrong);
-        assert_eq!(judge(SimpleRead, 200, br#"{"Ok":"abc"}"#), Verdict::Done);
-        assert_eq!(judge(SimpleRead, 200, br#"{"Ok":""}"#), Verdict::Absent);
-        assert_eq!(judge(SimpleRead, 200, br#"{"Ok":"ab"}"#), Verdict::Wrong);
+        assert_eq!(classify(Put, 201, br#"{"revision":7,"created":true,"version":1}"#), Verdict::Done);
+        assert_eq!(classify(Put, 200, b"whatever"), Verdict::Wrong);
+        assert_eq!(classify(Put, 503, b"{}"), Verdict::Rejected);
+        assert_eq!(classify(Get, 200, b"abc"), Verdict::Done);
+        assert_eq!(classify(Get, 200, b"abcd"), Verdict::Wrong);
+        assert_eq!(classify(Get, 404, br#"{"error":{"code":"not_found"}}"#), Verdict::Absent);
+        assert_eq!(classify(Get, 404, b"no such route"), Verdict::Rejected);
+        assert_eq!(classify(SimplePut, 200, b"\"Ok\""), Verdict::Done);
+        assert_eq!(classify(SimplePut, 200, b"\"No\""), Verdict::Wrong);
+        assert_eq!(classify(SimpleRead, 200, br#"{"Ok":"abc"}"#), Verdict::Done);
+        assert_eq!(classify(SimpleRead, 200, br#"{"Ok":""}"#), Verdict::Absent);
+        assert_eq!(classify(SimpleRead, 200, br#"{"Ok":"ab"}"#), Verdict::Wrong);
     }
 }

@@ -1,12 +1,12 @@
-//! The `kvorum` binary: flags → configuration → telemetry → start → wait.
+//! The `kvorum` binary: flags → configuration → logging → start → wait.
 //!
-//! A node that has to mend its folder starts again by `exec`, in the same process. An exit code would need
-//! somebody who starts it again, and `kvorum local`, a shell and many containers don't. Supervisors see no
-//! process end and no signal is lost; sockets, files and their locks are closed, for all are opened with
-//! close-on-exec. If the program's file is gone, the process ends with 1.
+//! A node that must repair its data directory restarts in place with `exec`. Exiting would require a
+//! supervisor to restart it, and `kvorum local`, shells and many containers don't. With `exec`, supervisors
+//! see no exit and no signal is lost. Sockets, files and file locks are released because all are opened
+//! close-on-exec. If the executable no longer exists, the process exits with code 1.
 //!
-//! The process ends without the destructors of C++ statics, which would take RocksDB down under threads that
-//! nobody waits for.
+//! The process exits without running C++ static destructors, which would tear down RocksDB while detached
+//! threads still use it.
 
 mod etcd_flags;
 mod logging;
@@ -22,32 +22,32 @@ use std::time::Duration;
 use clap::{CommandFactory as _, Parser};
 use kvorum::config::{Config, ConfigError, LogFormat, ServeArgs};
 use kvorum::node::StartError;
-use kvorum::node::sd_notify::{self, News};
-use kvorum::store::{exit_at_once, exit_by, exit_on_failure, stop_catching};
+use kvorum::node::sd_notify::{self, Notification};
+use kvorum::store::{exit_immediately, exit_on_failure, exit_with_signal, reset_signal};
 use kvorum::{Node, start_node};
-use kvorum_cli::{Way, usage};
+use kvorum_cli::{ClusterAccess, usage};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use self::etcd_flags::{GatewayOptions, Launch, Told};
+use self::etcd_flags::{Action, GatewayOptions, Launch};
 use self::offline::{RecoverArgs, RestoreArgs};
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The allocator's options, which `MALLOC_CONF` overrides. All threads share one arena, because an arena keeps
-/// what was freed in it for itself: with one for each thread, a node that wrote large values took 40 % more
-/// memory. Small sizes have four locks each instead.
+/// jemalloc options, which `MALLOC_CONF` overrides. All threads share one arena, because an arena does not
+/// share its freed memory: with one arena per thread, a node writing large values used 40 % more memory. To
+/// limit contention, each small size class has four bin shards.
 #[cfg(all(feature = "jemalloc", target_os = "linux"))]
 #[expect(unsafe_code, reason = "jemalloc looks for a pointer to a C string under this name")]
 #[unsafe(export_name = "malloc_conf")]
 static ALLOCATOR_OPTIONS: &[u8; 50] = b"narenas:1,bin_shards:1-4096:4,dirty_decay_ms:2000\0";
 
-/// The command failed.
+/// Exit code for a failed command.
 const FAILED: u8 = 1;
-/// The command line or the configuration is wrong.
+/// Exit code for an invalid command line or configuration.
 const USAGE: u8 = 2;
 
 /// Kvorum: a strongly consistent, replicated key-value store
@@ -63,24 +63,24 @@ struct Cli {
 enum Command {
     /// Run one node in the foreground
     Serve(Box<ServeArgs>),
-    /// Run one node by etcd's options, variables and configuration file
+    /// Run one node using etcd's flags, environment variables and configuration file
     #[command(disable_help_flag = true)]
     Etcd {
-        /// The options as etcd has them; --help lists them
+        /// etcd's flags; use --help to list them
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTION")]
         options: Vec<OsString>,
     },
-    /// Make the data folder of a new cluster from a backup, an archive or etcd's snapshot
+    /// Restore a backup, an archive or an etcd snapshot into the data directory of a new cluster
     #[command(after_help = offline::RESTORE_HELP)]
     Restore(Box<RestoreArgs>),
-    /// Make a new cluster of what is left when a majority is gone for good
+    /// Recover from permanent quorum loss by forming a new cluster from the surviving data
     #[command(after_help = offline::RECOVER_HELP)]
     Recover(Box<RecoverArgs>),
-    /// Measure a cluster: drive it with closed-loop clients
+    /// Benchmark a cluster with closed-loop clients
     Bench {
         #[command(flatten)]
         args: Box<kvorum_bench::Args>,
-        /// A cluster that `kvorum login` has saved; the last login is not used unless you name it
+        /// A context saved by `kvorum login`; the current context is used only if you name it
         #[arg(long, value_name = "NAME")]
         context: Option<String>,
     },
@@ -89,10 +89,10 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    if let Some(options) = etcds_options() {
+    if let Some(options) = etcd_args() {
         return run_as_etcd(options);
     }
-    // Clap ends the process by itself, with 2 for wrong usage and 0 for --help.
+    // Clap exits by itself, with code 2 for a usage error and 0 for --help.
     let command = usage::parse::<Cli>(std::env::args_os()).unwrap_or_else(|error| error.exit()).command;
     if matches!(command, Command::Serve(_) | Command::Restore(_) | Command::Recover(_)) {
         keep_files_private();
@@ -104,45 +104,48 @@ fn main() -> ExitCode {
         Command::Recover(args) => ExitCode::from(offline::recover(&args)),
         Command::Bench { args, context } => ExitCode::from(bench(*args, context)),
         Command::Client(mut command) => match offline::open_archive(&mut command) {
-            Ok(()) => ExitCode::from(kvorum_cli::run(command, || usage::presented(Cli::command()))),
+            Ok(()) => ExitCode::from(kvorum_cli::run(command, || usage::with_help_layout(Cli::command()))),
             Err(code) => ExitCode::from(code),
         },
     }
 }
 
 fn bench(mut args: kvorum_bench::Args, context: Option<String>) -> u8 {
-    // Saved endpoints are those of the HTTP API.
+    // Saved contexts hold HTTP API endpoints only.
     if args.scenario.is_none() && args.api == kvorum_bench::Api::Http {
-        let given = Way { endpoints: args.endpoints, tls: args.tls, token: None };
-        match kvorum_cli::find_way(context, given, args.login.has_user()) {
-            Ok(way) => (args.endpoints, args.tls, args.login.token) = (way.endpoints, way.tls, way.token),
+        let given = ClusterAccess { endpoints: args.endpoints, tls: args.tls, token: None };
+        match kvorum_cli::resolve_cluster_access(context, given, args.login.has_user()) {
+            Ok(target) => {
+                (args.endpoints, args.tls, args.login.token) = (target.endpoints, target.tls, target.token)
+            }
             Err(code) => return code,
         }
     }
     kvorum_bench::run(args)
 }
 
-/// Lets nobody but the owner read what this process makes from now on: the libraries that write databases and
-/// archives choose no modes. The right to write stays as the operator has it, for that opens a Unix socket.
+/// Sets the umask so that only the owner can read new files, because the libraries that write databases and
+/// archives set no file modes. The write bits stay as the operator set them, since they control access to
+/// Unix sockets.
 fn keep_files_private() {
-    let unread = Mode::RGRP | Mode::XGRP | Mode::ROTH | Mode::XOTH;
-    umask(umask(unread) | unread);
+    let private_mask = Mode::RGRP | Mode::XGRP | Mode::ROTH | Mode::XOTH;
+    umask(umask(private_mask) | private_mask);
 }
 
-/// The options of etcd's that were given, if the program is called `etcd`, or its first argument says so.
-fn etcds_options() -> Option<Vec<OsString>> {
+/// Returns the etcd flags if the binary was invoked as `etcd` or with `etcd` as its first argument.
+fn etcd_args() -> Option<Vec<OsString>> {
     let mut arguments = std::env::args_os();
     let program = arguments.next()?;
     if Path::new(&program).file_name().is_some_and(|name| name == "etcd") {
         return Some(arguments.collect());
     }
-    // Before Clap, which has an opinion on some of them.
+    // Bypass Clap, which would interpret some of etcd's flags itself.
     arguments.next().filter(|first| first == "etcd").map(|_| arguments.collect())
 }
 
-/// Runs a node by etcd's options, and in its manner.
+/// Runs a node configured by etcd's flags, with etcd's process behavior.
 fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
-    /// The options that etcd has not, as far as variables set them.
+    /// Kvorum's own options, which in this mode come only from environment variables.
     #[derive(Parser)]
     struct Own {
         #[command(flatten)]
@@ -150,28 +153,30 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
     }
     let own = Own::parse_from(["kvorum"]).args;
     let launch = match etcd_flags::read(options, std::env::vars_os(), &own) {
-        Ok(Told::Run(launch)) => *launch,
-        Ok(Told::Gateway(options)) => return run_gateway(options),
-        Ok(Told::Print(text)) => return print(&text),
-        Err(refusal) => return tell(refusal.code, &refusal.message),
+        Ok(Action::Run(launch)) => *launch,
+        Ok(Action::Gateway(options)) => return run_gateway(options),
+        Ok(Action::Print(text)) => return print(&text),
+        Err(error) => return print_error(error.code, &error.message),
     };
     let Launch { config, outputs, notes, forces_new_cluster } = launch;
-    if let Err(error) = logging::init_at(&outputs, config.logging.log_format, &config.logging.log_filter) {
+    if let Err(error) =
+        logging::init_with_outputs(&outputs, config.logging.log_format, &config.logging.log_filter)
+    {
         return fail(FAILED, &error);
     }
     for note in notes {
-        tracing::warn!("{note}");
+        tracing::warn!(detail = %note, "configuration warning");
     }
-    // The log files of etcd's options are open by now, and stay for those who collect them.
+    // The `--log-outputs` files are already open, so they stay readable for log collectors.
     keep_files_private();
     if forces_new_cluster && let Err(reason) = offline::force_new_cluster(&config) {
-        tracing::error!("{reason}");
+        tracing::error!(error = %reason, "failed to force a new cluster");
         return ExitCode::from(FAILED);
     }
     run(&config)
 }
 
-/// Runs a gateway until a signal ends it, and its connections with it.
+/// Runs the TCP gateway until a signal stops it, closing its connections.
 fn run_gateway(options: GatewayOptions) -> ExitCode {
     if let Err(error) = logging::init(LogFormat::Etcd, "info") {
         return fail(FAILED, &error);
@@ -186,13 +191,13 @@ fn run_gateway(options: GatewayOptions) -> ExitCode {
             Ok(signals) => signals,
             Err(error) => return fail(FAILED, &error),
         };
-        tokio::spawn(heed_quit());
+        tokio::spawn(exit_on_sigquit());
         tokio::select! {
             Err(error) = tcp_gateway::run(options) => fail(FAILED, &error),
             signal = signals.received() => {
-                sd_notify::tell(News::Stopping);
+                sd_notify::notify(Notification::Stopping);
                 tracing::info!("stopped");
-                exit_by(signal.as_raw_value())
+                exit_with_signal(signal.as_raw_value())
             }
         }
     })
@@ -207,7 +212,7 @@ fn serve(args: ServeArgs) -> ExitCode {
     }
     let config = match Config::load(args) {
         Ok(config) => config,
-        // The exit code that etcd has for them.
+        // etcd exits with code 1 for an invalid `--auth-token`.
         Err(error @ ConfigError::Value { option: "auth_token", .. }) => return fail(FAILED, &error),
         Err(error) => return fail(USAGE, &error),
     };
@@ -217,7 +222,7 @@ fn serve(args: ServeArgs) -> ExitCode {
     run(&config)
 }
 
-/// Runs a node until it ends.
+/// Runs a node until it stops.
 fn run(config: &Config) -> ExitCode {
     kvorum::mutants::announce();
     kvorum::fd_limit::raise_limit();
@@ -226,43 +231,45 @@ fn run(config: &Config) -> ExitCode {
         Err(error) => return fail(FAILED, &error),
     };
     runtime.block_on(async {
-        // Before the start, which may take long: whoever asks for the end then gets it, too.
+        // Install the handlers first, so that a signal also interrupts a slow startup.
         let mut signals = match StopSignals::listen() {
             Ok(signals) => signals,
             Err(error) => return fail(FAILED, &error),
         };
         if config.etcd.is_some() {
-            tokio::spawn(heed_quit());
+            tokio::spawn(exit_on_sigquit());
         }
         let starting = {
             let config = config.clone();
-            sd_notify::attend(tokio::task::spawn_blocking(move || start_node(&config, exit_on_failure())))
+            sd_notify::with_timeout_extension(tokio::task::spawn_blocking(move || {
+                start_node(&config, exit_on_failure())
+            }))
         };
         let started = tokio::select! {
             started = starting => started,
             signal = signals.received() => {
                 tracing::info!("stopped while starting");
-                // The disk holds what a crash leaves, which every start can take up.
-                exit_when_told(config, signal);
+                // This leaves the disk as a crash would, and every start can recover from that.
+                exit_on_signal(config, signal);
             }
         };
         match started {
             Ok(Ok(node)) => wait_and_stop(node, config, signals).await,
-            Ok(Err(error @ StartError::Rebuilds(_))) => {
-                tracing::warn!(event = "storage_corrupt", "{error}");
-                start_again(config, signals).await
+            Ok(Err(error @ StartError::RestartForRepair(_))) => {
+                tracing::warn!(event = "storage_corrupt", reason = %error, "restart required for repair");
+                restart(config, signals).await
             }
             Ok(Err(error)) => {
                 let event = matches!(error, StartError::Listen { .. }).then_some("listen_failed");
-                tracing::error!(event, "{error}");
-                exit_at_once(FAILED)
+                tracing::error!(event, %error, "failed to start");
+                exit_immediately(FAILED)
             }
             Err(error) => fail(FAILED, &error),
         }
     })
 }
 
-/// The signals by which an operator ends a node.
+/// The signals that request a shutdown.
 struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
@@ -273,7 +280,7 @@ impl StopSignals {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    /// Waits for the next one, and names it.
+    /// Waits for the next signal and returns it.
     async fn received(&mut self) -> SignalKind {
         tokio::select! {
             _ = self.terminate.recv() => SignalKind::terminate(),
@@ -281,97 +288,102 @@ impl StopSignals {
         }
     }
 
-    /// Lets them end the process by themselves from now on, and names one that has come before.
-    async fn end(mut self) -> Option<SignalKind> {
-        /// The time for a handler that has begun to run on another thread.
-        const HANDLER: Duration = Duration::from_millis(50);
+    /// Restores the default signal handlers, and returns a signal that arrived earlier, if any.
+    async fn restore_defaults(mut self) -> Option<SignalKind> {
+        /// Time for a handler that is already running on another thread to finish.
+        const HANDLER_GRACE: Duration = Duration::from_millis(50);
         for signal in [SignalKind::terminate(), SignalKind::interrupt()] {
-            stop_catching(signal.as_raw_value());
+            reset_signal(signal.as_raw_value());
         }
-        tokio::time::timeout(HANDLER, self.received()).await.ok()
+        tokio::time::timeout(HANDLER_GRACE, self.received()).await.ok()
     }
 }
 
-/// Ends the process at once when it is told to quit, with the code that etcd's have then.
-async fn heed_quit() {
+/// Exits immediately on SIGQUIT, with the exit code that etcd uses.
+async fn exit_on_sigquit() {
     if let Ok(mut quit) = signal(SignalKind::quit()) {
         quit.recv().await;
-        exit_at_once(USAGE);
+        exit_immediately(USAGE);
     }
 }
 
-/// Why a node is to run no longer.
-enum End {
-    /// An operator asked for it by this signal.
-    Told(SignalKind),
-    /// Its cluster has removed it, and etcd's processes end then.
+/// The reason that a node stops.
+enum StopReason {
+    /// An operator sent this signal.
+    Signal(SignalKind),
+    /// The node was removed from its cluster. etcd exits in that case.
     Removed,
-    /// Its data is damaged, and the next start has the others send it everything anew.
-    Rebuilds,
-    /// A part of it has failed, which this names.
+    /// The node's data is corrupt. It restarts and fetches a new copy from its peers.
+    Repair,
+    /// A component failed, for this reason.
     Failed(String),
 }
 
-/// Ends the process at once even where all has stopped in order: threads of the runtime
-/// that are not waited for may still hold a database, which must not be taken down under
-/// them.
+/// Waits for a reason to stop, shuts the node down, and exits. Skips destructors even after a graceful
+/// shutdown, because detached runtime threads may still be using a database.
 async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals) -> ! {
-    let rebuilds = node.integrity().rebuilds();
-    let reports = tokio::spawn(node.report(config));
+    let repair_scheduled = node.integrity().restart_requested();
+    let reports = tokio::spawn(node.notify_supervisor(config));
     let removed = node.removed();
-    let end = tokio::select! {
-        signal = signals.received() => End::Told(signal),
-        () = removed, if config.etcd.is_some() => End::Removed,
-        () = rebuilds => End::Rebuilds,
-        reason = node.failed() => End::Failed(reason),
+    let stop_reason = tokio::select! {
+        signal = signals.received() => StopReason::Signal(signal),
+        () = removed, if config.etcd.is_some() => StopReason::Removed,
+        () = repair_scheduled => StopReason::Repair,
+        reason = node.failed() => StopReason::Failed(reason),
     };
     reports.abort();
-    if let End::Failed(reason) = &end {
-        tracing::error!("{reason}");
-        // Nothing can be stopped in order any more.
-        if node.integrity().starts_again_after_failure() {
-            start_again(config, signals).await;
+    if let StopReason::Failed(reason) = &stop_reason {
+        tracing::error!(error = %reason, "node failed");
+        // A graceful shutdown is no longer possible.
+        if node.integrity().should_restart_after_failure() {
+            restart(config, signals).await;
         }
-        exit_at_once(FAILED);
+        exit_immediately(FAILED);
     }
-    if matches!(end, End::Removed) {
-        tracing::warn!("the cluster has removed this node, so it is shutting down");
+    if matches!(stop_reason, StopReason::Removed) {
+        tracing::warn!("node was removed from the cluster; shutting down");
     }
     tracing::info!("stopping");
-    // Not before a new start: a process that says so and goes on is killed after a while.
-    if matches!(end, End::Told(_)) {
-        sd_notify::tell(News::Stopping);
+    // Not before a restart: systemd kills a process that reports stopping and then keeps running.
+    if matches!(stop_reason, StopReason::Signal(_)) {
+        sd_notify::notify(Notification::Stopping);
     }
-    let stopped = sd_notify::attend(tokio::time::timeout(config.serving.shutdown_timeout, node.stop())).await;
-    if matches!(end, End::Rebuilds) {
-        start_again(config, signals).await;
+    let stopped =
+        sd_notify::with_timeout_extension(tokio::time::timeout(config.serving.shutdown_timeout, node.stop()))
+            .await;
+    if matches!(stop_reason, StopReason::Repair) {
+        restart(config, signals).await;
     }
     match stopped {
         Ok(Ok(())) => tracing::info!("stopped"),
         Ok(Err(error)) => {
-            tracing::error!("{error}");
-            exit_at_once(FAILED);
+            tracing::error!(%error, "failed to shut down cleanly");
+            exit_immediately(FAILED);
         }
-        // All that is acknowledged is on disk; the next start applies the rest again.
-        Err(_) => tracing::warn!("stopped without waiting any longer for what was in flight"),
+        // All acknowledged writes are on disk, and the next start replays the rest.
+        Err(_) => tracing::warn!("shutdown timed out; stopped with work still in flight"),
     }
-    if let End::Told(signal) = end { exit_when_told(config, signal) } else { exit_at_once(0) }
+    if let StopReason::Signal(signal) = stop_reason {
+        exit_on_signal(config, signal)
+    } else {
+        exit_immediately(0)
+    }
 }
 
-/// Ends the process that was told to end by `signal`. By that signal itself if it stands for an etcd: scripts
-/// and supervisors may look for that.
-fn exit_when_told(config: &Config, signal: SignalKind) -> ! {
-    if config.etcd.is_some() { exit_by(signal.as_raw_value()) } else { exit_at_once(0) }
+/// Exits after a shutdown requested by `signal`. In etcd mode the process dies by that signal, as etcd does,
+/// because scripts and supervisors may check for it.
+fn exit_on_signal(config: &Config, signal: SignalKind) -> ! {
+    if config.etcd.is_some() { exit_with_signal(signal.as_raw_value()) } else { exit_immediately(0) }
 }
 
-/// Begins anew with the program, arguments and environment of this process, in its place: whoever started it
-/// still has the same one. Files and sockets close on the way, and with them the locks of the data folder.
+/// Re-executes this program with the same arguments and environment, keeping its PID. `exec` closes files and
+/// sockets, which releases the data directory's locks.
 ///
-/// An operator who has asked for the end meanwhile gets it. The new program would know nothing of that.
-async fn start_again(config: &Config, signals: StopSignals) -> ! {
-    tracing::info!(event = "restarting", "starting again");
-    if let Some(signal) = signals.end().await {
-        exit_when_told(config, signal);
+/// Exits instead if a stop signal has arrived meanwhile, because the new program would never see it.
+async fn restart(config: &Config, signals: StopSignals) -> ! {
+    tracing::info!(event = "restarting", "restarting");
+    if let Some(signal) = signals.restore_defaults().await {
+        exit_on_signal(config, signal);
     }
     let mut arguments = std::env::args_os();
     let name = arguments.next();
@@ -381,9 +393,9 @@ async fn start_again(config: &Config, signals: StopSignals) -> ! {
         }
         Err(error) => error,
     };
-    // Its program may have been replaced by another release.
-    tracing::error!("this process can't start itself again: {error}; start the node again");
-    exit_at_once(FAILED)
+    // The executable may have been replaced by an upgrade.
+    tracing::error!(%error, "failed to re-execute the process; restart the node manually");
+    exit_immediately(FAILED)
 }
 
 fn print(text: &str) -> ExitCode {
@@ -395,11 +407,11 @@ fn print(text: &str) -> ExitCode {
 }
 
 fn fail(code: u8, error: &dyn std::error::Error) -> ExitCode {
-    tell(code, &format!("error: {error}"))
+    print_error(code, &format!("error: {error}"))
 }
 
-fn tell(code: u8, text: &str) -> ExitCode {
-    kvorum_cli::tell(text);
+fn print_error(code: u8, text: &str) -> ExitCode {
+    kvorum_cli::print_to_stderr(text);
     ExitCode::from(code)
 }
 
@@ -408,13 +420,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_options_of_any_command_contradict_each_other() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn every_command_is_in_a_group_of_the_help() {
-        let help = usage::presented(Cli::command()).render_help().to_string();
+    fn every_command_has_a_help_group() {
+        let help = usage::with_help_layout(Cli::command()).render_help().to_string();
         assert!(!help.contains(usage::UNGROUPED), "{help}");
     }
 }

@@ -1,7 +1,8 @@
-//! `etcd gateway`: one address that passes each TCP connection on to the next member that takes it.
+//! `etcd gateway`: a TCP proxy that forwards each connection to the next available member.
 //!
-//! The gateway reads nothing of what passes, so TLS goes from the client to the member. A member that took no
-//! connection is tried last for a while, but it is still tried: a cluster that comes back is served at once.
+//! The gateway does not inspect the traffic, so TLS is end to end between client and member. A member that
+//! failed to accept a connection is tried last for a while, but is still tried, so a cluster that comes back
+//! is served immediately.
 
 use std::convert::Infallible;
 use std::io;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use kvorum::admission::sockets;
 use kvorum::fd_limit;
-use kvorum::node::sd_notify::{self, News};
+use kvorum::node::sd_notify::{self, Notification};
 use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt as _, copy};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
@@ -21,104 +22,105 @@ use tokio::time::{sleep, timeout};
 
 use crate::etcd_flags::GatewayOptions;
 
-/// How long a member may take to accept a connection, the look-up of its name included.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// The descriptors that are left to the listener, the runtime and look-ups of names.
-const RESERVE: usize = 32;
-/// The most clients at a time, whatever the limit on open files: each takes 16 KiB of buffers.
-const MOST_CLIENTS: usize = 65_536;
-/// The pause after the system has failed to accept a connection.
-const PAUSE: Duration = Duration::from_secs(1);
-/// The time between two warnings that the gateway is full.
-const QUIET: Duration = Duration::from_secs(60);
+/// Timeout for connecting to a member, including DNS resolution.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// File descriptors reserved for the listener, the runtime and DNS lookups.
+const RESERVED_FDS: usize = 32;
+/// Maximum concurrent clients, regardless of the file descriptor limit. Each takes 16 KiB of buffers.
+const MAX_CLIENTS: usize = 65_536;
+/// Backoff after a failed `accept`.
+const ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
+/// Minimum interval between warnings that the gateway is full.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why the gateway does not start.
+/// Why the gateway failed to start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// Its address is taken, or is not one of this machine.
-    #[error("the gateway can't listen at {0}: {1}; choose another --listen-addr")]
+    /// The listen address is in use, or is not local to this machine.
+    #[error("the gateway cannot listen on {0}: {1}; choose another --listen-addr")]
     Listen(String, io::Error),
-    /// It would pass connections on to itself.
+    /// It would forward connections to itself.
     #[error("the endpoint {0} is the gateway's own address; list only members in --endpoints")]
-    Itself(String),
+    SelfEndpoint(String),
 }
 
-/// Serves clients for as long as it is polled.
+/// Serves clients until the future is dropped.
 ///
 /// # Errors
-/// See [`Error`]; nothing ends it once it has started.
+/// See [`Error`]. It never fails once it has started.
 pub(crate) async fn run(options: GatewayOptions) -> Result<Infallible, Error> {
     let GatewayOptions { endpoints, listen_addr, retry_delay, .. } = options;
     let failed = |error| Error::Listen(listen_addr.clone(), error);
     let listener = TcpListener::bind(&listen_addr).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     for endpoint in &endpoints {
-        // A name that leads nowhere yet may do so later.
-        if lookup_host(endpoint).await.is_ok_and(|mut found| found.any(|it| leads_to(it, address))) {
-            return Err(Error::Itself(endpoint.clone()));
+        // Ignore lookup errors: a name may only resolve later.
+        if lookup_host(endpoint).await.is_ok_and(|mut found| found.any(|it| is_own_address(it, address))) {
+            return Err(Error::SelfEndpoint(endpoint.clone()));
         }
     }
-    let most = (fd_limit::limit().saturating_sub(RESERVE) / 2).clamp(1, MOST_CLIENTS);
+    let max_clients = (fd_limit::limit().saturating_sub(RESERVED_FDS) / 2).clamp(1, MAX_CLIENTS);
     tracing::info!(%address, endpoints = endpoints.join(","), "ready to proxy client requests");
     tokio::spawn(async {
-        while sd_notify::is_there() {
-            sd_notify::tell(News::Up("passing connections on"));
-            sleep(sd_notify::pause()).await;
+        while sd_notify::is_enabled() {
+            sd_notify::notify(Notification::Ready("proxying connections"));
+            sleep(sd_notify::ping_interval()).await;
         }
     });
-    Ok(serve(listener, Members::new(endpoints, retry_delay), most).await)
+    Ok(serve(listener, Members::new(endpoints, retry_delay), max_clients).await)
 }
 
-/// Whether a call of `endpoint` is certain to arrive at the listener at `own`.
-fn leads_to(endpoint: SocketAddr, own: SocketAddr) -> bool {
+/// Returns whether a connection to `endpoint` is certain to reach the listener at `own`.
+fn is_own_address(endpoint: SocketAddr, own: SocketAddr) -> bool {
     endpoint == own
         || (endpoint.port() == own.port() && own.ip().is_unspecified() && endpoint.ip().is_loopback())
 }
 
-/// Serves at most `most` clients at a time. Further ones wait in the system's queue.
-async fn serve(listener: TcpListener, members: Members, most: usize) -> Infallible {
-    let (members, places) = (Arc::new(members), Arc::new(Semaphore::new(most)));
+/// Serves up to `max_clients` clients at a time. Further ones wait in the kernel's listen backlog.
+async fn serve(listener: TcpListener, members: Members, max_clients: usize) -> Infallible {
+    let (members, permits) = (Arc::new(members), Arc::new(Semaphore::new(max_clients)));
     let mut warned: Option<Instant> = None;
-    let mut turn = 0_usize;
+    let mut counter = 0_usize;
     loop {
-        if places.available_permits() == 0 && warned.is_none_or(|at| at.elapsed() >= QUIET) {
+        if permits.available_permits() == 0 && warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             tracing::warn!(
-                clients = most,
-                "the gateway is full and new clients wait; raise its limit on open files"
+                clients = max_clients,
+                "gateway connection limit reached, so new clients wait; raise the file descriptor limit"
             );
             warned = Some(Instant::now());
         }
-        let place = Arc::clone(&places).acquire_owned().await;
+        let permit = Arc::clone(&permits).acquire_owned().await;
         match listener.accept().await {
             Ok((client, _)) => {
                 let members = Arc::clone(&members);
                 tokio::spawn(async move {
-                    if let Some(member) = members.connect(turn).await {
+                    if let Some(member) = members.connect(counter).await {
                         relay(client, member).await;
                     }
-                    drop(place);
+                    drop(permit);
                 });
-                turn = turn.wrapping_add(1);
+                counter = counter.wrapping_add(1);
             }
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted; the gateway goes on");
-                sleep(PAUSE).await;
+                tracing::warn!(%error, "failed to accept a connection; continuing");
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
-/// Copies both ways until the member has no more to say. A client that has finished still gets its answer.
+/// Copies in both directions until the member closes. A client that has half-closed still receives its
+/// response.
 async fn relay(mut client: TcpStream, mut member: TcpStream) {
     for stream in [&client, &member] {
-        // It only makes small messages slower.
+        // A failure only slows down small messages.
         let _ = stream.set_nodelay(true);
         sockets::keep_alive(stream.as_fd());
     }
     let ((mut from_client, mut to_client), (mut from_member, mut to_member)) =
         (client.split(), member.split());
     let requests = async {
-        // However it ends, the member is told, and ends its side.
+        // However the copy ends, shut down the member's side so that it closes too.
         let _ = copy(&mut from_client, &mut to_member).await;
         let _ = to_member.shutdown().await;
         std::future::pending::<()>().await;
@@ -130,7 +132,7 @@ async fn relay(mut client: TcpStream, mut member: TcpStream) {
 }
 
 struct Members {
-    /// Each address, and when it failed if its last connection did.
+    /// Each address, with the time of failure if its last connection attempt failed.
     all: Vec<(String, Mutex<Option<Instant>>)>,
     retry_delay: Duration,
 }
@@ -140,17 +142,18 @@ impl Members {
         Self { all: endpoints.into_iter().map(|address| (address, Mutex::new(None))).collect(), retry_delay }
     }
 
-    /// A connection to the member whose `turn` it is, or else to any other; `None` if none takes one.
-    async fn connect(&self, turn: usize) -> Option<TcpStream> {
-        let (resting, mut ready): (Vec<_>, Vec<_>) = self
+    /// Connects to the member selected round-robin by `counter`, falling back to the others. Returns `None`
+    /// if none accepts.
+    async fn connect(&self, counter: usize) -> Option<TcpStream> {
+        let (deactivated, mut ready): (Vec<_>, Vec<_>) = self
             .all
             .iter()
             .partition(|(_, failed)| failed.lock().is_some_and(|at| at.elapsed() < self.retry_delay));
-        let first = turn.checked_rem(ready.len()).unwrap_or(0);
+        let first = counter.checked_rem(ready.len()).unwrap_or(0);
         ready.rotate_left(first);
-        for (address, failed) in ready.into_iter().chain(resting) {
-            let connected = timeout(PATIENCE, TcpStream::connect(address)).await;
-            match connected.unwrap_or_else(|late| Err(late.into())) {
+        for (address, failed) in ready.into_iter().chain(deactivated) {
+            let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+            match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(stream) => {
                     if failed.lock().take().is_some() {
                         tracing::info!(address, "activated");
@@ -159,7 +162,7 @@ impl Members {
                 }
                 Err(error) => {
                     if failed.lock().replace(Instant::now()).is_none() {
-                        tracing::warn!(address, %error, "deactivated endpoint; check that this member runs");
+                        tracing::warn!(address, %error, "deactivated endpoint; check that this member is running");
                     }
                 }
             }
@@ -175,90 +178,91 @@ mod tests {
 
     use super::*;
 
-    const FOR_EVER: Duration = Duration::MAX;
+    const FOREVER: Duration = Duration::MAX;
 
-    /// A member that refuses connections until it is started.
+    /// Returns a member that rejects connections until it is started.
     fn member() -> TcpSocket {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         socket
     }
 
-    /// Has it answer with its name and all that it was sent, once the client has finished.
+    /// Starts a member that responds with its name and everything it received, once the client half-closes.
     fn start(member: TcpSocket, name: &'static str) {
         let listener = member.listen(16).unwrap();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 tokio::spawn(async move {
-                    let mut answer = name.as_bytes().to_vec();
-                    stream.read_to_end(&mut answer).await?;
-                    stream.write_all(&answer).await
+                    let mut response = name.as_bytes().to_vec();
+                    stream.read_to_end(&mut response).await?;
+                    stream.write_all(&response).await
                 });
             }
         });
     }
 
-    async fn gateway(members: &[&TcpSocket], retry_delay: Duration, most: usize) -> SocketAddr {
+    async fn gateway(members: &[&TcpSocket], retry_delay: Duration, max_clients: usize) -> SocketAddr {
         let endpoints = members.iter().map(|it| it.local_addr().unwrap().to_string()).collect();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(serve(listener, Members::new(endpoints, retry_delay), most));
+        tokio::spawn(serve(listener, Members::new(endpoints, retry_delay), max_clients));
         address
     }
 
-    /// The answers to so many clients, one after the other.
-    async fn answers(gateway: SocketAddr, clients: usize) -> String {
-        let mut answers = String::new();
+    /// Returns the concatenated responses to `clients` sequential clients.
+    async fn responses(gateway: SocketAddr, clients: usize) -> String {
+        let mut responses = String::new();
         for _ in 0..clients {
             let mut client = TcpStream::connect(gateway).await.unwrap();
             client.write_all(b".").await.unwrap();
-            // It is reset if no member answers.
+            // The connection is reset if no member is available.
             let _ = client.shutdown().await;
-            let _ = timeout(Duration::from_secs(60), client.read_to_string(&mut answers)).await.unwrap();
+            let _ = timeout(Duration::from_secs(60), client.read_to_string(&mut responses)).await.unwrap();
         }
-        answers
+        responses
     }
 
     #[tokio::test]
-    async fn members_take_turns_and_one_that_failed_rests_for_the_delay() {
-        for (delay, later) in [(FOR_EVER, "b.c.b.c.b.c."), (Duration::ZERO, "a.b.c.a.b.c.")] {
+    async fn round_robin_skips_failed_member_during_retry_delay() {
+        for (delay, later) in [(FOREVER, "b.c.b.c.b.c."), (Duration::ZERO, "a.b.c.a.b.c.")] {
             let (a, b, c) = (member(), member(), member());
             let gateway = gateway(&[&a, &b, &c], delay, 8).await;
             start(b, "b");
             start(c, "c");
-            let first = answers(gateway, 6).await;
+            let first = responses(gateway, 6).await;
             assert!(first.len() == 12 && first.contains('b') && first.contains('c'), "{first}");
             start(a, "a");
-            assert_eq!(answers(gateway, 6).await, later);
+            assert_eq!(responses(gateway, 6).await, later);
         }
     }
 
     #[tokio::test]
-    async fn a_cluster_that_comes_back_is_served_at_once() {
+    async fn recovered_cluster_is_served_immediately() {
         let a = member();
-        let gateway = gateway(&[&a], FOR_EVER, 1).await;
-        assert_eq!(answers(gateway, 2).await, "");
+        let gateway = gateway(&[&a], FOREVER, 1).await;
+        assert_eq!(responses(gateway, 2).await, "");
         start(a, "a");
-        assert_eq!(answers(gateway, 2).await, "a.a.");
+        assert_eq!(responses(gateway, 2).await, "a.a.");
     }
 
     #[tokio::test]
-    async fn clients_beyond_the_bound_wait_for_a_place() {
+    async fn clients_above_limit_wait_for_permit() {
         let a = member();
-        let gateway = gateway(&[&a], FOR_EVER, 1).await;
+        let gateway = gateway(&[&a], FOREVER, 1).await;
         start(a, "a");
         let first = TcpStream::connect(gateway).await.unwrap();
-        let mut second = std::pin::pin!(answers(gateway, 1));
+        let mut second = std::pin::pin!(responses(gateway, 1));
         assert!(timeout(Duration::from_millis(200), &mut second).await.is_err());
         drop(first);
         assert_eq!(second.await, "a.");
     }
 
     #[test]
-    fn the_gateway_knows_its_own_address() {
-        let leads = |endpoint: &str, own: &str| leads_to(endpoint.parse().unwrap(), own.parse().unwrap());
-        assert!(leads("10.0.0.1:1", "10.0.0.1:1") && leads("127.0.0.1:1", "0.0.0.0:1"));
-        assert!(!leads("10.0.0.1:1", "0.0.0.0:1") && !leads("127.0.0.1:2", "0.0.0.0:1"));
-        assert!(!leads("127.0.0.2:1", "127.0.0.1:1"));
+    fn gateway_detects_own_address() {
+        let is_own =
+            |endpoint: &str, own: &str| is_own_address(endpoint.parse().unwrap(), own.parse().unwrap());
+        assert!(is_own("10.0.0.1:1", "10.0.0.1:1") && is_own("127.0.0.1:1", "0.0.0.0:1"));
+        assert!(!is_own("10.0.0.1:1", "0.0.0.0:1") && !is_own("127.0.0.1:2", "0.0.0.0:1"));
+        assert!(!is_own("127.0.0.2:1", "127.0.0.1:1"));
     }
 }

@@ -1,4 +1,4 @@
-//! Facts that certificates and lists of revoked ones tell.
+//! Summaries of certificates and CRLs.
 
 use std::net::IpAddr;
 
@@ -14,51 +14,51 @@ use crate::Error;
 
 const DAY: i64 = 24 * 60 * 60;
 
-/// The use that something is made for.
+/// What a certificate or CRL is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// It signs others.
-    Authority,
-    /// A server shows it, and may show it as a client too.
+    /// A CA certificate.
+    Ca,
+    /// A server certificate, which may also be valid for client authentication.
     Server,
-    /// A client shows it.
+    /// A client certificate.
     Client,
-    /// It is no certificate, but takes so many back.
+    /// A CRL that revokes this many certificates.
     Revocations(usize),
 }
 
-/// The facts of a certificate, or of a list of revoked ones.
+/// A summary of a certificate or CRL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Facts {
-    /// The use that it is made for.
+pub struct CertInfo {
+    /// What it is for.
     pub purpose: Purpose,
-    /// The common name of its owner; that of the authority for a list.
+    /// The subject's common name; for a CRL, the issuer's.
     pub name: String,
-    /// The host names, IP addresses and URIs of its owner.
+    /// The subject alternative names: host names, IP addresses and URIs.
     pub names: Vec<String>,
-    /// The common name of who signed it.
+    /// The issuer's common name.
     pub issuer: String,
-    /// When it ends; `None` for a list that does not.
-    pub end: Option<OffsetDateTime>,
+    /// When it expires; `None` for a CRL without a next update.
+    pub expires: Option<OffsetDateTime>,
 }
 
-impl Facts {
-    /// All that is said in a text in PEM; keys are passed over.
+impl CertInfo {
+    /// Parses all certificates and CRLs in PEM text, skipping keys.
     ///
     /// # Errors
-    /// [`Error::NoCertificate`] if there is nothing of the kind, or something damaged.
+    /// [`Error::NoCertificate`] if there are none, or one is malformed.
     pub fn read(pem: &str) -> Result<Vec<Self>, Error> {
         let mut found = Vec::new();
         for part in Pem::iter_from_buffer(pem.as_bytes()) {
             let part = part.map_err(|_| Error::NoCertificate)?;
             found.extend(match part.label.as_str() {
                 "CERTIFICATE" => {
-                    Some(Self::of_certificate(&part.parse_x509().map_err(|_| Error::NoCertificate)?))
+                    Some(Self::from_certificate(&part.parse_x509().map_err(|_| Error::NoCertificate)?))
                 }
                 "X509 CRL" => {
-                    let (_, list) = CertificateRevocationList::from_der(&part.contents)
+                    let (_, crl) = CertificateRevocationList::from_der(&part.contents)
                         .map_err(|_| Error::NoCertificate)?;
-                    Some(Self::of_list(&list))
+                    Some(Self::from_crl(&crl))
                 }
                 _ => None,
             });
@@ -66,41 +66,42 @@ impl Facts {
         if found.is_empty() { Err(Error::NoCertificate) } else { Ok(found) }
     }
 
-    fn of_certificate(certificate: &X509Certificate<'_>) -> Self {
+    fn from_certificate(certificate: &X509Certificate<'_>) -> Self {
         let usage = certificate.extended_key_usage().ok().flatten();
         let purpose = if certificate.is_ca() {
-            Purpose::Authority
+            Purpose::Ca
         } else if usage.is_some_and(|usage| usage.value.client_auth && !usage.value.server_auth) {
             Purpose::Client
         } else {
             Purpose::Server
         };
-        let others = certificate.subject_alternative_name().ok().flatten();
-        let others = others.iter().flat_map(|names| &names.value.general_names);
+        let sans = certificate.subject_alternative_name().ok().flatten();
+        let sans = sans.iter().flat_map(|names| &names.value.general_names);
         Self {
             purpose,
             name: common_name(certificate.subject()),
-            names: others.filter_map(shown).collect(),
+            names: sans.filter_map(format_san).collect(),
             issuer: common_name(certificate.issuer()),
-            end: Some(certificate.validity().not_after.to_datetime()),
+            expires: Some(certificate.validity().not_after.to_datetime()),
         }
     }
 
-    fn of_list(list: &CertificateRevocationList<'_>) -> Self {
-        let issuer = common_name(list.issuer());
+    fn from_crl(crl: &CertificateRevocationList<'_>) -> Self {
+        let issuer = common_name(crl.issuer());
         Self {
-            purpose: Purpose::Revocations(list.iter_revoked_certificates().count()),
+            purpose: Purpose::Revocations(crl.iter_revoked_certificates().count()),
             name: issuer.clone(),
             names: Vec::new(),
             issuer,
-            end: list.next_update().map(|end| end.to_datetime()),
+            expires: crl.next_update().map(|end| end.to_datetime()),
         }
     }
 
-    /// The whole days until it ends, less than zero once it has.
-    pub fn days(&self) -> Option<i64> {
-        let left = self.end?.unix_timestamp().saturating_sub(OffsetDateTime::now_utc().unix_timestamp());
-        Some(left.div_euclid(DAY))
+    /// Returns the number of whole days until expiry, which is negative once it has expired.
+    pub fn days_remaining(&self) -> Option<i64> {
+        let remaining =
+            self.expires?.unix_timestamp().saturating_sub(OffsetDateTime::now_utc().unix_timestamp());
+        Some(remaining.div_euclid(DAY))
     }
 }
 
@@ -109,11 +110,8 @@ fn common_name(name: &X509Name<'_>) -> String {
     found.map_or_else(|| name.to_string(), str::to_owned)
 }
 
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "none of the others is a name by which a machine is reached"
-)]
-fn shown(name: &GeneralName<'_>) -> Option<String> {
+#[expect(clippy::wildcard_enum_match_arm, reason = "no other SAN type identifies a host")]
+fn format_san(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(name) | GeneralName::URI(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => {

@@ -1,4 +1,4 @@
-//! `alarm`: what keeps the cluster from being written to or read, and its end.
+//! `alarm`: lists and disarms the alarms that block writes or reads.
 
 use clap::{Subcommand, ValueEnum};
 use kvorum_client::Alarm;
@@ -13,8 +13,8 @@ pub(crate) const HELP: &str = help!(
   kvorum alarm disarm
   kvorum alarm disarm nospace --member 2
 
-While NOSPACE is raised, nothing can be put or leased; delete and compact first. While
-CORRUPT is raised, nothing can be read or written."
+While NOSPACE is raised, puts and lease grants are rejected; delete and compact first.
+While CORRUPT is raised, all reads and writes are rejected."
 );
 const LIST_HELP: &str = help!("  kvorum alarm list\n  kvorum alarm list -o json");
 const DISARM_HELP: &str = help!("  kvorum alarm disarm\n  kvorum alarm disarm nospace --member 2");
@@ -28,7 +28,7 @@ pub enum AlarmAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// End alarms, once what they are for is mended
+    /// Disarm alarms after fixing their cause
     #[command(after_help = DISARM_HELP)]
     Disarm {
         /// Only alarms of this kind
@@ -46,12 +46,12 @@ pub enum AlarmAction {
 pub enum AlarmKind {
     /// A disk is nearly full.
     Nospace,
-    /// The data of a member differs.
+    /// A member's data has diverged.
     Corrupt,
 }
 
 impl AlarmKind {
-    /// Its name in the API.
+    /// Returns its name in the API.
     fn name(self) -> &'static str {
         match self {
             Self::Nospace => "NOSPACE",
@@ -72,33 +72,33 @@ pub(crate) async fn alarm(action: AlarmAction, io: &mut Io<'_>) -> Result<(), Fa
     match action {
         AlarmAction::List { client } => {
             let raised = client.client()?.alarms().await?;
-            io.note_if_empty(raised.alarms.is_empty(), "no alarm is raised");
+            io.notice_if_empty(raised.alarms.is_empty(), "no alarm is raised");
             print("", &raised.alarms, &raised, io)
         }
         AlarmAction::Disarm { alarm, member, client } => {
             let done = client.client()?.disarm(alarm.map(AlarmKind::name), member).await?;
-            io.note_if_empty(done.disarmed.is_empty(), "no such alarm was raised");
+            io.notice_if_empty(done.disarmed.is_empty(), "no such alarm was raised");
             print("disarmed ", &done.disarmed, &done, io)
         }
     }
 }
 
-fn print(before: &str, alarms: &[Alarm], json: &impl Serialize, io: &mut Io<'_>) -> Result<(), Failure> {
-    let line = |it: &Alarm| format!("{before}{} of member {}", it.alarm, it.member_id);
+fn print(prefix: &str, alarms: &[Alarm], json: &impl Serialize, io: &mut Io<'_>) -> Result<(), Failure> {
+    let line = |it: &Alarm| format!("{prefix}{} of member {}", it.alarm, it.member_id);
     io.list(alarms, json, line, &["ALARM", "MEMBER"], |it| vec![it.alarm.clone(), it.member_id.to_string()])
 }
 
 #[cfg(test)]
 mod tests {
-    use kvorum_mock_server::{Scripted, Step};
+    use kvorum_mock_server::{MockServer, Step};
 
     use crate::failure::Exit;
     use crate::testing::Captured;
 
     #[tokio::test]
-    async fn an_empty_list_has_words_on_a_terminal_alone() {
+    async fn empty_list_prints_a_note_only_on_a_terminal() {
         let empty = r#"{"revision":5,"alarms":[],"quotas":[],"leases":[],"items":[],"more":false}"#;
-        let node = Scripted::start(move |_| Step::reply(200, empty)).await;
+        let node = MockServer::start(move |_| Step::reply(200, empty)).await;
         for line in ["alarm list", "quota list", "lease list", "user list", "role list", "role get r", "scan"]
         {
             for out_is_terminal in [true, false] {
@@ -110,9 +110,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn alarms_are_listed_and_disarmed_one_a_line() {
+    async fn alarms_are_listed_and_disarmed_one_per_line() {
         let raised = r#"[{"member_id":1,"alarm":"NOSPACE"},{"member_id":2,"alarm":"CORRUPT"}]"#;
-        let node = Scripted::steps([
+        let node = MockServer::steps([
             Step::reply(200, format!(r#"{{"revision":5,"alarms":{raised}}}"#)),
             Step::reply(200, format!(r#"{{"revision":6,"disarmed":{raised}}}"#)),
         ])

@@ -1,4 +1,4 @@
-//! Options that the commands share, and the forms that their values take.
+//! Options shared by the commands, and parsers for their values.
 
 mod connection;
 
@@ -14,12 +14,12 @@ use kvorum_client::{Client, Consistency};
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
 pub(crate) use connection::with_port;
-pub use connection::{ConnectionArgs, Way};
+pub use connection::{ClusterAccess, ConnectionArgs};
 
-/// How long a command that goes on for long tries to be served, again and again.
+/// Default timeout, including retries, of the requests of a long-running command.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Puts the examples and the exit codes below a command's options.
+/// Builds the help text after a command's options: examples and exit codes.
 macro_rules! help {
     ($examples:literal) => {
         help!($examples, "")
@@ -31,33 +31,33 @@ macro_rules! help {
             "\n\nExit codes:\n",
             "  0  done\n",
             "  1  failed\n",
-            "  2  the command line is wrong\n",
+            "  2  invalid usage\n",
             "  3  not found\n",
-            "  4  the condition was not met\n",
-            "  5  unavailable or timed out; a write whose outcome is unknown says so\n",
+            "  4  condition not met\n",
+            "  5  unavailable or timed out; the message says if a write's outcome is unknown\n",
             $more_codes,
-            "  141  whoever read the output has gone\n",
+            "  141  the output pipe was closed\n",
         )
     };
 }
 pub(crate) use help;
 
-/// The form of what is printed.
+/// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum Format {
-    /// For people and pipes.
+    /// Plain text, for humans and pipes.
     #[default]
     Text,
-    /// For programs; errors are JSON too, on standard error.
+    /// JSON, for programs; errors are JSON too, on stderr.
     Json,
     /// A table with borders.
     Table,
 }
 
-/// The options for the form of what is printed.
+/// Output options.
 #[derive(Debug, Clone, Args)]
 pub struct OutputArgs {
-    /// The form of what is printed
+    /// Output format
     #[arg(
         id = "output",
         short = 'o',
@@ -68,20 +68,20 @@ pub struct OutputArgs {
         default_value_if("json", ArgPredicate::IsPresent, "json")
     )]
     pub format: Format,
-    /// The same as -o json
+    /// Same as -o json
     #[arg(long, conflicts_with = "output")]
     json: bool,
 }
 
-/// How fresh a read must be.
+/// Read consistency level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub(crate) enum ConsistencyArg {
-    /// Sees every write acknowledged before.
+    /// Sees every previously acknowledged write.
     #[default]
     Linearizable,
-    /// The same, resting on the leader's clock.
+    /// Same guarantee as linearizable; also served by read index.
     Lease,
-    /// What the node that answers has.
+    /// Reads the responding node's state, which may be stale.
     Local,
 }
 
@@ -95,46 +95,46 @@ impl From<ConsistencyArg> for Consistency {
     }
 }
 
-/// The cluster's secret, for clusters that have one.
+/// Options for the cluster secret.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct SecretArgs {
-    /// The cluster's secret, needed by management commands if the nodes have one
+    /// The cluster secret, required for management commands if the nodes have one
     #[arg(long, value_name = "SECRET", env = "KVORUM_CLUSTER_SECRET", hide_env_values = true)]
     cluster_secret: Option<String>,
-    /// A file that holds the secret; --cluster-secret wins over it
+    /// A file containing the cluster secret; --cluster-secret takes precedence
     #[arg(long, value_name = "FILE", env = "KVORUM_CLUSTER_SECRET_FILE")]
     pub(crate) cluster_secret_file: Option<PathBuf>,
 }
 
 impl SecretArgs {
-    /// The secret, read from its file if need be.
+    /// Returns the secret, reading it from its file if necessary.
     pub(crate) fn read(&self) -> Result<Option<String>, Failure> {
-        // An empty variable is how one unsets it for a single command.
+        // An empty variable unsets it for a single command.
         if let Some(secret) = self.cluster_secret.as_ref().filter(|secret| !secret.is_empty()) {
             return Ok(Some(secret.clone()));
         }
         let Some(path) = &self.cluster_secret_file else { return Ok(None) };
-        let hint = "name the right one with --cluster-secret-file, or unset KVORUM_CLUSTER_SECRET_FILE";
-        read_secret(path, "the cluster's secret", "secret_file", hint).map(Some)
+        let hint = "pass the correct file with --cluster-secret-file, or unset KVORUM_CLUSTER_SECRET_FILE";
+        read_secret(path, "the cluster secret", "secret_file", hint).map(Some)
     }
 }
 
-/// Reads a secret out of a file that holds nothing else.
+/// Reads a file that contains only a secret.
 pub(crate) fn read_secret(path: &Path, what: &str, code: &str, hint: &str) -> Result<String, Failure> {
-    let path_shown = path.display();
+    let display_path = path.display();
     let text = std::fs::read_to_string(path).map_err(|error| {
-        let message = format!("cannot read the file of {what}, {path_shown}: {error}");
+        let message = format!("cannot read {what} from {display_path}: {error}");
         Failure::new(Exit::Usage, code, message).hint(hint)
     })?;
     let secret = text.trim();
     if secret.is_empty() {
-        let message = format!("the file of {what}, {path_shown}, is empty");
+        let message = format!("the file for {what}, {display_path}, is empty");
         return Err(Failure::new(Exit::Usage, code, message).hint(hint));
     }
     Ok(secret.to_owned())
 }
 
-/// The options for the connection, and the form of what is printed.
+/// Connection and output options.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection and output")]
 pub struct ClientArgs {
@@ -145,42 +145,42 @@ pub struct ClientArgs {
 }
 
 impl ClientArgs {
-    /// These options if the command speaks to the cluster, and in any case the form of what is printed.
-    pub(crate) fn used_if(&self, asks_nodes: bool) -> (Option<&Self>, Format) {
-        (asks_nodes.then_some(self), self.output.format)
+    /// Returns the output format, and these options if the command connects to the cluster.
+    pub(crate) fn used_if(&self, connects: bool) -> (Option<&Self>, Format) {
+        (connects.then_some(self), self.output.format)
     }
 
-    /// A client for the endpoints, with the usual time limit.
+    /// Builds a client with the default timeout.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
-        self.client_within(kvorum_client::DEFAULT_TIMEOUT)
+        self.client_with_timeout(kvorum_client::DEFAULT_TIMEOUT)
     }
 
-    /// The time limit.
+    /// Returns `--timeout`, or `default` if it was not given.
     pub(crate) fn timeout_or(&self, default: Duration) -> Duration {
         self.connection.timeout.unwrap_or(default)
     }
 
-    /// A client whose time limit is `default` unless the user set one.
-    pub(crate) fn client_within(&self, default: Duration) -> Result<Client, Failure> {
+    /// Builds a client whose timeout is `default` unless `--timeout` was given.
+    pub(crate) fn client_with_timeout(&self, default: Duration) -> Result<Client, Failure> {
         let ConnectionArgs { login, .. } = &self.connection;
-        let credentials = if login.is_given() { login.credentials()? } else { self.connection.settled().1 };
-        Ok(credentials.show(self.builder(default)?).build()?)
+        let credentials = if login.is_given() { login.credentials()? } else { self.connection.effective().1 };
+        Ok(credentials.apply_to(self.builder(default)?).build()?)
     }
 
-    /// A client of the user `name`, whichever user or token was given.
-    pub(crate) fn client_of(&self, name: &str, password: &str) -> Result<Client, Failure> {
+    /// Builds a client for user `name`, ignoring the configured user or token.
+    pub(crate) fn client_for_user(&self, name: &str, password: &str) -> Result<Client, Failure> {
         Ok(self.builder(kvorum_client::DEFAULT_TIMEOUT)?.user(name, password).build()?)
     }
 
     fn builder(&self, default: Duration) -> Result<kvorum_client::Builder, Failure> {
-        let (context, _) = self.connection.settled();
-        let builder = self.connection.stranger(&context, default)?;
+        let (context, _) = self.connection.effective();
+        let builder = self.connection.anonymous_builder(&context, default)?;
         let secret = self.connection.secret(&context)?;
         Ok(if let Some(secret) = secret { builder.cluster_secret(secret) } else { builder })
     }
 }
 
-/// An argument's bytes; on Unix any byte but zero can stand in one.
+/// Returns an argument's bytes. On Unix these can be any bytes except NUL.
 pub(crate) fn bytes(argument: OsString) -> Bytes {
     argument.into_encoded_bytes().into()
 }
@@ -188,20 +188,20 @@ pub(crate) fn bytes(argument: OsString) -> Bytes {
 /// Parses a duration from 1 ms to 24 hours. A bare number is in seconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     match kvorum_units::duration(text, Duration::from_secs(1))? {
-        // Longer than any command runs, and far from where adding to a clock overflows.
+        // Longer than any command runs, and far from overflowing an `Instant`.
         duration if (1..=86_400_000).contains(&duration.as_millis()) => Ok(duration),
-        _ => Err("write a time from 1ms to 24h, such as 10s".to_owned()),
+        _ => Err("expected a duration from 1ms to 24h, such as 10s".to_owned()),
     }
 }
 
-/// Reads a lease's time to live as whole seconds.
+/// Parses a lease TTL as whole seconds.
 pub(crate) fn parse_ttl(text: &str) -> Result<i64, String> {
     let ttl = Some(kvorum_units::seconds(text)?);
-    ttl.filter(|ttl| *ttl > 0).ok_or_else(|| "write a time of at least 1s, such as 30s".to_owned())
+    ttl.filter(|ttl| *ttl > 0).ok_or_else(|| "expected a duration of at least 1s, such as 30s".to_owned())
 }
 
-/// Reads a lease's id in either form: decimal, as Kvorum writes it, or hexadecimal, as `etcdctl`
-/// does. `0x`, a letter, or a zero at the begin mean the latter.
+/// Parses a lease ID, either decimal as Kvorum prints it, or hexadecimal as `etcdctl` does. A `0x` prefix, a
+/// letter or a leading zero means hexadecimal.
 pub(crate) fn parse_lease_id(text: &str) -> Result<i64, String> {
     let plain = text.strip_prefix("0x");
     let is_decimal =
@@ -213,10 +213,11 @@ pub(crate) fn parse_lease_id(text: &str) -> Result<i64, String> {
         let is_plain = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
         is_plain.then(|| i64::from_str_radix(digits, 16).ok()).flatten()
     };
-    id.filter(|id| *id > 0).ok_or_else(|| "write the id as `lease grant` or etcdctl prints it".to_owned())
+    id.filter(|id| *id > 0)
+        .ok_or_else(|| "expected a lease ID as printed by `lease grant` or etcdctl".to_owned())
 }
 
-/// The bytes of a document: a file's, or standard input's for `-`.
+/// Reads a whole file, or stdin for `-`.
 pub(crate) fn read_document(path: &Path, io: &mut Io<'_>) -> Result<Vec<u8>, Failure> {
     if path != Path::new("-") {
         return std::fs::read(path).map_err(|error| Failure::cannot_read(path, error));
@@ -232,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_to_live_are_whole_seconds() {
+    fn ttl_is_whole_seconds() {
         for (text, seconds) in [("30", 30), ("30s", 30), ("1m30s", 90), ("1h30m", 5_400), ("7d", 604_800)] {
             assert_eq!(parse_ttl(text), Ok(seconds), "{text}");
         }
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_ids_are_read_as_this_program_and_as_etcdctl_write_them() {
+    fn lease_id_accepts_decimal_and_hex() {
         for (text, id) in [
             ("7", 7),
             ("5873421679041234", 5_873_421_679_041_234),
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_without_a_port_has_the_usual_one() {
+    fn endpoint_defaults_to_standard_port() {
         for (text, whole) in [
             ("kv1", "kv1:21001"),
             ("https://kv1/", "https://kv1:21001"),
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_carry_a_unit_or_mean_seconds() {
+    fn duration_defaults_to_seconds() {
         for (text, milliseconds) in
             [("500ms", 500), ("10s", 10_000), ("3", 3_000), ("1m30s", 90_000), ("1.5s", 1_500)]
         {
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn secret_of_the_option_wins_over_its_file_unless_empty() {
+    fn secret_option_overrides_file_unless_empty() {
         let path = std::env::temp_dir().join(format!("kvorum-secret-{}", std::process::id()));
         std::fs::write(&path, "from a file\n").unwrap();
         let read = |secret: Option<&str>| {

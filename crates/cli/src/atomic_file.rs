@@ -1,33 +1,33 @@
-//! Files that appear whole or not at all: they are written under another name first.
+//! Atomic file writes: a file is written under a temporary name, then renamed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// The mode of files with secrets or with all data: only their owner may read them.
+/// Mode of files that hold secrets or all data: readable only by their owner.
 pub(crate) const PRIVATE: u32 = 0o600;
 
-/// The way to open a file for data: one that is made so is for its owner alone.
+/// Returns options for writing a file that is created with mode [`PRIVATE`].
 pub(crate) fn private() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true).create(true).mode(PRIVATE);
     options
 }
 
-/// A file that is removed when it is dropped, unless it has got its final name.
-pub(crate) struct Unfinished {
+/// A temporary file, removed on drop unless it has been renamed.
+pub(crate) struct TempFile {
     pub(crate) path: PathBuf,
     pub(crate) file: File,
     is_renamed: bool,
 }
 
-impl Unfinished {
+impl TempFile {
     pub(crate) fn new(path: PathBuf, file: File) -> Self {
         Self { path, file, is_renamed: false }
     }
 
-    /// Gives it its final name. The caller has synced it.
+    /// Renames it to its final path. The caller must have fsynced it.
     pub(crate) fn rename(mut self, path: &Path) -> io::Result<()> {
         fs::rename(&self.path, path)?;
         self.is_renamed = true;
@@ -35,19 +35,19 @@ impl Unfinished {
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for TempFile {
     fn drop(&mut self) {
-        // After a rename the name may be another's.
+        // After a rename, the temporary name may belong to another process.
         if !self.is_renamed {
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-/// Replaces a small file, by way of `PATH.new`.
+/// Atomically replaces a small file, through `PATH.new`.
 pub(crate) fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     let new = suffixed(path, "new");
-    // One that was left half written may have other rights.
+    // A leftover file may have different permissions.
     let _ = fs::remove_file(&new);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
     file.write_all(text.as_bytes())?;
@@ -55,30 +55,29 @@ pub(crate) fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     fs::rename(&new, path)
 }
 
-/// The path with one more extension.
+/// Appends an extension to a path.
 pub(crate) fn suffixed(path: &Path, extension: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{extension}"));
     name.into()
 }
 
-/// The folder that a file is in, or is to be in.
-pub(crate) fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+/// Returns the parent directory of `path`, or `.` if it has none.
+pub(crate) fn parent_dir(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Lets the name of a file outlast a power cut.
-pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
-    File::open(folder_of(path))?.sync_all()
+/// Fsyncs the parent directory, so that the file's name survives a power loss.
+pub(crate) fn sync_parent_dir(path: &Path) -> io::Result<()> {
+    File::open(parent_dir(path))?.sync_all()
 }
 
-/// Removes the files in `folder` whose names `is_ours` knows and that no living process has locked. One
-/// that can't be removed stays for the next run.
+/// Removes the files in `dir` that match `is_ours` and that no live process has locked. A file that cannot be
+/// removed is left for the next run.
 ///
-/// A run locks the file that it writes for as long as it lives. So a lock that can be had tells that nobody
-/// goes on with a file.
-pub(crate) fn remove_abandoned(folder: &Path, is_ours: impl Fn(&str) -> bool) {
-    let Ok(entries) = fs::read_dir(folder) else { return };
+/// A run holds a lock on its file for as long as it lives, so a file that can be locked has been abandoned.
+pub(crate) fn remove_abandoned(dir: &Path, is_ours: impl Fn(&str) -> bool) {
+    let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.filter_map(Result::ok) {
         let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
         if !is_file || !entry.file_name().to_str().is_some_and(&is_ours) {
@@ -86,10 +85,10 @@ pub(crate) fn remove_abandoned(folder: &Path, is_ours: impl Fn(&str) -> bool) {
         }
         let path = entry.path();
         let Ok(file) = OpenOptions::new().write(true).open(&path) else { continue };
-        // An empty one may be that of a run which is about to lock it. If the file system knows no locks,
-        // nothing tells who lives, and all stay.
-        let is_begun = file.metadata().is_ok_and(|metadata| metadata.len() > 0);
-        if is_begun && file.try_lock().is_ok() {
+        // An empty file may belong to a run that is about to lock it. Without lock support, abandoned files
+        // cannot be identified, and all are kept.
+        let has_data = file.metadata().is_ok_and(|metadata| metadata.len() > 0);
+        if has_data && file.try_lock().is_ok() {
             let _ = fs::remove_file(&path);
         }
     }

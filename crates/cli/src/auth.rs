@@ -1,9 +1,9 @@
-//! `auth`: whether authentication is enabled, and what a user may do.
+//! `auth`: enables and disables authentication, and checks a user's permissions.
 
 use std::ffi::OsString;
 
 use clap::{Args, Subcommand, ValueEnum};
-use kvorum_client::{Client, Range, Right};
+use kvorum_client::{Client, PermissionType, Range};
 use serde_json::json;
 
 use crate::args::{ClientArgs, bytes, help};
@@ -11,7 +11,8 @@ use crate::credential_args::NewPasswordArgs;
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
 
-/// The user who is there as long as authentication is enabled, and the role that may do everything.
+/// The name of the superuser, who exists while authentication is enabled, and of the role with all
+/// permissions.
 pub(crate) const ROOT: &str = "root";
 
 pub(crate) const HELP: &str = help!(
@@ -19,37 +20,37 @@ pub(crate) const HELP: &str = help!(
   kvorum auth can bob write invoices/7
   kvorum auth disable --token-file DATA/operator-token
 
-Once authentication is enabled, every caller needs a user: see `kvorum user` and
-`kvorum role`, and give programs theirs before. If nobody can log in any more, the file
-operator-token in a node's data folder is the way back in."
+Once authentication is enabled, every client needs a user, so create them first: see
+`kvorum user` and `kvorum role`. If you are locked out, the file operator-token in a node's
+data directory restores access."
 );
 const ENABLE_HELP: &str = help!(
     "  kvorum auth enable
   kvorum auth enable --new-password-file ./root-password
 
-The user root, who may do everything, gets the password that is given or asked for, also
-if it was there before. If other users have the role root, they are shown and you are asked.
-Programs without a user are refused from then on."
+Sets the password of the superuser root, even if that user already exists, prompting for it if
+necessary. If other users have the root role, they are listed for confirmation.
+From then on, unauthenticated clients are rejected."
 );
 const DISABLE_HELP: &str = help!(
     "  kvorum auth disable --user root
   kvorum auth disable --endpoints NODE --token-file DATA/operator-token
 
-Everybody may do everything then. Users, roles and rights stay as they are. The token of an
-operator is good at its own node alone, so name that one."
+All clients then have full access. Users, roles and permissions are kept. An operator token
+is only valid on its own node, so pass that node to --endpoints."
 );
 const STATUS_HELP: &str = help!("  kvorum auth status\n  kvorum auth status -o json");
 const CAN_HELP: &str = help!(
     "  kvorum auth can bob write invoices/7
   kvorum auth can bob read invoices/ --prefix
 
-The exit code is 0 if the user may, and 4 if not."
+The exit code is 0 if access is allowed, and 4 if not."
 );
 
 /// The subcommands of `auth`.
 #[derive(Debug, Subcommand)]
 pub enum AuthAction {
-    /// Ask every caller who it is, and make the first administrator
+    /// Enable authentication and create the root user
     #[command(after_help = ENABLE_HELP)]
     Enable {
         #[command(flatten)]
@@ -57,30 +58,30 @@ pub enum AuthAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Let everybody do everything again
+    /// Disable authentication, giving all clients full access
     #[command(after_help = DISABLE_HELP)]
     Disable {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Tell whether authentication is enabled
+    /// Show whether authentication is enabled
     #[command(after_help = STATUS_HELP)]
     Status {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Tell whether a user may read or write keys, and by which role
+    /// Check whether a user may read or write keys, and through which roles
     #[command(after_help = CAN_HELP)]
     Can {
         /// The user
         #[arg(value_name = "USER")]
         name: String,
-        /// The right that is asked about
+        /// The permission to check
         #[arg(value_enum)]
-        permission: RightArg,
+        permission: PermissionArg,
         /// The key
         key: OsString,
-        /// All keys that begin with KEY
+        /// Check all keys with the prefix KEY
         #[arg(long)]
         prefix: bool,
         #[command(flatten)]
@@ -93,20 +94,20 @@ pub enum AuthAction {
 pub struct EnableArgs {
     #[command(flatten)]
     new_password: NewPasswordArgs,
-    /// Do not ask whether other users with the role root are to keep it
+    /// Do not ask for confirmation if other users have the root role
     #[arg(long)]
     yes: bool,
-    /// Go on although nodes have neither a cluster secret nor certificates to know each other by
+    /// Proceed even if peers authenticate with neither a cluster secret nor certificates
     #[arg(long)]
     allow_unauthenticated_peers: bool,
 }
 
-/// Half of what may be done with keys.
+/// A permission on keys.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum RightArg {
-    /// To read them.
+pub enum PermissionArg {
+    /// Read access.
     Read,
-    /// To write them.
+    /// Write access.
     Write,
 }
 
@@ -126,7 +127,7 @@ pub(crate) async fn auth(action: AuthAction, io: &mut Io<'_>) -> Result<(), Fail
         AuthAction::Enable { options, client } => enable(&options, &client, io).await,
         AuthAction::Disable { client } => {
             client.client()?.auth_disable().await?;
-            let text = "authentication is disabled: everybody may do everything";
+            let text = "authentication is disabled: all clients have full access";
             io.done(text, &json!({ "enabled": false }))
         }
         AuthAction::Status { client } => {
@@ -136,16 +137,16 @@ pub(crate) async fn auth(action: AuthAction, io: &mut Io<'_>) -> Result<(), Fail
         }
         AuthAction::Can { name, permission, key, prefix, client } => {
             let permission = match permission {
-                RightArg::Read => Right::Read,
-                RightArg::Write => Right::Write,
+                PermissionArg::Read => PermissionType::Read,
+                PermissionArg::Write => PermissionType::Write,
             };
             let keys = if prefix { Range::Prefix(bytes(key)) } else { Range::Key(bytes(key)) };
             let found = client.client()?.auth_can(&name, permission, &keys).await?;
             let text = match found.roles.as_slice() {
                 _ if !found.allowed => "no".to_owned(),
                 [] => "yes".to_owned(),
-                [role] => format!("yes, by the role {role}"),
-                roles => format!("yes, by the roles {} together", roles.join(", ")),
+                [role] => format!("yes, through role {role}"),
+                roles => format!("yes, through roles {} combined", roles.join(", ")),
             };
             io.done(&text, &json!({ "allowed": found.allowed, "roles": found.roles }))?;
             if found.allowed { Ok(()) } else { Err(Failure::Quiet(Exit::ConditionFailed)) }
@@ -153,22 +154,23 @@ pub(crate) async fn auth(action: AuthAction, io: &mut Io<'_>) -> Result<(), Fail
     }
 }
 
-/// Enables authentication when there is somebody who can disable it again.
+/// Enables authentication, after setting up a root user who can disable it again.
 ///
-/// Anybody may have made users until now, so none of those with the role `root` is taken on trust. Nothing is
-/// changed before all questions are answered, and the command can be repeated.
+/// Until now any client could create users, so existing users with the `root` role are not trusted. Nothing
+/// is changed until all prompts are complete, and the command can be repeated.
 async fn enable(options: &EnableArgs, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client()?;
     if client.auth_status().await?.enabled {
         if options.new_password.is_given() {
-            let message = "authentication is enabled already, and the password of root stays as it is";
-            return Err(Failure::failed("auth_enabled", message)
-                .hint("set another one with `kvorum user passwd root`"));
+            let message = "authentication is already enabled; the password of root was not changed";
+            return Err(
+                Failure::failed("auth_enabled", message).hint("change it with `kvorum user passwd root`")
+            );
         }
-        return io.done("authentication is enabled already", &json!({ "enabled": true }));
+        return io.done("authentication is already enabled", &json!({ "enabled": true }));
     }
     if !options.allow_unauthenticated_peers {
-        refuse_unproven_members(&client).await?;
+        ensure_peers_authenticated(&client).await?;
     }
     let users = client.users().await?;
     let others = other_administrators(&client, &users).await?;
@@ -178,47 +180,49 @@ async fn enable(options: &EnableArgs, args: &ClientArgs, io: &mut Io<'_>) -> Res
     let password = options.new_password.read(ROOT, io)?;
     if !users.iter().any(|user| user == ROOT) {
         client.user_add(ROOT, Some(&password)).await?;
-    } else if client.auth_can(ROOT, Right::Read, &Range::All).await?.has_password {
+    } else if client.auth_can(ROOT, PermissionType::Read, &Range::All).await?.has_password {
         client.user_set_password(ROOT, &password).await?;
     } else {
-        // A user who was added without a password never gets one.
+        // A user created without a password cannot be given one.
         client.user_delete(ROOT).await?;
         client.user_add(ROOT, Some(&password)).await?;
     }
     client.user_grant(ROOT, ROOT).await?;
     client.auth_enable().await?;
-    look_again(&args.client_of(ROOT, &password)?, &others).await?;
+    recheck_administrators(&args.client_for_user(ROOT, &password)?, &others).await?;
     let administrators: Vec<_> = [ROOT.to_owned()].into_iter().chain(others).collect();
     let text = format!(
-        "authentication is enabled: everybody has to log in from now on. Users with the role root: {}.
+        "authentication is enabled: all clients must log in from now on. Users with the root role: {}.
 Continue as root:
 
   kvorum login --user root
   kvorum role add NAME; kvorum role grant NAME readwrite PREFIX --prefix
   kvorum user add NAME; kvorum user grant NAME ROLE",
-        listed(&administrators)
+        quote_names(&administrators)
     );
     io.done(&text, &json!({ "enabled": true, "administrators": administrators }))
 }
 
-/// Refuses a cluster in which a stranger could pass for a member, and so for any user. A member that does not
-/// answer needs no look: it can't come back without the proof that the others demand.
-async fn refuse_unproven_members(client: &Client) -> Result<(), Failure> {
+/// Fails if an unauthenticated client could impersonate a peer, and thereby any user. Unreachable members
+/// need no check: they cannot rejoin without the authentication that the others require.
+async fn ensure_peers_authenticated(client: &Client) -> Result<(), Failure> {
     let statuses = client.members().await?.members.into_iter().filter_map(|member| member.status);
-    let open: Vec<_> = statuses.filter(|node| !node.peers_authenticated).map(|node| node.node_id).collect();
-    if open.is_empty() {
+    let unsecured: Vec<_> =
+        statuses.filter(|node| !node.peers_authenticated).map(|node| node.node_id).collect();
+    if unsecured.is_empty() {
         return Ok(());
     }
     let message = format!(
-        "nodes {open:?} can't tell members from strangers, who could get all data that way; nothing was changed"
+        "nodes {unsecured:?} do not authenticate their peers, so any client could pose as one and read all data; nothing was changed"
     );
     Err(Failure::failed("unauthenticated_peers", message).hint(
-        "start all nodes with the same --cluster-secret-file, or with --peer-trusted-ca-file, and end any \
-         change-over to them; or add --allow-unauthenticated-peers if no stranger reaches them",
+        "start all nodes with the same --cluster-secret-file, or with --peer-trusted-ca-file, and finish \
+         any rollout of them; or add --allow-unauthenticated-peers if only trusted hosts can reach the \
+         nodes",
     ))
 }
 
-/// Those of `users` who have the role `root`, but for the user `root`.
+/// Returns those `users`, other than `root`, who have the `root` role.
 async fn other_administrators(client: &Client, users: &[String]) -> Result<Vec<String>, Failure> {
     let mut found = Vec::new();
     for user in users.iter().filter(|user| *user != ROOT) {
@@ -229,43 +233,44 @@ async fn other_administrators(client: &Client, users: &[String]) -> Result<Vec<S
     Ok(found)
 }
 
-/// Names in quotes, in which no character that a stranger has chosen can steer the terminal.
-fn listed(names: &[String]) -> String {
+/// Formats names quoted and escaped, so that untrusted names cannot inject terminal control sequences.
+fn quote_names(names: &[String]) -> String {
     names.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Asks whether `others` are to keep the role `root`.
+/// Prompts whether `others` should keep the `root` role.
 fn confirm(others: &[String], io: &mut Io<'_>) -> Result<(), Failure> {
-    let told =
-        format!("besides root, these users have the role root and may do everything: {}", listed(others));
-    let exit = match io.terminal.confirm(&format!("{told}\nAre they all yours? [y/N] "))? {
+    let message =
+        format!("besides root, these users have the root role and full access: {}", quote_names(others));
+    let exit = match io.terminal.confirm(&format!("{message}\nDo you trust them all? [y/N] "))? {
         Some(true) => return Ok(()),
         Some(false) => Exit::Failed,
         None => Exit::Usage,
     };
-    Err(Failure::new(exit, "other_administrators", format!("nothing was changed; {told}"))
-        .hint("remove strangers with `kvorum user delete NAME`, or add --yes if they are all yours"))
+    Err(Failure::new(exit, "other_administrators", format!("nothing was changed; {message}"))
+        .hint("remove unknown users with `kvorum user delete NAME`, or add --yes if you trust them all"))
 }
 
-/// Makes sure that nobody has taken root's password or role between the first look and the enabling.
-async fn look_again(root: &Client, known: &[String]) -> Result<(), Failure> {
-    let unsure = |failure: Failure| {
-        failure.after("authentication is enabled, but root could not look at the users").hint(
-            "look at `kvorum user list` and set root's password anew, with --token-file DATA/operator-token",
-        )
+/// Checks that no other client changed root's password or took the `root` role before authentication was
+/// enabled.
+async fn recheck_administrators(root: &Client, known: &[String]) -> Result<(), Failure> {
+    let unverified = |failure: Failure| {
+        failure
+            .with_context("authentication is enabled, but root could not list the users")
+            .hint("check `kvorum user list` and reset root's password, with --token-file DATA/operator-token")
     };
-    let users = root.users().await.map_err(|error| unsure(error.into()))?;
-    let mut new = other_administrators(root, &users).await.map_err(unsure)?;
+    let users = root.users().await.map_err(|error| unverified(error.into()))?;
+    let mut new = other_administrators(root, &users).await.map_err(unverified)?;
     new.retain(|user| !known.contains(user));
     if new.is_empty() {
         return Ok(());
     }
     let message = format!(
-        "authentication is enabled, but these users have got the role root meanwhile: {}",
-        listed(&new)
+        "authentication is enabled, but these users were granted the root role in the meantime: {}",
+        quote_names(&new)
     );
     Err(Failure::failed("other_administrators", message)
-        .hint("remove strangers at once with `kvorum user delete NAME --user root`"))
+        .hint("remove unknown users immediately with `kvorum user delete NAME --user root`"))
 }
 
 #[cfg(test)]

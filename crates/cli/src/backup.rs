@@ -1,6 +1,6 @@
-//! `backup`: stores all of a cluster in a file, and looks after such files.
+//! `backup`: creates and manages backup files, and reports on the archive.
 //!
-//! Only `create` and `status` speak to nodes; the others read files, and believe none of them.
+//! Only `create` and `status` connect to nodes; the other subcommands read files and treat them as untrusted.
 
 mod confirm;
 mod create;
@@ -16,15 +16,15 @@ use serde_json::{Value, json};
 
 use self::confirm::ConfirmArgs;
 use self::create::CreateArgs;
-use self::directory::Keep;
+use self::directory::RetentionPolicy;
 use self::status::StatusArgs;
 use crate::args::{ClientArgs, Format, OutputArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, human_size, or_dash};
 
-/// The code of failures with backup files.
-const UNUSABLE: &str = "backup";
-/// The columns in which backups are shown.
+/// Error code for problems with backup files.
+const BACKUP_ERROR: &str = "backup";
+/// Table columns for backups.
 const COLUMNS: [&str; 5] = ["FILE", "CREATED", "REVISION", "SIZE", "CLUSTER"];
 
 pub(crate) const HELP: &str = help!(
@@ -34,41 +34,41 @@ pub(crate) const HELP: &str = help!(
   kvorum backup prune /backup --keep 7
   kvorum backup status
 
-A backup is one file with everything at one revision: keys with their history, leases,
-users and roles. `kvorum restore` makes a new cluster of it."
+A backup is one file with the whole state at one revision: keys with their history, leases,
+users and roles. `kvorum restore` creates a new cluster from it."
 );
 const CREATE_HELP: &str = help!(
-    "  kvorum backup create                        a new file in this folder
-  kvorum backup create /backup                a new file in that one
+    "  kvorum backup create                        a new file in the current directory
+  kvorum backup create /backup                a new file in that directory
   kvorum backup create last.backup --overwrite
-  kvorum backup create --consistency local    of a cluster without a majority
+  kvorum backup create --consistency local    from a cluster that has lost quorum
 
-In a folder the file is called kvorum-REVISION-TIME.backup. It appears when it is whole and
-on disk; until then it is FILE.part, which the next run clears if this one is killed. Only its
-owner can read it: it holds all data, the hashes of passwords, and the key by which nodes know
-each other. So it needs the cluster's secret if there is one, or a user with the role root where
-authentication is enabled."
+In a directory, the file is named kvorum-REVISION-TIME.backup. It appears once it is complete
+and fsynced; until then it is FILE.part, which the next run removes if this one is killed. Only
+its owner can read it, because it holds all data, the password hashes and the peer key. For the
+same reason the command needs the cluster secret if there is one, or a user with the root role
+if authentication is enabled."
 );
 const VERIFY_HELP: &str = help!(
     "  kvorum backup verify /backup/*.backup
   kvorum backup verify last.backup && rsync last.backup elsewhere:
 
-Every byte is read and held against its checksum. Backups that are whole are listed; for each
-other one there is an error, and the exit code is 1."
+Reads every byte and verifies its checksum. Intact backups are listed; any other is reported
+as an error, and the exit code is 1."
 );
 const LIST_HELP: &str = help!(
     "  kvorum backup list
   kvorum backup list /backup -o json
 
-Only the headers are read: `kvorum backup verify` finds damage behind them."
+Only the headers are read; use `kvorum backup verify` to detect corruption in the rest."
 );
 const PRUNE_HELP: &str = help!(
     "  kvorum backup prune /backup --keep 7
   kvorum backup prune /backup --keep-days 30 --dry-run
 
-Each cluster's backups count by themselves, and one is new if its time or its revision is.
-The newest whole one always stays, for which it is read to its end. Other files stay too, and
-so do backups whose headers are damaged."
+Each cluster's backups are counted separately, and one is kept if it is among the newest by
+time or by revision. The newest intact one is always kept, and is verified in full for that.
+Other files, and backups with a corrupt header, are never removed."
 );
 
 const STATUS_HELP: &str = help!(
@@ -76,53 +76,53 @@ const STATUS_HELP: &str = help!(
   kvorum backup status -o json | jq .lag_ms
   kvorum backup status --from s3://backups/kvorum --key-file archive.key
 
-Nodes with --archive-url ship all that happens to an archive, and one of them restores it each day
-to prove it. This tells which times can be restored and what came of the last test. The exit code
-is 1, at any node, if archiving has stopped, if the nodes' backup settings differ, if the archive
-is more than five minutes late, if the last test failed, or if it was made more than two days ago.
-With --from no node is asked, all clusters in the archive are told, and only a failed test or an
-archive that can't be read counts."
+Nodes with --archive-url archive all changes for point-in-time recovery, and one of them runs a
+test restore every day. This shows which times can be restored, and the last test's result. The
+exit code is 1, on any node, if archiving has stopped, the nodes' archive settings differ, the
+archive lags by more than five minutes, or the last test failed or is more than two days old.
+With --from, no node is contacted, all clusters in the archive are shown, and only a failed test
+or an unreadable archive is an error."
 );
 
 const CONFIRM_HELP: &str = help!(
     "  kvorum backup confirm 5f0c1d2e3a4b5c6d-90ab12cd --from s3://backups/kvorum
 
-A copy of a data folder that was started elsewhere archives beside the cluster that it was copied
-from, and both have one id. `kvorum backup status` then tells the trouble, and `kvorum restore`
-asks which one is meant, until this command has said it. Nothing is removed."
+A copy of a data directory that is started elsewhere has the same cluster ID as the original, and
+archives to a separate timeline. `kvorum backup status` reports the conflict, and `kvorum restore`
+asks which timeline to use, until this command confirms one. Nothing is removed."
 );
 
 /// The subcommands of `backup`.
 #[derive(Debug, Subcommand)]
 pub enum BackupAction {
-    /// Store everything in one file, while the cluster goes on
+    /// Back up the running cluster to a file
     #[command(after_help = CREATE_HELP)]
     Create(Box<CreateArgs>),
-    /// Read backups to their ends, and tell whether they are whole
+    /// Verify the checksums of backup files
     #[command(after_help = VERIFY_HELP)]
     Verify {
-        /// The backups
+        /// The backup files
         #[arg(value_name = "FILE", required = true)]
         files: Vec<PathBuf>,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// List the backups in a folder, the newest last, or a single one
+    /// List the backups in a directory, oldest first, or show a single one
     #[command(after_help = LIST_HELP)]
     List {
-        /// The folder, or a backup
+        /// A directory, or a backup file
         #[arg(value_name = "FILE-OR-DIR", default_value = ".")]
         path: PathBuf,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Remove the old backups in a folder
+    /// Remove old backups from a directory
     #[command(after_help = PRUNE_HELP)]
     Prune {
-        /// The folder
+        /// The directory
         #[arg(value_name = "DIR")]
         dir: PathBuf,
-        /// Keep the N newest ones
+        /// Keep the N newest backups
         #[arg(
             long,
             value_name = "N",
@@ -131,25 +131,25 @@ pub enum BackupAction {
             conflicts_with = "keep_days"
         )]
         keep: Option<u32>,
-        /// Keep those of the last N days
+        /// Keep the backups of the last N days
         #[arg(long, value_name = "N", value_parser = kvorum_units::bounded(kvorum_units::days::<u32>, 1..=u32::MAX))]
         keep_days: Option<u32>,
-        /// Tell what would be removed, and remove nothing
+        /// Show what would be removed, without removing anything
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Tell which times the archive can give back, and whether that is proven
+    /// Show which times can be restored from the archive, and the last test restore
     #[command(after_help = STATUS_HELP)]
     Status(Box<StatusArgs>),
-    /// Say which archive is the right one, where two clusters have one id
+    /// Confirm which timeline is current when two clusters have the same ID
     #[command(after_help = CONFIRM_HELP)]
     Confirm(ConfirmArgs),
 }
 
 impl BackupAction {
-    /// The options by which it speaks to the cluster, if it does, and the form of what is printed.
+    /// Returns the output format, and the connection options if the subcommand connects to the cluster.
     pub(crate) fn options(&self) -> (Option<&ClientArgs>, Format) {
         match self {
             Self::Create(args) => args.client.used_if(true),
@@ -168,7 +168,7 @@ pub(crate) async fn backup(action: BackupAction, io: &mut Io<'_>) -> Result<(), 
         BackupAction::Verify { files, .. } => verify(&files, io),
         BackupAction::List { path, .. } => directory::list(&path, io),
         BackupAction::Prune { dir, keep, keep_days, dry_run, .. } => {
-            let keep = Keep { newest: keep, days: keep_days };
+            let keep = RetentionPolicy { newest: keep, days: keep_days };
             directory::prune(&dir, keep, dry_run, io)
         }
         BackupAction::Status(args) => status::status(&args, io).await,
@@ -176,23 +176,23 @@ pub(crate) async fn backup(action: BackupAction, io: &mut Io<'_>) -> Result<(), 
     }
 }
 
-/// A backup file and what it says of itself.
+/// A backup file and its header.
 #[derive(Debug)]
-struct Stored {
+struct BackupFile {
     path: PathBuf,
-    /// The size of the file.
+    /// The file size.
     bytes: u64,
     header: Header,
 }
 
-impl Stored {
-    fn of(path: &Path, header: Header) -> Self {
-        // One that has gone meanwhile has no size either.
+impl BackupFile {
+    fn new(path: &Path, header: Header) -> Self {
+        // A file that has been removed since is shown with size 0.
         let bytes = path.metadata().map_or(0, |metadata| metadata.len());
         Self { path: path.to_owned(), bytes, header }
     }
 
-    /// Its cells in [`COLUMNS`].
+    /// Returns its cells for [`COLUMNS`].
     fn row(&self) -> Vec<String> {
         let cluster = Some(&self.header.cluster_id).filter(|id| !id.is_empty());
         vec![
@@ -221,32 +221,33 @@ impl Stored {
 }
 
 fn verify(files: &[PathBuf], io: &mut Io<'_>) -> Result<(), Failure> {
-    let (mut whole, mut failures) = (Vec::new(), Vec::new());
+    let (mut intact, mut failures) = (Vec::new(), Vec::new());
     for path in files {
         match kvorum_backup_format::verify(path) {
-            Ok(Verified { header, .. }) => whole.push(Stored::of(path, header)),
+            Ok(Verified { header, .. }) => intact.push(BackupFile::new(path, header)),
             Err(error) if path.is_dir() => {
                 let files = path.join("*.backup");
-                failures.push(unusable(&error).hint(format!("name the files in it: {}", files.display())));
+                failures
+                    .push(backup_error(&error).hint(format!("specify the files in it: {}", files.display())));
             }
-            Err(error) => failures.push(unusable(&error)),
+            Err(error) => failures.push(backup_error(&error)),
         }
     }
     if io.is_json() {
-        let whole: Vec<_> = whole.iter().map(Stored::json).collect();
-        io.json(&json!({ "backups": whole }))?;
-    } else if !whole.is_empty() {
-        io.rows(&COLUMNS, whole.iter().map(Stored::row))?;
+        let intact: Vec<_> = intact.iter().map(BackupFile::json).collect();
+        io.json(&json!({ "backups": intact }))?;
+    } else if !intact.is_empty() {
+        io.rows(&COLUMNS, intact.iter().map(BackupFile::row))?;
     }
-    end(&failures, io)
+    finish(&failures, io)
 }
 
-fn unusable(error: &ReadError) -> Failure {
-    Failure::failed(UNUSABLE, error.to_string())
+fn backup_error(error: &ReadError) -> Failure {
+    Failure::failed(BACKUP_ERROR, error.to_string())
 }
 
-/// Ends a command that goes on after a failure, by telling all of them after its output.
-fn end(failures: &[Failure], io: &mut Io<'_>) -> Result<(), Failure> {
+/// Finishes a command that continues after errors, by printing them all after its output.
+fn finish(failures: &[Failure], io: &mut Io<'_>) -> Result<(), Failure> {
     io.out.flush()?;
     for failure in failures {
         io.report(failure);

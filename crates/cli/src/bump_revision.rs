@@ -1,4 +1,4 @@
-//! `bump-revision`: revisions go on beyond all that programs remember.
+//! `bump-revision`: raises the revision past any that clients have seen.
 
 use clap::Args;
 use serde_json::json;
@@ -10,17 +10,18 @@ use crate::output::Io;
 pub(crate) const HELP: &str = help!(
     "  kvorum bump-revision 1000000300
 
-Do this after a cluster was restored from a copy, before its clients come back, with a
-revision above any that the cluster had reached before: programs that remember one of
-those revisions would otherwise wait for it in silence and miss all changes until then.
-All watches end, and reads of earlier revisions fail; what keys hold now is not touched.
-There is no way back. If revisions have come so far already, nothing happens."
+Run this after restoring a cluster and before its clients reconnect, with a revision higher than
+any the cluster had reached. Otherwise, clients that resume a watch from one of those revisions
+would silently wait for it and miss all changes until then.
+
+All watches are canceled and reads of earlier revisions fail; current values are unchanged.
+This cannot be undone. If the revision is already that high, nothing happens."
 );
 
 /// Arguments of `bump-revision`.
 #[derive(Debug, Args)]
 pub struct BumpArgs {
-    /// The revision at which the store goes on
+    /// The new revision
     #[arg(value_parser = clap::value_parser!(i64).range(1..))]
     revision: i64,
     #[command(flatten)]
@@ -29,23 +30,23 @@ pub struct BumpArgs {
 
 pub(crate) async fn bump_revision(args: BumpArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let revision = args.client.client()?.bump_revision(args.revision).await?;
-    let text = format!("revisions go on from {revision}");
+    let text = format!("the revision is now {revision}");
     io.record(&text, &json!({ "revision": revision }), ["REVISION"], [&revision])
 }
 
 #[cfg(test)]
 mod tests {
-    use kvorum_mock_server::{Scripted, Step};
+    use kvorum_mock_server::{MockServer, Step};
 
     use crate::failure::Exit;
     use crate::testing::Captured;
 
     #[tokio::test]
-    async fn the_revision_that_was_reached_is_told() {
-        let node = Scripted::steps([Step::reply(200, r#"{"revision":1200}"#)]).await;
-        for (form, shown) in [("text", "revisions go on from 1200\n"), ("json", "{\"revision\":1200}\n")] {
+    async fn bump_prints_resulting_revision() {
+        let node = MockServer::steps([Step::reply(200, r#"{"revision":1200}"#)]).await;
+        for (format, shown) in [("text", "the revision is now 1200\n"), ("json", "{\"revision\":1200}\n")] {
             let mut captured = Captured::default();
-            let exit = captured.run(&node, &["bump-revision", "1000", "-o", form]).await;
+            let exit = captured.run(&node, &["bump-revision", "1000", "-o", format]).await;
             assert_eq!((exit, captured.out()), (Exit::Done, shown));
         }
         let request = &node.requests()[0];

@@ -1,6 +1,6 @@
-//! `cert`: the certificates of a cluster, for those who have no authority of their own.
+//! `cert`: creates a cluster's CA and certificates, for operators without their own PKI.
 //!
-//! It works on files alone and speaks to no node.
+//! It only works on files, and never connects to a node.
 
 mod store;
 
@@ -9,54 +9,55 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use kvorum_certs::{Facts, Purpose, Role};
+use kvorum_certs::{CertInfo, Purpose, Role};
 use serde_json::{Value, json};
 
 use crate::args::{Format, OutputArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, Object, or_dash};
-use store::{AUTHORITY, failure};
-pub(crate) use store::{Owner, Signed, Store, cannot};
+use store::{CA_NAME, failure};
+pub(crate) use store::{CertDir, Issued, Owner, io_failure};
 
-/// The code of failures with certificates.
-const FAILED: &str = "certificate";
-/// The folder of certificates unless another one is given.
-const DEFAULT_FOLDER: &str = "./certs";
-/// The client of a first cluster unless one is named.
-const FIRST_CLIENT: &str = "client";
-/// The user who may do everything.
+/// Error code for problems with certificates.
+const CERT_ERROR: &str = "certificate";
+/// Default certificate directory.
+const DEFAULT_DIR: &str = "./certs";
+/// Name of the client certificate created with a new CA, unless one is specified.
+const DEFAULT_CLIENT: &str = "client";
+/// The superuser's name.
 const ROOT: &str = crate::auth::ROOT;
-/// The names by which a machine speaks to itself.
+/// Loopback names, included in every node certificate.
 pub(crate) const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
-/// The longest name that a certificate can have.
-const LONGEST_NAME: usize = 64;
+/// Maximum length of a common name.
+const MAX_NAME_CHARS: usize = 64;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum cert --node kv1=10.0.0.1 --node kv2=10.0.0.2 --node kv3=10.0.0.3,kv3.example.org
-  kvorum cert --client billing                      one more client, by the same authority
-  kvorum cert --node kv1=10.0.0.1 --overwrite       a new certificate, before the old one ends
+  kvorum cert --client billing                      another client, from the same CA
+  kvorum cert --node kv1=10.0.0.1 --overwrite       renew a certificate before it expires
   kvorum cert show certs/*.crt
   kvorum cert revoke certs/billing.crt
 
-The first call makes an authority, which signs everything else: give its certificate
-ca.crt to all, and keep its key ca.key to yourself. A node is known by its name, the
-hosts and addresses behind it, and as localhost. Where authentication is enabled, a
-client may act as the user of its name: see --client-cert-auth of `kvorum serve`.
-For a new cluster, `kvorum setup` makes certificates and all the rest in one go."
+The first run creates a CA, which signs everything else: distribute its certificate ca.crt,
+and keep its key ca.key private. A node's certificate is valid for its name, the hosts and
+addresses listed after it, and localhost. With authentication enabled, a client certificate
+can authenticate the user of the same name: see --client-cert-auth of `kvorum serve`.
+
+For a new cluster, `kvorum setup` generates the certificates and everything else in one step."
 );
 const SHOW_HELP: &str = help!(
     "  kvorum cert show certs/*.crt
   kvorum cert show /etc/kvorum/kv1.crt --expires-within 30 || echo renew it
 
-With --expires-within the exit code is 4 if one of them ends in so many days, or has."
+With --expires-within the exit code is 4 if any has expired or expires within that many days."
 );
 const REVOKE_HELP: &str = help!(
     "  kvorum cert revoke certs/billing.crt
   kvorum cert revoke old/kv2.crt --out /root/certs
 
-The list ca.crl names all that were revoked so far; it is made empty with the authority.
-Nodes refuse those that it names: start them with --client-crl-file, and replace the file
-when the list has grown."
+The certificate revocation list (CRL) ca.crl is created empty with the CA, and lists everything
+revoked since. Nodes reject the certificates in it: start them with --client-crl-file, and
+replace that file after each revocation."
 );
 
 /// Arguments of `cert`.
@@ -66,31 +67,31 @@ pub struct CertArgs {
     #[command(subcommand)]
     action: Option<CertAction>,
     #[command(flatten)]
-    make: MakeArgs,
+    issue: IssueArgs,
 }
 
 #[derive(Debug, Subcommand)]
 enum CertAction {
-    /// Tell whom certificates are for, and when they end
+    /// Show the subjects and expiry dates of certificates
     #[command(after_help = SHOW_HELP)]
     Show {
-        /// Files with certificates or lists of revoked ones, in PEM
+        /// PEM files with certificates or CRLs
         #[arg(value_name = "FILE", required = true)]
         files: Vec<PathBuf>,
-        /// Exit with 4 if one ends within so many days
+        /// Exit with 4 if any expires within this many days
         #[arg(long, value_name = "DAYS", value_parser = kvorum_units::days::<u32>)]
         expires_within: Option<u32>,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Take certificates back, by a list that nodes are given
+    /// Revoke certificates by adding them to the CRL
     #[command(after_help = REVOKE_HELP)]
     Revoke {
-        /// The certificates
+        /// The certificates to revoke
         #[arg(value_name = "FILE", required = true)]
         files: Vec<PathBuf>,
-        /// The folder with the authority that has signed them
-        #[arg(long, value_name = "DIR", default_value = DEFAULT_FOLDER)]
+        /// The directory of the CA that issued them
+        #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
         out: PathBuf,
         #[command(flatten)]
         output: OutputArgs,
@@ -98,21 +99,20 @@ enum CertAction {
 }
 
 #[derive(Debug, Args)]
-struct MakeArgs {
-    /// A node that gets a certificate, and further names and addresses under which it is reached;
-    /// repeat it for each
+struct IssueArgs {
+    /// Issue a node certificate, with additional host names and IP addresses (repeatable)
     #[arg(long = "node", value_name = "NAME[=HOST,…]", value_parser = parse_owner)]
     nodes: Vec<Owner>,
-    /// A client that gets one; repeat it for each [default: `client`, when the authority is made]
+    /// Issue a client certificate (repeatable) [default: `client`, when the CA is created]
     #[arg(long = "client", value_name = "NAME", value_parser = parse_client)]
     clients: Vec<Owner>,
-    /// The folder with the authority, where everything is written
-    #[arg(long, value_name = "DIR", default_value = DEFAULT_FOLDER)]
+    /// The directory of the CA, to which all files are written
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     out: PathBuf,
-    /// How many days the certificates are valid
+    /// Validity of the certificates, in days
     #[arg(long, value_name = "N", default_value_t = 365, value_parser = kvorum_units::bounded(kvorum_units::days::<u32>, 1..=3_650))]
     days: u32,
-    /// Replace certificates and keys that are there; the authority stays
+    /// Overwrite existing certificates and keys; the CA is kept
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
@@ -123,24 +123,26 @@ impl CertArgs {
     pub(crate) fn format(&self) -> Format {
         match &self.action {
             Some(CertAction::Show { output, .. } | CertAction::Revoke { output, .. }) => output.format,
-            None => self.make.output.format,
+            None => self.issue.output.format,
         }
     }
 }
 
-/// Reads `kv1=10.0.0.1,kv1.example.org`.
+/// Parses `kv1=10.0.0.1,kv1.example.org`.
 pub(crate) fn parse_owner(text: &str) -> Result<Owner, String> {
     let (name, hosts) = text.split_once('=').unwrap_or((text, ""));
     let name = parse_name(name)?;
     if name == ROOT {
-        return Err(format!("a node called {ROOT} could act as the user {ROOT}; choose another name"));
+        return Err(format!(
+            "a node named {ROOT} could authenticate as the user {ROOT}; choose another name"
+        ));
     }
     let own = Some(name.as_str()).filter(|name| is_host(name));
     let given = hosts.split(',').map(str::trim).filter(|host| !host.is_empty());
     let mut hosts = Vec::new();
     for host in own.into_iter().chain(given).chain(LOOPBACK) {
         if !is_host(host) {
-            return Err(format!("{host:?} is no host name or IP address; leave out ports and schemes"));
+            return Err(format!("{host:?} is not a host name or IP address; omit ports and schemes"));
         }
         if !hosts.iter().any(|known| known == host) {
             hosts.push(host.to_owned());
@@ -153,14 +155,14 @@ fn parse_client(text: &str) -> Result<Owner, String> {
     Ok(Owner { name: parse_name(text)?, hosts: Vec::new(), role: Role::Client })
 }
 
-/// The name is also that of the files.
+/// Validates a certificate name, which is also used for its files.
 fn parse_name(name: &str) -> Result<String, String> {
     let is_plain = |c: char| !c.is_control() && !c.is_whitespace() && !['/', '\\', ',', '='].contains(&c);
     if name.is_empty() || name.starts_with('.') || !name.chars().all(is_plain) {
-        return Err(format!("{name:?} can't be the name of a file; write a short name such as kv1"));
+        return Err(format!("{name:?} is not a valid file name; use a short name such as kv1"));
     }
-    if name == AUTHORITY || name.chars().count() > LONGEST_NAME {
-        return Err(format!("{name:?} is too long, or the authority's name"));
+    if name == CA_NAME || name.chars().count() > MAX_NAME_CHARS {
+        return Err(format!("{name:?} is too long, or reserved for the CA"));
     }
     Ok(name.to_owned())
 }
@@ -177,104 +179,107 @@ pub(crate) fn is_host(text: &str) -> bool {
 
 pub(crate) fn cert(args: CertArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     match args.action {
-        None => make(args.make, io),
+        None => issue(args.issue, io),
         Some(CertAction::Show { files, expires_within, .. }) => show(&files, expires_within, io),
         Some(CertAction::Revoke { files, out, .. }) => revoke(&files, &out, io),
     }
 }
 
-fn make(args: MakeArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let MakeArgs { nodes, mut clients, out, days, overwrite, .. } = args;
+fn issue(args: IssueArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+    let IssueArgs { nodes, mut clients, out, days, overwrite, .. } = args;
     if nodes.is_empty() && clients.is_empty() {
-        let hint = "name the nodes, as in: kvorum cert --node kv1=10.0.0.1 --node kv2=10.0.0.2";
-        return Err(Failure::usage("no certificate is asked for").hint(hint));
+        let hint = "specify the nodes, as in: kvorum cert --node kv1=10.0.0.1 --node kv2=10.0.0.2";
+        return Err(Failure::usage("no certificate was requested").hint(hint));
     }
-    let mut store = Store::open(&out)?;
+    let mut store = CertDir::open(&out)?;
     let is_first = store.is_new;
     if is_first && clients.is_empty() {
-        clients.extend(parse_client(FIRST_CLIENT).ok());
+        clients.extend(parse_client(DEFAULT_CLIENT).ok());
     }
     let owners: Vec<_> = nodes.into_iter().chain(clients).collect();
     let mut names = BTreeSet::new();
-    if let Some(twice) = owners.iter().find(|owner| !names.insert(&owner.name)) {
-        return Err(Failure::usage(format!("{} is named twice, and has one certificate", twice.name)));
+    if let Some(duplicate) = owners.iter().find(|owner| !names.insert(&owner.name)) {
+        return Err(Failure::usage(format!(
+            "{} is specified twice, but can have only one certificate",
+            duplicate.name
+        )));
     }
     let signed = store.sign(owners, days, overwrite)?;
     if io.is_json() {
-        return io.json(&made_json(&store, &signed));
+        return io.json(&issued_json(&store, &signed));
     }
     let mut rows = Vec::new();
     if is_first {
         let days = store.days.to_string();
-        rows.push(row(&store.authority_file(), "the authority", "every node and client", &days));
-        rows.push(row(&store.key_file(), "its key, which signs", "nobody", &days));
-        rows.push(row(&store.list_file(), "the certificates that it revokes, none yet", "every node", &days));
+        rows.push(row(&store.ca_file(), "CA certificate", "every node and client", &days));
+        rows.push(row(&store.key_file(), "CA private key", "keep private", &days));
+        rows.push(row(&store.crl_file(), "revocation list, initially empty", "every node", &days));
     }
-    for Signed { owner, certificate, key, days } in &signed {
-        let (what, whom) = match owner.role {
+    for Issued { owner, certificate, key, days } in &signed {
+        let (what, used_by) = match owner.role {
             Role::Member => (format!("node {}: {}", owner.name, owner.hosts.join(", ")), "that node"),
             Role::Client => (format!("client {}", owner.name), "that client"),
         };
-        rows.push(row(certificate, &what, whom, &days.to_string()));
-        rows.push(row(key, "its key", whom, ""));
+        rows.push(row(certificate, &what, used_by, &days.to_string()));
+        rows.push(row(key, "its private key", used_by, ""));
     }
     io.rows(&["FILE", "PURPOSE", "USED BY", "DAYS"], rows)?;
     next_steps(&store, &signed, io)
 }
 
-fn row(path: &Path, what: &str, whom: &str, days: &str) -> Vec<String> {
-    vec![path.display().to_string(), what.to_owned(), whom.to_owned(), days.to_owned()]
+fn row(path: &Path, what: &str, used_by: &str, days: &str) -> Vec<String> {
+    vec![path.display().to_string(), what.to_owned(), used_by.to_owned(), days.to_owned()]
 }
 
-/// Tells the options with which nodes and clients then work.
-fn next_steps(store: &Store, signed: &[Signed], io: &mut Io<'_>) -> Result<(), Failure> {
-    let (authority, list) = (store.authority_file(), store.list_file());
-    let of = |role| signed.iter().filter(move |signed| signed.owner.role == role);
-    if of(Role::Member).next().is_some() {
-        io.line("\nAdd to `kvorum serve`, with the paths that the files have there:\n")?;
+/// Prints the options with which nodes and clients use the new files.
+fn next_steps(store: &CertDir, signed: &[Issued], io: &mut Io<'_>) -> Result<(), Failure> {
+    let (ca, crl) = (store.ca_file(), store.crl_file());
+    let with_role = |role| signed.iter().filter(move |signed| signed.owner.role == role);
+    if with_role(Role::Member).next().is_some() {
+        io.line("\nAdd to `kvorum serve`, using the files' paths on each node:\n")?;
     }
-    for Signed { owner, certificate, key, .. } in of(Role::Member) {
+    for Issued { owner, certificate, key, .. } in with_role(Role::Member) {
         io.line(&format!(
             "  {}  --cert-file {} --key-file {} --trusted-ca-file {} --client-crl-file {}",
             owner.name,
             certificate.display(),
             key.display(),
-            authority.display(),
-            list.display()
+            ca.display(),
+            crl.display()
         ))?;
     }
-    if of(Role::Member).next().is_some() {
-        io.line("\nWith a --peer-addr, give the same files to --peer-cert-file, --peer-key-file,")?;
+    if with_role(Role::Member).next().is_some() {
+        io.line("\nWith --peer-addr, pass the same files to --peer-cert-file, --peer-key-file,")?;
         io.line("--peer-trusted-ca-file and --peer-client-crl-file too.")?;
     }
-    if let Some(client) = of(Role::Client).next() {
-        io.line(&format!("\nClients speak to them with:\n\n{}", exports(&authority, client)))?;
+    if let Some(client) = with_role(Role::Client).next() {
+        io.line(&format!("\nClients connect with:\n\n{}", exports(&ca, client)))?;
         let (certificate, key) = (client.certificate.display(), client.key.display());
         io.line(&format!(
-            "\nFor the console, a browser has to trust {}. Where nodes have --trusted-ca-file, it also\n\
-             needs a client's certificate, which it imports from this file:\n\n  \
+            "\nFor the console, a browser must trust {}. If nodes have --trusted-ca-file, it also\n\
+             needs a client certificate, which it can import from this file:\n\n  \
              openssl pkcs12 -export -in {certificate} -inkey {key} -out {}",
-            authority.display(),
+            ca.display(),
             client.certificate.with_extension("p12").display()
         ))?;
     }
     Ok(())
 }
 
-/// The lines by which a shell's commands show a certificate.
-fn exports(authority: &Path, client: &Signed) -> String {
+/// Returns the shell `export` lines that make commands use a client certificate.
+fn exports(ca: &Path, client: &Issued) -> String {
     let lines = [
-        ("KVORUM_CACERT", authority),
+        ("KVORUM_CACERT", ca),
         ("KVORUM_CERT", client.certificate.as_path()),
         ("KVORUM_KEY", client.key.as_path()),
     ];
     lines.map(|(name, path)| format!("  export {name}={}", path.display())).join("\n")
 }
 
-fn made_json(store: &Store, signed: &[Signed]) -> Value {
+fn issued_json(store: &CertDir, signed: &[Issued]) -> Value {
     let certificates: Vec<_> = signed
         .iter()
-        .map(|Signed { owner, certificate, key, days }| {
+        .map(|Issued { owner, certificate, key, days }| {
             json!({
                 "name": owner.name,
                 "role": if owner.role == Role::Member { "node" } else { "client" },
@@ -285,71 +290,73 @@ fn made_json(store: &Store, signed: &[Signed]) -> Value {
             })
         })
         .collect();
-    let authority = json!({
-        "certificate": store.authority_file(),
+    let ca = json!({
+        "certificate": store.ca_file(),
         "key": store.key_file(),
-        "list": store.list_file(),
+        "list": store.crl_file(),
         "days": store.days,
     });
-    json!({ "ca": authority, "certificates": certificates })
+    json!({ "ca": ca, "certificates": certificates })
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
-    std::fs::read_to_string(path).map_err(|error| cannot("read", path, &error))
+    std::fs::read_to_string(path).map_err(|error| io_failure("read", path, &error))
 }
 
 fn show(files: &[PathBuf], expires_within: Option<u32>, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut found = Vec::new();
     for path in files {
-        let facts = Facts::read(&read(path)?);
-        let facts = facts.map_err(|error| failure(format!("{}: {error}", path.display())))?;
-        found.extend(facts.into_iter().map(|facts| (path, facts)));
+        let info = CertInfo::read(&read(path)?);
+        let info = info.map_err(|error| failure(format!("{}: {error}", path.display())))?;
+        found.extend(info.into_iter().map(|info| (path, info)));
     }
-    let ends = |facts: &Facts| facts.end.map(|end| end.date().to_string());
+    let expiry_date = |info: &CertInfo| info.expires.map(|end| end.date().to_string());
     if io.is_json() {
-        let shown = found.iter().map(|(path, facts)| {
+        let shown = found.iter().map(|(path, info)| {
             let shown = json!({
                 "file": path,
-                "purpose": purpose(facts),
-                "name": facts.name,
-                "names": facts.names,
-                "issuer": facts.issuer,
-                "expires": ends(facts),
-                "days": facts.days(),
+                "purpose": purpose(info),
+                "name": info.name,
+                "names": info.names,
+                "issuer": info.issuer,
+                "expires": expiry_date(info),
+                "days": info.days_remaining(),
             });
-            let revoked = if let Purpose::Revocations(count) = facts.purpose { Some(count) } else { None };
+            let revoked = if let Purpose::Revocations(count) = info.purpose { Some(count) } else { None };
             Object::new(shown).some("revoked", revoked)
         });
         io.json(&json!({ "certificates": shown.collect::<Vec<_>>() }))?;
     } else {
-        let rows = found.iter().map(|(path, facts)| {
-            let days =
-                facts.days().map(|days| if days < 0 { "expired".to_owned() } else { days.to_string() });
-            let what = match facts.purpose {
+        let rows = found.iter().map(|(path, info)| {
+            let days = info
+                .days_remaining()
+                .map(|days| if days < 0 { "expired".to_owned() } else { days.to_string() });
+            let what = match info.purpose {
                 Purpose::Revocations(count) => format!("{count} revoked"),
-                Purpose::Authority | Purpose::Server | Purpose::Client => {
-                    format!("{} {}", purpose(facts), facts.name)
+                Purpose::Ca | Purpose::Server | Purpose::Client => {
+                    format!("{} {}", purpose(info), info.name)
                 }
             };
             vec![
                 path.display().to_string(),
                 what,
-                or_dash(Some(facts.names.join(", ")).filter(|names| !names.is_empty())),
-                facts.issuer.clone(),
-                or_dash(ends(facts)),
+                or_dash(Some(info.names.join(", ")).filter(|names| !names.is_empty())),
+                info.issuer.clone(),
+                or_dash(expiry_date(info)),
                 or_dash(days),
             ]
         });
         io.rows(&["FILE", "PURPOSE", "NAMES", "ISSUER", "EXPIRES", "DAYS"], rows)?;
     }
-    let is_near =
-        |limit: u32| found.iter().any(|(_, facts)| facts.days().is_some_and(|days| days < limit.into()));
-    if expires_within.is_some_and(is_near) { Err(Failure::Quiet(Exit::ConditionFailed)) } else { Ok(()) }
+    let expires_soon = |limit: u32| {
+        found.iter().any(|(_, info)| info.days_remaining().is_some_and(|days| days < limit.into()))
+    };
+    if expires_within.is_some_and(expires_soon) { Err(Failure::Quiet(Exit::ConditionFailed)) } else { Ok(()) }
 }
 
-fn purpose(facts: &Facts) -> &'static str {
-    match facts.purpose {
-        Purpose::Authority => "ca",
+fn purpose(info: &CertInfo) -> &'static str {
+    match info.purpose {
+        Purpose::Ca => "ca",
         Purpose::Server => "node",
         Purpose::Client => "client",
         Purpose::Revocations(_) => "revocations",
@@ -358,18 +365,18 @@ fn purpose(facts: &Facts) -> &'static str {
 
 fn revoke(files: &[PathBuf], out: &Path, io: &mut Io<'_>) -> Result<(), Failure> {
     let certificates = files.iter().map(|path| read(path)).collect::<Result<Vec<_>, _>>()?;
-    let store = Store::open(out)?;
+    let store = CertDir::open(out)?;
     if store.is_new {
-        let message = format!("there is no authority in {}", out.display());
-        return Err(failure(message).hint("name the folder where it is with --out"));
+        let message = format!("there is no CA in {}", out.display());
+        return Err(failure(message).hint("specify its directory with --out"));
     }
-    let list = store.revoke(&certificates)?;
-    let shown = list.display();
+    let crl = store.revoke(&certificates)?;
+    let shown = crl.display();
     let text = format!(
-        "{shown} takes {} back; give it to every node (--client-crl-file, --peer-client-crl-file)",
+        "{shown} now revokes {}; distribute it to every node (--client-crl-file, --peer-client-crl-file)",
         if files.len() == 1 { "the certificate" } else { "the certificates" }
     );
-    io.done(&text, &json!({ "list": list, "revoked": files }))
+    io.done(&text, &json!({ "list": crl, "revoked": files }))
 }
 
 #[cfg(test)]

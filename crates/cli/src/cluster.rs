@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::args::{ClientArgs, help};
 use crate::failure::Failure;
 use crate::output::{Io, or_dash};
-use crate::status::warnings;
+use crate::status::format_security_warnings;
 use replace::ReplaceArgs;
 
 pub(crate) const MEMBER_HELP: &str = help!(
@@ -23,8 +23,8 @@ pub(crate) const MEMBER_HELP: &str = help!(
   kvorum member update 3 10.0.0.9:21002
   kvorum member remove 2
 
-A node joins as a learner, which receives all data and has no vote, and becomes a
-voter by being promoted. Change one member at a time.
+A node joins as a learner, which receives all data but does not vote, and becomes a
+voter when it is promoted. Change one member at a time.
 
 Addresses are peer addresses: port 21002 for nodes from `kvorum setup`, and the port of
 --http-addr for a node without --peer-addr."
@@ -34,20 +34,20 @@ const ADD_HELP: &str = help!(
     "  kvorum serve --id 4 --http-addr 10.0.0.4:21001 --data-dir /var/lib/kvorum   (on the new machine)
   kvorum member add 4 10.0.0.4:21001 --promote
 
-The command ends when the learner has caught up, and with --promote when it votes. If
-it is interrupted, the learner goes on, and asks for its vote by itself; repeat the
-command to wait again."
+The command returns when the learner has caught up, or with --promote when it is a voter.
+If it is interrupted, the learner continues to catch up and requests its own promotion;
+repeat the command to resume waiting."
 );
 const PROMOTE_HELP: &str = help!("  kvorum member promote 4");
-const MOVE_HELP: &str = help!(
+const UPDATE_HELP: &str = help!(
     "  kvorum member update 3 10.0.0.9:21002
 
-Then stop the node, and start it with its data folder at the new address. The old address
-counts until the node answers at the new one. Moving it to the old one calls the move off."
+Then stop the node, and start it with its data directory at the new address. The old address
+stays in effect until the node responds at the new one. Updating to the old address cancels this."
 );
 const REMOVE_HELP: &str = help!("  kvorum member remove 4\n  kvorum member remove 4 --force");
 pub(crate) const LEADER_HELP: &str = help!(
-    "  kvorum leader transfer      to the member that has caught up best
+    "  kvorum leader transfer      to the most up-to-date voter
   kvorum leader transfer 2"
 );
 const TRANSFER_HELP: &str = help!("  kvorum leader transfer\n  kvorum leader transfer 2");
@@ -55,17 +55,17 @@ pub(crate) const SNAPSHOT_HELP: &str = help!(
     "  kvorum snapshot
   kvorum snapshot --endpoints 10.0.0.1:21001,10.0.0.2:21001
 
-A snapshot is built on every node named by --endpoints, one after the other. Nodes
-do this by themselves; the command is for doing it now."
+Builds a snapshot on every node in --endpoints, one at a time. Nodes do this
+automatically; the command forces it now."
 );
 pub(crate) const INIT_HELP: &str = help!(
     "  kvorum init                                     at the node 127.0.0.1:21001
   kvorum init --endpoints 10.0.0.1:21001,10.0.0.2:21001,10.0.0.3:21001
   kvorum init 1=10.0.0.1:21001 2=10.0.0.2:21001 3=10.0.0.3:21001 --endpoints 10.0.0.1:21001
 
-Nodes that are all started with the same --join list form a cluster by themselves. This
-command is for nodes without a list, and for saying that a cluster is new although some of
-the list are missing. Most of the list must be up; the others join when they start."
+Nodes started with the same --join list bootstrap a cluster automatically. Use this command
+for nodes without a list, or to bootstrap although some listed nodes are down. A majority of
+the list must be up; the others join when they start."
 );
 
 /// The subcommands of `member`.
@@ -80,32 +80,32 @@ pub enum MemberAction {
     /// Add a node as a learner and wait until it has caught up
     #[command(after_help = ADD_HELP)]
     Add {
-        /// The new node's id, which no member has
+        /// The new node's ID, which must not be in use
         id: u64,
         /// Its peer address: port 21002 for a node from `kvorum setup`
         #[arg(value_name = "HOST:PORT")]
         addr: String,
-        /// Make it a voter as soon as it has caught up
+        /// Promote it to voter as soon as it has caught up
         #[arg(long)]
         promote: bool,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Let a new node take the place of a dead one
+    /// Replace a dead member with a new node
     #[command(after_help = replace::HELP)]
     Replace(ReplaceArgs),
-    /// Make a learner a voter
+    /// Promote a learner to voter
     #[command(after_help = PROMOTE_HELP)]
     Promote {
-        /// The learner's id
+        /// The learner's ID
         id: u64,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Give a member another address
-    #[command(after_help = MOVE_HELP)]
+    /// Update a member's peer address
+    #[command(after_help = UPDATE_HELP)]
     Update {
-        /// The member's id
+        /// The member's ID
         id: u64,
         /// Its new peer address: port 21002 for a node from `kvorum setup`
         #[arg(value_name = "HOST:PORT")]
@@ -113,12 +113,12 @@ pub enum MemberAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Take a member out
+    /// Remove a member
     #[command(after_help = REMOVE_HELP)]
     Remove {
-        /// The member's id
+        /// The member's ID
         id: u64,
-        /// Even if the cluster would then be at risk
+        /// Remove it even if that puts the cluster at risk
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -142,10 +142,10 @@ impl MemberAction {
 /// The subcommands of `leader`.
 #[derive(Debug, Subcommand)]
 pub enum LeaderAction {
-    /// Hand leadership to another voter
+    /// Transfer leadership to another voter
     #[command(after_help = TRANSFER_HELP)]
     Transfer {
-        /// The new leader's id; the voter that has caught up best unless given
+        /// The new leader's ID [default: the most up-to-date voter]
         id: Option<u64>,
         #[command(flatten)]
         client: ClientArgs,
@@ -169,7 +169,7 @@ pub struct SnapshotArgs {
 /// Arguments of `init`.
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// The first voters; unless given, the nodes of --endpoints, or of the --join list of that one
+    /// The initial voters [default: the nodes in --endpoints, or the --join list of a single endpoint]
     #[arg(value_name = "ID=HOST:PORT", value_parser = parse_voter)]
     voters: Vec<(u64, String)>,
     #[command(flatten)]
@@ -180,38 +180,37 @@ fn parse_voter(text: &str) -> Result<(u64, String), String> {
     text.split_once('=')
         .filter(|(_, addr)| addr.contains(':'))
         .and_then(|(id, addr)| Some((id.parse().ok()?, addr.to_owned())))
-        .ok_or_else(|| "write ID=HOST:PORT, such as 1=10.0.0.1:21001".to_owned())
+        .ok_or_else(|| "expected ID=HOST:PORT, such as 1=10.0.0.1:21001".to_owned())
 }
 
 /// Catching up takes as long as copying the data does.
 const ADD_TIMEOUT: Duration = Duration::from_secs(300);
-/// Pause between two looks at a node that catches up, and before a call is repeated.
+/// Interval between polls of a learner's lag, and between retries.
 const LAG_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) async fn member(action: MemberAction, io: &mut Io<'_>) -> Result<(), Failure> {
     match action {
         MemberAction::List { client } => list(&client, io).await,
         MemberAction::Add { id, addr, promote, client } => {
-            let nodes = client.client_within(ADD_TIMEOUT)?;
+            let nodes = client.client_with_timeout(ADD_TIMEOUT)?;
             let deadline = Instant::now() + client.timeout_or(ADD_TIMEOUT);
             io.stage_on_terminal(&format!("adding node {id} at {addr}"));
-            let newcomer = Newcomer { id: Some(id), addr: &addr, votes: promote };
-            let added = add(&nodes, &newcomer, deadline, io).await;
+            let new_member = NewMember { id: Some(id), addr: &addr, promote };
+            let added = add(&nodes, &new_member, deadline, io).await;
             io.clear_progress();
             added?;
             if promote {
                 let text = format!("node {id} has caught up and is a voter");
                 return io.done(&text, &json!({ "id": id, "role": "voter" }));
             }
-            // It may have had a vote before, which it keeps.
+            // It may already have been a voter, in which case it stays one.
             let members = nodes.with_timeout(kvorum_client::DEFAULT_TIMEOUT).members().await;
-            let has_vote = |member: &Member| member.id == id && member.role == MemberRole::Voter;
-            if members.is_ok_and(|members| members.members.iter().any(has_vote)) {
-                let text = format!("node {id} is a voter already");
+            let is_voter = |member: &Member| member.id == id && member.role == MemberRole::Voter;
+            if members.is_ok_and(|members| members.members.iter().any(is_voter)) {
+                let text = format!("node {id} is already a voter");
                 return io.done(&text, &json!({ "id": id, "role": "voter" }));
             }
-            let next =
-                format!("learner {id} has caught up; make it a voter with `kvorum member promote {id}`");
+            let next = format!("learner {id} has caught up; promote it with `kvorum member promote {id}`");
             io.done(&next, &json!({ "id": id, "role": "learner" }))
         }
         MemberAction::Replace(args) => replace::replace(&args, io).await,
@@ -220,18 +219,18 @@ pub(crate) async fn member(action: MemberAction, io: &mut Io<'_>) -> Result<(), 
             io.done(&format!("node {id} is a voter"), &json!({ "id": id, "role": "voter" }))
         }
         MemberAction::Update { id, addr, client } => {
-            let pending = client.client_within(ADD_TIMEOUT)?.update_member(id, &addr).await?;
-            let said = pending.as_ref().map_or_else(
+            let pending = client.client_with_timeout(ADD_TIMEOUT)?.update_member(id, &addr).await?;
+            let text = pending.as_ref().map_or_else(
                 || format!("node {id} is at {addr}"),
-                |why| {
-                    format!("node {id} moves to {addr} once it runs there with its data folder; so far {why}")
+                |reason| {
+                    format!("the address of node {id} changes to {addr} once it runs there with its data directory; currently {reason}")
                 },
             );
-            io.done(&said, &json!({ "id": id, "pending": pending }))
+            io.done(&text, &json!({ "id": id, "pending": pending }))
         }
         MemberAction::Remove { id, force, client } => {
             client.client()?.remove(id, force).await?;
-            io.done(&format!("node {id} is no member any more"), &json!({ "removed": id }))
+            io.done(&format!("node {id} was removed"), &json!({ "removed": id }))
         }
     }
 }
@@ -257,44 +256,44 @@ async fn list(args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     io.rows(&["ID", "ADDRESS", "ROLE", "LEADER", "REACHABLE", "LAG"], rows)
 }
 
-/// A node that is to be a member.
-struct Newcomer<'a> {
-    /// The id that it must have, if that was said.
+/// A node to add to the cluster.
+struct NewMember<'a> {
+    /// The ID that it must have, if specified.
     id: Option<u64>,
     addr: &'a str,
-    /// Whether it is to be a voter as soon as it has caught up.
-    votes: bool,
+    /// Whether to promote it as soon as it has caught up.
+    promote: bool,
 }
 
-/// Adds a node and waits for it, showing how far behind it is; answers its id.
+/// Adds a node and waits for it to catch up, showing its lag. Returns its ID.
 async fn add(
     client: &Client,
-    newcomer: &Newcomer<'_>,
+    new_member: &NewMember<'_>,
     deadline: Instant,
     io: &mut Io<'_>,
 ) -> Result<u64, Error> {
-    let Newcomer { id, addr, votes } = *newcomer;
+    let NewMember { id, addr, promote } = *new_member;
     loop {
         let attempt = client.with_timeout(deadline.saturating_duration_since(Instant::now()));
-        let outcome = watched(attempt.add_node(id, addr, votes), client, addr, io).await;
-        // Asking again for the same node is how one waits on.
-        let goes_on = outcome.as_ref().is_err_and(is_under_way);
-        if !goes_on || deadline.saturating_duration_since(Instant::now()) < LAG_INTERVAL {
+        let outcome = with_lag_progress(attempt.add_node(id, addr, promote), client, addr, io).await;
+        // Repeating the request for the same node resumes waiting.
+        let is_pending = outcome.as_ref().is_err_and(is_in_progress);
+        if !is_pending || deadline.saturating_duration_since(Instant::now()) < LAG_INTERVAL {
             return outcome;
         }
         tokio::time::sleep(LAG_INTERVAL).await;
     }
 }
 
-/// True if the cluster goes on with a change of its members: with this one, or with one that was
-/// left alone and keeps others waiting.
-fn is_under_way(error: &Error) -> bool {
+/// Returns whether a membership change is still in progress: either this one, or an abandoned one that blocks
+/// it.
+fn is_in_progress(error: &Error) -> bool {
     matches!(error, Error::Timeout { .. } | Error::OutcomeUnknown { .. })
         || error.code() == "membership_change_in_progress"
 }
 
-/// Awaits `adding` while showing on a terminal how far behind the learner at `addr` is.
-async fn watched<T>(
+/// Awaits `adding` while showing the lag of the learner at `addr` on a terminal.
+async fn with_lag_progress<T>(
     adding: impl Future<Output = Result<T, Error>>,
     client: &Client,
     addr: &str,
@@ -304,11 +303,11 @@ async fn watched<T>(
     if !io.err_is_terminal {
         return adding.await;
     }
-    let watching = client.with_timeout(Duration::from_secs(2));
+    let poller = client.with_timeout(Duration::from_secs(2));
     loop {
         let lag = async {
             tokio::time::sleep(LAG_INTERVAL).await;
-            let members = watching.members().await.ok()?;
+            let members = poller.members().await.ok()?;
             members.members.into_iter().find(|member| member.addr == addr)?.lag
         };
         tokio::select! {
@@ -326,11 +325,11 @@ async fn watched<T>(
 pub(crate) async fn leader(action: LeaderAction, io: &mut Io<'_>) -> Result<(), Failure> {
     let LeaderAction::Transfer { id, client } = action;
     let leader = client.client()?.transfer_leader(id).await?;
-    io.done(&format!("node {leader} leads"), &json!({ "leader_id": leader }))
+    io.done(&format!("node {leader} is the leader"), &json!({ "leader_id": leader }))
 }
 
 pub(crate) async fn snapshot(args: SnapshotArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let client = args.client.client_within(ADD_TIMEOUT)?;
+    let client = args.client.client_with_timeout(ADD_TIMEOUT)?;
     let mut rows = Vec::new();
     let mut failures = Vec::new();
     for endpoint in client.endpoints() {
@@ -353,20 +352,20 @@ pub(crate) async fn snapshot(args: SnapshotArgs, io: &mut Io<'_>) -> Result<(), 
         });
         io.rows(&["ENDPOINT", "LOG INDEX", "SNAPSHOT"], rows)?;
     }
-    // The output so far belongs before the error.
+    // Flush first, so that the output precedes the errors.
     io.out.flush()?;
     let mut exit = None;
     for (endpoint, error) in failures {
-        let failure = args.client.connection.explain(error.into()).at(endpoint);
+        let failure = args.client.connection.explain(error.into()).at_endpoint(endpoint);
         io.report(&failure);
         exit = exit.or(Some(failure.exit()));
     }
     exit.map_or(Ok(()), |exit| Err(Failure::Quiet(exit)))
 }
 
-/// The endpoint that is told to form a cluster, and its voters: those that were `given`, or else all of
-/// several endpoints.
-async fn first_voters(
+/// Returns the endpoint that bootstraps the cluster, and the initial voters: those `given`, or else all
+/// endpoints if there are several.
+async fn initial_voters(
     client: &Client,
     given: Vec<(u64, String)>,
 ) -> Result<(String, Vec<(u64, String)>), Failure> {
@@ -374,43 +373,45 @@ async fn first_voters(
     if let [only] = &endpoints[..] {
         return Ok((only.clone(), given));
     }
-    let asked = endpoints.iter().map(|endpoint| async move { client.only(endpoint)?.status().await });
-    let (mut nodes, mut silent) = (BTreeMap::new(), None);
-    for (endpoint, answer) in endpoints.iter().zip(join_all(asked).await) {
-        match answer {
+    let requests = endpoints.iter().map(|endpoint| async move { client.only(endpoint)?.status().await });
+    let (mut nodes, mut unreachable) = (BTreeMap::new(), None);
+    for (endpoint, response) in endpoints.iter().zip(join_all(requests).await) {
+        match response {
             Ok(status) => drop(nodes.insert(status.node_id, (endpoint, status.addr))),
-            Err(error) => silent = silent.or(Some(Failure::from(error))),
+            Err(error) => unreachable = unreachable.or(Some(Failure::from(error))),
         }
     }
     let is_wanted = |id: &u64| given.is_empty() || given.iter().any(|(voter, _)| voter == id);
     let first = nodes.iter().find(|(id, _)| is_wanted(id)).map(|(_, (endpoint, _))| (*endpoint).clone());
-    match (first, silent) {
-        (None, silent) => {
-            Err(silent.unwrap_or_else(|| Failure::usage("none of --endpoints is among the voters")))
+    match (first, unreachable) {
+        (None, unreachable) => {
+            Err(unreachable.unwrap_or_else(|| Failure::usage("none of --endpoints is among the voters")))
         }
         (Some(first), _) if !given.is_empty() => Ok((first, given)),
         (Some(first), None) => Ok((first, nodes.into_iter().map(|(id, (_, addr))| (id, addr)).collect())),
-        (Some(first), Some(silent)) => {
-            Err(silent.hint(format!("start it; or begin without it, by `kvorum init --endpoints {first}`")))
-        }
+        (Some(first), Some(unreachable)) => Err(unreachable
+            .hint(format!("start it, or bootstrap without it with `kvorum init --endpoints {first}`"))),
     }
 }
 
 pub(crate) async fn init(args: InitArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let (endpoint, voters) = first_voters(&client, args.voters).await?;
+    let (endpoint, voters) = initial_voters(&client, args.voters).await?;
     let client = client.only(&endpoint)?;
     client.init(&voters).await?;
-    // The cluster is there, whether or not it tells more.
-    let members = client.members().await.map(|told| told.members).unwrap_or_default();
+    // The cluster exists even if listing its members fails.
+    let members = client.members().await.map(|response| response.members).unwrap_or_default();
     let voters =
         members.iter().filter(|member| member.role == MemberRole::Voter).count().max(voters.len()).max(1);
-    let text = format!("a cluster of {voters} {} is formed", if voters == 1 { "voter" } else { "voters" });
+    let text =
+        format!("bootstrapped a cluster with {voters} {}", if voters == 1 { "voter" } else { "voters" });
     let statuses: Vec<_> = members.into_iter().filter_map(|member| member.status).collect();
     io.done(&text, &json!({ "endpoint": endpoint, "voters": voters }))?;
     io.out.flush()?;
-    for warning in warnings(statuses.iter().map(|status| (status.node_id, &status.security_warnings[..]))) {
-        io.note(&warning);
+    for warning in format_security_warnings(
+        statuses.iter().map(|status| (status.node_id, &status.security_warnings[..])),
+    ) {
+        io.notice(&warning);
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `compact`: the past is given up, and its space with it.
+//! `compact`: discards old revisions and reclaims their space.
 
 use clap::Args;
 use kvorum_client::Error;
@@ -11,19 +11,19 @@ pub(crate) const HELP: &str = help!(
     "  kvorum compact 41
   kvorum compact 41 --physical
 
-Reads and watches of revisions below this one fail from then on. What keys hold now
-is not touched. With --physical the node that answers waits until it has given the
-space back, but no longer than its own time limit for requests, whatever --timeout is:
-the exit code is then 5, the revisions are given up, and the space follows by itself."
+Reads and watches of earlier revisions fail from then on. Current values are unchanged.
+With --physical, the serving node waits until it has reclaimed the space, but no longer
+than its own request timeout, regardless of --timeout. The exit code is then 5; the
+revisions are compacted, and the space is reclaimed in the background."
 );
 
 /// Arguments of `compact`.
 #[derive(Debug, Args)]
 pub struct CompactArgs {
-    /// The oldest revision that can still be read afterwards
+    /// The oldest revision that remains readable
     #[arg(value_parser = clap::value_parser!(i64).range(1..))]
     revision: i64,
-    /// Wait until the node that answers has given the space back
+    /// Wait until the serving node has reclaimed the disk space
     #[arg(long)]
     physical: bool,
     #[command(flatten)]
@@ -32,9 +32,9 @@ pub struct CompactArgs {
 
 pub(crate) async fn compact(args: CompactArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let done = args.client.client()?.compact(args.revision, args.physical).await.map_err(|error| {
-        let goes_on = matches!(error, Error::Timeout { .. });
-        let hint = "the space is given back by itself; there is nothing to repeat";
-        Failure::hinted(error, goes_on.then_some(hint))
+        let is_still_running = matches!(error, Error::Timeout { .. });
+        let hint = "the space is reclaimed in the background; there is no need to retry";
+        Failure::from_client_error(error, is_still_running.then_some(hint))
     })?;
     let text = format!("compacted up to revision {}", done.compacted_revision);
     io.record(&text, &done, ["COMPACTED REVISION", "REVISION"], [&done.compacted_revision, &done.revision])
@@ -42,31 +42,32 @@ pub(crate) async fn compact(args: CompactArgs, io: &mut Io<'_>) -> Result<(), Fa
 
 #[cfg(test)]
 mod tests {
-    use kvorum_mock_server::{Scripted, Step};
+    use kvorum_mock_server::{MockServer, Step};
 
     use crate::failure::Exit;
     use crate::testing::Captured;
 
     #[tokio::test]
-    async fn compact_confirms_how_far_it_went() {
-        let node = Scripted::steps([Step::reply(200, r#"{"revision":120,"compacted_revision":100}"#)]).await;
-        for (form, shown) in [
+    async fn compact_prints_compacted_revision() {
+        let node =
+            MockServer::steps([Step::reply(200, r#"{"revision":120,"compacted_revision":100}"#)]).await;
+        for (format, shown) in [
             ("text", "compacted up to revision 100\n"),
             ("json", "{\"revision\":120,\"compacted_revision\":100}\n"),
         ] {
             let mut captured = Captured::default();
-            let exit = captured.run(&node, &["compact", "100", "--physical", "-o", form]).await;
+            let exit = captured.run(&node, &["compact", "100", "--physical", "-o", format]).await;
             assert_eq!((exit, captured.out()), (Exit::Done, shown));
         }
         assert_eq!(node.requests()[0].body, br#"{"physical":true,"revision":100}"#);
     }
 
     #[tokio::test]
-    async fn a_node_that_waits_no_longer_is_not_asked_for_more_time() {
-        let node = Scripted::steps([Step::error(504, "timeout")]).await;
+    async fn physical_compaction_timeout_is_not_retried() {
+        let node = MockServer::steps([Step::error(504, "timeout")]).await;
         let mut captured = Captured::default();
         let exit = captured.run(&node, &["compact", "100", "--physical"]).await;
         assert_eq!((exit, node.requests().len()), (Exit::Unavailable, 1));
-        assert!(captured.err().contains("nothing to repeat"), "{}", captured.err());
+        assert!(captured.err().contains("no need to retry"), "{}", captured.err());
     }
 }

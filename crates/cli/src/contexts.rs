@@ -1,7 +1,8 @@
-//! The clusters that `login` has saved under a name, and the file that holds them.
+//! Contexts: the clusters that `login` has saved by name, and the file that stores them.
 //!
-//! The file has addresses, paths and tokens, and never a password or the cluster's secret. Invariant: a saved
-//! cluster is chosen only for endpoints that are all its own, so that nothing of it is shown to other hosts.
+//! The file holds addresses, paths and tokens, but never a password or the cluster secret. Invariant: a
+//! context is only selected if all given endpoints belong to it, so that its credentials are never sent to
+//! other hosts.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -15,15 +16,15 @@ use futures_util::stream::FuturesUnordered;
 use kvorum_client::{Client, Error};
 use serde::{Deserialize, Serialize};
 
-use crate::atomic_file::{PRIVATE, folder_of, replace};
+use crate::atomic_file::{PRIVATE, parent_dir, replace};
 use crate::failure::Failure;
 use crate::output::Environment;
 
 const CODE: &str = "contexts";
-/// How long a node may take to say whether it knows a token.
-const ASKING: Duration = Duration::from_secs(2);
-/// How long the others are waited for once one node knows it.
-const GRACE: Duration = Duration::from_millis(50);
+/// Timeout for checking a token on one node.
+const TOKEN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for the other nodes once one has accepted the token.
+const GRACE_PERIOD: Duration = Duration::from_millis(50);
 
 /// A saved cluster. Paths are absolute.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -40,8 +41,9 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Whether all of `endpoints` are its own, to the letter: `http://` before one would do without TLS.
-    pub(crate) fn has(&self, endpoints: &[String]) -> bool {
+    /// Returns whether all `endpoints` belong to this context. The match is exact, because an added `http://`
+    /// would disable TLS.
+    pub(crate) fn has_endpoints(&self, endpoints: &[String]) -> bool {
         endpoints.iter().all(|endpoint| self.endpoints.contains(endpoint))
     }
 }
@@ -50,7 +52,7 @@ impl Context {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Contexts {
-    /// The one of the last login.
+    /// The name of the context of the last login.
     pub(crate) current: Option<String>,
     pub(crate) clusters: BTreeMap<String, Context>,
 }
@@ -60,7 +62,7 @@ fn file(environment: &Environment) -> Option<PathBuf> {
 }
 
 impl Contexts {
-    /// Reads the file; there are none without it.
+    /// Reads the contexts file. A missing file means no contexts.
     pub(crate) fn read(environment: &Environment) -> Result<Self, Failure> {
         let Some(path) = file(environment) else { return Ok(Self::default()) };
         match fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
@@ -72,24 +74,24 @@ impl Contexts {
         }
     }
 
-    /// Changes the file as it is now; other processes that do so wait meanwhile.
-    pub(crate) fn change(environment: &Environment, change: impl FnOnce(&mut Self)) -> Result<(), Failure> {
+    /// Applies `change` to the current contents of the file, under a lock against other processes.
+    pub(crate) fn update(environment: &Environment, change: impl FnOnce(&mut Self)) -> Result<(), Failure> {
         let path = file(environment).ok_or_else(|| {
-            Failure::failed(CODE, "there is no folder to save clusters in")
+            Failure::failed(CODE, "there is no configuration directory in which to save clusters")
                 .hint("set HOME or XDG_CONFIG_HOME")
         })?;
-        let cannot = |error: io::Error| Failure::cannot_write(&path, error);
-        DirBuilder::new().recursive(true).mode(0o700).create(folder_of(&path)).map_err(cannot)?;
-        let folder = File::open(folder_of(&path)).map_err(cannot)?;
-        // Some file systems have no locks; the file is replaced as a whole in any case.
-        let _ = folder.lock();
+        let write_error = |error: io::Error| Failure::cannot_write(&path, error);
+        DirBuilder::new().recursive(true).mode(0o700).create(parent_dir(&path)).map_err(write_error)?;
+        let dir = File::open(parent_dir(&path)).map_err(write_error)?;
+        // Some file systems do not support locks; the file is replaced atomically in any case.
+        let _ = dir.lock();
         let mut all = Self::read(environment)?;
         change(&mut all);
-        let text = serde_json::to_string_pretty(&all).map_err(|error| cannot(error.into()))?;
-        replace(&path, &text, PRIVATE).map_err(cannot)
+        let text = serde_json::to_string_pretty(&all).map_err(|error| write_error(error.into()))?;
+        replace(&path, &text, PRIVATE).map_err(write_error)
     }
 
-    /// The cluster called `name`.
+    /// Returns the context called `name`.
     pub(crate) fn named(&self, name: &str) -> Result<&Context, Failure> {
         self.clusters.get(name).ok_or_else(|| {
             Failure::usage(format!("no cluster is saved as {name:?}"))
@@ -97,21 +99,22 @@ impl Contexts {
         })
     }
 
-    /// The name of the current cluster, or of another one if only that has all of `endpoints`.
+    /// Returns the name of a context that has all `endpoints`, preferring the current one.
     pub(crate) fn name_for(&self, endpoints: &[String]) -> Option<&String> {
         let others = self.clusters.keys().filter(|_| !endpoints.is_empty());
-        let fits = |name: &&String| self.clusters.get(*name).is_some_and(|context| context.has(endpoints));
+        let fits =
+            |name: &&String| self.clusters.get(*name).is_some_and(|context| context.has_endpoints(endpoints));
         self.current.iter().chain(others).find(fits)
     }
 
-    /// The cluster for a command that was given a `name`, `endpoints`, both or neither.
+    /// Selects the context for a command that was given a `name`, `endpoints`, both or neither.
     pub(crate) fn choose(
         environment: &Environment,
         name: Option<&str>,
         endpoints: &[String],
     ) -> Result<Option<(String, Context)>, Failure> {
         let all = match Self::read(environment) {
-            // A script that says where to go does not depend on the file.
+            // A script with explicit endpoints must not depend on the file.
             Err(_) if name.is_none() && !endpoints.is_empty() => return Ok(None),
             read => read?,
         };
@@ -119,42 +122,46 @@ impl Contexts {
             return Ok(None);
         };
         let context = all.named(name)?;
-        if !context.has(endpoints) {
+        if !context.has_endpoints(endpoints) {
             let message =
                 format!("{name} is saved with {}, not {}", context.endpoints.join(","), endpoints.join(","));
             return Err(Failure::usage(message)
-                .hint("leave out --endpoints or --context, or unset KVORUM_ENDPOINTS or KVORUM_CONTEXT"));
+                .hint("omit --endpoints or --context, or unset KVORUM_ENDPOINTS or KVORUM_CONTEXT"));
         }
         Ok(Some((name.to_owned(), context.clone())))
     }
 }
 
-/// The answers of nodes to a token.
+/// The result of checking a token on all endpoints.
 #[derive(Default)]
-pub(crate) struct Reception {
-    /// The places among the endpoints of those that know it.
-    pub(crate) known_at: Vec<usize>,
-    /// One of them has forgotten it.
-    pub(crate) is_refused: bool,
+pub(crate) struct TokenCheck {
+    /// The indexes of the endpoints that accept it.
+    pub(crate) accepted_by: Vec<usize>,
+    /// Whether any endpoint rejected it.
+    pub(crate) is_rejected: bool,
 }
 
-impl Reception {
-    /// Shows the token of `client` to all of its endpoints. Each node forgets a token that it has not seen
-    /// for a while, so this also keeps it alive at those which are needed only when another one fails.
-    pub(crate) async fn of(client: &Client, waits_for_all: bool) -> Self {
-        let client = client.with_timeout(ASKING);
-        let ask = async |(place, endpoint)| (place, async { client.only(endpoint)?.status().await }.await);
-        let mut answers: FuturesUnordered<_> = client.endpoints().enumerate().map(ask).collect();
-        let mut heard = Self::default();
+impl TokenCheck {
+    /// Sends the token of `client` to all its endpoints. Each node expires idle tokens on its own, so this
+    /// also keeps the token alive on nodes that are only needed for failover.
+    pub(crate) async fn run(client: &Client, waits_for_all: bool) -> Self {
+        let client = client.with_timeout(TOKEN_CHECK_TIMEOUT);
+        let check = async |(index, endpoint)| (index, async { client.only(endpoint)?.status().await }.await);
+        let mut responses: FuturesUnordered<_> = client.endpoints().enumerate().map(check).collect();
+        let mut result = Self::default();
         loop {
-            let patience = if waits_for_all || heard.known_at.is_empty() { 2 * ASKING } else { GRACE };
-            match tokio::time::timeout(patience, answers.next()).await {
-                Ok(Some((place, Ok(_)))) => heard.known_at.push(place),
+            let timeout = if waits_for_all || result.accepted_by.is_empty() {
+                2 * TOKEN_CHECK_TIMEOUT
+            } else {
+                GRACE_PERIOD
+            };
+            match tokio::time::timeout(timeout, responses.next()).await {
+                Ok(Some((index, Ok(_)))) => result.accepted_by.push(index),
                 Ok(Some((_, Err(Error::Unauthenticated { .. } | Error::Api { status: 401, .. })))) => {
-                    heard.is_refused = true;
+                    result.is_rejected = true;
                 }
                 Ok(Some((_, Err(_)))) => {}
-                Ok(None) | Err(_) => return heard,
+                Ok(None) | Err(_) => return result,
             }
         }
     }

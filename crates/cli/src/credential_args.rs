@@ -1,8 +1,7 @@
-//! The options by which a user says who calls, and those for new passwords.
+//! Options for credentials and new passwords.
 //!
-//! An option of the command line wins over a variable of the environment, also where the two say
-//! who calls in different ways: with a user exported, `--token-file`
-//! still lets an operator in.
+//! A flag overrides an environment variable, even for a different kind of credential: with a user exported,
+//! `--token-file` still lets an operator in.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -18,25 +17,25 @@ use crate::args::{read_document, read_secret};
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
 
-/// A value, and where it was given. Debug output leaves it out: it may be secret.
+/// A value and its source. `Debug` omits the value, which may be secret.
 #[derive(Clone)]
-struct Given<T> {
+struct Sourced<T> {
     value: T,
-    is_option: bool,
+    is_flag: bool,
 }
 
-impl<T> fmt::Debug for Given<T> {
+impl<T> fmt::Debug for Sourced<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Given").field("is_option", &self.is_option).finish_non_exhaustive()
+        f.debug_struct("Given").field("is_option", &self.is_flag).finish_non_exhaustive()
     }
 }
 
-/// Parses as `P` does, and notes where the value comes from.
+/// Parses like `P`, and records whether the value came from the command line.
 #[derive(Clone)]
-struct Noted<P>(P);
+struct WithSource<P>(P);
 
-impl<P: TypedValueParser> TypedValueParser for Noted<P> {
-    type Value = Given<P::Value>;
+impl<P: TypedValueParser> TypedValueParser for WithSource<P> {
+    type Value = Sourced<P::Value>;
 
     fn parse_ref(
         &self,
@@ -55,68 +54,68 @@ impl<P: TypedValueParser> TypedValueParser for Noted<P> {
         source: ValueSource,
     ) -> Result<Self::Value, clap::Error> {
         let value = self.0.parse_ref(command, arg, value)?;
-        Ok(Given { value, is_option: source == ValueSource::CommandLine })
+        Ok(Sourced { value, is_flag: source == ValueSource::CommandLine })
     }
 }
 
-/// Who calls, for clusters that ask.
+/// Credentials, for clusters with authentication enabled.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct LoginArgs {
-    /// The user to act as; without a password it is asked for on the terminal
+    /// The user to authenticate as; prompts for the password if none is given
     #[arg(
         long,
         value_name = "NAME[:PASSWORD]",
         env = "KVORUM_USER",
         hide_env_values = true,
-        value_parser = Noted(StringValueParser::new())
+        value_parser = WithSource(StringValueParser::new())
     )]
-    user: Option<Given<String>>,
+    user: Option<Sourced<String>>,
     /// The user's password
     #[arg(
         long,
         value_name = "PASSWORD",
         env = "KVORUM_PASSWORD",
         hide_env_values = true,
-        value_parser = Noted(StringValueParser::new())
+        value_parser = WithSource(StringValueParser::new())
     )]
-    password: Option<Given<String>>,
-    /// A file with a token to show in place of a user, such as operator-token in a node's data folder
+    password: Option<Sourced<String>>,
+    /// A file with a token to use instead of a user, such as operator-token in a node's data directory
     #[arg(
         long,
         value_name = "FILE",
         env = "KVORUM_TOKEN_FILE",
-        value_parser = Noted(OsStringValueParser::new())
+        value_parser = WithSource(OsStringValueParser::new())
     )]
-    token_file: Option<Given<OsString>>,
-    /// The password that was typed.
+    token_file: Option<Sourced<OsString>>,
+    /// The password entered at the prompt.
     #[arg(skip)]
     typed: OnceLock<String>,
 }
 
-/// The way in which a user says who calls.
+/// The authentication method that the options select.
 #[derive(Debug, PartialEq, Eq)]
 enum Login<'a> {
-    Nobody,
+    Anonymous,
     Token(&'a Path),
     User { name: &'a str, password: Option<&'a str> },
 }
 
-/// The things by which a caller is known. They are secrets, so that they have no text form.
+/// A client's credentials. They are secret, so there is no `Debug` or `Display`.
 #[derive(Clone)]
 pub(crate) enum Credentials {
-    /// Nobody in particular calls.
-    Nobody,
-    /// Somebody with a token.
+    /// No credentials.
+    Anonymous,
+    /// An auth token.
     Token(String),
-    /// A user, who has to log in first.
+    /// A user name and password.
     User { name: String, password: String },
 }
 
 impl Credentials {
-    /// Lets a client show them.
-    pub(crate) fn show(self, builder: Builder) -> Builder {
+    /// Adds the credentials to a client builder.
+    pub(crate) fn apply_to(self, builder: Builder) -> Builder {
         match self {
-            Self::Nobody => builder,
+            Self::Anonymous => builder,
             Self::Token(token) => builder.token(token),
             Self::User { name, password } => builder.user(name, password),
         }
@@ -125,23 +124,24 @@ impl Credentials {
 
 impl LoginArgs {
     fn login(&self) -> Result<Login<'_>, Failure> {
-        // An empty variable is how one unsets it for a single command.
+        // An empty variable unsets it for a single command.
         let user = self.user.as_ref().filter(|user| !user.value.is_empty());
         let token = self.token_file.as_ref().filter(|file| !file.value.is_empty());
         let user = match (user, token) {
-            (None, None) => return Ok(Login::Nobody),
-            (Some(user), Some(token)) if user.is_option == token.is_option => {
-                let message = "both a user and a token file are given, and a call can show one of them only";
+            (None, None) => return Ok(Login::Anonymous),
+            (Some(user), Some(token)) if user.is_flag == token.is_flag => {
+                let message =
+                    "both a user and a token file were given, but a request can use only one of them";
                 return Err(Failure::usage(message)
-                    .hint("leave out --user or --token-file, or unset KVORUM_USER or KVORUM_TOKEN_FILE"));
+                    .hint("omit --user or --token-file, or unset KVORUM_USER or KVORUM_TOKEN_FILE"));
             }
-            (Some(user), Some(_)) if user.is_option => user,
+            (Some(user), Some(_)) if user.is_flag => user,
             (_, Some(token)) => return Ok(Login::Token(Path::new(&token.value))),
             (Some(user), None) => user,
         };
         let password = self.password.as_ref().filter(|password| !password.value.is_empty());
         Ok(match (user.value.split_once(':'), password) {
-            (Some((name, _)), Some(password)) if password.is_option && !user.is_option => {
+            (Some((name, _)), Some(password)) if password.is_flag && !user.is_flag => {
                 Login::User { name, password: Some(&password.value) }
             }
             (Some((name, password)), _) => Login::User { name, password: Some(password) },
@@ -151,41 +151,41 @@ impl LoginArgs {
         })
     }
 
-    /// Asks for the password if it is missing, nobody has typed it yet, and there is a terminal.
-    pub(crate) fn ask(&self, io: &mut Io<'_>) -> Result<(), Failure> {
+    /// Prompts for the password if it is missing, has not been entered yet, and there is a terminal.
+    pub(crate) fn prompt_for_password(&self, io: &mut Io<'_>) -> Result<(), Failure> {
         if let Login::User { name, password: None } = self.login()?
             && self.typed.get().is_none()
-            && let Some(typed) = io.terminal.ask(&format!("Password of {name}: "))?
+            && let Some(typed) = io.terminal.prompt_hidden(&format!("Password for {name}: "))?
         {
             self.typed.get_or_init(|| typed);
         }
         Ok(())
     }
 
-    /// Whether a user or a token file is given.
+    /// Returns whether a user or a token file was given.
     pub(crate) fn is_given(&self) -> bool {
-        !matches!(self.login(), Ok(Login::Nobody))
+        !matches!(self.login(), Ok(Login::Anonymous))
     }
 
-    /// The password of a saved user: the one that is given, or else the answer to `question`.
-    pub(crate) fn password(&self, question: &str, io: &mut Io<'_>) -> Result<Option<String>, Failure> {
+    /// Returns the password for a saved user: the one given, or else the one entered at `prompt`.
+    pub(crate) fn password(&self, prompt: &str, io: &mut Io<'_>) -> Result<Option<String>, Failure> {
         match self.password.as_ref().filter(|password| !password.value.is_empty()) {
             Some(password) => Ok(Some(password.value.clone())),
-            None => io.terminal.ask(question),
+            None => io.terminal.prompt_hidden(prompt),
         }
     }
 
-    /// Whether a variable names the user.
+    /// Returns whether the user comes from an environment variable.
     pub(crate) fn is_user_exported(&self) -> bool {
-        self.user.as_ref().is_some_and(|user| !user.is_option && !user.value.is_empty())
+        self.user.as_ref().is_some_and(|user| !user.is_flag && !user.value.is_empty())
     }
 
-    /// The things by which a caller is known.
+    /// Returns the credentials that the options select.
     pub(crate) fn credentials(&self) -> Result<Credentials, Failure> {
         match self.login()? {
-            Login::Nobody => Ok(Credentials::Nobody),
+            Login::Anonymous => Ok(Credentials::Anonymous),
             Login::Token(path) => {
-                let hint = "name the right one with --token-file, or unset KVORUM_TOKEN_FILE";
+                let hint = "pass the correct file with --token-file, or unset KVORUM_TOKEN_FILE";
                 read_secret(path, "the token", "token_file", hint).map(Credentials::Token)
             }
             Login::User { name, password } => {
@@ -197,23 +197,23 @@ impl LoginArgs {
     }
 }
 
-/// The failure of a command that can't ask for the password of `user`.
+/// Returns the error for a command that cannot prompt for the password of `user`.
 pub(crate) fn no_password(user: &str) -> Failure {
-    no_terminal(&format!("the password of {user}")).hint("give it with KVORUM_PASSWORD or --password")
+    no_terminal(&format!("the password of {user}")).hint("pass it with KVORUM_PASSWORD or --password")
 }
 
 fn no_terminal(what: &str) -> Failure {
-    let message = format!("{what} is missing, and there is no terminal to ask for it");
+    let message = format!("{what} is missing, and there is no terminal to prompt for it");
     Failure::new(Exit::Usage, "password", message)
 }
 
-/// A new password; it is asked for unless one of these is given.
+/// Options for a new password, which is prompted for if neither is given.
 #[derive(Debug, Clone, Args)]
 pub struct NewPasswordArgs {
-    /// The new password; it is asked for on the terminal unless given
+    /// The new password [default: prompt on the terminal]
     #[arg(long, value_name = "PASSWORD", conflicts_with = "new_password_file")]
     new_password: Option<String>,
-    /// A file that holds the new password; `-` reads it from standard input
+    /// A file containing the new password; `-` reads it from standard input
     #[arg(long, value_name = "FILE")]
     new_password_file: Option<PathBuf>,
 }
@@ -223,32 +223,33 @@ impl NewPasswordArgs {
         self.new_password.is_some() || self.new_password_file.is_some()
     }
 
-    /// The new password of `user`.
+    /// Reads the new password for `user`.
     pub(crate) fn read(&self, user: &str, io: &mut Io<'_>) -> Result<String, Failure> {
-        let refused = |message: &str| Failure::new(Exit::Usage, "password", message);
+        let invalid = |message: &str| Failure::new(Exit::Usage, "password", message);
         let password = match (&self.new_password, &self.new_password_file) {
             (Some(password), _) => password.clone(),
             (None, Some(path)) => {
                 let text = String::from_utf8(read_document(path, io)?);
-                let text = text.map_err(|_| refused("the new password is not UTF-8"))?;
+                let text = text.map_err(|_| invalid("the new password is not UTF-8"))?;
                 let line = text.strip_suffix('\n').unwrap_or(&text);
                 line.strip_suffix('\r').unwrap_or(line).to_owned()
             }
             (None, None) => {
                 let missing = || {
                     no_terminal(&format!("the new password of {user}"))
-                        .hint("give it with --new-password-file; `-` is standard input")
+                        .hint("pass it with --new-password-file; `-` is standard input")
                 };
-                let first = io.terminal.ask(&format!("New password of {user}: "))?.ok_or_else(missing)?;
-                let again = io.terminal.ask("Repeat the password: ")?.ok_or_else(missing)?;
+                let first =
+                    io.terminal.prompt_hidden(&format!("New password for {user}: "))?.ok_or_else(missing)?;
+                let again = io.terminal.prompt_hidden("Repeat the password: ")?.ok_or_else(missing)?;
                 if first != again {
-                    return Err(refused("the two passwords are not the same; nothing was changed"));
+                    return Err(invalid("the passwords do not match; nothing was changed"));
                 }
                 first
             }
         };
         if password.is_empty() {
-            return Err(refused("the new password is empty; nothing was changed"));
+            return Err(invalid("the new password is empty; nothing was changed"));
         }
         Ok(password)
     }
@@ -258,23 +259,23 @@ impl NewPasswordArgs {
 mod tests {
     use std::io::Cursor;
 
-    use kvorum_mock_server::{Scripted, Step};
+    use kvorum_mock_server::{MockServer, Step};
 
     use super::*;
     use crate::testing::Captured;
 
-    fn given<T: From<&'static str>>(value: Option<(&'static str, bool)>) -> Option<Given<T>> {
-        value.map(|(value, is_option)| Given { value: value.into(), is_option })
+    fn given<T: From<&'static str>>(value: Option<(&'static str, bool)>) -> Option<Sourced<T>> {
+        value.map(|(value, is_flag)| Sourced { value: value.into(), is_flag })
     }
 
     #[test]
-    fn options_win_over_variables_and_none_over_its_equal() {
+    fn flags_override_variables_and_equal_sources_conflict() {
         let (option, variable) = (true, false);
         let bob = |password| Login::User { name: "bob", password };
         let token = || Login::Token(Path::new("t"));
         for (user, password, file, expected) in [
-            (None, None, None, Some(Login::Nobody)),
-            (Some(("", variable)), None, Some(("", variable)), Some(Login::Nobody)),
+            (None, None, None, Some(Login::Anonymous)),
+            (Some(("", variable)), None, Some(("", variable)), Some(Login::Anonymous)),
             (Some(("bob", variable)), None, None, Some(bob(None))),
             (Some(("bob", option)), Some(("p", variable)), None, Some(bob(Some("p")))),
             (Some(("bob:a:b", option)), Some(("p", option)), None, Some(bob(Some("a:b")))),
@@ -296,41 +297,41 @@ mod tests {
         }
     }
 
-    async fn shown(captured: &mut Captured, line: &[&str]) -> (Exit, Option<String>) {
-        let node = Scripted::steps([Step::reply(200, r#"{"revision":5,"leases":[]}"#)]).await;
+    async fn sent_authorization(captured: &mut Captured, line: &[&str]) -> (Exit, Option<String>) {
+        let node = MockServer::steps([Step::reply(200, r#"{"revision":5,"leases":[]}"#)]).await;
         let exit = captured.run(&node, line).await;
         let requests = node.requests();
         (exit, requests.first().and_then(|request| request.header("authorization").map(str::to_owned)))
     }
 
     #[tokio::test]
-    async fn a_missing_password_is_asked_for_on_the_terminal() {
+    async fn missing_password_is_prompted_for() {
         let mut captured = Captured { typed: vec!["p"], ..Captured::default() };
-        let shown = shown(&mut captured, &["lease", "list", "--user", "bob"]).await;
-        assert_eq!(shown, (Exit::Done, Some("Basic Ym9iOnA=".to_owned())));
+        let sent = sent_authorization(&mut captured, &["lease", "list", "--user", "bob"]).await;
+        assert_eq!(sent, (Exit::Done, Some("Basic Ym9iOnA=".to_owned())));
     }
 
     #[tokio::test]
-    async fn without_a_terminal_no_password_is_taken_from_standard_input() {
+    async fn password_is_never_read_from_stdin_without_terminal() {
         let mut captured = Captured { input: Cursor::new(b"p\n".to_vec()), ..Captured::default() };
-        let shown = shown(&mut captured, &["lease", "list", "--user", "bob"]).await;
-        assert_eq!((shown, captured.input.position()), ((Exit::Usage, None), 0));
+        let sent = sent_authorization(&mut captured, &["lease", "list", "--user", "bob"]).await;
+        assert_eq!((sent, captured.input.position()), ((Exit::Usage, None), 0));
         assert!(captured.err().contains("KVORUM_PASSWORD"), "{}", captured.err());
     }
 
     #[tokio::test]
-    async fn a_token_comes_from_its_file() {
+    async fn token_is_read_from_file() {
         let path = std::env::temp_dir().join(format!("kvorum-token-{}", std::process::id()));
         let line = ["lease", "list", "--token-file", path.to_str().unwrap()];
-        let missing = shown(&mut Captured::default(), &line).await;
+        let missing = sent_authorization(&mut Captured::default(), &line).await;
         std::fs::write(&path, "t.0\n").unwrap();
-        let sent = shown(&mut Captured::default(), &line).await;
+        let sent = sent_authorization(&mut Captured::default(), &line).await;
         std::fs::remove_file(&path).unwrap();
         assert_eq!((missing, sent), ((Exit::Usage, None), (Exit::Done, Some("Bearer t.0".to_owned()))));
     }
 
     #[test]
-    fn a_new_password_is_typed_twice_or_comes_from_where_it_is_said_to_be() {
+    fn new_password_comes_from_flag_file_or_double_prompt() {
         let read = |password: Option<&str>, file: Option<&str>, typed: &[&'static str]| {
             let args = NewPasswordArgs {
                 new_password: password.map(str::to_owned),

@@ -1,4 +1,4 @@
-//! How a command fails: its exit code and what it says.
+//! Command errors: exit codes, messages and hints.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -10,9 +10,9 @@ use serde_json::{Map, Value, json};
 use crate::args::Format;
 
 /// The default hint when no endpoint accepts a connection.
-const NOT_RUNNING_HINT: &str = "is the cluster running? `kvorum local` starts one; name other nodes with --endpoints or KVORUM_ENDPOINTS";
+const NOT_RUNNING_HINT: &str = "is the cluster running? `kvorum local` starts one; specify other nodes with --endpoints or KVORUM_ENDPOINTS";
 
-/// The codes by which the cluster says that something is not there.
+/// Error codes that map to [`Exit::NotFound`].
 const NOT_FOUND: [&str; 7] = [
     "not_found",
     "key_not_found",
@@ -33,9 +33,9 @@ pub(crate) enum Exit {
     ConditionFailed,
     Unavailable,
     LeaseLost,
-    /// The reader of the output has gone.
+    /// The output pipe was closed.
     BrokenPipe,
-    /// That of a command which was run.
+    /// The exit code of a child process.
     Command(u8),
 }
 
@@ -49,23 +49,23 @@ impl Exit {
             Self::ConditionFailed => 4,
             Self::Unavailable => 5,
             Self::LeaseLost => 6,
-            // As shells tell of programs that SIGPIPE has ended.
+            // What shells report for a process killed by SIGPIPE.
             Self::BrokenPipe => 141,
             Self::Command(code) => code,
         }
     }
 }
 
-/// Why a command did not do what was asked.
+/// The error of a command.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The exit code says it all.
+    /// Only an exit code; nothing is printed.
     Quiet(Exit),
-    /// Something to tell the user.
+    /// An error to print.
     Report(Box<Report>),
 }
 
-/// The error as it is told.
+/// A printable error.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) exit: Exit,
@@ -86,12 +86,12 @@ impl Failure {
         }))
     }
 
-    /// A failure with the exit code 1.
+    /// Returns an error with exit code 1.
     pub(crate) fn failed(code: &str, message: impl Into<String>) -> Self {
         Self::new(Exit::Failed, code, message)
     }
 
-    /// A command line that parses, and makes no sense.
+    /// Returns a usage error, for arguments that parse but are invalid.
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, "invalid_input", message)
     }
@@ -104,13 +104,13 @@ impl Failure {
         Self::failed("output", format!("cannot write {}: {error}", path.display()))
     }
 
-    /// The client's error, with `hint` in place of the usual one if there is one.
-    pub(crate) fn hinted(error: Error, hint: Option<impl Into<String>>) -> Self {
+    /// Converts a client error, replacing its default hint with `hint` if given.
+    pub(crate) fn from_client_error(error: Error, hint: Option<impl Into<String>>) -> Self {
         let failure = Self::from(error);
         if let Some(hint) = hint { failure.hint(hint) } else { failure }
     }
 
-    /// The same failure, with what to do about it.
+    /// Sets the hint.
     #[must_use]
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
         if let Self::Report(report) = &mut self {
@@ -119,26 +119,26 @@ impl Failure {
         self
     }
 
-    /// The same failure in other words.
+    /// Replaces the message.
     #[must_use]
-    pub(crate) fn saying(mut self, message: impl Into<String>) -> Self {
+    pub(crate) fn with_message(mut self, message: impl Into<String>) -> Self {
         if let Self::Report(report) = &mut self {
             report.message = message.into();
         }
         self
     }
 
-    /// The same failure; if it is that there is no such user or role, with the name.
+    /// Adds the user's or role's name to a `user_not_found` or `role_not_found` error.
     #[must_use]
-    pub(crate) fn naming(self, user: Option<&str>, role: Option<&str>) -> Self {
+    pub(crate) fn with_subject(self, user: Option<&str>, role: Option<&str>) -> Self {
         match (self.code(), user, role) {
-            ("user_not_found", Some(user), _) => self.saying(format!("there is no user {user:?}")),
-            ("role_not_found", _, Some(role)) => self.saying(format!("there is no role {role:?}")),
+            ("user_not_found", Some(user), _) => self.with_message(format!("user {user:?} does not exist")),
+            ("role_not_found", _, Some(role)) => self.with_message(format!("role {role:?} does not exist")),
             _ => self,
         }
     }
 
-    /// Its stable code; empty if it says nothing.
+    /// Returns the stable error code, which is empty for a quiet error.
     pub(crate) fn code(&self) -> &str {
         if let Self::Report(report) = self { &report.code } else { "" }
     }
@@ -148,30 +148,29 @@ impl Failure {
         matches!(self, Self::Report(report) if report.hint.as_deref() == Some(NOT_RUNNING_HINT))
     }
 
-    /// The same failure, with values that belong to its code.
+    /// Adds fields to the error's details.
     #[must_use]
-    pub(crate) fn with(mut self, details: Value) -> Self {
+    pub(crate) fn with_details(mut self, details: Value) -> Self {
         if let Self::Report(report) = &mut self {
             report.details.extend(fields(details));
         }
         self
     }
 
-    /// The same failure of a longer undertaking: how far that has come is told
-    /// after its message.
+    /// Appends `context` to the message, such as how far a longer operation got.
     #[must_use]
-    pub(crate) fn after(mut self, told: &str) -> Self {
+    pub(crate) fn with_context(mut self, context: &str) -> Self {
         if let Self::Report(report) = &mut self {
-            report.message = format!("{}; {told}", report.message);
+            report.message = format!("{}; {context}", report.message);
         }
         self
     }
 
-    /// The same failure, of one endpoint out of several.
+    /// Attributes the error to one of several endpoints.
     #[must_use]
-    pub(crate) fn at(mut self, endpoint: &str) -> Self {
+    pub(crate) fn at_endpoint(mut self, endpoint: &str) -> Self {
         if let Self::Report(report) = &mut self {
-            // Messages about connections name it already.
+            // Connection errors already name it.
             if !report.message.contains(endpoint) {
                 report.message = format!("{endpoint}: {}", report.message);
             }
@@ -180,20 +179,21 @@ impl Failure {
         self
     }
 
-    /// The failure of a command that takes `--idempotency-key`.
-    pub(crate) fn of_write(error: Error) -> Self {
+    /// Converts the error of a command that takes `--idempotency-key`.
+    pub(crate) fn from_write_error(error: Error) -> Self {
         let Error::OutcomeUnknown { idempotency_key: Some(key), .. } = &error else { return error.into() };
-        let hint =
-            format!("repeat it with --idempotency-key {key}: it then happens once, whatever became of it");
+        let hint = format!(
+            "retry with --idempotency-key {key}: the write is then applied exactly once, whatever the first outcome"
+        );
         Self::from(error).hint(hint)
     }
 
-    /// Whether it is that of a write which may have happened.
+    /// Returns whether this is the error of a write that may have been applied.
     pub(crate) fn is_outcome_unknown(&self) -> bool {
         self.code() == "outcome_unknown"
     }
 
-    /// The process's exit code.
+    /// Returns the process's exit code.
     pub(crate) fn exit(&self) -> Exit {
         match self {
             Self::Quiet(exit) => *exit,
@@ -201,7 +201,7 @@ impl Failure {
         }
     }
 
-    /// Says what went wrong, in the form that the user chose.
+    /// Prints the error in the chosen format.
     pub(crate) fn print(&self, err: &mut dyn Write, format: Format) -> io::Result<()> {
         let Self::Report(report) = self else { return Ok(()) };
         let Report { code, message, hint, details, .. } = report.as_ref();
@@ -226,12 +226,12 @@ pub fn print_error(format: Format, code: &str, message: &str, hint: Option<&str>
     let mut text = Vec::new();
     // Writing to memory cannot fail.
     let _ = failure.print(&mut text, format);
-    crate::tell(String::from_utf8_lossy(&text).trim_end());
+    crate::print_to_stderr(String::from_utf8_lossy(&text).trim_end());
 }
 
 impl From<io::Error> for Failure {
-    /// For errors of writing the output; other files name themselves. That its reader
-    /// has gone needs no words, but what has not been written is missing.
+    /// Converts an error writing to stdout; errors on other files name their path. A closed pipe needs no
+    /// message, but is not a success, since output is missing.
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Self::Quiet(Exit::BrokenPipe);
@@ -242,15 +242,15 @@ impl From<io::Error> for Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        // Of the part that a batch completed, the command itself tells.
+        // The command itself reports how much of a batch was completed.
         let error = if let Error::BatchStopped { cause, .. } = error { *cause } else { error };
-        let (exit, hint) = (exit_of(&error), hint_for(&error).map(str::to_owned));
+        let (exit, hint) = (exit_code_for(&error), hint_for(&error).map(str::to_owned));
         let (code, message) = (error.code().to_owned(), error.to_string());
         Self::Report(Box::new(Report { exit, code, message, hint, details: details(error) }))
     }
 }
 
-pub(crate) fn exit_of(error: &Error) -> Exit {
+pub(crate) fn exit_code_for(error: &Error) -> Exit {
     match error {
         Error::InvalidInput(_) => Exit::Usage,
         Error::ConditionFailed { .. } => Exit::ConditionFailed,
@@ -271,26 +271,26 @@ pub(crate) fn exit_of(error: &Error) -> Exit {
 fn hint_for(error: &Error) -> Option<&'static str> {
     Some(match error {
         Error::InvalidInput(_) => return None,
-        Error::ConditionFailed { .. } => "read the key again and decide by its current revision",
-        // The node has named the command that helps.
+        Error::ConditionFailed { .. } => "read the key again, and retry based on its current revision",
+        // The node's message already suggests a command.
         Error::Unavailable { cause: UnavailableCause::NeedsOperator, .. } => return None,
         Error::Unavailable { cause: UnavailableCause::Overloaded, .. } => {
             "the cluster is busy: try again later, or send fewer requests at a time"
         }
         Error::Unavailable { .. } => {
-            "see `kvorum status`; a majority of the members must be running, and --endpoints must name one"
+            "see `kvorum status`; a quorum of members must be running, and --endpoints must include one of them"
         }
-        Error::Transport { tls: Some(fault), .. } => fault.remedy(),
+        Error::Transport { tls: Some(error), .. } => error.hint(),
         Error::Transport { tls: None, .. } => NOT_RUNNING_HINT,
-        Error::Unauthenticated { code, .. } => who_calls(code),
+        Error::Unauthenticated { code, .. } => auth_hint(code),
         Error::PermissionDenied { .. } => {
-            "an administrator gives rights with `kvorum role grant` and looks at them with `kvorum auth can`"
+            "an administrator can grant permissions with `kvorum role grant`, and check them with `kvorum auth can`"
         }
-        Error::Timeout { .. } => "give it more time with --timeout",
-        Error::OutcomeUnknown { .. } => "look before you repeat it",
-        Error::Api { code, .. } => hint_for_refusal(code)?,
+        Error::Timeout { .. } => "increase --timeout",
+        Error::OutcomeUnknown { .. } => "check whether the write was applied before retrying",
+        Error::Api { code, .. } => hint_for_code(code)?,
         Error::LeaseLost { .. } => {
-            "someone else may hold it by now; see `kvorum status`, and give --ttl more time"
+            "another client may hold it by now; see `kvorum status`, and increase --ttl"
         }
         Error::BatchStopped { .. } | Error::Protocol { .. } => {
             "check --endpoints: is another service or a proxy listening there?"
@@ -298,40 +298,42 @@ fn hint_for(error: &Error) -> Option<&'static str> {
     })
 }
 
-fn hint_for_refusal(code: &str) -> Option<&'static str> {
+fn hint_for_code(code: &str) -> Option<&'static str> {
     Some(match code {
         "user_not_found" => "`kvorum user list` shows all users",
         "role_not_found" => "`kvorum role list` shows all roles",
-        "permission_not_granted" => "`kvorum role get` shows its rights; name the keys as it was given them",
+        "permission_not_granted" => {
+            "`kvorum role get` shows its permissions; specify the keys exactly as they were granted"
+        }
         "unknown_route" => "the node may run an older release, or a proxy may have changed the path",
-        "user_exists" => "`kvorum user passwd` gives it another password",
+        "user_exists" => "`kvorum user passwd` changes its password",
         "no_root_user" | "no_root_role" => "`kvorum auth enable` sets that up",
         "invalid_cluster_secret" => {
-            "pass the cluster's secret with --cluster-secret-file or KVORUM_CLUSTER_SECRET, or with --token-file the operator-token of the one node that --endpoints names"
+            "pass the cluster secret with --cluster-secret-file or KVORUM_CLUSTER_SECRET, or pass the operator-token of the single node in --endpoints with --token-file"
         }
-        "membership_change_in_progress" => "wait until it has ended, then repeat",
+        "membership_change_in_progress" => "wait for it to finish, then retry",
         "storage_corrupt" => {
-            "`kvorum status` tells whether another node has it; `kvorum export` keeps all that can be read"
+            "`kvorum status` shows whether another node has an intact copy; `kvorum export` saves everything that is readable"
         }
         "idempotency_mismatch" => "use a new --idempotency-key for each write",
         "response_unavailable" => {
-            "it was carried out, only its answer is missing: read the keys, do not repeat it"
+            "the write was executed, and only its response is unavailable: read the keys instead of retrying"
         }
         _ => return None,
     })
 }
 
-/// The way to be believed.
-fn who_calls(code: &str) -> &'static str {
+/// Returns the hint for an authentication error.
+fn auth_hint(code: &str) -> &'static str {
     match code {
         "wrong_password" => {
-            "check --user and --password; KVORUM_PASSWORD is taken for whichever user is named"
+            "check --user and --password; KVORUM_PASSWORD applies to whichever user is specified"
         }
         "invalid_token" => {
-            "check --token-file, or name a user with --user; an operator-token only works at its own node, \
-             which --endpoints has to name"
+            "check --token-file, or specify a user with --user; an operator-token is only valid on its \
+             own node, which --endpoints must name"
         }
-        "no_password" => "name another user with --user",
+        "no_password" => "specify another user with --user",
         _ => "log in first with `kvorum login --user NAME`, or pass --user NAME or KVORUM_USER",
     }
 }
@@ -343,9 +345,9 @@ fn details(error: Error) -> Map<String, Value> {
     if let Error::Api { details, .. } | Error::Timeout { details, .. } = error { details } else { Map::new() }
 }
 
-/// The fields of an object that `json!` has made.
+/// Returns the fields of an object built with `json!`.
 pub(crate) fn fields(object: Value) -> Map<String, Value> {
-    let Value::Object(fields) = object else { unreachable!("it is written as an object") };
+    let Value::Object(fields) = object else { unreachable!("the argument is an object literal") };
     fields
 }
 
@@ -362,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn every_error_has_its_documented_exit_code() {
+    fn errors_map_to_documented_exit_codes() {
         let condition = Error::ConditionFailed { mod_revision: 4, revision: 9, message: message() };
         let cases = [
             (Error::InvalidInput(message()), Exit::Usage),
@@ -411,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_text_or_json_as_chosen() {
+    fn errors_print_as_text_or_json() {
         let failure =
             || Failure::from(Error::ConditionFailed { mod_revision: 4, revision: 9, message: message() });
         let mut text = Vec::new();
@@ -426,25 +428,25 @@ mod tests {
     }
 
     #[test]
-    fn a_write_whose_answer_is_lost_is_said_to_be_carried_out() {
+    fn lost_response_hint_says_write_was_executed() {
         let mut text = Vec::new();
         Failure::from(api("response_unavailable")).print(&mut text, Format::Text).unwrap();
         let text = String::from_utf8(text).unwrap();
-        assert!(text.starts_with("error: m\nhint: it was carried out"), "{text}");
+        assert!(text.starts_with("error: m\nhint: the write was executed"), "{text}");
     }
 
     #[test]
-    fn overload_is_not_blamed_on_a_majority() {
+    fn overload_hint_does_not_mention_quorum() {
         let hint = |cause| hint_for(&Error::Unavailable { message: String::new(), cause }).unwrap();
         assert!(hint(UnavailableCause::Overloaded).contains("busy"));
-        assert!(hint(UnavailableCause::Other).contains("majority"));
+        assert!(hint(UnavailableCause::Other).contains("quorum"));
     }
 
     #[test]
-    fn the_endpoint_of_a_failure_is_named_once() {
+    fn endpoint_is_named_once() {
         let cases = [("m", "error: a:1: m\n"), ("nothing from a:1", "error: nothing from a:1\n")];
-        for (said, shown) in cases {
-            let failure = || Failure::failed("c", said).at("a:1");
+        for (message, shown) in cases {
+            let failure = || Failure::failed("c", message).at_endpoint("a:1");
             let mut text = Vec::new();
             failure().print(&mut text, Format::Text).unwrap();
             assert_eq!(String::from_utf8(text).unwrap(), shown);
@@ -456,10 +458,10 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_pipe_ends_a_command_without_a_word() {
+    fn closed_pipe_exits_silently() {
         let failure = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
-        let mut said = Vec::new();
-        failure.print(&mut said, Format::Text).unwrap();
-        assert_eq!((failure.exit(), said.len()), (Exit::BrokenPipe, 0));
+        let mut stderr = Vec::new();
+        failure.print(&mut stderr, Format::Text).unwrap();
+        assert_eq!((failure.exit(), stderr.len()), (Exit::BrokenPipe, 0));
     }
 }

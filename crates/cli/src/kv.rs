@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::args::{ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_id, read_document};
 use crate::failure::{Exit, Failure};
-use crate::history::Repeated;
+use crate::history::ReusableOptions;
 use crate::output::{Io, Object, cell, escape, item_json};
 use crate::scan;
 
@@ -34,16 +34,16 @@ pub(crate) const GET_HELP: &str = help!(
   kvorum get photo --write-to photo.jpg
   kvorum get --prefix config/
 
-The value is printed as it is; a line break is added on a terminal only."
+The value is printed verbatim; a newline is added only on a terminal."
 );
 pub(crate) const DEL_HELP: &str = help!(
     "  kvorum del greeting
   kvorum del lock --if-revision 41
   kvorum del --prefix tmp/
 
-Deleting a key that does not exist is done at once: exit code 0, `deleted 0`.
-Deleting several keys prints the line that undoes it, on standard error.
-An empty prefix is every key: that asks on the terminal first, and without one needs --yes."
+Deleting a key that does not exist succeeds: exit code 0, `deleted 0`.
+Deleting several keys prints the command that undoes it, on standard error.
+An empty prefix matches every key: that asks for confirmation, or needs --yes without a terminal."
 );
 
 /// Arguments of `put`.
@@ -54,7 +54,7 @@ pub struct PutArgs {
     /// The value; `-` reads it from standard input
     #[arg(required_unless_present = "file", allow_negative_numbers = true)]
     value: Option<OsString>,
-    /// Take the value from a file
+    /// Read the value from a file
     #[arg(long, value_name = "FILE", conflicts_with = "value")]
     file: Option<PathBuf>,
     /// Only if the key does not exist
@@ -66,10 +66,10 @@ pub struct PutArgs {
     /// Only if the key's modification revision is this one
     #[arg(long, group = "condition", value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     if_revision: Option<i64>,
-    /// A token, unique to this write, with which it can be repeated safely; one is made unless given
+    /// A key unique to this write, which makes retries safe [default: generated]
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<String>,
-    /// Attach the key to this lease, with which it ends
+    /// Attach the key to this lease, so that it is deleted when the lease expires
     #[arg(long, value_name = "ID", value_parser = parse_lease_id)]
     lease: Option<i64>,
     #[command(flatten)]
@@ -84,16 +84,16 @@ pub struct GetArgs {
     /// Read the value as it was at this revision
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
-    /// How fresh the answer must be
+    /// Read consistency level
     #[arg(long, value_enum, value_name = "LEVEL", default_value_t)]
     consistency: ConsistencyArg,
-    /// Write the value into a file instead of printing it
+    /// Write the value to a file instead of printing it
     #[arg(long, value_name = "FILE")]
     write_to: Option<PathBuf>,
-    /// List all keys that begin with KEY, as `kvorum scan KEY` does
+    /// List all keys with the prefix KEY, like `kvorum scan KEY`
     #[arg(long, conflicts_with = "write_to")]
     prefix: bool,
-    /// With --prefix: leave the values out
+    /// With --prefix: omit the values
     #[arg(long, requires = "prefix")]
     keys_only: bool,
     #[command(flatten)]
@@ -105,10 +105,10 @@ pub struct GetArgs {
 pub struct DelArgs {
     /// The key
     key: OsString,
-    /// Delete all keys that begin with KEY
+    /// Delete all keys with the prefix KEY
     #[arg(long, conflicts_with = "condition")]
     prefix: bool,
-    /// Delete every key without asking, if the prefix is empty
+    /// Skip the confirmation for an empty prefix, which deletes every key
     #[arg(long, short)]
     yes: bool,
     /// Only if the key exists
@@ -117,11 +117,11 @@ pub struct DelArgs {
     /// Only if the key's modification revision is this one
     #[arg(long, group = "condition", value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     if_revision: Option<i64>,
-    /// A token, unique to this write, with which it can be repeated safely; one is made unless given
+    /// A key unique to this write, which makes retries safe [default: generated]
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<String>,
     #[command(flatten)]
-    repeated: Repeated,
+    repeated: ReusableOptions,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -146,7 +146,7 @@ pub(crate) async fn put(args: PutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     };
     let value = value(args.value, args.file.as_deref(), io)?;
     let key = bytes(args.key);
-    let done = client.put_with(&key, value, options).await.map_err(Failure::of_write)?;
+    let done = client.put_with(&key, value, options).await.map_err(Failure::from_write_error)?;
     let Written { revision, created, version } = done;
     let what = if created { "created".to_owned() } else { format!("version {version}") };
     let (text, json) = (format!("revision {revision} ({what})"), Object::new(json!(done)).bytes("key", &key));
@@ -213,7 +213,7 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         let options = DeleteOptions { condition, idempotency_key: args.idempotency_key };
         client.delete_with(&key, options).await
     };
-    let Deleted { revision, deleted } = done.map_err(Failure::of_write)?;
+    let Deleted { revision, deleted } = done.map_err(Failure::from_write_error)?;
     let name = if args.prefix { "prefix" } else { "key" };
     let text = format!("deleted {deleted} (revision {revision})");
     let json = Object::new(json!({ "revision": revision, "deleted": deleted })).bytes(name, &key);
@@ -224,35 +224,37 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         [&escape(&key), &deleted, &revision],
     )?;
     if deleted > 1 {
-        args.repeated.bound(&args.client.connection, &client).tell_undo(&key, revision, false, io)
+        args.repeated
+            .with_cluster(&args.client.connection, &client)
+            .print_undo_hint(&key, revision, false, io)
     } else {
         Ok(())
     }
 }
 
-/// Asks on the terminal before a write that deletes every key, which an unset shell variable can cause.
+/// Asks for confirmation before a write that deletes every key, which an unset shell variable can cause.
 ///
 /// # Errors
-/// When there is no terminal, or the user does not answer yes.
+/// A [`Failure`] if there is no terminal, or the user does not confirm.
 pub(crate) fn confirm_deleting_everything(
     args: &ClientArgs,
     client: &Client,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    let (_, cluster) = args.connection.place(client);
+    let (_, cluster) = args.connection.cluster_option(client);
     match io.terminal.confirm(&format!("Delete EVERY key in {cluster}? [y/N] "))? {
         Some(true) => Ok(()),
         Some(false) => Err(Failure::failed("canceled", "nothing was deleted")),
         None => {
             let message =
-                "this would delete every key, and there is no terminal to ask on; nothing was deleted";
+                "this would delete every key, and there is no terminal to confirm it on; nothing was deleted";
             Err(Failure::new(Exit::Usage, "input", message)
                 .hint("check for an empty prefix or an unset variable; add --yes to delete every key"))
         }
     }
 }
 
-/// Deletes all keys that begin with `prefix`, as one write.
+/// Deletes all keys with `prefix` in one transaction.
 async fn delete_prefix(
     client: &Client,
     prefix: &Bytes,
@@ -260,12 +262,12 @@ async fn delete_prefix(
 ) -> Result<Deleted, Error> {
     let txn = Txn::new().then(Operation::delete(Range::Prefix(prefix.clone())));
     let options = TxnOptions { idempotency_key, ..TxnOptions::default() };
-    let answer = client.txn_with(&txn, options).await?;
-    let deleted = answer.results.iter().map(|result| match result {
+    let response = client.txn_with(&txn, options).await?;
+    let deleted = response.results.iter().map(|result| match result {
         OperationResult::Delete { deleted, .. } => *deleted,
         OperationResult::Put { .. } | OperationResult::Get { .. } | OperationResult::Txn { .. } => 0,
     });
-    Ok(Deleted { revision: answer.revision, deleted: deleted.sum() })
+    Ok(Deleted { revision: response.revision, deleted: deleted.sum() })
 }
 
 #[cfg(test)]

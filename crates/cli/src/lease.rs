@@ -17,7 +17,7 @@ pub(crate) const HELP: &str = help!(
   kvorum lease show $LEASE --keys
   kvorum lease revoke $LEASE
 
-A lease that nobody renews in time ends, and its keys are deleted with it."
+A lease that is not renewed in time expires, and its keys are deleted."
 );
 const GRANT_HELP: &str = help!("  kvorum lease grant 30s\n  kvorum lease grant 1h --id 7");
 const REVOKE_HELP: &str = help!("  kvorum lease revoke 7");
@@ -28,52 +28,52 @@ const SHOW_HELP: &str = help!("  kvorum lease show 7\n  kvorum lease show 7 --ke
 /// The subcommands of `lease`.
 #[derive(Debug, Subcommand)]
 pub enum LeaseAction {
-    /// Grant a lease and print its id
+    /// Grant a lease and print its ID
     #[command(after_help = GRANT_HELP)]
     Grant {
-        /// How long it lives unless it is renewed: 30s, 2m, 1h, 7d
+        /// Its time to live (TTL): 30s, 2m, 1h, 7d
         #[arg(value_name = "TIME", value_parser = parse_ttl)]
         ttl: i64,
-        /// The lease's id; the cluster chooses one unless given
+        /// The lease ID [default: assigned by the cluster]
         #[arg(long, value_parser = parse_lease_id)]
         id: Option<i64>,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// End a lease and delete its keys
+    /// Revoke a lease and delete its keys
     #[command(after_help = REVOKE_HELP)]
     Revoke {
-        /// The lease
+        /// The lease ID
         #[arg(value_parser = parse_lease_id)]
         id: i64,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Renew a lease again and again, until Ctrl-C
+    /// Keep renewing a lease until Ctrl-C
     #[command(after_help = KEEP_ALIVE_HELP)]
     KeepAlive {
-        /// The lease
+        /// The lease ID
         #[arg(value_parser = parse_lease_id)]
         id: i64,
-        /// Renew it once only
+        /// Renew it only once
         #[arg(long)]
         once: bool,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// List the ids of all leases
+    /// List the IDs of all leases
     #[command(after_help = LIST_HELP)]
     List {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Show how long a lease still lives
+    /// Show a lease's remaining TTL
     #[command(after_help = SHOW_HELP)]
     Show {
-        /// The lease
+        /// The lease ID
         #[arg(value_parser = parse_lease_id)]
         id: i64,
-        /// Show its keys too
+        /// Also show the keys attached to it
         #[arg(long)]
         keys: bool,
         #[command(flatten)]
@@ -112,7 +112,7 @@ pub(crate) async fn lease(action: LeaseAction, io: &mut Io<'_>) -> Result<(), Fa
         LeaseAction::List { client } => {
             let leases = client.client()?.leases().await?;
             let row = |id: &i64| vec![id.to_string(), hexadecimal(*id)];
-            io.note_if_empty(leases.leases.is_empty(), "there are no leases");
+            io.notice_if_empty(leases.leases.is_empty(), "there are no leases");
             io.list(&leases.leases, &leases, i64::to_string, &["LEASE", "HEXADECIMAL"], row)
         }
         LeaseAction::Show { id, keys, client } => show(id, keys, &client, io).await,
@@ -126,8 +126,8 @@ fn print_lease(lease: &Lease, text: &str, io: &mut Io<'_>) -> Result<(), Failure
 async fn keep_alive(id: i64, once: bool, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut keep_alive = args.client()?.keep_alive(id);
     loop {
-        let lease = keep_alive.next().await.map_err(not_renewed)?;
-        print_lease(&lease, &format!("lease {id} lives {} s", lease.ttl), io)?;
+        let lease = keep_alive.next().await.map_err(renewal_error)?;
+        print_lease(&lease, &format!("lease {id} renewed with TTL {} s", lease.ttl), io)?;
         io.out.flush()?;
         if once {
             return Ok(());
@@ -135,16 +135,17 @@ async fn keep_alive(id: i64, once: bool, args: &ClientArgs, io: &mut Io<'_>) -> 
     }
 }
 
-/// Nothing here rests on the lease, and the cluster may know better than this clock.
-fn not_renewed(error: Error) -> Failure {
+/// Converts a renewal error. A lease lost by the client's clock is reported as unavailable: nothing here
+/// depends on it, and it may still be alive in the cluster.
+fn renewal_error(error: Error) -> Failure {
     if let Error::LeaseLost { message } = error {
         return Failure::new(Exit::Unavailable, "lease_lost", message)
-            .hint("`kvorum lease show` tells whether it has ended");
+            .hint("`kvorum lease show` shows whether it has expired");
     }
     error.into()
 }
 
-/// An id as `etcdctl` writes it, and as the keys of locks end.
+/// Formats an ID as `etcdctl` does, and as it appears in lock keys.
 fn hexadecimal(id: i64) -> String {
     format!("{id:x}")
 }
@@ -160,7 +161,10 @@ async fn show(id: i64, keys: bool, args: &ClientArgs, io: &mut Io<'_>) -> Result
             io.json(&Object::new(lease).some("keys", keys))
         }
         Format::Text => {
-            io.line(&format!("lease {id} ({}) lives {ttl} s of {granted_ttl} s", hexadecimal(id)))?;
+            io.line(&format!(
+                "lease {id} ({}) has {ttl} s left of its {granted_ttl} s TTL",
+                hexadecimal(id)
+            ))?;
             keys.unwrap_or_default().iter().try_for_each(|key| io.line(&escape(key)))
         }
         Format::Table => {

@@ -1,10 +1,9 @@
 //! The client commands of the `kvorum` binary.
 //!
-//! Each command parses its arguments, speaks to nodes by [`kvorum_client`] alone, and
-//! prints; `migrate`, whose clusters may be etcd's, speaks etcd's API. Results go to
-//! standard output, everything else to standard error; exit codes and JSON forms are
-//! stable. Nothing here knows what runs inside a node: even `local` starts nodes as
-//! processes and speaks to them over HTTP.
+//! Each command parses its arguments, talks to nodes only through [`kvorum_client`], and prints the result;
+//! `migrate`, whose clusters may be etcd, uses etcd's API. Results go to stdout and everything else to
+//! stderr; exit codes and JSON formats are stable. This crate knows nothing of a node's internals: even
+//! `local` starts nodes as processes and talks to them over HTTP.
 
 mod alarm;
 mod args;
@@ -46,7 +45,7 @@ mod watch;
 
 use alarm::AlarmAction;
 use args::{ClientArgs, help};
-pub use args::{ConnectionArgs, Format, OutputArgs, Way};
+pub use args::{ClusterAccess, ConnectionArgs, Format, OutputArgs};
 use auth::AuthAction;
 use backup::BackupAction;
 use bump_revision::BumpArgs;
@@ -66,7 +65,7 @@ use login_logout::{LogInArgs, LogOutArgs};
 use man::ManArgs;
 use migrate::MigrateArgs;
 use output::{Io, Streams};
-pub use output::{counted, tell};
+pub use output::{pluralize, print_to_stderr};
 use quota::QuotaAction;
 use role::RoleAction;
 use scan::ScanArgs;
@@ -82,7 +81,7 @@ pub enum Command {
     /// Start a local cluster of several nodes and keep it running
     #[command(after_help = local::HELP)]
     Local(Box<LocalArgs>),
-    /// Log in to a cluster and save it, so that commands need no options
+    /// Log in to a cluster and save its connection settings for later commands
     #[command(after_help = login_logout::LOGIN_HELP)]
     Login(Box<LogInArgs>),
     /// Delete the saved login to a cluster
@@ -100,88 +99,88 @@ pub enum Command {
     /// List keys and values, all at one revision
     #[command(after_help = scan::HELP, visible_aliases = ["list", "ls"])]
     Scan(Box<ScanArgs>),
-    /// Compare keys, and read and write several of them as one
+    /// Run a transaction: compare keys, then read and write several atomically
     #[command(after_help = txn::HELP)]
     Txn(Box<TxnArgs>),
     /// Print changes to keys as they happen
     #[command(after_help = watch::HELP)]
     Watch(Box<WatchArgs>),
-    /// Show the versions of a key, deletions too
+    /// Show the versions of a key, including deletions
     #[command(after_help = history::HISTORY_HELP)]
     History(Box<HistoryArgs>),
-    /// Show which keys differ between two moments, and how
+    /// Show how keys changed between two revisions or times
     #[command(after_help = history::DIFF_HELP)]
     Diff(Box<DiffArgs>),
-    /// Bring back keys that were deleted or overwritten
+    /// Restore keys that were deleted or overwritten
     #[command(after_help = history::UNDO_HELP)]
     Undo(Box<UndoArgs>),
     /// Grant, renew, show and revoke leases
     #[command(subcommand, after_help = lease::HELP)]
     Lease(Box<LeaseAction>),
-    /// Hold a lock, while a command runs or until Ctrl-C
+    /// Hold a lock while a command runs, or until Ctrl-C
     #[command(after_help = lock::LOCK_HELP)]
     Lock(Box<LockArgs>),
-    /// Win an election and lead until Ctrl-C, or observe one
+    /// Campaign in an election and lead until Ctrl-C, or observe one
     #[command(after_help = lock::ELECT_HELP)]
     Elect(Box<ElectArgs>),
-    /// Discard the history below a revision
+    /// Discard the history before a revision
     #[command(after_help = compact::HELP)]
     Compact(Box<CompactArgs>),
-    /// Move revisions past any that clients remember, after a restore
+    /// Bump the revision past any that clients have seen, after a restore
     #[command(after_help = bump_revision::HELP)]
     BumpRevision(Box<BumpArgs>),
-    /// Write all keys and values, except locks, as JSON lines
+    /// Export all keys and values, except locks, as JSON lines
     #[command(after_help = export::HELP)]
     Export(Box<ExportArgs>),
-    /// Set keys from JSON lines, or from a snapshot of etcd
+    /// Import keys from JSON lines or from an etcd snapshot
     #[command(after_help = import::HELP)]
     Import(Box<ImportArgs>),
-    /// Move a running cluster to a new one, from etcd or back to it
+    /// Migrate a running cluster to a new one, from etcd or back to etcd
     #[command(after_help = migrate::HELP)]
     Migrate(Box<MigrateArgs>),
     /// Back up the cluster to a file, and manage backups
     #[command(subcommand, after_help = backup::HELP)]
     Backup(Box<BackupAction>),
-    /// Show how the cluster is doing, and what to do about problems
+    /// Show the cluster's health, and how to fix problems
     #[command(after_help = status::HELP, visible_alias = "health")]
     Status(Box<StatusArgs>),
     /// Show and change the cluster's members
     #[command(subcommand, after_help = cluster::MEMBER_HELP)]
     Member(Box<MemberAction>),
-    /// Hand leadership over
+    /// Transfer leadership
     #[command(subcommand, after_help = cluster::LEADER_HELP)]
     Leader(Box<LeaderAction>),
-    /// Show the raised alarms, and disarm them
+    /// List and disarm alarms
     #[command(subcommand, after_help = alarm::HELP)]
     Alarm(Box<AlarmAction>),
-    /// Limit how many bytes the keys with a prefix may take
+    /// Limit the total size of the keys with a prefix
     #[command(subcommand, after_help = quota::HELP)]
     Quota(Box<QuotaAction>),
-    /// Turn authentication on or off, and check what a user may do
+    /// Enable or disable authentication, and check a user's permissions
     #[command(subcommand, after_help = auth::HELP)]
     Auth(Box<AuthAction>),
     /// Show, add, change and delete users
     #[command(subcommand, after_help = user::HELP)]
     User(Box<UserAction>),
-    /// Show, add and delete roles, and change their rights to keys
+    /// Show, add and delete roles, and change their permissions
     #[command(subcommand, after_help = role::HELP)]
     Role(Box<RoleAction>),
-    /// Make, show and revoke the certificates of nodes and clients
+    /// Create, show and revoke node and client certificates
     #[command(after_help = cert::HELP)]
     Cert(Box<CertArgs>),
-    /// Build a snapshot on nodes and drop their logs behind it
+    /// Trigger a Raft snapshot on nodes and purge their logs up to it
     #[command(after_help = cluster::SNAPSHOT_HELP)]
     Snapshot(Box<SnapshotArgs>),
-    /// Write a folder for each node of a new cluster, with TLS, a secret and users on
+    /// Generate a directory for each node of a new cluster, with TLS, a secret and authentication
     #[command(after_help = setup::HELP)]
     Setup(Box<SetupArgs>),
-    /// Form a cluster of fresh nodes
+    /// Bootstrap a cluster from new nodes
     #[command(after_help = cluster::INIT_HELP)]
     Init(Box<InitArgs>),
     /// Print a completion script for a shell
     #[command(after_help = COMPLETIONS_HELP)]
     Completions(CompletionsArgs),
-    /// Write the manual pages of all commands into a folder
+    /// Write the man pages of all commands to a directory
     #[command(after_help = man::HELP, hide = true)]
     Man(ManArgs),
 }
@@ -201,8 +200,8 @@ const COMPLETIONS_HELP: &str = help!(
 );
 
 impl Command {
-    /// The options by which it speaks to the cluster, unless it does not or does so by itself; and the form
-    /// in which results and errors are printed.
+    /// Returns the command's output format, and its connection options unless it does not connect or does so
+    /// itself.
     fn options(&self) -> (Option<&ClientArgs>, Format) {
         let client = match self {
             Self::Login(args) => return args.client.used_if(false),
@@ -213,8 +212,8 @@ impl Command {
             Self::Scan(args) => &args.client,
             Self::Txn(args) => &args.client,
             Self::Watch(args) => &args.client,
-            Self::History(args) => return args.client.used_if(args.asks_nodes()),
-            Self::Diff(args) => return args.client.used_if(args.asks_nodes()),
+            Self::History(args) => return args.client.used_if(args.needs_cluster()),
+            Self::Diff(args) => return args.client.used_if(args.needs_cluster()),
             Self::Undo(args) => &args.client,
             Self::Lease(action) => action.client(),
             Self::Lock(args) => &args.client,
@@ -243,13 +242,13 @@ impl Command {
     }
 }
 
-/// Runs a command on the process's streams and returns the exit code.
+/// Runs a command on the process's standard streams and returns the exit code.
 ///
-/// `root` gives the whole command line of the binary, which `completions` and `man`
-/// describe. Blocks until the command has ended, and must not be called by an asynchronous task.
-/// Only thus is all that it waits for compiled here, and not again for the binary.
+/// `root` builds the binary's whole command line, which `completions` and `man` describe. Blocks until the
+/// command finishes, and must not be called from an async task. Being synchronous keeps the commands' futures
+/// compiled in this crate, and not again in the binary.
 pub fn run(command: Command, root: fn() -> clap::Command) -> u8 {
-    let mut streams = Streams::of_process();
+    let mut streams = Streams::from_process();
     let mut io = streams.io();
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
@@ -261,18 +260,23 @@ pub fn run(command: Command, root: fn() -> clap::Command) -> u8 {
     runtime.block_on(run_with(command, root, &mut io)).code()
 }
 
-/// Completes the options of a command with a client of its own, `given`, by the saved cluster that they name.
-/// `context` is its name, if one is given; the saved login is left out if the command `has_user`. Blocks like
-/// [`run`], and may ask for a password.
+/// Completes the connection options `given` from the saved cluster that they refer to, for a command that has
+/// its own client. `context` is the saved cluster's name, if given; the saved login is ignored if `has_user`
+/// is set. Blocks like [`run`], and may prompt for a password.
 ///
 /// # Errors
-/// The exit code, if the saved cluster can't be used; the reason is printed.
-pub fn find_way(context: Option<String>, given: Way, has_user: bool) -> Result<Way, u8> {
-    let mut streams = Streams::of_process();
+/// The exit code, if the saved cluster cannot be used. The error has already been printed.
+pub fn resolve_cluster_access(
+    context: Option<String>,
+    given: ClusterAccess,
+    has_user: bool,
+) -> Result<ClusterAccess, u8> {
+    let mut streams = Streams::from_process();
     let mut io = streams.io();
     let runtime = tokio::runtime::Runtime::new().map_err(Failure::from);
-    let way = runtime.and_then(|it| it.block_on(ConnectionArgs::way(context, given, has_user, &mut io)));
-    way.map_err(|failure| {
+    let access =
+        runtime.and_then(|it| it.block_on(ConnectionArgs::resolve_access(context, given, has_user, &mut io)));
+    access.map_err(|failure| {
         io.report(&failure);
         failure.exit().code()
     })
@@ -285,13 +289,13 @@ async fn run_with(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         None => dispatch(command, root, io).await,
         Some(connection) => match connection.prepare(io).await.map(|()| connection.clone()) {
             Ok(connection) => {
-                let _reminders = connection.keep_login_alive();
+                let _keep_alive = connection.keep_login_alive();
                 dispatch(command, root, io).await.map_err(|failure| connection.explain(failure))
             }
             Err(failure) => Err(failure),
         },
     };
-    // The output before a failure belongs before the failure's message.
+    // Flush first, so that earlier output precedes the error message.
     let flushed = io.out.flush().map_err(Failure::from);
     match outcome.and(flushed) {
         Ok(()) => Exit::Done,
@@ -344,7 +348,7 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
 
 fn completions(args: &CompletionsArgs, mut root: clap::Command, io: &mut Io<'_>) -> Result<(), Failure> {
     let name = root.get_name().to_owned();
-    // Into memory first: the generator panics where the output cannot be written.
+    // Buffer in memory: the generator panics on write errors.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut root, name, &mut script);
     Ok(io.out.write_all(&script)?)

@@ -1,9 +1,8 @@
-//! `local`: a whole cluster on this machine, for trying and developing.
+//! `local`: runs a whole cluster on this machine, for evaluation and development.
 //!
-//! Nodes are child processes of this one, each an ordinary `serve`. They keep
-//! their data in one folder, and running the command again on that folder starts
-//! the same cluster again. Nothing is restarted by itself: a node that dies stays
-//! down, so that one can see what the others do without it.
+//! Each node is a child process running an ordinary `serve`. They keep their data under one directory, and
+//! running the command again on that directory restarts the same cluster. Nodes are not restarted
+//! automatically: one that dies stays down, so that users can watch the failover.
 
 mod formation;
 mod plan;
@@ -19,17 +18,17 @@ use kvorum_client::Client;
 
 use crate::args::{SecretArgs, help};
 use crate::failure::Failure;
-use crate::output::{Io, counted};
+use crate::output::{Io, pluralize};
 use crate::signals::StopSignals;
 use plan::Plan;
-use processes::Fleet;
-pub(crate) use secret::found as found_secret;
+use processes::NodeProcesses;
+pub(crate) use secret::find as found_secret;
 use tls::Certificates;
 
-/// The folder of a cluster unless another one is given.
-const DEFAULT_FOLDER: &str = "./kvorum-data";
-/// The code of failures to start or go on.
-const FAILED: &str = "local";
+/// Default directory of a local cluster.
+const DEFAULT_DIR: &str = "./kvorum-data";
+/// Error code for failures of a local cluster.
+const LOCAL_ERROR: &str = "local";
 
 pub(crate) const HELP: &str = help!(
     "  kvorum local
@@ -39,36 +38,35 @@ pub(crate) const HELP: &str = help!(
   kvorum local --data-dir /tmp/try --base-port 31001 --grpc-base-port 0
   kvorum local --serve-arg=--log-format --serve-arg=json
 
-Ctrl-C stops all nodes. Their data stays in the data folder: run the command again
-to go on with the same cluster, with more --nodes to enlarge it, or delete the
-folder to begin anew. A node that dies is not restarted, but the line that starts it is
-printed. If this process itself is killed with SIGKILL, its nodes go on running and
-must be ended by hand."
+Ctrl-C stops all nodes. Their data stays in the data directory: run the command again to
+restart the same cluster, with more --nodes to grow it, or delete the directory to start
+over. A node that dies is not restarted, but the command to start it is printed. If this
+process is killed with SIGKILL, its nodes keep running and must be stopped manually."
 );
 
 /// Arguments of `local`.
 #[derive(Debug, Args)]
 pub struct LocalArgs {
-    /// How many nodes to start
+    /// Number of nodes to start
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=99))]
     nodes: u16,
-    /// Where the nodes keep their data and logs
-    #[arg(long, value_name = "DIR", default_value = DEFAULT_FOLDER)]
+    /// Directory for the nodes' data and logs
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     data_dir: PathBuf,
-    /// Node 1 listens on this port of 127.0.0.1, the next ones on the ports that follow
+    /// Port of node 1 on 127.0.0.1; the other nodes use the following ports
     #[arg(long, value_name = "PORT", default_value_t = 21001, value_parser = clap::value_parser!(u16).range(1..))]
     base_port: u16,
-    /// Node 1 serves etcd's API on this port, the next ones on the ports that follow, or after 2379 on
-    /// 22379, 32379 and so on; 0 is none
+    /// etcd API port of node 1; the other nodes use the following ports, or 22379, 32379 and so on after
+    /// 2379; 0 disables it
     #[arg(long, value_name = "PORT", default_value_t = 2379)]
     grpc_base_port: u16,
-    /// Speak TLS only, by certificates that are made for it in the data folder
+    /// Serve only TLS, with certificates generated in the data directory
     #[arg(long)]
     tls: bool,
-    /// Archive all that the cluster does in this folder or bucket, from which any moment can be restored
+    /// Archive all changes to this directory or bucket, for point-in-time recovery
     #[arg(long, value_name = "TARGET")]
     archive_url: Option<OsString>,
-    /// One more argument for each node's `serve`; repeat it for several
+    /// An extra argument for each node's `serve` (repeatable)
     #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
     serve_arg: Vec<OsString>,
     #[command(flatten)]
@@ -79,83 +77,86 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let given = args.secret.read()?;
     let plan = Plan::new(args.nodes, &args.data_dir, args.base_port, args.grpc_base_port)?;
     plan.check_ports()?;
-    plan.create_folders()?;
+    plan.create_dirs()?;
     let secret = match &given {
         Some(given) => given.clone(),
-        None => secret::of(&plan)?,
+        None => secret::load_or_create(&plan)?,
     };
-    let certificates = args.tls.then(|| Certificates::make(&plan)).transpose()?;
+    let certificates = args.tls.then(|| Certificates::issue(&plan)).transpose()?;
     let mut stop = StopSignals::new()?;
     let mut builder = Client::builder().endpoints(plan.addrs()).cluster_secret(&secret);
     if let Some(certificates) = &certificates {
         builder = builder.tls(certificates.tls());
     }
     let client = builder.build()?;
-    io.stage(&format!("starting {} in {}", nodes(plan.nodes.len()), plan.folder.display()));
+    io.stage(&format!("starting {} in {}", nodes(plan.nodes.len()), plan.dir.display()));
     let backup = args.archive_url.into_iter().flat_map(|target| ["--archive-url".into(), target]);
     let serve_args: Vec<OsString> = backup.chain(args.serve_arg).collect();
-    let mut fleet = Fleet::start(&plan, certificates.as_ref(), &serve_args, &secret)?;
-    let formed = tokio::select! {
+    let mut processes = NodeProcesses::start(&plan, certificates.as_ref(), &serve_args, &secret)?;
+    let bootstrapped = tokio::select! {
         biased;
         _ = stop.next() => Ok(false),
-        (node, status) = fleet.next_exit() => Err(fleet.exited_early(&node, &status)),
-        formed = formation::form(&plan, &client, io) => formed.map(|()| true),
+        (node, status) = processes.next_exit() => Err(processes.exited_early(&node, &status)),
+        bootstrapped = formation::bootstrap(&plan, &client, io) => bootstrapped.map(|()| true),
     };
     io.clear_progress();
-    let outcome = match formed {
+    let outcome = match bootstrapped {
         Ok(true) => {
-            let asks = client.auth_status().await.is_ok_and(|status| status.enabled);
-            let user = if asks { "\n  export KVORUM_USER=root" } else { "" };
-            let greeted = greet(&plan, &fleet, given.is_none(), certificates.as_ref(), user, io);
-            if greeted.is_ok() {
-                supervise(&mut fleet, given.is_some(), &mut stop, io).await
+            let auth_enabled = client.auth_status().await.is_ok_and(|status| status.enabled);
+            let user = if auth_enabled { "\n  export KVORUM_USER=root" } else { "" };
+            let printed = print_banner(&plan, &processes, given.is_none(), certificates.as_ref(), user, io);
+            if printed.is_ok() {
+                supervise(&mut processes, given.is_some(), &mut stop, io).await
             } else {
-                greeted
+                printed
             }
         }
         Ok(false) => Ok(()),
         Err(failure) => Err(failure),
     };
-    if fleet.alive() > 0 {
-        io.stage(&format!("stopping {}", nodes(fleet.alive())));
-        fleet.stop(&mut stop).await;
+    if processes.alive() > 0 {
+        io.stage(&format!("stopping {}", nodes(processes.alive())));
+        processes.stop(&mut stop).await;
         io.clear_progress();
     }
     outcome
 }
 
-/// Waits for the user to end the cluster, telling when a node dies.
+/// Waits for a stop signal, reporting each node that exits.
 async fn supervise(
-    fleet: &mut Fleet,
+    processes: &mut NodeProcesses,
     needs_secret: bool,
     stop: &mut StopSignals,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    while fleet.alive() > 0 {
+    while processes.alive() > 0 {
         let (node, status) = tokio::select! {
             biased;
             _ = stop.next() => return Ok(()),
-            exit = fleet.next_exit() => exit,
+            exit = processes.next_exit() => exit,
         };
-        let rest = match fleet.alive() {
+        let rest = match processes.alive() {
             0 => "no node is left".to_owned(),
-            1 => "1 node goes on".to_owned(),
-            left => format!("{} go on", nodes(left)),
+            1 => "1 node is still running".to_owned(),
+            count => format!("{} are still running", nodes(count)),
         };
         let log = node.log.display();
-        io.note(&format!("node {} has ended ({status}), {rest}; its log is {log}", node.id));
-        if fleet.alive() > 0 {
-            let secret = if needs_secret { " that has the secret in KVORUM_CLUSTER_SECRET" } else { "" };
-            io.note(&format!("start it again in another terminal{secret}:\n  {}", fleet.start_line(node.id)));
+        io.notice(&format!("node {} exited ({status}), {rest}; its log is {log}", node.id));
+        if processes.alive() > 0 {
+            let secret = if needs_secret { " with the secret in KVORUM_CLUSTER_SECRET" } else { "" };
+            io.notice(&format!(
+                "start it again in another terminal{secret}:\n  {}",
+                processes.start_command(node.id)
+            ));
         }
     }
-    Err(Failure::failed("local", "all nodes have ended"))
+    Err(Failure::failed("local", "all nodes have exited"))
 }
 
-/// Says where everything is and what to try.
-fn greet(
+/// Prints the cluster's addresses and example commands.
+fn print_banner(
     plan: &Plan,
-    fleet: &Fleet,
+    processes: &NodeProcesses,
     has_own_secret: bool,
     certificates: Option<&Certificates>,
     user: &str,
@@ -164,7 +165,7 @@ fn greet(
     let scheme = if certificates.is_some() { "https" } else { "http" };
     io.line(&format!("A cluster of {} is ready:\n", nodes(plan.nodes.len())))?;
     for node in &plan.nodes {
-        let pid = fleet.pid(node.id).map_or_else(String::new, |pid| format!("  pid {pid}"));
+        let pid = processes.pid(node.id).map_or_else(String::new, |pid| format!("  pid {pid}"));
         let log = node.log.display();
         let etcd = node.grpc_addr.as_ref().map_or_else(String::new, |addr| format!("  etcd API {addr}"));
         io.line(&format!("  node {}  {scheme}://{}{etcd}{pid}  log {log}", node.id, node.addr))?;
@@ -172,16 +173,16 @@ fn greet(
     let program = std::env::args().next().unwrap_or_else(|| "kvorum".to_owned());
     let (Some(first), Some(last)) = (plan.nodes.first(), plan.nodes.last()) else { return Ok(()) };
     let endpoints = plan.addrs().collect::<Vec<_>>().join(",");
-    // Commands look into the usual folder by themselves.
-    let secret = if has_own_secret && plan.folder != Path::new(DEFAULT_FOLDER) {
-        let path = std::path::absolute(secret::file(&plan.folder))?;
+    // Commands find the secret in the default directory on their own.
+    let secret = if has_own_secret && plan.dir != Path::new(DEFAULT_DIR) {
+        let path = std::path::absolute(secret::file(&plan.dir))?;
         format!("\n  export KVORUM_CLUSTER_SECRET_FILE={}", path.display())
     } else {
         String::new()
     };
-    let authority = certificates.map(|certificates| certificates.authority.display());
-    let (exports, trust) = authority.map_or_else(Default::default, |file| {
-        (format!("\n  export KVORUM_CACERT={file}"), format!("\nYour browser has to trust {file}."))
+    let ca = certificates.map(|certificates| certificates.ca.display());
+    let (exports, trust) = ca.map_or_else(Default::default, |file| {
+        (format!("\n  export KVORUM_CACERT={file}"), format!("\nYour browser must trust {file}."))
     });
     let options = certificates.map_or("", |_| tls::OPTIONS);
     let etcdctl = first.grpc_addr.as_ref().map_or_else(String::new, |addr| {
@@ -206,11 +207,11 @@ Ctrl-C stops the cluster; its data stays in {}.",
         first.addr,
         last.addr,
         first.addr,
-        plan.folder.display()
+        plan.dir.display()
     ))?;
     Ok(io.out.flush()?)
 }
 
 fn nodes(count: usize) -> String {
-    counted(count as u64, "node")
+    pluralize(count as u64, "node")
 }

@@ -1,8 +1,8 @@
-//! `lock` and `elect`: something that one process at a time holds.
+//! `lock` and `elect`: distributed locks and leader election.
 //!
-//! It gives back what it holds however the command ends, unless the cluster cannot be
-//! reached: then the lease ends by itself. While a command runs under a lock, it is the
-//! command that decides when this ends; only when the lock is lost is it killed.
+//! The lock is released however the command ends, unless the cluster is unreachable, in which case the lease
+//! expires. While a child command runs under the lock, the child decides when to exit; it is killed only if
+//! the lock is lost.
 
 mod child;
 
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::FutureExt as _;
-use kvorum_client::{Client, Error, Held, Leader, Session};
+use kvorum_client::{Client, Error, Leader, Ownership, Session};
 use serde_json::json;
 
 use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help, parse_duration, parse_ttl};
@@ -21,52 +21,53 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Io, cell, escape, key_json, or_dash};
 use crate::signals::StopSignals;
 
-/// How long to try to give back what is held; the lease ends by itself too.
+/// Timeout for releasing the lock, after which the lease is left to expire.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// For so long a signal does not keep from it: it may be the one that has ended the
-/// command, and be told of later.
-const UNDISTURBED: Duration = Duration::from_millis(500);
-/// How long to ask who holds a lock, after waiting for it has ended.
+/// For this long, signals do not interrupt the release: the signal that ended the child may be delivered here
+/// late.
+const SIGNAL_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// Timeout for looking up the holder after the wait for a lock has ended.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The code of a lock that is taken.
-const HELD: &str = "lock_held";
-/// Before it is queued for anew.
-const QUEUE_AGAIN: Duration = Duration::from_millis(500);
+/// Error code for a lock that another client holds.
+const LOCK_HELD: &str = "lock_held";
+/// Backoff before queuing again after a lost session.
+const REQUEUE_BACKOFF: Duration = Duration::from_millis(500);
 
 pub(crate) const LOCK_HELP: &str = help!(
     "  kvorum lock nightly -- ./backup.sh --full
   kvorum lock nightly --wait 0s -- ./backup.sh
   kvorum lock nightly
 
-Without a command it prints the lock's key and holds the lock until Ctrl-C. With one,
-it runs it while it holds the lock, passes its exit code on (128 and the number of the
-signal that killed it), and releases the lock when the command has ended.
-The command finds the key in KVORUM_LOCK_KEY, and in KVORUM_LOCK_REVISION a number that
-grows from holder to holder: hand it to what the lock protects, and have that refuse
-lower ones, because a holder that was stopped can lose the lock without noticing.
+Without a command, prints the lock's key and holds the lock until Ctrl-C. With a command,
+runs it while holding the lock, releases the lock when it exits, and returns its exit code
+(128 plus the signal number if it was killed).
 
-SIGINT, SIGTERM, SIGHUP and SIGQUIT are passed on to the command; Ctrl-C on a terminal
-reaches it anyway. If the lock is lost, the command is killed: with all its children
-unless standard input is a terminal. If this process itself is killed with SIGKILL, the
-command goes on; while it is stopped (Ctrl-Z), nobody renews the lock's lease.
+The command gets the key in KVORUM_LOCK_KEY, and in KVORUM_LOCK_REVISION a fencing token
+that increases from holder to holder. Pass it to the protected resource and have that reject
+lower ones, because a paused holder can lose the lock without noticing.
 
-With --wait, exit code 4 says that someone else holds the lock; 5, that the cluster did
-not tell in time.
+SIGINT, SIGTERM, SIGHUP and SIGQUIT are forwarded to the command; Ctrl-C on a terminal
+reaches it directly. If the lock is lost, the command is killed, along with its children
+unless standard input is a terminal. If this process is killed with SIGKILL, the command
+keeps running; while this process is suspended (Ctrl-Z), the lock's lease is not renewed.
 
-The value of the lock's key names the host and the process that hold it.
-Locks exclude each other with those of `etcdctl lock` and of etcd's client libraries.",
+With --wait, exit code 4 means that another client holds the lock, and 5 that the cluster
+did not respond in time.
+
+The value of the lock's key names the host and process that hold it.
+Locks are compatible with those of `etcdctl lock` and etcd's client libraries.",
     "  6  the lock was lost while it was held, and the command was killed
-  *  with a command, the command's own\n"
+  *  with a command, the command's exit code\n"
 );
 pub(crate) const ELECT_HELP: &str = help!(
     "  kvorum elect scheduler \"$(hostname)\"
   kvorum elect scheduler --observe
 
-It waits until it has won, prints its key, and leads until Ctrl-C. With --observe it
-takes no part and prints the leader's key and value, separated by a tab, now and each
-time they change; `-` if nobody leads.
+Campaigns until it is elected, prints its key, and leads until Ctrl-C. With --observe, it
+does not campaign but prints the leader's key and value, separated by a tab, now and on
+every change; `-` if there is no leader.
 
-Elections are those of `etcdctl elect` and of etcd's client libraries.",
+Elections are compatible with those of `etcdctl elect` and etcd's client libraries.",
     "  6  leadership was lost\n"
 );
 
@@ -78,10 +79,10 @@ pub struct LockArgs {
     /// The command to run while the lock is held, and its arguments
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
-    /// How long to wait for the lock, 0s for not at all; as long as it takes unless given
+    /// How long to wait for the lock; 0s does not wait [default: forever]
     #[arg(long, value_name = "TIME", value_parser = parse_wait)]
     wait: Option<Duration>,
-    /// How long the lock outlives this process if that cannot release it
+    /// TTL of the lock's lease: how long the lock outlives this process if it cannot be released
     #[arg(long, value_name = "TIME", value_parser = parse_ttl, default_value = "10s")]
     ttl: i64,
     #[command(flatten)]
@@ -93,13 +94,13 @@ pub struct LockArgs {
 pub struct ElectArgs {
     /// The election's name
     name: OsString,
-    /// What others see of the leader
+    /// The value that observers see for this leader
     #[arg(default_value = "", hide_default_value = true, conflicts_with = "observe")]
     value: OsString,
-    /// Print who leads, without taking part
+    /// Print the current leader without campaigning
     #[arg(long)]
     observe: bool,
-    /// How long the leadership outlives this process if that cannot resign
+    /// TTL of the lease: how long the leadership outlives this process if it cannot resign
     #[arg(long, value_name = "TIME", value_parser = parse_ttl, default_value = "10s")]
     ttl: i64,
     #[command(flatten)]
@@ -112,25 +113,25 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
 
 pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let name = bytes(args.name);
-    // True if somebody else is known to be first.
+    // Whether another client is known to be ahead in the queue.
     let behind = AtomicBool::new(false);
     let acquire = async |session: &Session| {
         behind.store(false, Ordering::Relaxed);
-        let candidate = session.enter(&name, this_process()).await?;
+        let candidate = session.enqueue(&name, this_process()).await?;
         if args.wait == Some(Duration::ZERO) && !candidate.is_first() {
-            return Err(taken(&name));
+            return Err(held_error(&name));
         }
         behind.store(!candidate.is_first(), Ordering::Relaxed);
         Ok(candidate.wait().await?)
     };
-    let late = || if behind.load(Ordering::Relaxed) { taken(&name) } else { not_told(&name) };
-    let client = args.client.client_within(LONG_TIMEOUT)?;
+    let on_timeout = || if behind.load(Ordering::Relaxed) { held_error(&name) } else { timeout_error(&name) };
+    let client = args.client.client_with_timeout(LONG_TIMEOUT)?;
     let mut stop = StopSignals::new()?;
     let wait = args.wait.filter(|wait| !wait.is_zero());
-    let patience = Patience { deadline: wait.map(|wait| Instant::now() + wait), late: &late };
-    let (session, held) = match begin(&client, args.ttl, acquire, &patience, &mut stop).await {
-        Err(failure) if failure.code() == HELD => return Err(with_holder(failure, &client, &name).await),
-        begun => begun?,
+    let wait_limit = WaitLimit { deadline: wait.map(|wait| Instant::now() + wait), on_timeout: &on_timeout };
+    let (session, held) = match acquire_in_session(&client, args.ttl, acquire, &wait_limit, &mut stop).await {
+        Err(failure) if failure.code() == LOCK_HELD => return Err(with_holder(failure, &client, &name).await),
+        acquired => acquired?,
     };
     let outcome = match args.command.split_first() {
         None => announce_and_hold(&session, &held, None, &mut stop, io).await,
@@ -143,59 +144,59 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
     outcome
 }
 
-/// The value of a lock, by which others see who holds it.
+/// Returns the lock's value, which identifies the holder to others.
 fn this_process() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_else(|_| "unknown".to_owned());
     format!("{}, pid {}", host.trim(), std::process::id())
 }
 
-/// Names the holder of a lock that is taken, if that has said who it is.
+/// Adds the holder to a `lock_held` error, if the holder has identified itself.
 async fn with_holder(failure: Failure, client: &Client, name: &[u8]) -> Failure {
     match tokio::time::timeout(HOLDER_TIMEOUT, client.observe(name).next()).await {
         Ok(Ok(Some(Leader { value, .. }))) if !value.is_empty() => failure
-            .saying(format!("lock \"{}\" is held by {}", escape(name), cell(&value)))
-            .with(json!({ "holder": escape(&value) })),
+            .with_message(format!("lock \"{}\" is held by {}", escape(name), cell(&value)))
+            .with_details(json!({ "holder": escape(&value) })),
         _ => failure,
     }
 }
 
-fn taken(name: &[u8]) -> Failure {
-    let message = format!("lock \"{}\" is held by someone else", escape(name));
-    Failure::new(Exit::ConditionFailed, HELD, message)
+fn held_error(name: &[u8]) -> Failure {
+    let message = format!("lock \"{}\" is held by another client", escape(name));
+    Failure::new(Exit::ConditionFailed, LOCK_HELD, message)
 }
 
-fn not_told(name: &[u8]) -> Failure {
-    let message = format!("the cluster did not tell in time whether lock \"{}\" is free", escape(name));
-    Failure::new(Exit::Unavailable, "timeout", message).hint("see `kvorum status`, or give --wait more time")
+fn timeout_error(name: &[u8]) -> Failure {
+    let message = format!("timed out before the cluster reported whether lock \"{}\" is free", escape(name));
+    Failure::new(Exit::Unavailable, "timeout", message).hint("see `kvorum status`, or increase --wait")
 }
 
 pub(crate) async fn elect(args: ElectArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let name = bytes(args.name);
-    let client = args.client.client_within(LONG_TIMEOUT)?;
+    let client = args.client.client_with_timeout(LONG_TIMEOUT)?;
     if args.observe {
         return observe(&client, &name, io).await;
     }
     let value = bytes(args.value);
     let campaign = async |session: &Session| Ok(session.elect(&name, value.clone()).await?);
     let mut stop = StopSignals::new()?;
-    let patience = Patience { deadline: None, late: &given_up };
-    let (session, held) = begin(&client, args.ttl, campaign, &patience, &mut stop).await?;
+    let wait_limit = WaitLimit { deadline: None, on_timeout: &interrupted };
+    let (session, held) = acquire_in_session(&client, args.ttl, campaign, &wait_limit, &mut stop).await?;
     let outcome = announce_and_hold(&session, &held, Some(&value), &mut stop, io).await;
     release(session, &mut stop, io).await;
     outcome
 }
 
-/// How long something is waited for.
-struct Patience<'a> {
-    /// For ever if `None`.
+/// The deadline for acquiring a lock or leadership.
+struct WaitLimit<'a> {
+    /// `None` waits forever.
     deadline: Option<Instant>,
-    /// The failure that is then told.
-    late: &'a dyn Fn() -> Failure,
+    /// Builds the error for an expired deadline.
+    on_timeout: &'a dyn Fn() -> Failure,
 }
 
-impl Patience<'_> {
-    /// Waits until it has ended, or the user gives up.
-    async fn end(&self, stop: &mut StopSignals) -> Failure {
+impl WaitLimit<'_> {
+    /// Waits for the deadline or a stop signal, and returns the matching error.
+    async fn expired(&self, stop: &mut StopSignals) -> Failure {
         let deadline = async {
             match self.deadline {
                 Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
@@ -204,47 +205,46 @@ impl Patience<'_> {
         };
         tokio::select! {
             biased;
-            _ = stop.next() => given_up(),
-            () = deadline => (self.late)(),
+            _ = stop.next() => interrupted(),
+            () = deadline => (self.on_timeout)(),
         }
     }
 }
 
-fn given_up() -> Failure {
-    Failure::failed("interrupted", "given up before it was acquired")
+fn interrupted() -> Failure {
+    Failure::failed("interrupted", "interrupted while waiting to acquire it")
 }
 
-/// Opens a session and acquires something with it; in a session that is lost
-/// meanwhile, or whose place in the queue is deleted, there was nothing to lose yet,
-/// and another one queues anew. If it fails or the user gives up, nothing is left
-/// behind.
-async fn begin(
+/// Opens a session and runs `acquire` in it. If the session is lost or its queue entry is deleted before that
+/// succeeds, nothing was held yet, so it queues again in a new session. Leaves nothing behind on failure or
+/// interruption.
+async fn acquire_in_session(
     client: &Client,
     ttl: i64,
-    acquire: impl AsyncFn(&Session) -> Result<Held, Failure>,
-    patience: &Patience<'_>,
+    acquire: impl AsyncFn(&Session) -> Result<Ownership, Failure>,
+    wait_limit: &WaitLimit<'_>,
     stop: &mut StopSignals,
-) -> Result<(Session, Held), Failure> {
+) -> Result<(Session, Ownership), Failure> {
     let ttl = Duration::from_secs(u64::try_from(ttl).unwrap_or_default());
     let mut client = client.clone();
     loop {
         let session = tokio::select! {
             biased;
-            failure = patience.end(stop) => return Err(failure),
+            failure = wait_limit.expired(stop) => return Err(failure),
             session = client.session(ttl) => session,
         };
         let failure = match session {
             Ok(session) => {
                 let outcome = tokio::select! {
                     biased;
-                    failure = patience.end(stop) => Err(failure),
+                    failure = wait_limit.expired(stop) => Err(failure),
                     held = acquire(&session) => held,
                 };
                 match outcome {
                     Ok(held) => return Ok((session, held)),
                     Err(failure) => {
                         client = session.client().clone();
-                        // Otherwise those behind it would wait for its lease to end.
+                        // Otherwise later waiters would have to wait for its lease to expire.
                         let _ = tokio::time::timeout(RELEASE_TIMEOUT, session.end()).await;
                         failure
                     }
@@ -257,16 +257,16 @@ async fn begin(
         }
         tokio::select! {
             biased;
-            failure = patience.end(stop) => return Err(failure),
-            () = tokio::time::sleep(QUEUE_AGAIN) => {}
+            failure = wait_limit.expired(stop) => return Err(failure),
+            () = tokio::time::sleep(REQUEUE_BACKOFF) => {}
         }
     }
 }
 
-/// Says what is held, and holds it until the user has had enough.
+/// Prints the acquired key, and holds it until a stop signal.
 async fn announce_and_hold(
     session: &Session,
-    held: &Held,
+    held: &Ownership,
     value: Option<&Bytes>,
     stop: &mut StopSignals,
     io: &mut Io<'_>,
@@ -277,7 +277,7 @@ async fn announce_and_hold(
     hold(session, stop).await
 }
 
-/// Holds until the user has had enough.
+/// Waits for a stop signal, or fails if the session is lost.
 async fn hold(session: &Session, stop: &mut StopSignals) -> Result<(), Failure> {
     tokio::select! {
         biased;
@@ -286,24 +286,24 @@ async fn hold(session: &Session, stop: &mut StopSignals) -> Result<(), Failure> 
     }
 }
 
-/// Gives back what is held, unless that takes too long or the user asks again.
+/// Ends the session, unless that times out or another stop signal arrives.
 async fn release(session: Session, stop: &mut StopSignals, io: &mut Io<'_>) {
     let ttl = session.ttl().as_secs();
-    // Signals that came until now did not mean this.
+    // Earlier signals were not meant to interrupt the release.
     while stop.next().now_or_never().is_some() {}
-    let asked_again = async {
-        tokio::time::sleep(UNDISTURBED).await;
+    let second_signal = async {
+        tokio::time::sleep(SIGNAL_GRACE_PERIOD).await;
         stop.next().await
     };
     let outcome: Result<(), Option<Error>> = tokio::select! {
         biased;
         outcome = session.end() => outcome.map_err(Some),
-        _ = asked_again => Err(None),
+        _ = second_signal => Err(None),
         () = tokio::time::sleep(RELEASE_TIMEOUT) => Err(None),
     };
     if let Err(error) = outcome {
-        let why = error.map_or_else(String::new, |error| format!(": {error}"));
-        io.note(&format!("it could not be released, and ends within {ttl} s{why}"));
+        let reason = error.map_or_else(String::new, |error| format!(": {error}"));
+        io.notice(&format!("failed to release it; it expires within {ttl} s{reason}"));
     }
 }
 
@@ -321,13 +321,13 @@ async fn observe(client: &Client, name: &[u8], io: &mut Io<'_>) -> Result<(), Fa
     }
 }
 
-/// Returns whether `key` is a place in the queue of a lock or an election: `NAME/LEASE`, with its own lease
-/// in hexadecimal.
+/// Returns whether `key` is a queue entry of a lock or an election: `NAME/LEASE`, with its own lease ID in
+/// hexadecimal.
 ///
 /// A copy without the lease would hold the lock forever. Copies made by one write would also share a create
 /// revision, and each of their owners would then be first in the queue.
 pub(crate) fn is_lock_key(key: &[u8], lease: i64) -> bool {
-    // Go prints a negative id with a sign, and Rust as its two's complement.
+    // Go prints a negative ID with a sign, and Rust as its two's complement.
     let names = [format!("/{lease:x}"), format!("/-{:x}", lease.unsigned_abs())];
     lease != 0 && names.iter().any(|name| key.ends_with(name.as_bytes()))
 }

@@ -1,6 +1,6 @@
-//! The manual pages of all commands, which packages bring along.
+//! Man page generation for all commands. The packages ship these pages.
 //!
-//! Each page says what `--help` does, in the language of `man`, so that there is one text to keep right.
+//! Each page is the `--help` text rendered as roff, so there is only one text to maintain.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -17,11 +17,11 @@ pub(crate) const HELP: &str = help!("  kvorum man /usr/local/share/man/man1");
 /// Arguments of `man`.
 #[derive(Debug, clap::Args)]
 pub struct ManArgs {
-    /// The folder of the pages, which is made if it does not exist
+    /// The output directory; created if it does not exist
     dir: PathBuf,
 }
 
-/// Writes the page of `root` and of every command below it.
+/// Writes the man pages of `root` and all of its subcommands.
 pub(crate) fn man(args: &ManArgs, mut root: Command) -> Result<(), Failure> {
     // Gives each command its full name.
     root.build();
@@ -33,27 +33,27 @@ pub(crate) fn man(args: &ManArgs, mut root: Command) -> Result<(), Failure> {
 
 fn write_pages(args: &ManArgs, root: &Command) -> io::Result<()> {
     fs::create_dir_all(&args.dir)?;
-    let mut waiting = vec![root];
-    while let Some(command) = waiting.pop() {
+    let mut pending = vec![root];
+    while let Some(command) = pending.pop() {
         fs::write(args.dir.join(format!("{}.1", name(command))), page(command)?)?;
-        waiting.extend(shown(command));
+        pending.extend(visible_subcommands(command));
     }
     Ok(())
 }
 
-/// The commands directly below `command` that have a page.
-fn shown(command: &Command) -> impl Iterator<Item = &Command> {
+/// Returns the direct subcommands of `command` that get a page.
+fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help")
 }
 
-/// The command with all those above it, such as `kvorum-member-add`.
+/// Returns the full name of `command`, such as `kvorum-member-add`.
 fn name(command: &Command) -> &str {
     command.get_display_name().unwrap_or_else(|| command.get_name())
 }
 
 fn page(command: &Command) -> io::Result<Vec<u8>> {
     let mut page = Vec::new();
-    // `clap_mangen` would reflow the examples and exit codes, so `write_rest` renders those.
+    // `clap_mangen` would reflow the examples and exit codes, so `write_after_help` renders those.
     let options = command.clone().after_help(None).after_long_help(None);
     let options = options.mut_subcommands(|sub| if sub.get_name() == "help" { sub.hide(true) } else { sub });
     Man::new(options)
@@ -63,13 +63,13 @@ fn page(command: &Command) -> io::Result<Vec<u8>> {
         .source(concat!("Kvorum ", env!("CARGO_PKG_VERSION")))
         .manual("Kvorum")
         .render(&mut page)?;
-    let rest = command.get_after_long_help().or_else(|| command.get_after_help());
-    write_rest(&mut page, &rest.map(ToString::to_string).unwrap_or_default())?;
+    let after_help = command.get_after_long_help().or_else(|| command.get_after_help());
+    write_after_help(&mut page, &after_help.map(ToString::to_string).unwrap_or_default())?;
     Ok(page)
 }
 
-/// The text below the options: titles become headings, and lines that are indented stay as they are.
-fn write_rest(page: &mut Vec<u8>, text: &str) -> io::Result<()> {
+/// Renders the text after the options: titles become headings, and indented lines are kept verbatim.
+fn write_after_help(page: &mut Vec<u8>, text: &str) -> io::Result<()> {
     let (mut is_indented, mut follows_gap) = (false, true);
     for line in text.lines() {
         if line.is_empty() {
@@ -84,16 +84,15 @@ fn write_rest(page: &mut Vec<u8>, text: &str) -> io::Result<()> {
         if let Some(title) = title {
             writeln!(page, ".SH {}", title.to_uppercase())?;
         } else {
-            writeln!(page, "{}{}", if follows_gap { ".PP\n" } else { "" }, escaped(line))?;
+            writeln!(page, "{}{}", if follows_gap { ".PP\n" } else { "" }, escape_roff(line))?;
         }
         follows_gap = false;
     }
     if is_indented { writeln!(page, ".fi") } else { Ok(()) }
 }
 
-/// `text` as `man` shows it to the letter: nothing in it is an instruction, and what is copied from the
-/// page into a shell has the quotes and dashes of a shell.
-fn escaped(text: &str) -> String {
+/// Escapes `text` for roff. Quotes and dashes stay ASCII, so that examples can be pasted into a shell.
+fn escape_roff(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len() + 16);
     for character in text.chars() {
         match character {
@@ -103,7 +102,7 @@ fn escaped(text: &str) -> String {
             '`' => escaped.push_str("\\(ga"),
             '^' => escaped.push_str("\\(ha"),
             '~' => escaped.push_str("\\(ti"),
-            // At the beginning of a line it would begin an instruction.
+            // A leading dot would start a roff request.
             '.' if escaped.is_empty() => escaped.push_str("\\&."),
             other => escaped.push(other),
         }
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn each_command_that_is_shown_has_a_page() {
+    fn every_visible_command_has_page() {
         let dir = tempfile::tempdir().unwrap();
         let args = ManArgs { dir: dir.path().join("new/man1") };
         man(&args, command()).unwrap();
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_says_what_help_says_and_shows_examples_to_the_letter() {
+    fn page_matches_help_and_keeps_examples_verbatim() {
         let mut root = command();
         root.build();
         let page = String::from_utf8(page(root.find_subcommand("add").unwrap()).unwrap()).unwrap();
@@ -157,6 +156,6 @@ mod tests {
         ] {
             assert!(page.contains(part), "{part}\n---\n{page}");
         }
-        assert_eq!(escaped(".de \\n"), "\\&.de \\en");
+        assert_eq!(escape_roff(".de \\n"), "\\&.de \\en");
     }
 }

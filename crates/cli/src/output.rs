@@ -1,7 +1,7 @@
-//! The places to which output goes, and its forms.
+//! Output streams and formatting.
 //!
-//! Commands write to an [`Io`] and never to the process's streams themselves, so
-//! that tests see what a user would see.
+//! Commands write to an [`Io`], never directly to the process's streams, so that tests capture exactly what a
+//! user would see.
 
 use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Write};
 use std::path::PathBuf;
@@ -25,59 +25,59 @@ pub(crate) struct Io<'a> {
     pub(crate) in_is_terminal: bool,
     pub(crate) out_is_terminal: bool,
     pub(crate) err_is_terminal: bool,
-    /// For questions, wherever input and output go.
+    /// Used for prompts, even when stdin and stdout are redirected.
     pub(crate) terminal: Terminal,
-    /// The form in which results and errors are printed.
+    /// Output format of results and errors.
     pub(crate) format: Format,
     pub(crate) progress: Progress,
     pub(crate) environment: Environment,
 }
 
-/// The settings that come from the variables of the process. Tests have their own.
+/// Settings read from environment variables. Tests supply their own.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Environment {
-    /// Whether terminals get colours.
+    /// Whether terminal output is coloured.
     pub(crate) has_colours: bool,
-    /// The folder of the user's settings, if there is one.
+    /// The user's configuration directory, if any.
     pub(crate) config_home: Option<PathBuf>,
-    /// The directory for the user's files that outlive a command, if there is one.
+    /// The user's directory for state that outlives a command, if any.
     pub(crate) state_home: Option<PathBuf>,
-    /// The directory for temporary files, if there is one.
+    /// The directory for temporary files, if any.
     pub(crate) temp_dir: Option<PathBuf>,
-    /// `KVORUM_CONTEXT`, even where an option overrides it.
+    /// `KVORUM_CONTEXT`, even if a flag overrides it.
     pub(crate) context: Option<String>,
-    /// The same of `KVORUM_ENDPOINTS`.
+    /// `KVORUM_ENDPOINTS`, even if a flag overrides it.
     pub(crate) endpoints: Option<String>,
 }
 
 impl Environment {
-    fn of_process() -> Self {
-        Self::of(|name| std::env::var_os(name))
+    fn from_process() -> Self {
+        Self::from_vars(|name| std::env::var_os(name))
     }
 
-    fn of(variable: impl Fn(&str) -> Option<std::ffi::OsString>) -> Self {
+    fn from_vars(variable: impl Fn(&str) -> Option<std::ffi::OsString>) -> Self {
         let set = |name| variable(name).filter(|value| !value.is_empty());
-        let folder = |name| set(name).map(PathBuf::from).filter(|folder| folder.is_absolute());
+        let dir = |name| set(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
         Self {
             has_colours: set("NO_COLOR").is_none() && set("TERM").is_none_or(|term| term != "dumb"),
-            config_home: folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config"))),
-            state_home: folder("XDG_STATE_HOME").or_else(|| Some(folder("HOME")?.join(".local/state"))),
-            temp_dir: folder("TMPDIR").or_else(|| Some("/tmp".into())),
+            config_home: dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config"))),
+            state_home: dir("XDG_STATE_HOME").or_else(|| Some(dir("HOME")?.join(".local/state"))),
+            temp_dir: dir("TMPDIR").or_else(|| Some("/tmp".into())),
             context: set("KVORUM_CONTEXT").and_then(|name| name.into_string().ok()),
             endpoints: set("KVORUM_ENDPOINTS").and_then(|list| list.into_string().ok()),
         }
     }
 }
 
-/// All is well, or something was added.
+/// Style for success and additions.
 pub(crate) const GOOD: Style = AnsiColor::Green.on_default();
-/// Something needs a look.
+/// Style for warnings.
 pub(crate) const WARNING: Style = AnsiColor::Yellow.on_default();
-/// Something has failed, or was removed.
+/// Style for failures and removals.
 pub(crate) const BAD: Style = AnsiColor::Red.on_default();
 
-/// Colours the labels that lines of `text` begin with.
-fn labelled(text: &str) -> String {
+/// Colours the `error:`, `warning:` or `hint:` label at the start of each line.
+fn colour_labels(text: &str) -> String {
     let labels = [("error:", BAD), ("warning:", WARNING), ("hint:", AnsiColor::Cyan.on_default())];
     let coloured = |line: &str| {
         let found =
@@ -87,12 +87,12 @@ fn labelled(text: &str) -> String {
     text.split_inclusive('\n').map(coloured).collect()
 }
 
-/// Writes a message on the standard error of the process, with `error:` and `hint:` in colour on a terminal.
-pub fn tell(text: &str) {
-    Streams::of_process().io().note(text);
+/// Prints a message to the process's stderr, with its labels coloured on a terminal.
+pub fn print_to_stderr(text: &str) {
+    Streams::from_process().io().notice(text);
 }
 
-/// The streams of the process.
+/// The process's standard streams.
 pub(crate) struct Streams {
     input: BufReader<io::Stdin>,
     out: BufWriter<io::Stdout>,
@@ -100,11 +100,11 @@ pub(crate) struct Streams {
 }
 
 impl Streams {
-    pub(crate) fn of_process() -> Self {
+    pub(crate) fn from_process() -> Self {
         Self { input: BufReader::new(io::stdin()), out: BufWriter::new(io::stdout()), err: io::stderr() }
     }
 
-    /// Lends them to a command.
+    /// Borrows the streams as an [`Io`].
     pub(crate) fn io(&mut self) -> Io<'_> {
         Io {
             in_is_terminal: self.input.get_ref().is_terminal(),
@@ -113,10 +113,10 @@ impl Streams {
             input: &mut self.input,
             out: &mut self.out,
             err: &mut self.err,
-            terminal: Terminal::OfProcess,
+            terminal: Terminal::Controlling,
             format: Format::default(),
             progress: Progress::default(),
-            environment: Environment::of_process(),
+            environment: Environment::from_process(),
         }
     }
 }
@@ -127,7 +127,7 @@ impl Io<'_> {
         Ok(writeln!(self.out, "{text}")?)
     }
 
-    /// `text` in a colour if the output goes to a terminal that gets colours.
+    /// Applies `style` to `text` if stdout is a terminal with colours enabled.
     pub(crate) fn paint(&self, style: Style, text: &str) -> String {
         if self.out_is_terminal && self.environment.has_colours {
             format!("{style}{text}{style:#}")
@@ -136,34 +136,35 @@ impl Io<'_> {
         }
     }
 
-    /// Prints one line of output in a colour.
-    pub(crate) fn line_in(&mut self, style: Style, text: &str) -> Result<(), Failure> {
+    /// Prints one line in the given style.
+    pub(crate) fn styled_line(&mut self, style: Style, text: &str) -> Result<(), Failure> {
         self.line(&self.paint(style, text))
     }
 
-    /// Tells a person that a list is empty. Pipes get nothing, so that they can count lines.
-    pub(crate) fn note_if_empty(&mut self, is_empty: bool, words: &str) {
+    /// Prints `message` on a terminal if a list is empty. Piped output stays empty, so that lines can be
+    /// counted.
+    pub(crate) fn notice_if_empty(&mut self, is_empty: bool, message: &str) {
         if is_empty && self.out_is_terminal && self.format == Format::Text {
-            self.note(words);
+            self.notice(message);
         }
     }
 
-    /// Whether the output is for programs.
+    /// Returns whether the output format is JSON.
     pub(crate) fn is_json(&self) -> bool {
         self.format == Format::Json
     }
 
     /// Prints one line of JSON.
     pub(crate) fn json(&mut self, json: &impl Serialize) -> Result<(), Failure> {
-        self.line(&serde_json::to_string(json).expect("plain fields have a JSON form"))
+        self.line(&serde_json::to_string(json).expect("plain fields always serialize"))
     }
 
-    /// Confirms what was done.
+    /// Prints a command's result as text or JSON.
     pub(crate) fn done(&mut self, text: &str, json: &impl Serialize) -> Result<(), Failure> {
         if self.is_json() { self.json(json) } else { self.line(text) }
     }
 
-    /// The same for a result that has a table of one row, with `cells` under `header`.
+    /// Prints a command's result as text, JSON, or a one-row table with `cells` under `header`.
     pub(crate) fn record<const N: usize>(
         &mut self,
         text: &str,
@@ -178,10 +179,10 @@ impl Io<'_> {
         }
     }
 
-    /// Prints several things: `json`, or for each a line of text or a row under `header`.
+    /// Prints a list as `json`, as one line per entry, or as a table under `header`.
     pub(crate) fn list<T>(
         &mut self,
-        things: &[T],
+        entries: &[T],
         json: &impl Serialize,
         line: impl Fn(&T) -> String,
         header: &[&str],
@@ -189,12 +190,12 @@ impl Io<'_> {
     ) -> Result<(), Failure> {
         match self.format {
             Format::Json => self.json(json),
-            Format::Text => things.iter().try_for_each(|thing| self.line(&line(thing))),
-            Format::Table => self.rows(header, things.iter().map(row)),
+            Format::Text => entries.iter().try_for_each(|entry| self.line(&line(entry))),
+            Format::Table => self.rows(header, entries.iter().map(row)),
         }
     }
 
-    /// Prints an item: key, tab, value; the key alone if its value was not asked for.
+    /// Prints an item's key and value separated by a tab, or only the key if the value was not requested.
     pub(crate) fn item(&mut self, item: &Item) -> Result<(), Failure> {
         let key = escape(&item.key);
         match &item.value {
@@ -209,11 +210,11 @@ impl Io<'_> {
         header: &[&str],
         rows: impl IntoIterator<Item = Vec<String>>,
     ) -> Result<(), Failure> {
-        self.laid_out(header, rows).iter().try_for_each(|line| self.line(line))
+        self.render_rows(header, rows).iter().try_for_each(|line| self.line(line))
     }
 
-    /// The lines that [`Self::rows`] prints.
-    pub(crate) fn laid_out(
+    /// Returns the lines that [`Self::rows`] prints.
+    pub(crate) fn render_rows(
         &self,
         header: &[&str],
         rows: impl IntoIterator<Item = Vec<String>>,
@@ -232,10 +233,9 @@ impl Io<'_> {
     }
 }
 
-/// A line on standard error that is rewritten while something goes on.
+/// A progress line on stderr that is updated in place.
 ///
-/// Stages become lines of their own and details are left out where standard error is no
-/// terminal.
+/// If stderr is not a terminal, each stage is printed on its own line and details are omitted.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     stage: String,
@@ -243,22 +243,22 @@ pub(crate) struct Progress {
 }
 
 impl Io<'_> {
-    /// Writes a line on standard error. It is a courtesy: if nobody can read it, the work goes on.
-    pub(crate) fn note(&mut self, text: &str) {
+    /// Prints a line to stderr. Best effort: write errors are ignored.
+    pub(crate) fn notice(&mut self, text: &str) {
         let is_coloured = self.err_is_terminal && self.environment.has_colours;
-        let _ = writeln!(self.err, "{}", if is_coloured { labelled(text) } else { text.to_owned() });
+        let _ = writeln!(self.err, "{}", if is_coloured { colour_labels(text) } else { text.to_owned() });
     }
 
-    /// Says what went wrong. There is nowhere left to say that standard error is gone.
+    /// Prints a failure to stderr. Write errors are ignored, because they could not be reported anywhere.
     pub(crate) fn report(&mut self, failure: &Failure) {
         let mut text = Vec::new();
         let _ = failure.print(&mut text, self.format);
         if let Some(text) = String::from_utf8_lossy(&text).strip_suffix('\n') {
-            self.note(text);
+            self.notice(text);
         }
     }
 
-    /// A new stage has begun.
+    /// Starts a new progress stage.
     pub(crate) fn stage(&mut self, text: &str) {
         if self.progress.stage == text {
             return;
@@ -267,25 +267,25 @@ impl Io<'_> {
         if self.err_is_terminal {
             self.rewrite(text);
         } else {
-            self.note(text);
+            self.notice(text);
         }
     }
 
-    /// The same, for a stage that is shown on a terminal only.
+    /// Starts a new progress stage that is shown only on a terminal.
     pub(crate) fn stage_on_terminal(&mut self, text: &str) {
         if self.err_is_terminal {
             self.stage(text);
         }
     }
 
-    /// Something new within the stage.
+    /// Updates the detail text of the current stage.
     pub(crate) fn detail(&mut self, text: &str) {
         if self.err_is_terminal {
             self.rewrite(&format!("{}: {text}", self.progress.stage));
         }
     }
 
-    /// Takes the line of progress away.
+    /// Clears the progress line.
     pub(crate) fn clear_progress(&mut self) {
         if self.progress.on_line {
             self.rewrite("");
@@ -299,15 +299,15 @@ impl Io<'_> {
     }
 }
 
-/// So many of something: `1 key`, `2 keys`.
-pub fn counted(count: u64, name: &str) -> String {
+/// Formats a count with its noun: `1 key`, `2 keys`.
+pub fn pluralize(count: u64, name: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
     format!("{count} {name}{plural}")
 }
 
-/// Text as one word of a command that is pasted into a POSIX shell or fish. Backslashes stand outside the
-/// quotes, because fish takes them for escapes inside.
-pub(crate) fn quoted(word: &str) -> String {
+/// Quotes `word` as one argument for a POSIX shell or fish. Backslashes go outside the quotes, because fish
+/// treats them as escapes inside.
+pub(crate) fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,@+=".contains(c);
     if !word.is_empty() && !word.starts_with('=') && word.chars().all(is_plain) {
         return word.to_owned();
@@ -316,8 +316,8 @@ pub(crate) fn quoted(word: &str) -> String {
     format!("'{}'", inner.collect::<String>())
 }
 
-/// Bytes as one word of a line: text stays as it is; control characters,
-/// backslashes and what is not UTF-8 become `\t`, `\n`, `\r`, `\\` or `\xHH`.
+/// Escapes bytes for single-line output. Control characters, backslashes and invalid UTF-8 become `\t`, `\n`,
+/// `\r`, `\\` or `\xHH`; other text is unchanged.
 pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -339,25 +339,25 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
     out
 }
 
-/// The most characters of a value that a table shows: it is as wide as its longest cell.
-const WIDEST_CELL: usize = 80;
+/// Maximum characters of a value in a table, whose columns are as wide as their longest cell.
+const MAX_CELL_CHARS: usize = 80;
 
-/// A value as a cell of a table; a long one is cut, and its size told.
+/// Formats a value as a table cell. A long value is truncated and followed by its size.
 pub(crate) fn cell(value: &[u8]) -> String {
-    // A character has 4 bytes at most, so that this is enough to see that there are more.
-    let shown = escape(value.get(..=4 * WIDEST_CELL).unwrap_or(value));
-    if shown.chars().nth(WIDEST_CELL).is_none() {
-        return shown;
+    // A character takes at most 4 bytes, so this prefix is enough to detect an overlong value.
+    let escaped = escape(value.get(..=4 * MAX_CELL_CHARS).unwrap_or(value));
+    if escaped.chars().nth(MAX_CELL_CHARS).is_none() {
+        return escaped;
     }
-    let begin: String = shown.chars().take(WIDEST_CELL).collect();
-    format!("{begin}… ({})", human_size(value.len() as u64))
+    let head: String = escaped.chars().take(MAX_CELL_CHARS).collect();
+    format!("{head}… ({})", human_size(value.len() as u64))
 }
 
 fn hex(out: &mut String, bytes: &[u8]) {
     out.extend(bytes.iter().map(|byte| format!("\\x{byte:02x}")));
 }
 
-/// A JSON object with fields that `json!` can't write: bytes, and those that may be left out.
+/// Builder for JSON objects with fields that `json!` cannot express: bytes and optional fields.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Object(Map<String, Value>);
 
@@ -375,7 +375,7 @@ impl Object {
         if let Some(value) = value { self.with(name, value) } else { self }
     }
 
-    /// Adds bytes as the API shows them: as text, or in Base64 under `name_base64`.
+    /// Adds bytes as the API encodes them: as text, or as Base64 under `name_base64`.
     pub(crate) fn bytes(mut self, name: &str, bytes: &[u8]) -> Self {
         insert_bytes(&mut self.0, name, bytes);
         self
@@ -385,19 +385,19 @@ impl Object {
         if let Some(bytes) = bytes { self.bytes(name, bytes) } else { self }
     }
 
-    /// Leaves fields out, also in their form in Base64.
+    /// Removes fields, including their `_base64` variants.
     pub(crate) fn without(mut self, names: &[&str]) -> Self {
         self.0.retain(|name, _| !names.contains(&name.trim_end_matches("_base64")));
         self
     }
 }
 
-/// An object with a key alone.
+/// Returns an object that contains only `key`.
 pub(crate) fn key_json(key: &Bytes) -> Object {
     Object::default().bytes("key", key)
 }
 
-/// An item as the API shows it.
+/// Returns an item in the API's JSON format.
 pub(crate) fn item_json(item: &Item) -> Object {
     let Item { key, value, create_revision, mod_revision, version, lease } = item;
     Object::new(
@@ -408,7 +408,7 @@ pub(crate) fn item_json(item: &Item) -> Object {
     .some("lease", *lease)
 }
 
-/// A size for people: `512 B`, `1.5 MiB`.
+/// Formats a size in binary units: `512 B`, `1.5 MiB`.
 pub(crate) fn human_size(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if bytes < 1024 {
@@ -417,7 +417,7 @@ pub(crate) fn human_size(bytes: u64) -> String {
     let mut size = bytes as f64;
     let mut unit = "B";
     for next in UNITS {
-        // Rounded to one digit, 1023.95 would read 1024.0.
+        // Rounded to one decimal, 1023.95 would print as 1024.0.
         if size < 1023.95 {
             break;
         }
@@ -427,7 +427,7 @@ pub(crate) fn human_size(bytes: u64) -> String {
     format!("{size:.1} {unit}")
 }
 
-/// A value if it is known, or a dash.
+/// Formats `value`, or a dash for `None`.
 pub(crate) fn or_dash<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
@@ -438,7 +438,7 @@ mod tests {
     use crate::testing::Captured;
 
     #[test]
-    fn escaped_bytes_are_one_word_and_readable() {
+    fn escape_keeps_text_and_encodes_control_bytes() {
         assert_eq!(escape("käse 1".as_bytes()), "käse 1");
         assert_eq!(escape(b"a\tb\nc\\d\r\0\x7f"), "a\\tb\\nc\\\\d\\r\\x00\\x7f");
         assert_eq!(escape(b"\xff\xc3a"), "\\xff\\xc3a");
@@ -446,17 +446,17 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_takes_one_cell_of_bounded_width() {
+    fn cell_truncates_long_values() {
         assert_eq!(cell("käse".as_bytes()), "käse");
-        assert_eq!(cell("ü".repeat(WIDEST_CELL).as_bytes()), "ü".repeat(WIDEST_CELL));
-        let cut = format!("{}… (1.0 MiB)", "ü".repeat(WIDEST_CELL));
+        assert_eq!(cell("ü".repeat(MAX_CELL_CHARS).as_bytes()), "ü".repeat(MAX_CELL_CHARS));
+        let cut = format!("{}… (1.0 MiB)", "ü".repeat(MAX_CELL_CHARS));
         assert_eq!(cell("ü".repeat(512 << 10).as_bytes()), cut);
         assert!(cell(&[0xff; 1_000]).ends_with("\\xff… (1000 B)"));
     }
 
     #[test]
-    fn sizes_are_rounded_to_their_unit() {
-        for (bytes, shown) in [
+    fn human_size_rounds_to_unit() {
+        for (bytes, output) in [
             (0, "0 B"),
             (1023, "1023 B"),
             (1024, "1.0 KiB"),
@@ -464,7 +464,7 @@ mod tests {
             (1_048_575, "1.0 MiB"),
             (u64::MAX, "16384.0 PiB"),
         ] {
-            assert_eq!(human_size(bytes), shown);
+            assert_eq!(human_size(bytes), output);
         }
     }
 
@@ -480,29 +480,33 @@ mod tests {
     }
 
     #[test]
-    fn only_terminals_get_colours_and_only_unless_they_are_declined() {
-        let shown = |is_terminal, variables: &[(&str, &str)]| {
+    fn colours_require_terminal_and_respect_no_color() {
+        let output = |is_terminal, variables: &[(&str, &str)]| {
             let find =
                 |name: &str| variables.iter().find(|(it, _)| *it == name).map(|(_, value)| value.into());
             let mut captured = Captured {
                 out_is_terminal: is_terminal,
-                environment: Environment::of(find),
+                environment: Environment::from_vars(find),
                 ..Captured::default()
             };
             let mut io = Io { err_is_terminal: is_terminal, ..captured.io() };
-            io.line_in(GOOD, "well").unwrap();
+            io.styled_line(GOOD, "well").unwrap();
             io.report(&Failure::usage("m"));
             format!("{}{}", captured.out(), captured.err())
         };
-        assert_eq!(shown(true, &[("NO_COLOR", "")]), "\x1b[32mwell\x1b[0m\n\x1b[1m\x1b[31merror:\x1b[0m m\n");
-        for plain in [shown(false, &[]), shown(true, &[("NO_COLOR", "1")]), shown(true, &[("TERM", "dumb")])]
+        assert_eq!(
+            output(true, &[("NO_COLOR", "")]),
+            "\x1b[32mwell\x1b[0m\n\x1b[1m\x1b[31merror:\x1b[0m m\n"
+        );
+        for plain in
+            [output(false, &[]), output(true, &[("NO_COLOR", "1")]), output(true, &[("TERM", "dumb")])]
         {
             assert_eq!(plain, "well\nerror: m\n");
         }
     }
 
     #[test]
-    fn progress_is_lines_of_stages_where_there_is_no_terminal() {
+    fn progress_prints_one_line_per_stage_without_terminal() {
         let mut captured = Captured::default();
         let mut io = captured.io();
         io.stage("one");

@@ -1,7 +1,7 @@
-//! Questions on the terminal: for a yes or a no, and for passwords, which are not shown.
+//! Terminal prompts for confirmations and for passwords, which are not echoed.
 //!
-//! The terminal is the one that controls the process: input and output may go elsewhere meanwhile,
-//! so that a value can come through a pipe and a password from the keyboard.
+//! Prompts use the controlling terminal, so stdin and stdout can be redirected: a value can come from a pipe
+//! while the password comes from the keyboard.
 
 #[cfg(test)]
 use std::collections::VecDeque;
@@ -12,21 +12,21 @@ use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, 
 
 use crate::failure::{Exit, Failure};
 
-/// The terminal on which a user is asked.
+/// The terminal used for prompts.
 pub(crate) enum Terminal {
-    /// That of this process, if it has one.
-    OfProcess,
-    /// A test says what is typed.
+    /// The process's controlling terminal, if it has one.
+    Controlling,
+    /// Input scripted by a test.
     #[cfg(test)]
     Script(VecDeque<String>),
 }
 
-/// The end of a question.
+/// The result of a prompt.
 #[derive(Debug, PartialEq, Eq)]
 enum Reply {
     Line(Vec<u8>),
     /// Ctrl-C, Ctrl-\, or Ctrl-D on an empty line.
-    GivenUp,
+    Canceled,
 }
 
 impl Terminal {
@@ -35,18 +35,18 @@ impl Terminal {
         Self::Script(lines.iter().map(|line| (*line).to_owned()).collect())
     }
 
-    /// Asks for a yes or a no; `None` if there is no terminal.
+    /// Prompts for yes or no. Returns `None` if there is no terminal.
     ///
-    /// Blocks until the user has answered.
-    pub(crate) fn confirm(&mut self, question: &str) -> Result<Option<bool>, Failure> {
+    /// Blocks until the user replies.
+    pub(crate) fn confirm(&mut self, prompt: &str) -> Result<Option<bool>, Failure> {
         let reply = match self {
-            Self::OfProcess => {
+            Self::Controlling => {
                 let Ok(mut terminal) = OpenOptions::new().read(true).write(true).open("/dev/tty") else {
                     return Ok(None);
                 };
-                let asked = terminal.write_all(question.as_bytes());
-                // No key ends the line but the usual one.
-                asked.and_then(|()| read_line(&mut terminal, [0, 0])).map_err(|error| {
+                let written = terminal.write_all(prompt.as_bytes());
+                // Only a newline ends the input; there are no cancel keys.
+                written.and_then(|()| read_line(&mut terminal, [0, 0])).map_err(|error| {
                     Failure::failed("input", format!("cannot read from the terminal: {error}"))
                 })?
             }
@@ -58,30 +58,31 @@ impl Terminal {
         };
         Ok(Some(match reply {
             Reply::Line(line) => {
-                let answer = line.trim_ascii().to_ascii_lowercase();
-                answer == b"y" || answer == b"yes"
+                let input = line.trim_ascii().to_ascii_lowercase();
+                input == b"y" || input == b"yes"
             }
-            Reply::GivenUp => false,
+            Reply::Canceled => false,
         }))
     }
 
-    /// Asks for a line, which is not shown; `None` if there is no terminal.
+    /// Prompts for a line without echoing it. Returns `None` if there is no terminal.
     ///
-    /// Blocks until the user has answered.
-    pub(crate) fn ask(&mut self, question: &str) -> Result<Option<String>, Failure> {
+    /// Blocks until the user replies.
+    pub(crate) fn prompt_hidden(&mut self, prompt: &str) -> Result<Option<String>, Failure> {
         match self {
-            Self::OfProcess => {
+            Self::Controlling => {
                 let Ok(mut terminal) = OpenOptions::new().read(true).write(true).open("/dev/tty") else {
                     return Ok(None);
                 };
-                let failed =
-                    |why: &str| Failure::failed("input", format!("cannot read from the terminal: {why}"));
-                match ask_on(&mut terminal, question).map_err(|error| failed(&error.to_string()))? {
+                let failed = |reason: &str| {
+                    Failure::failed("input", format!("cannot read from the terminal: {reason}"))
+                };
+                match prompt_hidden_on(&mut terminal, prompt).map_err(|error| failed(&error.to_string()))? {
                     Reply::Line(line) => {
-                        String::from_utf8(line).map(Some).map_err(|_| failed("that is not UTF-8"))
+                        String::from_utf8(line).map(Some).map_err(|_| failed("the input is not UTF-8"))
                     }
-                    // As shells tell of programs that Ctrl-C has ended.
-                    Reply::GivenUp => Err(Failure::Quiet(Exit::Command(130))),
+                    // The exit code that shells report for a program killed by Ctrl-C.
+                    Reply::Canceled => Err(Failure::Quiet(Exit::Command(130))),
                 }
             }
             #[cfg(test)]
@@ -90,40 +91,40 @@ impl Terminal {
     }
 }
 
-fn ask_on(terminal: &mut File, question: &str) -> io::Result<Reply> {
+fn prompt_hidden_on(terminal: &mut File, prompt: &str) -> io::Result<Reply> {
     let before = tcgetattr(&*terminal)?;
     let (interrupt, quit) =
         (before.special_codes[SpecialCodeIndex::VINTR], before.special_codes[SpecialCodeIndex::VQUIT]);
     let mut hidden = before.clone();
-    // Keys that would end the process end the line, or the terminal would stay as it is now.
+    // Make the signal keys end the line. Killing the process would leave the terminal with echo off.
     hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ECHONL | LocalModes::ISIG);
     hidden.local_modes.insert(LocalModes::ICANON | LocalModes::IEXTEN);
     hidden.special_codes[SpecialCodeIndex::VEOL] = interrupt;
     hidden.special_codes[SpecialCodeIndex::VEOL2] = quit;
     tcsetattr(&*terminal, OptionalActions::Flush, &hidden)?;
-    let reply = terminal.write_all(question.as_bytes()).and_then(|()| read_line(terminal, [interrupt, quit]));
+    let reply = terminal.write_all(prompt.as_bytes()).and_then(|()| read_line(terminal, [interrupt, quit]));
     tcsetattr(&*terminal, OptionalActions::Now, &before)?;
     terminal.write_all(b"\n")?;
     reply
 }
 
-fn read_line(terminal: &mut File, give_up: [u8; 2]) -> io::Result<Reply> {
+fn read_line(terminal: &mut File, cancel_keys: [u8; 2]) -> io::Result<Reply> {
     let mut line = Vec::new();
-    let mut part = [0; 256];
+    let mut chunk = [0; 256];
     loop {
-        let read = match terminal.read(&mut part) {
+        let read = match terminal.read(&mut chunk) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             read => read?,
         };
-        line.extend(part.iter().take(read));
+        line.extend(chunk.iter().take(read));
         match line.last() {
-            _ if read == 0 => return Ok(Reply::GivenUp),
+            _ if read == 0 => return Ok(Reply::Canceled),
             Some(b'\n') => {
                 line.pop();
                 return Ok(Reply::Line(line));
             }
-            // Zero stands for a key that there is none of.
-            Some(last) if *last != 0 && give_up.contains(last) => return Ok(Reply::GivenUp),
+            // Zero means that the key is disabled.
+            Some(last) if *last != 0 && cancel_keys.contains(last) => return Ok(Reply::Canceled),
             _ => {}
         }
     }
@@ -140,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    /// A terminal, and the side of its user.
+    /// Opens a pseudoterminal and returns its program side and its user side.
     fn terminal() -> (File, File) {
         let user: OwnedFd = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
         grantpt(&user).unwrap();
@@ -152,40 +153,40 @@ mod tests {
         (terminal, user.into())
     }
 
-    /// Answers the question and returns the reply, and all that was to be seen.
-    fn answered(typed: &[u8]) -> (Reply, String) {
+    /// Types `typed` at the prompt, and returns the reply and everything that was displayed.
+    fn type_reply(typed: &[u8]) -> (Reply, String) {
         let (mut terminal, mut user) = terminal();
-        let asking = std::thread::Builder::new().spawn(move || {
+        let prompter = std::thread::Builder::new().spawn(move || {
             let before = tcgetattr(&terminal).unwrap().local_modes;
-            let reply = ask_on(&mut terminal, "Password: ").unwrap();
+            let reply = prompt_hidden_on(&mut terminal, "Password: ").unwrap();
             assert_eq!(tcgetattr(&terminal).unwrap().local_modes, before);
             reply
         });
         let mut seen = Vec::new();
-        let mut part = [0; 64];
+        let mut chunk = [0; 64];
         while !seen.ends_with(b"Password: ") {
-            let read = user.read(&mut part).unwrap();
-            seen.extend_from_slice(&part[..read]);
+            let read = user.read(&mut chunk).unwrap();
+            seen.extend_from_slice(&chunk[..read]);
         }
         user.write_all(typed).unwrap();
-        // Its other side is closed at the end, which is an error here.
-        while let Ok(read @ 1..) = user.read(&mut part) {
-            seen.extend_from_slice(&part[..read]);
+        // Reading fails once the other side is closed.
+        while let Ok(read @ 1..) = user.read(&mut chunk) {
+            seen.extend_from_slice(&chunk[..read]);
         }
-        (asking.unwrap().join().unwrap(), String::from_utf8(seen).unwrap())
+        (prompter.unwrap().join().unwrap(), String::from_utf8(seen).unwrap())
     }
 
     #[test]
-    fn a_password_is_read_and_not_shown() {
-        let (reply, seen) = answered("p\u{e4}ss x\u{7f}word\nrest".as_bytes());
+    fn password_is_not_echoed() {
+        let (reply, seen) = type_reply("p\u{e4}ss x\u{7f}word\nrest".as_bytes());
         assert_eq!(reply, Reply::Line("p\u{e4}ss word".as_bytes().to_vec()));
         assert_eq!(seen, "Password: \r\n");
     }
 
     #[test]
-    fn keys_that_end_programs_end_the_question_and_leave_the_terminal_as_it_was() {
+    fn signal_keys_cancel_prompt_and_restore_terminal() {
         for typed in [b"pass\x03", b"pass\x1c", b"\x04\x04\x04\x04\x04"] {
-            assert_eq!(answered(typed).0, Reply::GivenUp, "{typed:?}");
+            assert_eq!(type_reply(typed).0, Reply::Canceled, "{typed:?}");
         }
     }
 }

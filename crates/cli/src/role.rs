@@ -1,9 +1,9 @@
-//! `role`: roles and their rights to keys.
+//! `role`: manages roles and their key permissions.
 
 use std::ffi::OsString;
 
 use clap::{Args, Subcommand, ValueEnum};
-use kvorum_client::{Grant, Range, Right};
+use kvorum_client::{Permission, PermissionType, Range};
 use serde_json::json;
 
 use crate::args::{ClientArgs, bytes, help};
@@ -16,8 +16,8 @@ pub(crate) const HELP: &str = help!(
   kvorum role grant billing read config/currency
   kvorum user grant bob billing
 
-A role has rights to keys, and a user all rights of its roles. The role root, which
-need not be added, may do everything."
+A role has permissions on keys, and a user has the permissions of all its roles. The
+root role has every permission and does not need to be added."
 );
 const ADD_HELP: &str = help!("  kvorum role add billing");
 const LIST_HELP: &str = help!("  kvorum role list\n  kvorum role list -o json");
@@ -29,19 +29,19 @@ const GRANT_HELP: &str = help!(
   kvorum role grant archive write 2024 --range-end 2025
   kvorum role grant backup read --all
 
-It takes the place of the right that the role has to exactly these keys."
+Replaces any permission that the role already has on exactly these keys."
 );
 const REVOKE_HELP: &str = help!(
     "  kvorum role revoke billing config/currency
   kvorum role revoke billing invoices/ --prefix
 
-Name the keys as the role was granted them; `kvorum role get` shows that."
+Specify the keys exactly as they were granted; `kvorum role get` lists them."
 );
 
-/// The subcommands of `role`.
+/// Subcommands of `role`.
 #[derive(Debug, Subcommand)]
 pub enum RoleAction {
-    /// Add a role, which has no rights yet
+    /// Add a role with no permissions
     #[command(after_help = ADD_HELP)]
     Add {
         /// The new role
@@ -55,7 +55,7 @@ pub enum RoleAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Show the rights of a role
+    /// Show a role's permissions
     #[command(after_help = GET_HELP)]
     Get {
         /// The role
@@ -63,7 +63,7 @@ pub enum RoleAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Delete a role, and take it from all who have it
+    /// Delete a role and revoke it from all users
     #[command(after_help = DELETE_HELP)]
     Delete {
         /// The role
@@ -71,20 +71,20 @@ pub enum RoleAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Give a role a right to keys
+    /// Grant a role a permission on keys
     #[command(after_help = GRANT_HELP)]
     Grant {
         /// The role
         role: String,
-        /// The right
+        /// The permission type
         #[arg(value_enum)]
-        permission: RightArg,
+        permission: PermissionArg,
         #[command(flatten)]
         keys: KeysArgs,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Take a right to keys from a role
+    /// Revoke a role's permission on keys
     #[command(after_help = REVOKE_HELP)]
     Revoke {
         /// The role
@@ -96,41 +96,41 @@ pub enum RoleAction {
     },
 }
 
-/// A right to keys.
+/// A permission type.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum RightArg {
-    /// To read them.
+pub enum PermissionArg {
+    /// Read the keys.
     Read,
-    /// To write them.
+    /// Write the keys.
     Write,
-    /// Both.
+    /// Read and write the keys.
     #[value(name = "readwrite")]
     ReadWrite,
 }
 
-impl From<RightArg> for Right {
-    fn from(arg: RightArg) -> Self {
+impl From<PermissionArg> for PermissionType {
+    fn from(arg: PermissionArg) -> Self {
         match arg {
-            RightArg::Read => Self::Read,
-            RightArg::Write => Self::Write,
-            RightArg::ReadWrite => Self::ReadWrite,
+            PermissionArg::Read => Self::Read,
+            PermissionArg::Write => Self::Write,
+            PermissionArg::ReadWrite => Self::ReadWrite,
         }
     }
 }
 
-/// The keys of a right.
+/// The keys that a permission covers.
 #[derive(Debug, Args)]
 pub struct KeysArgs {
-    /// The key, or the beginning of several
+    /// The key, prefix or start of the range
     #[arg(required_unless_present = "all")]
     key: Option<OsString>,
-    /// All keys that begin with KEY
+    /// All keys with the prefix KEY
     #[arg(long, group = "extent")]
     prefix: bool,
-    /// All keys from KEY up to this one, which is left out
+    /// All keys from KEY up to END (exclusive)
     #[arg(long, value_name = "END", group = "extent")]
     range_end: Option<OsString>,
-    /// All keys from KEY on
+    /// All keys greater than or equal to KEY
     #[arg(long, group = "extent")]
     from_key: bool,
     /// All keys
@@ -174,10 +174,10 @@ pub(crate) async fn role(action: RoleAction, io: &mut Io<'_>) -> Result<(), Fail
         | RoleAction::Grant { role, .. }
         | RoleAction::Revoke { role, .. } => Some(role.clone()),
     };
-    carry_out(action, io).await.map_err(|failure| failure.naming(None, name.as_deref()))
+    execute(action, io).await.map_err(|failure| failure.with_subject(None, name.as_deref()))
 }
 
-async fn carry_out(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
+async fn execute(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
     match action {
         RoleAction::Add { role, client } => {
             client.client()?.role_add(&role).await?;
@@ -190,42 +190,48 @@ async fn carry_out(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
         RoleAction::Get { role, client } => get(&role, &client, io).await,
         RoleAction::Delete { role, client } => {
             client.client()?.role_delete(&role).await?;
-            io.done(&format!("the role {role} is deleted"), &json!({ "deleted": role }))
+            io.done(&format!("deleted role {role}"), &json!({ "deleted": role }))
         }
         RoleAction::Grant { role, permission, keys, client } => {
-            let grant = Grant { right: permission.into(), keys: keys.range() };
-            client.client()?.role_grant(&role, grant.right, &grant.keys).await?;
-            io.done(&format!("{role} may {}", described(&grant)), &grant_json(&grant).with("role", &role))
+            let permission = Permission { permission_type: permission.into(), keys: keys.range() };
+            client.client()?.role_grant(&role, permission.permission_type, &permission.keys).await?;
+            io.done(
+                &format!("{role} may {}", describe_permission(&permission)),
+                &permission_json(&permission).with("role", &role),
+            )
         }
         RoleAction::Revoke { role, keys, client } => {
             let keys = keys.range();
             client.client()?.role_revoke(&role, &keys).await?;
-            let text = format!("{role} has no right to {} any more", keys_described(&keys));
+            let text = format!("revoked the permission of {role} on {}", describe_keys(&keys));
             io.done(&text, &json!({ "role": role, "revoked": keys_json(&keys) }))
         }
     }
 }
 
 async fn get(role: &str, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let rights = args.client()?.role_rights(role).await?;
-    let json = json!({ "role": role, "permissions": rights.iter().map(grant_json).collect::<Vec<_>>() });
-    let row = |grant: &Grant| vec![grant.right.name().to_owned(), keys_described(&grant.keys)];
-    io.note_if_empty(rights.is_empty(), "the role has no rights");
-    io.list(&rights, &json, described, &["PERMISSION", "KEYS"], row)
+    let permissions = args.client()?.role_permissions(role).await?;
+    let json =
+        json!({ "role": role, "permissions": permissions.iter().map(permission_json).collect::<Vec<_>>() });
+    let row = |permission: &Permission| {
+        vec![permission.permission_type.name().to_owned(), describe_keys(&permission.keys)]
+    };
+    io.notice_if_empty(permissions.is_empty(), "the role has no permissions");
+    io.list(&permissions, &json, describe_permission, &["PERMISSION", "KEYS"], row)
 }
 
-/// Prints the names of users or roles, one a line.
-pub(crate) fn print_names(what: &str, names: &[String], io: &mut Io<'_>) -> Result<(), Failure> {
-    io.note_if_empty(names.is_empty(), &format!("no {what}"));
-    io.list(names, &json!({ what: names }), String::clone, &[&what.to_uppercase()], |name| vec![name.clone()])
+/// Prints user or role names, one per line.
+pub(crate) fn print_names(kind: &str, names: &[String], io: &mut Io<'_>) -> Result<(), Failure> {
+    io.notice_if_empty(names.is_empty(), &format!("no {kind}"));
+    io.list(names, &json!({ kind: names }), String::clone, &[&kind.to_uppercase()], |name| vec![name.clone()])
 }
 
-/// A right in words: `readwrite prefix a/`.
-pub(crate) fn described(grant: &Grant) -> String {
-    format!("{} {}", grant.right.name(), keys_described(&grant.keys))
+/// Describes a permission: `readwrite prefix a/`.
+pub(crate) fn describe_permission(permission: &Permission) -> String {
+    format!("{} {}", permission.permission_type.name(), describe_keys(&permission.keys))
 }
 
-pub(crate) fn keys_described(keys: &Range) -> String {
+pub(crate) fn describe_keys(keys: &Range) -> String {
     match keys {
         Range::All | Range::Between { start: None, end: None } => "all keys".to_owned(),
         Range::Key(key) => format!("key {}", escape(key)),
@@ -238,11 +244,11 @@ pub(crate) fn keys_described(keys: &Range) -> String {
     }
 }
 
-pub(crate) fn grant_json(grant: &Grant) -> Object {
-    keys_json(&grant.keys).with("permission", grant.right.name())
+pub(crate) fn permission_json(permission: &Permission) -> Object {
+    keys_json(&permission.keys).with("permission", permission.permission_type.name())
 }
 
-/// Keys in the names of the API; all of them are those with an empty prefix.
+/// Returns a key range in the API's JSON format, where an empty prefix means all keys.
 fn keys_json(keys: &Range) -> Object {
     let json = Object::default();
     match keys {

@@ -1,7 +1,7 @@
-//! `scan`: many keys, page by page.
+//! `scan`: lists keys page by page.
 //!
-//! Text and JSON are printed as pages arrive, so a listing may be larger than
-//! memory. A table needs all rows before its columns have a width.
+//! Text and JSON are printed as pages arrive, so a listing may be larger than memory. A table buffers all
+//! rows to compute its column widths.
 
 use std::ffi::OsString;
 
@@ -21,38 +21,38 @@ pub(crate) const HELP: &str = help!(
   kvorum scan user/ --count
   kvorum scan --start a --end b --revision 41 -o json
 
-Text has one key a line: key, tab, value. Control characters, backslashes and
-bytes that are not UTF-8 are shown as \\t, \\n, \\r, \\\\ or \\xHH."
+Text output has one line per key: key, tab, value. Control characters, backslashes
+and invalid UTF-8 are shown as \\t, \\n, \\r, \\\\ or \\xHH."
 );
 
 /// Arguments of `scan`.
 #[derive(Debug, Args)]
 pub struct ScanArgs {
-    /// Keys that begin with this; all keys unless given
+    /// List keys with this prefix; all keys if omitted
     #[arg(conflicts_with_all = ["start", "end"])]
     prefix: Option<OsString>,
-    /// The same, as other commands have it
+    /// Alias of the positional prefix, for consistency with other commands
     #[arg(long = "prefix", value_name = "PREFIX", hide = true, conflicts_with_all = ["prefix", "start", "end"])]
     prefix_option: Option<OsString>,
-    /// The first key
+    /// Start of the range (inclusive)
     #[arg(long, value_name = "KEY")]
     start: Option<OsString>,
-    /// The first key that is left out
+    /// End of the range (exclusive)
     #[arg(long, value_name = "KEY")]
     end: Option<OsString>,
     /// Stop after this many keys
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Leave the values out
+    /// Omit values
     #[arg(long)]
     keys_only: bool,
-    /// Print only how many keys there are
+    /// Print only the number of keys
     #[arg(long, conflicts_with_all = ["limit", "keys_only"])]
     count: bool,
-    /// Read the keys as they were at this revision
+    /// Read the keys at this revision
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
-    /// How fresh the answer must be
+    /// Read consistency level
     #[arg(long, value_enum, value_name = "LEVEL", default_value_t)]
     consistency: ConsistencyArg,
     #[command(flatten)]
@@ -76,7 +76,7 @@ pub(crate) async fn scan(args: ScanArgs, io: &mut Io<'_>) -> Result<(), Failure>
     if args.count { count(&client, &options, io).await } else { list(&client, options, io).await }
 }
 
-/// Prints keys in the form that the user chose.
+/// Prints keys in the selected output format.
 pub(crate) async fn list(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<(), Failure> {
     match io.format {
         Format::Text => text(client, options, io).await,
@@ -97,17 +97,17 @@ async fn text(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<
     while let Some(page) = scan.next_page().await? {
         is_empty &= page.is_empty();
         page.iter().try_for_each(|item| io.item(item))?;
-        // A reader of the pipe sees each page as it arrives, and its end is
-        // noticed before the next page is asked for.
+        // Flush so that a pipe's reader sees each page immediately, and a closed pipe is detected before the
+        // next page is requested.
         io.out.flush()?;
     }
-    io.note_if_empty(is_empty, "no keys found");
+    io.notice_if_empty(is_empty, "no keys found");
     Ok(())
 }
 
 async fn json(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut scan = client.scan(options);
-    // The first page before the first byte: if it fails, nothing is printed.
+    // Fetch the first page before any output, so that nothing is printed if it fails.
     let mut page = scan.next_page().await?;
     let revision = scan.revision().unwrap_or_default();
     write!(io.out, "{{\"revision\":{revision},\"items\":[")?;

@@ -1,8 +1,8 @@
-//! `setup`: a folder for each node of a cluster that is closed from its first moment.
+//! `setup`: generates a directory for each node of a cluster that is secured from its first start.
 //!
-//! It works on files alone and speaks to no node. The folder `admin` keeps the authority and a record of the
-//! cluster, so a later call adds nodes, renews certificates or changes the backup options, and leaves
-//! everything else as it is.
+//! It only writes files and contacts no node. The `admin` directory holds the CA and a record of the cluster,
+//! so a later run can add nodes, renew certificates or change the backup options without touching anything
+//! else.
 
 mod backup;
 mod config_text;
@@ -19,30 +19,30 @@ use kvorum_certs::Role;
 use serde_json::json;
 
 use crate::args::{OutputArgs, help};
-use crate::atomic_file::{PRIVATE, folder_of, replace};
-use crate::cert::{LOOPBACK, Owner, Store, cannot};
+use crate::atomic_file::{PRIVATE, parent_dir, replace};
+use crate::cert::{CertDir, LOOPBACK, Owner, io_failure};
 use crate::failure::Failure;
-use crate::output::{Io, quoted};
+use crate::output::{Io, shell_quote};
 use backup::{BackupArgs, is_backup_option};
 use config_text::{ConfigText, Settings};
 use inherit::{Inherited, Source};
-use plan::{ADMIN, Machine, Plan, Ports, parse_host, parse_machine};
+use plan::{ADMIN, ClusterRecord, Machine, Ports, parse_host, parse_machine};
 
-/// The code of its failures.
-const FAILED: &str = "setup";
-/// The cost of root's hash, which is the one that nodes use by default.
+/// Error code of setup failures.
+const ERROR_CODE: &str = "setup";
+/// The bcrypt cost of the root password hash, equal to the nodes' default.
 const BCRYPT_COST: u32 = 10;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum setup --nodes kv1=10.0.0.1,kv2=10.0.0.2,kv3=10.0.0.3
   kvorum setup --nodes kv1.example.net,kv2.example.net,kv3.example.net --san kv.example.net
-  kvorum setup --nodes kv4=10.0.0.4        one more node for the same cluster
-  kvorum setup --renew                     new certificates for all nodes
-  kvorum setup --archive-url s3://b/kvorum   continuous backup on all nodes
+  kvorum setup --nodes kv4=10.0.0.4          add a node to the same cluster
+  kvorum setup --renew                       renew the certificates of all nodes
+  kvorum setup --archive-url s3://b/kvorum   enable continuous backup on all nodes
 
-Copy each folder to its machine and start the node: the cluster forms by itself, with TLS, a
-secret and authentication on. The password of root is shown once and is stored nowhere. The
-folder admin can make certificates and nodes, so keep it safe, and off the nodes.
+Copy each directory to its machine and start the node: the cluster bootstraps itself, with TLS,
+a cluster secret and authentication enabled. The root password is shown once and is not stored.
+The admin directory can issue certificates and add nodes, so keep it safe and off the nodes.
 
 A node that is added later inherits the settings in the other nodes' kvorum.toml files, including
 those that you have added by hand."
@@ -51,7 +51,7 @@ those that you have added by hand."
 /// Arguments of `setup`.
 #[derive(Debug, Args)]
 pub struct SetupArgs {
-    /// The nodes, each by the name or IP address at which clients and the other nodes reach it
+    /// The nodes, by the host name or IP address at which clients and peers reach them
     #[arg(
         long,
         value_name = "[NAME=]HOST,…",
@@ -60,21 +60,21 @@ pub struct SetupArgs {
         required_unless_present_any = ["renew", "url", "interval_seconds", "retention_days", "key_file"]
     )]
     nodes: Vec<Machine>,
-    /// More names under which clients call any node, such as that of a load balancer
+    /// Additional subject alternative names for every node, such as a load balancer's name
     #[arg(long, value_name = "HOST,…", value_delimiter = ',', value_parser = parse_host)]
     san: Vec<String>,
     /// The cluster's name, for `kvorum login`
     #[arg(long, value_name = "NAME", default_value = "kvorum", value_parser = plan::parse_name)]
     name: String,
-    /// The folder into which everything is written
+    /// Output directory
     #[arg(long, value_name = "DIR", default_value = "kvorum-setup")]
     out: PathBuf,
     #[command(flatten)]
     ports: Ports,
-    /// How many days the certificates are valid
+    /// Certificate validity in days
     #[arg(long, value_name = "N", default_value_t = 365, value_parser = kvorum_units::bounded(kvorum_units::days::<u32>, 1..=3_650))]
     days: u32,
-    /// Give the nodes that have a folder new certificates
+    /// Issue new certificates for all existing node directories
     #[arg(long)]
     renew: bool,
     #[command(flatten)]
@@ -87,18 +87,18 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let (out, admin) = (args.out.as_path(), args.out.join(ADMIN));
     let record = admin.join("cluster.json");
     let (mut plan, password) = load_plan(&args, &record)?;
-    let known = plan.nodes.len();
+    let existing_count = plan.nodes.len();
     let mut inherited = Inherited::from_sources(&sources(&plan, out)?);
-    let has_more_names = plan.add(args.nodes, args.san)?;
-    let renews = args.renew || has_more_names;
+    let has_new_sans = plan.add(args.nodes, args.san)?;
+    let renews = args.renew || has_new_sans;
     let dirs: Vec<_> = plan.nodes.iter().map(|node| out.join(&node.name)).chain([admin.clone()]).collect();
     let sets_backup = args.backup.apply(&mut inherited, &dirs)?;
 
-    make_folder(&admin)?;
-    let mut store = Store::open(&admin)?;
+    create_private_dir(&admin)?;
+    let mut store = CertDir::open(&admin)?;
     if store.is_new && password.is_none() {
-        let message = format!("the authority is missing from {}", admin.display());
-        return Err(Failure::failed(FAILED, message).hint("put ca.crt and ca.key back"));
+        let message = format!("the CA is missing from {}", admin.display());
+        return Err(Failure::failed(ERROR_CODE, message).hint("restore ca.crt and ca.key"));
     }
     let secret_file = admin.join("secret");
     if password.is_some() {
@@ -110,25 +110,25 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     }
     let (mut written, mut changes) = (Vec::new(), Changes::default());
     for (index, node) in plan.nodes.iter().enumerate() {
-        let folder = out.join(&node.name);
-        let is_new = index >= known || !folder.join("kvorum.toml").exists();
+        let dir = out.join(&node.name);
+        let is_new = index >= existing_count || !dir.join("kvorum.toml").exists();
         if is_new || renews {
-            make_folder(&folder)?;
-            certify(&mut store, &plan, node, args.days, &folder)?;
+            create_private_dir(&dir)?;
+            issue_certificate(&mut store, &plan, node, args.days, &dir)?;
             written.push((node, is_new));
         }
-        let config = folder.join("kvorum.toml");
+        let config = dir.join("kvorum.toml");
         if is_new {
-            write(&folder.join("secret"), &read(&secret_file)?)?;
-            changes.added = write_config(&plan.config(index, node), &inherited, &folder)?;
-        } else if plan.nodes.len() > known || has_more_names {
-            write(&config, &plan.brought_up_to_date(&read(&config)?))?;
+            write(&dir.join("secret"), &read(&secret_file)?)?;
+            changes.added = write_config(&plan.config(index, node), &inherited, &dir)?;
+        } else if plan.nodes.len() > existing_count || has_new_sans {
+            write(&config, &plan.update_shared_lists(&read(&config)?))?;
         }
-        if sets_backup && !is_new && update_backup(&inherited, &folder)? {
+        if sets_backup && !is_new && update_backup(&inherited, &dir)? {
             changes.reconfigured.push(node.name.as_str());
         }
     }
-    // Last, so nobody goes on with a first call that broke off before it showed the password.
+    // Written last, so that a first run that failed before showing the password cannot be continued.
     write(&record, &format!("{:#}\n", json!(plan)))?;
 
     if sets_backup || written.iter().any(|(_, is_new)| *is_new) {
@@ -140,53 +140,56 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         });
         let nodes: Vec<_> = nodes.collect();
         return io.json(&json!({
-            "nodes": nodes, "cacert": store.authority_file(), "root_password": password,
+            "nodes": nodes, "cacert": store.ca_file(), "root_password": password,
             "settings": changes.added, "reconfigured": changes.reconfigured, "warnings": changes.warnings,
         }));
     }
-    changes.warnings.iter().for_each(|warning| io.note(&format!("warning: {warning}")));
+    changes.warnings.iter().for_each(|warning| io.notice(&format!("warning: {warning}")));
     io.line(&next_steps(&plan, out, &written, &changes, password.as_deref()))
 }
 
-/// What a call has done to the nodes' settings.
+/// The changes that a run made to the nodes' settings.
 #[derive(Default)]
 struct Changes<'a> {
-    /// The options that new nodes have beyond the generated ones.
+    /// Options that new nodes have in addition to the generated ones.
     added: Vec<String>,
     /// The existing nodes whose backup options have changed.
     reconfigured: Vec<&'a str>,
     warnings: Vec<String>,
 }
 
-/// Reads the cluster's `record`, or starts a new cluster, for which it also returns the password of root.
-fn load_plan(args: &SetupArgs, record: &Path) -> Result<(Plan, Option<String>), Failure> {
+/// Reads the cluster's `record`, or plans a new cluster and also returns its root password.
+fn load_plan(args: &SetupArgs, record: &Path) -> Result<(ClusterRecord, Option<String>), Failure> {
     let out = args.out.as_path();
     Ok(match fs::read(record) {
         Ok(bytes) => {
-            (serde_json::from_slice(&bytes).map_err(|error| cannot("read", record, &error.into()))?, None)
+            (serde_json::from_slice(&bytes).map_err(|error| io_failure("read", record, &error.into()))?, None)
         }
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(cannot("read", record, &error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(io_failure("read", record, &error)),
         Err(_) if has_nodes(out) => {
             let message =
-                format!("{} has folders of nodes, and {} is missing", out.display(), record.display());
-            let hint = "put the folder admin back; or, for another cluster, name another folder with --out";
-            return Err(Failure::failed(FAILED, message).hint(hint));
+                format!("{} contains node directories, but {} is missing", out.display(), record.display());
+            let hint = "restore the admin directory; or, for a different cluster, choose another directory with --out";
+            return Err(Failure::failed(ERROR_CODE, message).hint(hint));
         }
         Err(_) if args.renew || args.nodes.is_empty() => {
             let message = format!("there is no cluster in {}", out.display());
-            return Err(Failure::failed(FAILED, message).hint("name the folder of the first call with --out"));
+            return Err(
+                Failure::failed(ERROR_CODE, message).hint("pass the directory of the first run with --out")
+            );
         }
         Err(_) => {
             let password = random_hex(12)?;
             let root_hash = bcrypt::hash(&password, BCRYPT_COST)
-                .map_err(|error| Failure::failed(FAILED, error.to_string()))?;
-            (Plan::new(args.name.clone(), args.ports, root_hash), Some(password))
+                .map_err(|error| Failure::failed(ERROR_CODE, error.to_string()))?;
+            (ClusterRecord::new(args.name.clone(), args.ports, root_hash), Some(password))
         }
     })
 }
 
-/// Reads the existing nodes' configurations. If all were moved away, the recorded backup options stand in.
-fn sources(plan: &Plan, out: &Path) -> Result<Vec<Source>, Failure> {
+/// Reads the existing nodes' configurations. If all were moved away, falls back to the recorded backup
+/// options.
+fn sources(plan: &ClusterRecord, out: &Path) -> Result<Vec<Source>, Failure> {
     let mut sources = Vec::new();
     for Machine { name, .. } in &plan.nodes {
         let (dir, config) = (out.join(name), out.join(name).join("kvorum.toml"));
@@ -214,7 +217,7 @@ fn write_config(generated: &str, inherited: &Inherited, dir: &Path) -> Result<Ve
     Ok(added.into_keys().collect())
 }
 
-/// Gives an existing node the backup options in `wanted`, and returns whether its configuration has changed.
+/// Applies the backup options in `wanted` to an existing node, and returns whether its configuration changed.
 fn update_backup(wanted: &Inherited, dir: &Path) -> Result<bool, Failure> {
     let (config, backup) = (dir.join("kvorum.toml"), backup_settings(&wanted.settings));
     let text = ConfigText::parse(&read(&config)?, &config)?;
@@ -230,14 +233,14 @@ fn backup_settings(settings: &Settings) -> Settings {
     settings.clone().into_iter().filter(|(name, _)| is_backup_option(name)).collect()
 }
 
-/// Copies the files that the chosen options name into `dir`, and returns their number. It never overwrites
-/// a file: that may be a certificate which was just issued, or the only copy of a key.
+/// Copies the files referenced by the chosen options into `dir`, and returns how many. Never overwrites a
+/// file, which may be a newly issued certificate or the only copy of a key.
 fn copy_files(inherited: &Inherited, is_chosen: impl Fn(&str) -> bool, dir: &Path) -> Result<usize, Failure> {
     let mut copied = 0;
     for (name, (path, content)) in &inherited.files {
         let path = dir.join(path);
         if is_chosen(name) && !path.exists() {
-            make_folder(folder_of(&path))?;
+            create_private_dir(parent_dir(&path))?;
             write(&path, content)?;
             copied += 1;
         }
@@ -245,13 +248,19 @@ fn copy_files(inherited: &Inherited, is_chosen: impl Fn(&str) -> bool, dir: &Pat
     Ok(copied)
 }
 
-/// Whether `out` has the folder of a node, which must not be mixed up with a new cluster.
+/// Returns whether `out` contains a node directory, which must not be mixed into a new cluster.
 fn has_nodes(out: &Path) -> bool {
     fs::read_dir(out).into_iter().flatten().flatten().any(|entry| entry.path().join("kvorum.toml").exists())
 }
 
-/// Puts a new certificate, its key and the authority's certificate into a node's `folder`.
-fn certify(store: &mut Store, plan: &Plan, node: &Machine, days: u32, folder: &Path) -> Result<(), Failure> {
+/// Writes a new certificate, its key and the CA certificate to a node's directory.
+fn issue_certificate(
+    store: &mut CertDir,
+    plan: &ClusterRecord,
+    node: &Machine,
+    days: u32,
+    dir: &Path,
+) -> Result<(), Failure> {
     let mut hosts = vec![node.host.clone()];
     for host in plan.sans.iter().map(String::as_str).chain(LOOPBACK) {
         if !hosts.iter().any(|known| known == host) {
@@ -260,26 +269,26 @@ fn certify(store: &mut Store, plan: &Plan, node: &Machine, days: u32, folder: &P
     }
     let (certified, _) = store.issue(&Owner { name: node.name.clone(), hosts, role: Role::Member }, days)?;
     store.save()?;
-    write(&folder.join("node.key"), &certified.key)?;
-    write(&folder.join("node.crt"), &certified.certificate)?;
-    write(&folder.join("ca.crt"), &read(&store.authority_file())?)
+    write(&dir.join("node.key"), &certified.key)?;
+    write(&dir.join("node.crt"), &certified.certificate)?;
+    write(&dir.join("ca.crt"), &read(&store.ca_file())?)
 }
 
-/// Says what to do with the folders that were `written`, each of which is new or not.
+/// Returns instructions for deploying the `written` nodes, each paired with whether it is new.
 fn next_steps(
-    plan: &Plan,
+    plan: &ClusterRecord,
     out: &Path,
     written: &[(&Machine, bool)],
     changes: &Changes<'_>,
     password: Option<&str>,
 ) -> String {
     let new: Vec<_> = written.iter().filter(|(_, is_new)| *is_new).map(|(node, _)| *node).collect();
-    let (admin, out) = (quoted(&out.join(ADMIN).to_string_lossy()), quoted(&out.to_string_lossy()));
+    let (admin, out) = (shell_quote(&out.join(ADMIN).to_string_lossy()), shell_quote(&out.to_string_lossy()));
     let mut parts = Vec::new();
     if let Some(Machine { name, .. }) = new.first() {
         let copies = new.iter().map(|node| format!("  scp -r {out}/{} {}:", node.name, node.url_host()));
         parts.extend([
-            "The folders are ready. Copy each to its machine:".to_owned(),
+            "The directories are ready. Copy each to its machine:".to_owned(),
             copies.collect::<Vec<_>>().join("\n"),
             "Start the node there, with the Debian package or without it:".to_owned(),
             format!(
@@ -300,34 +309,34 @@ fn next_steps(
     }
     if written.len() > new.len() {
         parts.push(format!(
-            "The nodes have new certificates. Copy node.key and node.crt from each folder in {out} over the\n\
+            "The nodes have new certificates. Copy node.key and node.crt from each directory in {out} over the\n\
              old ones; the nodes pick them up without a restart."
         ));
     }
     if let (Some(password), Some(first)) = (password, plan.nodes.first()) {
         let endpoints: Vec<_> = plan.nodes.iter().map(|node| plan.endpoint(node)).collect();
-        let endpoints = quoted(&endpoints.join(","));
+        let endpoints = shell_quote(&endpoints.join(","));
         parts.extend([
-            "The cluster forms once all nodes are up. Then log in from here:".to_owned(),
+            "The cluster bootstraps once all nodes are up. Then log in from here:".to_owned(),
             format!(
                 "  kvorum login {} --endpoints {endpoints} --cacert {admin}/ca.crt --user root",
-                quoted(&plan.name)
+                shell_quote(&plan.name)
             ),
             format!(
                 "The console is at https://{}/console/; have your browser trust {admin}/ca.crt.",
                 plan.endpoint(first)
             ),
-            format!("Keep {admin} safe and off the nodes. The password of root is shown only this once:"),
+            format!("Keep {admin} safe and off the nodes. The root password is shown only once:"),
             format!("  {password}"),
         ]);
     } else if !new.is_empty() {
         parts.push(
-            "It joins the cluster by itself. The other nodes' kvorum.toml now list it too: copy these to their\n\
-             machines when you get to it. They need no restart."
+            "It joins the cluster automatically. The other nodes' kvorum.toml now list it too: copy these to their\n\
+             machines when convenient. No restart is needed."
                 .to_owned(),
         );
     } else if written.is_empty() && changes.reconfigured.is_empty() {
-        parts.push(format!("Nothing has changed: {out} has a folder for each of these nodes already."));
+        parts.push(format!("Nothing has changed: {out} already has a directory for each of these nodes."));
     }
     parts.join("\n\n")
 }
@@ -335,21 +344,25 @@ fn next_steps(
 fn random_hex(bytes: usize) -> Result<String, Failure> {
     let mut random = vec![0_u8; bytes];
     getrandom::fill(&mut random)
-        .map_err(|error| Failure::failed(FAILED, format!("cannot make a secret: {error}")))?;
+        .map_err(|error| Failure::failed(ERROR_CODE, format!("cannot generate a secret: {error}")))?;
     let digits = random.iter().flat_map(|byte| [byte >> 4, byte & 15]);
     Ok(digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect())
 }
 
-fn make_folder(path: &Path) -> Result<(), Failure> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|error| cannot("create", path, &error))
+fn create_private_dir(path: &Path) -> Result<(), Failure> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .map_err(|error| io_failure("create", path, &error))
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
-    fs::read_to_string(path).map_err(|error| cannot("read", path, &error))
+    fs::read_to_string(path).map_err(|error| io_failure("read", path, &error))
 }
 
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
-    replace(path, text, PRIVATE).map_err(|error| cannot("write", path, &error))
+    replace(path, text, PRIVATE).map_err(|error| io_failure("write", path, &error))
 }
 
 #[cfg(test)]

@@ -1,32 +1,32 @@
-//! The signals that ask a command to end.
+//! Handling of the signals that ask a command to stop.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::Failure;
 
-/// Such a signal.
+/// A stop signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StopSignal {
     /// Ctrl-C.
     Interrupt,
     /// Ctrl-\.
     Quit,
-    /// The signal of service managers and of `kill`.
+    /// SIGTERM, sent by service managers and `kill`.
     Terminate,
     /// The terminal was closed.
     Hangup,
 }
 
-/// The origin of signals.
+/// Where signals come from.
 enum Source {
-    /// This process is sent them, and no longer ended by them.
+    /// The process's signal handlers, which replace the default of terminating it.
     Process { interrupt: Signal, quit: Signal, terminate: Signal, hangup: Signal },
-    /// A test says so: a real one would reach all tests of the process.
+    /// Signals injected by a test, because a real one would reach every test in the process.
     #[cfg(test)]
     Script(tokio::sync::mpsc::Receiver<StopSignal>),
 }
 
-/// The signals, one after the other.
+/// Stream of stop signals.
 pub(crate) struct StopSignals(Source);
 
 impl StopSignals {
@@ -48,10 +48,10 @@ impl StopSignals {
         Self(Source::Script(signals))
     }
 
-    /// The next of them.
+    /// Waits for the next signal.
     ///
     /// # Cancel safety
-    /// None is lost if the future is dropped.
+    /// No signal is lost if the future is dropped.
     pub(crate) async fn next(&mut self) -> StopSignal {
         match &mut self.0 {
             Source::Process { interrupt, quit, terminate, hangup } => tokio::select! {

@@ -1,8 +1,8 @@
-//! `status`: every node and how it is.
+//! `status`: shows the health of every node.
 //!
-//! The members are what the cluster says they are. If no node can say (a cluster that is not
-//! formed, or no endpoint that answers with members), the endpoints are asked one by one, so that
-//! something useful is shown in any case.
+//! The node list comes from the cluster's membership. If that is unavailable (the cluster is not
+//! bootstrapped, or no endpoint returns members), each endpoint is queried directly, so that the output is
+//! still useful.
 
 mod advice;
 mod config_check;
@@ -13,13 +13,13 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::join_all;
 use kvorum_client::{
-    Alarm, Client, ConfigCheck, Error, Member, MemberRole, Members, NodeRole, NodeStatus, Opening,
+    Alarm, Client, ConfigCheck, Error, Member, MemberRole, Members, NodeRole, NodeStatus, SecurityWarning,
 };
 use serde::Serialize;
 
 use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
-use crate::history::Repeated;
+use crate::history::ReusableOptions;
 use crate::output::{BAD, GOOD, Io, WARNING, human_size, or_dash};
 
 pub(crate) const HELP: &str = help!(
@@ -27,29 +27,29 @@ pub(crate) const HELP: &str = help!(
   kvorum status --endpoints 10.0.0.1:21001,10.0.0.2:21001
   kvorum status -o json | jq -r '.nodes[] | select(.leader).addr'
 
-Below the table it says how many more nodes can fail, and what to do about each
-problem. The leader is marked with *. LAG is how many log entries a node is behind the
-leader. Nodes at the same revision must show the same HASH, which is told to users
-who may read all keys. CERTIFICATE is how long a node's certificate is still valid,
-if it has one. The exit code is 5 if no leader is confirmed, and 1 if an alarm is
-raised, data is damaged or another cluster was made of a member. Settings that differ
-between nodes and a stopped backup are reported, and do not change the exit code."
+The lines below the table say how many more nodes can fail, and how to fix each
+problem. The leader is marked with *. LAG is the number of log entries by which a node
+trails the leader. Nodes at the same revision must have the same HASH, which is shown
+only to users who may read all keys. CERTIFICATE is the remaining validity of a node's
+certificate, if it has one. The exit code is 5 if no leader is confirmed, and 1 if an
+alarm is active, data is corrupt or a new cluster was forced from a member. Settings that
+differ between nodes and a stopped backup are reported, but do not change the exit code."
 );
 
-/// Nodes hear of a new leader one after the other. They get this many pauses to agree.
-const SETTLING_PAUSES: usize = 6;
-const SETTLING_PAUSE: Duration = Duration::from_millis(250);
+/// Nodes learn of a new leader at different times. Poll up to this many times for them to agree.
+const MAX_SETTLE_POLLS: usize = 6;
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Arguments of `status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
     #[command(flatten)]
-    repeated: Repeated,
+    repeated: ReusableOptions,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
 
-/// One line of the table; the names are those of the JSON form.
+/// One row of the table. The field names are those of the JSON output.
 #[derive(Debug, Default, Serialize)]
 struct Node {
     id: Option<u64>,
@@ -77,14 +77,14 @@ struct Node {
     #[serde(skip_serializing_if = "Option::is_none")]
     superseded: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    security_warnings: Vec<Opening>,
+    security_warnings: Vec<SecurityWarning>,
     error: Option<String>,
     #[serde(skip)]
     membership: Option<MemberRole>,
-    /// The leader that it knows of.
+    /// The leader according to this node.
     #[serde(skip)]
     follows: Option<u64>,
-    /// Bytes that are free on its disk, and bytes that must stay so.
+    /// Free bytes on its disk, and the reserve that must stay free.
     #[serde(skip)]
     disk: Option<(u64, u64)>,
 }
@@ -93,7 +93,7 @@ struct Node {
 struct Overview {
     cluster_id: Option<String>,
     leader_id: Option<u64>,
-    /// The alarms that any of the nodes knows of.
+    /// The alarms reported by any node.
     alarms: BTreeSet<Alarm>,
     nodes: Vec<Node>,
     #[serde(flatten)]
@@ -101,23 +101,23 @@ struct Overview {
 }
 
 impl Overview {
-    /// Whether it is free of the contradictions that a failure leaves for a moment: a node that has not
-    /// heard of the new leader, or a leader that has not noticed that its majority is gone.
+    /// Returns whether the overview is free of the transient inconsistencies of a failover: a node that has
+    /// not learned of the new leader, or a leader that has not noticed its loss of quorum.
     fn is_settled(&self) -> bool {
         let voters = || self.nodes.iter().filter(|node| node.membership == Some(MemberRole::Voter));
-        let silent = voters().filter(|node| !node.reachable).count();
-        let leads_too_few = self.leader_id.is_some() && silent > 0 && 2 * silent >= voters().count();
-        !leads_too_few && !self.nodes.iter().any(|node| self.is_behind(node))
+        let unreachable = voters().filter(|node| !node.reachable).count();
+        let lacks_quorum = self.leader_id.is_some() && unreachable > 0 && 2 * unreachable >= voters().count();
+        !lacks_quorum && !self.nodes.iter().any(|node| self.has_stale_leader(node))
     }
 
-    /// Whether a node that answers has not heard of the leader.
-    fn is_behind(&self, node: &Node) -> bool {
+    /// Returns whether a reachable node has not learned of the leader.
+    fn has_stale_leader(&self, node: &Node) -> bool {
         let differs = self.leader_id.is_some() && node.follows != self.leader_id;
         differs && node.reachable && !node.ready && node.corruption.is_none()
     }
 }
 
-async fn look(client: &Client) -> Result<Overview, Error> {
+async fn fetch_overview(client: &Client) -> Result<Overview, Error> {
     match members(client).await {
         Ok(members) if !members.members.is_empty() => Ok(from_members(members)),
         Ok(_) => Ok(from_endpoints(client).await),
@@ -129,82 +129,85 @@ async fn look(client: &Client) -> Result<Overview, Error> {
     }
 }
 
-/// The clusters of the endpoints, if there are several of these, each with one that has named it in time.
+/// Returns the cluster IDs that the endpoints report in time, each with one such endpoint. Empty if there is
+/// only one endpoint.
 async fn clusters(client: Client) -> BTreeMap<String, String> {
-    let client = &client.with_timeout(4 * SETTLING_PAUSE);
+    let client = &client.with_timeout(4 * SETTLE_POLL_INTERVAL);
     let endpoints: Vec<_> = client.endpoints().collect();
-    let asked = endpoints.iter().filter(|_| endpoints.len() > 1).map(|endpoint| async move {
+    let requests = endpoints.iter().filter(|_| endpoints.len() > 1).map(|endpoint| async move {
         Some((client.only(endpoint).ok()?.status().await.ok()?.cluster_id?, (*endpoint).to_owned()))
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(requests).await.into_iter().flatten().collect()
 }
 
 pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let (overview, clusters) = tokio::join!(look(&client), clusters(args.client.client()?));
+    let (overview, clusters) = tokio::join!(fetch_overview(&client), clusters(args.client.client()?));
     let mut overview = overview?;
-    // Nodes that do not answer may make each look slow.
+    // Unresponsive nodes can make each poll slow, so the loop has an overall timeout.
     let settling = async {
-        for _ in 0..SETTLING_PAUSES {
+        for _ in 0..MAX_SETTLE_POLLS {
             if overview.is_settled() {
                 break;
             }
-            tokio::time::sleep(SETTLING_PAUSE).await;
-            let Ok(later) = look(&client).await else { break };
+            tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
+            let Ok(later) = fetch_overview(&client).await else { break };
             overview = later;
         }
     };
     let _ = tokio::time::timeout(args.client.timeout_or(kvorum_client::DEFAULT_TIMEOUT) / 2, settling).await;
     let connection = &args.client.connection;
-    let cluster = args.repeated.bound(connection, &client).text();
+    let cluster = args.repeated.with_cluster(connection, &client).text();
     if io.is_json() {
         io.json(&overview)?;
     } else {
-        // Nodes name the other options that this command needs.
-        let place = Repeated::default().bound(connection, &client).text();
-        let openings = overview.nodes.iter_mut().flat_map(|node| &mut node.security_warnings);
-        for opening in openings.filter(|opening| opening.command.starts_with("kvorum auth ")) {
-            opening.command = format!("{} {place}", opening.command);
+        // The nodes already include the other options that this command needs.
+        let cluster_option = ReusableOptions::default().with_cluster(connection, &client).text();
+        let security_warnings = overview.nodes.iter_mut().flat_map(|node| &mut node.security_warnings);
+        for warning in security_warnings.filter(|warning| warning.command.starts_with("kvorum auth ")) {
+            warning.command = format!("{} {cluster_option}", warning.command);
         }
-        let node = args.repeated.at("endpoints", &connection.answering(&client)).text();
+        let node = args.repeated.with_option("endpoints", &connection.last_endpoint(&client)).text();
         print(&overview, &cluster, &node, io)?;
     }
     if clusters.len() > 1 {
-        let places: Vec<_> = clusters.iter().map(|(id, endpoint)| format!("{id} at {endpoint}")).collect();
-        io.note(&format!(
-            "warning: the endpoints belong to different clusters ({}), and clients may write to each; stop the \
-             nodes of those that are not wanted, and start them with empty data folders",
-            places.join(", ")
+        let descriptions: Vec<_> =
+            clusters.iter().map(|(id, endpoint)| format!("{id} at {endpoint}")).collect();
+        io.notice(&format!(
+            "warning: the endpoints belong to different clusters ({}), and clients may write to each; \
+             stop the nodes of the unwanted clusters, and restart them with empty data directories",
+            descriptions.join(", ")
         ));
     }
     if let Some(superseded) = overview.nodes.iter().find_map(|node| node.superseded.as_ref()) {
-        let hint = "clients may write to both; see \"Losing a majority\" in docs/how-to/disaster-recovery.md";
+        let hint = "clients may write to both; see \"Quorum loss\" in docs/how-to/disaster-recovery.md";
         return Err(Failure::failed("superseded", superseded).hint(hint));
     }
     if overview.leader_id.is_some() {
         if !overview.alarms.is_empty() {
             let hint = format!(
-                "fix its cause: NOSPACE then ends by itself, others end with `kvorum alarm disarm {cluster}`"
+                "fix the cause: NOSPACE then clears automatically; clear others with `kvorum alarm disarm {cluster}`"
             );
-            return Err(Failure::failed("alarm", "an alarm is raised").hint(hint));
+            return Err(Failure::failed("alarm", "an alarm is active").hint(hint));
         }
         if overview.nodes.iter().any(|node| node.corruption.is_some()) {
-            let hint = "nodes repair that themselves if they can; see \"Damaged data\" in docs/how-to/disaster-recovery.md";
-            return Err(Failure::failed("storage_corrupt", "the data of a node is damaged").hint(hint));
+            let hint = "nodes repair themselves if they can; see \"Data corruption\" in docs/how-to/disaster-recovery.md";
+            return Err(Failure::failed("storage_corrupt", "a node's data is corrupt").hint(hint));
         }
         return Ok(());
     }
     let fresh = overview.nodes.iter().all(|node| !node.reachable || node.role == "uninitialized");
     Err(if fresh {
-        Failure::new(Exit::Unavailable, "uninitialized", "the nodes that answer belong to no cluster yet")
+        Failure::new(Exit::Unavailable, "uninitialized", "the reachable nodes belong to no cluster yet")
             .hint("to join a cluster, check --join and the nodes' logs; to create one, run `kvorum init`")
     } else {
         Failure::new(Exit::Unavailable, "unavailable", "no leader is confirmed")
-            .hint("a majority of the voters must be running and reach each other")
+            .hint("a quorum of voters must be running and able to reach each other")
     })
 }
 
-/// Prints the table, and below it all that is wrong. The options are those of [`advice::of`].
+/// Prints the table, followed by any problems. `cluster` and `node` are the options for
+/// [`advice::for_cluster`].
 fn print(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut header =
         vec!["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "SIZE", "REVISION", "HASH", "VERSION"];
@@ -215,53 +218,56 @@ fn print(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>) -> Res
             row.push(or_dash(node.cert_expires_in_days.map(days)));
         }
     }
-    // Colours come last, for they take no room in a column.
+    // Apply colours after layout, because escape codes have no width.
     let mut nodes = overview.nodes.iter().peekable();
-    for line in io.laid_out(&header, rows) {
+    for line in io.render_rows(&header, rows) {
         match nodes.next_if(|node| line.contains(&node.addr)) {
-            Some(node) if !node.reachable => io.line_in(BAD, &line)?,
-            Some(node) if !node.ready => io.line_in(WARNING, &line)?,
-            Some(node) if node.leader => io.line_in(GOOD, &line)?,
+            Some(node) if !node.reachable => io.styled_line(BAD, &line)?,
+            Some(node) if !node.ready => io.styled_line(WARNING, &line)?,
+            Some(node) if node.leader => io.styled_line(GOOD, &line)?,
             _ => io.line(&line)?,
         }
     }
-    for advice in advice::of(overview, cluster, node)
+    for advice in advice::for_cluster(overview, cluster, node)
         .into_iter()
         .chain(config_check::advice(&overview.config_check, cluster))
     {
-        io.line_in(advice.style, &advice.words)?;
+        io.styled_line(advice.style, &advice.message)?;
         advice.steps.lines().try_for_each(|step| io.line(&format!("  {step}")))?;
     }
     let open = overview.nodes.iter().filter_map(|node| Some((node.id?, &node.security_warnings[..])));
-    warnings(open).iter().try_for_each(|warning| io.line_in(WARNING, warning))
+    format_security_warnings(open).iter().try_for_each(|warning| io.styled_line(WARNING, warning))
 }
 
-/// Tells each way in which these nodes are open once, with its command on a line of its own.
-pub(crate) fn warnings<'a>(nodes: impl Iterator<Item = (u64, &'a [Opening])>) -> Vec<String> {
-    let mut found: Vec<(&Opening, Vec<String>)> = Vec::new();
-    for (id, opening) in nodes.flat_map(|(id, open)| open.iter().map(move |opening| (id, opening))) {
-        match found.iter_mut().find(|(known, _)| *known == opening) {
+/// Formats each distinct security warning of these nodes once, with the command that fixes it on its own
+/// line.
+pub(crate) fn format_security_warnings<'a>(
+    nodes: impl Iterator<Item = (u64, &'a [SecurityWarning])>,
+) -> Vec<String> {
+    let mut found: Vec<(&SecurityWarning, Vec<String>)> = Vec::new();
+    for (id, warning) in nodes.flat_map(|(id, open)| open.iter().map(move |warning| (id, warning))) {
+        match found.iter_mut().find(|(known, _)| *known == warning) {
             Some((_, ids)) => ids.push(id.to_string()),
-            None => found.push((opening, vec![id.to_string()])),
+            None => found.push((warning, vec![id.to_string()])),
         }
     }
-    let told = found.into_iter().map(|(Opening { message, command, .. }, ids)| {
+    let lines = found.into_iter().map(|(SecurityWarning { message, command, .. }, ids)| {
         let (nodes, are) = if ids.len() == 1 { ("node", "is") } else { ("nodes", "are") };
-        format!("warning: {nodes} {} {are} open: {message}:\n  {command}", ids.join(", "))
+        format!("warning: {nodes} {} {are} unsecured: {message}:\n  {command}", ids.join(", "))
     });
-    told.collect()
+    lines.collect()
 }
 
-/// The members as a node sees them that has a leader, or else as the first one does that answers:
-/// one that is cut off says nothing of the others.
+/// Returns the membership as seen by a node that has a leader, or else by the first node that responds. A
+/// partitioned node cannot report on the others.
 async fn members(client: &Client) -> Result<Members, Error> {
     let first = client.members().await?;
     if first.leader_id.is_some() || first.members.is_empty() {
         return Ok(first);
     }
     let others = client.endpoints().filter(|endpoint| *endpoint != client.preferred_endpoint());
-    let asked = others.map(|endpoint| async { client.only(endpoint)?.members().await });
-    let better = join_all(asked).await.into_iter().flatten().find(|members| members.leader_id.is_some());
+    let requests = others.map(|endpoint| async { client.only(endpoint)?.members().await });
+    let better = join_all(requests).await.into_iter().flatten().find(|members| members.leader_id.is_some());
     Ok(better.unwrap_or(first))
 }
 
@@ -279,19 +285,19 @@ fn from_members(members: Members) -> Overview {
 }
 
 fn from_member(member: Member) -> Node {
-    let seen = member.status.map(from_status).unwrap_or_default();
-    let error = member.error.or_else(|| (!member.reachable).then(|| "it does not answer".to_owned()));
+    let reported = member.status.map(from_status).unwrap_or_default();
+    let error = member.error.or_else(|| (!member.reachable).then(|| "it does not respond".to_owned()));
     Node {
         id: Some(member.id),
-        role: if seen.role.is_empty() { member.role.name().to_owned() } else { seen.role },
+        role: if reported.role.is_empty() { member.role.name().to_owned() } else { reported.role },
         addr: member.addr,
         leader: member.leader,
         membership: Some(member.role),
         reachable: member.reachable,
-        // What is not there is not up to date.
+        // The lag of an unreachable node is stale.
         lag: member.lag.filter(|_| member.reachable),
         error,
-        ..seen
+        ..reported
     }
 }
 
@@ -300,9 +306,9 @@ async fn from_endpoints(client: &Client) -> Overview {
     let (alarms, nodes) = (BTreeSet::new(), Vec::new());
     let mut overview =
         Overview { cluster_id: None, leader_id: None, alarms, nodes, config_check: ConfigCheck::default() };
-    let answers = endpoints.iter().map(|endpoint| async { client.only(endpoint)?.status().await });
-    for (addr, answer) in endpoints.iter().zip(join_all(answers).await) {
-        let node = match answer {
+    let responses = endpoints.iter().map(|endpoint| async { client.only(endpoint)?.status().await });
+    for (addr, response) in endpoints.iter().zip(join_all(responses).await) {
+        let node = match response {
             Ok(status) => {
                 overview.cluster_id = overview.cluster_id.or_else(|| status.cluster_id.clone());
                 overview.alarms.extend(status.alarms.iter().cloned());
@@ -315,7 +321,7 @@ async fn from_endpoints(client: &Client) -> Overview {
         };
         overview.nodes.push(node);
     }
-    // A leader that was cut off may not know yet that it has a successor.
+    // A partitioned leader may not know yet that it has been replaced, so trust the highest term.
     let latest = overview.nodes.iter().filter(|node| node.follows.is_some()).max_by_key(|node| node.term);
     overview.leader_id = latest.and_then(|node| node.follows);
     for node in &mut overview.nodes {
@@ -361,13 +367,13 @@ fn from_status(status: NodeStatus) -> Node {
     }
 }
 
-/// How long a certificate is still valid.
-fn days(left: i64) -> String {
-    if left < 0 { "expired".to_owned() } else { format!("{left}d") }
+/// Formats a certificate's remaining validity.
+fn days(remaining: i64) -> String {
+    if remaining < 0 { "expired".to_owned() } else { format!("{remaining}d") }
 }
 
 fn row(node: &Node) -> Vec<String> {
-    // A node believes that it leads until it hears otherwise, also without a majority.
+    // A node considers itself leader until it hears otherwise, even without a quorum.
     let role = match node.role.as_str() {
         _ if node.leader => "leader *",
         "leader" => "voter",

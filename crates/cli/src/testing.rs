@@ -1,9 +1,9 @@
-//! Runs commands as a user would and captures what they print.
+//! Test helpers that run commands and capture their output.
 
 use std::io::{self, Write};
 
 use clap::Parser as _;
-use kvorum_mock_server::Scripted;
+use kvorum_mock_server::MockServer;
 
 use crate::Command;
 use crate::args::Format;
@@ -11,7 +11,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Environment, Io, Progress};
 use crate::prompt::Terminal;
 
-/// A command line of the client commands alone.
+/// A command line with only the client commands.
 #[derive(Debug, clap::Parser)]
 #[command(name = "kvorum")]
 pub(crate) struct Root {
@@ -25,7 +25,7 @@ pub(crate) fn parse(line: &[&str]) -> Result<Command, clap::Error> {
     Root::try_parse_from(words).map(|root| root.command)
 }
 
-/// Streams that keep what is written.
+/// In-memory streams that capture output.
 #[derive(Debug, Default)]
 pub(crate) struct Captured {
     pub(crate) input: io::Cursor<Vec<u8>>,
@@ -33,7 +33,7 @@ pub(crate) struct Captured {
     pub(crate) err: Vec<u8>,
     pub(crate) in_is_terminal: bool,
     pub(crate) out_is_terminal: bool,
-    /// The lines that a user types when asked; there is no terminal if there are none.
+    /// The lines that the user types at prompts. If empty, there is no terminal.
     pub(crate) typed: Vec<&'static str>,
     pub(crate) environment: Environment,
 }
@@ -63,14 +63,14 @@ impl Captured {
     }
 
     /// Runs a command line against `node`.
-    pub(crate) async fn run(&mut self, node: &Scripted, line: &[&str]) -> Exit {
+    pub(crate) async fn run(&mut self, node: &MockServer, line: &[&str]) -> Exit {
         let line: Vec<_> = line.iter().copied().chain(["--endpoints", node.addr()]).collect();
         let command = parse(&line).unwrap();
         crate::run_with(command, clap::Command::default, &mut self.io()).await
     }
 }
 
-/// A pipe whose reader has gone.
+/// A pipe whose reader has closed.
 pub(crate) struct ClosedPipe;
 
 impl Write for ClosedPipe {
@@ -83,7 +83,7 @@ impl Write for ClosedPipe {
     }
 }
 
-/// The report of a failure that is one.
+/// Returns a failure's message, or an empty string for a quiet failure.
 pub(crate) fn message(failure: &Failure) -> &str {
     match failure {
         Failure::Quiet(_) => "",

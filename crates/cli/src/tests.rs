@@ -1,4 +1,4 @@
-//! The command line as a whole: what parses, what is refused, what help says.
+//! Tests of the whole command line: parsing, usage errors and help.
 
 use clap::{CommandFactory as _, error::ErrorKind};
 
@@ -6,11 +6,11 @@ use super::*;
 use crate::testing::{Captured, ClosedPipe, Root, parse};
 
 #[test]
-fn the_command_line_is_consistent() {
+fn clap_definition_is_valid() {
     Root::command().debug_assert();
 }
 
-/// Command lines that the documentation has, or could have.
+/// Command lines that appear, or could appear, in the documentation.
 const DOCUMENTED: &[&str] = &[
     "put k v",
     "put k -",
@@ -138,7 +138,7 @@ fn documented_command_lines_parse() {
 }
 
 #[test]
-fn contradictions_are_refused_with_the_exit_code_for_usage() {
+fn invalid_arguments_exit_with_usage_code() {
     for line in [
         "put k",
         "put k v --file f",
@@ -234,14 +234,14 @@ fn every_help_has_examples_and_exit_codes() {
 }
 
 #[test]
-fn help_of_local_names_the_port_of_etcds_api() {
-    let Err(help) = parse(&["local", "--help"]) else { panic!("help is shown") };
+fn local_help_mentions_grpc_port() {
+    let Err(help) = parse(&["local", "--help"]) else { panic!("expected help") };
     assert_eq!(help.kind(), ErrorKind::DisplayHelp);
     assert!(help.to_string().contains("--grpc-base-port"));
 }
 
 #[tokio::test]
-async fn completions_describe_the_whole_binary() {
+async fn completions_cover_all_commands() {
     let mut captured = Captured::default();
     let command = parse(&["completions", "bash"]).unwrap();
     let exit = run_with(command, Root::command, &mut captured.io()).await;
@@ -250,7 +250,7 @@ async fn completions_describe_the_whole_binary() {
 }
 
 #[tokio::test]
-async fn a_reader_that_has_gone_ends_a_command_without_a_word() {
+async fn broken_pipe_exits_silently() {
     let mut captured = Captured::default();
     let mut io = captured.io();
     let mut closed = ClosedPipe;
@@ -261,7 +261,7 @@ async fn a_reader_that_has_gone_ends_a_command_without_a_word() {
 }
 
 #[tokio::test]
-async fn errors_of_usage_found_later_are_usage_errors_too() {
+async fn usage_error_after_parsing_exits_with_usage_code() {
     let mut captured = Captured::default();
     let command = parse(&["get", "k", "--endpoints", "a:0"]).unwrap();
     assert_eq!(run_with(command, Root::command, &mut captured.io()).await, Exit::Usage);
@@ -269,7 +269,7 @@ async fn errors_of_usage_found_later_are_usage_errors_too() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_unavailable_and_says_what_to_do() {
+async fn unreachable_endpoint_exits_unavailable_with_hint() {
     let addr = {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap().to_string()

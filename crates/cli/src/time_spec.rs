@@ -1,8 +1,8 @@
-//! Moments as people write them, and times as they read them.
+//! Parsing and formatting of times and revisions on the command line.
 //!
-//! A time is milliseconds of Unix time inside, and UTC for people unless they say otherwise. Revisions
-//! and times are told apart by their form alone, whatever their size: after a restore, revisions may be
-//! larger than the seconds that have passed since 1970.
+//! Times are Unix milliseconds internally, and UTC for users unless they give an offset. Revisions and times
+//! are distinguished by syntax, never by magnitude: after a restore, a revision can exceed the current Unix
+//! time in seconds.
 
 use std::time::UNIX_EPOCH;
 
@@ -10,41 +10,42 @@ use jiff::Timestamp;
 use jiff::fmt::temporal::DateTimeParser;
 use jiff::tz::{Disambiguation, Offset};
 
-/// Numbers below this are no times: in seconds, it is a day in 2001. Somebody means a revision.
-const LEAST_SECONDS: u64 = 1_000_000_000;
-/// Numbers from here on are milliseconds, as programs write them: in seconds, it is the year 5138.
-const LEAST_MILLISECONDS: u64 = 100_000_000_000;
-/// Numbers from here on are the year 5138 even in milliseconds. They are revisions from after a restore.
-const MIN_BUMPED_REVISION: u64 = 1_000 * LEAST_MILLISECONDS;
+/// Smaller numbers are assumed to be revisions. As Unix seconds, this is a date in 2001.
+const MIN_UNIX_SECONDS: u64 = 1_000_000_000;
+/// Numbers from this value on are Unix milliseconds. As seconds, it would be the year 5138.
+const MIN_UNIX_MILLIS: u64 = 100_000_000_000;
+/// Numbers from this value on are revisions bumped by a restore. Even as milliseconds, it would be the
+/// year 5138.
+const MIN_BUMPED_REVISION: u64 = 1_000 * MIN_UNIX_MILLIS;
 
-const FORMS: &str = "write a time as '2026-12-12 14:03', which is UTC unless an offset such as +01:00 stands \
-                     behind it, as '10m ago', or in seconds of Unix time";
+const FORMATS_HINT: &str = "write a time as '2026-12-12 14:03' (UTC unless followed by an offset such as \
+                     +01:00), as '10m ago', or in Unix seconds";
 
-/// A moment in the history of a store.
+/// A point in a store's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moment {
+pub enum PointInTime {
     /// The state at this revision.
     Revision(i64),
-    /// The last state by this time, in milliseconds of Unix time.
+    /// The latest state at or before this time, in Unix milliseconds.
     Time(u64),
 }
 
-/// Reads a time as milliseconds of Unix time, for a command line: `2026-12-12 14:03`, also with seconds,
-/// `T`, `Z` or an offset; `10m ago`; `now`; seconds of Unix time.
+/// Parses a command-line time into Unix milliseconds. Accepts `2026-12-12 14:03` (optionally with seconds,
+/// `T`, `Z` or an offset), `10m ago`, `now`, and Unix seconds.
 ///
 /// # Errors
-/// A word on the forms that there are.
-pub fn parse_moment(text: &str) -> Result<u64, String> {
+/// A message that lists the accepted formats.
+pub fn parse_time(text: &str) -> Result<u64, String> {
     let text = text.trim();
-    let (is_marked, number) = text.strip_prefix('@').map_or((false, text), |number| (true, number));
+    let (has_at_prefix, number) = text.strip_prefix('@').map_or((false, text), |number| (true, number));
     if !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()) {
         return match number.parse::<u64>() {
-            Ok(number) if (number < LEAST_SECONDS && !is_marked) || number >= MIN_BUMPED_REVISION => {
-                Err(format!("{number} is a revision rather than a time; {FORMS}"))
+            Ok(number) if (number < MIN_UNIX_SECONDS && !has_at_prefix) || number >= MIN_BUMPED_REVISION => {
+                Err(format!("{number} is a revision, not a time; {FORMATS_HINT}"))
             }
-            Ok(number) if number >= LEAST_MILLISECONDS => Ok(number),
+            Ok(number) if number >= MIN_UNIX_MILLIS => Ok(number),
             Ok(number) => Ok(number * 1_000),
-            Err(_) => Err(FORMS.to_owned()),
+            Err(_) => Err(FORMATS_HINT.to_owned()),
         };
     }
     let time = if text == "now" {
@@ -53,34 +54,34 @@ pub fn parse_moment(text: &str) -> Result<u64, String> {
         kvorum_units::duration_with_unit(span.trim())
             .and_then(|span| now_ms().checked_sub(span.as_millis().try_into().ok()?))
     } else {
-        date_ms(text)
+        parse_date_ms(text)
     };
-    time.ok_or_else(|| FORMS.to_owned())
+    time.ok_or_else(|| FORMATS_HINT.to_owned())
 }
 
-/// Reads a revision or a time, for a command line. A plain number is a revision; seconds of Unix time
-/// have `@` before them, and all else is as for [`parse_moment`].
+/// Parses a command-line revision or time. A plain number is a revision, and Unix seconds need an `@` prefix.
+/// Other formats are those of [`parse_time`].
 ///
 /// # Errors
-/// A word on the forms that there are.
-pub fn parse_point(text: &str) -> Result<Moment, String> {
+/// A message that lists the accepted formats.
+pub fn parse_point_in_time(text: &str) -> Result<PointInTime, String> {
     let text = text.trim();
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
-        let refused =
-            |forms: String| format!("write a revision as a plain number, or {forms}, with @ before them");
-        return parse_moment(text).map(Moment::Time).map_err(refused);
+        let to_error =
+            |formats: String| format!("write a revision as a plain number, or {formats} prefixed with @");
+        return parse_time(text).map(PointInTime::Time).map_err(to_error);
     }
-    let revision = text.parse::<i64>().ok().filter(|revision| *revision > 0).map(Moment::Revision);
-    revision.ok_or_else(|| format!("revisions go from 1 to {}", i64::MAX))
+    let revision = text.parse::<i64>().ok().filter(|revision| *revision > 0).map(PointInTime::Revision);
+    revision.ok_or_else(|| format!("a revision must be between 1 and {}", i64::MAX))
 }
 
-/// A time for people, to the second: `2026-12-12 14:03:07 UTC`. It can be read by [`parse_moment`].
-pub fn written_time(ms: u64) -> String {
+/// Formats a time to the second, as in `2026-12-12 14:03:07 UTC`. [`parse_time`] accepts the result.
+pub fn format_time(ms: u64) -> String {
     format_utc(ms, "%F %T UTC")
 }
 
-/// A time that has passed, for people, in whole units: `6 min`.
-pub fn passed(ms: u64) -> String {
+/// Formats an elapsed time in whole units, as in `6 min`.
+pub fn format_elapsed(ms: u64) -> String {
     let seconds = ms / 1_000;
     match seconds {
         0..=119 => format!("{seconds} s"),
@@ -90,7 +91,7 @@ pub fn passed(ms: u64) -> String {
     }
 }
 
-/// Now, in milliseconds of Unix time.
+/// Returns the current time in Unix milliseconds.
 pub(crate) fn now_ms() -> u64 {
     u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
@@ -104,7 +105,7 @@ pub(crate) fn format_utc(ms: u64, pattern: &str) -> String {
 
 /// Parses an ISO 8601 date or timestamp into milliseconds of Unix time. It is in UTC unless it has an offset
 /// or a time zone such as `[Europe/Berlin]`.
-fn date_ms(text: &str) -> Option<u64> {
+fn parse_date_ms(text: &str) -> Option<u64> {
     // A local time that occurs twice, or never, must not silently select a state one hour off.
     static PARSER: DateTimeParser = DateTimeParser::new().disambiguation(Disambiguation::Reject);
     // ISO 8601 has no `UTC` suffix and no space before the offset, but logs and our own output do.
@@ -126,7 +127,7 @@ mod tests {
     const THEN: u64 = 1_797_084_187_000;
 
     #[test]
-    fn dates_are_utc_unless_they_say_otherwise() {
+    fn dates_default_to_utc() {
         for (text, ms) in [
             ("2026-12-12 14:03:07", THEN),
             ("2026-12-12T14:03:07Z", THEN),
@@ -143,22 +144,22 @@ mod tests {
             ("1797084187000", THEN),
             ("@7", 7_000),
         ] {
-            assert_eq!(parse_moment(text), Ok(ms), "{text}");
+            assert_eq!(parse_time(text), Ok(ms), "{text}");
         }
     }
 
     #[test]
     fn named_time_zones_apply_unless_the_local_time_is_ambiguous() {
-        assert_eq!(parse_moment("2026-12-12 15:03:07[+01:00]"), Ok(THEN));
+        assert_eq!(parse_time("2026-12-12 15:03:07[+01:00]"), Ok(THEN));
         // Named zones come from the system's database, which minimal containers lack.
         if jiff::tz::TimeZone::get("Europe/Berlin").is_ok() {
-            assert_eq!(parse_moment("2026-12-12 15:03[Europe/Berlin]"), Ok(THEN - 7_000));
-            assert!(parse_moment("2026-10-25 02:30[Europe/Berlin]").is_err());
+            assert_eq!(parse_time("2026-12-12 15:03[Europe/Berlin]"), Ok(THEN - 7_000));
+            assert!(parse_time("2026-10-25 02:30[Europe/Berlin]").is_err());
         }
     }
 
     #[test]
-    fn times_ago_are_counted_from_now() {
+    fn relative_times_count_back_from_now() {
         for (text, seconds) in [
             ("10m ago", 600),
             ("1h 30m ago", 5_400),
@@ -170,13 +171,13 @@ mod tests {
             ("now", 0),
         ] {
             let before = now_ms();
-            let ago = parse_moment(text).unwrap() + seconds * 1_000;
+            let ago = parse_time(text).unwrap() + seconds * 1_000;
             assert!((before..=now_ms()).contains(&ago), "{text}");
         }
     }
 
     #[test]
-    fn anything_else_is_refused_with_the_forms_that_there_are() {
+    fn invalid_time_error_lists_formats() {
         for text in [
             "",
             "@",
@@ -200,32 +201,32 @@ mod tests {
             "999999999999999999999",
             "99999999999999999w ago",
         ] {
-            assert!(parse_moment(text).unwrap_err().contains("'10m ago'"), "{text}");
+            assert!(parse_time(text).unwrap_err().contains("'10m ago'"), "{text}");
         }
         for revision in ["1204", "1798368904567008"] {
-            assert!(parse_moment(revision).unwrap_err().starts_with(&format!("{revision} is a revision")));
+            assert!(parse_time(revision).unwrap_err().starts_with(&format!("{revision} is a revision")));
         }
     }
 
     #[test]
-    fn a_plain_number_is_a_revision_where_both_may_stand() {
-        assert_eq!(parse_point("1204"), Ok(Moment::Revision(1_204)));
-        assert_eq!(parse_point("1797084187000000"), Ok(Moment::Revision(1_797_084_187_000_000)));
-        assert_eq!(parse_point("@1797084187"), Ok(Moment::Time(THEN)));
-        assert_eq!(parse_point("2026-12-12 14:03:07"), Ok(Moment::Time(THEN)));
+    fn plain_number_parses_as_revision() {
+        assert_eq!(parse_point_in_time("1204"), Ok(PointInTime::Revision(1_204)));
+        assert_eq!(parse_point_in_time("1797084187000000"), Ok(PointInTime::Revision(1_797_084_187_000_000)));
+        assert_eq!(parse_point_in_time("@1797084187"), Ok(PointInTime::Time(THEN)));
+        assert_eq!(parse_point_in_time("2026-12-12 14:03:07"), Ok(PointInTime::Time(THEN)));
         for text in ["", "0", "-1", "99999999999999999999", "soon"] {
-            assert!(parse_point(text).unwrap_err().contains("revision"), "{text}");
+            assert!(parse_point_in_time(text).unwrap_err().contains("revision"), "{text}");
         }
     }
 
     #[test]
-    fn a_written_time_is_read_as_itself() {
-        assert_eq!(written_time(THEN + 999), "2026-12-12 14:03:07 UTC");
-        // Some days over eight hundred years, at all hours.
+    fn formatted_time_round_trips() {
+        assert_eq!(format_time(THEN + 999), "2026-12-12 14:03:07 UTC");
+        // Samples dates across 800 years, at varying times of day.
         for ms in (0..25_246_080_000_000).step_by(7_000_003_000) {
-            assert_eq!(parse_moment(&written_time(ms)), Ok(ms), "{}", written_time(ms));
+            assert_eq!(parse_time(&format_time(ms)), Ok(ms), "{}", format_time(ms));
         }
-        // A forged header may say anything.
-        assert!(written_time(u64::MAX).ends_with("UTC"));
+        // A forged header can hold any value.
+        assert!(format_time(u64::MAX).ends_with("UTC"));
     }
 }

@@ -1,7 +1,7 @@
-//! `txn`: compare keys, and read and write several of them as one.
+//! `txn`: compares, reads and writes several keys atomically.
 //!
-//! Conditions and operations that the command line has words for are built here; anything
-//! else comes as a document of the API's form and goes to the cluster as it is.
+//! Simple conditions and operations are built from command-line arguments. Anything else is given as a JSON
+//! document in the API's format and sent unchanged.
 
 mod clauses;
 
@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::args::{ClientArgs, ConsistencyArg, Format, help, read_document};
 use crate::failure::{Exit, Failure};
-use crate::history::Repeated;
+use crate::history::ReusableOptions;
 use crate::kv::confirm_deleting_everything;
 use crate::output::Io;
 use clauses::Clauses;
@@ -28,16 +28,16 @@ pub(crate) const HELP: &str = help!(
   kvorum txn transfer.json
   echo '{\"then\":[{\"delete\":{\"prefix\":\"tmp/\"}}]}' | kvorum txn -
 
---if, --then and --else may be repeated; all of --if must hold. They take
+--if, --then and --else may be repeated; every --if must hold. Their syntax is
   --if KEY exists|absent
-  --if KEY value|version|create_revision|mod_revision|lease RELATION WHAT
+  --if KEY value|version|create_revision|mod_revision|lease RELATION OPERAND
   --then|--else put KEY VALUE | del KEY | get KEY
-RELATION is =, !=, > or <, or eq, ne, gt, lt where the shell has its own use for
-those. Ranges, leases, previous values and all else take a JSON document:
-  {\"compare\":[…],\"then\":[…],\"else\":[…]}, as POST /v1/txn documents it.
+RELATION is =, !=, > or <, or eq, ne, gt, lt to avoid shell quoting. Ranges,
+leases, previous values and other features need a JSON document:
+  {\"compare\":[…],\"then\":[…],\"else\":[…]}, as documented for POST /v1/txn.
 
-If something of --if does not hold, --else is carried out, and the exit code is 4.
-A document that can delete every key asks on the terminal first, and without one needs --yes."
+If any --if does not hold, --else is executed and the exit code is 4.
+A document that can delete every key asks for confirmation, or needs --yes without a terminal."
 );
 
 /// Arguments of `txn`.
@@ -52,17 +52,17 @@ pub struct TxnArgs {
     file: Option<PathBuf>,
     #[command(flatten)]
     clauses: Clauses,
-    /// A token, unique to this transaction, with which it can be repeated safely; one is made unless given
+    /// Unique key that makes it safe to retry this transaction; generated if omitted
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<String>,
-    /// Do not ask, even if the transaction can delete every key
+    /// Do not ask for confirmation, even if the transaction can delete every key
     #[arg(long, short)]
     yes: bool,
-    /// How fresh the answer must be, if the transaction only reads
+    /// Read consistency level, if the transaction is read-only
     #[arg(long, value_enum, value_name = "LEVEL", default_value_t)]
     consistency: ConsistencyArg,
     #[command(flatten)]
-    repeated: Repeated,
+    repeated: ReusableOptions,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -70,13 +70,13 @@ pub struct TxnArgs {
 pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
     let options = TxnOptions { idempotency_key: args.idempotency_key, consistency: args.consistency.into() };
-    let (sent, answer) = match &args.file {
+    let (sent, response) = match &args.file {
         None => (args.clauses.txn.json(), client.txn_with(&args.clauses.txn, options).await),
         Some(path) => {
             let document = read_document(path, io)?;
-            // The cluster judges its content.
+            // Only check the syntax; the cluster validates the content.
             let sent = serde_json::from_slice(&document).map_err(|error| {
-                Failure::new(Exit::Usage, "input", format!("the transaction is no JSON document: {error}"))
+                Failure::new(Exit::Usage, "input", format!("the transaction is not valid JSON: {error}"))
             })?;
             if !args.yes && deletes_everything(&sent) {
                 confirm_deleting_everything(&args.client, &client, io)?;
@@ -84,32 +84,32 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             (sent, client.txn_document(document, options).await)
         }
     };
-    let answer = answer.map_err(Failure::of_write)?;
+    let response = response.map_err(Failure::from_write_error)?;
     match io.format {
         Format::Json => {
-            io.out.write_all(answer.document())?;
+            io.out.write_all(response.document())?;
             io.line("")?;
         }
         Format::Text | Format::Table => {
-            io.line(&format!("{} (revision {})", outcome(answer.succeeded), answer.revision))?;
-            print(&answer.results, io)?;
+            io.line(&format!("{} (revision {})", outcome(response.succeeded), response.revision))?;
+            print(&response.results, io)?;
         }
     }
-    let (deleted, has_put) = written(&answer.results);
+    let (deleted, has_put) = count_writes(&response.results);
     if deleted > 1 {
-        let options = args.repeated.bound(&args.client.connection, &client);
-        options.tell_undo(shared_prefix(&sent).unwrap_or_default(), answer.revision, has_put, io)?;
+        let options = args.repeated.with_cluster(&args.client.connection, &client);
+        options.print_undo_hint(common_prefix(&sent).unwrap_or_default(), response.revision, has_put, io)?;
     }
-    if answer.succeeded { Ok(()) } else { Err(Failure::Quiet(Exit::ConditionFailed)) }
+    if response.succeeded { Ok(()) } else { Err(Failure::Quiet(Exit::ConditionFailed)) }
 }
 
-/// How many keys were deleted, and whether any was put.
-fn written(results: &[OperationResult]) -> (u64, bool) {
+/// Returns the number of deleted keys, and whether any key was put.
+fn count_writes(results: &[OperationResult]) -> (u64, bool) {
     let each = results.iter().map(|result| match result {
         OperationResult::Put { .. } => (0, true),
         OperationResult::Delete { deleted, .. } => (*deleted, false),
         OperationResult::Get { .. } => (0, false),
-        OperationResult::Txn { results, .. } => written(results),
+        OperationResult::Txn { results, .. } => count_writes(results),
     });
     each.fold((0, false), |all, one| (all.0 + one.0, all.1 || one.1))
 }
@@ -128,35 +128,35 @@ fn is_whole_keyspace(range: &Value) -> bool {
         let text = range.get(name).and_then(Value::as_str).map(|text| text.as_bytes().to_vec());
         text.or_else(|| STANDARD.decode(range.get(format!("{name}_base64"))?.as_str()?).ok())
     };
-    // No key is empty, so a zero byte is the first one. An end at 0xff is a common way to say "no end".
+    // Keys are never empty, so a zero byte is the smallest key. An end of 0xff commonly means "unbounded".
     let starts_at_first = bytes("start").is_some_and(|start| matches!(start.as_slice(), [] | [0]));
-    let is_open = bytes("end").is_none_or(|end| end.starts_with(&[0xff]));
-    bytes("prefix").is_some_and(|prefix| prefix.is_empty()) || (starts_at_first && is_open)
+    let is_unbounded = bytes("end").is_none_or(|end| end.starts_with(&[0xff]));
+    bytes("prefix").is_some_and(|prefix| prefix.is_empty()) || (starts_at_first && is_unbounded)
 }
 
-/// Bytes with which every key begins that the transaction `txn` may write; `None` if it only reads.
-fn shared_prefix<'a>(txn: &'a Value) -> Option<&'a [u8]> {
-    let shared = |one: &'a [u8], other: &'a [u8]| {
+/// Returns a common prefix of all keys that `txn` may write, or `None` if it is read-only.
+fn common_prefix<'a>(txn: &'a Value) -> Option<&'a [u8]> {
+    let common = |one: &'a [u8], other: &'a [u8]| {
         one.split_at(one.iter().zip(other).take_while(|(one, other)| one == other).count()).0
     };
     let operations = ["then", "else"].into_iter().filter_map(|branch| txn.get(branch)?.as_array()).flatten();
     let prefixes = operations.filter_map(|operation| {
         let Some(write) = operation.get("put").or(operation.get("delete")) else {
-            return shared_prefix(operation.get("txn")?);
+            return common_prefix(operation.get("txn")?);
         };
-        // Keys in Base64 and open ranges count as beginning with anything.
+        // Base64 keys and unbounded ranges count as having an empty prefix.
         let text = |name| write.get(name)?.as_str().map(str::as_bytes);
-        let range = text("start").zip(text("end")).map(|(start, end)| shared(start, end));
+        let range = text("start").zip(text("end")).map(|(start, end)| common(start, end));
         Some(text("key").or(text("prefix")).or(range).unwrap_or_default())
     });
-    prefixes.reduce(shared)
+    prefixes.reduce(common)
 }
 
 fn outcome(succeeded: bool) -> &'static str {
     if succeeded { "succeeded" } else { "not succeeded" }
 }
 
-/// One line for each operation, and one for each item.
+/// Prints one line per operation and one per item.
 fn print(results: &[OperationResult], io: &mut Io<'_>) -> Result<(), Failure> {
     for result in results {
         match result {

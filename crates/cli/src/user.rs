@@ -1,7 +1,7 @@
-//! `user`: users, their passwords and their roles.
+//! `user`: manages users, their passwords and their roles.
 
 use clap::Subcommand;
-use kvorum_client::{Client, Grant, Range, Right};
+use kvorum_client::{Client, Permission, PermissionType, Range};
 use serde_json::json;
 
 use crate::args::{ClientArgs, Format, help};
@@ -9,7 +9,7 @@ use crate::auth::ROOT;
 use crate::credential_args::NewPasswordArgs;
 use crate::failure::Failure;
 use crate::output::Io;
-use crate::role::{described, grant_json, keys_described, print_names};
+use crate::role::{describe_keys, describe_permission, permission_json, print_names};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum user add bob
@@ -17,8 +17,8 @@ pub(crate) const HELP: &str = help!(
   kvorum user get bob --detail
   kvorum user passwd bob
 
-A user may do what its roles may; see `kvorum role`. Users count once authentication
-is enabled; see `kvorum auth`."
+A user has the permissions of its roles; see `kvorum role`. They are enforced once
+authentication is enabled; see `kvorum auth`."
 );
 const ADD_HELP: &str = help!(
     "  kvorum user add bob
@@ -26,7 +26,7 @@ const ADD_HELP: &str = help!(
   openssl rand -hex 16 | tee password | kvorum user add bob --new-password-file -
   kvorum user add gateway --no-password
 
-Without a password a user can log in by a certificate alone."
+A user without a password can authenticate only with a client certificate."
 );
 const LIST_HELP: &str = help!("  kvorum user list\n  kvorum user list -o json");
 const GET_HELP: &str = help!("  kvorum user get bob\n  kvorum user get bob --detail");
@@ -41,15 +41,15 @@ const GRANT_HELP: &str = help!(
 );
 const REVOKE_HELP: &str = help!("  kvorum user revoke bob billing");
 
-/// The subcommands of `user`.
+/// Subcommands of `user`.
 #[derive(Debug, Subcommand)]
 pub enum UserAction {
-    /// Add a user, who has no role yet
+    /// Add a user with no roles
     #[command(after_help = ADD_HELP)]
     Add {
         /// The new user
         name: String,
-        /// Let nobody log in as this user by a password
+        /// Disable password authentication for this user
         #[arg(long, conflicts_with_all = ["new_password", "new_password_file"])]
         no_password: bool,
         #[command(flatten)]
@@ -63,12 +63,12 @@ pub enum UserAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Show the roles of a user
+    /// Show a user's roles
     #[command(after_help = GET_HELP)]
     Get {
         /// The user
         name: String,
-        /// Show the rights of the roles too
+        /// Also show each role's permissions
         #[arg(long)]
         detail: bool,
         #[command(flatten)]
@@ -82,7 +82,7 @@ pub enum UserAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Give a user another password
+    /// Change a user's password
     #[command(after_help = PASSWD_HELP)]
     Passwd {
         /// The user
@@ -92,7 +92,7 @@ pub enum UserAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Give a user a role
+    /// Grant a role to a user
     #[command(after_help = GRANT_HELP)]
     Grant {
         /// The user
@@ -102,7 +102,7 @@ pub enum UserAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Take a role from a user
+    /// Revoke a role from a user
     #[command(after_help = REVOKE_HELP)]
     Revoke {
         /// The user
@@ -138,17 +138,16 @@ pub(crate) async fn user(action: UserAction, io: &mut Io<'_>) -> Result<(), Fail
             (Some(name.clone()), Some(role.clone()))
         }
     };
-    carry_out(action, io).await.map_err(|failure| failure.naming(user.as_deref(), role.as_deref()))
+    execute(action, io).await.map_err(|failure| failure.with_subject(user.as_deref(), role.as_deref()))
 }
 
-async fn carry_out(action: UserAction, io: &mut Io<'_>) -> Result<(), Failure> {
+async fn execute(action: UserAction, io: &mut Io<'_>) -> Result<(), Failure> {
     match action {
         UserAction::Add { name, no_password, new_password, client } => {
             if name.contains(':') && !no_password {
-                let message =
-                    "the name of a user with a password has no colon, for the password begins behind one";
+                let message = "the name of a user with a password cannot contain a colon, which separates the name from the password";
                 return Err(Failure::usage(message)
-                    .hint("users of a certificate, such as spiffe://…, are added with --no-password"));
+                    .hint("add certificate users, such as spiffe://…, with --no-password"));
             }
             let cluster = client.client()?;
             let password = if no_password { None } else { Some(new_password.read(&name, io)?) };
@@ -172,35 +171,39 @@ async fn carry_out(action: UserAction, io: &mut Io<'_>) -> Result<(), Failure> {
         }
         UserAction::Delete { name, client } => {
             client.client()?.user_delete(&name).await?;
-            io.done(&format!("the user {name} is deleted"), &json!({ "deleted": name }))
+            io.done(&format!("deleted user {name}"), &json!({ "deleted": name }))
         }
         UserAction::Passwd { name, new_password, client } => {
             let cluster = client.client()?;
             let password = new_password.read(&name, io)?;
             cluster.user_set_password(&name, &password).await?;
-            // As with etcd, it stays without one.
-            if cluster.auth_can(&name, Right::Read, &Range::All).await.is_ok_and(|user| !user.has_password) {
-                let message = format!("{name} was added without a password, and can't log in by one");
+            // As in etcd, a user that was added without a password stays without one.
+            if cluster
+                .auth_can(&name, PermissionType::Read, &Range::All)
+                .await
+                .is_ok_and(|user| !user.has_password)
+            {
+                let message = format!("{name} was added without a password, and cannot log in with one");
                 let hint =
                     format!("delete {name} with `kvorum user delete`, and add it again with a password");
                 return Err(Failure::failed("no_password", message).hint(hint));
             }
-            io.done(&format!("{name} has another password"), &json!({ "user": name }))
+            io.done(&format!("changed the password of {name}"), &json!({ "user": name }))
         }
         UserAction::Grant { name, role, client } => {
             client.client()?.user_grant(&name, &role).await?;
             let json = json!({ "user": name, "role": role });
-            io.done(&format!("{name} has the role {role}"), &json)
+            io.done(&format!("granted role {role} to {name}"), &json)
         }
         UserAction::Revoke { name, role, client } => {
             client.client()?.user_revoke(&name, &role).await?;
             let json = json!({ "user": name, "revoked": role });
-            io.done(&format!("{name} has the role {role} no more"), &json)
+            io.done(&format!("revoked role {role} from {name}"), &json)
         }
     }
 }
 
-/// Shows the roles of a user with their rights.
+/// Prints a user's roles with their permissions.
 async fn print_detail(
     cluster: &Client,
     name: &str,
@@ -209,27 +212,37 @@ async fn print_detail(
 ) -> Result<(), Failure> {
     let mut detail = Vec::new();
     for role in roles {
-        let rights = if role == ROOT {
-            // It may do everything, and need not have been added.
-            vec![Grant { right: Right::ReadWrite, keys: Range::All }]
+        let permissions = if role == ROOT {
+            // The root role has every permission, and may not exist in the auth store.
+            vec![Permission { permission_type: PermissionType::ReadWrite, keys: Range::All }]
         } else {
-            cluster.role_rights(role).await?
+            cluster.role_permissions(role).await?
         };
-        detail.push((role, rights));
+        detail.push((role, permissions));
     }
-    let rights = detail.iter().flat_map(|(role, rights)| rights.iter().map(move |grant| (*role, grant)));
+    let permissions = detail
+        .iter()
+        .flat_map(|(role, permissions)| permissions.iter().map(move |permission| (*role, permission)));
     match io.format {
         Format::Json => {
-            let rights: Vec<_> = rights.map(|(role, grant)| grant_json(grant).with("role", role)).collect();
-            io.json(&json!({ "user": name, "roles": roles, "permissions": rights }))
+            let permissions: Vec<_> = permissions
+                .map(|(role, permission)| permission_json(permission).with("role", role))
+                .collect();
+            io.json(&json!({ "user": name, "roles": roles, "permissions": permissions }))
         }
-        Format::Text => detail.iter().try_for_each(|(role, rights)| {
+        Format::Text => detail.iter().try_for_each(|(role, permissions)| {
             io.line(role)?;
-            rights.iter().try_for_each(|grant| io.line(&format!("  {}", described(grant))))
+            permissions
+                .iter()
+                .try_for_each(|permission| io.line(&format!("  {}", describe_permission(permission))))
         }),
         Format::Table => {
-            let rows = rights.map(|(role, grant)| {
-                vec![role.clone(), grant.right.name().to_owned(), keys_described(&grant.keys)]
+            let rows = permissions.map(|(role, permission)| {
+                vec![
+                    role.clone(),
+                    permission.permission_type.name().to_owned(),
+                    describe_keys(&permission.keys),
+                ]
             });
             io.rows(&["ROLE", "PERMISSION", "KEYS"], rows)
         }

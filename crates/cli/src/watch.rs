@@ -1,4 +1,4 @@
-//! `watch`: what happens to keys, as it happens.
+//! `watch`: streams changes to keys.
 
 use std::ffi::OsString;
 
@@ -16,55 +16,54 @@ pub(crate) const HELP: &str = help!(
   kvorum watch --from-revision 41
   kvorum watch --prefix jobs/ --only put -o json | while read -r change; do …; done
 
-Text has one event a line: revision, `put` or `delete`, key, value, and with
---previous the value before, separated by tabs and escaped as `scan` does it. JSON
-has one revision a line: {\"revision\":7,\"events\":[…]}.
+Text output has one line per event: revision, `put` or `delete`, key, value and, with
+--previous, the previous value, separated by tabs and escaped as in `scan`. JSON
+output has one line per revision: {\"revision\":7,\"events\":[…]}.
 
-The watch goes on until Ctrl-C. When a connection breaks it goes on at another
-endpoint, and nothing is left out or told twice. A past that has been compacted
-cannot be watched: list the keys with `kvorum scan -o json` and go on from the
-revision that it tells."
+The watch runs until Ctrl-C. If the connection breaks, it resumes on another endpoint
+without missing or repeating events. Compacted revisions cannot be watched: list the
+keys with `kvorum scan -o json`, and resume after the revision that it reports."
 );
 
 /// Arguments of `watch`.
 #[derive(Debug, Args)]
 pub struct WatchArgs {
-    /// The key; every key unless a key or a range is given
+    /// The key to watch; all keys if no key or range is given
     #[arg(conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<OsString>,
-    /// Keys that begin with this
+    /// Watch keys with this prefix
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["start", "end"])]
     prefix: Option<OsString>,
-    /// The first key
+    /// Start of the range (inclusive)
     #[arg(long, value_name = "KEY")]
     start: Option<OsString>,
-    /// The first key that is left out
+    /// End of the range (exclusive)
     #[arg(long, value_name = "KEY")]
     end: Option<OsString>,
-    /// The first revision to tell about, at most the next one; from now on unless given
+    /// The first revision to report, at most the next one; only new changes if omitted
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     from_revision: Option<i64>,
-    /// Tell what was there before, too
+    /// Also print previous values
     #[arg(long)]
     previous: bool,
-    /// Leave out all other events
+    /// Print only events of this type
     #[arg(long, value_enum, value_name = "EVENT")]
     only: Option<OnlyArg>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
 
-/// What can happen to a key.
+/// An event type.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum OnlyArg {
-    /// It is set.
+    /// A key was written.
     Put,
-    /// It is removed.
+    /// A key was deleted.
     Delete,
 }
 
 pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let client = args.client.client_within(LONG_TIMEOUT)?;
+    let client = args.client.client_with_timeout(LONG_TIMEOUT)?;
     let range = match (args.key, args.prefix, args.start, args.end) {
         (Some(key), ..) => Range::Key(bytes(key)),
         (None, Some(prefix), ..) => Range::Prefix(bytes(prefix)),
@@ -80,7 +79,7 @@ pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failur
     loop {
         match watch.message().await {
             Ok(WatchMessage::Created { revision }) if !io.is_json() => {
-                io.note(&format!("watching what follows revision {revision}"));
+                io.notice(&format!("watching changes after revision {revision}"));
             }
             Ok(WatchMessage::Created { .. } | WatchMessage::Progress { .. }) => {}
             Ok(WatchMessage::Change { revision, events }) => {
@@ -91,7 +90,7 @@ pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failur
                 }
                 io.out.flush()?;
             }
-            Err(error) => return Err(ended(&watch, error)),
+            Err(error) => return Err(watch_failure(&watch, error)),
         }
     }
 }
@@ -124,16 +123,16 @@ fn change_json(revision: i64, events: &[Event]) -> Value {
     json!({ "revision": revision, "events": events.iter().map(event_json).collect::<Vec<_>>() })
 }
 
-/// Why a watch has ended, and how to go on.
-fn ended(watch: &Watch, error: Error) -> Failure {
+/// Converts the error that stopped a watch into a failure, with a hint on how to resume.
+fn watch_failure(watch: &Watch, error: Error) -> Failure {
     let compacted = error.code() == "compacted";
     let failure = Failure::from(error);
     match watch.revision() {
         _ if compacted => failure.hint(
-            "list the keys with `kvorum scan -o json`, and watch with --from-revision one above its revision",
+            "list the keys with `kvorum scan -o json`, and watch with --from-revision set to its revision plus one",
         ),
         Some(revision) => failure.hint(format!(
-            "everything up to revision {revision} was told; go on with --from-revision {}",
+            "all events up to revision {revision} were delivered; resume with --from-revision {}",
             revision + 1
         )),
         None => failure,

@@ -1,45 +1,43 @@
-//! Mistakes in how a certificate was made, each with the command that makes a good one.
+//! Common mistakes in generating a certificate, each with the command that generates a valid one.
 
 use rustls::CertificateError;
 
-use crate::{Usage, plain_names};
+use crate::{Usage, host_names};
 
-/// A mistake that short calls of `openssl` make.
+/// A mistake that minimal `openssl` commands produce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Flaw {
-    /// The certificate is an authority's, and is not itself trusted.
-    Authority,
-    /// It is signed by a certificate that is no authority's.
-    Signer,
-    /// It is of version 1, which the library does not read.
+pub enum CertLint {
+    /// The certificate is a CA certificate, and is not itself trusted.
+    CaUsedAsLeaf,
+    /// It is signed by a certificate that is not a CA.
+    IssuerNotCa,
+    /// It is X.509 version 1, which rustls does not support.
     Version1,
-    /// It is a server's, and names no host.
+    /// It is a server certificate without a host name.
     NoHost,
 }
 
-impl Flaw {
-    /// The flaw for which a certificate was refused, if that was the reason.
-    pub fn of(error: &CertificateError) -> Option<Self> {
+impl CertLint {
+    /// Returns the mistake that caused a certificate error, if any.
+    pub fn from_error(error: &CertificateError) -> Option<Self> {
         if let CertificateError::NotValidForNameContext { presented, .. } = error {
-            return plain_names(presented).is_empty().then_some(Self::NoHost);
+            return host_names(presented).is_empty().then_some(Self::NoHost);
         }
         let CertificateError::Other(other) = error else { return None };
         match other.0.downcast_ref() {
-            Some(webpki::Error::CaUsedAsEndEntity) => Some(Self::Authority),
-            Some(webpki::Error::EndEntityUsedAsCa) => Some(Self::Signer),
+            Some(webpki::Error::CaUsedAsEndEntity) => Some(Self::CaUsedAsLeaf),
+            Some(webpki::Error::EndEntityUsedAsCa) => Some(Self::IssuerNotCa),
             Some(webpki::Error::UnsupportedCertVersion) => Some(Self::Version1),
             _ => None,
         }
     }
 
-    /// Says what is wrong with "its certificate", and how to make one for `usage`.
+    /// Describes the mistake, and how to generate a valid certificate for `usage`.
     pub fn explain(self, usage: Usage) -> String {
         let reason = match self {
-            Self::Authority => {
-                "is an authority's (CA:TRUE), and that very certificate is not in the trusted file"
-            }
-            Self::Signer => "is signed by a certificate that is no authority's (CA:FALSE)",
-            Self::Version1 => "is of X.509 version 1, which is not supported",
+            Self::CaUsedAsLeaf => "is a CA certificate (CA:TRUE), and is not itself in the trusted file",
+            Self::IssuerNotCa => "is signed by a certificate that is not a CA (CA:FALSE)",
+            Self::Version1 => "is X.509 version 1, which is not supported",
             Self::NoHost => "names no host in a subjectAltName, and the common name does not count",
         };
         // A client must not get `serverAuth`, which would make it a member.

@@ -1,4 +1,4 @@
-//! The certificate that a client shows, as it is in its files when it is asked for.
+//! The client certificate, reloaded from its files for each handshake.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,28 +14,28 @@ use crate::{Error, certificates, read};
 
 /// A certificate and its key, which may be replaced while the program runs.
 #[derive(Debug)]
-pub(crate) struct Shown {
+pub(crate) struct ReloadingCert {
     certificate: PathBuf,
     key: PathBuf,
     provider: Arc<CryptoProvider>,
-    /// The last pair that could be used.
+    /// The last valid pair.
     last: Mutex<Arc<CertifiedKey>>,
 }
 
-impl Shown {
+impl ReloadingCert {
     pub(crate) fn read(certificate: &Path, key: &Path, provider: Arc<CryptoProvider>) -> Result<Self, Error> {
-        let last = Mutex::new(Arc::new(pair(certificate, key, &provider)?));
+        let last = Mutex::new(Arc::new(load_pair(certificate, key, &provider)?));
         Ok(Self { certificate: certificate.to_owned(), key: key.to_owned(), provider, last })
     }
 }
 
-impl ResolvesClientCert for Shown {
+impl ResolvesClientCert for ReloadingCert {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        // Nothing panics while it is locked.
+        // Nothing panics while holding the lock.
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        // One of the two may have been replaced and the other not yet.
-        if let Ok(now) = pair(&self.certificate, &self.key, &self.provider) {
-            *last = Arc::new(now);
+        // Keep the last pair if only one of the two files has been replaced so far.
+        if let Ok(current) = load_pair(&self.certificate, &self.key, &self.provider) {
+            *last = Arc::new(current);
         }
         Some(Arc::clone(&last))
     }
@@ -45,11 +45,11 @@ impl ResolvesClientCert for Shown {
     }
 }
 
-fn pair(certificate: &Path, key: &Path, provider: &CryptoProvider) -> Result<CertifiedKey, Error> {
+fn load_pair(certificate: &Path, key: &Path, provider: &CryptoProvider) -> Result<CertifiedKey, Error> {
     let chain = certificates("the certificate", certificate)?;
     let private = PrivateKeyDer::from_pem_slice(&read("the key", key)?)
         .map_err(|_| Error::Missing { what: "private key", path: key.to_owned() })?;
-    CertifiedKey::from_der(chain, private, provider).map_err(|error| Error::NoPair {
+    CertifiedKey::from_der(chain, private, provider).map_err(|error| Error::KeyMismatch {
         certificate: certificate.to_owned(),
         key: key.to_owned(),
         error,

@@ -1,4 +1,4 @@
-//! Why client and server did not come together, in words that name the side and the cause.
+//! Diagnosis of failed TLS handshakes, with messages that name the side and the cause.
 
 use std::error::Error;
 use std::io;
@@ -10,33 +10,35 @@ use rustls::{AlertDescription, CertificateError, ClientConnection, InvalidMessag
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::{Flaw, PortInfo, PortKind, Usage, WrongPort};
+use crate::{CertLint, PortInfo, PortKind, Usage, WrongPort};
 
-/// How long a server may take to answer a greeting.
-const GREETING: Duration = Duration::from_secs(1);
+/// Timeout for a server's reply to a `ClientHello` probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const DAY: u64 = 24 * 60 * 60;
 
-/// The reason why no connection was made. Nothing was carried out on it.
+/// Why a connection could not be established. No request was executed on it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
-    /// The server speaks TLS, and was asked without.
-    #[error("it speaks TLS, and was asked without")]
+pub enum TlsFault {
+    /// The server requires TLS, but the client connected without it.
+    #[error("it requires TLS, but the client connected without it")]
     TlsExpected,
-    /// The server was asked by TLS, and does not speak it.
-    #[error("it does not speak TLS")]
+    /// The client used TLS, but the server does not.
+    #[error("it does not use TLS")]
     NoTls,
-    /// The server has ended the connection when it was greeted in TLS.
-    #[error("it ended the connection during the handshake, as servers do that are full or speak no TLS")]
+    /// The server closed the connection during the handshake.
+    #[error(
+        "it closed the connection during the handshake; it may be at its connection limit, or not use TLS"
+    )]
     Closed,
-    /// The server's certificate is signed by nobody who is trusted.
-    #[error("its certificate is signed by no authority that is trusted here")]
-    UnknownAuthority,
-    /// The server's certificate is for other names.
-    #[error("its certificate is not for {asked}, but for {names}")]
-    OtherName {
-        /// The name or address by which the server was asked.
-        asked: String,
-        /// Those in its certificate.
+    /// The server's certificate is not signed by a trusted CA.
+    #[error("its certificate is not signed by a trusted CA")]
+    UnknownCa,
+    /// The server's certificate does not match the requested name.
+    #[error("its certificate is not for {requested}, but for {names}")]
+    NameMismatch {
+        /// The name or address that the client connected to.
+        requested: String,
+        /// The names in the certificate.
         names: String,
     },
     /// The server's certificate has expired.
@@ -45,79 +47,80 @@ pub enum Fault {
     /// The server's certificate is not valid yet.
     #[error("its certificate is not valid yet")]
     NotValidYet,
-    /// The server wants a certificate of its clients, and was shown none.
-    #[error("it wants a certificate of its clients, and was shown none")]
-    CertificateWanted,
-    /// The server does not take the client's certificate.
-    #[error("it does not take this client's certificate: {0}")]
-    CertificateRefused(&'static str),
-    /// The address is a node's port for something else than clients.
+    /// The server requires a client certificate, and none was presented.
+    #[error("it requires a client certificate, and none was presented")]
+    CertificateRequired,
+    /// The server rejected the client's certificate.
+    #[error("it rejected this client's certificate: {0}")]
+    CertificateRejected(&'static str),
+    /// The address is one of a node's non-client ports.
     #[error(transparent)]
     WrongPort(WrongPort),
-    /// Anything else.
+    /// Any other TLS error.
     #[error("TLS failed: {0}")]
     Other(String),
 }
 
-impl Fault {
-    /// The fault that is the cause of an error, if TLS is.
-    pub fn of(error: &(dyn Error + 'static)) -> Option<Self> {
+impl TlsFault {
+    /// Returns the TLS fault in an error's source chain, if there is one.
+    pub fn from_error(error: &(dyn Error + 'static)) -> Option<Self> {
         causes(error).find_map(|cause| cause.downcast_ref::<rustls::Error>()).map(Self::from)
     }
 
-    /// The same for an error of connecting by TLS, which also fails when the server says nothing.
-    pub fn of_handshake(error: &(dyn Error + 'static)) -> Option<Self> {
+    /// Returns the TLS fault of a failed handshake, which includes a server that closes the connection
+    /// without an alert.
+    pub fn from_handshake_error(error: &(dyn Error + 'static)) -> Option<Self> {
         let kinds = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
-        let is_end = |cause: &io::Error| kinds.contains(&cause.kind());
-        let ended = || causes(error).filter_map(|cause| cause.downcast_ref()).any(is_end);
-        Self::of(error).or_else(|| ended().then_some(Self::Closed))
+        let is_closed = |cause: &io::Error| kinds.contains(&cause.kind());
+        let was_closed = || causes(error).filter_map(|cause| cause.downcast_ref()).any(is_closed);
+        Self::from_error(error).or_else(|| was_closed().then_some(Self::Closed))
     }
 
-    /// Replaces the fault by [`Self::WrongPort`] if `addr`, which is `host:port`, is not a node's client
-    /// port. Other ports have other certificates or none, so the handshake fails for misleading reasons.
+    /// Replaces the fault with [`Self::WrongPort`] if `addr`, which is `host:port`, is not a node's client
+    /// port. Other ports have different certificates or none, so the handshake fails for misleading reasons.
     pub async fn or_wrong_port(self, addr: &str) -> Self {
-        if !self.lasts() {
+        if !self.is_permanent() {
             return self;
         }
         PortInfo::probe(TcpStream::connect(addr), PortKind::Client).await.map_or(self, Self::WrongPort)
     }
 
-    /// True if the same will happen again until somebody fixes it. A server that only ended the connection
-    /// may be starting anew, or have no place for the moment.
-    pub fn lasts(&self) -> bool {
+    /// Returns whether the fault persists until an operator fixes it. A server that only closed the
+    /// connection may be restarting, or temporarily at its connection limit.
+    pub fn is_permanent(&self) -> bool {
         !matches!(self, Self::Closed)
     }
 
-    /// True if the server said so about the client's certificate. By TLS 1.3 it does so when the
-    /// client has sent its first request already, which is then not looked at.
-    pub fn is_of_client(&self) -> bool {
-        matches!(self, Self::CertificateWanted | Self::CertificateRefused(_))
+    /// Returns whether the server objected to the client's certificate. With TLS 1.3 that happens after the
+    /// client has sent its first request, which the server then ignores.
+    pub fn is_client_cert_error(&self) -> bool {
+        matches!(self, Self::CertificateRequired | Self::CertificateRejected(_))
     }
 }
 
-impl From<&rustls::Error> for Fault {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the library may add others, which are told alike")]
+impl From<&rustls::Error> for TlsFault {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "rustls may add variants, which are handled alike")]
     fn from(error: &rustls::Error) -> Self {
         match error {
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Self::NoTls,
-            rustls::Error::InvalidCertificate(error) => Self::of_server(error),
-            rustls::Error::AlertReceived(alert) => Self::of_alert(*alert),
+            rustls::Error::InvalidCertificate(error) => Self::from_certificate_error(error),
+            rustls::Error::AlertReceived(alert) => Self::from_alert(*alert),
             error => Self::Other(error.to_string()),
         }
     }
 }
 
-impl Fault {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the library may add others, which are told alike")]
-    fn of_server(error: &CertificateError) -> Self {
-        if let Some(flaw) = Flaw::of(error) {
-            return Self::Other(flaw.explain(Usage::Server));
+impl TlsFault {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "rustls may add variants, which are handled alike")]
+    fn from_certificate_error(error: &CertificateError) -> Self {
+        if let Some(lint) = CertLint::from_error(error) {
+            return Self::Other(lint.explain(Usage::Server));
         }
         match error {
-            // Another authority of the same name has other keys.
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::UnknownAuthority,
+            // A different CA with the same name shows up as a bad signature.
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::UnknownCa,
             CertificateError::NotValidForNameContext { expected, presented } => {
-                Self::OtherName { asked: expected.to_str().into_owned(), names: plain_names(presented) }
+                Self::NameMismatch { requested: expected.to_str().into_owned(), names: host_names(presented) }
             }
             CertificateError::Expired => Self::Expired(String::new()),
             CertificateError::ExpiredContext { time, not_after } => {
@@ -128,67 +131,67 @@ impl Fault {
                 })
             }
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => Self::NotValidYet,
-            error => Self::Other(format!("its certificate can't be believed: {error}")),
+            error => Self::Other(format!("its certificate is invalid: {error}")),
         }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the library may add others, which are told alike")]
-    fn of_alert(alert: AlertDescription) -> Self {
-        Self::CertificateRefused(match alert {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "rustls may add variants, which are handled alike")]
+    fn from_alert(alert: AlertDescription) -> Self {
+        Self::CertificateRejected(match alert {
             AlertDescription::CertificateRequired | AlertDescription::NoCertificate => {
-                return Self::CertificateWanted;
+                return Self::CertificateRequired;
             }
-            AlertDescription::UnknownCA => "it knows no authority that has signed it",
+            AlertDescription::UnknownCA => "it is not signed by a CA that the server trusts",
             AlertDescription::CertificateExpired => "it has expired, or is not valid yet",
             AlertDescription::CertificateRevoked => "it was revoked",
-            AlertDescription::BadCertificate => "it is missing or damaged",
-            AlertDescription::UnsupportedCertificate => "it is not meant for clients",
-            AlertDescription::AccessDenied => "its name is not among those that are let in",
+            AlertDescription::BadCertificate => "it is missing or malformed",
+            AlertDescription::UnsupportedCertificate => "it is not valid for client authentication",
+            AlertDescription::AccessDenied => "its name is not on the server's allowlist",
             AlertDescription::DecryptError | AlertDescription::CertificateUnknown => "it can't be verified",
-            // Also of servers that want a certificate by TLS 1.2.
+            // Also sent by TLS 1.2 servers that require a client certificate.
             AlertDescription::HandshakeFailure => {
-                let message = "it ended the handshake; it may want a certificate of its clients";
+                let message = "it aborted the handshake; it may require a client certificate";
                 return Self::Other(message.to_owned());
             }
-            alert => return Self::Other(format!("it ended the connection with {alert:?}")),
+            alert => return Self::Other(format!("it closed the connection with {alert:?}")),
         })
     }
 }
 
-/// An error and all that is behind it.
+/// Iterates over an error and its source chain.
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |&error| {
-        // The parts of such an error are not its source.
+        // `io::Error::source` skips the error that it wraps.
         let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         inner.map(|inner| inner as &(dyn Error + 'static)).or_else(|| error.source())
     })
 }
 
-/// The hosts among the names of a certificate, as an error of the library has them.
-pub fn plain_names(presented: &[String]) -> String {
-    presented.iter().filter_map(|name| plain_name(name)).collect::<Vec<_>>().join(", ")
+/// Formats the host names and IP addresses among the certificate names in a rustls error.
+pub fn host_names(presented: &[String]) -> String {
+    presented.iter().filter_map(|name| host_name(name)).collect::<Vec<_>>().join(", ")
 }
 
-/// The host in `DnsName("kv1")` or `IpAddress(10.0.0.1)`; other names are of no help here.
-fn plain_name(name: &str) -> Option<&str> {
+/// Extracts the host from `DnsName("kv1")` or `IpAddress(10.0.0.1)`. Other name types are ignored.
+fn host_name(name: &str) -> Option<&str> {
     let dns = name.strip_prefix("DnsName(\"").and_then(|name| name.strip_suffix("\")"));
     dns.or_else(|| name.strip_prefix("IpAddress(")?.strip_suffix(')'))
 }
 
-/// Finds out whether the server at `addr`, which is `host:port`, answers a greeting of TLS in TLS.
-pub async fn speaks_tls(addr: &str) -> bool {
-    let answer = async {
+/// Returns whether the server at `addr`, which is `host:port`, replies to a `ClientHello` with a TLS record.
+pub async fn probe_tls(addr: &str) -> bool {
+    let probe = async {
         let name = ServerName::try_from("localhost").map_err(io::Error::other)?;
-        let mut greeting = Vec::new();
+        let mut client_hello = Vec::new();
         ClientConnection::new(Arc::new(crate::no_tls()), name)
             .map_err(io::Error::other)?
-            .write_tls(&mut greeting)?;
+            .write_tls(&mut client_hello)?;
         let mut stream = TcpStream::connect(addr).await?;
-        stream.write_all(&greeting).await?;
-        let mut begin = [0; 2];
-        stream.read_exact(&mut begin).await?;
-        io::Result::Ok(begin)
+        stream.write_all(&client_hello).await?;
+        let mut record_header = [0; 2];
+        stream.read_exact(&mut record_header).await?;
+        io::Result::Ok(record_header)
     };
-    // A handshake or an alert, of version 3, as all of TLS is to itself.
-    matches!(tokio::time::timeout(GREETING, answer).await, Ok(Ok([21 | 22, 3])))
+    // A handshake (22) or alert (21) record with major version 3, which all TLS versions use.
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, probe).await, Ok(Ok([21 | 22, 3])))
 }

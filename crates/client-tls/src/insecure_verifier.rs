@@ -1,4 +1,4 @@
-//! Trust in any server, for those who ask for it.
+//! A verifier that skips certificate validation, for callers that opt in.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{
@@ -7,12 +7,12 @@ use rustls::crypto::{
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
-/// Takes every certificate, as long as the server has its key.
+/// Accepts any certificate, as long as the server has its private key.
 #[derive(Debug)]
 pub struct AnyServer(WebPkiSupportedAlgorithms);
 
 impl AnyServer {
-    /// A verifier that checks by `provider` whether a server has its key.
+    /// Creates a verifier that checks handshake signatures with `provider`.
     pub fn new(provider: &CryptoProvider) -> Self {
         Self(provider.signature_verification_algorithms)
     }

@@ -1,12 +1,11 @@
-//! TLS of a client: which servers it trusts, which certificate it shows, and why a connection
-//! could not be made.
+//! Client-side TLS: server verification, client certificates, and diagnosis of failed handshakes.
 //!
-//! The client library, the commands and the load generator connect by the same [`Tls`] and find
-//! the same [`Fault`]s. Cryptography is ring's, whatever else a program has installed, and the
-//! system's authorities are looked for only if a client needs them.
+//! The client library, the CLI and the load generator share one [`Tls`] configuration and report the same
+//! [`TlsFault`]s. Cryptography always comes from ring, whichever provider the program has installed, and the
+//! system's CAs are loaded only if needed.
 //!
-//! Nodes, which are clients of each other, share the [`provider`], [`Trusted`], [`AnyServer`], [`Flaw`] and
-//! [`plain_names`].
+//! Nodes, which are clients of each other, share the [`provider`], [`TrustStore`], [`AnyServer`],
+//! [`CertLint`] and [`host_names`].
 
 mod cert_lint;
 mod client_cert;
@@ -26,17 +25,17 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
 
-pub use cert_lint::Flaw;
-pub use handshake_error::{Fault, plain_names, speaks_tls};
+pub use cert_lint::CertLint;
+pub use handshake_error::{TlsFault, host_names, probe_tls};
 pub use insecure_verifier::AnyServer;
 #[cfg(feature = "options")]
 pub use options::Options;
-pub use trust_store::{Trusted, Usage};
+pub use trust_store::{TrustStore, Usage};
 pub use wrong_port::{PortInfo, PortKind, WrongPort};
 
-use crate::client_cert::Shown;
+use crate::client_cert::ReloadingCert;
 
-/// The way in which a client speaks TLS. All files are in PEM.
+/// A client's TLS settings. All files are PEM.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tls {
     ca: Option<PathBuf>,
@@ -44,86 +43,87 @@ pub struct Tls {
     skip_verify: bool,
 }
 
-/// Why a client can't speak TLS as it was told to.
+/// An invalid TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A file can't be read.
+    /// A file cannot be read.
     #[error("cannot read {what} {}: {error}", .path.display())]
     Unreadable {
-        /// The part that the file plays.
+        /// The purpose of the file.
         what: &'static str,
         /// The file.
         path: PathBuf,
-        /// The system's words.
+        /// The I/O error.
         error: io::Error,
     },
-    /// A file does not hold what it should, or not in a form that is understood.
+    /// A file lacks the expected content, or has it in an unsupported format.
     #[error("{} holds no {what} in PEM", .path.display())]
     Missing {
-        /// The thing that is looked for.
+        /// The expected content.
         what: &'static str,
         /// The file.
         path: PathBuf,
     },
-    /// Certificate and key are not a pair, or of a kind that is not supported.
+    /// The certificate and the key do not match, or are of an unsupported type.
     #[error("{} and {} can't be used together: {error}", .certificate.display(), .key.display())]
-    NoPair {
-        /// The file with the certificate.
+    KeyMismatch {
+        /// The certificate file.
         certificate: PathBuf,
-        /// The file with the key.
+        /// The key file.
         key: PathBuf,
-        /// Why not.
+        /// The reason.
         error: rustls::Error,
     },
-    /// No authority was named, and the system has none either.
-    #[error("no authority is named whose certificates are trusted, and this system knows none")]
-    NoAuthority,
+    /// No CA file was given, and the system has no CA certificates.
+    #[error("no CA certificate was given, and the system has none")]
+    NoCa,
 }
 
 impl Tls {
-    /// Trusts the system's authorities and shows no certificate.
+    /// Creates settings that trust the system's CAs and present no client certificate.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Trusts the certificates in this file and those that its authorities have signed, and no others.
+    /// Trusts only the certificates in this file and those signed by its CAs.
     #[must_use]
     pub fn ca(mut self, file: impl Into<PathBuf>) -> Self {
         self.ca = Some(file.into());
         self
     }
 
-    /// Shows this certificate to servers that ask for one. Both files are read again for each
-    /// connection, so that a renewed certificate is used without a restart.
+    /// Presents this client certificate to servers that request one (mTLS). Both files are reread for each
+    /// connection, so a renewed certificate is used without a restart.
     #[must_use]
     pub fn certificate(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.certificate = Some((certificate.into(), key.into()));
         self
     }
 
-    /// Trusts every server, whatever its certificate says: what is sent can then be read and
-    /// changed by anybody who is on the way. For tests.
+    /// Disables server certificate verification, which lets anyone on the network path read and modify the
+    /// traffic. For tests only.
     #[must_use]
-    pub fn danger_trust_anybody(mut self) -> Self {
+    pub fn danger_skip_verify(mut self) -> Self {
         self.skip_verify = true;
         self
     }
 
-    /// The configuration of connections, on which one of the protocols of `alpn` is spoken.
+    /// Builds the rustls configuration, offering the `alpn` protocols.
     ///
     /// # Errors
-    /// When a file can't be read or does not hold what it should, and when there is nobody to trust.
+    /// [`Error::Unreadable`] or [`Error::Missing`] for an invalid file, [`Error::KeyMismatch`] if the
+    /// certificate and key do not match, and [`Error::NoCa`] if there is no CA to trust.
     pub fn config(&self, alpn: &[&str]) -> Result<ClientConfig, Error> {
         let provider = provider();
         let config = builder(&provider);
         let config = if self.skip_verify {
             config.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer::new(&provider)))
         } else {
-            config.dangerous().with_custom_certificate_verifier(Arc::new(self.trusted()?))
+            config.dangerous().with_custom_certificate_verifier(Arc::new(self.trust_store()?))
         };
         let mut config = match &self.certificate {
             Some((certificate, key)) => {
-                config.with_client_cert_resolver(Arc::new(Shown::read(certificate, key, provider)?))
+                config.with_client_cert_resolver(Arc::new(ReloadingCert::read(certificate, key, provider)?))
             }
             None => config.with_no_client_auth(),
         };
@@ -131,29 +131,32 @@ impl Tls {
         Ok(config)
     }
 
-    fn trusted(&self) -> Result<Trusted, Error> {
+    fn trust_store(&self) -> Result<TrustStore, Error> {
         let Some(path) = &self.ca else {
             let mut found = rustls_native_certs::load_native_certs().certs;
-            // Those that can't be read are as good as none.
-            found.retain(|certificate| Trusted::new(vec![certificate.clone()]).is_ok());
-            let trusted = Trusted::new(found).ok().filter(|trusted| !trusted.subjects().is_empty());
-            return trusted.ok_or(Error::NoAuthority);
+            // Ignore certificates that cannot be parsed.
+            found.retain(|certificate| TrustStore::new(vec![certificate.clone()]).is_ok());
+            let store = TrustStore::new(found).ok().filter(|store| !store.subjects().is_empty());
+            return store.ok_or(Error::NoCa);
         };
-        Trusted::new(certificates("the authorities' certificates", path)?)
-            .map_err(|_| Error::Missing { what: "certificate of an authority", path: path.clone() })
+        TrustStore::new(certificates("the CA certificates", path)?)
+            .map_err(|_| Error::Missing { what: "CA certificate", path: path.clone() })
     }
 }
 
-/// The configuration of a client that speaks no TLS, for libraries that want one all the same. It
-/// reads no file and trusts nobody.
+/// Returns a placeholder configuration for libraries that require one even without TLS. It reads no files and
+/// trusts no server.
 pub fn no_tls() -> ClientConfig {
     builder(&provider()).with_root_certificates(RootCertStore::empty()).with_no_client_auth()
 }
 
-#[expect(deprecated, reason = "the other provider takes a C compiler and minutes, and browsers know both")]
+#[expect(
+    deprecated,
+    reason = "the other provider needs a C compiler and minutes to build, and browsers support both"
+)]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring::default_provider()));
 
-/// The cryptography of all connections, for others who are to have the same.
+/// Returns the crypto provider of all connections, so that other crates can use the same one.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::clone(&PROVIDER)
 }
@@ -168,10 +171,10 @@ fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, Error> {
     std::fs::read(path).map_err(|error| Error::Unreadable { what, path: path.to_owned(), error })
 }
 
-/// All certificates in a file, which are at least one.
+/// Reads all certificates in a file, which must contain at least one.
 fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let text = read(what, path)?;
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
+    let pem = read(what, path)?;
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     let certificates = certificates.ok().filter(|certificates| !certificates.is_empty());
     certificates.ok_or_else(|| Error::Missing { what: "certificate", path: path.to_owned() })
 }

@@ -1,16 +1,16 @@
-//! The options by which a command speaks TLS.
+//! Command-line TLS options.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::builder::{FalseyValueParser, OsStringValueParser};
 
-use crate::{Fault, Tls};
+use crate::{Tls, TlsFault};
 
-/// The authorities to trust and the certificate to show. Any of them asks for TLS.
+/// The CAs to trust and the client certificate to present. Any of these options enables TLS.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Options {
-    /// Certificates of the authorities by which nodes are known; any of these options asks for TLS
+    /// CA certificates for verifying the nodes; any of these options enables TLS
     #[arg(
         id = "tls_ca",
         long = "cacert",
@@ -19,7 +19,7 @@ pub struct Options {
         value_parser = OsStringValueParser::new()
     )]
     pub ca: Option<OsString>,
-    /// The certificate to show to nodes that want one
+    /// Client certificate for nodes that require one
     #[arg(
         id = "tls_certificate",
         long = "cert",
@@ -28,7 +28,7 @@ pub struct Options {
         value_parser = OsStringValueParser::new()
     )]
     pub certificate: Option<OsString>,
-    /// The key of that certificate
+    /// Private key of the client certificate
     #[arg(
         id = "tls_key",
         long = "key",
@@ -37,7 +37,7 @@ pub struct Options {
         value_parser = OsStringValueParser::new()
     )]
     pub key: Option<OsString>,
-    /// Trust any node, whatever its certificate says; for tests only
+    /// Skip verification of the nodes' certificates; for tests only
     #[arg(
         id = "tls_skip_verify",
         long = "insecure-skip-tls-verify",
@@ -48,12 +48,12 @@ pub struct Options {
 }
 
 impl Options {
-    /// The way in which the options ask for TLS; `None` if they don't.
+    /// Returns the TLS settings, or `None` if no option enables TLS.
     ///
     /// # Errors
-    /// A word on the option to add, if a certificate or a key is given without the other.
+    /// A message naming the missing option, if a certificate or a key is given without the other.
     pub fn tls(&self) -> Result<Option<Tls>, &'static str> {
-        // An empty variable is how one unsets it for a single command.
+        // Treat an empty variable as unset, which is how users override it for one command.
         let given = |file: &Option<OsString>| file.clone().filter(|file| !file.is_empty()).map(PathBuf::from);
         let mut tls = Tls::new();
         if let Some(ca) = given(&self.ca) {
@@ -66,39 +66,37 @@ impl Options {
             (None, None) => {}
         }
         if self.skip_verify {
-            tls = tls.danger_trust_anybody();
+            tls = tls.danger_skip_verify();
         }
         Ok(Some(tls).filter(|tls| *tls != Tls::new()))
     }
 }
 
-impl Fault {
-    /// The options that mend it, or what else does.
-    pub fn remedy(&self) -> &'static str {
+impl TlsFault {
+    /// Returns a hint on which options or actions fix the fault.
+    pub fn hint(&self) -> &'static str {
         match self {
             Self::TlsExpected => {
-                "name the certificate of the cluster's authority with --cacert or KVORUM_CACERT, or write https:// before the address"
+                "pass the cluster's CA certificate with --cacert or KVORUM_CACERT, or prefix the address with https://"
             }
             Self::NoTls => {
-                "leave out --cacert, --cert and --key and unset their variables, or write http:// before the address"
+                "omit --cacert, --cert and --key and unset their variables, or prefix the address with http://"
             }
             Self::Closed => {
-                "try again later; if the node speaks no TLS, leave out --cacert, --cert and --key, or write http:// before the address"
+                "try again later; if the node does not use TLS, omit --cacert, --cert and --key, or prefix the address with http://"
             }
-            Self::UnknownAuthority => {
-                "name the certificate of the authority that signed it with --cacert or KVORUM_CACERT"
+            Self::UnknownCa => "pass the certificate of the CA that signed it with --cacert or KVORUM_CACERT",
+            Self::NameMismatch { .. } => {
+                "use a name from the node's certificate in --endpoints, or issue it a certificate for this name"
             }
-            Self::OtherName { .. } => {
-                "name the node with --endpoints as its certificate does, or give it a certificate for this name"
-            }
-            Self::Expired(_) => "give the node a new certificate, which it takes up without a restart",
+            Self::Expired(_) => "give the node a new certificate, which it loads without a restart",
             Self::NotValidYet => {
-                "compare the clocks of this machine and of the one that made the certificate"
+                "compare the clocks of this machine and of the one that issued the certificate"
             }
-            Self::CertificateWanted => "show one with --cert and --key, or KVORUM_CERT and KVORUM_KEY",
-            Self::CertificateRefused(_) => "show another one with --cert and --key",
+            Self::CertificateRequired => "pass one with --cert and --key, or KVORUM_CERT and KVORUM_KEY",
+            Self::CertificateRejected(_) => "pass a different one with --cert and --key",
             Self::WrongPort(_) => {
-                "name the nodes' client ports (--http-addr) in --endpoints; `kvorum status` and `kvorum member list` show peer addresses"
+                "use the nodes' client ports (--http-addr) in --endpoints; `kvorum status` and `kvorum member list` show peer addresses"
             }
             Self::Other(_) => "check --cacert, --cert and --key",
         }

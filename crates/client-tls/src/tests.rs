@@ -1,10 +1,10 @@
-//! Handshakes with a server of TLS, and what is said when they fail.
+//! Tests of TLS handshakes and of the faults reported when they fail.
 
 use std::fs;
 use std::io;
 use std::sync::Arc;
 
-use kvorum_mock_server::{Scripted, Secured, Step, Terms};
+use kvorum_mock_server::{MockServer, Step, TlsProxy, TlsSettings};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -12,96 +12,102 @@ use tokio_rustls::TlsConnector;
 
 use super::*;
 
-async fn node() -> Scripted {
-    Scripted::steps([Step::reply(200, "hello")]).await
+async fn node() -> MockServer {
+    MockServer::steps([Step::reply(200, "hello")]).await
 }
 
-/// Connects, asks for something and reads the first bytes of the answer.
-async fn ask(addr: &str, config: Arc<ClientConfig>) -> io::Result<()> {
+/// Connects, sends a request and reads the first bytes of the response.
+async fn send_request(addr: &str, config: Arc<ClientConfig>) -> io::Result<()> {
     let stream = TcpStream::connect(addr).await?;
     let name = ServerName::try_from("127.0.0.1").unwrap();
     let mut stream = TlsConnector::from(config).connect(name, stream).await?;
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await?;
-    let mut begin = [0; 12];
-    stream.read_exact(&mut begin).await?;
-    assert_eq!(&begin, b"HTTP/1.1 200");
+    let mut status_line = [0; 12];
+    stream.read_exact(&mut status_line).await?;
+    assert_eq!(&status_line, b"HTTP/1.1 200");
     Ok(())
 }
 
-async fn fault(server: &Secured, tls: Tls) -> Option<Fault> {
+async fn fault(server: &TlsProxy, tls: Tls) -> Option<TlsFault> {
     let config = Arc::new(tls.config(&["http/1.1"]).unwrap());
-    ask(server.addr(), config).await.err().map(|error| Fault::of(&error).unwrap())
+    send_request(server.addr(), config).await.err().map(|error| TlsFault::from_error(&error).unwrap())
 }
 
 #[tokio::test]
-async fn a_server_is_believed_for_its_authority_its_name_and_its_time() {
+async fn server_verification_checks_ca_name_and_expiry() {
     let node = node().await;
-    let good = Secured::start(node.addr(), Terms::default()).await;
-    let other = Secured::start(node.addr(), Terms { host: "kv1.example.org", ..Terms::default() }).await;
-    let old = Secured::start(node.addr(), Terms { days: 0, ..Terms::default() }).await;
-    let trusting = |server: &Secured| Tls::new().ca(server.authority());
+    let good = TlsProxy::start(node.addr(), TlsSettings::default()).await;
+    let other =
+        TlsProxy::start(node.addr(), TlsSettings { host: "kv1.example.org", ..TlsSettings::default() }).await;
+    let old = TlsProxy::start(node.addr(), TlsSettings { days: 0, ..TlsSettings::default() }).await;
+    let trusting = |server: &TlsProxy| Tls::new().ca(server.ca());
     assert_eq!(fault(&good, trusting(&good)).await, None);
-    assert_eq!(fault(&good, trusting(&old)).await, Some(Fault::UnknownAuthority));
-    assert_eq!(fault(&old, trusting(&old)).await, Some(Fault::Expired(" today".to_owned())));
-    let names = Fault::OtherName { asked: "127.0.0.1".to_owned(), names: "kv1.example.org".to_owned() };
+    assert_eq!(fault(&good, trusting(&old)).await, Some(TlsFault::UnknownCa));
+    assert_eq!(fault(&old, trusting(&old)).await, Some(TlsFault::Expired(" today".to_owned())));
+    let names =
+        TlsFault::NameMismatch { requested: "127.0.0.1".to_owned(), names: "kv1.example.org".to_owned() };
     assert_eq!(fault(&other, trusting(&other)).await, Some(names));
     for server in [good, other, old] {
-        assert_eq!(fault(&server, Tls::new().danger_trust_anybody()).await, None);
+        assert_eq!(fault(&server, Tls::new().danger_skip_verify()).await, None);
     }
 }
 
 #[tokio::test]
-async fn a_client_shows_the_certificate_that_its_files_hold_now() {
+async fn client_certificate_is_reloaded_from_files() {
     let node = node().await;
-    let terms = Terms { wants_certificates: true, ..Terms::default() };
+    let terms = TlsSettings { require_client_cert: true, ..TlsSettings::default() };
     let (server, other) =
-        (Secured::start(node.addr(), terms).await, Secured::start(node.addr(), terms).await);
-    let tls = Tls::new().ca(server.authority());
-    assert_eq!(fault(&server, tls.clone()).await, Some(Fault::CertificateWanted));
+        (TlsProxy::start(node.addr(), terms).await, TlsProxy::start(node.addr(), terms).await);
+    let tls = Tls::new().ca(server.ca());
+    assert_eq!(fault(&server, tls.clone()).await, Some(TlsFault::CertificateRequired));
     let [certificate, key] = other.client("billing");
     let config = Arc::new(tls.certificate(&certificate, &key).config(&[]).unwrap());
-    let refused = ask(server.addr(), Arc::clone(&config)).await.unwrap_err();
-    let refused = Fault::of(&refused).unwrap();
-    assert!(matches!(refused, Fault::CertificateRefused(_)) && refused.is_of_client(), "{refused}");
+    let rejected = send_request(server.addr(), Arc::clone(&config)).await.unwrap_err();
+    let rejected = TlsFault::from_error(&rejected).unwrap();
+    assert!(
+        matches!(rejected, TlsFault::CertificateRejected(_)) && rejected.is_client_cert_error(),
+        "{rejected}"
+    );
     let [new_certificate, new_key] = server.client("billing");
     fs::copy(new_certificate, &certificate).unwrap();
-    // Half replaced, the pair that was there is shown on.
-    assert!(ask(server.addr(), Arc::clone(&config)).await.is_err());
+    // With only one file replaced, the previous pair is still presented.
+    assert!(send_request(server.addr(), Arc::clone(&config)).await.is_err());
     fs::copy(new_key, &key).unwrap();
-    ask(server.addr(), config).await.unwrap();
+    send_request(server.addr(), config).await.unwrap();
 }
 
 #[tokio::test]
-async fn it_is_found_out_who_speaks_tls() {
+async fn probe_detects_whether_server_uses_tls() {
     let node = node().await;
-    let server = Secured::start(node.addr(), Terms::default()).await;
-    assert!(speaks_tls(server.addr()).await);
-    assert!(!speaks_tls(node.addr()).await);
-    let config = Arc::new(Tls::new().ca(server.authority()).config(&[]).unwrap());
-    let speaker = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addr = speaker.local_addr().unwrap().to_string();
-    let speaking = tokio::spawn(async move {
-        let (mut stream, _) = speaker.accept().await.unwrap();
+    let server = TlsProxy::start(node.addr(), TlsSettings::default()).await;
+    assert!(probe_tls(server.addr()).await);
+    assert!(!probe_tls(node.addr()).await);
+    let config = Arc::new(Tls::new().ca(server.ca()).config(&[]).unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap().to_string();
+    let plain_server = tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
         stream
     });
-    let error = ask(&addr, Arc::clone(&config)).await.unwrap_err();
-    assert_eq!(Fault::of(&error), Some(Fault::NoTls));
-    speaking.await.unwrap();
-    let error = ask(node.addr(), config).await.unwrap_err();
-    assert_eq!((Fault::of(&error), Fault::of_handshake(&error)), (None, Some(Fault::Closed)));
+    let error = send_request(&addr, Arc::clone(&config)).await.unwrap_err();
+    assert_eq!(TlsFault::from_error(&error), Some(TlsFault::NoTls));
+    plain_server.await.unwrap();
+    let error = send_request(node.addr(), config).await.unwrap_err();
+    assert_eq!(
+        (TlsFault::from_error(&error), TlsFault::from_handshake_error(&error)),
+        (None, Some(TlsFault::Closed))
+    );
 }
 
 #[tokio::test]
-async fn files_that_are_of_no_use_are_named() {
+async fn invalid_files_are_named_in_error() {
     let node = node().await;
-    let server = Secured::start(node.addr(), Terms::default()).await;
+    let server = TlsProxy::start(node.addr(), TlsSettings::default()).await;
     let ([certificate, key], [_, other_key]) = (server.client("a"), server.client("b"));
     let error = |tls: Tls| tls.config(&[]).unwrap_err().to_string();
-    let trusting = || Tls::new().ca(server.authority());
-    assert!(
-        error(Tls::new().ca("/no/such")).starts_with("cannot read the authorities' certificates /no/such")
-    );
+    let trusting = || Tls::new().ca(server.ca());
+    assert!(error(Tls::new().ca("/no/such")).starts_with("cannot read the CA certificates /no/such"));
     assert!(error(Tls::new().ca(&key)).ends_with("a.key holds no certificate in PEM"));
     assert!(
         error(trusting().certificate(&certificate, &certificate))
@@ -113,7 +119,7 @@ async fn files_that_are_of_no_use_are_named() {
 
 #[cfg(feature = "options")]
 #[test]
-fn any_option_asks_for_tls_and_an_empty_variable_for_none() {
+fn any_option_enables_tls_and_empty_variable_does_not() {
     use clap::Parser as _;
 
     #[derive(clap::Parser)]
@@ -127,7 +133,7 @@ fn any_option_asks_for_tls_and_an_empty_variable_for_none() {
     assert_eq!(tls(&["--cacert", ""]), Ok(None));
     assert_eq!(tls(&["--cacert", "c"]), Ok(Some(Tls::new().ca("c"))));
     assert_eq!(tls(&["--cert", "c", "--key", "k"]), Ok(Some(Tls::new().certificate("c", "k"))));
-    assert_eq!(tls(&["--insecure-skip-tls-verify"]), Ok(Some(Tls::new().danger_trust_anybody())));
+    assert_eq!(tls(&["--insecure-skip-tls-verify"]), Ok(Some(Tls::new().danger_skip_verify())));
     assert!(tls(&["--cert", "c"]).unwrap_err().contains("--key"));
     assert!(tls(&["--key", "k"]).unwrap_err().contains("--cert"));
 }

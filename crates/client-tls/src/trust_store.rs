@@ -1,9 +1,9 @@
-//! The file of trusted certificates, and the one rule by which clients and nodes read it.
+//! The trust store, and the verification rule that clients and nodes share.
 //!
 //! The rule is Go's, so that etcd's files mean the same here. A certificate that is in the file, byte for
-//! byte, needs nobody's signature. Any other needs a chain to an authority in the file, which the library
-//! checks. Dates, usage, revocation and names count for both, and the handshake proves the key. Unlike Go, the
-//! library does not look at the dates of the authority itself.
+//! byte, needs no signature. Any other needs a chain to a CA in the file, which rustls verifies. Validity
+//! dates, key usage, revocation and names apply in both cases, and the handshake proves possession of the
+//! key. Unlike Go, rustls does not check the validity dates of the CA itself.
 
 use std::sync::Arc;
 
@@ -19,89 +19,92 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certific
 
 use crate::{AnyServer, provider};
 
-/// The side of a connection on which a certificate is shown.
+/// The side of a connection that presents a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Usage {
-    /// The side that is called.
+    /// The side that accepts the connection.
     Server,
-    /// The side that calls.
+    /// The side that opens the connection.
     Client,
 }
 
-/// The certificates that are trusted, and those that were revoked. It verifies servers by them.
+/// Trusted and revoked certificates. Also acts as a server certificate verifier.
 #[derive(Debug)]
-pub struct Trusted {
-    /// Each certificate of the file, and whether it may sign others.
+pub struct TrustStore {
+    /// Each certificate in the file, and whether it is a CA.
     certificates: Vec<(CertificateDer<'static>, bool)>,
     subjects: Vec<DistinguishedName>,
-    authorities: RootCertStore,
-    /// `None` without authorities.
-    chains: Option<Arc<WebPkiServerVerifier>>,
-    /// The serial numbers on all lists of revoked certificates.
+    roots: RootCertStore,
+    /// `None` if there are no CAs.
+    chain_verifier: Option<Arc<WebPkiServerVerifier>>,
+    /// The serial numbers in all certificate revocation lists (CRLs).
     revoked: Vec<Vec<u8>>,
-    keys: AnyServer,
+    signature_verifier: AnyServer,
 }
 
-impl Trusted {
-    /// Trusts these certificates, and all that the authorities among them have signed.
+impl TrustStore {
+    /// Trusts these certificates, and any signed by the CAs among them.
     ///
     /// # Errors
-    /// When one of them can't be read.
+    /// A rustls error if a certificate cannot be parsed.
     pub fn new(found: Vec<CertificateDer<'static>>) -> Result<Self, Error> {
         let (mut certificates, mut subjects) = (Vec::new(), Vec::new());
-        let mut authorities = RootCertStore::empty();
+        let mut roots = RootCertStore::empty();
         for certificate in found {
             let parsed = parse(&certificate)?;
             subjects.push(parsed.subject().as_raw().to_vec().into());
-            // The library would take any certificate for an authority.
-            let signs = may_sign(&parsed);
-            if signs {
-                authorities.add(certificate.clone())?;
+            // rustls would accept any certificate as a CA.
+            let is_ca = may_sign(&parsed);
+            if is_ca {
+                roots.add(certificate.clone())?;
             }
-            certificates.push((certificate, signs));
+            certificates.push((certificate, is_ca));
         }
-        let keys = AnyServer::new(&provider());
-        Self { certificates, subjects, authorities, chains: None, revoked: Vec::new(), keys }.revoking(&[])
+        let signature_verifier = AnyServer::new(&provider());
+        Self { certificates, subjects, roots, chain_verifier: None, revoked: Vec::new(), signature_verifier }
+            .with_crls(&[])
     }
 
-    /// The same without the certificates on `lists`. An authority without a list has revoked nothing.
+    /// Revokes the certificates in `crls`. A CA without a CRL is assumed to have revoked nothing.
     ///
     /// # Errors
-    /// When a list can't be read.
-    pub fn revoking(mut self, lists: &[CertificateRevocationListDer<'static>]) -> Result<Self, Error> {
-        for list in lists {
-            let list = CertificateRevocationList::from_der(list);
-            let (_, list) = list.map_err(|_| CertRevocationListError::ParseError)?;
-            self.revoked.extend(list.iter_revoked_certificates().map(|it| it.raw_serial().to_vec()));
+    /// A rustls error if a CRL cannot be parsed.
+    pub fn with_crls(mut self, crls: &[CertificateRevocationListDer<'static>]) -> Result<Self, Error> {
+        for crl in crls {
+            let crl = CertificateRevocationList::from_der(crl);
+            let (_, crl) = crl.map_err(|_| CertRevocationListError::ParseError)?;
+            self.revoked.extend(crl.iter_revoked_certificates().map(|it| it.raw_serial().to_vec()));
         }
-        if let Some(authorities) = self.authorities() {
-            let chains = WebPkiServerVerifier::builder_with_provider(authorities, provider());
-            let chains = chains.with_crls(lists.to_vec()).allow_unknown_revocation_status().build();
-            self.chains = Some(chains.map_err(|error| Error::General(error.to_string()))?);
+        if let Some(roots) = self.roots() {
+            let chain_verifier = WebPkiServerVerifier::builder_with_provider(roots, provider());
+            let chain_verifier =
+                chain_verifier.with_crls(crls.to_vec()).allow_unknown_revocation_status().build();
+            self.chain_verifier = Some(chain_verifier.map_err(|error| Error::General(error.to_string()))?);
         }
         Ok(self)
     }
 
-    /// The certificates that may sign others, if there are any.
-    pub fn authorities(&self) -> Option<Arc<RootCertStore>> {
-        (!self.authorities.is_empty()).then(|| Arc::new(self.authorities.clone()))
+    /// Returns the CA certificates, if there are any.
+    pub fn roots(&self) -> Option<Arc<RootCertStore>> {
+        (!self.roots.is_empty()).then(|| Arc::new(self.roots.clone()))
     }
 
-    /// Whether `certificate` is one of the [`authorities`](Self::authorities).
-    pub fn is_authority(&self, certificate: &CertificateDer<'_>) -> bool {
-        self.certificates.iter().any(|(known, signs)| *signs && known == certificate)
+    /// Returns whether `certificate` is one of the [`roots`](Self::roots).
+    pub fn is_ca(&self, certificate: &CertificateDer<'_>) -> bool {
+        self.certificates.iter().any(|(known, is_ca)| *is_ca && known == certificate)
     }
 
-    /// The owners of all certificates, by which a client chooses the one to show.
+    /// Returns the subjects of all certificates, by which a client chooses the certificate to present.
     pub fn subjects(&self) -> &[DistinguishedName] {
         &self.subjects
     }
 
-    /// Whether `certificate` is itself in the file, and so needs no chain. Its names are not looked at.
+    /// Returns whether `certificate` is itself in the file, and so needs no chain. Does not check its names.
     ///
     /// # Errors
-    /// When it is in the file, but not valid `now`, revoked, or made for another usage.
-    pub fn holds(
+    /// A [`CertificateError`] if it is in the file, but is not valid at `now`, is revoked, or has the wrong
+    /// key usage.
+    pub fn is_pinned(
         &self,
         certificate: &CertificateDer<'_>,
         usage: Usage,
@@ -110,12 +113,12 @@ impl Trusted {
         if !self.certificates.iter().any(|(known, _)| known == certificate) {
             return Ok(false);
         }
-        // This refuses critical extensions that nobody here understands.
+        // Rejects unknown critical extensions.
         ParsedCertificate::try_from(certificate)?;
         let parsed = parse(certificate)?;
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let usages = parsed.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
-        let fits = usages.is_none_or(|usages| match usage {
+        let usage_matches = usages.is_none_or(|usages| match usage {
             Usage::Server => usages.value.any || usages.value.server_auth,
             Usage::Client => usages.value.any || usages.value.client_auth,
         });
@@ -124,9 +127,9 @@ impl Trusted {
         } else if now > parsed.validity().not_after.timestamp() {
             Err(CertificateError::Expired.into())
         } else if self.revoked.iter().any(|serial| serial == parsed.raw_serial()) {
-            // Any authority's list counts, as in etcd: this certificate may have no authority but itself.
+            // Any CA's CRL applies, as in etcd, because this certificate may be self-signed.
             Err(CertificateError::Revoked.into())
-        } else if fits {
+        } else if usage_matches {
             Ok(true)
         } else {
             Err(CertificateError::InvalidPurpose.into())
@@ -138,15 +141,16 @@ fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>,
     Ok(X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?.1)
 }
 
-/// Certificates of version 1 have no way to say that they are an authority's, but to sign themselves.
+/// Returns whether a certificate is a CA. A version 1 certificate has no extensions, so it counts as one if
+/// it is self-issued.
 fn may_sign(certificate: &X509Certificate<'_>) -> bool {
-    let is_old_root =
+    let is_v1_root =
         certificate.version() == X509Version::V1 && certificate.subject() == certificate.issuer();
-    (certificate.is_ca() || is_old_root)
+    (certificate.is_ca() || is_v1_root)
         && certificate.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
 }
 
-impl ServerCertVerifier for Trusted {
+impl ServerCertVerifier for TrustStore {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -155,12 +159,12 @@ impl ServerCertVerifier for Trusted {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.holds(certificate, Usage::Server, now)? {
+        if self.is_pinned(certificate, Usage::Server, now)? {
             verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
             return Ok(ServerCertVerified::assertion());
         }
-        let chains = self.chains.as_ref().ok_or(CertificateError::UnknownIssuer)?;
-        chains.verify_server_cert(certificate, intermediates, name, ocsp_response, now)
+        let chain_verifier = self.chain_verifier.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+        chain_verifier.verify_server_cert(certificate, intermediates, name, ocsp_response, now)
     }
 
     fn verify_tls12_signature(
@@ -169,7 +173,7 @@ impl ServerCertVerifier for Trusted {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.keys.verify_tls12_signature(message, certificate, signed)
+        self.signature_verifier.verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -178,10 +182,10 @@ impl ServerCertVerifier for Trusted {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.keys.verify_tls13_signature(message, certificate, signed)
+        self.signature_verifier.verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.keys.supported_verify_schemes()
+        self.signature_verifier.supported_verify_schemes()
     }
 }

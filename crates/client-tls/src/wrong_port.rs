@@ -15,9 +15,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// How long a probe may take.
+/// Timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most that a probe reads of the response head.
+/// Maximum bytes of response headers that a probe reads.
 const MAX_HEAD_BYTES: u64 = 4 << 10;
 
 /// What a port serves.
@@ -62,7 +62,7 @@ impl PortInfo {
     /// The response header that carries it.
     pub const HEADER: &str = "x-kvorum-port";
 
-    /// The method of a probe, by which a TLS listener tells it from a misconfigured client.
+    /// The HTTP method of a probe, by which a TLS listener distinguishes it from a misconfigured client.
     pub const PROBE_METHOD: &str = "OPTIONS";
 
     /// Parses the value of [`Self::HEADER`]; `None` if it is malformed.
@@ -74,7 +74,7 @@ impl PortInfo {
         Some(Self { kind, client_port: port("client="), peer_port: port("peer=") })
     }
 
-    /// Returns the mistake of a caller that wanted the `wanted` port, or `None` if this is that port.
+    /// Returns a [`WrongPort`] error unless this is the `wanted` port.
     pub fn mismatch(self, wanted: PortKind) -> Option<WrongPort> {
         let port = match wanted {
             PortKind::Client => self.client_port,
@@ -84,21 +84,21 @@ impl PortInfo {
         (self.kind != wanted).then_some(WrongPort { found: self.kind, wanted, port })
     }
 
-    /// Asks the listener at the other end of `connecting` whether it is the `wanted` port, in plain text
-    /// and without credentials. Returns `None` if it is, or does not say within a second.
+    /// Asks the listener at the other end of `connecting` whether it is the `wanted` port, in plain text and
+    /// without credentials. Returns `None` if it is, or does not respond within a second.
     pub async fn probe<E>(
         connecting: impl Future<Output = Result<TcpStream, E>>,
         wanted: PortKind,
     ) -> Option<WrongPort> {
-        let ask = async {
+        let query = async {
             let stream = connecting.await.ok()?;
-            Self::ask(stream, wanted).await.ok()?
+            Self::query(stream, wanted).await.ok()?
         };
-        timeout(PROBE_TIMEOUT, ask).await.ok()??.mismatch(wanted)
+        timeout(PROBE_TIMEOUT, query).await.ok()??.mismatch(wanted)
     }
 
-    async fn ask(mut stream: TcpStream, wanted: PortKind) -> io::Result<Option<Self>> {
-        // Paths that belong to the wanted port, which executes nothing for this method.
+    async fn query(mut stream: TcpStream, wanted: PortKind) -> io::Result<Option<Self>> {
+        // Use a path that belongs to the wanted port, where this method executes nothing.
         let path = if wanted == PortKind::Peer { "/handshake" } else { "/v1/status" };
         let method = Self::PROBE_METHOD;
         let request = format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
@@ -124,7 +124,7 @@ impl fmt::Display for PortInfo {
     }
 }
 
-/// A connection has reached another port of a node than the caller needs.
+/// A connection reached a different port of a node than the caller needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WrongPort {
     /// The port that was reached.
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn mismatch_names_the_port_to_use() {
+    fn mismatch_names_correct_port() {
         let info = PortInfo::parse(b"peer; client=21001; peer=21002").unwrap();
         assert_eq!(info.mismatch(PortKind::Peer), None);
         let wrong = info.mismatch(PortKind::Client).unwrap();

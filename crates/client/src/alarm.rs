@@ -1,23 +1,23 @@
-//! Alarms: what keeps the whole cluster from being written to or read.
+//! Alarms, which block writes or reads across the cluster.
 
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::credentials::Field;
-use crate::request::{Call, Effect};
+use crate::credentials::AuthScope;
+use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error};
 
-/// An alarm that is or was raised.
+/// An active or disarmed alarm.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Alarm {
-    /// The member whose it is; any number if a client has raised it.
+    /// The member that the alarm is for. Can be any number if a client raised it.
     pub member_id: u64,
     /// `NOSPACE` or `CORRUPT`.
     pub alarm: String,
 }
 
-/// All raised alarms.
+/// All active alarms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alarms {
     /// The store's revision.
@@ -26,54 +26,55 @@ pub struct Alarms {
     pub alarms: Vec<Alarm>,
 }
 
-/// The answer to a disarmament.
+/// The result of disarming alarms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disarmed {
-    /// The store's revision after it.
+    /// The store's revision after the request.
     pub revision: i64,
-    /// The alarms that were raised until then.
+    /// The alarms that were disarmed.
     pub disarmed: Vec<Alarm>,
 }
 
 impl Client {
-    /// The raised alarms.
+    /// Returns the active alarms.
     pub async fn alarms(&self) -> Result<Alarms, Error> {
-        self.execute(&Call::read("/v1/alarms").of_field(Field::Oversight)).await?.json()
+        self.execute(&ApiRequest::read("/v1/alarms").with_scope(AuthScope::Admin)).await?.json()
     }
 
-    /// Raises an alarm (`NOSPACE`, `CORRUPT`) for a member, unless it is raised.
+    /// Raises an alarm (`NOSPACE` or `CORRUPT`) for a member, unless it is already active.
     pub async fn raise(&self, alarm: &str, member_id: u64) -> Result<(), Error> {
         let body = json!({ "action": "ACTIVATE", "alarm": alarm, "memberID": member_id.to_string() });
-        let call = Call::keyed(Method::POST, "/v3/maintenance/alarm");
-        self.execute(&call.json(&body).of_field(Field::Management)).await.map(drop)
+        let request = ApiRequest::keyed(Method::POST, "/v3/maintenance/alarm");
+        self.execute(&request.json(&body).with_scope(AuthScope::Management)).await.map(drop)
     }
 
-    /// Disarms the raised alarms, or only those of a kind (`NOSPACE`, `CORRUPT`) or member.
-    /// Their causes may raise them again.
+    /// Disarms all active alarms, or only those of one type (`NOSPACE`, `CORRUPT`) or member. An alarm is
+    /// raised again if its cause persists.
     ///
     /// # Errors
     /// `OutcomeUnknown` if the response is lost. It is not retried, because a late duplicate would disarm
     /// alarms that were raised since.
     pub async fn disarm(&self, alarm: Option<&str>, member_id: Option<u64>) -> Result<Disarmed, Error> {
-        let call = Call::new(Method::DELETE, "/v1/alarms", Effect::Write).of_field(Field::Management);
-        self.execute(&call.parameter("alarm", alarm).parameter("member_id", member_id)).await?.json()
+        let request =
+            ApiRequest::new(Method::DELETE, "/v1/alarms", Effect::Write).with_scope(AuthScope::Management);
+        self.execute(&request.parameter("alarm", alarm).parameter("member_id", member_id)).await?.json()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use kvorum_mock_server::{Scripted, Step};
+    use kvorum_mock_server::{MockServer, Step};
 
     use super::*;
 
     #[tokio::test]
-    async fn calls_send_what_the_api_documents() {
+    async fn alarm_requests_match_api() {
         let steps = [
             Step::reply(200, r#"{"revision":5,"alarms":[{"member_id":1,"alarm":"NOSPACE"}]}"#),
             Step::reply(200, r#"{"revision":5,"disarmed":[{"member_id":1,"alarm":"NOSPACE"}]}"#),
             Step::reply(200, r#"{"revision":5,"disarmed":[]}"#),
         ];
-        let node = Scripted::steps(steps).await;
+        let node = MockServer::steps(steps).await;
         let client = Client::builder().endpoints([node.addr()]).cluster_secret("s").build().unwrap();
         let raised = client.alarms().await.unwrap().alarms;
         assert_eq!(raised, [Alarm { member_id: 1, alarm: "NOSPACE".to_owned() }]);

@@ -1,48 +1,48 @@
-//! Backups: all of the store in one file, as a node sends it, and what is known of the archive.
+//! Backups: downloading the whole store as one file, and the status of the continuous archive.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::credentials::Field;
+use crate::credentials::AuthScope;
 use crate::error::root_cause;
-use crate::request::{Call, Stream};
+use crate::request::{ApiRequest, StreamingReply};
 use crate::{Client, Consistency, Error, Mismatch};
 
-/// How long a node may send nothing. Its disk may be busy, but not for that long.
-const LONGEST_SILENCE: Duration = Duration::from_secs(60);
+/// Idle timeout of a backup stream. A node's disk may be busy, but not for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A backup that a node is sending.
+/// A backup being streamed from a node.
 #[derive(Debug)]
 pub struct Backup {
-    stream: Stream,
+    stream: StreamingReply,
 }
 
-/// The archive to which a cluster ships all that happens in it.
+/// Status of the archive that a cluster continuously backs up to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveStatus {
-    /// The cluster.
+    /// The cluster ID.
     pub cluster_id: Option<String>,
-    /// The bucket or folder; `None` if there is no archive.
+    /// The bucket or directory; `None` if there is no archive.
     pub target: Option<String>,
-    /// The last moment that can be restored, in milliseconds of Unix time, if it is known.
+    /// The latest restorable time in Unix milliseconds, if known.
     pub latest_restorable_ms: Option<u64>,
-    /// How long ago that was, in milliseconds.
+    /// Age of the latest restorable time, in milliseconds.
     pub lag_ms: Option<u64>,
-    /// The stretches of time of which each moment can be restored, the oldest first.
+    /// The point-in-time recovery windows, oldest first.
     pub windows: Vec<ArchiveWindow>,
-    /// Copies of the whole state.
+    /// Number of base backups.
     pub bases: u64,
-    /// Pieces of the log.
+    /// Number of log segments.
     pub segments: u64,
-    /// Bytes of all of it.
+    /// Total size in bytes.
     pub bytes: u64,
-    /// The last test restore that has ended.
+    /// The last completed test restore.
     pub last_test_restore: Option<TestRestore>,
-    /// Why the archive can't be written or read now, and what to do.
+    /// Why the archive currently cannot be written or read, and what to do.
     pub last_error: Option<String>,
-    /// The trouble with the archive that lasts until somebody fixes it, and how to.
+    /// An archive error that persists until an operator fixes it, and how to fix it.
     #[serde(default)]
     pub blocking_error: Option<String>,
     /// Why the cluster is not archiving now, whichever node is the cause, and what to do.
@@ -53,96 +53,97 @@ pub struct ArchiveStatus {
     pub mismatches: Vec<Mismatch>,
 }
 
-/// Two moments between which each one can be restored.
+/// A range in which every point in time can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveWindow {
-    /// The first one.
-    pub from: ArchiveMoment,
-    /// The last one.
-    pub to: ArchiveMoment,
+    /// The earliest restorable point.
+    pub from: ArchivePoint,
+    /// The latest restorable point.
+    pub to: ArchivePoint,
 }
 
-/// A revision, and the time at which it was there.
+/// A revision and its time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArchiveMoment {
+pub struct ArchivePoint {
     /// The revision.
     pub revision: i64,
-    /// The time, in milliseconds of Unix time.
+    /// The time, in Unix milliseconds.
     pub time_ms: u64,
 }
 
-/// A restore that was made to prove the archive.
+/// A test restore that was run to verify the archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TestRestore {
-    /// The node that made it.
+    /// The node that ran it.
     pub node_id: u64,
-    /// When it ended, in milliseconds of Unix time.
+    /// When it finished, in Unix milliseconds.
     pub finished_ms: u64,
-    /// The moment that was restored, if it came so far.
-    pub restored: Option<ArchiveMoment>,
-    /// The keys that there were then.
+    /// The point in time that was restored, if the restore got that far.
+    pub restored: Option<ArchivePoint>,
+    /// Number of keys in the restored state.
     pub keys: u64,
-    /// Bytes that were read for it.
+    /// Bytes read from the archive.
     pub bytes: u64,
     /// Why it failed.
     pub error: Option<String>,
 }
 
 impl Client {
-    /// The state of the cluster's archive, as the node that answers knows it.
+    /// Returns the status of the cluster's archive, as seen by the responding node.
     pub async fn archive_status(&self) -> Result<ArchiveStatus, Error> {
-        self.execute(&Call::read("/v1/backup/status").of_field(Field::Oversight)).await?.json()
+        self.execute(&ApiRequest::read("/v1/backup/status").with_scope(AuthScope::Admin)).await?.json()
     }
 
-    /// Asks for a backup of the whole store. With [`Consistency::Local`] it holds what the node that
-    /// answers has, also without a majority; else all that was acknowledged before the call.
+    /// Requests a backup of the whole store. With [`Consistency::Local`], it contains the responding node's
+    /// state and needs no quorum. Otherwise it contains every write acknowledged before the request.
     ///
-    /// The client's time limit is how long it tries to be served, and not for the pieces that follow.
+    /// The client's timeout applies to starting the stream, not to the download.
     pub async fn backup(&self, consistency: Consistency) -> Result<Backup, Error> {
-        let call = consistency.add_to(Call::read("/v1/backup")).of_field(Field::Management);
-        Ok(Backup { stream: self.execute_as(&call).await? })
+        let request = consistency.add_to(ApiRequest::read("/v1/backup")).with_scope(AuthScope::Management);
+        Ok(Backup { stream: self.execute_as(&request).await? })
     }
 }
 
 impl Backup {
-    /// The endpoint that sends it.
+    /// Returns the endpoint that is sending the backup.
     pub fn endpoint(&self) -> &str {
         &self.stream.endpoint
     }
 
-    /// The next bytes of the file, cut anywhere; `None` at the end. The file itself tells whether it
-    /// is whole.
+    /// Returns the next chunk of the file, or `None` at the end. Chunk boundaries are arbitrary. Verify the
+    /// file to check that it is complete.
     ///
     /// # Errors
-    /// `Unavailable` if it breaks off: nobody sends the rest, and it has to be asked for anew.
+    /// `Unavailable` if the stream is interrupted. It cannot be resumed; request a new backup.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let endpoint = &self.stream.endpoint;
-        let broken_off =
-            |why: String| Error::unavailable(format!("the backup from {endpoint} broke off: {why}"));
-        match tokio::time::timeout(LONGEST_SILENCE, self.stream.response.chunk()).await {
-            Ok(Ok(piece)) => Ok(piece),
-            Ok(Err(error)) => Err(broken_off(root_cause(&error))),
-            Err(_) => Err(broken_off(format!("nothing came for {LONGEST_SILENCE:.0?}"))),
+        let interrupted = |reason: String| {
+            Error::unavailable(format!("the backup from {endpoint} was interrupted: {reason}"))
+        };
+        match tokio::time::timeout(IDLE_TIMEOUT, self.stream.response.chunk()).await {
+            Ok(Ok(chunk)) => Ok(chunk),
+            Ok(Err(error)) => Err(interrupted(root_cause(&error))),
+            Err(_) => Err(interrupted(format!("no data received for {IDLE_TIMEOUT:.0?}"))),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use kvorum_mock_server::{Scripted, Step};
+    use kvorum_mock_server::{MockServer, Step};
 
     use super::*;
 
     #[tokio::test]
-    async fn a_backup_is_asked_of_the_next_node_until_one_sends_it() {
-        let busy = Scripted::steps([Step::error(429, "overloaded")]).await;
-        let node = Scripted::steps([Step::Stream { body: b"all of it".to_vec(), stays: false }]).await;
+    async fn backup_fails_over_to_next_node() {
+        let busy = MockServer::steps([Step::error(429, "overloaded")]).await;
+        let node = MockServer::steps([Step::Stream { body: b"all of it".to_vec(), keep_open: false }]).await;
         let client = Client::builder().endpoints([busy.addr(), node.addr()]).build().unwrap();
         let mut backup = client.backup(Consistency::Local).await.unwrap();
         assert_eq!(backup.endpoint(), node.addr());
         let mut file = Vec::new();
-        while let Some(piece) = backup.next().await.unwrap() {
-            file.extend_from_slice(&piece);
+        while let Some(chunk) = backup.next().await.unwrap() {
+            file.extend_from_slice(&chunk);
         }
         assert_eq!(file, b"all of it");
         assert_eq!(busy.requests()[0].target, "/v1/backup?consistency=local");

@@ -1,4 +1,4 @@
-//! The client and how it is made.
+//! The [`Client`] and its [`Builder`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,93 +8,92 @@ use std::time::Duration;
 use kvorum_client_tls::{Tls, no_tls};
 
 use crate::Error;
-use crate::cluster_id_check::Allegiance;
+use crate::cluster_id_check::ClusterPin;
 use crate::credentials::Credentials;
 use crate::endpoint::{Endpoint, Scheme};
 use crate::stamp::StampCache;
 
-/// How long a call may take unless the caller says otherwise.
+/// Default timeout of a request.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:21001";
-const LONGEST_CONNECT: Duration = Duration::from_secs(2);
-const LONGEST_IDLE: Duration = Duration::from_secs(4);
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A handle on a cluster; cheap to clone, clones share connections and what was
-/// learnt about which node answers.
+/// A handle to a cluster. Cheap to clone: clones share connections and the preferred endpoint.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) http: reqwest::Client,
     pub(crate) endpoints: Arc<[Endpoint]>,
-    /// That of addresses without one, as members tell them.
+    /// Scheme for addresses without one, such as those that members advertise.
     pub(crate) scheme: Scheme,
-    /// False if it knows nobody whom to trust.
-    pub(crate) speaks_tls: bool,
+    /// False if the client was built without a TLS configuration.
+    pub(crate) has_tls: bool,
     pub(crate) preferred: Arc<AtomicUsize>,
-    pub(crate) allegiance: Allegiance,
+    pub(crate) cluster_pin: ClusterPin,
     pub(crate) stamps: StampCache,
     pub(crate) credentials: Credentials,
     pub(crate) timeout: Duration,
-    pub(crate) patience: Duration,
-    pub(crate) repeats_writes: bool,
+    pub(crate) unreachable_timeout: Duration,
+    pub(crate) retries_writes: bool,
 }
 
 impl Client {
-    /// Begins a client.
+    /// Returns a builder with default settings.
     pub fn builder() -> Builder {
         Builder::default()
     }
 
-    /// The endpoints, as `host:port`.
+    /// Returns the endpoints as `host:port`.
     pub fn endpoints(&self) -> impl Iterator<Item = &str> {
         self.endpoints.iter().map(Endpoint::authority)
     }
 
-    /// The endpoint that answered last.
+    /// Returns the endpoint that last responded.
     pub fn preferred_endpoint(&self) -> &str {
         let index = self.preferred.load(Ordering::Relaxed);
         self.endpoints.get(index).map_or(DEFAULT_ENDPOINT, Endpoint::authority)
     }
 
-    /// The same client, speaking to `endpoint` alone.
+    /// Returns a copy of this client that uses only `endpoint`.
     ///
     /// # Errors
-    /// As for [`Client::among`].
+    /// Same as [`Client::with_endpoints`].
     pub fn only(&self, endpoint: &str) -> Result<Self, Error> {
-        self.among([endpoint])
+        self.with_endpoints([endpoint])
     }
 
-    /// The same client with other endpoints. Those without `http://` or `https://` are spoken to as
-    /// the client's own are, so that the addresses that members tell of each other can be followed.
+    /// Returns a copy of this client with different endpoints. Those without `http://` or `https://` use the
+    /// client's own scheme, so that advertised member addresses can be passed directly.
     ///
     /// # Errors
-    /// `InvalidInput` if there are none, if one is not `host:port`, or if one begins with `https://`
-    /// and the client was made without TLS.
-    pub fn among<'a>(&self, endpoints: impl IntoIterator<Item = &'a str>) -> Result<Self, Error> {
+    /// `InvalidInput` if the list is empty, an endpoint is not `host:port`, or one starts with `https://` and
+    /// the client was built without TLS.
+    pub fn with_endpoints<'a>(&self, endpoints: impl IntoIterator<Item = &'a str>) -> Result<Self, Error> {
         let parse = |text: &'a str| {
             let own = self.endpoints.iter().find(|own| own.authority() == text);
             let endpoint = Endpoint::parse(text, own.map_or(self.scheme, Endpoint::scheme))?;
-            if endpoint.scheme() == Scheme::Https && !self.speaks_tls {
-                let message = format!("endpoint {text:?} asks for TLS, and this client was made without");
+            if endpoint.scheme() == Scheme::Https && !self.has_tls {
+                let message = format!("endpoint {text:?} requires TLS, but this client was built without it");
                 return Err(Error::InvalidInput(message));
             }
             Ok(endpoint)
         };
         let endpoints = endpoints.into_iter().map(parse).collect::<Result<Arc<[_]>, _>>()?;
         if endpoints.is_empty() {
-            return Err(Error::InvalidInput("no endpoint is given".to_owned()));
+            return Err(Error::InvalidInput("no endpoints were given".to_owned()));
         }
-        let (allegiance, stamps) = Default::default();
-        Ok(Self { endpoints, preferred: Arc::default(), allegiance, stamps, ..self.clone() })
+        let (cluster_pin, stamps) = Default::default();
+        Ok(Self { endpoints, preferred: Arc::default(), cluster_pin, stamps, ..self.clone() })
     }
 
-    /// The same client, once it is known that there are nodes at its endpoints: it
-    /// goes on trying when none can be connected to.
-    pub(crate) fn patient(&self) -> Self {
-        Self { patience: Duration::MAX, ..self.clone() }
+    /// Returns a copy of this client that keeps retrying even if no endpoint accepts connections. For use
+    /// once the endpoints are known to be valid.
+    pub(crate) fn without_unreachable_timeout(&self) -> Self {
+        Self { unreachable_timeout: Duration::MAX, ..self.clone() }
     }
 
-    /// The same client with another time limit for each call.
+    /// Returns a copy of this client with a different request timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
@@ -102,7 +101,7 @@ impl Client {
 }
 
 impl fmt::Debug for Client {
-    /// Leaves out passwords, tokens and the secret.
+    /// Omits passwords, tokens and the cluster secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
             .field("endpoints", &self.endpoints)
@@ -111,7 +110,7 @@ impl fmt::Debug for Client {
     }
 }
 
-/// Gathers what a [`Client`] needs.
+/// Builder for a [`Client`].
 #[derive(Clone, Default)]
 pub struct Builder {
     endpoints: Vec<String>,
@@ -120,21 +119,21 @@ pub struct Builder {
     secret: Option<String>,
     tls: Option<Tls>,
     timeout: Option<Duration>,
-    patience: Option<Duration>,
-    repeats_writes: Option<bool>,
+    unreachable_timeout: Option<Duration>,
+    retries_writes: Option<bool>,
 }
 
 impl Builder {
-    /// The nodes to speak to, as `host:port`; `127.0.0.1:21001` unless given. `https://` before one
-    /// asks for TLS.
+    /// Sets the nodes to connect to, as `host:port`. The default is `127.0.0.1:21001`. An `https://` prefix
+    /// enables TLS.
     #[must_use]
     pub fn endpoints<I: IntoIterator<Item = S>, S: Into<String>>(mut self, endpoints: I) -> Self {
         self.endpoints = endpoints.into_iter().map(Into::into).collect();
         self
     }
 
-    /// The user to act as, with its password; both are sent with every call, and can be read
-    /// on the way unless TLS is spoken.
+    /// Sets the user name and password. Both are sent with every request, in plain text unless TLS is
+    /// enabled.
     ///
     /// ```
     /// # fn example() -> Result<(), kvorum_client::Error> {
@@ -152,25 +151,25 @@ impl Builder {
         self
     }
 
-    /// A token to show with every call, in place of a user: that of a login, or the one that a
-    /// node keeps for its operator.
+    /// Sets a token to send with every request instead of a user and password: either from a login, or a
+    /// node's operator token.
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(token.into());
         self
     }
 
-    /// The cluster's secret. Calls that manage the cluster show it, and after it the user's
-    /// credentials if it is not believed. For a client without user and token, so do looks at the
-    /// cluster and calls for users and roles, but only if the cluster requires a login.
+    /// Sets the cluster secret. Management requests send it first, and fall back to the user's credentials if
+    /// it is rejected. A client with no user or token also uses it for status, user and role requests, but
+    /// only if the cluster requires authentication.
     #[must_use]
     pub fn cluster_secret(mut self, secret: impl Into<String>) -> Self {
         self.secret = Some(secret.into());
         self
     }
 
-    /// Speaks TLS, in this way, to all endpoints that do not begin with `http://`. Without it, those
-    /// that begin with `https://` are trusted if one of the system's authorities vouches for them.
+    /// Uses this TLS configuration for all endpoints that do not start with `http://`. Without it, `https://`
+    /// endpoints are verified against the system's CAs.
     ///
     /// ```
     /// use kvorum_client::{Client, Tls};
@@ -185,38 +184,37 @@ impl Builder {
         self
     }
 
-    /// How long a call may take, retries and waiting included; [`DEFAULT_TIMEOUT`]
-    /// unless given. Keep it below the nodes' `idempotency_ttl_ms`, ten minutes by default: a write that is
-    /// retried later than that ends as [`Error::OutcomeUnknown`].
+    /// Sets the request timeout, including retries and backoff. The default is [`DEFAULT_TIMEOUT`]. Keep it
+    /// below the nodes' `idempotency_ttl_ms` (ten minutes by default): a write retried later than that fails
+    /// with [`Error::OutcomeUnknown`].
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
     }
 
-    /// How long to go on when no endpoint can even be connected to; as long as
-    /// the time limit unless given. With it, a fault of TLS on all of them ends a call at once.
+    /// Sets how long to keep retrying when no endpoint accepts a connection. The default is the request
+    /// timeout. If this is set, a TLS error on all endpoints fails the request immediately.
     #[must_use]
-    pub fn patience_when_unreachable(mut self, patience: Duration) -> Self {
-        self.patience = Some(patience);
+    pub fn unreachable_timeout(mut self, unreachable_timeout: Duration) -> Self {
+        self.unreachable_timeout = Some(unreachable_timeout);
         self
     }
 
-    /// Whether puts, deletes and transactions get an idempotency key, with which they are sent again when
-    /// their answer is lost; they do unless this says otherwise. Without one the nodes have nothing to
-    /// remember, and each write that a failing node interrupts ends as [`Error::OutcomeUnknown`].
+    /// Sets whether puts, deletes and transactions get an idempotency key and are retried after a lost
+    /// response. Enabled by default. If disabled, nodes need not store outcomes, but every write interrupted
+    /// by a node failure returns [`Error::OutcomeUnknown`].
     #[must_use]
-    pub fn repeat_writes(mut self, repeats: bool) -> Self {
-        self.repeats_writes = Some(repeats);
+    pub fn repeat_writes(mut self, enabled: bool) -> Self {
+        self.retries_writes = Some(enabled);
         self
     }
 
-    /// Makes the client. Nothing is sent yet.
+    /// Builds the client without connecting.
     ///
     /// # Errors
-    /// `InvalidInput` if an endpoint is not `host:port`, if both a user and a token are
-    /// given, if one of them or the secret cannot stand in a header, or if a file for TLS does not
-    /// hold what it should.
+    /// `InvalidInput` if an endpoint is not `host:port`, both a user and a token are set, a credential is not
+    /// a valid header value, or a TLS file is invalid.
     pub fn build(self) -> Result<Client, Error> {
         let scheme = if self.tls.is_some() { Scheme::Https } else { Scheme::Http };
         let endpoints = if self.endpoints.is_empty() {
@@ -224,9 +222,9 @@ impl Builder {
         } else {
             self.endpoints.iter().map(|text| Endpoint::parse(text, scheme)).collect::<Result<Vec<_>, _>>()?
         };
-        let speaks_tls =
+        let has_tls =
             self.tls.is_some() || endpoints.iter().any(|endpoint| endpoint.scheme() == Scheme::Https);
-        let tls = if speaks_tls {
+        let tls = if has_tls {
             let tls = self.tls.unwrap_or_default().config(&["http/1.1"]);
             tls.map_err(|error| Error::InvalidInput(error.to_string()))?
         } else {
@@ -234,31 +232,31 @@ impl Builder {
         };
         let credentials = Credentials::new(self.user, self.token.as_deref(), self.secret.as_deref())?;
         let timeout = self.timeout.unwrap_or(DEFAULT_TIMEOUT);
-        let share = timeout / u32::try_from(endpoints.len()).unwrap_or(u32::MAX);
+        let per_endpoint = timeout / u32::try_from(endpoints.len()).unwrap_or(u32::MAX);
         let http = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
-            // The answer of a proxy or behind a redirect is not this cluster's.
+            // A proxy or a redirect could return a response that is not from this cluster.
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
-            // Shorter than servers keep idle connections, so that a write is
-            // hardly ever sent into one that is just being closed.
-            .pool_idle_timeout(LONGEST_IDLE)
-            .connect_timeout(share.clamp(Duration::from_millis(100), LONGEST_CONNECT))
+            // Shorter than the servers' idle timeout, so that a write is rarely sent on a connection that is
+            // being closed.
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+            .connect_timeout(per_endpoint.clamp(Duration::from_millis(100), MAX_CONNECT_TIMEOUT))
             .user_agent(concat!("kvorum-client/", env!("CARGO_PKG_VERSION")))
             .build()
-            .map_err(|error| Error::InvalidInput(format!("no HTTP client can be made: {error}")))?;
+            .map_err(|error| Error::InvalidInput(format!("cannot build the HTTP client: {error}")))?;
         Ok(Client {
             http,
             scheme: endpoints.first().map_or(scheme, Endpoint::scheme),
-            speaks_tls,
+            has_tls,
             endpoints: endpoints.into(),
             preferred: Arc::default(),
-            allegiance: Allegiance::default(),
+            cluster_pin: ClusterPin::default(),
             stamps: StampCache::default(),
             credentials,
             timeout,
-            patience: self.patience.unwrap_or(Duration::MAX),
-            repeats_writes: self.repeats_writes.unwrap_or(true),
+            unreachable_timeout: self.unreachable_timeout.unwrap_or(Duration::MAX),
+            retries_writes: self.retries_writes.unwrap_or(true),
         })
     }
 }
@@ -268,16 +266,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_are_not_shown_in_debug_output() {
+    fn debug_output_omits_credentials() {
         let user = Client::builder().user("bob", "quiet").cluster_secret("hush");
         for client in [user, Client::builder().token("mute")] {
-            let shown = format!("{:?}", client.build().unwrap());
-            assert!(!["quiet", "hush", "mute", "Basic", "Bearer"].iter().any(|word| shown.contains(word)));
+            let output = format!("{:?}", client.build().unwrap());
+            assert!(!["quiet", "hush", "mute", "Basic", "Bearer"].iter().any(|word| output.contains(word)));
         }
     }
 
     #[test]
-    fn the_endpoint_is_local_unless_given() {
+    fn default_endpoint_is_localhost() {
         let client = Client::builder().build().unwrap();
         assert_eq!(client.endpoints().collect::<Vec<_>>(), [DEFAULT_ENDPOINT]);
         assert_eq!(client.preferred_endpoint(), DEFAULT_ENDPOINT);

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use serde::Deserialize;
 
-use crate::item::{Base64, KeyBody, either};
-use crate::request::Call;
+use crate::item::{Base64, KeyBody, text_or_base64};
+use crate::request::ApiRequest;
 use crate::{Client, Error};
 
 /// Selects the changes to list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangesOptions {
-    /// Only keys that begin with these bytes.
+    /// Only keys with this prefix.
     pub prefix: Bytes,
     /// Only revisions after this one.
     pub after: Option<i64>,
@@ -31,7 +31,7 @@ pub struct Changes {
     pub revision: i64,
     /// The oldest revision that can be read. Changes up to and including it are not listed.
     pub oldest_revision: i64,
-    /// The revisions, newest first. A page can be empty although another follows.
+    /// The revisions, newest first. A page can be empty even if another follows.
     pub changes: Vec<ChangedKeys>,
     /// The `before` of the next page; `None` on the last page.
     pub next: Option<i64>,
@@ -55,16 +55,16 @@ impl Client {
     /// Reads one page of changes, linearizably. Keys that the user may not read are omitted.
     ///
     /// # Errors
-    /// `Api` if `limit` or `names` is out of range, and the errors of any read.
+    /// `Api` if `limit` or `names` is out of range, or any read error.
     pub async fn changes(&self, options: &ChangesOptions) -> Result<Changes, Error> {
-        let call = Call::read("/v1/changes")
+        let request = ApiRequest::read("/v1/changes")
             .bytes_parameter("prefix", Some(&options.prefix))
             .parameter("only", options.only_deletions.then_some("delete"))
             .parameter("after", options.after)
             .parameter("before", options.before)
             .parameter("limit", options.limit)
             .parameter("names", options.names);
-        self.execute(&call).await?.json()
+        self.execute(&request).await?.json()
     }
 }
 
@@ -82,7 +82,7 @@ struct Key(#[serde(deserialize_with = "KeyBody::read")] Bytes);
 
 impl From<ChangedBody> for ChangedKeys {
     fn from(ChangedBody { revision, count, prefix, prefix_base64, keys }: ChangedBody) -> Self {
-        let prefix = either(prefix, prefix_base64).unwrap_or_default();
+        let prefix = text_or_base64(prefix, prefix_base64).unwrap_or_default();
         Self { revision, count, prefix, keys: keys.into_iter().map(|key| key.0).collect() }
     }
 }

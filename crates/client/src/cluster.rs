@@ -1,28 +1,28 @@
-//! The cluster itself: its nodes, its membership, its leader.
+//! Cluster administration: node status, membership and leadership.
 //!
-//! Calls about one node ([`Client::status`], [`Client::health`], [`Client::snapshot`], …)
-//! go to whichever endpoint answers; use [`Client::only`] to choose it.
+//! Requests about a single node ([`Client::status`], [`Client::health`], [`Client::snapshot`], …) go to
+//! whichever endpoint responds; use [`Client::only`] to choose one.
 
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::credentials::Field;
+use crate::credentials::AuthScope;
 use crate::item::without_defaults;
-use crate::request::{Call, Effect};
+use crate::request::{ApiRequest, Effect};
 use crate::{Alarm, Client, ConfigCheck, Error};
 
-/// The role of a node at the moment.
+/// A node's current Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeRole {
-    /// Orders the writes.
+    /// The Raft leader.
     Leader,
-    /// Votes and follows a leader.
+    /// Votes and replicates the leader's log.
     Follower,
-    /// Asks to be elected.
+    /// Is campaigning for leadership.
     Candidate,
-    /// Follows without a vote.
+    /// Replicates the log without voting.
     Learner,
     /// Belongs to no cluster yet.
     Uninitialized,
@@ -31,13 +31,13 @@ pub enum NodeRole {
     Unknown,
 }
 
-/// The role of a member by the cluster's membership.
+/// A member's role in the cluster's membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberRole {
-    /// Counts for majorities.
+    /// Counts towards the quorum.
     Voter,
-    /// Receives all data and has no vote.
+    /// Receives all data but does not vote.
     Learner,
     /// A role that this client does not know.
     #[serde(other)]
@@ -45,7 +45,7 @@ pub enum MemberRole {
 }
 
 impl MemberRole {
-    /// Its name, as in JSON.
+    /// Returns the name used in JSON.
     pub fn name(self) -> &'static str {
         match self {
             Self::Voter => "voter",
@@ -55,12 +55,12 @@ impl MemberRole {
     }
 }
 
-/// How one node sees itself and its cluster.
+/// One node's view of itself and its cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// The node.
+    /// The node's ID.
     pub node_id: u64,
-    /// The cluster it belongs to, in hexadecimal.
+    /// The ID of its cluster, in hexadecimal.
     pub cluster_id: Option<String>,
     /// The release it runs.
     pub version: String,
@@ -72,120 +72,120 @@ pub struct NodeStatus {
     pub role: NodeRole,
     /// Its Raft term.
     pub term: u64,
-    /// The leader, as long as it is confirmed that it leads and the node hears it.
+    /// The leader, while its leadership is confirmed and this node is in contact with it.
     pub leader_id: Option<u64>,
-    /// True if the node would answer a linearizable read now.
+    /// Whether the node can serve a linearizable read now.
     #[serde(default)]
     pub ready: bool,
-    /// Why it would not.
+    /// Why it is not ready.
     pub not_ready_reason: Option<String>,
-    /// Why it may not vote, as while it is being refilled; absent if it may, or could once promoted.
+    /// Why it may not vote, for example while it recovers lost data. Absent if it may vote, or could once
+    /// promoted.
     pub cannot_vote: Option<String>,
-    /// The end of its log.
+    /// Index of its last log entry.
     pub last_log_index: Option<u64>,
-    /// Up to where it knows the log to be agreed.
+    /// Index of the last entry that it knows to be committed.
     pub committed_index: Option<u64>,
-    /// Up to where it has executed the log.
+    /// Index of the last entry that it has applied.
     pub applied_index: Option<u64>,
     /// The log index of its newest snapshot.
     pub snapshot_index: Option<u64>,
-    /// Up to where its log was dropped.
+    /// Index up to which its log has been purged.
     pub purged_index: Option<u64>,
     /// The store's revision.
     pub revision: i64,
-    /// The revision below which the past cannot be read.
+    /// The compact revision, below which history cannot be read.
     #[serde(default)]
     pub compacted_revision: i64,
     /// A hash of its state, in hexadecimal; equal on nodes at equal revisions. Absent for users who may not
     /// read all keys.
     pub state_hash: Option<String>,
-    /// Bytes of its data on disk.
+    /// Size of its data on disk, in bytes.
     #[serde(default)]
     pub data_bytes: u64,
-    /// Bytes that are free on its disk.
+    /// Free bytes on its disk.
     pub disk_free_bytes: Option<u64>,
-    /// Bytes that must stay free there; below that no data can be added.
+    /// Bytes that must stay free on its disk; below that, no data can be added.
     pub disk_reserve_bytes: Option<u64>,
-    /// Bytes of its memory.
+    /// Its resident memory, in bytes.
     #[serde(default)]
     pub resident_bytes: u64,
     /// Seconds since it started.
     #[serde(default)]
     pub uptime_seconds: f64,
-    /// The raised alarms that it knows of.
+    /// The active alarms that it knows of.
     #[serde(default)]
     pub alarms: Vec<Alarm>,
-    /// True if other nodes must prove to it that they are members, by the cluster's secret or by
-    /// certificates.
+    /// Whether its peers must authenticate, with the cluster secret or with certificates.
     #[serde(default)]
     pub peers_authenticated: bool,
-    /// Whole days until its certificate ends, less than zero once it has; absent without TLS.
+    /// Whole days until its certificate expires, negative once expired; absent without TLS.
     pub cert_expires_in_days: Option<i64>,
-    /// How its data is damaged, or differs from that of other members; absent if neither is known.
+    /// Describes corruption of its data, or a mismatch with other members; absent if none is known.
     pub corruption: Option<String>,
-    /// When its damaged data was given up last, to be sent anew by the others, in milliseconds of Unix time.
+    /// When it last discarded corrupt data to repair it from its peers, in Unix milliseconds.
     pub last_repair_ms: Option<u64>,
-    /// How another cluster was made of what a member had, which has left this one; absent if none is known.
+    /// Describes a new cluster that was forced from a former member's data; absent if none is known.
     pub superseded: Option<String>,
-    /// The ways in which it is open to strangers beyond its own machine.
+    /// Ways in which it is exposed to unauthenticated clients on other machines.
     #[serde(default)]
-    pub security_warnings: Vec<Opening>,
+    pub security_warnings: Vec<SecurityWarning>,
 }
 
-/// A way in which a node is open to strangers.
+/// A way in which a node is exposed to unauthenticated clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Opening {
+pub struct SecurityWarning {
     /// `peer_auth_disabled`, `tls_disabled` or `auth_disabled`.
     pub code: String,
-    /// The danger, and how to end it.
+    /// The risk, and how to remove it.
     pub message: String,
-    /// The command for that.
+    /// The command that removes it.
     pub command: String,
 }
 
-/// One member, as the node that answers sees it.
+/// One member, as seen by the responding node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Member {
-    /// The member.
+    /// The member's ID.
     pub id: u64,
     /// The address at which its peers reach it.
     pub addr: String,
-    /// The address to which it is to move, if it is.
+    /// Its new address, while an address update is pending.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_addr: Option<String>,
-    /// Its role by the membership.
+    /// Its role in the membership.
     pub role: MemberRole,
-    /// True if it leads.
+    /// Whether it is the leader.
     #[serde(default)]
     pub leader: bool,
-    /// True if it answered.
+    /// Whether it responded.
     #[serde(default)]
     pub reachable: bool,
-    /// Up to where the leader knows its log to match.
+    /// Index up to which the leader knows its log to match.
     pub matched_index: Option<u64>,
-    /// How many log entries it is behind the leader.
+    /// Number of log entries by which it trails the leader.
     pub lag: Option<u64>,
-    /// Its own words.
+    /// The status that it reported.
     pub status: Option<NodeStatus>,
-    /// Why it did not answer.
+    /// Why it did not respond.
     pub error: Option<String>,
 }
 
 /// The membership.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Members {
-    /// The cluster, in hexadecimal.
+    /// The cluster ID, in hexadecimal.
     pub cluster_id: Option<String>,
-    /// The leader, if one is confirmed and answers.
+    /// The leader, if one is confirmed and reachable.
     pub leader_id: Option<u64>,
     /// All members.
     pub members: Vec<Member>,
-    /// The comparison of the members that responded.
+    /// The result of comparing the settings of the members that responded.
     #[serde(flatten)]
     pub config_check: ConfigCheck,
 }
 
-/// A position in the log.
+/// A position in the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogId {
     /// The term.
@@ -196,10 +196,10 @@ pub struct LogId {
     pub index: u64,
 }
 
-/// A snapshot that was built.
+/// A Raft snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// Its name.
+    /// Its ID.
     pub snapshot_id: String,
     /// The last log entry in it.
     pub log_id: Option<LogId>,
@@ -212,133 +212,133 @@ pub struct VersionInfo {
     pub name: String,
     /// The release.
     pub version: String,
-    /// The version of the stored format.
+    /// The storage format version.
     pub format: u64,
 }
 
 #[derive(Debug, Deserialize)]
-struct Transferred {
+struct TransferBody {
     leader_id: u64,
 }
 
 #[derive(Debug, Deserialize)]
-struct Added {
+struct AddMemberBody {
     id: u64,
 }
 
 impl Client {
-    /// How the node that answers sees itself.
+    /// Returns the status of the responding node.
     pub async fn status(&self) -> Result<NodeStatus, Error> {
-        self.execute(&Call::read("/v1/status").of_field(Field::Oversight)).await?.json()
+        self.execute(&ApiRequest::read("/v1/status").with_scope(AuthScope::Admin)).await?.json()
     }
 
-    /// All members, each with its own status if it is reachable.
+    /// Returns all members, each with its own status if it is reachable.
     pub async fn members(&self) -> Result<Members, Error> {
-        self.execute(&Call::read("/v1/members").of_field(Field::Oversight)).await?.json()
+        self.execute(&ApiRequest::read("/v1/members").with_scope(AuthScope::Admin)).await?.json()
     }
 
-    /// Adds a learner and waits until it has caught up. Repeating it for the
-    /// same node goes on waiting.
+    /// Adds a learner and waits until it has caught up. Calling it again for the same node resumes waiting.
     ///
     /// # Errors
-    /// `Timeout` if it is still catching up at the time limit; the cluster goes
-    /// on, and the details hold `matched_index` and `last_log_index`.
+    /// `Timeout` if the learner is still catching up at the timeout. Replication continues, and the details
+    /// hold `matched_index` and `last_log_index`.
     pub async fn add_member(&self, id: u64, addr: &str) -> Result<(), Error> {
-        let call = manage(Method::POST, "/v1/members").json(&json!({ "id": id, "addr": addr }));
-        self.execute(&call).await.map(drop)
+        let request =
+            management_request(Method::POST, "/v1/members").json(&json!({ "id": id, "addr": addr }));
+        self.execute(&request).await.map(drop)
     }
 
-    /// Adds the node at `addr` as [`Self::add_member`] does, and returns its id: it is asked for that
-    /// unless it must be `id`. With `votes` it is a voter as soon as it has caught up.
+    /// Adds the node at `addr` like [`Self::add_member`], and returns its ID. If `id` is `None`, the ID is
+    /// obtained from the node. With `promote`, the node becomes a voter as soon as it has caught up.
     ///
     /// # Errors
-    /// `Timeout` if it is still catching up at the time limit; the cluster goes on, also with making
-    /// it a voter.
-    pub async fn add_node(&self, id: Option<u64>, addr: &str, votes: bool) -> Result<u64, Error> {
-        let body = without_defaults(json!({ "addr": addr, "id": id, "promote": votes }));
-        let call = manage(Method::POST, "/v1/members").json(&body.into());
-        self.execute(&call).await?.json().map(|added: Added| added.id)
+    /// `Timeout` if the node is still catching up at the timeout. Replication and the promotion continue.
+    pub async fn add_node(&self, id: Option<u64>, addr: &str, promote: bool) -> Result<u64, Error> {
+        let body = without_defaults(json!({ "addr": addr, "id": id, "promote": promote }));
+        let request = management_request(Method::POST, "/v1/members").json(&body.into());
+        self.execute(&request).await?.json().map(|added: AddMemberBody| added.id)
     }
 
-    /// Makes a learner a voter.
+    /// Promotes a learner to voter.
     pub async fn promote(&self, id: u64) -> Result<(), Error> {
-        self.execute(&manage(Method::POST, format!("/v1/members/{id}/promote"))).await.map(drop)
+        self.execute(&management_request(Method::POST, format!("/v1/members/{id}/promote"))).await.map(drop)
     }
 
-    /// Moves a member to `addr`, where its peers are to reach it, or calls its move off if it has that
-    /// address. Answers why it has not moved yet, or `None` if it has; the move goes on until the member runs
-    /// there.
+    /// Updates a member's peer address to `addr`, or cancels a pending update if that is its current address.
+    /// Returns why the update is still pending, or `None` if it is complete. It stays pending until the
+    /// member runs at the new address.
     pub async fn update_member(&self, id: u64, addr: &str) -> Result<Option<String>, Error> {
         #[derive(Deserialize)]
         struct Moved {
             pending: Option<String>,
         }
-        let call = manage(Method::PATCH, format!("/v1/members/{id}")).json(&json!({ "addr": addr }));
-        self.execute(&call).await?.json().map(|moved: Moved| moved.pending)
+        let request =
+            management_request(Method::PATCH, format!("/v1/members/{id}")).json(&json!({ "addr": addr }));
+        self.execute(&request).await?.json().map(|moved: Moved| moved.pending)
     }
 
-    /// Takes a member out. `force` does so even where the cluster would warn.
+    /// Removes a member. `force` overrides the cluster's safety check.
     pub async fn remove(&self, id: u64, force: bool) -> Result<(), Error> {
-        self.execute(&removal(id).flag("force", force)).await.map(drop)
+        self.execute(&remove_request(id).flag("force", force)).await.map(drop)
     }
 
-    /// Takes a member out whose vote `successor` gets in the same change: a learner that has caught
-    /// up.
+    /// Removes a member and promotes `successor`, a learner that has caught up, in the same membership
+    /// change.
     pub async fn replace(&self, id: u64, successor: u64) -> Result<(), Error> {
-        self.execute(&removal(id).parameter("successor", Some(successor))).await.map(drop)
+        self.execute(&remove_request(id).parameter("successor", Some(successor))).await.map(drop)
     }
 
-    /// Makes exactly these members the voters, in one change.
+    /// Sets the voters to exactly these members, in one membership change.
     pub async fn change_membership(&self, voters: &[u64]) -> Result<(), Error> {
-        self.execute(&manage(Method::POST, "/change-membership").json(&json!(voters))).await.map(drop)
+        self.execute(&management_request(Method::POST, "/change-membership").json(&json!(voters)))
+            .await
+            .map(drop)
     }
 
-    /// Hands leadership to `to`, or to the member that has caught up best, and
-    /// returns the new leader.
+    /// Transfers leadership to `to`, or else to the most up-to-date member, and returns the new leader.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<u64, Error> {
         let body = to.map_or_else(|| json!({}), |to| json!({ "to": to }));
-        let call = manage(Method::POST, "/v1/leader/transfer").json(&body);
-        self.execute(&call).await?.json().map(|done: Transferred| done.leader_id)
+        let request = management_request(Method::POST, "/v1/leader/transfer").json(&body);
+        self.execute(&request).await?.json().map(|done: TransferBody| done.leader_id)
     }
 
-    /// Builds a snapshot on the node that answers and drops its log behind it.
+    /// Builds a snapshot on the responding node and purges the log that it covers.
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
-        self.execute(&manage(Method::POST, "/v1/snapshot")).await?.json()
+        self.execute(&management_request(Method::POST, "/v1/snapshot")).await?.json()
     }
 
-    /// Forms a cluster of `voters`, or of the node that answers alone if there
-    /// are none. Choose the node with [`Client::only`].
+    /// Bootstraps a cluster of `voters`, or of only the responding node if the list is empty. Choose the node
+    /// with [`Client::only`].
     ///
     /// # Errors
-    /// `Api` with code `already_initialized` if the node belongs to a cluster.
+    /// `Api` with code `already_initialized` if the node already belongs to a cluster.
     pub async fn init(&self, voters: &[(u64, String)]) -> Result<(), Error> {
-        self.execute(&manage(Method::POST, "/init").json(&json!(voters))).await.map(drop)
+        self.execute(&management_request(Method::POST, "/init").json(&json!(voters))).await.map(drop)
     }
 
-    /// Checks that the node is alive: an error if not.
+    /// Checks that the node is alive, and returns an error if not.
     pub async fn health(&self) -> Result<(), Error> {
-        self.execute(&Call::new(Method::GET, "/health", Effect::Probe)).await.map(drop)
+        self.execute(&ApiRequest::new(Method::GET, "/health", Effect::Probe)).await.map(drop)
     }
 
-    /// Checks that the node would answer a linearizable read now: `Unavailable`, with
-    /// why, if not.
+    /// Checks that the node can serve a linearizable read now. Returns `Unavailable` with the reason if not.
     pub async fn ready(&self) -> Result<(), Error> {
-        self.execute(&Call::new(Method::GET, "/ready", Effect::Probe)).await.map(drop)
+        self.execute(&ApiRequest::new(Method::GET, "/ready", Effect::Probe)).await.map(drop)
     }
 
-    /// The release that runs on the node that answers.
+    /// Returns the version of the responding node.
     pub async fn version(&self) -> Result<VersionInfo, Error> {
-        self.execute(&Call::read("/version")).await?.json()
+        self.execute(&ApiRequest::read("/version")).await?.json()
     }
 }
 
-/// A change of the cluster itself.
-fn manage(method: Method, path: impl Into<String>) -> Call {
-    Call::new(method, path, Effect::Write).of_field(Field::Management)
+/// Builds a management request.
+fn management_request(method: Method, path: impl Into<String>) -> ApiRequest {
+    ApiRequest::new(method, path, Effect::Write).with_scope(AuthScope::Management)
 }
 
-fn removal(id: u64) -> Call {
-    manage(Method::DELETE, format!("/v1/members/{id}"))
+fn remove_request(id: u64) -> ApiRequest {
+    management_request(Method::DELETE, format!("/v1/members/{id}"))
 }
 
 #[cfg(test)]

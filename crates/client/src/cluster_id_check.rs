@@ -1,9 +1,9 @@
-//! Keeps the writes of a client with one cluster.
+//! Pins a client's writes to one cluster, to guard against split brain.
 //!
-//! Endpoints may come to belong to two: members that were given up as lost come back after a survivor has
-//! gone on without them, and both answer. A client that took turns would write a part here and a part there. So
-//! before its first write, a client with several endpoints asks each for its cluster. From then on it names
-//! that one, and nodes of others refuse the call.
+//! The endpoints can come to belong to two clusters: after a new cluster is forced from a surviving node, the
+//! members presumed lost may return, and both clusters respond. A client that alternated between them would
+//! split its writes. Before its first write, a client with several endpoints therefore asks each for its
+//! cluster ID. From then on it sends that ID, and nodes of other clusters reject the request.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,26 +13,26 @@ use reqwest::Method;
 use reqwest::header::{HeaderName, HeaderValue};
 use serde::Deserialize;
 
-use crate::credentials::Field;
-use crate::request::{Attempt, Call, Effect, Reply, SHORTEST_ATTEMPT};
+use crate::credentials::AuthScope;
+use crate::request::{ApiRequest, Attempt, Effect, MIN_ATTEMPT_TIMEOUT, Reply};
 use crate::{Client, Error};
 
-/// Names the cluster that a call is meant for.
+/// Header with the ID of the cluster that a request is meant for.
 pub(crate) const CLUSTER: HeaderName = HeaderName::from_static("x-kvorum-cluster");
-/// The code with which a node refuses a call that is meant for another cluster.
+/// Error code with which a node rejects a request meant for another cluster.
 pub(crate) const WRONG_CLUSTER: &str = "wrong_cluster";
 
-/// The cluster that a client writes to; clones of the client share it.
+/// The cluster that a client writes to. Shared by the client's clones.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Allegiance(Arc<Mutex<Known>>);
+pub(crate) struct ClusterPin(Arc<Mutex<PinState>>);
 
 #[derive(Debug, Clone, Default)]
-enum Known {
-    /// Nobody was asked, or nobody answered.
+enum PinState {
+    /// No node was queried yet, or none responded.
     #[default]
-    Nothing,
-    /// The nodes did not say.
-    Untold,
+    Unresolved,
+    /// The nodes did not report a cluster ID.
+    Unreported,
     Cluster(HeaderValue),
 }
 
@@ -41,132 +41,135 @@ struct StatusBody {
     cluster_id: Option<String>,
 }
 
-impl Allegiance {
-    /// The cluster to name, once it is known.
+impl ClusterPin {
+    /// Returns the pinned cluster ID, if any.
     pub(crate) fn cluster(&self) -> Option<HeaderValue> {
-        if let Known::Cluster(id) = &*self.known() { Some(id.clone()) } else { None }
+        if let PinState::Cluster(id) = &*self.state() { Some(id.clone()) } else { None }
     }
 
-    /// Lets the next write ask anew.
-    pub(crate) fn forget(&self) {
-        *self.known() = Known::Nothing;
+    /// Clears the pin, so that the next write queries the nodes again.
+    pub(crate) fn clear(&self) {
+        *self.state() = PinState::Unresolved;
     }
 
-    /// Lets writes go on as if the nodes had not said.
+    /// Disables pinning, as if the nodes had reported no cluster ID.
     #[cfg(test)]
-    pub(crate) fn ask_nobody(&self) {
-        *self.known() = Known::Untold;
+    pub(crate) fn disable(&self) {
+        *self.state() = PinState::Unreported;
     }
 
-    fn is_known(&self) -> bool {
-        !matches!(&*self.known(), Known::Nothing)
+    fn is_resolved(&self) -> bool {
+        !matches!(&*self.state(), PinState::Unresolved)
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        // It is replaced as a whole.
+    fn state(&self) -> MutexGuard<'_, PinState> {
+        // The value is only ever replaced whole, so poisoning is harmless.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Client {
-    /// Finds out which cluster the endpoints belong to, unless that is known or there is but one of them.
+    /// Discovers and pins the endpoints' cluster, unless it is known or there is only one endpoint.
     ///
     /// # Errors
-    /// `InvalidInput` if they belong to several.
-    pub(crate) async fn choose_cluster(&self) -> Result<(), Error> {
-        if self.endpoints.len() < 2 || self.allegiance.is_known() {
+    /// `InvalidInput` if the endpoints belong to different clusters.
+    pub(crate) async fn pin_cluster(&self) -> Result<(), Error> {
+        if self.endpoints.len() < 2 || self.cluster_pin.is_resolved() {
             return Ok(());
         }
-        let call = Call::new(Method::GET, "/v1/status", Effect::Probe).of_field(Field::Oversight);
-        let asked = self.endpoints.iter().map(|endpoint| async {
-            match self.attempt::<Reply>(&call, endpoint, SHORTEST_ATTEMPT).await {
-                Attempt::Done(answer) => Some((endpoint.authority(), answer.json::<StatusBody>().ok())),
+        let request = ApiRequest::new(Method::GET, "/v1/status", Effect::Probe).with_scope(AuthScope::Admin);
+        let probes = self.endpoints.iter().map(|endpoint| async {
+            match self.attempt::<Reply>(&request, endpoint, MIN_ATTEMPT_TIMEOUT).await {
+                Attempt::Done(response) => Some((endpoint.authority(), response.json::<StatusBody>().ok())),
                 Attempt::Final(_) => Some((endpoint.authority(), None)),
-                Attempt::Refused { .. } | Attempt::Lost { .. } => None,
+                Attempt::Rejected { .. } | Attempt::Ambiguous { .. } => None,
             }
         });
-        let mut known = Known::Nothing;
+        let mut state = PinState::Unresolved;
         let mut clusters = BTreeMap::<String, Vec<&str>>::new();
-        for (endpoint, status) in join_all(asked).await.into_iter().flatten() {
+        for (endpoint, status) in join_all(probes).await.into_iter().flatten() {
             match status.and_then(|status| status.cluster_id) {
                 Some(cluster) => clusters.entry(cluster).or_default().push(endpoint),
-                None => known = Known::Untold,
+                None => state = PinState::Unreported,
             }
         }
         if clusters.len() > 1 {
-            let told = clusters.iter().map(|(id, endpoints)| format!("{} to {id}", endpoints.join(", ")));
-            let told = told.collect::<Vec<_>>().join("; ");
+            let summary = clusters.iter().map(|(id, endpoints)| format!("{} to {id}", endpoints.join(", ")));
+            let summary = summary.collect::<Vec<_>>().join("; ");
             return Err(Error::InvalidInput(format!(
-                "the endpoints belong to different clusters, and nothing was sent: {told}; name only those of one"
+                "the endpoints belong to different clusters, and nothing was sent: {summary}; use the endpoints of only one"
             )));
         }
         let cluster = clusters.into_keys().next().and_then(|id| HeaderValue::try_from(id).ok());
-        *self.allegiance.known() = cluster.map_or(known, Known::Cluster);
+        *self.cluster_pin.state() = cluster.map_or(state, PinState::Cluster);
         Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use kvorum_mock_server::{Request, Scripted, Step};
+    use kvorum_mock_server::{MockServer, Request, Step};
     use serde_json::json;
 
     use super::*;
 
-    /// A node of `cluster`, which refuses what is meant for others.
-    async fn node_of(cluster: &'static str) -> Scripted {
-        Scripted::start(move |request: &Request| {
+    /// Starts a node of `cluster` that rejects requests meant for other clusters.
+    async fn node_in(cluster: &'static str) -> MockServer {
+        MockServer::start(move |request: &Request| {
             match (request.target.as_str(), request.header("x-kvorum-cluster")) {
                 ("/v1/status", _) => Step::reply(200, json!({ "cluster_id": cluster }).to_string()),
-                (_, Some(meant)) if meant != cluster => Step::error(409, WRONG_CLUSTER),
+                (_, Some(expected)) if expected != cluster => Step::error(409, WRONG_CLUSTER),
                 _ => Step::reply(200, json!({ "revision": 2, "created": true, "version": 1 }).to_string()),
             }
         })
         .await
     }
 
-    fn writes(node: &Scripted) -> usize {
+    fn writes(node: &MockServer) -> usize {
         node.requests().iter().filter(|request| request.target.starts_with("/v1/kv/")).count()
     }
 
-    fn client(nodes: &[&Scripted]) -> Client {
+    fn client(nodes: &[&MockServer]) -> Client {
         Client::builder().endpoints(nodes.iter().map(|node| node.addr())).build().unwrap()
     }
 
     #[tokio::test]
-    async fn nothing_is_written_where_endpoints_belong_to_two_clusters() {
-        let (one, two) = (node_of("aa").await, node_of("bb").await);
-        let refused = client(&[&one, &two]).put("k", "v").await.unwrap_err();
-        assert!(matches!(&refused, Error::InvalidInput(message) if message.contains("to aa; ")), "{refused}");
+    async fn write_fails_if_endpoints_span_two_clusters() {
+        let (one, two) = (node_in("aa").await, node_in("bb").await);
+        let rejected = client(&[&one, &two]).put("k", "v").await.unwrap_err();
+        assert!(
+            matches!(&rejected, Error::InvalidInput(message) if message.contains("to aa; ")),
+            "{rejected}"
+        );
         assert_eq!((writes(&one), writes(&two)), (0, 0));
     }
 
     #[tokio::test]
-    async fn a_client_stays_with_its_cluster_when_another_one_comes_up() {
-        let (one, other) = (node_of("aa").await, node_of("bb").await);
+    async fn client_stays_pinned_when_another_cluster_appears() {
+        let (one, other) = (node_in("aa").await, node_in("bb").await);
         let client = client(&[&other, &one]);
-        // As if the other one had not been there when the client began.
-        *client.allegiance.known() = Known::Cluster(HeaderValue::from_static("aa"));
+        // Simulate that the other cluster was down when the client started.
+        *client.cluster_pin.state() = PinState::Cluster(HeaderValue::from_static("aa"));
         client.put("k", "v").await.unwrap();
-        assert_eq!((writes(&other), writes(&one)), (1, 1), "the first one refuses it");
+        assert_eq!((writes(&other), writes(&one)), (1, 1), "the first node rejects the write");
     }
 
     #[tokio::test]
-    async fn a_write_that_may_have_happened_is_not_repeated_in_another_cluster() {
-        let replaced = Scripted::steps([Step::Close, Step::error(409, WRONG_CLUSTER)]).await;
-        let other = node_of("bb").await;
+    async fn ambiguous_write_is_not_retried_on_another_cluster() {
+        let replaced = MockServer::steps([Step::Close, Step::error(409, WRONG_CLUSTER)]).await;
+        let other = node_in("bb").await;
         let client = client(&[&replaced, &other]);
-        *client.allegiance.known() = Known::Cluster(HeaderValue::from_static("aa"));
+        *client.cluster_pin.state() = PinState::Cluster(HeaderValue::from_static("aa"));
         assert_eq!(client.put("k", "v").await.unwrap_err().code(), "outcome_unknown");
         assert!(other.requests().iter().all(|request| request.header("x-kvorum-cluster") == Some("aa")));
     }
 
     #[tokio::test]
-    async fn a_client_goes_on_with_the_only_cluster_that_is_left() {
-        let (one, two) = (node_of("bb").await, node_of("bb").await);
+    async fn client_switches_to_only_remaining_cluster() {
+        let (one, two) = (node_in("bb").await, node_in("bb").await);
         let client = client(&[&one, &two]);
-        *client.allegiance.known() = Known::Cluster(HeaderValue::from_static("aa"));
+        *client.cluster_pin.state() = PinState::Cluster(HeaderValue::from_static("aa"));
         client.put("k", "v").await.unwrap();
-        assert_eq!(client.allegiance.cluster().unwrap(), "bb");
+        assert_eq!(client.cluster_pin.cluster().unwrap(), "bb");
     }
 }

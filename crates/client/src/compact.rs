@@ -1,15 +1,14 @@
-//! Compaction: the past that nobody reads any more is given up. And the leap of a restored
-//! store beyond all that programs remember.
+//! Compaction of old revisions, and the revision bump after a restore.
 
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::item::without_defaults;
-use crate::request::{Call, Effect};
+use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error};
 
-/// The answer to a compaction.
+/// The response to a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compacted {
     /// The store's revision.
@@ -19,51 +18,54 @@ pub struct Compacted {
 }
 
 impl Client {
-    /// Gives up every revision below `revision`. With `physical` the answer comes
-    /// only when the space has been given back on the node that answers; a call whose
-    /// answer is lost is then not repeated, for a second one would not wait.
+    /// Discards all revisions below `revision`. With `physical`, returns only once the responding node has
+    /// reclaimed the space, and is not retried after a lost response, because a retry would not wait.
     ///
     /// # Errors
-    /// `Api` with code `compacted` if that was done before this call, with
-    /// `future_revision` if the revision has not been written yet. With `physical`,
-    /// `Timeout` if the node waits no longer: the revisions are given up, and their
-    /// space is still being given back.
+    /// `Api` with code `compacted` if the revision was already compacted, or `future_revision` if it has not
+    /// been written yet. With `physical`, `Timeout` if the node stops waiting: the revisions are compacted,
+    /// and their space is still being reclaimed.
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<Compacted, Error> {
         let body = without_defaults(json!({ "revision": revision, "physical": physical }));
         let (method, path) = (Method::POST, "/v1/compact");
-        let call = if physical { Call::new(method, path, Effect::Write) } else { Call::keyed(method, path) };
-        self.execute(&call.json(&body.into())).await?.json()
+        let request = if physical {
+            ApiRequest::new(method, path, Effect::Write)
+        } else {
+            ApiRequest::keyed(method, path)
+        };
+        self.execute(&request.json(&body.into())).await?.json()
     }
 }
 
-/// The answer to a leap of the revision.
+/// The response to a revision bump.
 #[derive(Debug, Deserialize)]
 struct BumpBody {
     revision: i64,
 }
 
 impl Client {
-    /// Lets revisions go on at `revision`, unless they are there already, and gives up all before
-    /// it: for a store that was restored from a copy, whose clients remember later revisions. They
-    /// are then told that these are compacted. Answers the store's revision.
+    /// Advances the revision to at least `revision` and compacts everything before it. Use this on a restored
+    /// store whose clients remember later revisions: they then get a `compacted` error. Returns the store's
+    /// revision.
     ///
     /// # Errors
     /// `Api` with code `invalid_request` if the revision is below 1 or above 2^52.
     pub async fn bump_revision(&self, revision: i64) -> Result<i64, Error> {
-        let call = Call::keyed(Method::POST, "/v1/bump-revision");
-        let answer = self.execute(&call.json(&json!({ "revision": revision }))).await?;
-        Ok(answer.json::<BumpBody>()?.revision)
+        let request = ApiRequest::keyed(Method::POST, "/v1/bump-revision");
+        let response = self.execute(&request.json(&json!({ "revision": revision }))).await?;
+        Ok(response.json::<BumpBody>()?.revision)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_mock_server::{Scripted, Step};
+    use kvorum_mock_server::{MockServer, Step};
 
     #[tokio::test]
-    async fn compact_names_the_revision_and_whether_to_wait() {
-        let node = Scripted::steps([Step::reply(200, r#"{"revision":120,"compacted_revision":100}"#)]).await;
+    async fn compact_sends_revision_and_physical_flag() {
+        let node =
+            MockServer::steps([Step::reply(200, r#"{"revision":120,"compacted_revision":100}"#)]).await;
         let client = Client::builder().endpoints([node.addr()]).build().unwrap();
         let done = client.compact(100, false).await.unwrap();
         assert_eq!(done, Compacted { revision: 120, compacted_revision: 100 });
@@ -74,8 +76,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_leap_whose_answer_was_lost_is_asked_for_again() {
-        let node = Scripted::steps([Step::Close, Step::reply(200, r#"{"revision":1000}"#)]).await;
+    async fn revision_bump_is_retried_after_lost_response() {
+        let node = MockServer::steps([Step::Close, Step::reply(200, r#"{"revision":1000}"#)]).await;
         let client = Client::builder().endpoints([node.addr()]).build().unwrap();
         assert_eq!(client.bump_revision(1_000).await.unwrap(), 1_000);
         for request in node.requests() {
@@ -91,21 +93,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn retried_compaction_reports_the_outcome_that_the_cluster_remembers() {
+    async fn retried_compaction_returns_original_outcome() {
         let done = Step::reply(200, r#"{"revision":120,"compacted_revision":100}"#);
-        let node = Scripted::steps([Step::Close, done]).await;
+        let node = MockServer::steps([Step::Close, done]).await;
         let client = Client::builder().endpoints([node.addr()]).build().unwrap();
         let done = client.compact(100, false).await.unwrap();
         assert_eq!(done, Compacted { revision: 120, compacted_revision: 100 });
 
-        let node = Scripted::steps([Step::Close, compacted()]).await;
+        let node = MockServer::steps([Step::Close, compacted()]).await;
         let client = Client::builder().endpoints([node.addr()]).build().unwrap();
         assert_eq!(client.compact(100, false).await.unwrap_err().code(), "compacted");
     }
 
     #[tokio::test]
-    async fn a_compaction_that_waits_for_the_space_is_not_repeated() {
-        let node = Scripted::steps([Step::Close, compacted()]).await;
+    async fn physical_compaction_is_not_retried() {
+        let node = MockServer::steps([Step::Close, compacted()]).await;
         let client = Client::builder().endpoints([node.addr()]).build().unwrap();
         let outcome = client.compact(100, true).await;
         assert!(matches!(outcome, Err(Error::OutcomeUnknown { .. })), "{outcome:?}");

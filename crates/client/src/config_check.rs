@@ -11,10 +11,10 @@ pub struct ConfigCheck {
     /// Why the leader is not archiving; `None` if it is, if no member has `archive_url`, or without a leader.
     pub backup_stopped: Option<String>,
     /// The members that cannot use the archive.
-    pub backup_errors: Vec<BackupFault>,
+    pub backup_errors: Vec<BackupError>,
 }
 
-/// A setting that must be equal on all members, and is not.
+/// A setting that must be equal on all members, but differs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mismatch {
     /// The option's name in the configuration file.
@@ -32,13 +32,13 @@ pub struct Mismatch {
 pub struct SettingValue {
     /// The value in canonical form, or `unset`. It never holds a secret.
     pub value: String,
-    /// The ids of the members.
+    /// The IDs of the members.
     pub nodes: Vec<u64>,
 }
 
 /// A member that cannot use the archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupFault {
+pub struct BackupError {
     /// The member.
     pub node_id: u64,
     /// The cause, and what to do.

@@ -1,31 +1,31 @@
-//! The proof of who calls, and which call shows which.
+//! Client credentials, and which of them each request sends.
 //!
-//! A client may have two kinds: those of a user (a name with a password, or a token) and the
-//! cluster's secret. The secret goes with calls that manage the cluster, and never with those for
-//! keys. Where the cluster and its users are looked after it stands in for a missing user, and is
-//! sent only if the cluster requires a login: it is an operator's way back in. It stands in for any user
-//! in a change there if the node asks for the secret itself, as it does before authentication is enabled.
+//! A client may have user credentials (a name and password, or a token) and the cluster secret. The secret is
+//! sent with management requests, and never with key requests. For status, user and role requests it replaces
+//! a missing user, but only if the cluster requires authentication: it is the operator's way back in. For a
+//! user or role change it replaces any user if the node demands the secret, as it does before authentication
+//! is enabled.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use reqwest::header::HeaderValue;
 
 use crate::Error;
-use crate::error::UNAUTHORIZED;
+use crate::error::INVALID_CLUSTER_SECRET;
 
-/// The field of work of a call, which decides what is shown with it.
+/// The scope of a request, which selects its credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Field {
-    /// Keys and leases: the user alone.
+pub(crate) enum AuthScope {
+    /// Keys and leases: only the user's credentials.
     Data,
-    /// Looks at the cluster, and all that is done with users and roles: the user, or the secret of a
-    /// client without one.
-    Oversight,
-    /// Changes of members, leadership and alarms, and backups: the secret, or a user who may do it too.
+    /// Cluster status, users and roles: the user's credentials, or the secret if the client has none.
+    Admin,
+    /// Membership, leadership and alarm changes, and backups: the secret, falling back to the user's
+    /// credentials.
     Management,
 }
 
-/// Values of the header `Authorization`, none of which is ever shown.
+/// `Authorization` header values, marked as sensitive.
 #[derive(Clone, Default)]
 pub(crate) struct Credentials {
     user: Option<HeaderValue>,
@@ -34,7 +34,7 @@ pub(crate) struct Credentials {
 
 impl Credentials {
     /// # Errors
-    /// `InvalidInput` if both a user and a token are given, or one of them cannot stand in a header.
+    /// `InvalidInput` if both a user and a token are given, or a credential is not a valid header value.
     pub(crate) fn new(
         user: Option<(String, String)>,
         token: Option<&str>,
@@ -42,32 +42,36 @@ impl Credentials {
     ) -> Result<Self, Error> {
         let user = match (user, token) {
             (Some(_), Some(_)) => {
-                let message = "a user and a token are given, and a call can show one of them only";
+                let message = "both a user and a token were given, but a request can send only one";
                 return Err(Error::InvalidInput(message.to_owned()));
             }
             (Some((name, password)), None) => Some(basic(&name, &password)?),
             (None, token) => token.map(|token| bearer("token", token)).transpose()?,
         };
-        // The nodes' file has two while one replaces the other.
+        // During a rotation, the secret file holds two secrets.
         let secret = secret.map(|text| text.split_ascii_whitespace().next().unwrap_or(text));
         Ok(Self { user, secret: secret.map(|secret| bearer("cluster secret", secret)).transpose()? })
     }
 
-    /// The value to send when a node has refused the first one with `error`, for a call that `is_change`
-    /// or only looks.
-    pub(crate) fn after(&self, field: Field, is_change: bool, error: &Error) -> Option<&HeaderValue> {
-        if field == Field::Oversight && is_change && error.code() == UNAUTHORIZED {
+    /// Returns the credentials to retry with after a node rejected the first ones with `error`.
+    pub(crate) fn fallback_after(
+        &self,
+        scope: AuthScope,
+        is_write: bool,
+        error: &Error,
+    ) -> Option<&HeaderValue> {
+        if scope == AuthScope::Admin && is_write && error.code() == INVALID_CLUSTER_SECRET {
             return self.secret.as_ref();
         }
-        self.of(field).1.filter(|_| error.is_disbelief())
+        self.for_scope(scope).1.filter(|_| error.is_auth_failure())
     }
 
-    /// The value to send, and the one to send when the first is not believed.
-    pub(crate) fn of(&self, field: Field) -> (Option<&HeaderValue>, Option<&HeaderValue>) {
+    /// Returns the credentials to send first, and those to fall back to if they are rejected.
+    pub(crate) fn for_scope(&self, scope: AuthScope) -> (Option<&HeaderValue>, Option<&HeaderValue>) {
         let (user, secret) = (self.user.as_ref(), self.secret.as_ref());
-        match (field, user, secret) {
-            (Field::Management, _, Some(_)) => (secret, user),
-            (Field::Oversight, None, Some(_)) => (None, secret),
+        match (scope, user, secret) {
+            (AuthScope::Management, _, Some(_)) => (secret, user),
+            (AuthScope::Admin, None, Some(_)) => (None, secret),
             _ => (user, None),
         }
     }
@@ -75,19 +79,20 @@ impl Credentials {
 
 fn basic(name: &str, password: &str) -> Result<HeaderValue, Error> {
     if name.is_empty() || name.contains(':') {
-        let message = format!("a user's name is neither empty nor has a colon, as {name:?}");
+        let message = format!("invalid user name {name:?}: it must be non-empty and contain no colon");
         return Err(Error::InvalidInput(message));
     }
-    hidden("user", &format!("Basic {}", STANDARD.encode(format!("{name}:{password}"))))
+    sensitive_header("user", &format!("Basic {}", STANDARD.encode(format!("{name}:{password}"))))
 }
 
-fn bearer(what: &str, token: &str) -> Result<HeaderValue, Error> {
-    hidden(what, &format!("Bearer {token}"))
+fn bearer(kind: &str, token: &str) -> Result<HeaderValue, Error> {
+    sensitive_header(kind, &format!("Bearer {token}"))
 }
 
-fn hidden(what: &str, value: &str) -> Result<HeaderValue, Error> {
-    let mut value = HeaderValue::try_from(value)
-        .map_err(|_| Error::InvalidInput(format!("the {what} holds characters that no header can")))?;
+fn sensitive_header(kind: &str, value: &str) -> Result<HeaderValue, Error> {
+    let mut value = HeaderValue::try_from(value).map_err(|_| {
+        Error::InvalidInput(format!("the {kind} contains characters that are not allowed in a header"))
+    })?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -102,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn each_call_shows_what_belongs_to_its_field() {
+    fn scope_selects_credentials() {
         let (bob, hush) = (Some("Basic Ym9iOnBhc3M6d29yZA=="), Some("Bearer hush"));
         let cases = [
             (true, false, [(bob, None), (bob, None), (bob, None)]),
@@ -113,37 +118,39 @@ mod tests {
         for (user, secret, expected) in cases {
             let credentials = credentials(user, secret);
             let text = |value: Option<&HeaderValue>| value.map(|value| value.to_str().unwrap().to_owned());
-            for (field, (first, second)) in
-                [Field::Data, Field::Oversight, Field::Management].into_iter().zip(expected)
+            for (scope, (first, second)) in
+                [AuthScope::Data, AuthScope::Admin, AuthScope::Management].into_iter().zip(expected)
             {
-                let shown = credentials.of(field);
+                let selected = credentials.for_scope(scope);
                 let expected = (first.map(str::to_owned), second.map(str::to_owned));
-                assert_eq!((text(shown.0), text(shown.1)), expected, "{user} {secret} {field:?}");
+                assert_eq!((text(selected.0), text(selected.1)), expected, "{user} {secret} {scope:?}");
             }
         }
     }
 
     #[test]
-    fn a_user_who_only_looks_never_shows_the_secret() {
-        let body = br#"{"code":7,"message":"this call needs the cluster secret"}"#;
-        let (status, parts) = crate::etcd_error::read(body, Some(UNAUTHORIZED), true).unwrap();
-        let asked = parts.refusal(status);
-        let shown = |is_change| credentials(true, true).after(Field::Oversight, is_change, &asked).is_some();
-        assert_eq!([shown(true), shown(false)], [true, false]);
+    fn read_by_user_never_falls_back_to_secret() {
+        let body = br#"{"code":7,"message":"this request needs the cluster secret"}"#;
+        let (status, parts) = crate::etcd_error::parse(body, Some(INVALID_CLUSTER_SECRET), true).unwrap();
+        let rejection = parts.into_error(status);
+        let selected = |is_write| {
+            credentials(true, true).fallback_after(AuthScope::Admin, is_write, &rejection).is_some()
+        };
+        assert_eq!([selected(true), selected(false)], [true, false]);
     }
 
     #[test]
-    fn credentials_that_cannot_be_sent_are_refused() {
+    fn invalid_credentials_are_rejected() {
         let user = |name: &str| Some((name.to_owned(), "p".to_owned()));
-        let refused = [
+        let rejected = [
             Credentials::new(user(""), None, None),
             Credentials::new(user("a:b"), None, None),
             Credentials::new(user("bob"), Some("t"), None),
             Credentials::new(None, Some("a\nb"), None),
             Credentials::new(None, None, Some("a\0b")),
         ];
-        for refused in refused {
-            assert!(matches!(refused, Err(Error::InvalidInput(_))));
+        for rejected in rejected {
+            assert!(matches!(rejected, Err(Error::InvalidInput(_))));
         }
         assert!(Credentials::new(Some(("böb".to_owned(), "a\nb".to_owned())), None, None).is_ok());
     }

@@ -2,13 +2,13 @@
 
 use crate::Error;
 
-/// The way in which a node is spoken to.
+/// The URL scheme of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Scheme {
     /// Without TLS.
     #[default]
     Http,
-    /// By TLS.
+    /// With TLS.
     Https,
 }
 
@@ -21,7 +21,7 @@ impl Scheme {
     }
 }
 
-/// `host:port` of a node, and how it is spoken to.
+/// A node's `host:port` and scheme.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Endpoint {
     scheme: Scheme,
@@ -29,22 +29,21 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Reads `host:port`, with or without `http://` or `https://` in front; without, it is spoken to
-    /// by `scheme`.
+    /// Parses `host:port` with an optional `http://` or `https://` prefix. `scheme` is the default.
     pub(crate) fn parse(text: &str, scheme: Scheme) -> Result<Self, Error> {
-        let refuse = |why: &str| Err(Error::InvalidInput(format!("endpoint {text:?} {why}")));
-        let text_only = text.trim();
-        let named = [Scheme::Http, Scheme::Https]
+        let invalid = |reason: &str| Err(Error::InvalidInput(format!("endpoint {text:?} {reason}")));
+        let trimmed = text.trim();
+        let explicit = [Scheme::Http, Scheme::Https]
             .into_iter()
-            .find_map(|scheme| Some((scheme, text_only.strip_prefix(scheme.prefix())?)));
-        let (scheme, rest) = named.unwrap_or((scheme, text_only));
+            .find_map(|scheme| Some((scheme, trimmed.strip_prefix(scheme.prefix())?)));
+        let (scheme, rest) = explicit.unwrap_or((scheme, trimmed));
         let authority = rest.trim_end_matches('/');
         let port = authority.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         if matches!(port, None | Some(0)) {
-            return refuse("names no port; write host:port, such as 127.0.0.1:21001");
+            return invalid("has no port; write host:port, such as 127.0.0.1:21001");
         }
         let Ok(url) = reqwest::Url::parse(&format!("http://{authority}")) else {
-            return refuse("is not an address; write host:port, such as 127.0.0.1:21001");
+            return invalid("is not an address; write host:port, such as 127.0.0.1:21001");
         };
         let only_host_and_port = url.path() == "/"
             && url.query().is_none()
@@ -52,12 +51,12 @@ impl Endpoint {
             && url.username().is_empty()
             && url.password().is_none();
         if !only_host_and_port {
-            return refuse("holds more than host:port");
+            return invalid("contains more than host:port");
         }
         Ok(Self { scheme, authority: authority.to_owned() })
     }
 
-    /// `host:port`.
+    /// Returns `host:port`.
     pub(crate) fn authority(&self) -> &str {
         &self.authority
     }
@@ -66,10 +65,10 @@ impl Endpoint {
         self.scheme
     }
 
-    /// The address of `path`, which begins with a slash.
+    /// Returns the URL of `path`, which starts with a slash.
     pub(crate) fn url(&self, path: &str) -> Result<reqwest::Url, Error> {
         reqwest::Url::parse(&format!("{}{}{path}", self.scheme.prefix(), self.authority))
-            .map_err(|error| Error::InvalidInput(format!("{path:?} is no path of a URL: {error}")))
+            .map_err(|error| Error::InvalidInput(format!("{path:?} is not a valid URL path: {error}")))
     }
 }
 
@@ -78,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_and_port_are_read_with_and_without_a_scheme() {
+    fn endpoint_parses_with_and_without_scheme() {
         for (text, scheme, authority) in [
             ("127.0.0.1:21001", Scheme::Https, "127.0.0.1:21001"),
             ("http://node-1:80/", Scheme::Http, "node-1:80"),
@@ -93,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused() {
+    fn malformed_endpoint_is_rejected() {
         for text in
             ["", "node-1", "https://node-1", "http://a:1/path", "user@a:1", "a:0", "a:99999", "a b:1", "::1"]
         {

@@ -1,115 +1,113 @@
-//! Why a call did not give what was asked for.
+//! The client's error type.
 //!
-//! The variants answer the caller's next question: is it worth trying again, and
-//! may the write have happened? Only [`Error::OutcomeUnknown`] leaves the second
-//! one open.
+//! The variants tell the caller whether a retry is worthwhile, and whether a write may have been executed.
+//! Only [`Error::OutcomeUnknown`] leaves the latter open.
 
-use kvorum_client_tls::{Fault, WrongPort};
+use kvorum_client_tls::{TlsFault, WrongPort};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// Why a call failed.
+/// Why a request failed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum Error {
-    /// The call makes no sense, and nothing was sent.
+    /// The request is invalid, and nothing was sent.
     #[error("{0}")]
     InvalidInput(String),
     /// The write's condition did not hold; nothing was changed.
     #[error("{message}")]
     ConditionFailed {
-        /// The key's modification revision; zero if absent.
+        /// The key's `mod_revision`; zero if the key is absent.
         mod_revision: i64,
         /// The store's revision at that time.
         revision: i64,
-        /// The cluster's words.
+        /// The server's message.
         message: String,
     },
-    /// The cluster requires a login, and was told nothing, or nothing that it believes. The call
-    /// was not carried out.
+    /// The cluster requires authentication, and the credentials were missing or invalid. The request was not
+    /// executed.
     #[error("{message}")]
     Unauthenticated {
-        /// `unauthenticated` if nothing was shown, else `wrong_password`, `invalid_token` or
+        /// `unauthenticated` if no credentials were sent; otherwise `wrong_password`, `invalid_token` or
         /// `no_password`.
         code: String,
-        /// The fault, and the way out.
+        /// The cause, and what to do.
         message: String,
     },
-    /// The user has no right to do this. The call was not carried out.
+    /// The user lacks the required permission. The request was not executed.
     #[error("{message}")]
     PermissionDenied {
-        /// The cluster's words.
+        /// The server's message.
         message: String,
     },
-    /// The cluster refused the call for a reason that a retry does not mend.
+    /// The cluster rejected the request with an error that a retry does not fix.
     #[error("{message}")]
     Api {
         /// The HTTP status.
         status: u16,
-        /// The stable code, such as `invalid_cluster_secret` or `compacted`.
+        /// The stable error code, such as `invalid_cluster_secret` or `compacted`.
         code: String,
-        /// The fault, and the way out.
+        /// The cause, and what to do.
         message: String,
-        /// Values that belong to the code.
+        /// Additional values, which depend on the code.
         details: Map<String, Value>,
     },
-    /// The cluster cannot serve the call now: no leader, no majority, or
-    /// overload. It was not carried out.
+    /// The cluster cannot serve the request now: it has no leader or quorum, or is overloaded. The request
+    /// was not executed.
     #[error("{message}")]
     Unavailable {
-        /// The last node's words.
+        /// The message from the last node tried.
         message: String,
         /// Why that node could not serve the request.
         cause: UnavailableCause,
     },
-    /// No endpoint could be reached. The call was not carried out.
+    /// No endpoint could be reached. The request was not executed.
     #[error("{message}")]
     Transport {
-        /// Each endpoint and what kept it from answering.
+        /// Each endpoint with its connection error.
         message: String,
-        /// The fault, if TLS or a wrong port is what keeps the client and one of them apart.
-        tls: Option<Fault>,
+        /// Set if an endpoint failed because of TLS or a wrong port.
+        tls: Option<TlsFault>,
     },
-    /// A read was not answered in time, or an operation of the cluster goes on
-    /// beyond the time limit (its progress is in `details`).
+    /// A read timed out, or a cluster operation is still running after the timeout (its progress is in
+    /// `details`).
     #[error("{message}")]
     Timeout {
-        /// The thing that was waited for.
+        /// What the client was waiting for.
         message: String,
-        /// Values that belong to it.
+        /// Additional values, such as the operation's progress.
         details: Map<String, Value>,
     },
-    /// A write was sent, and whether it takes effect cannot be known. Read the
-    /// key, or repeat the write with its idempotency key.
+    /// A write was sent, but its outcome is unknown. Read the key, or retry the write with its idempotency
+    /// key.
     #[error("{message}")]
     OutcomeUnknown {
-        /// The fate of the request.
+        /// What happened to the request.
         message: String,
-        /// The key with which to retry the write so that it happens once. `None` if the method takes no key,
+        /// The key with which to retry the write so that it executes once. `None` if the method takes no key,
         /// the write had none, or the cluster no longer remembers the outcome.
         idempotency_key: Option<String>,
     },
-    /// A batch ended midway: what was completed stays.
+    /// A batch stopped partway. The completed operations are not rolled back.
     #[error("{cause}")]
     BatchStopped {
-        /// How many operations, from the first one on, were certainly carried out.
+        /// Number of leading operations that were certainly executed.
         completed: u64,
-        /// Why it ended. With `OutcomeUnknown` some of the operations that follow
-        /// may have been carried out too, with anything else certainly none.
+        /// Why it stopped. With `OutcomeUnknown`, some of the following operations may also have been
+        /// executed; with any other error, none were.
         cause: Box<Error>,
     },
-    /// The lease has ended, or could not be renewed for as long as it lives: what
-    /// rested on it may belong to someone else by now.
+    /// The lease has expired, or could not be renewed within its TTL. Another client may now hold its locks.
     #[error("{message}")]
     LeaseLost {
-        /// The details that are known.
+        /// The known details.
         message: String,
     },
-    /// The endpoint answers, but not as Kvorum does.
-    #[error("{endpoint} does not answer as a Kvorum node does: {message}")]
+    /// The endpoint responded, but not like a Kvorum node.
+    #[error("{endpoint} does not respond like a Kvorum node: {message}")]
     Protocol {
         /// The endpoint.
         endpoint: String,
-        /// The fault of the answer.
+        /// What was wrong with the response.
         message: String,
     },
 }
@@ -131,14 +129,13 @@ impl Error {
         Self::Unavailable { message, cause: UnavailableCause::Other }
     }
 
-    /// The error of a write that may have happened.
-    pub(crate) fn unknown(message: String) -> Self {
+    /// Returns the error for a write that may have been executed.
+    pub(crate) fn outcome_unknown(message: String) -> Self {
         Self::OutcomeUnknown { message, idempotency_key: None }
     }
 
-    /// A stable machine-readable code: the cluster's own, or one of
-    /// `invalid_input`, `unreachable`, `wrong_port`, `lease_lost` and `protocol` for
-    /// what the client found.
+    /// Returns a stable, machine-readable code: the cluster's own, or `invalid_input`, `unreachable`,
+    /// `wrong_port`, `lease_lost` or `protocol` for errors detected by the client.
     pub fn code(&self) -> &str {
         match self {
             Self::InvalidInput(_) => "invalid_input",
@@ -146,7 +143,7 @@ impl Error {
             Self::Unauthenticated { code, .. } | Self::Api { code, .. } => code,
             Self::PermissionDenied { .. } => PERMISSION_DENIED,
             Self::Unavailable { .. } => "unavailable",
-            Self::Transport { tls: Some(Fault::WrongPort(_)), .. } => WrongPort::CODE,
+            Self::Transport { tls: Some(TlsFault::WrongPort(_)), .. } => WrongPort::CODE,
             Self::Transport { .. } => "unreachable",
             Self::Timeout { .. } => "timeout",
             Self::OutcomeUnknown { .. } => "outcome_unknown",
@@ -156,19 +153,19 @@ impl Error {
         }
     }
 
-    /// True if other credentials may be believed where these were not.
-    pub(crate) fn is_disbelief(&self) -> bool {
+    /// Returns whether the credentials were rejected, so that others may succeed.
+    pub(crate) fn is_auth_failure(&self) -> bool {
         matches!(self, Self::Unauthenticated { .. } | Self::Api { status: 401, .. })
     }
 }
 
 const PERMISSION_DENIED: &str = "permission_denied";
-/// The code with which a node asks for the cluster's secret.
-pub(crate) const UNAUTHORIZED: &str = "invalid_cluster_secret";
-/// The code with which a node tells that its files are damaged where it was to read.
-pub(crate) const DAMAGED: &str = "storage_corrupt";
+/// Error code with which a node demands the cluster secret.
+pub(crate) const INVALID_CLUSTER_SECRET: &str = "invalid_cluster_secret";
+/// Error code with which a node reports that the requested data is corrupt.
+pub(crate) const STORAGE_CORRUPT: &str = "storage_corrupt";
 
-/// The body of every answer of the API that is not 2xx.
+/// The body of every non-2xx API response.
 #[derive(Debug, Deserialize)]
 pub(crate) struct ErrorBody {
     pub(crate) error: ErrorParts,
@@ -183,8 +180,8 @@ pub(crate) struct ErrorParts {
 }
 
 impl ErrorParts {
-    /// A refusal that no retry mends.
-    pub(crate) fn refusal(self, status: u16) -> Error {
+    /// Converts the body into a non-retryable error.
+    pub(crate) fn into_error(self, status: u16) -> Error {
         let Self { code, message, details } = self;
         match code.as_str() {
             "unauthenticated" | "wrong_password" | "invalid_token" | "no_password" => {
@@ -197,7 +194,7 @@ impl ErrorParts {
 
     /// Converts the response into an [`Error::Unavailable`].
     pub(crate) fn unavailable(self) -> Error {
-        let cause = if matches!(self.code.as_str(), "overloaded" | "user_overloaded") {
+        let cause = if matches!(self.code.as_str(), "overloaded" | "throttled") {
             UnavailableCause::Overloaded
         } else if self.details.contains_key("no_cluster") || self.details.contains_key("corrupt_log") {
             UnavailableCause::NeedsOperator
@@ -212,20 +209,19 @@ impl ErrorParts {
     }
 }
 
-/// The error of an answer that does not mean anything.
-pub(crate) fn strange(endpoint: &str, message: impl Into<String>) -> Error {
+/// Returns the error for a malformed response.
+pub(crate) fn protocol_error(endpoint: &str, message: impl Into<String>) -> Error {
     Error::Protocol { endpoint: endpoint.to_owned(), message: message.into() }
 }
 
-/// The first cause of this type.
+/// Returns the first error of type `E` in the source chain.
 pub(crate) fn find_cause<'a, E: std::error::Error + 'static>(
     error: &'a (dyn std::error::Error + 'static),
 ) -> Option<&'a E> {
     std::iter::successors(Some(error), |error| error.source()).find_map(|error| error.downcast_ref())
 }
 
-/// The innermost cause, which is the part of a transport error that tells a
-/// person something ("Connection refused").
+/// Returns the innermost cause, which is the informative part of a transport error ("Connection refused").
 pub(crate) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {

@@ -1,42 +1,42 @@
-//! The errors of etcd's calls, in the words of all others.
+//! Translates errors of the etcd API into those of the HTTP API.
 //!
-//! Users and roles are managed by calls that etcd has too, and whose errors it has worded. Callers
-//! here see the codes and statuses that the rest of the API would answer.
+//! Users and roles are managed through etcd's API, which returns etcd's error messages. Callers get the same
+//! codes and statuses as from the rest of the API.
 
 use serde::Deserialize;
 use serde_json::Map;
 
-use crate::error::{ErrorParts, UNAUTHORIZED};
+use crate::error::{ErrorParts, INVALID_CLUSTER_SECRET};
 use crate::stamp::STALE_STAMP;
 
-/// The body of an error; further fields repeat these.
+/// An etcd error body. Its other fields duplicate these.
 #[derive(Debug, Deserialize)]
 struct EtcdErrorBody {
     code: i32,
     message: String,
 }
 
-/// Before nearly every message.
+/// Prefix of nearly every etcd message.
 const PREFIX: &str = "etcdserver: ";
 
-/// The status and code that stand for an error of etcd's, and a message if its own is not clear.
-type Known = (&'static str, u16, &'static str, Option<&'static str>);
+/// An etcd message with its HTTP status, its code, and a clearer message if it needs one.
+type Mapping = (&'static str, u16, &'static str, Option<&'static str>);
 
-const KNOWN: [Known; 24] = [
-    // The client sends no empty name, so that this is about the caller.
+const MAPPINGS: [Mapping; 24] = [
+    // The client never sends an empty name, so this refers to the caller.
     ("user name is empty", 401, "unauthenticated", Some("this cluster requires a login")),
     ("invalid auth token", 401, "invalid_token", Some("the token is invalid or has expired")),
     (
         "revision of auth store is old",
         401,
         "old_auth_revision",
-        Some("users or roles were changed since this login"),
+        Some("users or roles have changed since this login"),
     ),
     (
         "authentication failed, invalid user ID or password",
         401,
         "wrong_password",
-        Some("there is no such user, or it has another password"),
+        Some("unknown user or wrong password"),
     ),
     (
         "auth: authentication failed, password was given for no password user",
@@ -44,7 +44,7 @@ const KNOWN: [Known; 24] = [
         "no_password",
         Some("this user has no password"),
     ),
-    ("permission denied", 403, "permission_denied", Some("the user has no right to do this")),
+    ("permission denied", 403, "permission_denied", Some("the user does not have permission to do this")),
     ("user name not found", 404, "user_not_found", Some("there is no such user")),
     ("role name not found", 404, "role_not_found", Some("there is no such role")),
     ("role is not granted to the user", 404, "role_not_granted", Some("the user does not have this role")),
@@ -52,10 +52,10 @@ const KNOWN: [Known; 24] = [
         "permission is not granted to the role",
         404,
         "permission_not_granted",
-        Some("the role has no right to exactly these keys"),
+        Some("the role has no permission on exactly these keys"),
     ),
-    ("user name already exists", 409, "user_exists", Some("the user exists already")),
-    ("role name already exists", 409, "role_exists", Some("the role exists already")),
+    ("user name already exists", 409, "user_exists", Some("the user already exists")),
+    ("role name already exists", 409, "role_exists", Some("the role already exists")),
     ("root user does not exist", 409, "no_root_user", Some("there is no user root")),
     (
         "root user does not have root role",
@@ -68,9 +68,7 @@ const KNOWN: [Known; 24] = [
         "invalid auth management",
         400,
         "invalid_request",
-        Some(
-            "this is refused for root while authentication is enabled, for built-in roles, and for ranges without a key",
-        ),
+        Some("not allowed for root while authentication is enabled, for built-in roles, or for empty ranges"),
     ),
     ("role name is empty", 400, "invalid_request", None),
     ("mvcc: database space exceeded", 507, "no_space", None),
@@ -78,40 +76,40 @@ const KNOWN: [Known; 24] = [
     ("too many requests", 429, "overloaded", None),
     ("no leader", 503, "unavailable", None),
     ("server stopped", 503, "unavailable", None),
-    // Of releases without users and roles, and of nodes that do not serve these calls.
+    // Sent by servers that do not serve these requests.
     ("Not Found", 404, "not_served", Some(NOT_SERVED)),
     ("not supported", 404, "not_served", Some(NOT_SERVED)),
 ];
 
-const NOT_SERVED: &str = "this node does not know users and roles";
+const NOT_SERVED: &str = "this node does not support users and roles";
 
-/// gRPC's numbers.
+/// gRPC status codes.
 const DEADLINE_EXCEEDED: i32 = 4;
 const RESOURCE_EXHAUSTED: i32 = 8;
 const ABORTED: i32 = 10;
 const UNIMPLEMENTED: i32 = 12;
 const UNAVAILABLE: i32 = 14;
-const CALLERS_FAULT: [i32; 3] = [3, 9, 11];
+const CLIENT_ERROR_CODES: [i32; 3] = [3, 9, 11];
 
-/// Reads an error; `None` if the body holds none.
+/// Parses an etcd error, or returns `None` if the body is not one.
 ///
-/// `changes` tells whether the call changes something: a time-out then leaves open what happened.
-/// `own_code` is Kvorum's error code, which a response header carries for errors that etcd does not have.
-pub(crate) fn read(body: &[u8], own_code: Option<&str>, changes: bool) -> Option<(u16, ErrorParts)> {
+/// If `is_write` is set, a timeout becomes an unknown outcome. `own_code` is Kvorum's error code, which a
+/// response header carries for errors that etcd does not have.
+pub(crate) fn parse(body: &[u8], own_code: Option<&str>, is_write: bool) -> Option<(u16, ErrorParts)> {
     let EtcdErrorBody { code, message } = serde_json::from_slice(body).ok()?;
-    let said = message.strip_prefix(PREFIX).unwrap_or(&message);
-    let (status, code, message) = match KNOWN.iter().find(|(known, ..)| *known == said) {
-        Some((_, status, code, clearer)) => (*status, *code, clearer.unwrap_or(said)),
+    let text = message.strip_prefix(PREFIX).unwrap_or(&message);
+    let (status, code, message) = match MAPPINGS.iter().find(|(known, ..)| *known == text) {
+        Some((_, status, code, clearer)) => (*status, *code, clearer.unwrap_or(text)),
         None if code == UNIMPLEMENTED => (404, "not_served", NOT_SERVED),
-        None if code == ABORTED => (409, STALE_STAMP, said),
-        None if own_code == Some(UNAUTHORIZED) => (401, UNAUTHORIZED, said),
-        None if CALLERS_FAULT.contains(&code) => (400, "invalid_request", said),
-        None if matches!(own_code, Some("overloaded" | "user_overloaded")) => (429, "overloaded", said),
-        None if code == RESOURCE_EXHAUSTED => (413, "too_large", said),
+        None if code == ABORTED => (409, STALE_STAMP, text),
+        None if own_code == Some(INVALID_CLUSTER_SECRET) => (401, INVALID_CLUSTER_SECRET, text),
+        None if CLIENT_ERROR_CODES.contains(&code) => (400, "invalid_request", text),
+        None if matches!(own_code, Some("overloaded" | "throttled")) => (429, "overloaded", text),
+        None if code == RESOURCE_EXHAUSTED => (413, "too_large", text),
         None if [DEADLINE_EXCEEDED, UNAVAILABLE].contains(&code) => {
-            (504, if changes { "outcome_unknown" } else { "timeout" }, said)
+            (504, if is_write { "outcome_unknown" } else { "timeout" }, text)
         }
-        None => (500, "internal", said),
+        None => (500, "internal", text),
     };
     Some((status, ErrorParts { code: code.to_owned(), message: message.to_owned(), details: Map::new() }))
 }
@@ -121,8 +119,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_have_the_codes_of_the_rest_of_the_api() {
-        for (code, message, changes, expected) in [
+    fn etcd_errors_map_to_api_codes() {
+        for (code, message, is_write, expected) in [
             (9, "etcdserver: user name not found", true, (404, "user_not_found")),
             (3, "etcdserver: user name is empty", true, (401, "unauthenticated")),
             (
@@ -141,11 +139,11 @@ mod tests {
             (13, "etcdserver: a disk is gone", true, (500, "internal")),
         ] {
             let body = serde_json::json!({ "error": message, "code": code, "message": message });
-            let (status, parts) = read(body.to_string().as_bytes(), None, changes).unwrap();
+            let (status, parts) = parse(body.to_string().as_bytes(), None, is_write).unwrap();
             assert_eq!((status, parts.code.as_str()), expected, "{message}");
         }
-        assert!(read(b"<html>", None, true).is_none());
-        let (status, parts) = read(br#"{"code":8,"message":"any"}"#, Some("user_overloaded"), true).unwrap();
+        assert!(parse(b"<html>", None, true).is_none());
+        let (status, parts) = parse(br#"{"code":8,"message":"any"}"#, Some("throttled"), true).unwrap();
         assert_eq!((status, parts.code.as_str()), (429, "overloaded"));
     }
 }

@@ -1,7 +1,7 @@
-//! One key of an answer, and the JSON form of bytes.
+//! Key-value items, and the JSON encoding of bytes.
 //!
-//! Bytes stand in JSON as text where they are UTF-8, else in Base64 under a name
-//! that ends in `_base64`. Both forms are read, whichever a node chose.
+//! Bytes are encoded as text if they are UTF-8, and otherwise as Base64 under a name that ends in `_base64`.
+//! Both encodings are accepted when reading.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,34 +10,34 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
-const NO_KEY: &str = "an item of the answer has no key";
+const NO_KEY: &str = "an item in the response has no key";
 
-/// A key as an answer shows it.
+/// A key with its value and metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "ItemBody")]
 pub struct Item {
     /// The key.
     pub key: Bytes,
-    /// The value; `None` if only keys were asked for.
+    /// The value; `None` if only keys were requested.
     pub value: Option<Bytes>,
     /// The revision at which the key was created.
     pub create_revision: i64,
     /// The revision of its last write.
     pub mod_revision: i64,
-    /// How many times it was set since it was created.
+    /// Number of writes since the key was created.
     pub version: i64,
     /// The lease it is attached to.
     pub lease: Option<i64>,
 }
 
 impl Item {
-    /// The value; empty if only keys were asked for.
+    /// Returns the value, which is empty if only keys were requested.
     pub fn value(&self) -> &[u8] {
         self.value.as_deref().unwrap_or_default()
     }
 }
 
-/// An item of a JSON answer.
+/// An item in a JSON response.
 #[derive(Debug, Deserialize)]
 struct ItemBody {
     key: Option<String>,
@@ -55,13 +55,13 @@ impl TryFrom<ItemBody> for Item {
 
     fn try_from(body: ItemBody) -> Result<Self, Self::Error> {
         let ItemBody { create_revision, mod_revision, version, lease, .. } = body;
-        let key = either(body.key, body.key_base64).ok_or(NO_KEY)?;
-        let value = either(body.value, body.value_base64);
+        let key = text_or_base64(body.key, body.key_base64).ok_or(NO_KEY)?;
+        let value = text_or_base64(body.value, body.value_base64);
         Ok(Self { key, value, create_revision, mod_revision, version, lease })
     }
 }
 
-/// The key of a JSON answer.
+/// A key in a JSON response.
 #[derive(Debug, Deserialize)]
 pub(crate) struct KeyBody {
     key: Option<String>,
@@ -69,41 +69,41 @@ pub(crate) struct KeyBody {
 }
 
 impl KeyBody {
-    /// Reads the key of an object.
+    /// Deserializes the key of an object.
     pub(crate) fn read<'de, D: Deserializer<'de>>(source: D) -> Result<Bytes, D::Error> {
         let Self { key, key_base64 } = Self::deserialize(source)?;
-        either(key, key_base64).ok_or_else(|| D::Error::custom(NO_KEY))
+        text_or_base64(key, key_base64).ok_or_else(|| D::Error::custom(NO_KEY))
     }
 }
 
-/// Bytes that stand in Base64.
+/// Base64-encoded bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Base64(pub(crate) Bytes);
 
 impl<'de> Deserialize<'de> for Base64 {
     fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
         let bytes = STANDARD.decode(String::deserialize(source)?);
-        Ok(Self(bytes.map_err(|error| D::Error::custom(format!("undecodable Base64: {error}")))?.into()))
+        Ok(Self(bytes.map_err(|error| D::Error::custom(format!("invalid Base64: {error}")))?.into()))
     }
 }
 
-/// The bytes that a field or its form in Base64 holds; `None` if neither is there.
-pub(crate) fn either(text: Option<String>, base64: Option<Base64>) -> Option<Bytes> {
+/// Returns the bytes of a text field or of its Base64 variant; `None` if both are absent.
+pub(crate) fn text_or_base64(text: Option<String>, base64: Option<Base64>) -> Option<Bytes> {
     text.map(Bytes::from).or(base64.map(|base64| base64.0))
 }
 
-/// The fields of a request but for those that are null, false or an empty list: nodes take them to be so.
+/// Removes the request fields that are null, false or an empty list, which are the server's defaults.
 pub(crate) fn without_defaults(request: Value) -> Map<String, Value> {
-    let Value::Object(mut fields) = request else { unreachable!("requests are written as objects") };
+    let Value::Object(mut fields) = request else { unreachable!("requests are JSON objects") };
     fields.retain(|_, value| !value.is_null() && *value != false && *value != json!([]));
     fields
 }
 
-/// Shorter than this, bytes are sent in whichever form is easier to read.
-const LONG: usize = 1024;
+/// Below this length, bytes are sent in the more readable encoding rather than the shorter one.
+const COMPACT_ENCODING_MIN_BYTES: usize = 1024;
 
-/// Adds bytes to a JSON object as the API shows them: under `name` if they are UTF-8,
-/// else in Base64 under `name_base64`.
+/// Adds bytes to a JSON object as the API encodes them: under `name` if they are UTF-8, and otherwise as
+/// Base64 under `name_base64`.
 pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => drop(object.insert(name.to_owned(), text.into())),
@@ -111,10 +111,9 @@ pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     }
 }
 
-/// The same for a request: in Base64 too if so much would have to be escaped that
-/// this is shorter.
+/// Adds bytes to a request like [`insert_bytes`], but also uses Base64 if that is shorter than escaped text.
 pub(crate) fn insert_shorter(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
-    if bytes.len() < LONG || escaped_len(bytes) <= bytes.len() / 3 * 4 {
+    if bytes.len() < COMPACT_ENCODING_MIN_BYTES || escaped_len(bytes) <= bytes.len() / 3 * 4 {
         insert_bytes(object, name, bytes);
     } else {
         insert_base64(object, name, bytes);
@@ -125,7 +124,7 @@ fn insert_base64(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     object.insert(format!("{name}_base64"), STANDARD.encode(bytes).into());
 }
 
-/// How many bytes text takes in JSON.
+/// Returns the length of `text` after JSON escaping.
 fn escaped_len(text: &[u8]) -> usize {
     let escaped = |byte: &u8| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 8 | 12 => 2,
@@ -140,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_shown_as_text_or_base64() {
+    fn bytes_encode_as_text_or_base64() {
         let mut object = Map::new();
         insert_bytes(&mut object, "key", &b"\0".repeat(5_000));
         insert_bytes(&mut object, "value", &[0xff]);
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn long_bytes_take_the_shorter_form() {
+    fn long_bytes_use_shorter_encoding() {
         for (bytes, name) in [
             (b"\0".repeat(10), "v"),
             (b"\0".repeat(5_000), "v_base64"),
@@ -161,7 +160,11 @@ mod tests {
             insert_shorter(&mut object, "v", &bytes);
             assert_eq!(object.keys().collect::<Vec<_>>(), [name]);
             let json = Value::from(object).to_string();
-            assert!(bytes.len() < LONG || json.len() <= bytes.len() * 4 / 3 + 20, "{}", json.len());
+            assert!(
+                bytes.len() < COMPACT_ENCODING_MIN_BYTES || json.len() <= bytes.len() * 4 / 3 + 20,
+                "{}",
+                json.len()
+            );
         }
     }
 }

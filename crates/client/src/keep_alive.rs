@@ -1,72 +1,71 @@
-//! Keeping a lease alive: when it is renewed, and when it is given up for lost.
+//! Lease keep-alive: when to renew a lease, and when to consider it lost.
 //!
-//! [`Schedule`] decides and knows neither clock nor cluster; [`KeepAlive`] asks the
-//! cluster when that says so. Invariant: from its first renewal on, a lease is given
-//! up no later than the cluster does so, because its time is counted from before each
-//! renewal was sent.
+//! [`Schedule`] makes the decisions, without a clock or I/O; [`KeepAlive`] sends the renewals. Invariant:
+//! from the first renewal on, the client considers a lease lost no later than the cluster expires it, because
+//! the TTL is counted from before each renewal was sent.
 
 use std::time::{Duration, Instant};
 
-use crate::request::SHORTEST_ATTEMPT;
+use crate::request::MIN_ATTEMPT_TIMEOUT;
 use crate::{Client, Error, Lease};
 
-/// How many times a lease is renewed while it lives once.
-const RENEWALS: u32 = 3;
-/// Between attempts to renew a lease that is running out.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Number of renewals per TTL.
+const RENEWALS_PER_TTL: u32 = 3;
+/// Backoff after a failed renewal.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// When a lease is to be renewed.
+/// The renewal schedule of a lease.
 #[derive(Debug)]
 struct Schedule {
     ttl: Duration,
-    /// When to ask next.
+    /// When to send the next renewal.
     due: Instant,
-    /// When it may have ended.
-    ends: Instant,
+    /// The earliest time at which the lease may expire.
+    expires: Instant,
     /// Why the last attempt failed.
-    trouble: Option<Error>,
+    last_error: Option<Error>,
 }
 
-/// The next thing to do.
+/// The next action.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Wait(Duration),
-    /// Renew it, in no more than this time.
-    Ask(Duration),
-    GiveUp,
+    /// Renew the lease, with this timeout.
+    Renew(Duration),
+    Expired,
 }
 
 impl Schedule {
-    /// Of a lease whose time began at some moment between `asked` and `answered`.
-    fn new(ttl: Duration, asked: Instant, answered: Instant) -> Self {
-        let due = asked + ttl / RENEWALS;
-        if answered < due {
-            return Self { ttl, due, ends: asked + ttl, trouble: None };
+    /// Creates the schedule of a lease whose TTL started between `sent_at` and `received_at`.
+    fn new(ttl: Duration, sent_at: Instant, received_at: Instant) -> Self {
+        let due = sent_at + ttl / RENEWALS_PER_TTL;
+        if received_at < due {
+            return Self { ttl, due, expires: sent_at + ttl, last_error: None };
         }
-        // Any part of its time may be left, and only a renewal tells.
-        Self { ttl, due: answered, ends: answered + ttl, trouble: None }
+        // The remaining TTL is unknown, so renew immediately.
+        Self { ttl, due: received_at, expires: received_at + ttl, last_error: None }
     }
 
     fn step(&self, now: Instant) -> Step {
-        let left = self.ends.saturating_duration_since(now);
-        let wait = self.due.saturating_duration_since(now).min(left);
-        if left.is_zero() {
-            Step::GiveUp
+        let remaining = self.expires.saturating_duration_since(now);
+        let wait = self.due.saturating_duration_since(now).min(remaining);
+        if remaining.is_zero() {
+            Step::Expired
         } else if wait.is_zero() {
-            // Leaves time for another attempt when this one hangs.
-            Step::Ask(left.min((self.ttl / RENEWALS).max(SHORTEST_ATTEMPT)))
+            // Leave time for another attempt if this one hangs.
+            Step::Renew(remaining.min((self.ttl / RENEWALS_PER_TTL).max(MIN_ATTEMPT_TIMEOUT)))
         } else {
             Step::Wait(wait)
         }
     }
 
-    fn renewed(&mut self, ttl: Duration, asked: Instant) {
-        *self = Self { ttl, due: asked + ttl / RENEWALS, ends: asked + ttl, trouble: None };
+    fn renewed(&mut self, ttl: Duration, sent_at: Instant) {
+        *self = Self { ttl, due: sent_at + ttl / RENEWALS_PER_TTL, expires: sent_at + ttl, last_error: None };
     }
 
     fn failed(&mut self, error: Error, now: Instant) {
-        self.due = now + RETRY_PAUSE;
-        self.trouble = Some(error);
+        self.due = now + RETRY_BACKOFF;
+        self.last_error = Some(error);
     }
 }
 
@@ -75,43 +74,43 @@ impl Schedule {
 pub struct KeepAlive {
     client: Client,
     lease: i64,
-    /// Known once the cluster has told the lease's time.
+    /// Known once the cluster has reported the lease's TTL.
     schedule: Option<Schedule>,
 }
 
 impl Client {
-    /// Keeps a lease alive. Nothing is sent before the first [`KeepAlive::next`].
+    /// Returns a [`KeepAlive`] for a lease. Nothing is sent before the first [`KeepAlive::next`].
     pub fn keep_alive(&self, lease: i64) -> KeepAlive {
         KeepAlive { client: self.clone(), lease, schedule: None }
     }
 }
 
 impl KeepAlive {
-    /// Of a lease that was just granted, having been asked for at `asked`.
-    pub(crate) fn granted(client: &Client, lease: &Lease, asked: Instant) -> Self {
-        let schedule = Schedule::new(time_to_live(lease), asked, Instant::now());
-        Self { client: client.patient(), lease: lease.id, schedule: Some(schedule) }
+    /// Creates a keep-alive for a newly granted lease, whose request was sent at `sent_at`.
+    pub(crate) fn granted(client: &Client, lease: &Lease, sent_at: Instant) -> Self {
+        let schedule = Schedule::new(time_to_live(lease), sent_at, Instant::now());
+        Self { client: client.without_unreachable_timeout(), lease: lease.id, schedule: Some(schedule) }
     }
 
-    /// True if the lease is to be renewed now.
+    /// Returns whether a renewal is due.
     pub(crate) fn is_due(&self) -> bool {
         self.schedule.as_ref().is_none_or(|schedule| schedule.due <= Instant::now())
     }
 
-    /// Renews the lease: the first time at once, then when a third of its time has
-    /// passed. A renewal that fails is repeated for as long as the lease can live.
+    /// Renews the lease: immediately on the first call, and then after each third of its TTL. A failed
+    /// renewal is retried until the lease may have expired.
     ///
     /// # Errors
-    /// `Api` with code `lease_not_found` if it has ended; `LeaseLost` if it could not
-    /// be renewed in its time. The first time, any of a call's.
+    /// `Api` with code `lease_not_found` if the lease has expired; `LeaseLost` if it could not be renewed
+    /// within its TTL. The first call can return any request error.
     ///
     /// # Cancel safety
-    /// It may be dropped and called again; a renewal may then be sent twice.
+    /// The future may be dropped and the method called again; a renewal may then be sent twice.
     pub async fn next(&mut self) -> Result<Lease, Error> {
         let Some(schedule) = &mut self.schedule else {
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             let lease = self.client.lease_keep_alive(self.lease).await?;
-            *self = Self::granted(&self.client, &lease, asked);
+            *self = Self::granted(&self.client, &lease, sent_at);
             return Ok(lease);
         };
         loop {
@@ -120,21 +119,21 @@ impl KeepAlive {
                     tokio::time::sleep(time).await;
                     continue;
                 }
-                Step::Ask(limit) => limit,
-                Step::GiveUp => {
-                    let why = schedule
-                        .trouble
+                Step::Renew(limit) => limit,
+                Step::Expired => {
+                    let reason = schedule
+                        .last_error
                         .as_ref()
-                        .map_or_else(|| "nobody asked in time".to_owned(), Error::to_string);
+                        .map_or_else(|| "no renewal was sent in time".to_owned(), Error::to_string);
                     let (lease, ttl) = (self.lease, schedule.ttl.as_secs());
-                    let message = format!("lease {lease} was not renewed within {ttl} s: {why}");
+                    let message = format!("lease {lease} was not renewed within {ttl} s: {reason}");
                     return Err(Error::LeaseLost { message });
                 }
             };
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             match self.client.with_timeout(limit).lease_keep_alive(self.lease).await {
                 Ok(lease) => {
-                    schedule.renewed(time_to_live(&lease), asked);
+                    schedule.renewed(time_to_live(&lease), sent_at);
                     return Ok(lease);
                 }
                 Err(error) if error.code() == "lease_not_found" => return Err(error),
@@ -144,7 +143,7 @@ impl KeepAlive {
     }
 }
 
-/// How long a lease lives unless it is renewed; no longer than clocks can count.
+/// Returns a lease's TTL, clamped so that it cannot overflow an `Instant`.
 pub(crate) fn time_to_live(lease: &Lease) -> Duration {
     Duration::from_secs(u32::try_from(lease.ttl.max(0)).unwrap_or(u32::MAX).into())
 }
@@ -152,7 +151,7 @@ pub(crate) fn time_to_live(lease: &Lease) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_mock_server::{self as scripted, Scripted};
+    use kvorum_mock_server::{self as scripted, MockServer};
 
     const TTL: Duration = Duration::from_secs(9);
 
@@ -160,63 +159,64 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    fn trouble() -> Error {
+    fn unavailable() -> Error {
         Error::unavailable("no leader".to_owned())
     }
 
     #[test]
-    fn a_lease_is_renewed_three_times_in_its_life() {
-        let asked = Instant::now();
-        let mut schedule = Schedule::new(TTL, asked, asked + seconds(1));
-        assert_eq!(schedule.step(asked + seconds(1)), Step::Wait(seconds(2)));
-        assert_eq!(schedule.step(asked + seconds(3)), Step::Ask(seconds(3)));
-        // The answer took a second; the lease lives from when it was asked for.
-        schedule.renewed(TTL, asked + seconds(3));
-        assert_eq!(schedule.step(asked + seconds(4)), Step::Wait(seconds(2)));
-        assert_eq!(schedule.step(asked + seconds(11)), Step::Ask(seconds(1)));
-        assert_eq!(schedule.step(asked + seconds(12)), Step::GiveUp);
+    fn lease_is_renewed_three_times_per_ttl() {
+        let sent_at = Instant::now();
+        let mut schedule = Schedule::new(TTL, sent_at, sent_at + seconds(1));
+        assert_eq!(schedule.step(sent_at + seconds(1)), Step::Wait(seconds(2)));
+        assert_eq!(schedule.step(sent_at + seconds(3)), Step::Renew(seconds(3)));
+        // The response took a second, but the TTL counts from when the request was sent.
+        schedule.renewed(TTL, sent_at + seconds(3));
+        assert_eq!(schedule.step(sent_at + seconds(4)), Step::Wait(seconds(2)));
+        assert_eq!(schedule.step(sent_at + seconds(11)), Step::Renew(seconds(1)));
+        assert_eq!(schedule.step(sent_at + seconds(12)), Step::Expired);
     }
 
     #[test]
-    fn a_lease_that_was_granted_late_is_renewed_at_once_and_not_given_up() {
-        let asked = Instant::now();
+    fn slow_grant_triggers_immediate_renewal() {
+        let sent_at = Instant::now();
         for late in [3, 9, 60] {
-            let answered = asked + seconds(late);
-            let mut schedule = Schedule::new(TTL, asked, answered);
-            assert_eq!(schedule.step(answered), Step::Ask(seconds(3)), "{late}");
-            schedule.failed(trouble(), answered + seconds(1));
-            assert_eq!(schedule.step(answered + seconds(2)), Step::Ask(seconds(3)), "{late}");
-            assert_eq!(schedule.step(answered + TTL), Step::GiveUp, "{late}");
-            schedule.renewed(TTL, answered + seconds(2));
-            assert_eq!(schedule.step(answered + seconds(2)), Step::Wait(seconds(3)), "{late}");
+            let received_at = sent_at + seconds(late);
+            let mut schedule = Schedule::new(TTL, sent_at, received_at);
+            assert_eq!(schedule.step(received_at), Step::Renew(seconds(3)), "{late}");
+            schedule.failed(unavailable(), received_at + seconds(1));
+            assert_eq!(schedule.step(received_at + seconds(2)), Step::Renew(seconds(3)), "{late}");
+            assert_eq!(schedule.step(received_at + TTL), Step::Expired, "{late}");
+            schedule.renewed(TTL, received_at + seconds(2));
+            assert_eq!(schedule.step(received_at + seconds(2)), Step::Wait(seconds(3)), "{late}");
         }
     }
 
     #[test]
-    fn trouble_is_waited_out_no_longer_than_the_lease_lives() {
-        let asked = Instant::now();
-        let mut schedule = Schedule::new(TTL, asked, asked);
-        schedule.failed(trouble(), asked + seconds(3));
-        assert_eq!(schedule.step(asked + seconds(3)), Step::Wait(RETRY_PAUSE));
-        let shortly_before = asked + TTL.saturating_sub(Duration::from_millis(50));
-        schedule.failed(trouble(), shortly_before);
+    fn failed_renewals_are_retried_until_expiry() {
+        let sent_at = Instant::now();
+        let mut schedule = Schedule::new(TTL, sent_at, sent_at);
+        schedule.failed(unavailable(), sent_at + seconds(3));
+        assert_eq!(schedule.step(sent_at + seconds(3)), Step::Wait(RETRY_BACKOFF));
+        let shortly_before = sent_at + TTL.saturating_sub(Duration::from_millis(50));
+        schedule.failed(unavailable(), shortly_before);
         assert_eq!(schedule.step(shortly_before), Step::Wait(Duration::from_millis(50)));
-        assert_eq!(schedule.step(asked + TTL), Step::GiveUp);
+        assert_eq!(schedule.step(sent_at + TTL), Step::Expired);
     }
 
     #[test]
-    fn times_beyond_all_clocks_are_long_and_negative_ones_are_over() {
+    fn huge_ttl_is_clamped_and_negative_ttl_is_expired() {
         let ttl = |ttl| time_to_live(&Lease { revision: 1, id: 7, ttl });
-        let asked = Instant::now();
-        assert_eq!(Schedule::new(ttl(-1), asked, asked).step(asked), Step::GiveUp);
-        assert!(matches!(Schedule::new(ttl(i64::MAX), asked, asked).step(asked), Step::Wait(_)));
+        let sent_at = Instant::now();
+        assert_eq!(Schedule::new(ttl(-1), sent_at, sent_at).step(sent_at), Step::Expired);
+        assert!(matches!(Schedule::new(ttl(i64::MAX), sent_at, sent_at).step(sent_at), Step::Wait(_)));
     }
 
     #[tokio::test]
-    async fn the_first_renewal_ends_with_any_error_and_later_ones_bear_trouble() {
-        let client =
-            |node: &Scripted| Client::builder().endpoints([node.addr()]).timeout(seconds(2)).build().unwrap();
-        let node = Scripted::steps([scripted::Step::error(401, "invalid_cluster_secret")]).await;
+    async fn first_renewal_fails_fast_and_later_ones_retry() {
+        let client = |node: &MockServer| {
+            Client::builder().endpoints([node.addr()]).timeout(seconds(2)).build().unwrap()
+        };
+        let node = MockServer::steps([scripted::Step::error(401, "invalid_cluster_secret")]).await;
         assert_eq!(client(&node).keep_alive(7).next().await.unwrap_err().code(), "invalid_cluster_secret");
 
         let renewed = || scripted::Step::reply(200, r#"{"revision":5,"id":7,"ttl":1}"#);
@@ -226,7 +226,7 @@ mod tests {
             renewed(),
             scripted::Step::error(404, "lease_not_found"),
         ];
-        let node = Scripted::steps(steps).await;
+        let node = MockServer::steps(steps).await;
         let mut keep_alive = client(&node).keep_alive(7);
         for _ in 0..2 {
             assert_eq!(keep_alive.next().await.unwrap().ttl, 1);

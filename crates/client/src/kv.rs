@@ -1,4 +1,4 @@
-//! Single keys: put, get, delete.
+//! Single-key operations: put, get and delete.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::history::now_ms;
 use crate::query::encode;
-use crate::request::{Call, Effect};
+use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error};
 
-/// The condition that a write sets for the key.
+/// A precondition of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// The key's modification revision is this one.
+    /// The key has this `mod_revision`.
     Revision(i64),
     /// The key exists.
     Exists,
@@ -23,82 +23,83 @@ pub enum Condition {
     Absent,
 }
 
-/// How fresh a read must be.
+/// The consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {
     /// Sees every write that was acknowledged before the read began.
     #[default]
     Linearizable,
-    /// The same, resting on the leader's lease: bounded clock drift is assumed.
+    /// Currently equivalent to `Linearizable`: the server uses a read index, and assumes nothing about
+    /// clocks.
     Lease,
-    /// The state that the node that answers has applied so far.
+    /// Reads the state that the responding node has applied, which may be stale.
     Local,
 }
 
 impl Consistency {
-    /// Asks for it in a call; the API's default is left out.
-    pub(crate) fn add_to(self, call: Call) -> Call {
+    /// Adds the level to a request, unless it is the API's default.
+    pub(crate) fn add_to(self, request: ApiRequest) -> ApiRequest {
         match self {
-            Self::Linearizable => call,
-            Self::Lease => call.parameter("consistency", Some("lease")),
-            Self::Local => call.parameter("consistency", Some("local")),
+            Self::Linearizable => request,
+            Self::Lease => request.parameter("consistency", Some("lease")),
+            Self::Local => request.parameter("consistency", Some("local")),
         }
     }
 }
 
-/// How to put.
+/// Options of a put.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PutOptions {
-    /// The condition for the write to happen.
+    /// The precondition of the write.
     pub condition: Option<Condition>,
-    /// A token of 1 to 256 visible ASCII bytes, unique to this write, that lets it be repeated without being
-    /// applied twice. The client makes one unless it is given; give one to repeat a write across calls.
-    /// A key is recognised for the nodes' `idempotency_ttl_ms`. The one in [`Error::OutcomeUnknown`] also
-    /// carries the write's stamp, after `.kvorum-stamp-`, and never applies twice.
+    /// A key of 1 to 256 visible ASCII bytes, unique to this write, that lets it be retried without being
+    /// applied twice. The client generates one by default; supply one to retry a write across calls. Nodes
+    /// recognise a key for `idempotency_ttl_ms`. The key in [`Error::OutcomeUnknown`] also carries the
+    /// write's stamp, after `.kvorum-stamp-`, and never applies twice.
     pub idempotency_key: Option<String>,
     /// The lease to attach the key to.
     pub lease: Option<i64>,
 }
 
-/// How to delete.
+/// Options of a delete.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
-    /// The condition for the write to happen; `Absent` makes no sense here.
+    /// The precondition of the write. `Absent` is not allowed.
     pub condition: Option<Condition>,
-    /// As in [`PutOptions::idempotency_key`].
+    /// See [`PutOptions::idempotency_key`].
     pub idempotency_key: Option<String>,
 }
 
-/// How to get.
+/// Options of a get.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GetOptions {
     /// The past revision to read; the current one if `None`.
     pub revision: Option<i64>,
-    /// How fresh the answer must be.
+    /// The read consistency level.
     pub consistency: Consistency,
 }
 
-/// The answer to a put.
+/// The response to a put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
-    /// The store's revision of this write, which is now the key's modification revision.
+    /// The revision of this write, which is now the key's `mod_revision`.
     pub revision: i64,
-    /// True if the key was absent before.
+    /// Whether the write created the key.
     pub created: bool,
-    /// How many times the key was set since it was created.
+    /// Number of writes since the key was created.
     pub version: i64,
 }
 
-/// The answer to a delete.
+/// The response to a delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deleted {
-    /// The store's revision after it.
+    /// The store's revision after the delete.
     pub revision: i64,
-    /// How many keys were removed: none or one.
+    /// Number of keys deleted: 0 or 1.
     pub deleted: u64,
 }
 
-/// A key's value and what is known about it.
+/// A key's value and metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
     /// The value.
@@ -107,27 +108,27 @@ pub struct Found {
     pub create_revision: i64,
     /// The revision of its last write.
     pub mod_revision: i64,
-    /// How many times it was set since it was created.
+    /// Number of writes since the key was created.
     pub version: i64,
     /// The lease it is attached to.
     pub lease: Option<i64>,
-    /// The store's revision that the answer reflects.
+    /// The store's revision that the response reflects.
     pub revision: i64,
 }
 
 impl Client {
-    /// Sets `key` to `value`. If the answer is lost, the write is sent again, and happens once.
+    /// Sets `key` to `value`. If the response is lost, the write is retried and executes once.
     ///
     /// # Errors
-    /// `OutcomeUnknown` if the write was sent and no definite answer came within the time limit.
+    /// `OutcomeUnknown` if the write was sent and no definite response arrived before the timeout.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Result<Written, Error> {
         self.put_with(key, value, PutOptions::default()).await
     }
 
-    /// Sets `key` to `value` under a condition, or with a lease.
+    /// Sets `key` to `value` with a precondition, a lease or an idempotency key.
     ///
     /// # Errors
-    /// As for [`Self::put`]; `ConditionFailed` if the condition does not hold.
+    /// Same as [`Self::put`]; also `ConditionFailed` if the precondition does not hold.
     pub async fn put_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -135,107 +136,115 @@ impl Client {
         options: PutOptions,
     ) -> Result<Written, Error> {
         let path = key_path(key.as_ref())?;
-        let call = self.write_call(Method::PUT, path, options.idempotency_key.as_deref())?;
-        let call = only_if(call, options.condition);
-        self.execute(&call.parameter("lease", options.lease).body(value.into())).await?.json()
+        let request = self.write_request(Method::PUT, path, options.idempotency_key.as_deref())?;
+        let request = with_condition(request, options.condition);
+        self.execute(&request.parameter("lease", options.lease).body(value.into())).await?.json()
     }
 
-    /// Reads `key`, with every write that was acknowledged before; `None` if it does not exist.
+    /// Reads `key` linearizably. Returns `None` if it does not exist.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Found>, Error> {
         self.get_with(key, GetOptions::default()).await
     }
 
-    /// Reads `key` at a past revision, or less fresh; `None` if it does not exist there.
+    /// Reads `key` at a past revision or with weaker consistency. Returns `None` if it does not exist there.
     ///
     /// # Errors
     /// `Api` with code `compacted` or `future_revision` if the revision cannot be read.
     pub async fn get_with(&self, key: impl AsRef<[u8]>, options: GetOptions) -> Result<Option<Found>, Error> {
-        let call = Call::read(key_path(key.as_ref())?).parameter("revision", options.revision);
-        let answer = match self.execute(&options.consistency.add_to(call)).await {
-            Ok(answer) => answer,
+        let request = ApiRequest::read(key_path(key.as_ref())?).parameter("revision", options.revision);
+        let response = match self.execute(&options.consistency.add_to(request)).await {
+            Ok(response) => response,
             Err(Error::Api { code, .. }) if code == "not_found" => return Ok(None),
             Err(error) => return Err(error),
         };
-        let mod_revision = answer.required_integer("etag")?;
+        let mod_revision = response.required_integer("etag")?;
         Ok(Some(Found {
-            create_revision: answer.required_integer("x-kvorum-create-revision")?,
+            create_revision: response.required_integer("x-kvorum-create-revision")?,
             mod_revision,
-            version: answer.required_integer("x-kvorum-version")?,
-            lease: answer.integer("x-kvorum-lease")?,
-            revision: answer.required_integer("x-kvorum-revision")?,
-            value: answer.body,
+            version: response.required_integer("x-kvorum-version")?,
+            lease: response.integer("x-kvorum-lease")?,
+            revision: response.required_integer("x-kvorum-revision")?,
+            value: response.body,
         }))
     }
 
-    /// Removes `key`; removing an absent key succeeds and removes nothing.
+    /// Deletes `key`. Deleting an absent key succeeds and does nothing.
     ///
     /// # Errors
-    /// As for [`Self::put`].
+    /// Same as [`Self::put`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Deleted, Error> {
         self.delete_with(key, DeleteOptions::default()).await
     }
 
-    /// Removes `key` under a condition.
+    /// Deletes `key` with a precondition or an idempotency key.
     ///
     /// # Errors
-    /// As for [`Self::put_with`].
+    /// Same as [`Self::put_with`].
     pub async fn delete_with(&self, key: impl AsRef<[u8]>, options: DeleteOptions) -> Result<Deleted, Error> {
         if options.condition == Some(Condition::Absent) {
-            return Err(Error::InvalidInput("deleting only what is absent can never do anything".to_owned()));
+            return Err(Error::InvalidInput("a delete cannot require the key to be absent".to_owned()));
         }
         let path = key_path(key.as_ref())?;
-        let call = self.write_call(Method::DELETE, path, options.idempotency_key.as_deref())?;
-        let call = only_if(call, options.condition);
-        self.execute(&call).await?.json()
+        let request = self.write_request(Method::DELETE, path, options.idempotency_key.as_deref())?;
+        let request = with_condition(request, options.condition);
+        self.execute(&request).await?.json()
     }
 
-    /// Returns a write with the caller's idempotency key, or else a new one unless writes are sent only once.
-    pub(crate) fn write_call(&self, method: Method, path: String, key: Option<&str>) -> Result<Call, Error> {
-        if key.is_none() && !self.repeats_writes {
-            return Ok(Call::new(method, path, Effect::Write));
+    /// Builds a write request with the caller's idempotency key, or with a new one unless write retries are
+    /// disabled.
+    pub(crate) fn write_request(
+        &self,
+        method: Method,
+        path: String,
+        key: Option<&str>,
+    ) -> Result<ApiRequest, Error> {
+        if key.is_none() && !self.retries_writes {
+            return Ok(ApiRequest::new(method, path, Effect::Write));
         }
-        Call::with_key(method, path, key)
+        ApiRequest::with_key(method, path, key)
     }
 }
 
-fn only_if(call: Call, condition: Option<Condition>) -> Call {
+fn with_condition(request: ApiRequest, condition: Option<Condition>) -> ApiRequest {
     let any = HeaderValue::from_static("*");
     match condition {
-        None => call,
-        Some(Condition::Exists) => call.header(IF_MATCH, any),
-        Some(Condition::Absent) => call.header(IF_NONE_MATCH, any),
+        None => request,
+        Some(Condition::Exists) => request.header(IF_MATCH, any),
+        Some(Condition::Absent) => request.header(IF_NONE_MATCH, any),
         Some(Condition::Revision(revision)) => {
             let tag = HeaderValue::try_from(format!("\"{revision}\""))
                 .expect("a quoted number is a valid header value");
-            call.header(IF_MATCH, tag)
+            request.header(IF_MATCH, tag)
         }
     }
 }
 
-/// An idempotency key that no other write has: the time, and 80 random bits. Keys that come in the order of
-/// time are cheaper for nodes to remember and to forget.
+/// Returns a unique idempotency key: a timestamp and 80 random bits. Time-ordered keys are cheaper for nodes
+/// to store and expire.
 pub fn new_idempotency_key() -> String {
-    // The keys of the standard library's hashes come from the system's randomness.
+    // `RandomState` is seeded by the OS.
     let random = || RandomState::new().build_hasher().finish();
     format!("{:012x}{:04x}{:016x}", now_ms(), random() as u16, random())
 }
 
 fn key_path(key: &[u8]) -> Result<String, Error> {
-    path_of_key("/v1/kv", key)
+    key_path_under("/v1/kv", key)
 }
 
-/// The path of a key below `folder`, slashes encoded too, so that no key is a path of its own.
-pub(crate) fn path_of_key(folder: &str, key: &[u8]) -> Result<String, Error> {
+/// Returns the URL path of a key under `base`. Slashes are encoded too, so the key is always one path
+/// segment.
+pub(crate) fn key_path_under(base: &str, key: &[u8]) -> Result<String, Error> {
     if key.is_empty() {
         return Err(Error::InvalidInput("the key is empty; it must be at least 1 byte".to_owned()));
     }
-    // URLs have no way to write these two: even encoded they are steps in a path.
+    // URLs cannot express these two: even when encoded, they are dot segments.
     if key == b"." || key == b".." {
         return Err(Error::InvalidInput(
-            "the keys \".\" and \"..\" cannot stand in a URL; use POST /write and /read for them".to_owned(),
+            "the keys \".\" and \"..\" cannot be used in a URL; use POST /write and /read for them"
+                .to_owned(),
         ));
     }
-    Ok(format!("{folder}/{}", encode(key)))
+    Ok(format!("{base}/{}", encode(key)))
 }
 
 #[cfg(test)]

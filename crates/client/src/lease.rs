@@ -1,8 +1,7 @@
-//! Leases: granted, renewed, looked at and ended.
+//! Leases: grant, renew, inspect and revoke.
 //!
-//! Keys that are attached to a lease are deleted when it ends, by revocation or
-//! because nobody renewed it in time. Times are whole seconds, as the cluster
-//! counts them.
+//! Keys attached to a lease are deleted when it is revoked or expires. TTLs are in whole seconds, as on the
+//! server.
 
 use std::time::Duration;
 
@@ -12,32 +11,32 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
 use crate::item::KeyBody;
-use crate::request::{Call, Effect};
+use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error};
 
-/// A lease with its time to live.
+/// A lease and its TTL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// The store's revision.
     pub revision: i64,
-    /// The lease.
+    /// The lease ID.
     pub id: i64,
-    /// Seconds that it lives from now on unless it is renewed.
+    /// Seconds until the lease expires unless it is renewed.
     pub ttl: i64,
 }
 
-/// The known facts about a lease.
+/// The status of a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct LeaseStatus {
     /// The store's revision.
     pub revision: i64,
-    /// The lease.
+    /// The lease ID.
     pub id: i64,
-    /// Seconds that are left.
+    /// The remaining TTL in seconds.
     pub ttl: i64,
-    /// Seconds that a renewal gives.
+    /// The TTL in seconds that a renewal resets it to.
     pub granted_ttl: i64,
-    /// The keys that are attached to it, if they were asked for.
+    /// The attached keys, if they were requested.
     #[serde(default, deserialize_with = "read_keys")]
     pub keys: Option<Vec<Bytes>>,
 }
@@ -47,82 +46,83 @@ pub struct LeaseStatus {
 pub struct Leases {
     /// The store's revision.
     pub revision: i64,
-    /// Their ids.
+    /// The lease IDs.
     pub leases: Vec<i64>,
 }
 
-/// The answer to a revocation.
+/// The response to a revocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revoked {
-    /// The store's revision after it.
+    /// The store's revision after the revocation.
     pub revision: i64,
-    /// The lease.
+    /// The ID of the revoked lease.
     pub revoked: i64,
 }
 
 impl Client {
-    /// Grants a lease of `ttl`, rounded up to whole seconds; the cluster may make it longer.
+    /// Grants a lease of `ttl`, rounded up to whole seconds. The cluster may grant a longer TTL.
     ///
-    /// A grant whose answer is lost is repeated: the first lease, if there is one, ends by itself.
+    /// The request is retried if its response is lost; any lease from the first attempt simply expires.
     ///
     /// # Errors
     /// `Api` with code `lease_ttl_too_large`.
     pub async fn lease_grant(&self, ttl: Duration) -> Result<Lease, Error> {
-        let call = Call::new(Method::POST, "/v1/leases", Effect::HarmlessWrite);
-        self.execute(&call.json(&json!({ "ttl": seconds(ttl) }))).await?.json()
+        let request = ApiRequest::new(Method::POST, "/v1/leases", Effect::HarmlessWrite);
+        self.execute(&request.json(&json!({ "ttl": seconds(ttl) }))).await?.json()
     }
 
-    /// Grants a lease with an id of the caller's choice. It is sent once, because a second attempt could not
-    /// tell its own lease from somebody else's.
+    /// Grants a lease with a given ID. The request is not retried, because a retry could not distinguish its
+    /// own lease from another client's.
     ///
     /// # Errors
-    /// As for [`Self::lease_grant`]; `Api` with code `lease_exists`; `OutcomeUnknown` if the answer is lost.
+    /// Same as [`Self::lease_grant`]; also `Api` with code `lease_exists`, or `OutcomeUnknown` if the
+    /// response is lost.
     pub async fn lease_grant_with_id(&self, ttl: Duration, id: i64) -> Result<Lease, Error> {
-        let call = Call::new(Method::POST, "/v1/leases", Effect::Write);
-        self.execute(&call.json(&json!({ "ttl": seconds(ttl), "id": id }))).await?.json()
+        let request = ApiRequest::new(Method::POST, "/v1/leases", Effect::Write);
+        self.execute(&request.json(&json!({ "ttl": seconds(ttl), "id": id }))).await?.json()
     }
 
-    /// Renews a lease: it lives its whole time again.
+    /// Renews a lease for its full TTL.
     ///
     /// # Errors
-    /// `Api` with code `lease_not_found` if it has ended; `PermissionDenied` unless the user may write all of
-    /// its keys.
+    /// `Api` with code `lease_not_found` if it has expired or was revoked; `PermissionDenied` unless the user
+    /// may write all of its keys.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<Lease, Error> {
         let path = format!("/v1/leases/{id}/keep-alive");
-        self.execute(&Call::new(Method::POST, path, Effect::HarmlessWrite)).await?.json()
+        self.execute(&ApiRequest::new(Method::POST, path, Effect::HarmlessWrite)).await?.json()
     }
 
-    /// Ends a lease and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     ///
     /// # Errors
-    /// `Api` with code `lease_not_found` if it had ended before this call.
+    /// `Api` with code `lease_not_found` if it had already expired or been revoked.
     pub async fn lease_revoke(&self, id: i64) -> Result<Revoked, Error> {
-        self.execute(&Call::keyed(Method::DELETE, format!("/v1/leases/{id}"))).await?.json()
+        self.execute(&ApiRequest::keyed(Method::DELETE, format!("/v1/leases/{id}"))).await?.json()
     }
 
-    /// How long a lease still lives, and which keys it has if `keys`.
+    /// Returns a lease's remaining TTL and, if `keys` is set, its attached keys.
     ///
     /// # Errors
-    /// `Api` with code `lease_not_found` if it has ended.
+    /// `Api` with code `lease_not_found` if it has expired or was revoked.
     pub async fn lease_time_to_live(&self, id: i64, keys: bool) -> Result<LeaseStatus, Error> {
-        self.execute(&Call::read(format!("/v1/leases/{id}")).flag("keys", keys)).await?.json()
+        self.execute(&ApiRequest::read(format!("/v1/leases/{id}")).flag("keys", keys)).await?.json()
     }
 
-    /// The ids of all leases.
+    /// Returns the IDs of all leases.
     ///
     /// # Errors
-    /// `PermissionDenied` unless the user may read all keys of all of them.
+    /// `PermissionDenied` unless the user may read every leased key.
     pub async fn leases(&self) -> Result<Leases, Error> {
-        self.execute(&Call::read("/v1/leases")).await?.json()
+        self.execute(&ApiRequest::read("/v1/leases")).await?.json()
     }
 }
 
-/// A time to live as the cluster counts it: never less than was asked for, and at least a second.
+/// Rounds a TTL up to whole seconds, with a minimum of one.
 fn seconds(ttl: Duration) -> i64 {
     i64::try_from(ttl.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i64::MAX).max(1)
 }
 
-/// Reads a list of objects, of which each has a key.
+/// Deserializes the keys from a list of objects.
 fn read_keys<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<Bytes>>, D::Error> {
     #[derive(Deserialize)]
     struct Key(#[serde(deserialize_with = "KeyBody::read")] Bytes);
@@ -133,15 +133,15 @@ fn read_keys<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<Bytes>>,
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_mock_server::{Scripted, Step};
+    use kvorum_mock_server::{MockServer, Step};
 
-    async fn node(steps: impl IntoIterator<Item = Step>) -> (Scripted, Client) {
-        let node = Scripted::steps(steps).await;
+    async fn node(steps: impl IntoIterator<Item = Step>) -> (MockServer, Client) {
+        let node = MockServer::steps(steps).await;
         let client = Client::builder().endpoints([node.addr()]).build().unwrap();
         (node, client)
     }
 
-    fn sent(node: &Scripted) -> Vec<String> {
+    fn sent(node: &MockServer) -> Vec<String> {
         let line = |r: kvorum_mock_server::Request| {
             format!("{} {} {}", r.method, r.target, String::from_utf8(r.body).unwrap())
         };
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn calls_send_what_the_api_documents() {
+    async fn lease_requests_match_api() {
         let steps = [
             Step::reply(201, r#"{"revision":5,"id":7,"ttl":30}"#),
             Step::reply(201, r#"{"revision":5,"id":9,"ttl":30}"#),
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn keys_of_a_lease_are_read_when_asked_for() {
+    async fn time_to_live_returns_keys_on_request() {
         let plain = r#"{"revision":5,"id":7,"ttl":28,"granted_ttl":30}"#;
         let keys =
             r#"{"revision":5,"id":7,"ttl":28,"granted_ttl":30,"keys":[{"key":"a"},{"key_base64":"/w=="}]}"#;
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lost_grant_is_repeated_only_if_the_cluster_chooses_the_id() {
+    async fn grant_is_retried_only_without_explicit_id() {
         let granted = || Step::reply(201, r#"{"revision":5,"id":7,"ttl":30}"#);
         let (first, client) = node([Step::Close, granted()]).await;
         client.lease_grant(Duration::from_secs(30)).await.unwrap();
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn retried_revocation_reports_the_outcome_that_the_cluster_remembers() {
+    async fn retried_revoke_returns_original_outcome() {
         let (_first, client) = node([Step::Close, Step::reply(200, r#"{"revision":9,"revoked":7}"#)]).await;
         assert_eq!(client.lease_revoke(7).await.unwrap(), Revoked { revision: 9, revoked: 7 });
         let (_second, client) = node([Step::Close, Step::error(404, "lease_not_found")]).await;
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_ended_lease_is_not_found() {
+    async fn keep_alive_of_expired_lease_is_not_found() {
         let (_node, client) = node([Step::error(404, "lease_not_found")]).await;
         let outcome = client.lease_keep_alive(7).await.unwrap_err();
         assert_eq!(outcome.code(), "lease_not_found");

@@ -1,5 +1,4 @@
-//! A typed client for Kvorum's HTTP API. It knows neither Raft nor how the cluster stores data.
-//!
+//! A typed client for Kvorum's HTTP API. It is independent of Raft and of the storage format.
 #![doc = include_str!("../README.md")]
 
 mod alarm;
@@ -34,30 +33,32 @@ mod txn;
 mod watch;
 
 pub use alarm::{Alarm, Alarms, Disarmed};
-pub use auth::{AuthStatus, Grant, Permission, Right};
-pub use backup::{ArchiveMoment, ArchiveStatus, ArchiveWindow, Backup, TestRestore};
-pub use batch::BatchAnswer;
+pub use auth::{AuthStatus, Permission, PermissionCheck, PermissionType};
+pub use backup::{ArchivePoint, ArchiveStatus, ArchiveWindow, Backup, TestRestore};
+pub use batch::BatchResponse;
 pub use builder::{Builder, Client, DEFAULT_TIMEOUT};
 pub use changes::{ChangedKeys, Changes, ChangesOptions};
-pub use cluster::{LogId, Member, MemberRole, Members, NodeRole, NodeStatus, Opening, Snapshot, VersionInfo};
+pub use cluster::{
+    LogId, Member, MemberRole, Members, NodeRole, NodeStatus, SecurityWarning, Snapshot, VersionInfo,
+};
 pub use compact::Compacted;
-pub use config_check::{BackupFault, ConfigCheck, Mismatch, SettingValue};
+pub use config_check::{BackupError, ConfigCheck, Mismatch, SettingValue};
 pub use error::{Error, UnavailableCause};
-pub use history::{Agreement, History, HistoryOptions, KeyVersion};
+pub use history::{History, HistoryOptions, KeyVersion, RevisionLookup};
 pub use item::{Item, insert_bytes};
 pub use keep_alive::KeepAlive;
 pub use kv::{
     Condition, Consistency, DeleteOptions, Deleted, Found, GetOptions, PutOptions, Written,
     new_idempotency_key,
 };
-pub use kvorum_client_tls::{Fault as TlsFault, Tls};
+pub use kvorum_client_tls::{Tls, TlsFault};
 pub use lease::{Lease, LeaseStatus, Leases, Revoked};
 pub use list::{Count, ListOptions, Page, Scan};
-pub use lock::{Candidate, Held, Leader, Observer};
+pub use lock::{Candidate, Leader, Observer, Ownership};
 pub use quota::Quota;
 pub use range::Range;
 pub use session::Session;
 pub use txn::{
-    Compare, Get, Operation, OperationResult, Put, Relation, SortBy, Target, Txn, TxnAnswer, TxnOptions,
+    Compare, Get, Operation, OperationResult, Put, Relation, SortBy, Target, Txn, TxnOptions, TxnResponse,
 };
 pub use watch::{Event, EventKind, Watch, WatchMessage, WatchOptions};

@@ -1,4 +1,4 @@
-//! Many keys: pages, cursors, counts.
+//! Range reads: pages, cursors and counts.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,99 +10,99 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, Stream};
 use serde::Deserialize;
 
-use crate::error::{DAMAGED, strange};
-use crate::request::Call;
+use crate::error::{STORAGE_CORRUPT, protocol_error};
+use crate::request::ApiRequest;
 use crate::{Client, Consistency, Error, Item, Range};
 
-/// Keys that a scan with a limit asks for at once, well below what a node allows.
+/// Page size of a scan with a limit, well below the server's maximum.
 const SCAN_PAGE_KEYS: u64 = 1_000;
 
-/// How to list.
+/// Options of a range read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ListOptions {
-    /// Which keys.
+    /// The keys to read.
     pub range: Range,
-    /// The most keys to return: of one page in [`Client::list`], of all pages
-    /// together in [`Client::scan`].
+    /// Maximum number of keys: per page in [`Client::list`], and in total in [`Client::scan`].
     pub limit: Option<u64>,
-    /// Leaves the values out.
+    /// Omits values.
     pub keys_only: bool,
     /// The past revision to read; the current one if `None`.
     pub revision: Option<i64>,
-    /// How fresh the answer must be.
+    /// The read consistency level.
     pub consistency: Consistency,
 }
 
-/// A part of a listing.
+/// One page of a range read.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Page {
-    /// The revision that this and every later page of the listing reflects.
+    /// The revision of this page and all following ones.
     pub revision: i64,
     /// The keys, in byte order.
     pub items: Vec<Item>,
-    /// True if keys are left after this page.
+    /// Whether more keys follow this page.
     #[serde(default)]
     pub more: bool,
-    /// The place where the next page begins, if there is one.
+    /// The cursor of the next page, if there is one.
     pub cursor: Option<String>,
 }
 
-/// How many keys there are.
+/// The number of keys in a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, serde::Serialize)]
 pub struct Count {
-    /// The revision that was counted at.
+    /// The revision at which the keys were counted.
     pub revision: i64,
     /// The number of keys.
     pub count: u64,
 }
 
 impl Client {
-    /// One page, beginning at `cursor` or at the start of the range.
+    /// Reads one page, starting at `cursor` or at the start of the range.
     ///
     /// # Errors
     /// `Api` with code `compacted` if the listing's revision has been compacted.
     pub async fn list(&self, options: &ListOptions, cursor: Option<&str>) -> Result<Page, Error> {
-        let call = listing(options).parameter("limit", options.limit).flag("keys_only", options.keys_only);
-        self.execute(&call.parameter("cursor", cursor)).await?.json()
+        let request =
+            list_request(options).parameter("limit", options.limit).flag("keys_only", options.keys_only);
+        self.execute(&request.parameter("cursor", cursor)).await?.json()
     }
 
-    /// The number of keys in the range.
+    /// Counts the keys in the range.
     pub async fn count(&self, options: &ListOptions) -> Result<Count, Error> {
-        self.execute(&listing(options).flag("count_only", true)).await?.json()
+        self.execute(&list_request(options).flag("count_only", true)).await?.json()
     }
 
-    /// All keys of the range at one revision, as a stream that reads them page by page.
+    /// Returns a stream of all keys in the range at one revision, fetched page by page.
     pub fn scan(&self, options: ListOptions) -> Scan {
         Scan {
             client: self.clone(),
-            left: options.limit,
+            remaining: options.limit,
             options,
             cursor: None,
             revision: None,
             more: true,
-            waiting: VecDeque::new(),
-            asking: None,
+            buffered: VecDeque::new(),
+            pending: None,
             has_failed: false,
         }
     }
 }
 
-fn listing(options: &ListOptions) -> Call {
-    let call = options.range.add_to_listing(Call::read("/v1/kv"));
-    options.consistency.add_to(call.parameter("revision", options.revision))
+fn list_request(options: &ListOptions) -> ApiRequest {
+    let request = options.range.add_to_listing(ApiRequest::read("/v1/kv"));
+    options.consistency.add_to(request.parameter("revision", options.revision))
 }
 
-/// The keys of a listing, as a [`Stream`] that ends after its first error. Holds one page at a time.
+/// A [`Stream`] of the keys in a range, which ends after its first error. Holds one page at a time.
 pub struct Scan {
     client: Client,
     options: ListOptions,
     cursor: Option<String>,
     revision: Option<i64>,
-    left: Option<u64>,
+    remaining: Option<u64>,
     more: bool,
-    waiting: VecDeque<Item>,
-    asking: Option<BoxFuture<'static, Result<Page, Error>>>,
-    /// The stream has told an error, and has ended.
+    buffered: VecDeque<Item>,
+    pending: Option<BoxFuture<'static, Result<Page, Error>>>,
+    /// Set once the stream has yielded an error, which ends it.
     has_failed: bool,
 }
 
@@ -121,63 +121,64 @@ impl Stream for Scan {
         }
         let filled = ready!(self.poll_fill(context));
         self.has_failed = filled.is_err();
-        Poll::Ready(filled.map(|()| self.waiting.pop_front()).transpose())
+        Poll::Ready(filled.map(|()| self.buffered.pop_front()).transpose())
     }
 }
 
 impl Scan {
-    /// The next page that has anything in it; `None` at the end.
+    /// Returns the next non-empty page, or `None` at the end.
     pub async fn next_page(&mut self) -> Result<Option<Vec<Item>>, Error> {
         poll_fn(|context| self.poll_fill(context)).await?;
-        Ok((!self.waiting.is_empty()).then(|| std::mem::take(&mut self.waiting).into()))
+        Ok((!self.buffered.is_empty()).then(|| std::mem::take(&mut self.buffered).into()))
     }
 
-    /// Reads pages until keys are waiting, or none are left.
+    /// Fetches pages until keys are buffered or none are left.
     fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        while self.waiting.is_empty() && self.more && self.left != Some(0) {
-            let asking = self.asking.get_or_insert_with(|| {
-                let limit = self.left.map(|left| left.min(SCAN_PAGE_KEYS));
+        while self.buffered.is_empty() && self.more && self.remaining != Some(0) {
+            let pending = self.pending.get_or_insert_with(|| {
+                let limit = self.remaining.map(|remaining| remaining.min(SCAN_PAGE_KEYS));
                 let options = ListOptions { limit, ..self.options.clone() };
                 let (client, cursor) = (self.client.clone(), self.cursor.clone());
                 async move { client.list(&options, cursor.as_deref()).await }.boxed()
             });
-            let answer = ready!(asking.poll_unpin(context));
-            self.asking = None;
-            let page = answer?;
+            let response = ready!(pending.poll_unpin(context));
+            self.pending = None;
+            let page = response?;
             let stuck =
                 page.more && (page.cursor.is_none() || (page.cursor == self.cursor && page.items.is_empty()));
             if stuck {
-                let fault = "more keys are announced without a cursor that leads to them";
-                return Poll::Ready(Err(strange(self.client.preferred_endpoint(), fault)));
+                let message = "the page reports more keys, but has no cursor that advances";
+                return Poll::Ready(Err(protocol_error(self.client.preferred_endpoint(), message)));
             }
             self.revision.get_or_insert(page.revision);
             self.more = page.more;
             self.cursor = page.cursor;
-            self.left = self.left.map(|left| left.saturating_sub(page.items.len() as u64));
-            self.waiting = page.items.into();
+            self.remaining =
+                self.remaining.map(|remaining| remaining.saturating_sub(page.items.len() as u64));
+            self.buffered = page.items.into();
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Lets the scan go on behind keys that no node can read, if these are why the last page failed with
-    /// `error`; answers whether they are. Keys between the last one and the next one are missing then.
-    pub fn skip_damage(&mut self, error: &Error) -> bool {
+    /// Resumes the scan after keys that are corrupt on every node, if they caused `error`, and returns
+    /// whether they did. The scan then omits the keys between the last one returned and the next.
+    pub fn skip_corrupt(&mut self, error: &Error) -> bool {
         let Error::Api { code, details, .. } = error else { return false };
-        let Some(cursor) = details.get("cursor").filter(|_| code == DAMAGED) else { return false };
+        let Some(cursor) = details.get("cursor").filter(|_| code == STORAGE_CORRUPT) else { return false };
         self.cursor = cursor.as_str().map(ToOwned::to_owned);
         self.more = self.cursor.is_some();
         self.has_failed = false;
         true
     }
 
-    /// The revision that all pages reflect; known once a page has been read.
+    /// Returns the revision of the scan, once a page has been read.
     pub fn revision(&self) -> Option<i64> {
         self.revision
     }
 
-    /// True if keys are left beyond what was returned, as far as is known.
+    /// Returns whether more keys may remain after those returned.
     pub fn more(&self) -> bool {
-        self.more || !self.waiting.is_empty()
+        self.more || !self.buffered.is_empty()
     }
 }
 

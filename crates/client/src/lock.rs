@@ -1,83 +1,80 @@
-//! Locks and elections, in the layout of etcd's recipes, so that they exclude
-//! each other with `etcdctl lock` and `etcdctl elect`.
+//! Locks and elections, using the key layout of etcd's recipes, so that they interoperate with `etcdctl lock`
+//! and `etcdctl elect`.
 //!
-//! Each participant creates the key `NAME/` and its lease in hexadecimal, attached to
-//! that lease. The one with the least create revision holds the lock, or leads. Each of
-//! the others waits for the key just before its own to be deleted, so that one release
-//! wakes one waiter. The two differ in the key's value alone: a lock's is empty, a
-//! leader's is what it wants to tell.
+//! Each participant creates the key `NAME/` followed by its lease ID in hexadecimal, attached to that lease.
+//! The key with the lowest create revision holds the lock, or leads. Every other participant waits for the
+//! deletion of its predecessor, so one release wakes one waiter. Locks and elections differ only in the
+//! value: a lock's is empty, and a leader's is the value that it announces.
 //!
-//! Invariant: a [`Held`] is handed out only after the cluster has shown, in one read,
-//! that its key exists and that none before it does.
+//! Invariant: an [`Ownership`] is returned only after a single read has shown that its key exists and has no
+//! predecessor.
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 
-use crate::error::strange;
+use crate::error::protocol_error;
 use crate::{
     Client, Compare, Error, EventKind, Get, Item, ListOptions, Operation, Put, Range, Relation, Session,
     SortBy, Target, Txn, WatchMessage, WatchOptions,
 };
 
-/// A lock that is held, or a leadership that was won, for as long as its session lives.
+/// A held lock or a won election, valid for as long as its session lives.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held {
-    /// The key that stands for it.
+pub struct Ownership {
+    /// The owner's key.
     pub key: Bytes,
-    /// The revision at which the key was created. It grows from holder to holder:
-    /// hand it on as a fence, so that a holder that has lost the lock without
-    /// noticing is refused.
+    /// The key's create revision, which increases from one owner to the next. Use it as a fencing token, so
+    /// that an owner that has lost the lock without noticing is rejected.
     pub revision: i64,
 }
 
-/// The keys of a lock or an election begin with this.
+/// Returns the key prefix of a lock or election.
 pub(crate) fn prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
 impl Session {
-    /// Waits until the lock is free and takes it.
+    /// Waits until the lock is free and acquires it.
     ///
     /// # Errors
-    /// `LeaseLost` if the session ends meanwhile, or the place in the queue is deleted.
+    /// `LeaseLost` if the session expires or its key is deleted while waiting.
     ///
     /// # Cancel safety
-    /// A future that is dropped stays in the queue until the session ends.
-    pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Held, Error> {
+    /// If the future is dropped, the key stays in the queue until the session ends.
+    pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Ownership, Error> {
         self.elect(name, Bytes::new()).await
     }
 
-    /// Takes the lock if it is free; `None`, and not in the queue, if it is not.
+    /// Acquires the lock if it is free. Otherwise leaves the queue and returns `None`.
     ///
     /// # Errors
-    /// As for [`Self::lock`].
-    pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Held>, Error> {
-        let candidate = self.enter(name, Bytes::new()).await?;
+    /// Same as [`Self::lock`].
+    pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Ownership>, Error> {
+        let candidate = self.enqueue(name, Bytes::new()).await?;
         if candidate.first {
             return Ok(Some(candidate.held));
         }
-        // A later hold of this session has the same key, but another create revision.
-        let Held { key, revision } = candidate.held;
+        // A later acquisition by this session has the same key, but a different create revision.
+        let Ownership { key, revision } = candidate.held;
         let own = Compare::new(&key, Relation::Equal, Target::CreateRevision(revision));
         let leave = Txn::new().when(own).then(Operation::delete(Range::Key(key)));
-        self.client().repeatable_txn(&leave).await?;
+        self.client().retryable_txn(&leave).await?;
         Ok(None)
     }
 
-    /// Waits until the election is won. `value` is what others see of the leader.
+    /// Campaigns and waits until the election is won. Observers see `value` as the leader's value.
     ///
     /// # Errors and cancel safety
     /// As for [`Self::lock`].
-    pub async fn elect(&self, name: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Result<Held, Error> {
-        self.enter(name, value).await?.wait().await
+    pub async fn elect(&self, name: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Result<Ownership, Error> {
+        self.enqueue(name, value).await?.wait().await
     }
 
-    /// Queues for a lock, for which `value` is empty, or for an election, without
-    /// waiting.
+    /// Joins the queue of a lock (with an empty `value`) or an election, without waiting.
     ///
     /// # Errors and cancel safety
     /// As for [`Self::lock`].
-    pub async fn enter(
+    pub async fn enqueue(
         &self,
         name: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
@@ -93,8 +90,7 @@ impl Session {
             keys_only: true,
             ..Get::default()
         });
-        // A session that has entered before finds the key that it has created itself: no
-        // other lease can have created it.
+        // If the key exists, this session has already enqueued: no other lease can have created it.
         let txn = Txn::new()
             .when(Compare::absent(&key))
             .then(Operation::Put(put))
@@ -102,12 +98,12 @@ impl Session {
             .otherwise(Operation::get(Range::Key(key.clone())))
             .otherwise(first);
         let client = self.client();
-        let answer = client.repeatable_txn(&txn).await.map_err(|error| self.explain(error))?;
+        let response = client.retryable_txn(&txn).await.map_err(|error| self.map_lease_error(error))?;
         let endpoint = client.preferred_endpoint();
-        let revision = if answer.succeeded {
-            answer.revision
+        let revision = if response.succeeded {
+            response.revision
         } else {
-            match answer.items(0, endpoint)? {
+            match response.items(0, endpoint)? {
                 [own] if own.value.as_ref() == Some(&value) => own.create_revision,
                 [own] => {
                     let set = Txn::new().when(Compare::exists(&key)).then(Operation::Put(Put {
@@ -116,44 +112,46 @@ impl Session {
                         keep_lease: true,
                         ..Put::default()
                     }));
-                    client.repeatable_txn(&set).await.map_err(|error| self.explain(error))?;
+                    client.retryable_txn(&set).await.map_err(|error| self.map_lease_error(error))?;
                     own.create_revision
                 }
-                _ => return Err(strange(endpoint, "a key that exists cannot be read")),
+                _ => return Err(protocol_error(endpoint, "an existing key could not be read")),
             }
         };
-        let first = answer.items(1, endpoint)?.first().is_some_and(|item| item.key == key);
-        Ok(Candidate { session: self, prefix, held: Held { key, revision }, first })
+        let first = response.items(1, endpoint)?.first().is_some_and(|item| item.key == key);
+        Ok(Candidate { session: self, prefix, held: Ownership { key, revision }, first })
     }
 
-    async fn wait_for_turn(&self, prefix: Bytes, held: Held) -> Result<Held, Error> {
+    async fn wait_until_first(&self, prefix: Bytes, held: Ownership) -> Result<Ownership, Error> {
         loop {
-            let queue = self.queue(&prefix, &held).await?;
-            let Some(before) = queue.before else { return Ok(held) };
-            self.wait_for_deletion(before.key, queue.revision).await?;
+            let queue = self.queue_position(&prefix, &held).await?;
+            let Some(predecessor) = queue.predecessor else { return Ok(held) };
+            self.wait_for_deletion(predecessor.key, queue.revision).await?;
         }
     }
 
-    /// Finds the key just before `held` in the queue.
-    async fn queue(&self, prefix: &Bytes, held: &Held) -> Result<Queue, Error> {
+    /// Finds the predecessor of `held` in the queue.
+    async fn queue_position(&self, prefix: &Bytes, held: &Ownership) -> Result<QueuePosition, Error> {
         let range = Range::Prefix(prefix.clone());
         let mut scan = self.client().scan(ListOptions { range, keys_only: true, ..ListOptions::default() });
         let mut exists = false;
-        let mut before: Option<Item> = None;
+        let mut predecessor: Option<Item> = None;
         while let Some(item) = scan.try_next().await? {
             if item.key == held.key {
                 exists = item.create_revision == held.revision;
             } else if item.create_revision < held.revision
-                && before.as_ref().is_none_or(|before| before.create_revision < item.create_revision)
+                && predecessor
+                    .as_ref()
+                    .is_none_or(|predecessor| predecessor.create_revision < item.create_revision)
             {
-                before = Some(item);
+                predecessor = Some(item);
             }
         }
         if !exists {
-            let message = format!("the key of lease {} was deleted while it waited", self.lease());
+            let message = format!("the key of lease {} was deleted while it was waiting", self.lease());
             return Err(Error::LeaseLost { message });
         }
-        Ok(Queue { before, revision: scan.revision().unwrap_or_default() })
+        Ok(QueuePosition { predecessor, revision: scan.revision().unwrap_or_default() })
     }
 
     /// Waits until `key`, which existed at `revision`, is deleted.
@@ -168,7 +166,7 @@ impl Session {
             match watch.message().await {
                 Ok(WatchMessage::Change { .. }) => return Ok(()),
                 Ok(WatchMessage::Created { .. } | WatchMessage::Progress { .. }) => {}
-                // The queue will tell if it was deleted in what is compacted.
+                // The deletion may have been compacted; rereading the queue will show it.
                 Err(error) if error.code() == "compacted" => return Ok(()),
                 Err(error) => return Err(error),
             }
@@ -176,70 +174,75 @@ impl Session {
     }
 }
 
-/// A place in the queue for a lock or an election; it lasts until the session ends.
+/// A position in the queue of a lock or election. It lasts until the session ends.
 #[derive(Debug)]
 pub struct Candidate<'a> {
     session: &'a Session,
     prefix: Bytes,
-    held: Held,
+    held: Ownership,
     first: bool,
 }
 
 impl Candidate<'_> {
-    /// True if nobody was before it: then it holds, and need not wait.
+    /// Returns whether it had no predecessor, and so already owns the lock.
     pub fn is_first(&self) -> bool {
         self.first
     }
 
-    /// Waits until nobody is before it.
+    /// Waits until it has no predecessor.
     ///
     /// # Errors and cancel safety
     /// As for [`Session::lock`].
-    pub async fn wait(self) -> Result<Held, Error> {
+    pub async fn wait(self) -> Result<Ownership, Error> {
         if self.first {
             return Ok(self.held);
         }
         tokio::select! {
             biased;
             error = self.session.lost() => Err(error),
-            held = self.session.wait_for_turn(self.prefix, self.held) => held,
+            held = self.session.wait_until_first(self.prefix, self.held) => held,
         }
     }
 }
 
 #[derive(Debug)]
-struct Queue {
-    before: Option<Item>,
+struct QueuePosition {
+    predecessor: Option<Item>,
     revision: i64,
 }
 
 impl Client {
-    /// Follows an election without taking part in it.
+    /// Observes an election without campaigning.
     pub fn observe(&self, name: impl AsRef<[u8]>) -> Observer {
-        Observer { client: self.clone(), prefix: prefix(name.as_ref()), following: None, told: Told::Nothing }
+        Observer {
+            client: self.clone(),
+            prefix: prefix(name.as_ref()),
+            candidate_watch: None,
+            reported: Reported::NotYet,
+        }
     }
 }
 
-/// Tells who leads, from the present on.
+/// Reports the current leader of an election and each later change.
 #[derive(Debug)]
 pub struct Observer {
     client: Client,
     prefix: Bytes,
-    following: Option<Following>,
-    told: Told,
+    candidate_watch: Option<CandidateWatch>,
+    reported: Reported,
 }
 
-/// The last thing that was told.
+/// The state last reported to the caller.
 #[derive(Debug, PartialEq, Eq)]
-enum Told {
-    Nothing,
-    Nobody,
-    Leads(Leader),
+enum Reported {
+    NotYet,
+    NoLeader,
+    Leader(Leader),
 }
 
 /// The candidates, and the watch that keeps them up to date.
 #[derive(Debug)]
-struct Following {
+struct CandidateWatch {
     candidates: Vec<Item>,
     watch: crate::Watch,
 }
@@ -249,39 +252,38 @@ struct Following {
 pub struct Leader {
     /// The leader's key.
     pub key: Bytes,
-    /// The value that it tells.
+    /// The value that the leader announces.
     pub value: Bytes,
-    /// The revision at which it became a candidate, as in [`Held::revision`].
+    /// The revision at which it became a candidate, as in [`Ownership::revision`].
     pub revision: i64,
 }
 
 impl Observer {
-    /// Tells who leads at the first call, then each time this changes: `None` if nobody
-    /// does. It waits for as long as nothing changes.
+    /// Returns the current leader on the first call, and then waits for each change. `None` means that there
+    /// is no leader.
     ///
     /// # Errors
-    /// As for [`crate::Watch::message`], except that after a compaction it goes on with
-    /// the present.
+    /// Same as [`crate::Watch::message`], except that after a compaction it resumes from the current state.
     ///
     /// # Cancel safety
-    /// Nothing is lost if the future is dropped.
+    /// This method is cancel safe.
     pub async fn next(&mut self) -> Result<Option<Leader>, Error> {
         loop {
-            if let Some(following) = &self.following {
-                let leader = following.leader();
-                let told = leader.clone().map_or(Told::Nobody, Told::Leads);
-                if self.told != told {
-                    self.told = told;
+            if let Some(candidate_watch) = &self.candidate_watch {
+                let leader = candidate_watch.leader();
+                let reported = leader.clone().map_or(Reported::NoLeader, Reported::Leader);
+                if self.reported != reported {
+                    self.reported = reported;
                     return Ok(leader);
                 }
             }
-            self.follow().await?;
+            self.refresh().await?;
         }
     }
 
-    /// Takes in what has changed; at the start, everything.
-    async fn follow(&mut self) -> Result<(), Error> {
-        let Some(following) = &mut self.following else {
+    /// Applies the next change, or loads all candidates if there is no watch yet.
+    async fn refresh(&mut self) -> Result<(), Error> {
+        let Some(candidate_watch) = &mut self.candidate_watch else {
             let range = Range::Prefix(self.prefix.clone());
             let mut scan = self.client.scan(ListOptions { range: range.clone(), ..ListOptions::default() });
             let mut candidates = Vec::new();
@@ -290,22 +292,22 @@ impl Observer {
             }
             let from_revision = scan.revision().map(|revision| revision + 1);
             let watch = self.client.watch(WatchOptions { range, from_revision, ..WatchOptions::default() });
-            self.following = Some(Following { candidates, watch });
+            self.candidate_watch = Some(CandidateWatch { candidates, watch });
             return Ok(());
         };
-        match following.watch.message().await {
+        match candidate_watch.watch.message().await {
             Ok(WatchMessage::Change { events, .. }) => {
                 for event in events {
-                    following.candidates.retain(|item| item.key != event.key());
+                    candidate_watch.candidates.retain(|item| item.key != event.key());
                     if let crate::Event::Put { item, .. } = event {
-                        following.candidates.push(item);
+                        candidate_watch.candidates.push(item);
                     }
                 }
                 Ok(())
             }
             Ok(WatchMessage::Created { .. } | WatchMessage::Progress { .. }) => Ok(()),
             Err(error) if error.code() == "compacted" => {
-                self.following = None;
+                self.candidate_watch = None;
                 Ok(())
             }
             Err(error) => Err(error),
@@ -313,7 +315,7 @@ impl Observer {
     }
 }
 
-impl Following {
+impl CandidateWatch {
     fn leader(&self) -> Option<Leader> {
         let first = self.candidates.iter().min_by_key(|item| item.create_revision)?;
         Some(Leader {

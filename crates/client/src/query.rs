@@ -1,19 +1,19 @@
-//! The part of a path behind its question mark, percent-encoded.
+//! Percent-encoded query parameters.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-use crate::request::Call;
+use crate::request::ApiRequest;
 
-/// Everything but the characters that mean themselves wherever they stand.
+/// All characters except the unreserved ones.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
-/// Bytes as they can stand anywhere in a path or a query.
+/// Percent-encodes bytes for use anywhere in a path or query.
 pub(crate) fn encode(bytes: &[u8]) -> String {
     percent_encode(bytes, RESERVED).to_string()
 }
 
-/// Parameters are added in their order; those that are not given are left out.
-impl Call {
+/// Parameters are appended in call order; `None` values are omitted.
+impl ApiRequest {
     pub(crate) fn bytes_parameter(mut self, name: &str, value: Option<impl AsRef<[u8]>>) -> Self {
         if let Some(value) = value {
             let separator = if self.path.contains('?') { '&' } else { '?' };

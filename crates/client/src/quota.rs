@@ -1,26 +1,26 @@
-//! Quotas: how many bytes the keys with a prefix may take together.
+//! Quotas, which limit the total size of the keys under a prefix.
 
 use bytes::Bytes;
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::credentials::Field;
-use crate::item::{Base64, either};
+use crate::credentials::AuthScope;
+use crate::item::{Base64, text_or_base64};
 use crate::query::encode;
-use crate::request::Call;
+use crate::request::ApiRequest;
 use crate::{Client, Error};
 
-/// A quota as it is now.
+/// A quota and its current usage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quota {
-    /// The beginning of its keys.
+    /// The key prefix.
     pub prefix: Bytes,
-    /// The most bytes of all keys and their newest values together.
+    /// Maximum total size of the keys and their latest values, in bytes.
     pub limit_bytes: u64,
-    /// The bytes that they take, as far as they are counted.
+    /// Bytes used by the keys counted so far.
     pub used_bytes: u64,
-    /// The key that is counted next; `None` once all are. The quota refuses nothing before.
+    /// The next key to count; `None` once all are counted. The quota is not enforced until then.
     pub next_key: Option<Bytes>,
 }
 
@@ -36,19 +36,19 @@ struct QuotaBody {
 
 impl From<QuotaBody> for Quota {
     fn from(body: QuotaBody) -> Self {
-        let prefix = either(body.prefix, body.prefix_base64).unwrap_or_default();
-        let next_key = either(body.next_key, body.next_key_base64);
+        let prefix = text_or_base64(body.prefix, body.prefix_base64).unwrap_or_default();
+        let next_key = text_or_base64(body.next_key, body.next_key_base64);
         Self { prefix, limit_bytes: body.limit_bytes, used_bytes: body.used_bytes, next_key }
     }
 }
 
 #[derive(Debug, Deserialize)]
-struct OneBody {
+struct SetQuotaBody {
     quota: QuotaBody,
 }
 
 #[derive(Debug, Deserialize)]
-struct AllBody {
+struct ListQuotasBody {
     quotas: Vec<QuotaBody>,
 }
 
@@ -58,32 +58,32 @@ struct RemovedBody {
 }
 
 impl Client {
-    /// The quotas whose keys the caller may read, in the order of their prefixes.
+    /// Returns the quotas whose keys the caller may read, ordered by prefix.
     pub async fn quotas(&self) -> Result<Vec<Quota>, Error> {
-        let AllBody { quotas } =
-            self.execute(&Call::read("/v1/quotas").of_field(Field::Oversight)).await?.json()?;
+        let ListQuotasBody { quotas } =
+            self.execute(&ApiRequest::read("/v1/quotas").with_scope(AuthScope::Admin)).await?.json()?;
         Ok(quotas.into_iter().map(Quota::from).collect())
     }
 
-    /// Lets the keys that begin with `prefix` take `limit_bytes` together, each with its newest value.
-    /// Keys that are there already are counted first; see [`Quota::next_key`].
+    /// Limits the keys under `prefix` and their latest values to `limit_bytes` in total. Existing keys are
+    /// counted first; see [`Quota::next_key`].
     pub async fn set_quota(&self, prefix: impl AsRef<[u8]>, limit_bytes: u64) -> Result<Quota, Error> {
-        let call = Call::keyed(Method::PUT, path(prefix.as_ref())?);
-        let call = call.json(&json!({ "limit_bytes": limit_bytes })).of_field(Field::Management);
-        Ok(self.execute(&call).await?.json::<OneBody>()?.quota.into())
+        let request = ApiRequest::keyed(Method::PUT, path(prefix.as_ref())?);
+        let request = request.json(&json!({ "limit_bytes": limit_bytes })).with_scope(AuthScope::Management);
+        Ok(self.execute(&request).await?.json::<SetQuotaBody>()?.quota.into())
     }
 
-    /// Removes the quota that exactly `prefix` has; answers whether there was one.
+    /// Removes the quota on exactly `prefix`, and returns whether there was one.
     pub async fn remove_quota(&self, prefix: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let call = Call::keyed(Method::DELETE, path(prefix.as_ref())?);
-        let answer = self.execute(&call.of_field(Field::Management)).await?;
-        Ok(answer.json::<RemovedBody>()?.deleted > 0)
+        let request = ApiRequest::keyed(Method::DELETE, path(prefix.as_ref())?);
+        let response = self.execute(&request.with_scope(AuthScope::Management)).await?;
+        Ok(response.json::<RemovedBody>()?.deleted > 0)
     }
 }
 
-/// The path of a quota, slashes encoded too, so that no prefix is a path of its own.
+/// Returns the URL path of a quota. Slashes are encoded too, so the prefix is always one path segment.
 fn path(prefix: &[u8]) -> Result<String, Error> {
-    // URLs have no way to write the last two: even encoded they are steps in a path.
+    // URLs cannot express the last two: even when encoded, they are dot segments.
     if [b"".as_slice(), b".", b".."].contains(&prefix) {
         let message = "a quota needs a prefix of at least 1 byte, and it can be neither \".\" nor \"..\"";
         return Err(Error::InvalidInput(message.to_owned()));
@@ -93,15 +93,15 @@ fn path(prefix: &[u8]) -> Result<String, Error> {
 
 #[cfg(test)]
 mod tests {
-    use kvorum_mock_server::{Scripted, Step};
+    use kvorum_mock_server::{MockServer, Step};
 
     use super::*;
 
     #[tokio::test]
-    async fn calls_send_what_the_api_documents() {
+    async fn quota_requests_match_api() {
         let whole = r#"{"prefix":"a/","limit_bytes":9,"used_bytes":3,"counted":true}"#;
         let part = r#"{"prefix_base64":"/w==","limit_bytes":9,"used_bytes":3,"next_key_base64":"/2E="}"#;
-        let node = Scripted::steps([
+        let node = MockServer::steps([
             Step::reply(200, format!(r#"{{"revision":5,"quotas":[{whole},{part}]}}"#)),
             Step::reply(200, format!(r#"{{"revision":5,"quota":{whole}}}"#)),
             Step::reply(200, r#"{"revision":5,"deleted":1}"#),
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_prefix_that_no_path_can_name_is_not_sent() {
+    async fn prefix_invalid_in_url_is_not_sent() {
         let client = Client::builder().endpoints(["127.0.0.1:9"]).build().unwrap();
         for prefix in ["", ".", ".."] {
             assert_eq!(client.set_quota(prefix, 9).await.unwrap_err().code(), "invalid_input", "{prefix}");

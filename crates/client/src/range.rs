@@ -1,66 +1,66 @@
-//! Which keys a call is about, and how a query or a JSON document says so.
+//! Key ranges, and their encoding in queries and JSON.
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
 use crate::item::insert_shorter;
-use crate::request::Call;
+use crate::request::ApiRequest;
 
-/// The least key there can be: no key is empty.
+/// The smallest possible key, since keys are never empty.
 const FIRST_KEY: &[u8] = &[0];
 
-/// Which keys.
+/// A range of keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Range {
     /// Every key.
     #[default]
     All,
-    /// This key alone.
+    /// A single key.
     Key(Bytes),
-    /// Keys that begin with these bytes.
+    /// Keys with this prefix.
     Prefix(Bytes),
-    /// Keys from `start`, up to but without `end`; each may be left open.
+    /// Keys from `start` (inclusive) to `end` (exclusive). Either may be unbounded.
     Between {
-        /// The first key.
+        /// Start of the range (inclusive).
         start: Option<Bytes>,
-        /// The first key that is left out.
+        /// End of the range (exclusive).
         end: Option<Bytes>,
     },
 }
 
 impl Range {
-    /// One key.
+    /// Returns the range of a single key.
     pub fn key(key: impl AsRef<[u8]>) -> Self {
         Self::Key(Bytes::copy_from_slice(key.as_ref()))
     }
 
-    /// The keys that begin with `prefix`.
+    /// Returns the range of the keys with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
         Self::Prefix(Bytes::copy_from_slice(prefix.as_ref()))
     }
 
-    /// Adds the range to a listing's query, which knows no single key.
-    pub(crate) fn add_to_listing(&self, call: Call) -> Call {
-        let Self::Key(key) = self else { return self.add_to_query(call) };
+    /// Adds the range to a list query, which has no single-key form.
+    pub(crate) fn add_to_listing(&self, request: ApiRequest) -> ApiRequest {
+        let Self::Key(key) = self else { return self.add_to_query(request) };
         let after = [key.as_ref(), FIRST_KEY].concat();
-        call.bytes_parameter("start", Some(key)).bytes_parameter("end", Some(after))
+        request.bytes_parameter("start", Some(key)).bytes_parameter("end", Some(after))
     }
 
-    /// Adds the range to a watch's query.
-    pub(crate) fn add_to_query(&self, call: Call) -> Call {
+    /// Adds the range to a watch query.
+    pub(crate) fn add_to_query(&self, request: ApiRequest) -> ApiRequest {
         match self {
-            Self::All => call,
-            Self::Key(key) => call.bytes_parameter("key", Some(key)),
-            Self::Prefix(prefix) => call.bytes_parameter("prefix", Some(prefix)),
+            Self::All => request,
+            Self::Key(key) => request.bytes_parameter("key", Some(key)),
+            Self::Prefix(prefix) => request.bytes_parameter("prefix", Some(prefix)),
             Self::Between { start, end } => {
-                // A watch takes an end with a start only.
+                // A watch accepts an end only together with a start.
                 let start = start.as_deref().or(end.is_some().then_some(FIRST_KEY));
-                call.bytes_parameter("start", start).bytes_parameter("end", end.as_ref())
+                request.bytes_parameter("start", start).bytes_parameter("end", end.as_ref())
             }
         }
     }
 
-    /// Adds the range to a JSON object, where a range always has a beginning.
+    /// Adds the range to a JSON object, where a start is always required.
     pub(crate) fn add_to_json(&self, object: &mut Map<String, Value>) {
         match self {
             Self::All => insert_shorter(object, "start", FIRST_KEY),

@@ -1,53 +1,52 @@
-//! One call: which endpoints are tried, and what may be repeated.
+//! Request execution: endpoint failover, retries and backoff.
 //!
-//! An attempt ends in one of four ways (see [`Attempt`]). Only the two that
-//! cannot apply a write twice lead to another attempt. Invariant: once an attempt
-//! of a write is lost, the call ends with the cluster's definite answer or as
-//! `OutcomeUnknown`, never as an error that claims that nothing happened, and it stays with its cluster and
-//! its stamp (`stamp.rs`).
+//! An attempt has one of four outcomes (see [`Attempt`]). It is retried only if that cannot apply a write
+//! twice. Invariant: once an attempt of a write is ambiguous, the request ends with the cluster's definite
+//! response or with `OutcomeUnknown`, never with an error that claims nothing happened, and its retries keep
+//! the same cluster and stamp (`stamp.rs`).
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvorum_client_tls::{Fault, PortInfo, PortKind, speaks_tls};
+use kvorum_client_tls::{PortInfo, PortKind, TlsFault, probe_tls};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode};
 use serde::de::DeserializeOwned;
 
 use crate::cluster_id_check::{CLUSTER, WRONG_CLUSTER};
-use crate::credentials::Field;
+use crate::credentials::AuthScope;
 use crate::endpoint::{Endpoint, Scheme};
-use crate::error::{DAMAGED, ErrorBody, ErrorParts, find_cause, root_cause, strange};
+use crate::error::{ErrorBody, ErrorParts, STORAGE_CORRUPT, find_cause, protocol_error, root_cause};
 use crate::etcd_error;
 use crate::kv::new_idempotency_key;
 use crate::stamp::{STALE_STAMP, STAMP};
 use crate::{Client, Error};
 
-/// Before a first repetition; each further pause is twice as long.
-pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(50);
-pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// A hanging endpoint is given at least this long before the next one is tried.
-pub(crate) const SHORTEST_ATTEMPT: Duration = Duration::from_millis(500);
+/// Backoff before the first retry; doubles after each round.
+pub(crate) const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Minimum time given to an unresponsive endpoint before the next one is tried.
+pub(crate) const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Tells a node how many milliseconds its answer is waited for.
-const TIMEOUT: HeaderName = HeaderName::from_static("x-kvorum-timeout-ms");
+/// Tells the node how many milliseconds the client will wait for the response.
+const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("x-kvorum-timeout-ms");
 
-/// Repeats the code of an error. Only a node sends it.
+/// Carries the error code. Only Kvorum nodes send it.
 const ERROR_CODE: HeaderName = HeaderName::from_static("x-kvorum-error");
 
-/// Lets the cluster recognise a write that it has carried out already.
+/// Lets the cluster recognise a write that it has already executed.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-const LONGEST_IDEMPOTENCY_KEY: usize = 256;
-/// Separates a key from its stamp in [`Error::OutcomeUnknown`], so that a later call keeps both. It is long
-/// enough not to occur in a caller's own key.
+const MAX_IDEMPOTENCY_KEY_BYTES: usize = 256;
+/// Separates a key from its stamp in [`Error::OutcomeUnknown`], so that a later request keeps both. It is
+/// long enough not to occur in a caller's own key.
 const STAMP_SEPARATOR: &str = ".kvorum-stamp-";
 
 /// The error codes of a retry that also hold for an earlier, ambiguous attempt: the cluster remembers them
 /// under the idempotency key, or returns them for every attempt. After any other, that attempt may still
 /// execute.
-const CONCLUSIVE: [&str; 16] = [
+const CONCLUSIVE_CODES: [&str; 16] = [
     "response_unavailable",
     "auth_not_enabled",
     "compacted",
@@ -66,53 +65,53 @@ const CONCLUSIVE: [&str; 16] = [
     "user_not_found",
 ];
 
-/// The effect of a call, which decides whether it may be carried out twice.
+/// The effect of a request, which determines whether it may be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Asks one node how it is; a refusal is the answer.
+    /// Checks one node's health; a rejection is the result and is not retried.
     Probe,
     /// Changes nothing.
     Read,
     /// Must not be applied twice.
     Write,
-    /// Must not be applied twice, and can be applied in part.
+    /// Must not be applied twice, and can be partially applied.
     Batch,
     /// Carries an idempotency key, and with a stamp executes at most once however late an attempt arrives.
     KeyedWrite,
-    /// Overwrites nothing however late a duplicate arrives, which at most adds a lease or extends one.
+    /// A late duplicate is harmless: it overwrites nothing, and at most grants or renews a lease.
     HarmlessWrite,
 }
 
 impl Effect {
-    fn changes_something(self) -> bool {
+    fn is_write(self) -> bool {
         matches!(self, Self::Write | Self::Batch | Self::KeyedWrite | Self::HarmlessWrite)
     }
 
-    /// The part of the time limit that must be left for another attempt. One that can't be
-    /// answered in time would only turn "not carried out" into "unknown".
-    fn worth_trying(self) -> Duration {
-        if self.changes_something() { SHORTEST_ATTEMPT } else { Duration::ZERO }
+    /// Returns the minimum remaining time for another attempt. A write that cannot complete in time would
+    /// only turn "not executed" into "unknown".
+    fn min_attempt_time(self) -> Duration {
+        if self.is_write() { MIN_ATTEMPT_TIMEOUT } else { Duration::ZERO }
     }
 }
 
-/// A request, ready for any endpoint.
+/// An API request that can be sent to any endpoint.
 #[derive(Debug, Clone)]
-pub(crate) struct Call {
+pub(crate) struct ApiRequest {
     method: Method,
     pub(crate) path: String,
     headers: HeaderMap,
     body: Bytes,
     effect: Effect,
-    field: Field,
+    scope: AuthScope,
     /// Whether the caller can retry with the key that [`Error::OutcomeUnknown`] reports.
     reports_key: bool,
 }
 
-impl Call {
-    /// `path` begins with a slash and holds the query, percent-encoded.
+impl ApiRequest {
+    /// Creates a request. `path` starts with a slash and includes the percent-encoded query.
     pub(crate) fn new(method: Method, path: impl Into<String>, effect: Effect) -> Self {
         let (headers, body) = (HeaderMap::new(), Bytes::new());
-        Self { method, path: path.into(), headers, body, effect, field: Field::Data, reports_key: false }
+        Self { method, path: path.into(), headers, body, effect, scope: AuthScope::Data, reports_key: false }
     }
 
     /// Returns a write with a new idempotency key, for a method whose caller can't supply one.
@@ -125,23 +124,23 @@ impl Call {
     /// Returns a write with the caller's idempotency key, or with a new one that the caller may reuse.
     ///
     /// # Errors
-    /// `InvalidInput` if `key` can't be sent.
+    /// `InvalidInput` if `key` is not a valid idempotency key.
     pub(crate) fn with_key(method: Method, path: String, key: Option<&str>) -> Result<Self, Error> {
         let Some(key) = key else {
             return Ok(Self { reports_key: true, ..Self::keyed(method, path) });
         };
         let value = |text: &str| {
-            let fits = (1..=LONGEST_IDEMPOTENCY_KEY).contains(&text.len()) && text.trim() == text;
+            let fits = (1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&text.len()) && text.trim() == text;
             HeaderValue::from_str(text).ok().filter(|_| fits).ok_or_else(|| {
                 Error::InvalidInput(format!(
-                    "the idempotency key must be 1 to {LONGEST_IDEMPOTENCY_KEY} visible ASCII bytes"
+                    "the idempotency key must be 1 to {MAX_IDEMPOTENCY_KEY_BYTES} visible ASCII bytes"
                 ))
             })
         };
-        let call = Self { reports_key: true, ..Self::new(method, path, Effect::KeyedWrite) };
+        let request = Self { reports_key: true, ..Self::new(method, path, Effect::KeyedWrite) };
         Ok(match key.rsplit_once(STAMP_SEPARATOR) {
-            None => call.header(IDEMPOTENCY_KEY, value(key)?),
-            Some((key, stamp)) => call.header(IDEMPOTENCY_KEY, value(key)?).header(STAMP, value(stamp)?),
+            None => request.header(IDEMPOTENCY_KEY, value(key)?),
+            Some((key, stamp)) => request.header(IDEMPOTENCY_KEY, value(key)?).header(STAMP, value(stamp)?),
         })
     }
 
@@ -153,14 +152,14 @@ impl Call {
         };
     }
 
-    /// Returns the key with which the caller may retry the write in another call.
+    /// Returns the key with which the caller may retry the write in a later request.
     fn reported_key(&self) -> Option<String> {
         let text = |name| self.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
         let key = text(IDEMPOTENCY_KEY).filter(|_| self.reports_key)?;
         Some(text(STAMP).map_or_else(|| key.to_owned(), |stamp| format!("{key}{STAMP_SEPARATOR}{stamp}")))
     }
 
-    fn may_repeat_when_lost(&self) -> bool {
+    fn is_retryable_if_ambiguous(&self) -> bool {
         match self.effect {
             Effect::Read | Effect::HarmlessWrite => true,
             Effect::KeyedWrite => self.headers.contains_key(STAMP),
@@ -168,7 +167,7 @@ impl Call {
         }
     }
 
-    /// A `GET`, which changes nothing.
+    /// Creates a read-only `GET` request.
     pub(crate) fn read(path: impl Into<String>) -> Self {
         Self::new(Method::GET, path, Effect::Read)
     }
@@ -187,42 +186,42 @@ impl Call {
         self.document(body.to_string().into())
     }
 
-    /// A body that is JSON already, byte by byte.
+    /// Sets a body that is already serialized JSON, which is sent unchanged.
     pub(crate) fn document(self, json: Bytes) -> Self {
         self.header(CONTENT_TYPE, HeaderValue::from_static("application/json")).body(json)
     }
 
-    /// The same call, for which other credentials are shown.
-    pub(crate) fn of_field(mut self, field: Field) -> Self {
-        self.field = field;
+    /// Sets the scope, which selects the credentials to send.
+    pub(crate) fn with_scope(mut self, scope: AuthScope) -> Self {
+        self.scope = scope;
         self
     }
 }
 
-/// The use that is made of a 2xx response.
-pub(crate) trait Reception: Sized {
-    /// True if the time limit of an attempt covers the body too.
-    const WITHIN_LIMIT: bool;
+/// Converts a 2xx response into a result.
+pub(crate) trait FromResponse: Sized {
+    /// Whether the attempt's timeout also covers the body.
+    const TIMEOUT_COVERS_BODY: bool;
 
     async fn receive(endpoint: &Endpoint, response: Response) -> Result<Self, reqwest::Error>;
 }
 
-/// A 2xx answer whose body comes bit by bit, for as long as the node sends.
+/// A 2xx response whose body is streamed.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub(crate) struct StreamingReply {
     pub(crate) endpoint: String,
     pub(crate) response: Response,
 }
 
-impl Reception for Stream {
-    const WITHIN_LIMIT: bool = false;
+impl FromResponse for StreamingReply {
+    const TIMEOUT_COVERS_BODY: bool = false;
 
     async fn receive(endpoint: &Endpoint, response: Response) -> Result<Self, reqwest::Error> {
         Ok(Self { endpoint: endpoint.authority().to_owned(), response })
     }
 }
 
-/// A 2xx answer.
+/// A 2xx response with a buffered body.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) endpoint: String,
@@ -230,8 +229,8 @@ pub(crate) struct Reply {
     pub(crate) body: Bytes,
 }
 
-impl Reception for Reply {
-    const WITHIN_LIMIT: bool = true;
+impl FromResponse for Reply {
+    const TIMEOUT_COVERS_BODY: bool = true;
 
     async fn receive(endpoint: &Endpoint, response: Response) -> Result<Self, reqwest::Error> {
         let headers = response.headers().clone();
@@ -242,394 +241,414 @@ impl Reception for Reply {
 impl Reply {
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         serde_json::from_slice(&self.body)
-            .map_err(|error| strange(&self.endpoint, format!("undecodable answer: {error}")))
+            .map_err(|error| protocol_error(&self.endpoint, format!("cannot decode the response: {error}")))
     }
 
-    /// The number in a header, with or without the quotes of an `ETag`.
+    /// Parses an integer header, with or without the quotes of an `ETag`.
     pub(crate) fn integer(&self, name: &str) -> Result<Option<i64>, Error> {
         let Some(value) = self.headers.get(name) else { return Ok(None) };
         let number = value.to_str().ok().and_then(|text| text.trim_matches('"').parse().ok());
-        number
-            .map(Some)
-            .ok_or_else(|| strange(&self.endpoint, format!("header {name} is {value:?}, not a number")))
+        number.map(Some).ok_or_else(|| {
+            protocol_error(&self.endpoint, format!("header {name} is {value:?}, not a number"))
+        })
     }
 
     pub(crate) fn required_integer(&self, name: &str) -> Result<i64, Error> {
-        self.integer(name)?.ok_or_else(|| strange(&self.endpoint, format!("header {name} is missing")))
+        self.integer(name)?.ok_or_else(|| protocol_error(&self.endpoint, format!("header {name} is missing")))
     }
 }
 
-/// How one attempt ended.
+/// The outcome of one attempt.
 pub(crate) enum Attempt<T> {
-    /// The cluster carried the call out.
+    /// The cluster executed the request.
     Done(T),
-    /// The cluster's definite answer is no.
+    /// The cluster returned a definite error.
     Final(Error),
-    /// Certainly not carried out; another node or another moment may do.
-    Refused { error: Error, retry_after: Option<Duration> },
-    /// Sent, but what became of it is unknown.
-    Lost { error: Error, retry_after: Option<Duration> },
+    /// Certainly not executed; another node or a later attempt may succeed.
+    Rejected { error: Error, retry_after: Option<Duration> },
+    /// Sent, but the outcome is unknown.
+    Ambiguous { error: Error, retry_after: Option<Duration> },
 }
 
-/// The wait that a node stands for which has no cluster: no moment brings it one.
+/// Sentinel `retry_after` for a node without a cluster, where waiting does not help.
 const NEVER: Duration = Duration::MAX;
 
-/// The traces that the attempts of one call have left behind.
+/// State accumulated over the attempts of one request.
 #[derive(Default)]
-struct Trail {
-    /// The last thing that was heard.
+struct RetryState {
+    /// The most recent informative error.
     last: Option<Error>,
-    /// Endpoints that could not be connected to, with why, in this round.
+    /// Endpoints that could not be connected to in this round, each with its error.
     unreachable: Vec<String>,
-    /// Those of them that TLS keeps away.
-    faults: Vec<Fault>,
-    /// The shortest time that a node of this round asked to wait.
-    wait: Option<Duration>,
-    /// How many nodes of this round can't read what is asked for, as it is damaged there.
-    damaged: usize,
-    /// How many nodes of this round belong to another cluster.
+    /// The TLS errors among them.
+    tls_errors: Vec<TlsFault>,
+    /// The shortest `Retry-After` in this round.
+    retry_after: Option<Duration>,
+    /// Number of nodes in this round whose copy of the requested data is corrupt.
+    corrupt: usize,
+    /// Number of nodes in this round that belong to another cluster.
     foreign: usize,
-    /// How many nodes of this round have no cluster and are not about to get one.
-    outside: usize,
-    /// How many nodes of this round don't know the token.
-    forgetful: usize,
-    /// An earlier attempt of a write was lost.
-    doubt: Option<String>,
+    /// Number of nodes in this round that have no cluster and are not joining one.
+    uninitialized: usize,
+    /// Number of nodes in this round that rejected the token.
+    token_rejections: usize,
+    /// Set if an earlier attempt of the write is ambiguous.
+    ambiguity: Option<String>,
 }
 
-impl Trail {
-    fn note(&mut self, error: Error, retry_after: Option<Duration>) {
-        self.outside += usize::from(retry_after == Some(NEVER));
+impl RetryState {
+    fn record(&mut self, error: Error, retry_after: Option<Duration>) {
+        self.uninitialized += usize::from(retry_after == Some(NEVER));
         let retry_after = retry_after.filter(|wait| *wait != NEVER);
-        self.damaged += usize::from(error.code() == DAMAGED);
-        self.forgetful += usize::from(is_forgotten(&error));
+        self.corrupt += usize::from(error.code() == STORAGE_CORRUPT);
+        self.token_rejections += usize::from(is_invalid_token(&error));
         self.foreign += usize::from(error.code() == WRONG_CLUSTER);
         if let Error::Transport { message, tls } = error {
             self.unreachable.push(message);
-            self.faults.extend(tls);
+            self.tls_errors.extend(tls);
         } else if self.last.is_none() || !matches!(error, Error::Timeout { .. }) {
-            // The last attempts have but little time, and their silence says less than any word before.
+            // Late attempts have short timeouts, so a timeout is less informative than any earlier error.
             self.last = Some(error);
         }
-        self.wait = match (self.wait, retry_after) {
+        self.retry_after = match (self.retry_after, retry_after) {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
         };
     }
 
-    /// The error of a call that has ended with `error`. A node that turns a repetition away before it looks
-    /// at the write says nothing about the attempt that was lost.
-    fn verdict(mut self, call: &Call, error: Error) -> Error {
+    /// Returns the final error of a request that ended with `error`. If a node rejects a retry before looking
+    /// up the write, an earlier ambiguous attempt stays ambiguous.
+    fn final_error(mut self, request: &ApiRequest, error: Error) -> Error {
         let is_conclusive =
-            matches!(error, Error::OutcomeUnknown { .. }) || CONCLUSIVE.contains(&error.code());
-        let Some(doubt) = self.doubt.as_mut().filter(|_| !is_conclusive) else { return error };
+            matches!(error, Error::OutcomeUnknown { .. }) || CONCLUSIVE_CODES.contains(&error.code());
+        let Some(ambiguity) = self.ambiguity.as_mut().filter(|_| !is_conclusive) else { return error };
         if error.code() == STALE_STAMP {
             // No key is reported: a retry with it could be rejected in the same way, or execute twice.
-            return Error::unknown(format!(
-                "{doubt} (the cluster no longer remembers whether it was executed)"
+            return Error::outcome_unknown(format!(
+                "{ambiguity} (the cluster no longer remembers whether it was executed)"
             ));
         }
-        *doubt = format!("{doubt} (its repetition was refused: {error})");
-        self.error(call)
+        *ambiguity = format!("{ambiguity} (its retry was rejected: {error})");
+        self.error(request)
     }
 
-    fn error(&mut self, call: &Call) -> Error {
-        if let Some(message) = &self.doubt {
-            return Error::OutcomeUnknown { message: message.clone(), idempotency_key: call.reported_key() };
+    fn error(&mut self, request: &ApiRequest) -> Error {
+        if let Some(message) = &self.ambiguity {
+            return Error::OutcomeUnknown {
+                message: message.clone(),
+                idempotency_key: request.reported_key(),
+            };
         }
         self.last.take().unwrap_or_else(|| Error::Transport {
             message: format!("no endpoint can be reached: {}", self.unreachable.join("; ")),
-            tls: self.faults.pop(),
+            tls: self.tls_errors.pop(),
         })
     }
 }
 
-/// Whether a node does not know the token. Each one forgets tokens by itself, so others may.
-fn is_forgotten(error: &Error) -> bool {
+/// Returns whether a node rejected the token. Nodes expire tokens independently, so others may still accept
+/// it.
+fn is_invalid_token(error: &Error) -> bool {
     matches!(error, Error::Unauthenticated { code, .. } if code == "invalid_token")
 }
 
 impl Client {
-    /// Carries a call out, trying endpoints in turn within the time limit.
-    pub(crate) async fn execute(&self, call: &Call) -> Result<Reply, Error> {
-        self.execute_as(call).await
+    /// Executes a request, trying endpoints round-robin until the timeout.
+    pub(crate) async fn execute(&self, request: &ApiRequest) -> Result<Reply, Error> {
+        self.execute_as(request).await
     }
 
-    /// The same, for a 2xx response that is received in some way.
-    pub(crate) async fn execute_as<T: Reception>(&self, call: &Call) -> Result<T, Error> {
-        // Only the key from an earlier call's unknown outcome comes with a stamp.
-        let earlier = || "the outcome of an earlier call with this idempotency key is unknown".to_owned();
-        let mut trail = Trail { doubt: call.headers.contains_key(STAMP).then(earlier), ..Trail::default() };
-        let mut call = Cow::Borrowed(call);
-        let outcome = self.try_in_turn(&mut call, &mut trail).await;
-        outcome.map_err(|error| trail.verdict(&call, error))
+    /// Executes a request and converts its 2xx response into `T`.
+    pub(crate) async fn execute_as<T: FromResponse>(&self, request: &ApiRequest) -> Result<T, Error> {
+        // Only a key from an earlier request's unknown outcome already has a stamp.
+        let earlier = || "the outcome of an earlier request with this idempotency key is unknown".to_owned();
+        let mut state = RetryState {
+            ambiguity: request.headers.contains_key(STAMP).then(earlier),
+            ..RetryState::default()
+        };
+        let mut request = Cow::Borrowed(request);
+        let outcome = self.retry_loop(&mut request, &mut state).await;
+        outcome.map_err(|error| state.final_error(&request, error))
     }
 
-    async fn try_in_turn<T: Reception>(
+    async fn retry_loop<T: FromResponse>(
         &self,
-        call: &mut Cow<'_, Call>,
-        trail: &mut Trail,
+        request: &mut Cow<'_, ApiRequest>,
+        state: &mut RetryState,
     ) -> Result<T, Error> {
         let started = Instant::now();
         let deadline = started + self.timeout;
         let count = self.endpoints.len();
-        let mut pause = FIRST_PAUSE;
-        if call.effect.changes_something() {
-            self.choose_cluster().await?;
+        let mut backoff = INITIAL_BACKOFF;
+        if request.effect.is_write() {
+            self.pin_cluster().await?;
         }
         loop {
-            trail.unreachable.clear();
-            trail.faults.clear();
-            (trail.damaged, trail.foreign, trail.outside, trail.forgetful) = (0, 0, 0, 0);
-            trail.wait = None;
+            state.unreachable.clear();
+            state.tls_errors.clear();
+            (state.corrupt, state.foreign, state.uninitialized, state.token_rejections) = (0, 0, 0, 0);
+            state.retry_after = None;
             let first = self.preferred.load(Ordering::Relaxed);
-            for turn in 0..count {
+            for offset in 0..count {
                 let remaining = deadline.saturating_duration_since(Instant::now());
-                if turn > 0 && remaining <= call.effect.worth_trying() {
+                if offset > 0 && remaining <= request.effect.min_attempt_time() {
                     break;
                 }
-                let index = (first + turn) % count;
+                let index = (first + offset) % count;
                 let Some(endpoint) = self.endpoints.get(index) else { break };
-                let limit = |call: &Call| attempt_limit(call, deadline, count - turn);
-                let cluster = self.allegiance.cluster();
-                let attempt = if call.effect == Effect::KeyedWrite && trail.doubt.is_none() {
-                    self.stamp_and_attempt(call.to_mut(), endpoint, limit).await
+                let limit = |request: &ApiRequest| attempt_timeout(request, deadline, count - offset);
+                let cluster = self.cluster_pin.cluster();
+                let attempt = if request.effect == Effect::KeyedWrite && state.ambiguity.is_none() {
+                    self.stamp_and_attempt(request.to_mut(), endpoint, limit).await
                 } else {
-                    self.attempt(call, endpoint, limit(call)).await
+                    self.attempt(request, endpoint, limit(request)).await
                 };
                 match attempt {
-                    Attempt::Done(answer) => {
+                    Attempt::Done(reply) => {
                         self.preferred.store(index, Ordering::Relaxed);
-                        return Ok(answer);
+                        return Ok(reply);
                     }
-                    Attempt::Final(error) if is_forgotten(&error) && call.effect != Effect::Probe => {
-                        trail.note(error, None);
+                    Attempt::Final(error) if is_invalid_token(&error) && request.effect != Effect::Probe => {
+                        state.record(error, None);
                     }
                     Attempt::Final(error) => {
                         self.preferred.store(index, Ordering::Relaxed);
                         return Err(error);
                     }
-                    Attempt::Refused { error, .. } | Attempt::Lost { error, .. }
-                        if call.effect == Effect::Probe =>
+                    Attempt::Rejected { error, .. } | Attempt::Ambiguous { error, .. }
+                        if request.effect == Effect::Probe =>
                     {
                         return Err(error);
                     }
-                    Attempt::Refused { error, retry_after } => trail.note(error, retry_after),
-                    Attempt::Lost { error, retry_after } => {
-                        if call.effect.changes_something() {
-                            trail.doubt = Some(error.to_string());
-                            // Only this cluster knows its fate, even if the client moves on.
+                    Attempt::Rejected { error, retry_after } => state.record(error, retry_after),
+                    Attempt::Ambiguous { error, retry_after } => {
+                        if request.effect.is_write() {
+                            state.ambiguity = Some(error.to_string());
+                            // Only this cluster knows the outcome, even if the client switches to another.
                             if let Some(cluster) = cluster {
-                                call.to_mut().headers.entry(CLUSTER).or_insert(cluster);
+                                request.to_mut().headers.entry(CLUSTER).or_insert(cluster);
                             }
                         }
-                        if !call.may_repeat_when_lost() {
-                            return Err(trail.error(call));
+                        if !request.is_retryable_if_ambiguous() {
+                            return Err(state.error(request));
                         }
-                        trail.note(error, retry_after);
+                        state.record(error, retry_after);
                     }
                 }
             }
-            let wait = trail.wait.unwrap_or(pause);
+            let wait = state.retry_after.unwrap_or(backoff);
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let too_late = wait + call.effect.worth_trying() >= remaining;
-            // No other moment brings back what is damaged, but other nodes may have it.
-            if trail.damaged == count || trail.outside == count {
-                return Err(trail.error(call));
+            let too_late = wait + request.effect.min_attempt_time() >= remaining;
+            // Every node has corrupt data or no cluster, which waiting does not fix.
+            if state.corrupt == count || state.uninitialized == count {
+                return Err(state.error(request));
             }
-            if trail.forgetful > 0 && trail.forgetful + trail.unreachable.len() + trail.outside == count {
-                return Err(trail.error(call));
+            if state.token_rejections > 0
+                && state.token_rejections + state.unreachable.len() + state.uninitialized == count
+            {
+                return Err(state.error(request));
             }
-            if trail.foreign == count {
-                // It has taken the place of the one that was known.
-                self.allegiance.forget();
-                if trail.doubt.is_some() || call.headers.contains_key(CLUSTER) {
-                    return Err(trail.error(call));
+            if state.foreign == count {
+                // Another cluster has replaced the pinned one.
+                self.cluster_pin.clear();
+                if state.ambiguity.is_some() || request.headers.contains_key(CLUSTER) {
+                    return Err(state.error(request));
                 }
-                self.choose_cluster().await?;
+                self.pin_cluster().await?;
             }
-            let nobody_there =
-                trail.unreachable.len() + trail.damaged + trail.foreign + trail.outside == count;
-            // Waiting helps against nodes that start, and not against wrong certificates.
-            let lasting = trail.faults.iter().filter(|fault| fault.lasts()).count();
-            let is_hopeless = lasting == count && self.patience < Duration::MAX;
-            if too_late || is_hopeless || (nobody_there && started.elapsed() + wait > self.patience) {
-                if trail.foreign > 0 {
-                    // The caller is told that there is another cluster, and goes over to it by the next call.
-                    self.allegiance.forget();
+            let none_usable =
+                state.unreachable.len() + state.corrupt + state.foreign + state.uninitialized == count;
+            // Waiting helps with nodes that are starting, but not with invalid certificates.
+            let permanent = state.tls_errors.iter().filter(|tls_error| tls_error.is_permanent()).count();
+            let is_permanent = permanent == count && self.unreachable_timeout < Duration::MAX;
+            if too_late
+                || is_permanent
+                || (none_usable && started.elapsed() + wait > self.unreachable_timeout)
+            {
+                if state.foreign > 0 {
+                    // Report the other cluster to the caller; the next request switches to it.
+                    self.cluster_pin.clear();
                 }
-                return Err(trail.error(call));
+                return Err(state.error(request));
             }
             tokio::time::sleep(wait).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    pub(crate) async fn attempt<T: Reception>(
+    pub(crate) async fn attempt<T: FromResponse>(
         &self,
-        call: &Call,
+        request: &ApiRequest,
         endpoint: &Endpoint,
         limit: Duration,
     ) -> Attempt<T> {
-        let (shown, _) = self.credentials.of(call.field);
+        let (credentials, _) = self.credentials.for_scope(request.scope);
         let started = Instant::now();
-        let attempt = self.attempt_as(shown, call, endpoint, limit).await;
+        let attempt = self.attempt_as(credentials, request, endpoint, limit).await;
         let Attempt::Final(error) = &attempt else { return attempt };
-        let Some(otherwise) = self.credentials.after(call.field, call.effect.changes_something(), error)
+        let Some(fallback) = self.credentials.fallback_after(request.scope, request.effect.is_write(), error)
         else {
             return attempt;
         };
-        self.attempt_as(Some(otherwise), call, endpoint, limit.saturating_sub(started.elapsed())).await
+        self.attempt_as(Some(fallback), request, endpoint, limit.saturating_sub(started.elapsed())).await
     }
 
-    async fn attempt_as<T: Reception>(
+    async fn attempt_as<T: FromResponse>(
         &self,
         credentials: Option<&HeaderValue>,
-        call: &Call,
+        api_request: &ApiRequest,
         endpoint: &Endpoint,
         limit: Duration,
     ) -> Attempt<T> {
-        let url = match endpoint.url(&call.path) {
+        let url = match endpoint.url(&api_request.path) {
             Ok(url) => url,
             Err(error) => return Attempt::Final(error),
         };
-        let mut request =
-            self.http.request(call.method.clone(), url).headers(call.headers.clone()).body(call.body.clone());
+        let mut builder = self
+            .http
+            .request(api_request.method.clone(), url)
+            .headers(api_request.headers.clone())
+            .body(api_request.body.clone());
         if let Some(credentials) = credentials {
-            request = request.header(AUTHORIZATION, credentials.clone());
+            builder = builder.header(AUTHORIZATION, credentials.clone());
         }
-        let follows_client = call.effect != Effect::Probe && !call.headers.contains_key(CLUSTER);
-        if let Some(cluster) = self.allegiance.cluster().filter(|_| follows_client) {
-            request = request.header(CLUSTER, cluster);
+        let uses_pin = api_request.effect != Effect::Probe && !api_request.headers.contains_key(CLUSTER);
+        if let Some(cluster) = self.cluster_pin.cluster().filter(|_| uses_pin) {
+            builder = builder.header(CLUSTER, cluster);
         }
-        let sent = if T::WITHIN_LIMIT {
-            let waited = u64::try_from(answer_within(limit).as_millis()).unwrap_or(u64::MAX);
-            request.header(TIMEOUT, waited).timeout(limit).send().await
+        let sent = if T::TIMEOUT_COVERS_BODY {
+            let timeout_ms = u64::try_from(server_timeout(limit).as_millis()).unwrap_or(u64::MAX);
+            builder.header(TIMEOUT_HEADER, timeout_ms).timeout(limit).send().await
         } else {
-            match tokio::time::timeout(limit, request.send()).await {
+            match tokio::time::timeout(limit, builder.send()).await {
                 Ok(sent) => sent,
-                Err(_) => return silent(call, endpoint, limit),
+                Err(_) => return timed_out(api_request, endpoint, limit),
             }
         };
         let response = match sent {
             Ok(response) => response,
             Err(error) => {
-                return match fault(call, endpoint, &error).await {
-                    Some(fault) => kept_apart(endpoint, fault),
-                    None => failed(call, endpoint, limit, &error),
+                return match tls_error(api_request, endpoint, &error).await {
+                    Some(tls_error) => tls_failure(endpoint, tls_error),
+                    None => classify_transport_error(api_request, endpoint, limit, &error),
                 };
             }
         };
         let status = response.status();
         if status.is_success() {
-            self.stamps.learn(response.headers());
+            self.stamps.update_from(response.headers());
             return match T::receive(endpoint, response).await {
                 Ok(received) => Attempt::Done(received),
-                Err(error) => failed(call, endpoint, limit, &error),
+                Err(error) => classify_transport_error(api_request, endpoint, limit, &error),
             };
         }
         let headers = response.headers().clone();
-        // A refusal is short: what takes longer than an attempt is as good as none.
+        // An error body is short, so one that takes longer than an attempt counts as no response.
         match tokio::time::timeout(limit, response.bytes()).await {
             Ok(Ok(body)) => {
-                let attempt = refused(call, endpoint, status, &headers, &body);
-                // The words of a node, or of a server of etcd's kind, that waited for a handshake.
-                let is_strange = matches!(attempt, Attempt::Final(Error::Protocol { .. }));
-                if is_strange && status == StatusCode::BAD_REQUEST && may_want_tls(endpoint).await {
-                    return kept_apart(endpoint, Fault::TlsExpected);
+                let attempt = classify_error_response(api_request, endpoint, status, &headers, &body);
+                // This is how a Kvorum or etcd server responds if it expected a TLS handshake.
+                let is_not_kvorum = matches!(attempt, Attempt::Final(Error::Protocol { .. }));
+                if is_not_kvorum && status == StatusCode::BAD_REQUEST && expects_tls(endpoint).await {
+                    return tls_failure(endpoint, TlsFault::TlsExpected);
                 }
                 attempt
             }
-            Ok(Err(error)) => failed(call, endpoint, limit, &error),
-            Err(_) => silent(call, endpoint, limit),
+            Ok(Err(error)) => classify_transport_error(api_request, endpoint, limit, &error),
+            Err(_) => timed_out(api_request, endpoint, limit),
         }
     }
 }
 
-/// A call that may be repeated leaves time for the endpoints after this one; for
-/// any other a short attempt would only turn a slow answer into an unknown one.
-fn attempt_limit(call: &Call, deadline: Instant, endpoints_left: usize) -> Duration {
+/// Returns the timeout of one attempt. A retryable request leaves time for the remaining endpoints. For any
+/// other, a short timeout would only turn a slow response into an unknown outcome.
+fn attempt_timeout(request: &ApiRequest, deadline: Instant, endpoints_left: usize) -> Duration {
     let remaining = deadline.saturating_duration_since(Instant::now());
-    if !call.may_repeat_when_lost() {
+    if !request.is_retryable_if_ambiguous() {
         return remaining;
     }
     let share = remaining / u32::try_from(endpoints_left.max(1)).unwrap_or(u32::MAX);
-    share.max(SHORTEST_ATTEMPT).min(remaining)
+    share.max(MIN_ATTEMPT_TIMEOUT).min(remaining)
 }
 
-/// How long a node may take whose answer is to arrive within `limit`.
-fn answer_within(limit: Duration) -> Duration {
-    let way = (limit / 10).clamp(Duration::from_millis(20), Duration::from_millis(500));
-    limit.saturating_sub(way).max(Duration::from_millis(1))
+/// Returns the timeout to send to the node, leaving time for its response to arrive within `limit`.
+fn server_timeout(limit: Duration) -> Duration {
+    let margin = (limit / 10).clamp(Duration::from_millis(20), Duration::from_millis(500));
+    limit.saturating_sub(margin).max(Duration::from_millis(1))
 }
 
-/// Finds out whether TLS keeps client and node apart. It is certain then that the node did not carry
-/// the call out.
-async fn fault(call: &Call, endpoint: &Endpoint, error: &reqwest::Error) -> Option<Fault> {
+/// Returns the TLS error, if any, that prevents the client from reaching the node. The request was then
+/// certainly not executed.
+async fn tls_error(request: &ApiRequest, endpoint: &Endpoint, error: &reqwest::Error) -> Option<TlsFault> {
     if endpoint.scheme() == Scheme::Https {
-        let fault = if error.is_connect() {
-            Fault::of_handshake(error)
+        let tls_error = if error.is_connect() {
+            TlsFault::from_handshake_error(error)
         } else {
-            Fault::of(error).filter(Fault::is_of_client)
+            TlsFault::from_error(error).filter(TlsFault::is_client_cert_error)
         };
-        return Some(fault?.or_wrong_port(endpoint.authority()).await);
+        return Some(tls_error?.or_wrong_port(endpoint.authority()).await);
     }
     if error.is_connect() || error.is_timeout() {
         return None;
     }
-    // Something else than HTTP was the answer. If there was none, a node may have ended that took
-    // the call, and that speaks TLS since.
-    let is_strange = find_cause(error).is_some_and(hyper::Error::is_parse);
-    let is_asked_wrongly = is_strange || !call.effect.changes_something();
-    (is_asked_wrongly && may_want_tls(endpoint).await).then_some(Fault::TlsExpected)
+    // The response was not HTTP. With no response at all, a node may have accepted the write, exited, and
+    // restarted with TLS.
+    let is_not_kvorum = find_cause(error).is_some_and(hyper::Error::is_parse);
+    let is_safe_to_reject = is_not_kvorum || !request.effect.is_write();
+    (is_safe_to_reject && expects_tls(endpoint).await).then_some(TlsFault::TlsExpected)
 }
 
-/// Whether a node that gave no sensible answer was asked without TLS and speaks it.
-async fn may_want_tls(endpoint: &Endpoint) -> bool {
-    endpoint.scheme() == Scheme::Http && speaks_tls(endpoint.authority()).await
+/// Returns whether a node that was contacted without TLS expects it.
+async fn expects_tls(endpoint: &Endpoint) -> bool {
+    endpoint.scheme() == Scheme::Http && probe_tls(endpoint.authority()).await
 }
 
-/// The end of an attempt that did not get past TLS: the node did not carry the call out.
-fn kept_apart<T>(endpoint: &Endpoint, fault: Fault) -> Attempt<T> {
-    let message = format!("{}: {fault}", endpoint.authority());
-    Attempt::Refused { error: Error::Transport { message, tls: Some(fault) }, retry_after: None }
+/// Returns the outcome of an attempt that failed on TLS or a wrong port, and so was not executed.
+fn tls_failure<T>(endpoint: &Endpoint, tls_error: TlsFault) -> Attempt<T> {
+    let message = format!("{}: {tls_error}", endpoint.authority());
+    Attempt::Rejected { error: Error::Transport { message, tls: Some(tls_error) }, retry_after: None }
 }
 
-/// Judges an attempt that got no whole answer.
-fn failed<T>(call: &Call, endpoint: &Endpoint, limit: Duration, error: &reqwest::Error) -> Attempt<T> {
+/// Classifies an attempt that got no complete response.
+fn classify_transport_error<T>(
+    request: &ApiRequest,
+    endpoint: &Endpoint,
+    limit: Duration,
+    error: &reqwest::Error,
+) -> Attempt<T> {
     let name = endpoint.authority();
     if error.is_connect() {
         let message = format!("{name}: {}", root_cause(error));
-        return Attempt::Refused { error: Error::Transport { message, tls: None }, retry_after: None };
+        return Attempt::Rejected { error: Error::Transport { message, tls: None }, retry_after: None };
     }
     if error.is_timeout() {
-        return silent(call, endpoint, limit);
+        return timed_out(request, endpoint, limit);
     }
-    let what = format!("the connection to {name} broke: {}", root_cause(error));
-    let error = if call.effect.changes_something() { unknown(&what) } else { Error::unavailable(what) };
-    Attempt::Lost { error, retry_after: None }
+    let cause = format!("the connection to {name} was lost: {}", root_cause(error));
+    let error = if request.effect.is_write() { outcome_unknown(&cause) } else { Error::unavailable(cause) };
+    Attempt::Ambiguous { error, retry_after: None }
 }
 
-/// Judges an attempt that got no answer in its time.
-fn silent<T>(call: &Call, endpoint: &Endpoint, limit: Duration) -> Attempt<T> {
-    let what = format!("{} gave no answer within {limit:.1?}", endpoint.authority());
-    let error = if call.effect.changes_something() {
-        unknown(&what)
+/// Classifies an attempt that timed out.
+fn timed_out<T>(request: &ApiRequest, endpoint: &Endpoint, limit: Duration) -> Attempt<T> {
+    let cause = format!("{} did not respond within {limit:.1?}", endpoint.authority());
+    let error = if request.effect.is_write() {
+        outcome_unknown(&cause)
     } else {
-        Error::Timeout { message: what, details: serde_json::Map::new() }
+        Error::Timeout { message: cause, details: serde_json::Map::new() }
     };
-    Attempt::Lost { error, retry_after: None }
+    Attempt::Ambiguous { error, retry_after: None }
 }
 
-fn unknown(what: &str) -> Error {
+fn outcome_unknown(cause: &str) -> Error {
     let message =
-        format!("{what}; the outcome is unknown, and the write may still commit: read before writing again");
-    Error::unknown(message)
+        format!("{cause}; the outcome is unknown, and the write may still commit: read before writing again");
+    Error::outcome_unknown(message)
 }
 
-/// Judges an answer that is not 2xx.
-fn refused<T>(
-    call: &Call,
+/// Classifies a non-2xx response.
+fn classify_error_response<T>(
+    request: &ApiRequest,
     endpoint: &Endpoint,
     status: StatusCode,
     headers: &HeaderMap,
@@ -637,79 +656,86 @@ fn refused<T>(
 ) -> Attempt<T> {
     let port = headers.get(PortInfo::HEADER).and_then(|value| PortInfo::parse(value.as_bytes()));
     if let Some(wrong) = port.and_then(|port| port.mismatch(PortKind::Client)) {
-        return kept_apart(endpoint, Fault::WrongPort(wrong));
+        return tls_failure(endpoint, TlsFault::WrongPort(wrong));
     }
     let retry_after =
         headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok()).map(Duration::from_secs);
-    let told = match serde_json::from_slice::<ErrorBody>(body) {
+    let parsed = match serde_json::from_slice::<ErrorBody>(body) {
         // Many proxies and services send the same JSON, and their 404 does not mean that a key is absent.
         Ok(_) if status == StatusCode::NOT_FOUND && !headers.contains_key(ERROR_CODE) => None,
         Ok(ErrorBody { error }) => Some((status.as_u16(), error)),
-        Err(_) if call.path.starts_with("/v3/") => {
+        Err(_) if request.path.starts_with("/v3/") => {
             let own_code = headers.get(ERROR_CODE).and_then(|code| code.to_str().ok());
-            etcd_error::read(body, own_code, call.effect.changes_something())
+            etcd_error::parse(body, own_code, request.effect.is_write())
         }
         Err(_) => None,
     };
-    let Some((status, parts)) = told else {
-        let error =
-            strange(endpoint.authority(), format!("status {status} without an error that can be understood"));
+    let Some((status, parts)) = parsed else {
+        let error = protocol_error(
+            endpoint.authority(),
+            format!("status {status} without a recognisable error body"),
+        );
         let transient = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
-        return if transient { Attempt::Lost { error, retry_after } } else { Attempt::Final(error) };
+        return if transient { Attempt::Ambiguous { error, retry_after } } else { Attempt::Final(error) };
     };
     let completed = parts.details.get("completed").and_then(serde_json::Value::as_u64).unwrap_or_default();
-    let attempt = judge(call, status, parts, retry_after);
-    if call.effect == Effect::Batch && completed > 0 { stopped(attempt, completed) } else { attempt }
+    let attempt = classify_api_error(request, status, parts, retry_after);
+    if request.effect == Effect::Batch && completed > 0 { stop_batch(attempt, completed) } else { attempt }
 }
 
-/// Ends a batch of which a part has happened: it is no longer the same call.
-fn stopped<T>(attempt: Attempt<T>, completed: u64) -> Attempt<T> {
+/// Ends a partially executed batch, which cannot be retried as the same request.
+fn stop_batch<T>(attempt: Attempt<T>, completed: u64) -> Attempt<T> {
     let cause = match attempt {
         Attempt::Done(_) => return attempt,
         Attempt::Final(cause)
-        | Attempt::Refused { error: cause, .. }
-        | Attempt::Lost { error: cause @ Error::OutcomeUnknown { .. }, .. } => cause,
-        Attempt::Lost { error, .. } => {
-            Error::unknown(format!("{error}; of what follows, the outcome is unknown"))
+        | Attempt::Rejected { error: cause, .. }
+        | Attempt::Ambiguous { error: cause @ Error::OutcomeUnknown { .. }, .. } => cause,
+        Attempt::Ambiguous { error, .. } => {
+            Error::outcome_unknown(format!("{error}; the outcome of the remaining operations is unknown"))
         }
     };
     Attempt::Final(Error::BatchStopped { completed, cause: Box::new(cause) })
 }
 
-/// Judges an error in the cluster's own words.
-fn judge<T>(call: &Call, status: u16, parts: ErrorParts, retry_after: Option<Duration>) -> Attempt<T> {
+/// Classifies an error by the cluster's error code.
+fn classify_api_error<T>(
+    request: &ApiRequest,
+    status: u16,
+    parts: ErrorParts,
+    retry_after: Option<Duration>,
+) -> Attempt<T> {
     let message = parts.message.clone();
     match parts.code.as_str() {
-        WRONG_CLUSTER if call.effect != Effect::Probe => {
-            Attempt::Refused { error: parts.refusal(status), retry_after }
+        WRONG_CLUSTER if request.effect != Effect::Probe => {
+            Attempt::Rejected { error: parts.into_error(status), retry_after }
         }
         "not_leader" | "unavailable" | "overloaded" | "throttled" => {
             let retry_after =
                 if parts.details.contains_key("no_cluster") { Some(NEVER) } else { retry_after };
-            Attempt::Refused { error: parts.unavailable(), retry_after }
+            Attempt::Rejected { error: parts.unavailable(), retry_after }
         }
         "condition_failed" => Attempt::Final(Error::ConditionFailed {
             mod_revision: parts.integer("mod_revision"),
             revision: parts.integer("revision"),
             message,
         }),
-        // Certainly not carried out, and no other node would; it ends by an operator's hand.
-        "no_space" | "quota_exceeded" | "corrupt_alarm" => Attempt::Final(parts.refusal(status)),
-        "outcome_unknown" => Attempt::Lost { error: Error::unknown(message), retry_after },
+        // Certainly not executed, and every other node would reject it too until an operator intervenes.
+        "no_space" | "quota_exceeded" | "corrupt_alarm" => Attempt::Final(parts.into_error(status)),
+        "outcome_unknown" => Attempt::Ambiguous { error: Error::outcome_unknown(message), retry_after },
         "timeout" => {
             let error = Error::Timeout { message, details: parts.details };
-            // A write is not answered with this code: it is an operation of the
-            // cluster that goes on, and that is the answer.
-            if call.effect.changes_something() {
+            // A data write never gets this code. It means that a cluster operation is still running, which is
+            // the final result.
+            if request.effect.is_write() {
                 Attempt::Final(error)
             } else {
-                Attempt::Lost { error, retry_after }
+                Attempt::Ambiguous { error, retry_after }
             }
         }
         _ => {
-            let error = parts.refusal(status);
+            let error = parts.into_error(status);
             if (500..600).contains(&status) {
-                Attempt::Lost { error, retry_after }
+                Attempt::Ambiguous { error, retry_after }
             } else {
                 Attempt::Final(error)
             }

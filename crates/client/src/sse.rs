@@ -1,35 +1,35 @@
-//! Server-sent events: messages out of bytes that arrive in pieces.
+//! Incremental parser for server-sent events.
 //!
-//! It knows the line format alone: comments, fields, and the empty line that ends
-//! a message. The place where a piece ends makes no difference, wherever it cuts.
+//! It handles only the line format: comments, fields, and the empty line that ends a message. The result does
+//! not depend on chunk boundaries.
 
 use std::mem;
 
 /// One message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Message {
-    /// Its kind; empty if it has none.
+    /// The event type; empty if it has none.
     pub(crate) event: String,
-    /// Its data, lines joined by line feeds.
+    /// The data lines, joined by line feeds.
     pub(crate) data: String,
 }
 
-/// Why a stream is no stream of messages.
+/// Why a stream is not a valid event stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SseError {
-    #[error("the stream of events is not UTF-8")]
+    #[error("the event stream is not UTF-8")]
     NotUtf8,
-    #[error("a message of the stream of events is larger than {limit} bytes")]
+    #[error("a message in the event stream is larger than {limit} bytes")]
     TooLarge { limit: usize },
 }
 
-/// Takes a stream apart.
+/// Splits a byte stream into messages.
 #[derive(Debug)]
 pub(crate) struct Parser {
     limit: usize,
-    /// The line that has not ended yet.
+    /// The current, incomplete line.
     line: Vec<u8>,
-    /// The last byte was a carriage return, so a line feed now ends nothing.
+    /// Set if the last byte was a carriage return, so that a following line feed is skipped.
     after_return: bool,
     at_start: bool,
     message: Message,
@@ -37,7 +37,7 @@ pub(crate) struct Parser {
 }
 
 impl Parser {
-    /// `limit` is the most bytes that a message may have.
+    /// Creates a parser for messages of at most `limit` bytes.
     pub(crate) fn new(limit: usize) -> Self {
         Self {
             limit,
@@ -49,28 +49,27 @@ impl Parser {
         }
     }
 
-    /// Takes bytes from the front of `piece` until a message is whole or nothing
-    /// is left.
+    /// Consumes bytes from `chunk` until a message is complete or the chunk is empty.
     ///
     /// # Errors
-    /// `NotUtf8` and `TooLarge`; nothing that follows can be made sense of.
-    pub(crate) fn next(&mut self, piece: &mut &[u8]) -> Result<Option<Message>, SseError> {
-        while !piece.is_empty() {
+    /// `NotUtf8` or `TooLarge`. The rest of the stream cannot be parsed after either.
+    pub(crate) fn next(&mut self, chunk: &mut &[u8]) -> Result<Option<Message>, SseError> {
+        while !chunk.is_empty() {
             if mem::take(&mut self.after_return)
-                && let Some(rest) = piece.strip_prefix(b"\n")
+                && let Some(rest) = chunk.strip_prefix(b"\n")
             {
-                *piece = rest;
+                *chunk = rest;
                 continue;
             }
-            let end = piece.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
-            let (start, rest) = piece.split_at(end.unwrap_or(piece.len()));
+            let end = chunk.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
+            let (start, rest) = chunk.split_at(end.unwrap_or(chunk.len()));
             if self.line.len() + start.len() + self.message.data.len() > self.limit {
                 return Err(SseError::TooLarge { limit: self.limit });
             }
             self.line.extend_from_slice(start);
-            *piece = rest;
+            *chunk = rest;
             let Some((ending, rest)) = rest.split_first() else { break };
-            *piece = rest;
+            *chunk = rest;
             self.after_return = *ending == b'\r';
             let line = mem::take(&mut self.line);
             if let Some(message) = self.end_line(&line)? {
@@ -96,14 +95,14 @@ impl Parser {
                 }
                 self.message.data.push_str(value);
             }
-            // Comments have no field's name, and others say nothing to this reader: ids
-            // do not, because the data tell of every revision.
+            // Ignore comments, which have no field name, and all other fields. IDs are not needed, because
+            // the data contains every revision.
             _ => {}
         }
         Ok(None)
     }
 
-    /// A message without data is none.
+    /// Finishes the current message, discarding it if it has no data.
     fn end_message(&mut self) -> Option<Message> {
         let message = mem::take(&mut self.message);
         mem::take(&mut self.has_data).then_some(message)
@@ -115,14 +114,14 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn parse<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<Message>, SseError> {
+    fn parse<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<Message>, SseError> {
         let mut parser = Parser::new(1024);
         let mut messages = Vec::new();
-        for mut piece in pieces {
-            while let Some(message) = parser.next(&mut piece)? {
+        for mut chunk in chunks {
+            while let Some(message) = parser.next(&mut chunk)? {
                 messages.push(message);
             }
-            assert!(piece.is_empty(), "everything is taken");
+            assert!(chunk.is_empty(), "the whole chunk is consumed");
         }
         Ok(messages)
     }
@@ -140,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn every_line_ending_is_one() {
+    fn all_line_endings_are_accepted() {
         let expected = [message("e", "1"), message("", "2")];
         for ending in ["\n", "\r", "\r\n"] {
             let text = "event: e|data: 1||data: 2||".replace('|', ending);
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_beyond_the_limit_is_refused_before_it_is_whole() {
+    fn oversized_message_is_rejected_before_completion() {
         let line = format!("data: {}\n", "x".repeat(400));
         let outcome = parse([line.as_bytes(), line.as_bytes(), line.as_bytes()]);
         assert_eq!(outcome, Err(SseError::TooLarge { limit: 1024 }));
@@ -159,11 +158,11 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_text_are_refused() {
+    fn invalid_utf8_is_rejected() {
         assert_eq!(parse([&b"data: \xff\n\n"[..]]), Err(SseError::NotUtf8));
     }
 
-    /// Streams out of the parts that matter, in any order.
+    /// Generates streams from the significant tokens, in any order.
     fn streams() -> impl Strategy<Value = String> {
         let part = prop_oneof![
             Just("data: "),
@@ -183,19 +182,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn where_pieces_end_makes_no_difference(
+        fn chunk_boundaries_do_not_matter(
             stream in streams(), cuts in proptest::collection::vec(0_usize..200, 0..12),
         ) {
             let bytes = stream.as_bytes();
             let mut cuts: Vec<_> = cuts.into_iter().map(|cut| cut.min(bytes.len())).collect();
             cuts.extend([0, bytes.len()]);
             cuts.sort_unstable();
-            let pieces = cuts.windows(2).map(|cut| &bytes[cut[0]..cut[1]]);
-            prop_assert_eq!(parse(pieces), parse([bytes]));
+            let chunks = cuts.windows(2).map(|cut| &bytes[cut[0]..cut[1]]);
+            prop_assert_eq!(parse(chunks), parse([bytes]));
         }
 
         #[test]
-        fn what_is_written_as_messages_is_read_as_these(
+        fn messages_round_trip(
             messages in proptest::collection::vec(("[a-z]{0,5}", "[^\r\0]{0,30}"), 0..8),
         ) {
             let mut stream = String::new();

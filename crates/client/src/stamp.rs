@@ -11,7 +11,7 @@ use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use serde::Deserialize;
 
 use crate::endpoint::Endpoint;
-use crate::request::{Attempt, Call, Reception, Reply};
+use crate::request::{ApiRequest, Attempt, FromResponse, Reply};
 use crate::{Client, Error};
 
 /// Carries the stamp in a request, and a newer one in its response.
@@ -22,13 +22,13 @@ pub(crate) const STALE_STAMP: &str = "stale_stamp";
 /// turn a lost response into an unknown outcome.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
-/// The stamp that was received last, and when; clones of the client share it.
+/// The most recent stamp and when it was received. Shared by the client's clones.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StampCache(Arc<Mutex<Option<(HeaderValue, Instant)>>>);
 
 impl StampCache {
-    /// Keeps the stamp in the headers of a successful response, if there is one.
-    pub(crate) fn learn(&self, headers: &HeaderMap) {
+    /// Caches the stamp from a successful response's headers, if there is one.
+    pub(crate) fn update_from(&self, headers: &HeaderMap) {
         if let Some(stamp) = headers.get(STAMP) {
             self.set(Some(stamp.clone()));
         }
@@ -45,7 +45,7 @@ impl StampCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<(HeaderValue, Instant)>> {
-        // It is replaced as a whole.
+        // The value is only ever replaced whole, so poisoning is harmless.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -59,27 +59,27 @@ impl Client {
     /// Stamps a keyed write and sends it to `endpoint`, again with a new stamp if the first is stale. No
     /// earlier attempt of the write may be ambiguous. `limit` returns the timeout for a request that starts
     /// now.
-    pub(crate) async fn stamp_and_attempt<T: Reception>(
+    pub(crate) async fn stamp_and_attempt<T: FromResponse>(
         &self,
-        call: &mut Call,
+        request: &mut ApiRequest,
         endpoint: &Endpoint,
-        limit: impl Fn(&Call) -> Duration,
+        limit: impl Fn(&ApiRequest) -> Duration,
     ) -> Attempt<T> {
         for cached in [self.stamps.get(Instant::now()), None] {
             let stamp = match cached {
                 Some(stamp) => Some(stamp),
                 None => match self.request_stamp(endpoint, &limit).await {
                     Ok(stamp) => stamp,
-                    Err((error, retry_after)) => return Attempt::Refused { error, retry_after },
+                    Err((error, retry_after)) => return Attempt::Rejected { error, retry_after },
                 },
             };
-            call.set_stamp(stamp);
-            match self.attempt(call, endpoint, limit(call)).await {
+            request.set_stamp(stamp);
+            match self.attempt(request, endpoint, limit(request)).await {
                 Attempt::Final(error) if error.code() == STALE_STAMP => self.stamps.set(None),
                 attempt @ (Attempt::Done(_)
                 | Attempt::Final(_)
-                | Attempt::Refused { .. }
-                | Attempt::Lost { .. }) => return attempt,
+                | Attempt::Rejected { .. }
+                | Attempt::Ambiguous { .. }) => return attempt,
             }
         }
         let message = format!(
@@ -87,28 +87,29 @@ impl Client {
              idempotency_ttl_ms is longer than a write takes",
             endpoint.authority()
         );
-        Attempt::Refused { error: Error::unavailable(message), retry_after: None }
+        Attempt::Rejected { error: Error::unavailable(message), retry_after: None }
     }
 
     /// Asks `endpoint` for a stamp; `None` if it rejects the request or its response has none.
     ///
     /// # Errors
-    /// Why the node can't serve now, with the delay that it asks for. The write has not been sent.
+    /// The [`Error`] that keeps the node from serving now, with its `Retry-After`. The write has not been
+    /// sent.
     async fn request_stamp(
         &self,
         endpoint: &Endpoint,
-        limit: impl Fn(&Call) -> Duration,
+        limit: impl Fn(&ApiRequest) -> Duration,
     ) -> Result<Option<HeaderValue>, (Error, Option<Duration>)> {
-        let call = Call::read("/v1/stamp");
-        let stamp = match self.attempt::<Reply>(&call, endpoint, limit(&call)).await {
+        let request = ApiRequest::read("/v1/stamp");
+        let stamp = match self.attempt::<Reply>(&request, endpoint, limit(&request)).await {
             Attempt::Done(reply) => reply.json::<StampBody>().ok().map(|body| body.stamp),
             // If the node rejects this client altogether, the write gets the more useful error.
             Attempt::Final(_) => None,
             // To the caller of a write, a timeout would mean that the operation is still running.
-            Attempt::Lost { error: Error::Timeout { message, .. }, retry_after } => {
+            Attempt::Ambiguous { error: Error::Timeout { message, .. }, retry_after } => {
                 return Err((Error::unavailable(message), retry_after));
             }
-            Attempt::Refused { error, retry_after } | Attempt::Lost { error, retry_after } => {
+            Attempt::Rejected { error, retry_after } | Attempt::Ambiguous { error, retry_after } => {
                 return Err((error, retry_after));
             }
         };

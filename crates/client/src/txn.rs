@@ -1,33 +1,32 @@
-//! Transactions: compare, then one of two lists of operations, as one write.
+//! Transactions: a list of compares and two branches of operations, executed atomically.
 //!
-//! A [`Txn`] is built here and judged by the cluster alone: which operations make
-//! no sense together, it says. A comparison that does not hold is no error.
+//! The client only builds a [`Txn`]; the cluster validates it. A compare that does not hold is not an error.
 
 use bytes::Bytes;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::error::strange;
+use crate::error::protocol_error;
 use crate::item::{insert_shorter, without_defaults};
-use crate::request::{Call, Effect};
+use crate::request::{ApiRequest, Effect};
 use crate::{Client, Consistency, Error, Item, Range};
 
 const PATH: &str = "/v1/txn";
 
-/// How what a key has relates to what is compared with it.
+/// A comparison operator, with the key's property on the left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum Relation {
-    /// It is the same.
+    /// Equal to the operand.
     #[serde(rename = "=")]
     Equal,
-    /// It is not the same.
+    /// Not equal to the operand.
     #[serde(rename = "!=")]
     NotEqual,
-    /// It is greater.
+    /// Greater than the operand.
     #[serde(rename = ">")]
     Greater,
-    /// It is less.
+    /// Less than the operand.
     #[serde(rename = "<")]
     Less,
 }
@@ -35,9 +34,9 @@ pub enum Relation {
 /// The property of a key that is compared, and the operand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// Its value; of a key that does not exist, no relation to any value holds.
+    /// Its value. If the key does not exist, every comparison is false.
     Value(Bytes),
-    /// How many times it was set since it was created; 0 if it does not exist.
+    /// Number of writes since it was created; 0 if it does not exist.
     Version(i64),
     /// The revision at which it was created; 0 if it does not exist.
     CreateRevision(i64),
@@ -47,29 +46,29 @@ pub enum Target {
     Lease(i64),
 }
 
-/// A condition that must hold of every key of a range.
+/// A condition that must hold for every key in a range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Compare {
     /// The keys.
     pub range: Range,
-    /// How they must relate to the target.
+    /// The comparison operator.
     pub relation: Relation,
-    /// The property and value that they are compared with.
+    /// The compared property and the operand.
     pub target: Target,
 }
 
 impl Compare {
-    /// A condition that must hold of one key.
+    /// Creates a condition on one key.
     pub fn new(key: impl AsRef<[u8]>, relation: Relation, target: Target) -> Self {
         Self { range: Range::key(key), relation, target }
     }
 
-    /// The key exists.
+    /// Creates the condition that the key exists.
     pub fn exists(key: impl AsRef<[u8]>) -> Self {
         Self::new(key, Relation::Greater, Target::CreateRevision(0))
     }
 
-    /// The key does not exist.
+    /// Creates the condition that the key does not exist.
     pub fn absent(key: impl AsRef<[u8]>) -> Self {
         Self::new(key, Relation::Equal, Target::CreateRevision(0))
     }
@@ -92,47 +91,47 @@ impl Compare {
     }
 }
 
-/// The value and lease that a put of a transaction or batch sets.
+/// A put in a transaction or batch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Put {
     /// The key.
     pub key: Bytes,
-    /// The value; `None` keeps the value that the key has.
+    /// The value; `None` keeps the key's current value.
     pub value: Option<Bytes>,
     /// The lease to attach the key to.
     pub lease: Option<i64>,
     /// Keeps the key's lease; `lease` must then be `None`.
     pub keep_lease: bool,
-    /// Asks for the item as it was before.
+    /// Returns the previous item.
     pub previous: bool,
 }
 
-/// How a get of a transaction reads.
+/// A range read in a transaction.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Get {
-    /// Which keys.
+    /// The keys to read.
     pub range: Range,
-    /// The most keys to return.
+    /// Maximum number of keys to return.
     pub limit: Option<u64>,
-    /// The past revision to read; what the transaction has made so far if `None`.
+    /// The past revision to read. If `None`, the read sees the transaction's own earlier writes.
     pub revision: Option<i64>,
-    /// Leaves the values out.
+    /// Omits values.
     pub keys_only: bool,
-    /// Asks for the number of keys alone.
+    /// Returns only the number of keys.
     pub count_only: bool,
-    /// By what the items are sorted; by key if `None`.
+    /// The sort field; the key if `None`.
     pub sort_by: Option<SortBy>,
-    /// Begins with the greatest.
+    /// Sorts in descending order.
     pub descending: bool,
 }
 
-/// By what items are sorted.
+/// The field to sort items by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SortBy {
     /// The key.
     Key,
-    /// How many times it was set since it was created.
+    /// Number of writes since the key was created.
     Version,
     /// The revision at which it was created.
     CreateRevision,
@@ -142,21 +141,21 @@ pub enum SortBy {
     Value,
 }
 
-/// One step of a transaction.
+/// One operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
     /// Sets a key.
     Put(Put),
-    /// Removes keys.
+    /// Deletes keys.
     Delete {
-        /// Which keys.
+        /// The keys to delete.
         range: Range,
-        /// Asks for the items as they were before.
+        /// Returns the previous items.
         previous: bool,
     },
     /// Reads keys.
     Get(Get),
-    /// A transaction within the transaction.
+    /// A nested transaction.
     Txn(Txn),
 }
 
@@ -167,21 +166,21 @@ impl Operation {
         Self::Put(Put { key, value: Some(value.into()), ..Put::default() })
     }
 
-    /// Removes the keys of `range`.
+    /// Deletes the keys in `range`.
     pub fn delete(range: Range) -> Self {
         Self::Delete { range, previous: false }
     }
 
-    /// Reads the keys of `range`.
+    /// Reads the keys in `range`.
     pub fn get(range: Range) -> Self {
         Self::Get(Get { range, ..Get::default() })
     }
 
-    fn only_reads(&self) -> bool {
+    fn is_read_only(&self) -> bool {
         match self {
             Self::Get(_) => true,
             Self::Put(_) | Self::Delete { .. } => false,
-            Self::Txn(txn) => txn.only_reads(),
+            Self::Txn(txn) => txn.is_read_only(),
         }
     }
 
@@ -216,8 +215,8 @@ impl Operation {
     }
 }
 
-/// A transaction: if every comparison holds, `then` is carried out, else
-/// `otherwise`; all of it at one revision, or nothing.
+/// A transaction: executes `then` if every compare holds, and `otherwise` if not. All of its writes are
+/// applied atomically at one revision.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Txn {
     compares: Vec<Compare>,
@@ -226,33 +225,33 @@ pub struct Txn {
 }
 
 impl Txn {
-    /// A transaction that does nothing yet.
+    /// Creates an empty transaction.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds something that must hold.
+    /// Adds a compare.
     #[must_use]
     pub fn when(mut self, compare: Compare) -> Self {
         self.compares.push(compare);
         self
     }
 
-    /// Adds something to do if everything holds.
+    /// Adds an operation to execute if every compare holds.
     #[must_use]
     pub fn then(mut self, operation: Operation) -> Self {
         self.then.push(operation);
         self
     }
 
-    /// Adds something to do if anything does not hold.
+    /// Adds an operation to execute if any compare fails.
     #[must_use]
     pub fn otherwise(mut self, operation: Operation) -> Self {
         self.otherwise.push(operation);
         self
     }
 
-    /// The document that the API takes.
+    /// Returns the transaction in the API's JSON format.
     pub fn json(&self) -> Value {
         let compares: Value = self.compares.iter().map(Compare::json).collect();
         let list = |operations: &[Operation]| operations.iter().map(Operation::json).collect::<Value>();
@@ -260,28 +259,28 @@ impl Txn {
         without_defaults(json!({ "compare": compares, "then": then, "else": otherwise })).into()
     }
 
-    fn only_reads(&self) -> bool {
-        self.then.iter().chain(&self.otherwise).all(Operation::only_reads)
+    fn is_read_only(&self) -> bool {
+        self.then.iter().chain(&self.otherwise).all(Operation::is_read_only)
     }
 }
 
-/// How to carry a transaction out.
+/// Options of a transaction.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TxnOptions {
-    /// As in [`PutOptions::idempotency_key`](crate::PutOptions::idempotency_key).
+    /// See [`PutOptions::idempotency_key`](crate::PutOptions::idempotency_key).
     pub idempotency_key: Option<String>,
-    /// How fresh the answer must be, if the transaction only reads.
+    /// The read consistency level, if the transaction is read-only.
     pub consistency: Consistency,
 }
 
-/// The answer to a transaction.
+/// The response to a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct TxnAnswer {
-    /// The store's revision after it.
+pub struct TxnResponse {
+    /// The store's revision after the transaction.
     pub revision: i64,
-    /// True if everything held, so that `then` was carried out.
+    /// Whether every compare held, so that `then` was executed.
     pub succeeded: bool,
-    /// The results of the operations, in their order.
+    /// The results of the operations, in order.
     #[serde(default)]
     pub results: Vec<OperationResult>,
     #[serde(skip)]
@@ -296,16 +295,16 @@ pub enum OperationResult {
     Put {
         /// The revision of the write.
         revision: i64,
-        /// The item as it was before, if it was asked for and existed.
+        /// The previous item, if it was requested and existed.
         previous: Option<Item>,
     },
-    /// Keys were removed.
+    /// Keys were deleted.
     Delete {
-        /// The store's revision after it.
+        /// The store's revision after the delete.
         revision: i64,
-        /// How many.
+        /// Number of keys deleted.
         deleted: u64,
-        /// The items as they were before, if they were asked for.
+        /// The previous items, if they were requested.
         #[serde(default)]
         previous: Vec<Item>,
     },
@@ -316,15 +315,15 @@ pub enum OperationResult {
         /// The items.
         #[serde(default)]
         items: Vec<Item>,
-        /// How many keys there are, whatever the limit.
+        /// Number of keys in the range, regardless of the limit.
         count: u64,
-        /// True if keys are left beyond the limit.
+        /// Whether the limit truncated the result.
         #[serde(default)]
         more: bool,
     },
-    /// A transaction within was carried out.
+    /// A nested transaction was executed.
     Txn {
-        /// True if everything in it held.
+        /// Whether all of its compares held.
         succeeded: bool,
         /// The results of its operations.
         #[serde(default)]
@@ -333,70 +332,72 @@ pub enum OperationResult {
 }
 
 impl Client {
-    /// Carries a transaction out. If the answer is lost, it is sent again, and happens once.
+    /// Executes a transaction. If the response is lost, it is retried and executes once.
     ///
     /// # Errors
-    /// `Api` with code `duplicate_key`, `too_many_operations`, `lease_not_found`, …
-    /// if it makes no sense, `OutcomeUnknown` if it was sent and no definite answer
-    /// came. That a comparison does not hold is no error.
-    pub async fn txn(&self, txn: &Txn) -> Result<TxnAnswer, Error> {
+    /// `Api` with code `duplicate_key`, `too_many_operations`, `lease_not_found`, … if it is invalid;
+    /// `OutcomeUnknown` if it was sent and no definite response arrived. A failed compare is not an error.
+    pub async fn txn(&self, txn: &Txn) -> Result<TxnResponse, Error> {
         self.txn_with(txn, TxnOptions::default()).await
     }
 
-    /// Carries a transaction out with the caller's idempotency key, or reads less fresh.
+    /// Executes a transaction with the caller's idempotency key, or with weaker read consistency.
     ///
     /// # Errors
-    /// As for [`Self::txn`].
-    pub async fn txn_with(&self, txn: &Txn, options: TxnOptions) -> Result<TxnAnswer, Error> {
-        let call = if txn.only_reads() {
-            options.consistency.add_to(Call::new(Method::POST, PATH, Effect::Read))
+    /// Same as [`Self::txn`].
+    pub async fn txn_with(&self, txn: &Txn, options: TxnOptions) -> Result<TxnResponse, Error> {
+        let request = if txn.is_read_only() {
+            options.consistency.add_to(ApiRequest::new(Method::POST, PATH, Effect::Read))
         } else {
-            self.txn_call(&options)?
+            self.txn_request(&options)?
         };
-        self.carry_out(call.json(&txn.json())).await
+        self.execute_txn(request.json(&txn.json())).await
     }
 
-    /// Carries out a transaction that stands in a JSON document of the API's form. It
-    /// is sent byte by byte, so that the cluster judges what was written.
+    /// Executes a transaction given in the API's JSON format. The document is sent unchanged, so the cluster
+    /// validates exactly what was written.
     ///
     /// # Errors
-    /// As for [`Self::txn`].
+    /// Same as [`Self::txn`].
     pub async fn txn_document(
         &self,
         document: impl Into<Bytes>,
         options: TxnOptions,
-    ) -> Result<TxnAnswer, Error> {
-        self.carry_out(self.txn_call(&options)?.document(document.into())).await
+    ) -> Result<TxnResponse, Error> {
+        self.execute_txn(self.txn_request(&options)?.document(document.into())).await
     }
 
-    /// A transaction that is repeated when its answer is lost, even by a client that sends its callers'
-    /// writes once. A copy which arrives when the keys have changed again does nothing.
-    pub(crate) async fn repeatable_txn(&self, txn: &Txn) -> Result<TxnAnswer, Error> {
-        self.carry_out(Call::keyed(Method::POST, PATH).json(&txn.json())).await
+    /// Executes a transaction that is retried after a lost response, even if the client has write retries
+    /// disabled. A late duplicate does nothing.
+    pub(crate) async fn retryable_txn(&self, txn: &Txn) -> Result<TxnResponse, Error> {
+        self.execute_txn(ApiRequest::keyed(Method::POST, PATH).json(&txn.json())).await
     }
 
-    fn txn_call(&self, options: &TxnOptions) -> Result<Call, Error> {
-        let call = self.write_call(Method::POST, PATH.to_owned(), options.idempotency_key.as_deref())?;
-        Ok(options.consistency.add_to(call))
+    fn txn_request(&self, options: &TxnOptions) -> Result<ApiRequest, Error> {
+        let request =
+            self.write_request(Method::POST, PATH.to_owned(), options.idempotency_key.as_deref())?;
+        Ok(options.consistency.add_to(request))
     }
 
-    async fn carry_out(&self, call: Call) -> Result<TxnAnswer, Error> {
-        let answer = self.execute(&call).await?;
-        Ok(TxnAnswer { document: answer.body.clone(), ..answer.json()? })
+    async fn execute_txn(&self, request: ApiRequest) -> Result<TxnResponse, Error> {
+        let response = self.execute(&request).await?;
+        Ok(TxnResponse { document: response.body.clone(), ..response.json()? })
     }
 }
 
-impl TxnAnswer {
-    /// The answer as the cluster wrote it, in JSON.
+impl TxnResponse {
+    /// Returns the raw JSON response.
     pub fn document(&self) -> &Bytes {
         &self.document
     }
 
-    /// The result at `index` if it is that of a get.
+    /// Returns the items of the result at `index`, which must be a get.
     pub(crate) fn items(&self, index: usize, endpoint: &str) -> Result<&[Item], Error> {
         match self.results.get(index) {
             Some(OperationResult::Get { items, .. }) => Ok(items),
-            other => Err(strange(endpoint, format!("a get was asked for, and the result is {other:?}"))),
+            other => {
+                Err(protocol_error(endpoint, format!("expected the result of a get, but got {other:?}")))
+            }
         }
     }
 }

@@ -1,10 +1,9 @@
-//! Watches: what happens to keys, in order, without gap or repetition.
+//! Watches: ordered change events, without gaps or duplicates.
 //!
-//! A [`Watch`] outlives its connection. When one breaks, or its node stops, it goes
-//! on at another endpoint after the last revision it has passed on. Invariant: of
-//! the changes that it passes on, each has a later revision than the one before,
-//! and none that its keys had in between is left out; where that cannot be kept,
-//! the watch ends with an error that says why.
+//! A [`Watch`] outlives its connection. If the connection breaks or its node stops, the watch resumes on
+//! another endpoint after the last delivered revision. Invariant: delivered changes have strictly increasing
+//! revisions, and no change to the watched keys is skipped. If that cannot be guaranteed, the watch ends with
+//! an error that says why.
 
 use std::fmt;
 use std::pin::Pin;
@@ -20,64 +19,64 @@ use reqwest::header::{ACCEPT, HeaderName, HeaderValue};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::error::{ErrorBody, strange};
+use crate::error::{ErrorBody, protocol_error};
 use crate::item::KeyBody;
-use crate::request::{Call, FIRST_PAUSE, LONGEST_PAUSE, Stream};
+use crate::request::{ApiRequest, INITIAL_BACKOFF, MAX_BACKOFF, StreamingReply};
 use crate::sse::{Message, Parser};
 use crate::{Client, Error, Item, Range};
 
-/// Nodes send something every 15 seconds: after three times that, nobody is there.
-const LONGEST_SILENCE: Duration = Duration::from_secs(45);
-/// A change is sent whole, and one revision can delete very many keys.
-const LARGEST_MESSAGE: usize = 256 << 20;
+/// Nodes send something every 15 seconds, so a connection that is idle for three times as long is dead.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+/// A revision is sent as one message, and can delete a very large number of keys.
+const MAX_MESSAGE_BYTES: usize = 256 << 20;
 
-/// The keys to watch, and how.
+/// Options of a watch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WatchOptions {
-    /// Which keys.
+    /// The keys to watch.
     pub range: Range,
-    /// The first revision to tell about, at most the next one; what follows the current
-    /// one if `None`.
+    /// The first revision to report, at most the next one. If `None`, the watch starts after the current
+    /// revision.
     pub from_revision: Option<i64>,
-    /// Asks for each item as it was before.
+    /// Includes the previous item in each event.
     pub previous: bool,
-    /// Leaves out all but these events.
+    /// Reports only events of this type.
     pub only: Option<EventKind>,
 }
 
-/// The kinds of change of a key.
+/// The type of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventKind {
-    /// It is set.
+    /// A key was written.
     Put,
-    /// It is removed.
+    /// A key was deleted.
     Delete,
 }
 
-/// A change of a key.
+/// A change to a key.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum Event {
-    /// It was set.
+    /// The key was written.
     Put {
-        /// The item as it is since.
+        /// The new item.
         #[serde(flatten)]
         item: Item,
-        /// The item as it was before, if asked for, and if it existed and is still known.
+        /// The previous item, if it was requested, existed and has not been compacted.
         previous: Option<Item>,
     },
-    /// It was removed.
+    /// The key was deleted.
     Delete {
         /// The key.
         #[serde(flatten, deserialize_with = "KeyBody::read")]
         key: Bytes,
-        /// The item as it was before, if asked for and still known.
+        /// The previous item, if it was requested and has not been compacted.
         previous: Option<Item>,
     },
 }
 
 impl Event {
-    /// The key to which it happened.
+    /// Returns the affected key.
     pub fn key(&self) -> &Bytes {
         match self {
             Self::Put { item, .. } => &item.key,
@@ -85,7 +84,7 @@ impl Event {
         }
     }
 
-    /// The item as it was before.
+    /// Returns the previous item.
     pub fn previous(&self) -> Option<&Item> {
         match self {
             Self::Put { previous, .. } | Self::Delete { previous, .. } => previous.as_ref(),
@@ -93,22 +92,22 @@ impl Event {
     }
 }
 
-/// A message of a watch.
+/// A message from a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchMessage {
-    /// The watch is set up; told once, before anything else.
+    /// The watch is established. Sent once, before any other message.
     Created {
-        /// Everything that happens after this revision will be told.
+        /// Every change after this revision will be reported.
         revision: i64,
     },
-    /// All that one revision did to the keys.
+    /// All changes that one revision made to the watched keys.
     Change {
         /// The revision.
         revision: i64,
-        /// The changes, in their order.
+        /// The events, in order.
         events: Vec<Event>,
     },
-    /// Everything up to a revision has been told.
+    /// All changes up to a revision have been delivered.
     Progress {
         /// The revision.
         revision: i64,
@@ -116,47 +115,47 @@ pub enum WatchMessage {
 }
 
 impl Client {
-    /// Watches keys. Nothing is sent before the first message is asked for.
+    /// Watches keys. Nothing is sent until the first message is requested.
     ///
-    /// The client's time limit is how long the watch tries to be served, at the
-    /// start and whenever its connection has broken.
+    /// The client's timeout limits how long the watch tries to connect, both initially and after each broken
+    /// connection.
     pub fn watch(&self, options: WatchOptions) -> Watch {
-        self.watch_up_to(options, LARGEST_MESSAGE)
+        self.watch_with_limit(options, MAX_MESSAGE_BYTES)
     }
 
-    /// The same, for messages of at most so many bytes.
-    fn watch_up_to(&self, options: WatchOptions, largest_message: usize) -> Watch {
-        // A copy with a preference of its own: that a stream breaks says nothing
-        // about where other calls are served.
+    /// Watches keys with a custom limit on the message size.
+    fn watch_with_limit(&self, options: WatchOptions, max_message_bytes: usize) -> Watch {
+        // Give the watch its own preferred endpoint: a broken stream should not redirect the client's other
+        // requests.
         let preferred = AtomicUsize::new(self.preferred.load(Ordering::Relaxed));
         let client = Self { preferred: Arc::new(preferred), ..self.clone() };
-        let follower = Follower {
+        let state = WatchState {
             client,
             options,
-            passed: None,
+            delivered: None,
             connection: None,
-            broken: None,
-            pause: Duration::ZERO,
-            largest_message,
+            outage: None,
+            backoff: Duration::ZERO,
+            max_message_bytes,
         };
-        let messages = stream::unfold(follower, |mut follower| async move {
+        let messages = stream::unfold(state, |mut state| async move {
             loop {
-                if let Some(told) = follower.step().await.transpose() {
-                    return Some((told, follower));
+                if let Some(message) = state.step().await.transpose() {
+                    return Some((message, state));
                 }
             }
         });
-        Watch { messages: messages.boxed(), revision: None, ended: None }
+        Watch { messages: messages.boxed(), revision: None, error: None }
     }
 }
 
-/// A running watch: a [`Stream`](futures_util::Stream) of messages that goes on until it is dropped, or ends
-/// after its first error. [`Watch::message`] lists the errors.
+/// A running watch: a [`Stream`](futures_util::Stream) of messages that continues until it is dropped or
+/// yields an error. [`Watch::message`] lists the errors.
 pub struct Watch {
     messages: BoxStream<'static, Result<WatchMessage, Error>>,
-    /// That of the last message.
+    /// The revision of the last message.
     revision: Option<i64>,
-    ended: Option<Error>,
+    error: Option<Error>,
 }
 
 impl fmt::Debug for Watch {
@@ -169,84 +168,85 @@ impl futures_util::Stream for Watch {
     type Item = Result<WatchMessage, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.ended.is_some() {
+        if self.error.is_some() {
             return Poll::Ready(None);
         }
-        let told = ready!(self.messages.poll_next_unpin(context));
-        match &told {
+        let message = ready!(self.messages.poll_next_unpin(context));
+        match &message {
             Some(Ok(
                 WatchMessage::Created { revision }
                 | WatchMessage::Change { revision, .. }
                 | WatchMessage::Progress { revision },
             )) => self.revision = Some(*revision),
-            Some(Err(error)) => self.ended = Some(error.clone()),
+            Some(Err(error)) => self.error = Some(error.clone()),
             None => {}
         }
-        Poll::Ready(told)
+        Poll::Ready(message)
     }
 }
 
-/// Follows the keys from one connection to the next.
-struct Follower {
+/// The state of a watch across reconnects.
+struct WatchState {
     client: Client,
     options: WatchOptions,
-    /// Everything up to this revision has been passed on.
-    passed: Option<i64>,
+    /// All changes up to this revision have been delivered.
+    delivered: Option<i64>,
     connection: Option<Connection>,
-    broken: Option<Broken>,
-    /// How long to wait after the next connection that breaks.
-    pause: Duration,
-    /// The most bytes that a message may have.
-    largest_message: usize,
+    outage: Option<Outage>,
+    /// Backoff after the next broken connection.
+    backoff: Duration,
+    /// Maximum size of a message, in bytes.
+    max_message_bytes: usize,
 }
 
-/// The state of a watch that no connection serves.
+/// The state of a disconnected watch.
 #[derive(Debug)]
-struct Broken {
+struct Outage {
     since: Instant,
-    /// When to try again.
-    again: Instant,
-    why: Error,
+    /// When to reconnect.
+    retry_at: Instant,
+    cause: Error,
 }
 
 #[derive(Debug)]
 struct Connection {
-    stream: Stream,
-    /// Since when the node serves the watch.
+    stream: StreamingReply,
+    /// When the node established the watch.
     created: Option<Instant>,
     parser: Parser,
-    /// Bytes that were received and not yet parsed.
-    piece: Bytes,
+    /// Bytes received but not yet parsed.
+    chunk: Bytes,
 }
 
 impl Watch {
-    /// The next message. It waits for as long as nothing happens.
+    /// Waits for the next message, without a timeout.
     ///
     /// # Errors
-    /// `Api` with code `compacted` if a revision that was to be told has been
-    /// compacted, or `future_revision` if the store was restored to one before it: read
-    /// the keys again, and watch from there. `Unauthenticated` or `PermissionDenied` if the
-    /// caller may not watch them, or not any more. `Unavailable`,
-    /// `Transport` or `Timeout` if no node serves the watch within the client's time
-    /// limit. `Protocol` if what a node sends makes no sense, or one revision is larger
-    /// than a quarter of a gibibyte. The watch has then ended, and the error is told
-    /// again.
+    /// The watch ends with one of these errors, which later calls return again:
+    ///
+    /// - `Api` with code `compacted` if an undelivered revision was compacted, or `future_revision` if the
+    ///   store was restored to an earlier one. Read the keys again and watch from there.
+    /// - `Unauthenticated` or `PermissionDenied` if the caller is not, or is no longer, allowed to watch the
+    ///   keys.
+    /// - `Unavailable`, `Transport` or `Timeout` if no node serves the watch within the client's timeout.
+    /// - `Protocol` if a node sends an invalid message, or one revision is larger than 256 MiB.
     ///
     /// # Cancel safety
-    /// Nothing is lost if the future is dropped.
+    /// This method is cancel safe: dropping the future loses no event.
     pub async fn message(&mut self) -> Result<WatchMessage, Error> {
-        let told = self.next().await;
-        told.unwrap_or_else(|| Err(self.ended.clone().expect("only an error ends a watch")))
+        let message = self.next().await;
+        message.unwrap_or_else(|| Err(self.error.clone().expect("only an error ends a watch")))
     }
 
-    /// The revision up to which everything has been told; `None` before the first message.
+    /// Returns the revision up to which all changes have been delivered; `None` before the first message.
     pub fn revision(&self) -> Option<i64> {
         self.revision
     }
 }
 
-impl Follower {
-    /// Receives a message, or takes a step that leads to one.
+impl WatchState {
+    /// Connects if necessary and processes one event. Returns `None` if there is no message for the caller
+    /// yet.
     async fn step(&mut self) -> Result<Option<WatchMessage>, Error> {
         if self.connection.is_none() {
             self.connect().await?;
@@ -254,165 +254,167 @@ impl Follower {
         let Some(connection) = &mut self.connection else { return Ok(None) };
         let message = match connection.receive().await {
             Ok(message) => message,
-            // Any node would send it again.
+            // Reconnecting would not help: any node would send the same message.
             Err(error @ Error::Protocol { .. }) => return Err(error),
             Err(error) => {
-                self.break_off(error);
+                self.disconnect(error);
                 return Ok(None);
             }
         };
         let endpoint = connection.stream.endpoint.clone();
         match message.event.as_str() {
-            "created" => self.created(&message, &endpoint),
-            "change" => self.change(&message, &endpoint),
+            "created" => self.on_created(&message, &endpoint),
+            "change" => self.on_change(&message, &endpoint),
             "progress" => {
                 let RevisionBody { revision } = decode(&message, &endpoint)?;
-                self.served();
-                let known = self.passed.is_some_and(|passed| revision <= passed);
-                self.passed = self.passed.max(Some(revision));
-                Ok((!known).then_some(WatchMessage::Progress { revision }))
+                self.reset_backoff();
+                let is_duplicate = self.delivered.is_some_and(|delivered| revision <= delivered);
+                self.delivered = self.delivered.max(Some(revision));
+                Ok((!is_duplicate).then_some(WatchMessage::Progress { revision }))
             }
             "error" => {
-                self.break_off(last_words(&message, &endpoint)?);
+                self.disconnect(parse_stream_error(&message, &endpoint)?);
                 Ok(None)
             }
-            // Kinds that a later release may add.
+            // Ignore event types that a later release may add.
             _ => Ok(None),
         }
     }
 
     async fn connect(&mut self) -> Result<(), Error> {
-        if let Some(broken) = &self.broken {
-            if broken.again.saturating_duration_since(broken.since) > self.client.timeout {
-                return Err(broken.why.clone());
+        if let Some(outage) = &self.outage {
+            if outage.retry_at.saturating_duration_since(outage.since) > self.client.timeout {
+                return Err(outage.cause.clone());
             }
-            tokio::time::sleep_until(broken.again.into()).await;
+            tokio::time::sleep_until(outage.retry_at.into()).await;
         }
-        let stream = self.client.execute_as(&self.call()).await?;
-        let parser = Parser::new(self.largest_message);
-        self.connection = Some(Connection { stream, created: None, parser, piece: Bytes::new() });
+        let stream = self.client.execute_as(&self.request()).await?;
+        let parser = Parser::new(self.max_message_bytes);
+        self.connection = Some(Connection { stream, created: None, parser, chunk: Bytes::new() });
         Ok(())
     }
 
-    fn call(&self) -> Call {
+    fn request(&self) -> ApiRequest {
         let only = self.options.only.map(|kind| match kind {
             EventKind::Put => "put",
             EventKind::Delete => "delete",
         });
-        let call = self
+        let request = self
             .options
             .range
-            .add_to_query(Call::read("/v1/watch"))
+            .add_to_query(ApiRequest::read("/v1/watch"))
             .parameter("from_revision", self.options.from_revision)
             .flag("previous", self.options.previous)
             .parameter("only", only)
             .header(ACCEPT, HeaderValue::from_static("text/event-stream, application/json"));
-        match self.passed {
-            None => call,
-            Some(revision) => call.header(HeaderName::from_static("last-event-id"), revision.into()),
+        match self.delivered {
+            None => request,
+            Some(revision) => request.header(HeaderName::from_static("last-event-id"), revision.into()),
         }
     }
 
-    /// Gives a connection up, to go on with the next endpoint.
-    fn break_off(&mut self, why: Error) {
+    /// Drops the connection and schedules a reconnect to the next endpoint.
+    fn disconnect(&mut self, cause: Error) {
         let created = self.connection.take().and_then(|connection| connection.created);
-        if created.is_some_and(|created| created.elapsed() >= LONGEST_PAUSE) {
-            self.served();
+        if created.is_some_and(|created| created.elapsed() >= MAX_BACKOFF) {
+            self.reset_backoff();
         }
         let next = self.client.preferred.load(Ordering::Relaxed) + 1;
         self.client.preferred.store(next % self.client.endpoints.len().max(1), Ordering::Relaxed);
         let now = Instant::now();
-        let since = self.broken.as_ref().map_or(now, |broken| broken.since);
-        self.broken = Some(Broken { since, again: now + self.pause, why });
-        self.pause = (self.pause * 2).clamp(FIRST_PAUSE, LONGEST_PAUSE);
+        let since = self.outage.as_ref().map_or(now, |outage| outage.since);
+        self.outage = Some(Outage { since, retry_at: now + self.backoff, cause });
+        self.backoff = (self.backoff * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
     }
 
-    /// A connection serves the watch: what was broken is mended.
-    fn served(&mut self) {
-        self.broken = None;
-        self.pause = Duration::ZERO;
+    /// Resets the outage and backoff once a connection works.
+    fn reset_backoff(&mut self) {
+        self.outage = None;
+        self.backoff = Duration::ZERO;
     }
 
-    fn created(&mut self, message: &Message, endpoint: &str) -> Result<Option<WatchMessage>, Error> {
+    fn on_created(&mut self, message: &Message, endpoint: &str) -> Result<Option<WatchMessage>, Error> {
         let RevisionBody { revision } = decode(message, endpoint)?;
         if let Some(connection) = &mut self.connection {
             connection.created = Some(Instant::now());
         }
-        match self.passed {
+        match self.delivered {
             None => {
-                self.passed = Some(revision);
-                // From now on it is known that there are nodes at the endpoints.
-                self.client.patience = Duration::MAX;
+                self.delivered = Some(revision);
+                // The endpoints are now known to be valid, so keep retrying if they become unreachable.
+                self.client.unreachable_timeout = Duration::MAX;
                 Ok(Some(WatchMessage::Created { revision }))
             }
-            Some(passed) if revision > passed => {
-                let text = format!("the watch was to go on after revision {passed}, not after {revision}");
-                Err(strange(endpoint, text))
+            Some(delivered) if revision > delivered => {
+                let text = format!(
+                    "the watch should resume after revision {delivered}, but resumed after {revision}"
+                );
+                Err(protocol_error(endpoint, text))
             }
             Some(_) => Ok(None),
         }
     }
 
-    fn change(&mut self, message: &Message, endpoint: &str) -> Result<Option<WatchMessage>, Error> {
+    fn on_change(&mut self, message: &Message, endpoint: &str) -> Result<Option<WatchMessage>, Error> {
         let ChangeBody { revision, events } = decode(message, endpoint)?;
-        let Some(passed) = self.passed else {
-            return Err(strange(endpoint, "a watch tells a change before it is created"));
+        let Some(delivered) = self.delivered else {
+            return Err(protocol_error(endpoint, "received a change before the watch was created"));
         };
-        self.served();
-        if revision <= passed {
+        self.reset_backoff();
+        if revision <= delivered {
             return Ok(None);
         }
-        self.passed = Some(revision);
+        self.delivered = Some(revision);
         Ok(Some(WatchMessage::Change { revision, events }))
     }
 }
 
 impl Connection {
-    /// The next message; `Protocol` if what arrives is none, any other error if the
-    /// connection is of no more use.
+    /// Receives the next message. Returns `Protocol` if the stream is invalid, and any other error if the
+    /// connection is no longer usable.
     async fn receive(&mut self) -> Result<Message, Error> {
         loop {
-            let mut rest = self.piece.as_ref();
+            let mut rest = self.chunk.as_ref();
             let parsed = self.parser.next(&mut rest);
-            let left = rest.len();
-            self.piece = self.piece.split_off(self.piece.len() - left);
+            let remaining = rest.len();
+            self.chunk = self.chunk.split_off(self.chunk.len() - remaining);
             match parsed {
                 Ok(Some(message)) => return Ok(message),
                 Ok(None) => {}
-                Err(error) => return Err(strange(&self.stream.endpoint, error.to_string())),
+                Err(error) => return Err(protocol_error(&self.stream.endpoint, error.to_string())),
             }
             let endpoint = &self.stream.endpoint;
             let unavailable = Error::unavailable;
-            self.piece = match tokio::time::timeout(LONGEST_SILENCE, self.stream.response.chunk()).await {
-                Ok(Ok(Some(piece))) => piece,
-                Ok(Ok(None)) => return Err(unavailable(format!("{endpoint} has ended the watch"))),
+            self.chunk = match tokio::time::timeout(IDLE_TIMEOUT, self.stream.response.chunk()).await {
+                Ok(Ok(Some(chunk))) => chunk,
+                Ok(Ok(None)) => return Err(unavailable(format!("{endpoint} closed the watch stream"))),
                 Ok(Err(error)) => {
                     let cause = crate::error::root_cause(&error);
-                    return Err(unavailable(format!("the connection to {endpoint} broke: {cause}")));
+                    return Err(unavailable(format!("the connection to {endpoint} was lost: {cause}")));
                 }
                 Err(_) => {
-                    return Err(unavailable(format!("{endpoint} was silent for {LONGEST_SILENCE:.0?}")));
+                    return Err(unavailable(format!("{endpoint} sent nothing for {IDLE_TIMEOUT:.0?}")));
                 }
             };
         }
     }
 }
 
-/// The error that ends a stream: `Ok` if another node may go on with the watch.
-fn last_words(message: &Message, endpoint: &str) -> Result<Error, Error> {
+/// Parses the error that ends a stream. Returns it as `Ok` if the watch can resume on another node.
+fn parse_stream_error(message: &Message, endpoint: &str) -> Result<Error, Error> {
     let ErrorBody { error: parts } = decode(message, endpoint)?;
     match parts.code.as_str() {
         "unavailable" | "not_leader" | "overloaded" | "timeout" | "internal" => Ok(parts.unavailable()),
         code => {
             let status = if code == "compacted" { 410 } else { 400 };
-            Err(parts.refusal(status))
+            Err(parts.into_error(status))
         }
     }
 }
 
 fn decode<T: DeserializeOwned>(message: &Message, endpoint: &str) -> Result<T, Error> {
     serde_json::from_str(&message.data).map_err(|error| {
-        strange(endpoint, format!("a message `{}` of the watch is undecodable: {error}", message.event))
+        protocol_error(endpoint, format!("cannot decode the watch message `{}`: {error}", message.event))
     })
 }
 

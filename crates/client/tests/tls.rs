@@ -1,13 +1,13 @@
-//! Calls by TLS, and what a caller is told when client and node do not come together.
+//! Tests of requests over TLS, and of the errors for failed handshakes.
 
 use std::time::Duration;
 
 use kvorum_client::{Builder, Client, Error, Tls, TlsFault};
-use kvorum_mock_server::{Scripted, Secured, Step, Terms};
+use kvorum_mock_server::{MockServer, Step, TlsProxy, TlsSettings};
 use tokio::net::{TcpListener, TcpStream};
 
-async fn node() -> Scripted {
-    Scripted::start(|request| {
+async fn node() -> MockServer {
+    MockServer::start(|request| {
         if request.method == "PUT" {
             return Step::reply(200, r#"{"revision":7,"created":true,"version":1}"#);
         }
@@ -17,30 +17,30 @@ async fn node() -> Scripted {
 }
 
 fn at(endpoint: &str) -> Builder {
-    Client::builder().endpoints([endpoint]).patience_when_unreachable(Duration::from_secs(5))
+    Client::builder().endpoints([endpoint]).unreachable_timeout(Duration::from_secs(5))
 }
 
-/// Writes, since nothing else shows whether a caller is left in doubt.
+/// Returns the TLS error of a write. Only a write shows whether the outcome is reported as unknown.
 async fn fault(client: Builder) -> TlsFault {
-    match client.build().expect("the files are there").put("k", "v").await {
+    match client.build().expect("the TLS files are valid").put("k", "v").await {
         Err(Error::Transport { tls: Some(fault), .. }) => fault,
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn addresses_without_a_scheme_are_spoken_to_as_those_that_were_given() {
+async fn endpoints_without_scheme_inherit_client_scheme() {
     let node = node().await;
-    let server = Secured::start(node.addr(), Terms::default()).await;
-    let other = Secured::start(node.addr(), Terms::default()).await;
-    let tls = || Tls::new().ca(server.authority());
+    let server = TlsProxy::start(node.addr(), TlsSettings::default()).await;
+    let other = TlsProxy::start(node.addr(), TlsSettings::default()).await;
+    let tls = || Tls::new().ca(server.ca());
     for endpoint in [server.addr().to_owned(), format!("https://{}", server.addr())] {
         let client = at(&endpoint).tls(tls()).build().unwrap();
         assert_eq!(client.get("k").await, Ok(None), "{endpoint}");
-        let told = client.only(server.addr()).unwrap();
-        assert_eq!(told.get("k").await, Ok(None), "{endpoint}");
+        let same_server = client.only(server.addr()).unwrap();
+        assert_eq!(same_server.get("k").await, Ok(None), "{endpoint}");
         let elsewhere = client.only(other.addr()).unwrap().get("k").await;
-        assert!(matches!(elsewhere, Err(Error::Transport { tls: Some(TlsFault::UnknownAuthority), .. })));
+        assert!(matches!(elsewhere, Err(Error::Transport { tls: Some(TlsFault::UnknownCa), .. })));
     }
     let plain = at(&format!("http://{}", node.addr())).tls(tls()).build().unwrap();
     assert_eq!(plain.get("k").await, Ok(None));
@@ -49,15 +49,17 @@ async fn addresses_without_a_scheme_are_spoken_to_as_those_that_were_given() {
 }
 
 #[tokio::test]
-async fn a_write_that_tls_kept_back_leaves_no_doubt() {
+async fn write_blocked_by_tls_is_not_ambiguous() {
     let node = node().await;
-    let server = Secured::start(node.addr(), Terms { wants_certificates: true, ..Terms::default() }).await;
-    let tls = || Tls::new().ca(server.authority());
+    let server =
+        TlsProxy::start(node.addr(), TlsSettings { require_client_cert: true, ..TlsSettings::default() })
+            .await;
+    let tls = || Tls::new().ca(server.ca());
     assert_eq!(fault(at(server.addr())).await, TlsFault::TlsExpected);
-    let hasty = at(node.addr()).patience_when_unreachable(Duration::ZERO);
-    assert_eq!(fault(hasty.tls(tls())).await, TlsFault::Closed);
+    let no_retry = at(node.addr()).unreachable_timeout(Duration::ZERO);
+    assert_eq!(fault(no_retry.tls(tls())).await, TlsFault::Closed);
     for _ in 0..20 {
-        assert_eq!(fault(at(server.addr()).tls(tls())).await, TlsFault::CertificateWanted);
+        assert_eq!(fault(at(server.addr()).tls(tls())).await, TlsFault::CertificateRequired);
     }
     assert_eq!(node.requests().len(), 0);
     let [certificate, key] = server.client("billing");
@@ -66,9 +68,9 @@ async fn a_write_that_tls_kept_back_leaves_no_doubt() {
 }
 
 #[tokio::test]
-async fn a_node_that_ends_handshakes_for_a_moment_is_waited_for() {
+async fn client_retries_while_node_drops_handshakes() {
     let node = node().await;
-    let server = Secured::start(node.addr(), Terms::default()).await;
+    let server = TlsProxy::start(node.addr(), TlsSettings::default()).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (addr, secure) = (listener.local_addr().unwrap().to_string(), server.addr().to_owned());
     let restarting = tokio::spawn(async move {
@@ -77,29 +79,29 @@ async fn a_node_that_ends_handshakes_for_a_moment_is_waited_for() {
         }
         let (mut client, _) = listener.accept().await.unwrap();
         let mut server = TcpStream::connect(secure).await.unwrap();
-        // The client closes it whenever it likes.
+        // The client may close the connection at any time.
         let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
     });
-    let client = at(&addr).tls(Tls::new().ca(server.authority())).build().unwrap();
+    let client = at(&addr).tls(Tls::new().ca(server.ca())).build().unwrap();
     client.put("k", "v").await.unwrap();
     restarting.abort();
 }
 
 #[tokio::test]
-async fn a_node_that_tells_plain_clients_to_use_tls_is_understood() {
-    let told = "This port speaks TLS: use https:// instead of http://.\n";
-    let plain = Scripted::steps([Step::reply(400, told)]).await;
+async fn tls_hint_from_plain_server_is_protocol_error() {
+    let hint = "This port speaks TLS: use https:// instead of http://.\n";
+    let plain = MockServer::steps([Step::reply(400, hint)]).await;
     let client = at(plain.addr()).build().unwrap();
-    let refused = client.put("k", "v").await;
-    // It does not speak TLS in truth.
-    assert!(matches!(refused, Err(Error::Protocol { .. })), "{refused:?}");
+    let rejected = client.put("k", "v").await;
+    // The server claims to require TLS, but does not support it.
+    assert!(matches!(rejected, Err(Error::Protocol { .. })), "{rejected:?}");
 }
 
 #[tokio::test]
-async fn another_endpoint_serves_when_one_can_not_be_believed() {
+async fn client_fails_over_from_untrusted_endpoint() {
     let node = node().await;
-    let good = Secured::start(node.addr(), Terms::default()).await;
-    let bad = Secured::start(node.addr(), Terms::default()).await;
-    let both = Client::builder().endpoints([bad.addr(), good.addr()]).tls(Tls::new().ca(good.authority()));
+    let good = TlsProxy::start(node.addr(), TlsSettings::default()).await;
+    let bad = TlsProxy::start(node.addr(), TlsSettings::default()).await;
+    let both = Client::builder().endpoints([bad.addr(), good.addr()]).tls(Tls::new().ca(good.ca()));
     both.build().unwrap().put("k", "v").await.unwrap();
 }

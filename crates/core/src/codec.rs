@@ -1,13 +1,13 @@
-//! The byte-level alphabet of everything Kvorum stores or sends in binary.
+//! Binary encoding primitives for everything that Kvorum stores or sends.
 //!
-//! Integers are little-endian and of fixed width, byte strings carry a 32-bit
-//! length, lists a 32-bit count, options a presence byte. Each user puts a version byte
-//! in front. Nothing here knows what the bytes mean, and nothing here panics or
-//! allocates by a length it has not checked against the input that is there.
+//! Integers are fixed-width and little-endian. Byte strings have a 32-bit length, lists a 32-bit count, and
+//! options a presence byte. Each format adds its own version byte in front. This module knows nothing about
+//! what the bytes mean. Decoding never panics, and never allocates based on a length that it has not checked
+//! against the remaining input.
 
 use bytes::{BufMut, Bytes};
 
-/// Why bytes could not be decoded. Undecodable is never the same as absent.
+/// A decoding error. Undecodable data must never be treated as absent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The input ends inside a field.
@@ -15,9 +15,9 @@ pub enum DecodeError {
     Truncated {
         /// The field that was being read.
         field: &'static str,
-        /// Bytes that the field needs.
+        /// Bytes required by the field.
         need: usize,
-        /// Bytes that were left.
+        /// Bytes remaining in the input.
         have: usize,
     },
     /// A tag that this release does not know.
@@ -35,16 +35,16 @@ pub enum DecodeError {
         what: &'static str,
         /// The version found.
         found: u8,
-        /// The version understood.
+        /// The supported version.
         known: u8,
     },
-    /// A byte string that must be UTF-8 is not.
+    /// A string field is not valid UTF-8.
     #[error("{field} is not UTF-8")]
     NotUtf8 {
         /// The field that was being read.
         field: &'static str,
     },
-    /// The fields decode, but together they are not a value that can be.
+    /// The fields decode, but do not form a valid value.
     #[error("{field} is invalid: {reason}")]
     Invalid {
         /// The field that was being read.
@@ -52,20 +52,20 @@ pub enum DecodeError {
         /// What is wrong with it.
         reason: String,
     },
-    /// Values are nested in one another more often than is allowed.
+    /// The nesting depth exceeds the limit.
     #[error("{field} is nested more than {limit} deep")]
     TooDeep {
-        /// What is nested.
+        /// The nested field.
         field: &'static str,
-        /// The limit.
+        /// The maximum depth.
         limit: usize,
     },
-    /// Bytes remain where the value should have ended.
+    /// Bytes remain after the end of the value.
     #[error("{0} bytes left over after the value")]
     Trailing(usize),
 }
 
-/// Room that is made for the items of a list before they are read.
+/// Maximum number of list items to preallocate.
 const MAX_RESERVED_ITEMS: usize = 1024;
 
 /// Appends a byte string with its 32-bit length.
@@ -90,27 +90,26 @@ pub fn put_option<T>(out: &mut Vec<u8>, value: Option<&T>, write: impl FnOnce(&m
     }
 }
 
-/// A value with a binary form that delimits itself.
+/// A value with a self-delimiting binary encoding.
 ///
 /// `K` exists for the orphan rule: to encode a foreign type, a crate names a marker type of its own. A type
 /// has one implementation, so callers never name `K`.
 pub trait Encode<K = ()> {
-    /// Appends the form.
+    /// Appends the encoding to `out`.
     fn encode_to(&self, out: &mut Vec<u8>);
 }
 
-/// Appends fields to a buffer. The calls chain, so that a form is written as [`Reader`] reads it: field by
-/// field, and each by its type.
+/// Appends fields to a buffer. Calls chain, so that an encoder mirrors its [`Reader`] code field by field.
 pub trait Writer {
     /// Appends a value.
     fn field<K>(&mut self, value: &impl Encode<K>) -> &mut Self;
 
-    /// Appends the byte that tells which of several forms follows.
+    /// Appends the tag byte of an enum variant.
     fn tag(&mut self, tag: u8) -> &mut Self {
         self.field(&tag)
     }
 
-    /// Appends the count of a list, whose items are to follow.
+    /// Appends a list's length; the caller appends the items.
     fn length(&mut self, count: usize) -> &mut Self {
         self.field(&u32::try_from(count).expect("lists are limited far below 2^32 items"))
     }
@@ -173,14 +172,15 @@ impl<K, T: Encode<K>> Encode<K> for Option<T> {
     }
 }
 
-/// The form of `value` behind a version byte.
+/// Encodes `value` after a version byte.
 pub fn versioned<K>(version: u8, value: &impl Encode<K>) -> Vec<u8> {
     let mut out = vec![version];
     value.encode_to(&mut out);
     out
 }
 
-/// Reads all of `input`, which is `what` behind the version byte `known`.
+/// Decodes all of `input` with `read`, after checking that its version byte is `known`. `what` names the
+/// value in errors.
 pub fn read_versioned<T>(
     input: Bytes,
     what: &'static str,
@@ -197,24 +197,24 @@ pub fn read_versioned<T>(
 #[derive(Debug, Clone)]
 pub struct Reader {
     input: Bytes,
-    /// How many bytes of it were read.
+    /// Number of bytes consumed.
     read: usize,
 }
 
 impl Reader {
-    /// Reads from the start of `input`.
+    /// Creates a reader at the start of `input`.
     #[inline]
     pub fn new(input: Bytes) -> Self {
         Self { input, read: 0 }
     }
 
-    /// How many bytes are left.
+    /// Returns the number of unread bytes.
     #[inline]
     pub fn remaining(&self) -> usize {
         self.input.len() - self.read
     }
 
-    /// The place of the next `need` bytes, which are read by this.
+    /// Consumes the next `need` bytes and returns their range.
     #[inline]
     fn take(&mut self, field: &'static str, need: usize) -> Result<std::ops::Range<usize>, DecodeError> {
         let have = self.remaining();
@@ -227,9 +227,9 @@ impl Reader {
     }
 
     fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
-        let place = self.take(field, N)?;
-        let bytes = self.input.get(place).and_then(|bytes| bytes.first_chunk());
-        Ok(*bytes.expect("there are as many as were taken"))
+        let range = self.take(field, N)?;
+        let bytes = self.input.get(range).and_then(|bytes| bytes.first_chunk());
+        Ok(*bytes.expect("the range has exactly N bytes"))
     }
 
     /// Reads one byte.
@@ -256,7 +256,7 @@ impl Reader {
         self.array(field).map(i64::from_le_bytes)
     }
 
-    /// Reads a truth value: one byte, zero or one.
+    /// Reads a boolean: one byte, zero or one.
     #[inline]
     pub fn bool(&mut self, field: &'static str) -> Result<bool, DecodeError> {
         match self.u8(field)? {
@@ -270,8 +270,8 @@ impl Reader {
     #[inline]
     pub fn bytes(&mut self, field: &'static str) -> Result<Bytes, DecodeError> {
         let len = self.u32(field)? as usize;
-        let place = self.take(field, len)?;
-        Ok(self.input.slice(place))
+        let range = self.take(field, len)?;
+        Ok(self.input.slice(range))
     }
 
     /// Reads a UTF-8 string.
@@ -280,7 +280,7 @@ impl Reader {
         String::from_utf8(self.bytes(field)?.to_vec()).map_err(|_| DecodeError::NotUtf8 { field })
     }
 
-    /// Reads what [`put_option`] wrote.
+    /// Reads an option written by [`put_option`].
     pub fn option<T>(
         &mut self,
         field: &'static str,
@@ -289,7 +289,7 @@ impl Reader {
         if self.bool(field)? { read(self).map(Some) } else { Ok(None) }
     }
 
-    /// Reads what [`Writer::list`] wrote.
+    /// Reads a list written by [`Writer::list`].
     pub fn list<T>(
         &mut self,
         field: &'static str,
@@ -303,21 +303,21 @@ impl Reader {
         Ok(items)
     }
 
-    /// How many items of a list to make room for. The count is the sender's word, and an item takes many
-    /// times the memory of the byte that could stand for it: room for as many as there are bytes in a large
-    /// message would be gigabytes.
+    /// Returns how many list items to preallocate. The count is untrusted, and an item in memory can be many
+    /// times larger than its one-byte minimum encoding, so capping only by the remaining bytes could allocate
+    /// gigabytes.
     fn reserved(&self, count: usize) -> usize {
         count.min(self.remaining()).min(MAX_RESERVED_ITEMS)
     }
 
-    /// Reads the version byte of `what` and refuses any but `known`.
+    /// Reads the version byte of `what` and rejects any but `known`.
     #[inline]
     pub fn version(&mut self, what: &'static str, known: u8) -> Result<(), DecodeError> {
         let found = self.u8(what)?;
         if found == known { Ok(()) } else { Err(DecodeError::Version { what, found, known }) }
     }
 
-    /// Takes everything that is left.
+    /// Consumes and returns the remaining bytes.
     #[inline]
     pub fn rest(&mut self) -> Bytes {
         let rest = self.input.slice(self.read..);
@@ -325,7 +325,7 @@ impl Reader {
         rest
     }
 
-    /// Asserts that the whole input was read.
+    /// Fails unless the whole input has been read.
     #[inline]
     pub fn finish(self) -> Result<(), DecodeError> {
         match self.remaining() {
@@ -341,7 +341,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_claimed_count_makes_little_room() {
+    fn list_preallocation_is_capped() {
         let large = Reader::new(vec![0; 1 << 20].into());
         assert_eq!(large.reserved(u32::MAX as usize), MAX_RESERVED_ITEMS);
         assert_eq!(large.reserved(7), 7);
@@ -365,7 +365,7 @@ mod tests {
         }
 
         #[test]
-        fn any_input_is_an_answer_not_a_panic(input in any::<Vec<u8>>()) {
+        fn arbitrary_input_never_panics(input in any::<Vec<u8>>()) {
             let mut r = Reader::new(input.into());
             let _ = r.option("o", |r| r.string("s"));
             let _ = r.bytes("b");
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_beyond_the_input_is_refused_before_it_is_allocated() {
+    fn oversized_length_is_rejected_before_allocation() {
         let mut r = Reader::new(Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 1]));
         assert_eq!(
             r.bytes("value"),

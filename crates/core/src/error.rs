@@ -1,28 +1,29 @@
-//! What can go wrong, in two kinds that must never be mixed up.
+//! The two error types, which must never be confused.
 //!
-//! A [`StorageError`] is this node's own trouble with its disk: it is never
-//! answered as a result and stops the node, because a node that goes on after a
-//! failed write may acknowledge what it does not have. An [`Error`] is an answer
-//! to a caller. (A refusal that every replica agrees on is neither: it is a
-//! [`crate::command::Rejection`] inside an outcome.)
+//! A [`StorageError`] is a local storage failure. It is never a replicated result, and it normally stops the
+//! node, because a node that continues after a failed write might acknowledge data it does not have.
+//! Corruption is the exception: the node may keep running until it is repaired, and reports it as
+//! [`Error::StorageCorrupt`]. An [`Error`] is returned to a client. (A deterministic rejection that all replicas
+//! agree on is neither: it is a [`crate::command::Rejection`] inside an outcome.)
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kvorum_rocksdb_manifest::Fault;
+use kvorum_rocksdb_manifest::ManifestError;
 
 use crate::NodeId;
-use crate::auth::AccessRefusal;
+use crate::auth::AuthError;
 use crate::codec::DecodeError;
-use crate::limit::Bound;
+use crate::limit::LimitKind;
 
-/// Trouble with this node's own storage. The node stops.
+/// A failure of this node's own storage. It stops the node, unless it is corruption that the node can
+/// tolerate or repair.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StorageError {
     /// RocksDB reported an error.
     #[error("{action} failed: {reason}")]
     Database {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
         /// RocksDB's message.
         reason: String,
@@ -30,116 +31,118 @@ pub enum StorageError {
     /// The operating system reported an error.
     #[error("{action} {path} failed: {reason}", path = path.display())]
     File {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// The system's message.
+        /// The OS error message.
         reason: String,
     },
-    /// The Raft log lost something that was synced, and what came after it is there.
+    /// Synced data is missing from the Raft log, although later data is present.
     #[error(
-        "the log is damaged: {path} at byte {at}: {why}; starting without what is lost could lose acknowledged writes; see docs/how-to/disaster-recovery.md, \"A damaged log or state\"",
+        "the Raft log is corrupt: {path} at byte {at}: {why}; starting without the missing entries could lose acknowledged writes; see docs/how-to/disaster-recovery.md, \"Corrupt Raft log\"",
         path = path.display()
     )]
-    DamagedLog {
-        /// The file.
+    CorruptLog {
+        /// The corrupt file.
         path: PathBuf,
-        /// Where in the file the damage begins.
+        /// The byte offset at which the corruption begins.
         at: u64,
-        /// How it shows.
+        /// How the corruption was detected.
         why: String,
     },
-    /// The Raft log ends before what was applied from it.
+    /// The Raft log ends before the last applied entry.
     #[error(
-        "the log lost its end: it ends at {last}, and entries up to {applied} were applied; starting with it could lose acknowledged writes; see docs/how-to/disaster-recovery.md, \"A damaged log or state\""
+        "the Raft log is truncated: it ends at {last}, but entries up to {applied} were applied; starting with it could lose acknowledged writes; see docs/how-to/disaster-recovery.md, \"Corrupt Raft log\""
     )]
     LogBehindState {
-        /// Where the log ends.
+        /// The last entry in the log.
         last: String,
-        /// The last entry that the state holds.
+        /// The last entry applied to the state machine.
         applied: String,
     },
-    /// A file holds something else than what was written to it, or is gone.
-    #[error("{path} is damaged: {why}", path = path.display())]
-    DamagedFile {
-        /// The file.
+    /// A file is corrupt or missing.
+    #[error("{path} is corrupt: {why}", path = path.display())]
+    CorruptFile {
+        /// The corrupt file.
         path: PathBuf,
-        /// How it shows.
+        /// How the corruption was detected.
         why: String,
     },
-    /// Stored bytes do not decode.
+    /// Stored bytes cannot be decoded.
     #[error("{what} is corrupt: {source}")]
     Corrupt {
         /// What was being read.
         what: &'static str,
-        /// Why it does not decode.
+        /// The decoding error.
         #[source]
         source: DecodeError,
     },
-    /// The stored bytes decode, and parts of them are missing or don't belong together.
+    /// Stored data decodes, but is incomplete or inconsistent.
     #[error("{action} failed: {reason}")]
     Inconsistent {
-        /// The action that failed.
+        /// The operation that failed.
         action: &'static str,
-        /// The part that does not fit.
+        /// What is inconsistent.
         reason: String,
     },
-    /// The store refuses to work after an earlier failure.
-    #[error("an earlier write failed, so nothing more is written: {0}")]
+    /// The store rejects writes after an earlier failure.
+    #[error("writes are disabled because an earlier write failed: {0}")]
     Poisoned(Box<Self>),
 }
 
-/// The first word of RocksDB's messages about bytes that are not those that it has written.
+/// Prefix of RocksDB's corruption messages.
 const CORRUPTION: &str = "Corruption";
-/// Parts of such messages that speak of something else: of a file that can't be opened, for want of
-/// descriptors, room or a disk that is mounted, or of what a newer release has written.
-const NO_DAMAGE: [&str; 5] = ["IO error", "nknown", "nsupported", "not supported", "newer"];
+/// Fragments of such messages that do not indicate corruption: a file that cannot be opened (no descriptors,
+/// no space, disk not mounted), or data written by a newer release.
+const NOT_CORRUPTION: [&str; 5] = ["IO error", "nknown", "nsupported", "not supported", "newer"];
 
-/// Parts of its messages about heads and footers that name a form which no release has ever written. No checksum
-/// covers these fields.
-const NO_FORM: [&str; 2] = ["unsupported checksum type", "blob log header"];
-/// The words before the version of a table's format, and the highest one that a newer release may have written. They
-/// have come to 7 in a dozen years.
+/// Fragments of messages about header and footer fields with values that no release has ever written. No
+/// checksum covers these fields.
+const INVALID_FORMAT: [&str; 2] = ["unsupported checksum type", "blob log header"];
+/// The text that precedes an SST format version, and the highest version that a newer release could plausibly
+/// have written. It has reached 7 in a dozen years.
 const TABLE_FORMAT: (&str, u64) = ("unsupported format_version ", 14);
 
-/// Parts of its message if the file `CURRENT` names another one that was never there.
-const MISLED: [&str; 2] = ["/MANIFEST-", "No such file or directory"];
+/// Fragments of the message for a `CURRENT` file that names a nonexistent MANIFEST.
+const MISSING_MANIFEST: [&str; 2] = ["/MANIFEST-", "No such file or directory"];
 
-/// Whether a message of RocksDB leaves no doubt that a file is damaged.
-fn tells_of_damage(message: &str) -> bool {
-    let (words, highest) = TABLE_FORMAT;
-    let format = message.split_once(words).and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
-    MISLED.iter().all(|part| message.contains(part))
-        || NO_FORM.iter().any(|part| message.contains(part))
+/// Returns whether a RocksDB message definitely indicates corruption.
+fn indicates_corruption(message: &str) -> bool {
+    let (prefix, highest) = TABLE_FORMAT;
+    let format = message.split_once(prefix).and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+    MISSING_MANIFEST.iter().all(|part| message.contains(part))
+        || INVALID_FORMAT.iter().any(|part| message.contains(part))
         || format > Some(highest)
-        || message.starts_with(CORRUPTION) && !NO_DAMAGE.iter().any(|part| message.contains(part))
+        || message.starts_with(CORRUPTION) && !NOT_CORRUPTION.iter().any(|part| message.contains(part))
 }
 
 impl StorageError {
-    /// True if the files certainly hold something else than what was written to them. Another try changes
-    /// nothing of that, and other replicas have what is lost here.
-    pub fn is_damage(&self) -> bool {
+    /// Returns whether the files are definitely corrupt. Retrying does not help then, but other replicas have
+    /// the lost data.
+    pub fn is_corruption(&self) -> bool {
         match self {
-            Self::Database { reason, .. } => tells_of_damage(reason),
-            Self::Poisoned(first) => first.is_damage(),
-            // A newer release wrote what only that one understands.
+            Self::Database { reason, .. } => indicates_corruption(reason),
+            Self::Poisoned(first) => first.is_corruption(),
+            // A higher version was written by a newer release.
             Self::Corrupt { source: DecodeError::Version { found, known, .. }, .. } => found <= known,
             Self::Corrupt { source: DecodeError::UnknownTag { .. }, .. } | Self::File { .. } => false,
             Self::Corrupt { .. }
             | Self::Inconsistent { .. }
-            | Self::DamagedLog { .. }
-            | Self::DamagedFile { .. }
+            | Self::CorruptLog { .. }
+            | Self::CorruptFile { .. }
             | Self::LogBehindState { .. } => true,
         }
     }
 
-    /// The error for a fault among the files of the database in `dir`.
-    pub fn faulty(dir: &Path, fault: &Fault) -> Self {
+    /// Converts a `fault` found in the files of the database in `dir`.
+    pub fn from_manifest_error(dir: &Path, fault: &ManifestError) -> Self {
         match fault {
-            Fault::Damaged { file, why } => Self::DamagedFile { path: dir.join(file), why: why.clone() },
-            Fault::Unknown { .. } => {
-                Self::Database { action: "reading the list of files", reason: fault.to_string() }
+            ManifestError::Corrupt { file, reason: why } => {
+                Self::CorruptFile { path: dir.join(file), why: why.clone() }
+            }
+            ManifestError::Unknown { .. } => {
+                Self::Database { action: "reading the MANIFEST", reason: fault.to_string() }
             }
         }
     }
@@ -156,15 +159,15 @@ impl From<StorageError> for std::io::Error {
     }
 }
 
-/// An answer to a caller whose request could not be carried out.
+/// The error returned to a client whose request failed.
 ///
-/// Every front maps it with one exhaustive `match`; [`Error::code`] is stable.
+/// Each API maps it with one exhaustive `match`. [`Error::code`] is stable.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// The request is malformed or asks for what can't be.
+    /// The request is malformed or invalid.
     #[error("{0}")]
     Invalid(String),
-    /// A stated limit is exceeded.
+    /// A size limit is exceeded.
     #[error("{what} is {size} bytes, and the limit is {limit} ({option})")]
     TooLarge {
         /// What is too large.
@@ -176,23 +179,21 @@ pub enum Error {
         /// The configuration option that sets the limit.
         option: &'static str,
     },
-    /// The named thing does not exist.
+    /// The requested resource does not exist.
     #[error("{0}")]
     NotFound(String),
     /// Credentials are missing or wrong.
     #[error("{0}")]
     Unauthorized(String),
-    /// A web page that a node serves may only read. Not carried out.
-    #[error(
-        "the web pages of node {node} may only read; start it with `--console full` if they are to write as well"
-    )]
+    /// The console is read-only on this node. Not executed.
+    #[error("the console of node {node} is read-only; start the node with `--console full` to allow writes")]
     ReadOnly {
         /// The node.
         node: NodeId,
     },
-    /// The caller may not do it, or a change of users and roles can't be.
+    /// Authentication or authorization failed, or a change to users or roles is invalid.
     #[error(transparent)]
-    Access(#[from] AccessRefusal),
+    Access(#[from] AuthError),
     /// The write's condition did not hold.
     #[error("the condition does not hold: the key's modification revision is {mod_revision}")]
     ConditionFailed {
@@ -201,105 +202,104 @@ pub enum Error {
         /// The store's revision at that time.
         revision: i64,
     },
-    /// A lease that the request names does not exist, or has ended.
+    /// The lease does not exist or has expired.
     #[error("lease {id} does not exist")]
     LeaseNotFound {
-        /// The lease.
+        /// The lease id.
         id: i64,
     },
-    /// The lease to be granted exists already.
-    #[error("lease {id} exists already; choose another id, or none to be given one")]
+    /// The lease to be granted already exists.
+    #[error("lease {id} already exists; choose another id, or omit it to have one assigned")]
     LeaseExists {
-        /// The lease.
+        /// The lease id.
         id: i64,
     },
-    /// The time to live that is asked for is longer than a lease may live.
-    #[error("a time to live of {ttl} s is too long; the limit is {limit} s")]
+    /// The requested lease TTL exceeds the maximum.
+    #[error("lease TTL of {ttl} s exceeds the limit of {limit} s")]
     LeaseTtlTooLarge {
-        /// What was asked for, in seconds.
+        /// The requested TTL, in seconds.
         ttl: i64,
-        /// The longest, in seconds.
+        /// The maximum TTL, in seconds.
         limit: i64,
     },
-    /// A put that keeps a key's value or lease met no key.
-    #[error("the key whose value or lease should be kept does not exist")]
+    /// A put that keeps the current value or lease found no key.
+    #[error("cannot keep the value or lease of a key that does not exist")]
     KeyNotFound,
     /// A transaction would change a key more than once.
     #[error(
-        "the transaction changes a key more than once; a key may be set once, and not be deleted as well"
+        "the transaction changes a key more than once; a key may be put only once, and not both put and deleted"
     )]
     DuplicateKey,
     /// A transaction has more operations than allowed.
     #[error("the transaction has {count} operations, and the limit is {limit} (max_txn_ops)")]
     TooManyOperations {
-        /// How many it has.
+        /// The number of operations.
         count: usize,
         /// The limit.
         limit: usize,
     },
-    /// A write would remove more than one may. Not carried out.
+    /// A write would delete too much at once. Not executed.
     #[error(
-        "it would delete more than {max_keys} keys, or {max_bytes} bytes of keys and values, at once; delete smaller ranges"
+        "the request would delete more than {max_keys} keys, or {max_bytes} bytes of keys and values, at once; delete smaller ranges"
     )]
     DeletionTooLarge {
-        /// The most keys.
+        /// The maximum number of keys.
         max_keys: u64,
-        /// The most bytes of keys and values.
+        /// The maximum bytes of keys and values.
         max_bytes: u64,
     },
-    /// The compares and reads of a write would look at more than they may. Not carried out.
+    /// The compares and reads of a write would scan too much. Not executed.
     #[error(
-        "its compares and reads would look at more than {max_keys} keys, or {max_bytes} bytes of keys and values, while other writes wait; read in a request of its own"
+        "the transaction's compares and reads would scan more than {max_keys} keys, or {max_bytes} bytes of keys and values, while blocking other writes; read in a separate request"
     )]
     ScanTooLarge {
-        /// The most keys.
+        /// The maximum number of keys.
         max_keys: u64,
-        /// The most bytes of keys and values.
+        /// The maximum bytes of keys and values.
         max_bytes: u64,
     },
-    /// A read found more than one answer may hold.
+    /// The result of a read exceeds the response size limit.
     #[error(
-        "the answer would be larger than {limit} bytes; ask for fewer keys at a time, or read the range as a stream"
+        "the response would be larger than {limit} bytes; request fewer keys at a time, or stream the range"
     )]
-    AnswerTooLarge {
+    ResponseTooLarge {
         /// The limit in bytes.
         limit: usize,
     },
-    /// A write was carried out, but its answer is too large to be sent, or is no
-    /// longer known.
-    #[error("the write was carried out at revision {revision}, but its answer is not available: {reason}")]
-    AnswerLost {
-        /// The store's revision after it.
+    /// A write was executed, but its response is too large to send or is no longer stored.
+    #[error("the write was executed at revision {revision}, but its response is unavailable: {reason}")]
+    ResponseUnavailable {
+        /// The store's revision after the write.
         revision: i64,
-        /// Why.
+        /// Why the response is unavailable.
         reason: &'static str,
     },
-    /// An alarm says that there is no room for more. Not carried out.
+    /// The NOSPACE alarm is active. Not executed.
     #[error(
-        "the NOSPACE alarm is raised on member {member}: nothing more is stored; delete what is not needed and compact (`kvorum compact REVISION`), enlarge the disk, or raise `quota_bytes`. It ends by itself once there is room, or by `etcdctl alarm disarm` if somebody raised it"
+        "the NOSPACE alarm is raised on member {member}: no more data is accepted; delete unneeded keys and compact (`kvorum compact REVISION`), enlarge the disk, or raise `quota_bytes`. The alarm clears automatically once there is space; if it was raised manually, run `etcdctl alarm disarm`"
     )]
     NoSpace {
-        /// The first member that it is raised on.
+        /// The first member with the alarm.
         member: u64,
     },
-    /// The keys with a prefix would take more bytes together than their quota permits. Not carried out.
+    /// The write would exceed the quota of a key prefix. Not executed.
     #[error(
-        "the quota of {prefix:?} is {limit} bytes, and with this write its keys would take {bytes}; delete some of them, or have an administrator raise it (`kvorum quota set`)"
+        "the quota of {prefix:?} is {limit} bytes, and this write would bring its usage to {bytes}; delete some keys, or ask an administrator to raise the quota (`kvorum quota set`)"
     )]
     QuotaExceeded {
         /// The prefix that has the quota, as text.
         prefix: String,
-        /// The most bytes of keys and values.
+        /// The quota, in bytes of keys and values.
         limit: u64,
-        /// The bytes that they would take.
+        /// The usage that the write would result in.
         bytes: u64,
     },
-    /// An alarm says that the data may be damaged. Not carried out.
+    /// The CORRUPT alarm is active. Not executed.
     #[error(
-        "the CORRUPT alarm is raised on member {member}: keys are neither read nor changed; replace damaged members, and disarm it (`etcdctl alarm disarm`)"
+        "the CORRUPT alarm is raised on member {member}: reads and writes are rejected; replace the corrupt members, then run `etcdctl alarm disarm`"
     )]
-    Corrupt {
-        /// The first member that it is raised on.
+    CorruptAlarm {
+        /// The first member with the alarm.
         member: u64,
     },
     /// The idempotency key was used by another write.
@@ -311,61 +311,60 @@ pub enum Error {
         "the request's stamp is too old or from another cluster, and this attempt was not executed; retry with a new stamp only if no earlier attempt can have been executed"
     )]
     StaleStamp,
-    /// The node or cluster is in a state in which the call makes no sense.
+    /// The request conflicts with the current state of the node or cluster.
     #[error("{message}")]
     Conflict {
         /// A stable code: `already_initialized`, `membership_change_in_progress`, …
         code: &'static str,
-        /// What to do.
+        /// The problem and its remedy.
         message: String,
     },
-    /// The revision asked for was compacted.
+    /// The requested revision has been compacted.
     #[error("revision {requested} has been compacted; the oldest that can be read is {oldest}")]
     Compacted {
-        /// The revision asked for.
+        /// The requested revision.
         requested: i64,
         /// The oldest readable revision.
         oldest: i64,
     },
-    /// The revision asked for is not written yet.
+    /// The requested revision does not exist yet.
     #[error("revision {requested} is in the future; the current one is {current}")]
     FutureRevision {
-        /// The revision asked for.
+        /// The requested revision.
         requested: i64,
         /// The current revision.
         current: i64,
     },
-    /// This node is not the leader, and the call may not be forwarded again.
-    /// The request was certainly not carried out.
+    /// This node is not the leader, and the request may not be forwarded again. Not executed.
     #[error("node {node} is not the leader{}", leader.as_ref().map(|(id, addr)| format!("; node {id} at {addr} is")).unwrap_or_default())]
     NotLeader {
-        /// The node that answers.
+        /// The responding node.
         node: NodeId,
-        /// The leader it knows of, with its peer address.
+        /// The known leader, with its peer address.
         leader: Option<(NodeId, String)>,
     },
-    /// The cluster has no leader or no majority. Not carried out.
+    /// The cluster has no leader or no quorum. Not executed.
     #[error("{reason}")]
     Unavailable {
-        /// Why, and what to do.
+        /// The cause and its remedy.
         reason: String,
-        /// When a retry makes sense.
+        /// How long to wait before retrying.
         retry_after: Duration,
-        /// True if the node has no cluster and is not about to get one, so that waiting does not help.
+        /// Whether the node neither belongs to a cluster nor is joining one, so that waiting will not help.
         has_no_cluster: bool,
     },
-    /// Refused for the sake of others. Not carried out.
-    #[error("{reason} (limit: {}); it was not carried out, try again in {} s", bound.name(), whole_seconds(*retry_after))]
+    /// The request was shed because of overload or throttling. Not executed.
+    #[error("{reason} (limit: {}); not executed, retry in {} s", limit.name(), whole_seconds(*retry_after))]
     Overloaded {
-        /// The bound that refused it.
-        bound: Bound,
-        /// The node, and the caller if that alone is held back.
+        /// The limit that was reached.
+        limit: LimitKind,
+        /// A description naming the node, and the caller if only that caller is throttled.
         reason: String,
-        /// When a retry makes sense.
+        /// How long to wait before retrying.
         retry_after: Duration,
     },
-    /// A read took too long. Nothing was changed.
-    #[error("no answer within {0:?}; nothing was changed, retry")]
+    /// A read timed out. Nothing was changed.
+    #[error("read timed out after {0:?}; nothing was changed, retry")]
     ReadTimeout(Duration),
     /// A write's outcome is unknown: it may still commit.
     #[error(
@@ -375,25 +374,25 @@ pub enum Error {
         /// What happened to the request.
         reason: String,
     },
-    /// The operation works but did not end in time; it goes on.
+    /// The operation did not finish in time, and continues in the background.
     #[error("{0}")]
     StillRunning(String),
-    /// A node has not caught up with the log within the time limit; it goes on.
+    /// A node did not catch up with the log in time, and is still catching up.
     #[error("{message}")]
     CatchUp {
-        /// What to do.
+        /// The problem and its remedy.
         message: String,
-        /// The learner's last matching log index, if it answered at all.
+        /// The learner's last matching log index, if it has responded at all.
         matched_index: Option<u64>,
         /// The leader's last log index.
         last_log_index: Option<u64>,
     },
-    /// The node can't read what was asked for, as its files are damaged there. Others may.
-    #[error("node {node} can't read it, as its data is damaged there: {reason}")]
-    Damaged {
+    /// The requested data is corrupt on this node. Other nodes may be able to serve it.
+    #[error("node {node} cannot read the requested data because its storage is corrupt: {reason}")]
+    StorageCorrupt {
         /// The node.
         node: NodeId,
-        /// How the damage shows.
+        /// How the corruption was detected.
         reason: String,
     },
     /// The node is stopping because of an internal failure.
@@ -406,39 +405,39 @@ pub enum Error {
     },
 }
 
-/// The pause that a client is told to make before it tries an unavailable cluster again.
+/// The default delay that clients are asked to wait before retrying.
 pub const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The whole seconds to wait before a retry. A client that waited for zero seconds would spin.
+/// Rounds a retry delay up to whole seconds, and to at least one so that clients do not spin.
 pub fn whole_seconds(retry_after: Duration) -> u64 {
     retry_after.as_millis().div_ceil(1_000).max(1) as u64
 }
 
 impl Error {
-    /// [`Self::Unavailable`] with the usual pause.
+    /// Returns [`Self::Unavailable`] with the default retry delay.
     pub fn unavailable(reason: impl Into<String>) -> Self {
         Self::Unavailable { reason: reason.into(), retry_after: RETRY_AFTER, has_no_cluster: false }
     }
 
-    /// The same [`Self::Unavailable`], which says whether the node `lacks` a cluster.
+    /// Sets `has_no_cluster` on a [`Self::Unavailable`]. Other variants are returned unchanged.
     #[must_use]
-    pub fn without_cluster(mut self, lacks: bool) -> Self {
+    pub fn without_cluster(mut self, value: bool) -> Self {
         if let Self::Unavailable { has_no_cluster, .. } = &mut self {
-            *has_no_cluster = lacks;
+            *has_no_cluster = value;
         }
         self
     }
 
-    /// [`Self::Overloaded`] in the usual words of `bound`, with the usual pause.
-    pub fn overloaded(node: NodeId, bound: Bound) -> Self {
+    /// Returns [`Self::Overloaded`] with the default message of `limit` and the default retry delay.
+    pub fn overloaded(node: NodeId, limit: LimitKind) -> Self {
         Self::Overloaded {
-            bound,
-            reason: format!("node {node} has {}", bound.words().1),
+            limit,
+            reason: format!("node {node} has {}", limit.name_and_description().1),
             retry_after: RETRY_AFTER,
         }
     }
 
-    /// The stable machine-readable code.
+    /// Returns the stable, machine-readable error code.
     pub fn code(&self) -> &'static str {
         match self {
             Self::Invalid(_) => "invalid_request",
@@ -446,7 +445,7 @@ impl Error {
             Self::NotFound(_) => "not_found",
             Self::Unauthorized(_) => "invalid_cluster_secret",
             Self::ReadOnly { .. } => "read_only",
-            Self::Access(refusal) => refusal.code(),
+            Self::Access(error) => error.code(),
             Self::ConditionFailed { .. } => "condition_failed",
             Self::LeaseNotFound { .. } => "lease_not_found",
             Self::LeaseExists { .. } => "lease_exists",
@@ -456,11 +455,11 @@ impl Error {
             Self::TooManyOperations { .. } => "too_many_operations",
             Self::DeletionTooLarge { .. } => "deletion_too_large",
             Self::ScanTooLarge { .. } => "scan_too_large",
-            Self::AnswerTooLarge { .. } => "response_too_large",
-            Self::AnswerLost { .. } => "response_unavailable",
+            Self::ResponseTooLarge { .. } => "response_too_large",
+            Self::ResponseUnavailable { .. } => "response_unavailable",
             Self::NoSpace { .. } => "no_space",
             Self::QuotaExceeded { .. } => "quota_exceeded",
-            Self::Corrupt { .. } => "corrupt_alarm",
+            Self::CorruptAlarm { .. } => "corrupt_alarm",
             Self::IdempotencyMismatch => "idempotency_mismatch",
             Self::StaleStamp => "stale_stamp",
             Self::Conflict { code, .. } => code,
@@ -468,11 +467,11 @@ impl Error {
             Self::FutureRevision { .. } => "future_revision",
             Self::NotLeader { .. } => "not_leader",
             Self::Unavailable { .. } => "unavailable",
-            Self::Overloaded { bound, .. } if bound.is_one_callers() => "throttled",
+            Self::Overloaded { limit, .. } if limit.is_per_caller() => "throttled",
             Self::Overloaded { .. } => "overloaded",
             Self::ReadTimeout(_) | Self::StillRunning(_) | Self::CatchUp { .. } => "timeout",
             Self::Unknown { .. } => "outcome_unknown",
-            Self::Damaged { .. } => "storage_corrupt",
+            Self::StorageCorrupt { .. } => "storage_corrupt",
             Self::Internal { .. } => "internal",
         }
     }
@@ -483,12 +482,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_that_names_no_known_checksum_is_damaged_and_one_of_a_newer_format_is_not() {
-        let is_damage = |reason: &str| {
-            StorageError::Database { action: "opening the database", reason: reason.to_owned() }.is_damage()
+    fn unknown_checksum_type_is_corruption_but_newer_format_is_not() {
+        let is_corruption = |reason: &str| {
+            StorageError::Database { action: "opening the database", reason: reason.to_owned() }
+                .is_corruption()
         };
-        assert!(is_damage("Corruption: Corrupt or unsupported checksum type: 12 in /data/000018.sst"));
-        assert!(!is_damage(
+        assert!(is_corruption("Corruption: Corrupt or unsupported checksum type: 12 in /data/000018.sst"));
+        assert!(!is_corruption(
             "Corruption: Corrupt or unsupported format_version 8 for magic 7 in /data/000018.sst"
         ));
     }

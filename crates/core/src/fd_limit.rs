@@ -1,89 +1,90 @@
-//! How many files the process may have open, and who may open how many of them.
+//! The file descriptor limit, and how it is divided between databases and connections.
 //!
-//! A connection takes a descriptor, and so does each file of the two databases. A node that finds
-//! none for a file of its log must stop, so connections get what the files leave ([`Shares`]), and
-//! `connections` gives these places out.
+//! Every connection and every open file of the two databases uses a descriptor. A node that cannot open a
+//! Raft log file must stop, so connections get only what the files leave ([`FdBudget`]). `connections`
+//! enforces that budget.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// With fewer descriptors a node with few threads does not start.
-const LEAST: usize = 256;
-/// With fewer descriptors a node warns: some hundred clients would use them up.
-pub const AMPLE: usize = 4_096;
+/// Minimum descriptor limit at which a node with few threads starts.
+const MIN_FD_LIMIT: usize = 256;
+/// Below this limit the node logs a warning, since a few hundred clients would exhaust it.
+pub const RECOMMENDED_FD_LIMIT: usize = 4_096;
 
-/// What neither databases nor accepted connections open: write-ahead logs, manifests, folders,
-/// snapshots on their way, listeners, connections that wait for a place, and this node's own calls.
-const OTHERS: usize = 128;
-/// What each thread that serves connections opens for itself, and for how many of them
-/// [`OTHERS`] has room.
-const OF_A_THREAD: usize = 4;
-const FEW_THREADS: usize = 8;
-/// The most connections, whatever the limit: each costs memory too.
-const MOST_CONNECTIONS: usize = 65_536;
+/// Descriptors reserved for everything other than table files and admitted connections: WALs, MANIFESTs,
+/// directories, snapshots in transit, listeners, connections awaiting admission, and outbound connections.
+const RESERVED_FDS: usize = 128;
+/// Descriptors that each worker thread opens for itself, and the number of threads that [`RESERVED_FDS`]
+/// already covers.
+const FDS_PER_THREAD: usize = 4;
+const RESERVED_THREADS: usize = 8;
+/// Maximum number of connections regardless of the descriptor limit, since each also uses memory.
+const MAX_CONNECTIONS: usize = 65_536;
 
-/// Raises the limit on open files as far as the process may: the one that it is given is made
-/// for programs that can't do with more.
+/// Raises the soft limit on open files to the hard limit. The default soft limit is low only for
+/// compatibility with programs that cannot handle more.
 pub fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current == limit.maximum {
         return;
     }
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(%error, limit = limit.current, "the limit on open files can't be raised");
+        tracing::warn!(%error, limit = limit.current, "failed to raise the file descriptor limit");
     }
 }
 
-/// How many files the process may have open.
+/// Returns the process's file descriptor limit.
 pub fn limit() -> usize {
     getrlimit(Resource::Nofile)
         .current
         .map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX))
 }
 
-/// How many files the process has open; zero if the system does not tell.
+/// Returns the number of open file descriptors, or zero if the OS does not expose it.
 pub fn open_files() -> usize {
-    // Reading the folder opens one more.
+    // Reading the directory opens one more.
     std::fs::read_dir("/proc/self/fd").map_or(0, |files| files.count().saturating_sub(1))
 }
 
-/// Who may open how many files.
+/// The division of the file descriptor limit among its users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shares {
-    /// Table files of the state that are kept open.
+pub struct FdBudget {
+    /// Open table files of the state database.
     pub state: usize,
-    /// Table files of the log that are kept open.
+    /// Open table files of the Raft log database.
     pub log: usize,
-    /// Connections that clients have made.
+    /// Client connections.
     pub clients: usize,
-    /// Connections that clients leave to members, and to newcomers who may turn out to be members.
+    /// Connections reserved for peers, and for new connections that may turn out to be peers.
     pub spare: usize,
 }
 
-impl Shares {
-    /// The shares in `limit` descriptors, with `threads` that serve connections.
-    pub fn of(limit: usize, threads: usize) -> Self {
-        // More would make the databases no faster: a file that is closed is opened again.
+impl FdBudget {
+    /// Divides `limit` descriptors, for a node with `threads` worker threads.
+    pub fn new(limit: usize, threads: usize) -> Self {
+        // More would not speed up the databases, which reopen closed files on demand.
         let (state, log) = ((limit / 4).min(512), (limit / 8).min(256));
-        let others = OTHERS + of_threads(threads);
-        let connections = limit.saturating_sub(state + log + others).min(MOST_CONNECTIONS);
+        let reserved = RESERVED_FDS + extra_thread_fds(threads);
+        let connections = limit.saturating_sub(state + log + reserved).min(MAX_CONNECTIONS);
         let spare = (connections / 8).min(256) + (connections / 32).clamp(2, 64);
         Self { state, log, clients: connections.saturating_sub(spare), spare }
     }
 
-    /// The shares of the databases in what the process may open now.
-    pub fn now() -> Self {
-        Self::of(limit(), 0)
+    /// Returns the budget under the current limit. It ignores worker threads, so use it only for the
+    /// databases' shares.
+    pub fn current() -> Self {
+        Self::new(limit(), 0)
     }
 }
 
-/// The fewest descriptors with which a node starts that serves connections with `threads`.
-pub fn least(threads: usize) -> usize {
-    // Of each further one the databases take three eighths.
-    LEAST + (8 * of_threads(threads)).div_ceil(5)
+/// Returns the minimum descriptor limit for a node with `threads` worker threads.
+pub fn min_limit(threads: usize) -> usize {
+    // The databases take three eighths of every additional descriptor.
+    MIN_FD_LIMIT + (8 * extra_thread_fds(threads)).div_ceil(5)
 }
 
-fn of_threads(threads: usize) -> usize {
-    OF_A_THREAD * threads.saturating_sub(FEW_THREADS)
+fn extra_thread_fds(threads: usize) -> usize {
+    FDS_PER_THREAD * threads.saturating_sub(RESERVED_THREADS)
 }
 
 #[cfg(test)]
@@ -91,26 +92,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_and_connections_fit_into_every_limit() {
+    fn budget_fits_within_every_limit() {
         for threads in [0, 1, 8, 9, 64, 300, 2_048] {
-            let limits = (least(threads)..=AMPLE).chain([20_000, 65_536, 1 << 20, usize::MAX]);
+            let limits =
+                (min_limit(threads)..=RECOMMENDED_FD_LIMIT).chain([20_000, 65_536, 1 << 20, usize::MAX]);
             for limit in limits {
-                let Shares { state, log, clients, spare } = Shares::of(limit, threads);
-                let others = OTHERS + OF_A_THREAD * threads.saturating_sub(FEW_THREADS);
-                assert!(state + log + clients + spare + others <= limit, "{limit}, {threads}");
+                let FdBudget { state, log, clients, spare } = FdBudget::new(limit, threads);
+                let reserved = RESERVED_FDS + FDS_PER_THREAD * threads.saturating_sub(RESERVED_THREADS);
+                assert!(state + log + clients + spare + reserved <= limit, "{limit}, {threads}");
                 let all = state >= 64 && log >= 32 && clients >= 16 && spare >= 6;
                 assert!(all, "{limit}, {threads}");
             }
         }
-        let usual = Shares { state: 256, log: 128, clients: 432, spare: 80 };
-        assert_eq!(Shares::of(1_024, 8), usual);
+        let usual = FdBudget { state: 256, log: 128, clients: 432, spare: 80 };
+        assert_eq!(FdBudget::new(1_024, 8), usual);
     }
 
     #[test]
     fn open_files_are_counted() {
         let before = open_files();
         let files: Vec<_> = (0..50).map(|_| std::fs::File::open("/dev/null").unwrap()).collect();
-        // Other tests of this process open and close files too.
+        // Other tests in this process open and close files too.
         assert!(before > 0 && open_files() > 50 && limit() > open_files());
         drop(files);
     }

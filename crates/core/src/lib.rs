@@ -16,5 +16,5 @@ pub mod memory_budget;
 pub mod metrics;
 pub mod mutants;
 
-/// Identifies a node; no other member has it.
+/// A node's ID, unique within its cluster.
 pub type NodeId = u64;

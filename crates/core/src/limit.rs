@@ -1,116 +1,119 @@
-//! The bounds by which a node refuses calls for the sake of others.
+//! The limits at which a node sheds load.
 //!
-//! Each has one name, which stands in the error, in the metric `requests_rejected_total` and in the table of
+//! Each limit has one name, used in the error, in the metric `requests_rejected_total`, and in the table in
 //! `docs/how-to/operations.md`, "Overload".
 
 use serde::{Deserialize, Serialize};
 
-/// A bound that may refuse a call. The call was not carried out then.
+/// A limit that can cause a request to be rejected. A rejected request was not executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bound {
-    /// The connections and calls of those who have proven nothing.
-    Strangers,
-    /// The requests in flight at one front.
-    Requests,
-    /// The bytes of requests and answers in flight, or a caller's share of them.
-    Memory,
-    /// The calls that are carried out, of all fronts together.
-    Places,
-    /// One caller's share of those places.
-    Share,
-    /// The time that a caller waits for a write.
-    Time,
-    /// A configured limit of rate.
+pub enum LimitKind {
+    /// Connections and requests of unauthenticated clients.
+    Unauthenticated,
+    /// Requests in flight on one API.
+    InflightRequests,
+    /// Bytes of requests and responses in flight, or one caller's share of them.
+    InflightBytes,
+    /// Concurrently executing requests, across all APIs.
+    Concurrency,
+    /// One caller's fair share of the concurrency limit.
+    FairShare,
+    /// The client's deadline for a write.
+    Deadline,
+    /// A configured rate limit.
     Rate,
-    /// The configured limits of one user.
-    User,
-    /// The streams and waiting calls of one connection, or the watchers of a node.
+    /// The configured per-user limits.
+    UserInflight,
+    /// Streams and blocked requests per connection, or watchers per node.
     Streams,
-    /// The calls that wait for a lock or for leadership.
-    Waiting,
-    /// The writes that wait for their outcome.
-    Backlog,
-    /// The renewals of leases that wait to be proposed.
-    Renewals,
-    /// The passwords that wait to be checked.
-    Logins,
-    /// The backups and snapshots that are being made or read.
+    /// Requests waiting for a lock or an election.
+    LockWaiters,
+    /// Pending proposals.
+    PendingProposals,
+    /// Lease renewals waiting to be proposed.
+    LeaseKeepalives,
+    /// Queued password checks.
+    PasswordChecks,
+    /// Backups and snapshots being created or read.
     Exports,
 }
 
-impl Bound {
-    /// All of them.
+impl LimitKind {
+    /// Every limit.
     pub const ALL: [Self; 14] = [
-        Self::Strangers,
-        Self::Requests,
-        Self::Memory,
-        Self::Places,
-        Self::Share,
-        Self::Time,
+        Self::Unauthenticated,
+        Self::InflightRequests,
+        Self::InflightBytes,
+        Self::Concurrency,
+        Self::FairShare,
+        Self::Deadline,
         Self::Rate,
-        Self::User,
+        Self::UserInflight,
         Self::Streams,
-        Self::Waiting,
-        Self::Backlog,
-        Self::Renewals,
-        Self::Logins,
+        Self::LockWaiters,
+        Self::PendingProposals,
+        Self::LeaseKeepalives,
+        Self::PasswordChecks,
         Self::Exports,
     ];
 
-    /// The name, and what a node has when the bound is reached.
-    pub const fn words(self) -> (&'static str, &'static str) {
+    /// Returns the limit's name and a description that completes "node N has …".
+    pub const fn name_and_description(self) -> (&'static str, &'static str) {
         match self {
-            Self::Strangers => ("unauthenticated", "too many calls of callers who have not logged in"),
-            Self::Requests => ("inflight_requests", "too many requests in flight"),
-            Self::Memory => {
-                ("inflight_bytes", "too many bytes in flight, or this caller's take too much of them")
+            Self::Unauthenticated => ("unauthenticated", "too many unauthenticated requests"),
+            Self::InflightRequests => ("inflight_requests", "too many requests in flight"),
+            Self::InflightBytes => {
+                ("inflight_bytes", "too many bytes in flight, in total or for this caller")
             }
-            Self::Places => ("concurrency", "too many calls in progress"),
-            Self::Share => ("fair_share", "too many calls of this caller in progress"),
-            Self::Time => ("deadline", "too many writes to answer this one in time"),
-            Self::Rate => ("rate", "more calls of this caller than its limit allows"),
-            Self::User => ("user_inflight", "too much of this user in flight"),
+            Self::Concurrency => ("concurrency", "too many concurrent requests"),
+            Self::FairShare => ("fair_share", "too many concurrent requests from this caller"),
+            Self::Deadline => {
+                ("deadline", "too many pending writes to complete this one before its deadline")
+            }
+            Self::Rate => ("rate", "more requests from this caller than its rate limit allows"),
+            Self::UserInflight => ("user_inflight", "too many requests or bytes in flight for this user"),
             Self::Streams => ("streams", "too many streams or watchers"),
-            Self::Waiting => ("lock_waiters", "too many calls that wait for a lock or for leadership"),
-            Self::Backlog => ("pending_proposals", "too many writes waiting for their outcome"),
-            Self::Renewals => ("lease_keepalives", "too many renewals of leases waiting"),
-            Self::Logins => ("password_checks", "too many passwords waiting to be checked"),
+            Self::LockWaiters => ("lock_waiters", "too many requests waiting for a lock or an election"),
+            Self::PendingProposals => ("pending_proposals", "too many pending proposals"),
+            Self::LeaseKeepalives => ("lease_keepalives", "too many pending lease renewals"),
+            Self::PasswordChecks => ("password_checks", "too many pending password checks"),
             Self::Exports => ("exports", "too many backups or snapshots in progress"),
         }
     }
 
-    /// The name in errors, metrics and the manual.
+    /// Returns the name used in errors, metrics and the manual.
     pub const fn name(self) -> &'static str {
-        self.words().0
+        self.name_and_description().0
     }
 
-    /// True if it holds back one caller, while the node has room for others.
-    pub const fn is_one_callers(self) -> bool {
-        matches!(self, Self::Share | Self::Rate | Self::User)
+    /// Returns whether the limit throttles a single caller while the node still has capacity for others.
+    pub const fn is_per_caller(self) -> bool {
+        matches!(self, Self::FairShare | Self::Rate | Self::UserInflight)
     }
 }
 
-/// Kinds of calls. Each has places of its own, so that none can take all.
+/// Request classes for admission control. Each has its own concurrency limit, so that none can starve the
+/// others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum CallKind {
+pub enum RequestClass {
     /// Reads of single keys.
     Reads,
     /// Reads of ranges.
     Ranges,
-    /// Changes of keys, and new leases.
+    /// Key writes and lease grants.
     Writes,
     /// New watchers.
     Watches,
-    /// The care for cluster and users: members, logins, compactions, alarms, and the ends of leases.
+    /// Cluster and user administration: membership, logins, compactions, alarms and lease revocations.
     Administration,
 }
 
-impl CallKind {
-    /// All of them.
+impl RequestClass {
+    /// All request classes.
     pub const ALL: [Self; 5] = [Self::Reads, Self::Ranges, Self::Writes, Self::Watches, Self::Administration];
 
-    /// The name in options, messages and figures.
+    /// Returns the name used in options, messages and metrics.
     pub fn name(self) -> &'static str {
         match self {
             Self::Reads => "reads",

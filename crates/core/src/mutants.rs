@@ -1,48 +1,47 @@
-//! Bugs that are planted on purpose, to show that the fault tests would find them.
+//! Deliberately planted bugs, which show that the fault tests can detect them.
 //!
-//! They are compiled into this crate's own tests, and into a build with the feature `mutants`;
-//! otherwise the compiler removes them. The variable `KVORUM_MUTANT` names the one that is awake,
-//! and without it none is. A build for users must never have that feature, and a node with a
-//! mutant awake says so when it starts.
+//! Mutants are compiled only into this crate's tests and into builds with the `mutants` feature.
+//! `KVORUM_MUTANT` selects the active one; by default none is active. Release builds must never enable the
+//! feature, and a node with an active mutant logs a warning at startup.
 
 use std::sync::OnceLock;
 
-/// The variable that wakes a mutant.
-const VARIABLE: &str = "KVORUM_MUTANT";
+/// The environment variable that activates a mutant.
+const ENV_VAR: &str = "KVORUM_MUTANT";
 
 /// A planted bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
-    /// The log is acknowledged before it is on disk.
+    /// Log entries are acknowledged before they are fsynced.
     AcknowledgeUnsynced,
     /// A linearizable read is served without the read index.
     ReadWithoutIndex,
-    /// A restarted leader goes on in its old term.
+    /// A restarted leader resumes leadership in its old term.
     LeaderRestore,
     /// The first command after a restart is applied twice.
     ApplyTwice,
     /// A write with a stale stamp is executed.
     LateDuplicate,
-    /// The vote is not written.
+    /// The vote is not persisted.
     ForgetVote,
-    /// A watch from a compacted revision begins behind the gap.
+    /// A watch from a compacted revision silently skips the gap.
     WatchGap,
-    /// A snapshot counts as applied before its data is there.
+    /// A snapshot is marked as applied before its data is installed.
     TornInstall,
-    /// A deposed leader ends leases.
+    /// A deposed leader expires leases.
     DeposedLessor,
-    /// Rights are not asked for inside a transaction, at whatever depth.
+    /// Permissions are not checked inside a transaction, at any depth.
     UncheckedTxn,
-    /// A new leader leaves the first log entry out of what it archives.
+    /// A new leader omits the first log entry from the archive.
     ArchiveGap,
-    /// A state is passed on and taken over without a look at its checksums.
+    /// A state transfer is sent and installed without verifying its checksums.
     TakeOverUnread,
-    /// A node whose log has lost its last entries goes on voting.
+    /// A node that has lost the tail of its log keeps voting.
     VoteAfterLoss,
 }
 
 impl Mutant {
-    /// All of them.
+    /// All mutants.
     pub const ALL: [Self; 13] = [
         Self::AcknowledgeUnsynced,
         Self::ReadWithoutIndex,
@@ -59,7 +58,7 @@ impl Mutant {
         Self::VoteAfterLoss,
     ];
 
-    /// Its name in `KVORUM_MUTANT`.
+    /// Returns the mutant's name in `KVORUM_MUTANT`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::AcknowledgeUnsynced => "acknowledge-unsynced",
@@ -78,24 +77,24 @@ impl Mutant {
         }
     }
 
-    /// Whether the bug is there.
+    /// Returns whether this mutant is active.
     #[inline]
-    pub fn is_awake(self) -> bool {
-        cfg!(any(test, feature = "mutants")) && awake() == Some(self)
+    pub fn is_active(self) -> bool {
+        cfg!(any(test, feature = "mutants")) && active() == Some(self)
     }
 }
 
-fn awake() -> Option<Mutant> {
-    static AWAKE: OnceLock<Option<Mutant>> = OnceLock::new();
-    *AWAKE.get_or_init(|| {
-        let named = std::env::var(VARIABLE).ok()?;
+fn active() -> Option<Mutant> {
+    static ACTIVE: OnceLock<Option<Mutant>> = OnceLock::new();
+    *ACTIVE.get_or_init(|| {
+        let named = std::env::var(ENV_VAR).ok()?;
         Mutant::ALL.into_iter().find(|mutant| mutant.name() == named)
     })
 }
 
-/// Says in the log which bug is awake, if any.
+/// Logs a warning if a mutant is active.
 pub fn announce() {
-    if let Some(mutant) = Mutant::ALL.into_iter().find(|mutant| mutant.is_awake()) {
+    if let Some(mutant) = Mutant::ALL.into_iter().find(|mutant| mutant.is_active()) {
         tracing::warn!(mutant = mutant.name(), "THIS NODE HAS A PLANTED BUG; it is for tests and loses data");
     }
 }
@@ -105,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_mutant_has_a_test_that_is_to_catch_it() {
+    fn every_mutant_has_a_test_that_catches_it() {
         let lines = include_str!("../../../tests/mutants.txt").lines().filter(|line| !line.starts_with('#'));
         let named: Vec<_> = lines.filter_map(|line| line.split(' ').next()).collect();
         assert_eq!(named, Mutant::ALL.map(Mutant::name));

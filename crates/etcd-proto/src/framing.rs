@@ -1,43 +1,42 @@
-//! gRPC's framing: each message comes after a byte that says whether it is compressed, and four
-//! bytes with its length.
+//! gRPC message framing: each message is preceded by a compression flag byte and a four-byte length.
 
 use bytes::{BufMut as _, BytesMut};
 use tonic::Status;
 
-/// Bytes before each message.
+/// Length of the prefix before each message.
 pub const PREFIX_BYTES: usize = 5;
 
-/// The bytes before a message, read.
+/// A parsed message prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Prefix {
-    /// True if the message is compressed.
+    /// Whether the message is compressed.
     pub is_compressed: bool,
-    /// Bytes of the message.
+    /// Length of the message in bytes.
     pub length: usize,
 }
 
 impl Prefix {
-    /// Reads the prefix that `bytes` begin with; `None` until all of it is there.
-    pub fn of(bytes: &[u8]) -> Option<Self> {
+    /// Parses the prefix at the start of `bytes`; `None` if it is incomplete.
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
         let [flag, length @ ..] = *bytes.first_chunk::<PREFIX_BYTES>()?;
         Some(Self { is_compressed: flag != 0, length: u32::from_be_bytes(length) as usize })
     }
 }
 
-/// Tells whether `bytes` are one message with its prefix.
-pub fn is_whole(bytes: &[u8]) -> bool {
-    Prefix::of(bytes).is_some_and(|prefix| bytes.len() - PREFIX_BYTES == prefix.length)
+/// Returns whether `bytes` is exactly one message with its prefix.
+pub fn is_single_message(bytes: &[u8]) -> bool {
+    Prefix::parse(bytes).is_some_and(|prefix| bytes.len() - PREFIX_BYTES == prefix.length)
 }
 
-/// Writes the prefix of a message of `length` bytes that is not compressed.
+/// Writes the prefix of an uncompressed message of `length` bytes.
 pub(crate) fn put_prefix(framed: &mut BytesMut, length: u32) {
     framed.put_u8(0);
     framed.put_u32(length);
 }
 
-/// The refusal of a message above the limit, as etcd's own library words it.
-pub(crate) fn too_large(length: usize, most: usize) -> Status {
-    Status::resource_exhausted(format!("grpc: received message larger than max ({length} vs. {most})"))
+/// Returns the error for an oversized message, in the wording of etcd's gRPC library.
+pub(crate) fn too_large(length: usize, max_bytes: usize) -> Status {
+    Status::resource_exhausted(format!("grpc: received message larger than max ({length} vs. {max_bytes})"))
 }
 
 #[cfg(test)]
@@ -45,15 +44,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_is_read_as_it_was_written() {
+    fn prefix_round_trips() {
         let mut framed = BytesMut::new();
         put_prefix(&mut framed, 70_000);
-        assert_eq!(Prefix::of(&framed), Some(Prefix { is_compressed: false, length: 70_000 }));
-        assert_eq!(Prefix::of(&framed[..4]), None);
-        assert!(!is_whole(&framed));
+        assert_eq!(Prefix::parse(&framed), Some(Prefix { is_compressed: false, length: 70_000 }));
+        assert_eq!(Prefix::parse(&framed[..4]), None);
+        assert!(!is_single_message(&framed));
         framed.extend_from_slice(&vec![1; 70_000]);
-        assert!(is_whole(&framed));
+        assert!(is_single_message(&framed));
         framed.put_u8(1);
-        assert!(!is_whole(&framed));
+        assert!(!is_single_message(&framed));
     }
 }

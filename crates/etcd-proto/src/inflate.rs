@@ -1,7 +1,7 @@
-//! Requests that were compressed with gzip, as they were before.
+//! Decompression of gzip-compressed requests.
 //!
-//! Services then need to know nothing of it, and the memory that such requests take is counted and
-//! bounded as that of others.
+//! Services then need no gzip support, and the memory of such requests is counted and limited like that of
+//! any other.
 
 use std::io::Read as _;
 
@@ -14,13 +14,12 @@ use http_body_util::{BodyExt as _, StreamBody};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::aside;
 use crate::framing::{PREFIX_BYTES, Prefix, put_prefix, too_large};
+use crate::offload;
 
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
-/// Tells whether the messages of a call with these `headers` may be compressed with gzip. The
-/// headers do not say so any more afterwards.
+/// Returns whether `headers` declare gzip compression, and removes that declaration.
 pub fn take_gzip(headers: &mut HeaderMap) -> bool {
     let is_gzip = headers.get(ENCODING).is_some_and(|encoding| encoding == "gzip");
     if is_gzip {
@@ -29,74 +28,75 @@ pub fn take_gzip(headers: &mut HeaderMap) -> bool {
     is_gzip
 }
 
-/// The messages of `body`, each of at most `most` bytes before and after.
-pub fn inflated<B>(body: B, most: usize) -> Body
+/// Decompresses the messages of `body`, each limited to `max_bytes` both before and after decompression.
+pub fn inflated<B>(body: B, max_bytes: usize) -> Body
 where
     B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
 {
-    let reading = Some((body, BytesMut::new()));
-    Body::new(StreamBody::new(stream::unfold(reading, move |reading| async move {
-        let (mut body, mut arrived) = reading?;
-        match next(&mut body, &mut arrived, most).await {
+    let state = Some((body, BytesMut::new()));
+    Body::new(StreamBody::new(stream::unfold(state, move |state| async move {
+        let (mut body, mut buffer) = state?;
+        match next(&mut body, &mut buffer, max_bytes).await {
             Ok(None) => None,
-            Ok(Some(message)) => Some((Ok(Frame::data(message)), Some((body, arrived)))),
+            Ok(Some(message)) => Some((Ok(Frame::data(message)), Some((body, buffer)))),
             Err(status) => Some((Err(status), None)),
         }
     })))
 }
 
-/// The next message with its prefix, once all of it has arrived.
-async fn next<B>(body: &mut B, arrived: &mut BytesMut, most: usize) -> Result<Option<Bytes>, Status>
+/// Returns the next message with its prefix, once it is complete.
+async fn next<B>(body: &mut B, buffer: &mut BytesMut, max_bytes: usize) -> Result<Option<Bytes>, Status>
 where
     B: HttpBody<Data = Bytes, Error = Status> + Unpin,
 {
     loop {
-        if let Some(Prefix { is_compressed, length }) = Prefix::of(arrived) {
-            if length > most {
-                return Err(too_large(length, most));
+        if let Some(Prefix { is_compressed, length }) = Prefix::parse(buffer) {
+            if length > max_bytes {
+                return Err(too_large(length, max_bytes));
             }
-            if arrived.len() >= PREFIX_BYTES + length {
-                let mut message = arrived.split_to(PREFIX_BYTES + length).freeze();
+            if buffer.len() >= PREFIX_BYTES + length {
+                let mut message = buffer.split_to(PREFIX_BYTES + length).freeze();
                 if !is_compressed {
                     return Ok(Some(message));
                 }
                 message.advance(PREFIX_BYTES);
                 let length = inflated_length(&message);
-                if length > most {
-                    return Err(too_large(length, most));
+                if length > max_bytes {
+                    return Err(too_large(length, max_bytes));
                 }
-                return aside(length, move || inflate(&message, length)).await?.map(Some);
+                return offload(length, move || inflate(&message, length)).await?.map(Some);
             }
         }
         match body.frame().await {
-            // Trailers of a request say nothing.
-            Some(frame) => arrived.extend_from_slice(&frame?.into_data().unwrap_or_default()),
-            None if arrived.is_empty() => return Ok(None),
-            None => return Err(Status::internal("the request broke off")),
+            // Request trailers are ignored.
+            Some(frame) => buffer.extend_from_slice(&frame?.into_data().unwrap_or_default()),
+            None if buffer.is_empty() => return Ok(None),
+            None => return Err(Status::internal("the request is truncated")),
         }
     }
 }
 
-/// The length that a message says it had, at its end.
+/// Returns the uncompressed length declared in the gzip trailer.
 fn inflated_length(message: &[u8]) -> usize {
     message.last_chunk().map_or(0, |length| u32::from_le_bytes(*length) as usize)
 }
 
-/// Takes no more memory than for `length`, whatever the message becomes.
+/// Decompresses a message, using memory only for its declared `length` whatever its real size.
 fn inflate(message: &[u8], length: usize) -> Result<Bytes, Status> {
-    let broken = |reason: String| {
+    let decompress_error = |reason: String| {
         Status::internal(format!("grpc: failed to decompress the received message: {reason}"))
     };
     let mut inflated = BytesMut::with_capacity(PREFIX_BYTES + length);
-    put_prefix(&mut inflated, u32::try_from(length).map_err(|error| broken(error.to_string()))?);
+    put_prefix(&mut inflated, u32::try_from(length).map_err(|error| decompress_error(error.to_string()))?);
     let mut inflated = inflated.writer();
-    // One more, so that its end is looked at.
-    let mut whole = GzDecoder::new(message).take(length as u64 + 1);
-    let found = std::io::copy(&mut whole, &mut inflated).map_err(|error| broken(error.to_string()))?;
+    // Read one extra byte, so that the decoder reaches the end of the stream and verifies it.
+    let mut decoder = GzDecoder::new(message).take(length as u64 + 1);
+    let found =
+        std::io::copy(&mut decoder, &mut inflated).map_err(|error| decompress_error(error.to_string()))?;
     if found == length as u64 {
         Ok(inflated.into_inner().freeze())
     } else {
-        Err(broken("its length is another one than it says".to_owned()))
+        Err(decompress_error("its length differs from the declared one".to_owned()))
     }
 }
 
@@ -110,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    const MOST: usize = 1 << 20;
+    const MAX_BYTES: usize = 1 << 20;
 
     fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
         [&[flag][..], &(message.len() as u32).to_be_bytes(), message].concat()
@@ -123,13 +123,13 @@ mod tests {
     }
 
     async fn read(sent: &[u8], size: usize) -> Result<Bytes, Status> {
-        let parts: Vec<_> =
-            sent.chunks(size).map(|part| Ok(Frame::data(Bytes::copy_from_slice(part)))).collect();
-        Ok(inflated(StreamBody::new(stream::iter(parts)), MOST).collect().await?.to_bytes())
+        let chunks: Vec<_> =
+            sent.chunks(size).map(|chunk| Ok(Frame::data(Bytes::copy_from_slice(chunk)))).collect();
+        Ok(inflated(StreamBody::new(stream::iter(chunks)), MAX_BYTES).collect().await?.to_bytes())
     }
 
     #[tokio::test]
-    async fn messages_come_as_they_were_before() {
+    async fn messages_are_decompressed() {
         let long = b"0123456789abcdef".repeat(20_000);
         let sent = [gzipped(b"one"), framed(0, b"two"), gzipped(b""), gzipped(&long)].concat();
         let expected = [framed(0, b"one"), framed(0, b"two"), framed(0, b""), framed(0, &long)].concat();
@@ -139,28 +139,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_would_become_too_large_is_refused() {
-        assert_eq!(read(&gzipped(&vec![0; MOST]), 999).await.unwrap().len(), PREFIX_BYTES + MOST);
-        for sent in [gzipped(&vec![0; MOST + 1]), framed(1, &vec![0; MOST + 1])] {
+    async fn oversized_message_is_rejected() {
+        assert_eq!(read(&gzipped(&vec![0; MAX_BYTES]), 999).await.unwrap().len(), PREFIX_BYTES + MAX_BYTES);
+        for sent in [gzipped(&vec![0; MAX_BYTES + 1]), framed(1, &vec![0; MAX_BYTES + 1])] {
             assert_eq!(read(&sent, 9_999).await.unwrap_err().code(), Code::ResourceExhausted);
         }
     }
 
     #[tokio::test]
-    async fn garbage_and_halves_are_refused() {
+    async fn corrupt_and_truncated_messages_are_rejected() {
         let whole = gzipped(b"whole");
-        let mut liar = gzipped(&[0; 9_999]);
-        let end = liar.len() - 4;
-        liar[end..].copy_from_slice(&9_u32.to_le_bytes());
+        let mut wrong_length = gzipped(&[0; 9_999]);
+        let end = wrong_length.len() - 4;
+        wrong_length[end..].copy_from_slice(&9_u32.to_le_bytes());
         let half = framed(1, &[&whole[5..15], &[9, 0, 0, 0]].concat());
-        for sent in [framed(1, b"garbage\0\0\0\0"), half, whole[..20].to_vec(), vec![1], framed(1, b""), liar]
+        for sent in
+            [framed(1, b"garbage\0\0\0\0"), half, whole[..20].to_vec(), vec![1], framed(1, b""), wrong_length]
         {
             assert_eq!(read(&sent, 99).await.unwrap_err().code(), Code::Internal, "{sent:?}");
         }
     }
 
     #[test]
-    fn only_gzip_is_taken() {
+    fn take_gzip_removes_only_gzip_encoding() {
         for (encoding, is_gzip) in [("gzip", true), ("identity", false), ("deflate", false)] {
             let mut headers = HeaderMap::new();
             headers.insert(ENCODING, encoding.parse().unwrap());

@@ -1,7 +1,7 @@
 //! Field deserializers for the generated JSON code.
 //!
-//! `pbjson` is stricter than etcd's gateway in forms that real programs send: wrapped Base64, whole
-//! numbers written as floats, and `null` in a oneof. `build.rs` makes the generated code call these
+//! `pbjson` rejects some inputs that etcd's gateway accepts and real programs send: line-wrapped Base64,
+//! integers written as floats, and `null` in a oneof. `build.rs` makes the generated code call these
 //! deserializers instead of the library's.
 
 use std::fmt;
@@ -18,8 +18,8 @@ const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
 const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
 const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
 
-/// The bound on numbers that are written as floats. Parsing a larger one could round it to a
-/// neighbouring integer, such as the id of another lease.
+/// Limit on integers written as floats. Parsing a larger one could round it to a neighbouring integer, such
+/// as another lease's ID.
 const MAX_FLOAT: f64 = 1e14;
 
 const NOT_AN_INTEGER: &str = "not a number that fits the field";
@@ -28,7 +28,7 @@ const NOT_AN_INTEGER: &str = "not a number that fits the field";
 /// members of a oneof share one `slot`.
 ///
 /// # Errors
-/// If the field, or another member of its oneof, already has a value.
+/// A `duplicate_field` error if the field, or another member of its oneof, already has a value.
 pub(crate) fn set_once<T, E: Error>(
     slot: &mut Option<T>,
     name: &'static str,
@@ -61,7 +61,7 @@ impl Visitor<'_> for Base64Visitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Vec<u8>, E> {
-        // The usual form is decoded in one pass and without a copy.
+        // The common encoding is decoded in one pass, without a copy.
         let decoded = STANDARD.decode(text).or_else(|_| {
             let engine = if text.contains(['-', '_']) { &URL_SAFE } else { &STANDARD };
             engine.decode(text.replace(['\r', '\n'], ""))

@@ -1,9 +1,9 @@
-//! etcd's v3 interface as Rust types.
+//! etcd's v3 API as Rust types.
 //!
-//! Messages, clients and servers of etcd 3.7's services, generated from the definitions in
-//! `proto/`; their JSON form as etcd's own gateway speaks it; the table of all methods; and a
-//! gateway that turns calls in JSON into gRPC calls of whatever serves them. Nothing here knows
-//! what a call means or who answers it.
+//! Contains the messages, clients and servers of etcd 3.7's services, generated from the definitions in
+//! `proto/`; their JSON encoding, as used by etcd's gateway; the method table; and a gateway that turns JSON
+//! requests into gRPC requests to any service. This crate knows nothing of what a request means or how it is
+//! served.
 
 pub mod framing;
 pub mod gateway;
@@ -22,8 +22,8 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 
 pub use generated::{authpb, etcdserverpb, mvccpb, v3electionpb, v3lockpb};
 pub use inflate::{inflated, take_gzip};
-pub use methods::{METHODS, MalformedRequest, Method, UnprintableMessage, method, method_at};
-pub use offload::{LARGE_BYTES, Large, aside};
+pub use methods::{JsonEncodeError, METHODS, MalformedRequest, Method, method, method_at};
+pub use offload::{LARGE_BYTES, Large, offload};
 pub use txn_size::operations_in_txn;
 
 #[expect(missing_docs, clippy::all, clippy::pedantic, clippy::allow_attributes, reason = "generated")]
@@ -39,8 +39,8 @@ mod generated {
     }
 
     package!(etcdserverpb, "Keys, watches, leases, membership, maintenance, and users.");
-    package!(mvccpb, "What is stored, and what happens to it.");
-    package!(authpb, "Users, roles and what they may do.");
-    package!(v3lockpb, "Locks that live by a lease.");
-    package!(v3electionpb, "Elections that live by a lease.");
+    package!(mvccpb, "Key-value pairs and events.");
+    package!(authpb, "Users, roles and permissions.");
+    package!(v3lockpb, "Lease-based locks.");
+    package!(v3electionpb, "Lease-based elections.");
 }

@@ -1,8 +1,8 @@
-//! Work on large messages, beside the threads that serve.
+//! Offloads work on large messages from the async worker threads.
 //!
-//! To write 40 MB as JSON takes a thread for a good part of a second, during which it serves
-//! nobody else. Such work goes to threads that may block, as much at a time as there are
-//! processors: more would take no less time, and memory besides.
+//! Encoding 40 MB as JSON blocks a thread for most of a second, during which it serves no other request. Such
+//! work runs on the blocking pool, with at most one job per CPU: more would be no faster, and would use more
+//! memory.
 
 use std::sync::{Arc, LazyLock};
 use std::thread::available_parallelism;
@@ -10,21 +10,21 @@ use std::thread::available_parallelism;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-/// From this size on, work on a message is done aside: smaller ones take less than a millisecond.
+/// Minimum message size for offloading. Smaller messages take less than a millisecond.
 pub const LARGE_BYTES: usize = 256 << 10;
 
-/// Says of an answer, as its extension, that it is large, for the lack of a cheaper way to know.
+/// Response extension that marks a response as large, because its size is expensive to compute.
 #[derive(Debug, Clone, Copy)]
 pub struct Large;
 
-static PLACES: LazyLock<Arc<Semaphore>> =
+static PERMITS: LazyLock<Arc<Semaphore>> =
     LazyLock::new(|| Arc::new(Semaphore::new(available_parallelism().map_or(1, usize::from))));
 
-/// Does `work` on a message of `size` bytes, aside if that is large.
+/// Runs `work` on a message of `size` bytes, on the blocking pool if the message is large.
 ///
 /// # Errors
-/// `Unavailable` when the node stops meanwhile.
-pub async fn aside<T: Send + 'static>(
+/// `Unavailable` if the node stops in the meantime; `Internal` if the offloaded work panics.
+pub async fn offload<T: Send + 'static>(
     size: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
@@ -32,13 +32,13 @@ pub async fn aside<T: Send + 'static>(
         return Ok(work());
     }
     let stopped = || Status::unavailable("etcdserver: server stopped");
-    let place = Arc::clone(&PLACES).acquire_owned().await.map_err(|_| stopped())?;
-    let done = tokio::task::spawn_blocking(move || {
-        // Until it is done, also when nobody waits for it any more.
-        let _place = place;
+    let permit = Arc::clone(&PERMITS).acquire_owned().await.map_err(|_| stopped())?;
+    let task = tokio::task::spawn_blocking(move || {
+        // Hold the permit until the work is done, even if the caller has gone.
+        let _permit = permit;
         work()
     });
-    done.await.map_err(|error| if error.is_panic() { Status::internal(error.to_string()) } else { stopped() })
+    task.await.map_err(|error| if error.is_panic() { Status::internal(error.to_string()) } else { stopped() })
 }
 
 #[cfg(test)]
@@ -48,13 +48,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_what_is_large_leaves_the_thread() {
+    async fn only_large_work_is_offloaded() {
         let here = thread::current().id();
-        let at = || thread::current().id();
-        assert_eq!(aside(LARGE_BYTES - 1, at).await.unwrap(), here);
-        assert_ne!(aside(LARGE_BYTES, at).await.unwrap(), here);
+        let current_thread = || thread::current().id();
+        assert_eq!(offload(LARGE_BYTES - 1, current_thread).await.unwrap(), here);
+        assert_ne!(offload(LARGE_BYTES, current_thread).await.unwrap(), here);
         assert_eq!(
-            aside(LARGE_BYTES, || panic!("oh")).await.map(|(): ()| ()).unwrap_err().code(),
+            offload(LARGE_BYTES, || panic!("oh")).await.map(|(): ()| ()).unwrap_err().code(),
             tonic::Code::Internal
         );
     }

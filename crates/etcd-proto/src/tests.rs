@@ -1,5 +1,5 @@
-//! The interface against facts that clients of etcd rely on: JSON byte for byte, field
-//! numbers by bytes written by hand, and the table of methods.
+//! Wire compatibility tests for what etcd clients rely on: byte-exact JSON, protobuf field numbers (checked
+//! against hand-written bytes), and the method table.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use crate::mvccpb::{Event, KeyValue, event::EventType};
 use crate::{FILE_DESCRIPTOR_SET, METHODS, Method, method, method_at};
 
 fn at(path: &str) -> &'static Method {
-    method_at(path).unwrap_or_else(|| panic!("{path} is no path"))
+    method_at(path).unwrap_or_else(|| panic!("no method at {path}"))
 }
 
 fn request<M: Message + Default>(path: &str, json: &str) -> M {
@@ -26,7 +26,7 @@ fn request<M: Message + Default>(path: &str, json: &str) -> M {
     M::decode(protobuf).unwrap()
 }
 
-fn refusal(path: &str, json: &str) -> String {
+fn parse_error(path: &str, json: &str) -> String {
     (at(path).to_protobuf)(json.as_bytes()).unwrap_err().to_string()
 }
 
@@ -35,7 +35,7 @@ fn response(path: &str, message: &impl Message) -> String {
 }
 
 #[test]
-fn range_response_is_written_as_etcd_writes_it() {
+fn range_response_json_matches_etcd() {
     let message = RangeResponse {
         header: Some(ResponseHeader { cluster_id: 1, revision: 5, ..Default::default() }),
         kvs: vec![KeyValue {
@@ -57,7 +57,7 @@ fn range_response_is_written_as_etcd_writes_it() {
 }
 
 #[test]
-fn names_are_written_as_defined_and_enumerations_by_name() {
+fn json_uses_proto_field_names_and_enum_names() {
     let member = Member {
         id: u64::MAX,
         name: "one".into(),
@@ -80,7 +80,7 @@ fn names_are_written_as_defined_and_enumerations_by_name() {
 }
 
 #[test]
-fn requests_may_be_written_in_all_forms_of_the_mapping() {
+fn request_accepts_all_proto3_json_variants() {
     let expected = RangeRequest {
         key: "foo".into(),
         range_end: Bytes::from_static(&[0xfb, 0xff]),
@@ -103,7 +103,7 @@ fn requests_may_be_written_in_all_forms_of_the_mapping() {
 }
 
 #[test]
-fn transactions_and_watches_keep_their_choice() {
+fn txn_and_watch_requests_decode_oneofs() {
     let json = r#"{"compare":[{"result":"EQUAL","target":"CREATE","key":"Zm9v","createRevision":"2"},
         {"result":"GREATER","target":"VALUE","key":"Zm9v","value":""}],
         "success":[{"requestPut":{"key":"Zm9v","value":"YmFy"}}],
@@ -147,7 +147,7 @@ fn transactions_and_watches_keep_their_choice() {
 }
 
 #[test]
-fn null_stands_for_an_absent_field_of_every_request() {
+fn null_field_is_treated_as_absent() {
     let definitions = [
         include_str!("../proto/etcdserverpb/rpc.proto"),
         include_str!("../proto/v3lockpb/v3lock.proto"),
@@ -160,7 +160,7 @@ fn null_stands_for_an_absent_field_of_every_request() {
         .collect();
     assert!(names.contains("create_request") && names.contains("sort_order") && names.contains("peerURLs"));
     for method in &METHODS {
-        // Names that a request does not have are skipped, so all may be tried on each.
+        // Unknown fields are ignored, so every name can be tried on every request.
         for name in &names {
             let json = format!(r#"{{"{name}":null}}"#);
             assert!((method.to_protobuf)(json.as_bytes()).unwrap().is_empty(), "{} {json}", method.path);
@@ -169,7 +169,7 @@ fn null_stands_for_an_absent_field_of_every_request() {
 }
 
 #[test]
-fn null_member_of_oneof_is_skipped_before_and_after_the_set_member() {
+fn null_oneof_member_is_ignored_in_any_order() {
     for members in [
         r#""create_revision":7,"version":null,"value":null"#,
         r#""version":null,"create_revision":7,"lease":null"#,
@@ -181,12 +181,12 @@ fn null_member_of_oneof_is_skipped_before_and_after_the_set_member() {
     assert_eq!(txn.success[0].request, Some(request_op::Request::RequestPut(PutRequest::default())));
     let watch: WatchRequest = request("/v3/watch", r#"{"create_request":{},"cancel_request":null}"#);
     assert!(matches!(watch.request_union, Some(watch_request::RequestUnion::CreateRequest(_))));
-    let both = refusal("/v3/kv/txn", r#"{"compare":[{"create_revision":0,"version":0}]}"#);
+    let both = parse_error("/v3/kv/txn", r#"{"compare":[{"create_revision":0,"version":0}]}"#);
     assert!(both.contains("duplicate field"), "{both}");
 }
 
 #[test]
-fn base64_may_have_line_breaks_and_trailing_bits() {
+fn base64_allows_line_breaks_and_trailing_bits() {
     for (text, bytes) in [
         (r"Zm9v\nYmFy\n", b"foobar".as_slice()),
         (r"Zm9v\r\nYg==\r\n", b"foob"),
@@ -197,25 +197,28 @@ fn base64_may_have_line_breaks_and_trailing_bits() {
         assert_eq!(put.value, bytes, "{text}");
     }
     for text in ["Zm9v YmFy", r"Zm9v\tYmFy", "-/8=", r"YQ==\nYQ=="] {
-        assert!(refusal("/v3/kv/put", &format!(r#"{{"value":"{text}"}}"#)).starts_with("value: "), "{text}");
+        assert!(
+            parse_error("/v3/kv/put", &format!(r#"{{"value":"{text}"}}"#)).starts_with("value: "),
+            "{text}"
+        );
     }
 }
 
 #[test]
-fn integer_may_be_written_as_a_float_that_cannot_be_rounded() {
+fn integer_accepts_exact_floats_only() {
     for number in ["30.0", "3e1", "300E-1", r#""30.0""#, r#""3e1""#] {
         let grant: LeaseGrantRequest = request("/v3/lease/grant", &format!(r#"{{"TTL":{number}}}"#));
         assert_eq!(grant.ttl, 30, "{number}");
     }
     for number in ["30.5", "9007199254740993.0", "1e19", r#""NaN""#, r#""inf""#, r#""""#] {
-        let refusal = refusal("/v3/lease/grant", &format!(r#"{{"ID":{number}}}"#));
-        assert!(refusal.starts_with("ID: not a number that fits"), "{number}: {refusal}");
+        let parse_error = parse_error("/v3/lease/grant", &format!(r#"{{"ID":{number}}}"#));
+        assert!(parse_error.starts_with("ID: not a number that fits"), "{number}: {parse_error}");
     }
 }
 
 #[test]
-fn malformed_requests_are_refused_with_the_place() {
-    for (json, problem) in [
+fn malformed_request_error_names_json_path() {
+    for (json, expected_error) in [
         ("", "EOF"),
         ("nil", "expected"),
         ("null", "invalid type: null"),
@@ -227,21 +230,21 @@ fn malformed_requests_are_refused_with_the_place() {
         (r#"{"sort_order":"UPWARDS"}"#, "sort_order: unknown variant"),
         (r#"{"key":"","key":""}"#, "duplicate field"),
     ] {
-        let refusal = refusal("/v3/kv/range", json);
-        assert!(refusal.contains(problem), "{json}: {refusal}");
+        let parse_error = parse_error("/v3/kv/range", json);
+        assert!(parse_error.contains(expected_error), "{json}: {parse_error}");
     }
-    let refusal = refusal("/v3/kv/txn", r#"{"success":[{},{"request_put":{"lease":"x"}}]}"#);
-    assert!(refusal.starts_with("success[1].request_put.lease: not a number"), "{refusal}");
+    let parse_error = parse_error("/v3/kv/txn", r#"{"success":[{},{"request_put":{"lease":"x"}}]}"#);
+    assert!(parse_error.starts_with("success[1].request_put.lease: not a number"), "{parse_error}");
 }
 
 #[test]
-fn deep_nesting_is_refused_before_the_stack_ends() {
+fn deep_nesting_is_rejected_without_stack_overflow() {
     let deep = r#"{"success":[{"request_txn":"#.repeat(100_000);
-    assert!(refusal("/v3/kv/txn", &deep).contains("recursion limit"));
+    assert!(parse_error("/v3/kv/txn", &deep).contains("recursion limit"));
 }
 
 #[test]
-fn an_enumeration_without_a_name_is_an_error_and_not_a_panic() {
+fn unknown_enum_value_errors_without_panic() {
     let event = Event { r#type: 9, ..Default::default() };
     let message = WatchResponse { events: vec![event], ..Default::default() };
     (at("/v3/watch").to_json)(message.encode_to_vec().into()).unwrap_err();
@@ -249,7 +252,7 @@ fn an_enumeration_without_a_name_is_an_error_and_not_a_panic() {
 }
 
 #[test]
-fn fields_have_the_numbers_of_etcd() {
+fn field_numbers_match_etcd() {
     let compare = Compare::decode(&b"\x08\x03\x10\x04\x1a\x01a\x40\x07\x82\x04\x01b"[..]).unwrap();
     assert_eq!(
         compare,
@@ -287,7 +290,7 @@ fn fields_have_the_numbers_of_etcd() {
 }
 
 #[test]
-fn every_method_is_in_the_table_with_its_paths() {
+fn method_table_is_complete() {
     let services = [
         ("etcdserverpb.KV", "Range RangeStream> Put DeleteRange Txn Compact"),
         ("etcdserverpb.Watch", "<Watch>"),
@@ -346,7 +349,7 @@ fn every_method_is_in_the_table_with_its_paths() {
 }
 
 #[test]
-fn every_method_takes_and_gives_empty_messages() {
+fn every_method_converts_empty_messages() {
     for method in &METHODS {
         assert!((method.to_protobuf)(b"{}").unwrap().is_empty(), "{}", method.path);
         let json = (method.to_json)(Bytes::new()).unwrap();
@@ -355,7 +358,7 @@ fn every_method_takes_and_gives_empty_messages() {
 }
 
 #[test]
-fn descriptors_carry_the_names_that_etcd_registers() {
+fn descriptors_use_etcd_file_names() {
     for name in ["rpc.proto", "kv.proto", "auth.proto", "v3lock.proto", "v3election.proto", "/v3/kv/range"] {
         let found = FILE_DESCRIPTOR_SET.windows(name.len()).any(|window| window == name.as_bytes());
         assert!(found, "{name}");

@@ -1,7 +1,7 @@
-//! How much a transaction is going to be, told from its encoded form.
+//! Estimates a transaction's decoded size from its wire encoding.
 //!
-//! An operation without content takes two bytes on the wire and some hundred in memory, so the
-//! length of a request says little about what reading it takes.
+//! An empty operation takes two bytes on the wire and several hundred in memory, so a request's length says
+//! little about the cost of decoding it.
 
 use bytes::Buf as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -10,11 +10,11 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 const COMPARE: u32 = 1;
 const SUCCESS: u32 = 2;
 const FAILURE: u32 = 3;
-/// Field number of `RequestOp`: a transaction inside.
+/// Field number of a nested transaction in `RequestOp`.
 const REQUEST_TXN: u32 = 4;
 
-/// Counts the compares and operations in an encoded `TxnRequest`, nested ones too. Bytes that can't
-/// be read are not counted, nor will they be read.
+/// Counts the compares and operations in an encoded `TxnRequest`, including nested ones. Malformed bytes are
+/// not counted, because they will not be decoded either.
 pub fn operations_in_txn(message: &[u8]) -> usize {
     let mut count = 0;
     let mut txns = vec![message];
@@ -35,7 +35,7 @@ pub fn operations_in_txn(message: &[u8]) -> usize {
     count
 }
 
-/// The fields of a message that have a length, in their order, up to what can't be read.
+/// Iterates over the length-delimited fields of a message, stopping at the first malformed one.
 fn messages(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         loop {
@@ -80,17 +80,17 @@ mod tests {
         };
         assert_eq!(operations_in_txn(&txn.encode_to_vec()), 6 + 2 * 3);
         assert_eq!(operations_in_txn(&[]), 0);
-        // Empty operations, as short as they can be.
+        // Empty operations, in their shortest encoding.
         assert_eq!(operations_in_txn(&[0x12, 0].repeat(1_000)), 1_000);
     }
 
     #[test]
-    fn what_cannot_be_read_ends_the_count() {
+    fn malformed_bytes_end_count() {
         let txn = TxnRequest { success: vec![RequestOp::default(); 3], ..Default::default() }.encode_to_vec();
         for tail in [&[0x12, 5, 1][..], &[0x12], &[0xff; 12], &[0x0b], &[0x11, 1, 2]] {
             assert_eq!(operations_in_txn(&[&txn, tail].concat()), 3, "{tail:?}");
         }
-        // Fields of other kinds are passed over.
+        // Fields of other wire types are skipped.
         let numbers = [&[0x08, 1][..], &[0x09, 1, 2, 3, 4, 5, 6, 7, 8], &[0x0d, 1, 2, 3, 4]].concat();
         let group = [0x7b, 0x08, 1, 0x7c];
         assert_eq!(operations_in_txn(&[&numbers, &group[..], &txn].concat()), 3);

@@ -1,9 +1,9 @@
-//! Large messages of watches, encoded as their client takes them.
+//! Incremental encoding of large watch responses, at the rate that the client reads them.
 //!
-//! All that one revision changed is one message, however much that is, and each watcher has its
-//! own. Encoded at once, each would hold all of it for as long as its client likes. Here only a
-//! part is encoded at a time, and long values are handed on without a copy, so that what many
-//! slow clients are told is in memory once. Clients can't tell the difference.
+//! All changes of one revision form one message, however large, and each watcher gets its own. Encoded
+//! eagerly, each would stay in memory for as long as its client takes to read it. This module encodes one
+//! chunk at a time and passes long values on without copying, so data sent to many slow clients is in memory
+//! only once. The wire format is the same.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -22,73 +22,73 @@ use crate::etcdserverpb::WatchResponse;
 use crate::framing::put_prefix;
 use crate::mvccpb::{Event, KeyValue};
 
-/// Bytes that are encoded at a time, about.
-const PART_BYTES: usize = 32 << 10;
-/// Values from this length on are not copied.
+/// Approximate number of bytes encoded at a time.
+const CHUNK_BYTES: usize = 32 << 10;
+/// Values of at least this length are not copied.
 const LONG_VALUE_BYTES: usize = 16 << 10;
 
-/// The numbers of the fields that are written by hand.
+/// Numbers of the protobuf fields that are encoded by hand.
 const RESPONSE_EVENTS: u32 = 11;
 const EVENT_TYPE: u32 = 1;
 const EVENT_KV: u32 = 2;
 const EVENT_PREV_KV: u32 = 3;
 const KV_VALUE: u32 = 5;
 
-/// A message whose events are made one by one.
-pub struct Changes {
+/// A watch response whose events are built lazily.
+pub struct LazyWatchResponse {
     length: u32,
     response: WatchResponse,
     events: Box<dyn Iterator<Item = Event> + Send>,
 }
 
-impl Changes {
-    /// `response`, which has no events yet, with those of `events`, each made by `show`. `None` if
-    /// it is longer than messages can be.
+impl LazyWatchResponse {
+    /// Combines `response`, which has no events yet, with `events`, each converted by `to_event`. Returns
+    /// `None` if the message exceeds the maximum gRPC length.
     pub fn new<E: Send + 'static>(
         response: WatchResponse,
         events: Vec<E>,
-        show: impl Fn(&E) -> Event + Send + 'static,
+        to_event: impl Fn(&E) -> Event + Send + 'static,
     ) -> Option<Self> {
-        let of_event = |event: &E| {
-            let length = show(event).encoded_len();
+        let event_len = |event: &E| {
+            let length = to_event(event).encoded_len();
             key_len(RESPONSE_EVENTS) + encoded_len_varint(length as u64) + length
         };
-        let length = response.encoded_len() + events.iter().map(of_event).sum::<usize>();
-        let events = Box::new(events.into_iter().map(move |event| show(&event)));
+        let length = response.encoded_len() + events.iter().map(event_len).sum::<usize>();
+        let events = Box::new(events.into_iter().map(move |event| to_event(&event)));
         Some(Self { length: u32::try_from(length).ok()?, response, events })
     }
 }
 
-/// The place where a stream of responses leaves those that are not to be encoded at once. Clones
-/// are the same place.
+/// Side channel through which a response stream passes the messages to encode lazily. Clones share the
+/// channel.
 #[derive(Clone, Default)]
-pub struct Aside(Arc<Left>);
+pub struct SideChannel(Arc<Slot>);
 
 #[derive(Default)]
-struct Left {
-    changes: Mutex<Option<Changes>>,
+struct Slot {
+    changes: Mutex<Option<LazyWatchResponse>>,
     taken: Notify,
 }
 
-impl Aside {
-    /// Leaves `changes`, and waits until they are on their way behind what the stream gave before.
-    pub async fn leave(&self, changes: Changes) {
-        *self.left() = Some(changes);
+impl SideChannel {
+    /// Sends `changes`, and waits until they are queued behind the stream's earlier responses.
+    pub async fn send(&self, changes: LazyWatchResponse) {
+        *self.slot() = Some(changes);
         self.0.taken.notified().await;
     }
 
-    /// The body of a call's answer, with what is left aside in its place.
+    /// Wraps a response body so that the messages from this channel are inserted in order.
     pub fn merged_into(self, body: Body) -> Body {
-        Body::new(Merged { body, aside: self, parts: Parts::default() })
+        Body::new(MergedBody { body, side_channel: self, chunks: ChunkEncoder::default() })
     }
 
-    fn left(&self) -> MutexGuard<'_, Option<Changes>> {
-        // It is there or not, whatever happened to who held it.
+    fn slot(&self) -> MutexGuard<'_, Option<LazyWatchResponse>> {
+        // The slot is always either full or empty, so poisoning is harmless.
         self.0.changes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(&self) -> Option<Changes> {
-        let changes = self.left().take();
+    fn take(&self) -> Option<LazyWatchResponse> {
+        let changes = self.slot().take();
         if changes.is_some() {
             self.0.taken.notify_one();
         }
@@ -96,13 +96,13 @@ impl Aside {
     }
 }
 
-struct Merged {
+struct MergedBody {
     body: Body,
-    aside: Aside,
-    parts: Parts,
+    side_channel: SideChannel,
+    chunks: ChunkEncoder,
 }
 
-impl HttpBody for Merged {
+impl HttpBody for MergedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -111,15 +111,15 @@ impl HttpBody for Merged {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
-            if let Some(part) = self.parts.next() {
-                return Poll::Ready(Some(Ok(Frame::data(part))));
+            if let Some(chunk) = self.chunks.next() {
+                return Poll::Ready(Some(Ok(Frame::data(chunk))));
             }
             let polled = Pin::new(&mut self.body).poll_frame(context);
-            // It waits only once all that came before has gone.
+            // The body is pending only after it has yielded all earlier messages.
             if polled.is_pending()
-                && let Some(changes) = self.aside.take()
+                && let Some(changes) = self.side_channel.take()
             {
-                self.parts = Parts::of(changes);
+                self.chunks = ChunkEncoder::new(changes);
                 continue;
             }
             return Poll::Ready(ready!(polled));
@@ -127,7 +127,7 @@ impl HttpBody for Merged {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.parts.is_empty() && self.body.is_end_stream()
+        self.chunks.is_empty() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -135,15 +135,15 @@ impl HttpBody for Merged {
     }
 }
 
-/// A message on its way.
+/// The incremental encoder of one message.
 #[derive(Default)]
-struct Parts {
+struct ChunkEncoder {
     encoded: VecDeque<Bytes>,
     events: Option<Box<dyn Iterator<Item = Event> + Send>>,
 }
 
-impl Parts {
-    fn of(Changes { length, response, events }: Changes) -> Self {
+impl ChunkEncoder {
+    fn new(LazyWatchResponse { length, response, events }: LazyWatchResponse) -> Self {
         let mut head = BytesMut::new();
         put_prefix(&mut head, length);
         put(&mut head, &response);
@@ -163,51 +163,51 @@ impl Parts {
 
     fn encode_more(&mut self) {
         let Some(events) = &mut self.events else { return };
-        let mut part = BytesMut::new();
-        while part.len() < PART_BYTES && self.encoded.is_empty() {
+        let mut chunk = BytesMut::new();
+        while chunk.len() < CHUNK_BYTES && self.encoded.is_empty() {
             let Some(event) = events.next() else {
                 self.events = None;
                 break;
             };
-            encode_key(RESPONSE_EVENTS, WireType::LengthDelimited, &mut part);
-            encode_varint(event.encoded_len() as u64, &mut part);
+            encode_key(RESPONSE_EVENTS, WireType::LengthDelimited, &mut chunk);
+            encode_varint(event.encoded_len() as u64, &mut chunk);
             if event.r#type != 0 {
-                encode_key(EVENT_TYPE, WireType::Varint, &mut part);
-                // As the format has it: negative numbers are extended.
-                encode_varint(i64::from(event.r#type).cast_unsigned(), &mut part);
+                encode_key(EVENT_TYPE, WireType::Varint, &mut chunk);
+                // Protobuf sign-extends negative enum values to 64 bits.
+                encode_varint(i64::from(event.r#type).cast_unsigned(), &mut chunk);
             }
             for (field, item) in [(EVENT_KV, event.kv), (EVENT_PREV_KV, event.prev_kv)] {
                 let Some(item) = item else { continue };
-                encode_key(field, WireType::LengthDelimited, &mut part);
-                encode_varint(item.encoded_len() as u64, &mut part);
-                put_item(&mut self.encoded, &mut part, item);
+                encode_key(field, WireType::LengthDelimited, &mut chunk);
+                encode_varint(item.encoded_len() as u64, &mut chunk);
+                put_item(&mut self.encoded, &mut chunk, item);
             }
         }
-        if !part.is_empty() {
-            self.encoded.push_back(part.freeze());
+        if !chunk.is_empty() {
+            self.encoded.push_back(chunk.freeze());
         }
     }
 }
 
-/// Encodes an item in the order of its fields; a long value ends the part and is one of its own.
-fn put_item(encoded: &mut VecDeque<Bytes>, part: &mut BytesMut, item: KeyValue) {
+/// Encodes an item in field order. A long value ends the current chunk and becomes its own.
+fn put_item(encoded: &mut VecDeque<Bytes>, chunk: &mut BytesMut, item: KeyValue) {
     let KeyValue { value, lease, .. } = item.clone();
-    put(part, &KeyValue { value: Bytes::new(), lease: 0, ..item });
+    put(chunk, &KeyValue { value: Bytes::new(), lease: 0, ..item });
     if !value.is_empty() {
-        encode_key(KV_VALUE, WireType::LengthDelimited, part);
-        encode_varint(value.len() as u64, part);
+        encode_key(KV_VALUE, WireType::LengthDelimited, chunk);
+        encode_varint(value.len() as u64, chunk);
         if value.len() < LONG_VALUE_BYTES {
-            part.extend_from_slice(&value);
+            chunk.extend_from_slice(&value);
         } else {
-            encoded.push_back(part.split().freeze());
+            encoded.push_back(chunk.split().freeze());
             encoded.push_back(value);
         }
     }
-    put(part, &KeyValue { lease, ..KeyValue::default() });
+    put(chunk, &KeyValue { lease, ..KeyValue::default() });
 }
 
-fn put(part: &mut BytesMut, message: &impl Message) {
-    message.encode(part).expect("the buffer grows");
+fn put(chunk: &mut BytesMut, message: &impl Message) {
+    message.encode(chunk).expect("the buffer grows as needed");
 }
 
 #[cfg(test)]
@@ -242,36 +242,37 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_of_a_message_are_the_message() {
-        let whole = WatchResponse { events: events(), ..response() }.encode_to_vec();
-        let expected = [&[0][..], &u32::try_from(whole.len()).unwrap().to_be_bytes(), &whole].concat();
-        let mut parts = Parts::of(Changes::new(response(), events(), Event::clone).unwrap());
-        let parts: Vec<Bytes> = std::iter::from_fn(|| parts.next()).collect();
-        assert!(parts.concat() == expected);
-        let mut copied = parts.iter().map(Bytes::len).filter(|length| *length < 1 << 20);
-        assert!(copied.all(|length| length < 2 * PART_BYTES));
-        let none = Changes::new(response(), Vec::new(), Event::clone).unwrap();
+    fn chunks_concatenate_to_eager_encoding() {
+        let encoded = WatchResponse { events: events(), ..response() }.encode_to_vec();
+        let expected = [&[0][..], &u32::try_from(encoded.len()).unwrap().to_be_bytes(), &encoded].concat();
+        let mut chunks =
+            ChunkEncoder::new(LazyWatchResponse::new(response(), events(), Event::clone).unwrap());
+        let chunks: Vec<Bytes> = std::iter::from_fn(|| chunks.next()).collect();
+        assert!(chunks.concat() == expected);
+        let mut copied = chunks.iter().map(Bytes::len).filter(|length| *length < 1 << 20);
+        assert!(copied.all(|length| length < 2 * CHUNK_BYTES));
+        let none = LazyWatchResponse::new(response(), Vec::new(), Event::clone).unwrap();
         assert_eq!(none.length as usize, response().encoded_len());
     }
 
     #[tokio::test]
-    async fn what_is_left_aside_comes_where_it_was_left() {
-        let aside = Aside::default();
-        let left = aside.clone();
+    async fn side_channel_message_keeps_stream_position() {
+        let side_channel = SideChannel::default();
+        let sender = side_channel.clone();
         let frames = stream::unfold(0, move |step| {
-            let left = left.clone();
+            let sender = sender.clone();
             async move {
                 if step == 1 {
-                    left.leave(Changes::new(response(), Vec::new(), Event::clone).unwrap()).await;
+                    sender.send(LazyWatchResponse::new(response(), Vec::new(), Event::clone).unwrap()).await;
                 }
                 let frame: Result<_, Status> = Ok(Frame::data(Bytes::from_static(b"-")));
                 (step < 3).then_some((frame, step + 1))
             }
         });
-        let merged = aside.merged_into(Body::new(StreamBody::new(frames)));
-        let whole = merged.collect().await.unwrap().to_bytes();
+        let merged = side_channel.merged_into(Body::new(StreamBody::new(frames)));
+        let encoded = merged.collect().await.unwrap().to_bytes();
         let message = response().encode_to_vec();
         let length = u8::try_from(message.len()).unwrap();
-        assert_eq!(whole, [b"-\0\0\0\0", &[length][..], &message, b"--"].concat());
+        assert_eq!(encoded, [b"-\0\0\0\0", &[length][..], &message, b"--"].concat());
     }
 }

@@ -1,11 +1,11 @@
-//! Writes sample snapshots and holds snapshots against what an etcd answers.
+//! Writes sample snapshots, and compares snapshots with the responses of a running etcd.
 //!
-//! - `sample write FILE [KEYS]` writes a snapshot that has every feature; with a
-//!   number, a large one with that many keys.
-//! - `sample describe FILE` prints what a snapshot holds besides keys.
-//! - `sample compare FILE ANSWER [REVISION]` holds the keys that are live in a
-//!   snapshot, at a revision or at its own, against an etcd's answer to a range over
-//!   all keys in protobuf (`etcdctl get '' --from-key -w protobuf`).
+//! - `sample write FILE [KEYS]` writes a snapshot that uses every feature or, given a count, a large one with
+//!   that many keys.
+//! - `sample describe FILE` prints a snapshot's metadata.
+//! - `sample compare FILE RESPONSE [REVISION]` compares the snapshot's live keys, at `REVISION` or at its
+//!   latest revision, with etcd's protobuf response to a range over all keys
+//!   (`etcdctl get '' --from-key -w protobuf`).
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -19,7 +19,7 @@ use prost::Message;
 
 type Outcome = Result<(), Box<dyn Error>>;
 
-const USAGE: &str = "usage: sample write FILE [KEYS] | describe FILE | compare FILE ANSWER [REVISION]";
+const USAGE: &str = "usage: sample write FILE [KEYS] | describe FILE | compare FILE RESPONSE [REVISION]";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -30,9 +30,9 @@ fn main() -> ExitCode {
             keys.parse().map_err(Into::into).and_then(|keys| write(file, |writer| write_large(writer, keys)))
         }
         ["describe", file] => describe(file),
-        ["compare", file, answer] => compare(file, answer, None),
-        ["compare", file, answer, revision] => {
-            revision.parse().map_err(Into::into).and_then(|revision| compare(file, answer, Some(revision)))
+        ["compare", file, response] => compare(file, response, None),
+        ["compare", file, response, revision] => {
+            revision.parse().map_err(Into::into).and_then(|revision| compare(file, response, Some(revision)))
         }
         _ => Err(USAGE.into()),
     };
@@ -65,12 +65,12 @@ fn write(path: &str, content: impl FnOnce(&mut Writer) -> Outcome) -> Outcome {
     };
     let mut writer = Writer::new(file, info)?;
     content(&mut writer)?;
-    let sealed = writer.finish()?;
-    print_line(&format!("{} bytes", sealed.size))?;
+    let finished = writer.finish()?;
+    print_line(&format!("{} bytes", finished.size))?;
     Ok(())
 }
 
-/// A key's create revision, version and lease; the value and the revision of the write.
+/// Builds a put event at revision `at`.
 fn put(key: &str, (create_revision, version, lease): (i64, i64, i64), value: Vec<u8>, at: Revision) -> Event {
     Event::Put(KeyValue {
         key: Bytes::copy_from_slice(key.as_bytes()),
@@ -82,8 +82,8 @@ fn put(key: &str, (create_revision, version, lease): (i64, i64, i64), value: Vec
     })
 }
 
-/// One of everything: compacted history, transactions, deletions, keys that come
-/// back, leases, empty and large values.
+/// Writes one of everything: compacted history, transactions, deletions, recreated keys, leases, and empty
+/// and large values.
 fn write_small(writer: &mut Writer) -> Outcome {
     const LEASE: i64 = 0x0123_4567_89ab_cdef;
     let mut push = |main, sub, event: &dyn Fn(Revision) -> Event| {
@@ -108,8 +108,7 @@ fn write_small(writer: &mut Writer) -> Outcome {
     Ok(())
 }
 
-/// Keys that are each written twice, the second time with a value of up to 1 KiB, and
-/// a lease for every tenth.
+/// Writes each key twice, the second time with a value of up to 1 KiB. Every tenth key gets a lease.
 fn write_large(writer: &mut Writer, keys: i64) -> Outcome {
     for number in 0..keys {
         if number % 10 == 0 {
@@ -152,7 +151,7 @@ fn describe(file: &str) -> Outcome {
     Ok(())
 }
 
-/// The part of etcd's answer to a range that is needed here.
+/// The subset of etcd's `RangeResponse` that is needed here.
 #[derive(Clone, PartialEq, prost::Message)]
 struct RangeResponse {
     #[prost(message, optional, tag = "1")]
@@ -167,18 +166,18 @@ struct ResponseHeader {
     revision: i64,
 }
 
-fn compare(file: &str, answer: &str, at: Option<i64>) -> Outcome {
+fn compare(file: &str, response: &str, at: Option<i64>) -> Outcome {
     let reader = Reader::open(File::open(file)?)?;
-    // etcdctl ends its output with a newline that is no part of the message.
-    let mut bytes = fs::read(answer)?;
-    let answer = RangeResponse::decode(bytes.as_slice()).or_else(|_| {
+    // etcdctl appends a newline that is not part of the message.
+    let mut bytes = fs::read(response)?;
+    let response = RangeResponse::decode(bytes.as_slice()).or_else(|_| {
         bytes.pop();
         RangeResponse::decode(bytes.as_slice())
     })?;
-    let told = answer.header.map_or(0, |header| header.revision);
+    let etcd_revision = response.header.map_or(0, |header| header.revision);
     let revision = reader.revision()?;
-    if told != revision {
-        return Err(format!("the snapshot is of revision {revision}, but etcd of {told}").into());
+    if etcd_revision != revision {
+        return Err(format!("the snapshot is at revision {revision}, but etcd is at {etcd_revision}").into());
     }
 
     let mut live = BTreeMap::new();
@@ -193,10 +192,10 @@ fn compare(file: &str, answer: &str, at: Option<i64>) -> Outcome {
             }
         }
     }
-    if live.len() != answer.kvs.len() {
-        return Err(format!("{} keys, but etcd has {}", live.len(), answer.kvs.len()).into());
+    if live.len() != response.kvs.len() {
+        return Err(format!("{} keys, but etcd has {}", live.len(), response.kvs.len()).into());
     }
-    for (ours, theirs) in live.values().zip(&answer.kvs) {
+    for (ours, theirs) in live.values().zip(&response.kvs) {
         if ours != theirs {
             return Err(format!("{:?} differs: {ours:?}, but etcd has {theirs:?}", theirs.key).into());
         }

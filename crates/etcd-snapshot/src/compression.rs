@@ -1,22 +1,23 @@
-//! Packed files, known by their first bytes: backup jobs often pack a snapshot before they store it.
+//! Detection of compressed and archived files by magic number. Backup jobs often compress a snapshot before
+//! storing it.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
-/// A format in which files are packed.
+/// A compression or archive format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Packing {
+pub struct CompressionFormat {
     /// The format's name.
     pub name: &'static str,
-    /// The command that unpacks it, without the name of the file.
+    /// The command that extracts it, without the file name.
     pub command: &'static str,
-    /// The place of `magic` in the file, in bytes.
+    /// Byte offset of `magic` in the file.
     offset: u64,
     magic: &'static [u8],
 }
 
-impl Packing {
-    /// The format of gzip.
+impl CompressionFormat {
+    /// The gzip format.
     pub const GZIP: Self = Self { name: "gzip", command: "gzip -dk", offset: 0, magic: b"\x1f\x8b" };
 
     const ALL: [Self; 6] = [
@@ -28,11 +29,11 @@ impl Packing {
         Self { name: "tar", command: "tar -xf", offset: 257, magic: b"ustar" },
     ];
 
-    /// The format in which `file` is packed; `None` if it is not, or can't be read.
-    pub fn of(file: &File) -> Option<Self> {
-        Self::ALL.into_iter().find(|packing| {
-            let mut found = vec![0; packing.magic.len()];
-            file.read_exact_at(&mut found, packing.offset).is_ok() && found == packing.magic
+    /// Detects the format of `file`. Returns `None` if no format matches or the file cannot be read.
+    pub fn detect(file: &File) -> Option<Self> {
+        Self::ALL.into_iter().find(|format| {
+            let mut found = vec![0; format.magic.len()];
+            file.read_exact_at(&mut found, format.offset).is_ok() && found == format.magic
         })
     }
 }

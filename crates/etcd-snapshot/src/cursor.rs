@@ -1,9 +1,8 @@
-//! Walks the tree of one bucket of a bbolt database that nobody vouches for.
+//! Cursor over one bucket's B+tree in an untrusted bbolt database.
 //!
-//! Of a page no more than its elements' fixed parts and one page size is held; longer
-//! records are read one at a time. A walk ends on any input: the depth is bounded,
-//! every page below the root must hold something, and keys must ascend, so a page
-//! that is met again is an error.
+//! For each page, only the element headers or one page size of bytes are kept in memory; longer records are
+//! read one at a time. Traversal terminates on any input: depth is limited, pages below the root must not be
+//! empty, and keys must ascend, so revisiting a page is an error.
 
 use std::fs::File;
 use std::io;
@@ -16,20 +15,20 @@ use crate::page::{
 };
 use crate::reader::ReadError;
 
-/// Trees of 1 KiB pages with the longest keys in use are far below this.
+/// Maximum tree depth. Even trees of 1 KiB pages with the longest keys in use stay far below it.
 const MAX_DEPTH: usize = 32;
-/// No key and value together may be longer, so that a damaged length cannot take all
-/// memory. Twice of what a writer may write: the limit is about memory, not format.
+/// Maximum combined size of a key and its value, so that a corrupt length cannot exhaust memory. It is twice
+/// the writer's limit, because it protects memory and is not part of the format.
 const MAX_RECORD_BYTES: u64 = 1 << 31;
 /// The first page after the two meta pages.
 const FIRST_PAGE: u64 = 2;
 
-/// A database's pages.
+/// A bbolt database file.
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(crate) file: File,
     pub(crate) page_size: u32,
-    /// The first page id that is not used.
+    /// The first unused page id.
     pub(crate) high_water: u64,
 }
 
@@ -37,12 +36,12 @@ pub(crate) struct Database {
 #[derive(Debug, Clone)]
 pub(crate) enum Root {
     Page(u64),
-    /// The only page, out of the parent's record.
+    /// An inline bucket, whose only page is stored in the parent's record.
     Inline(Bytes),
 }
 
 impl Root {
-    /// Reads a bucket's record in its parent.
+    /// Decodes a bucket's record in its parent bucket.
     pub(crate) fn decode(record: &Bytes) -> Option<Self> {
         let root = u64_at(record, 0)?;
         if record.len() < BUCKET_BYTES {
@@ -52,34 +51,34 @@ impl Root {
     }
 }
 
-/// A key with its value, or with its bucket's record.
+/// A key with its value, or with the record of a nested bucket.
 #[derive(Debug, Clone)]
 pub(crate) struct Record {
     pub(crate) key: Bytes,
     pub(crate) value: Bytes,
     pub(crate) is_bucket: bool,
-    /// The page that holds it, for messages.
+    /// Id of the containing page, for error messages.
     pub(crate) page: u64,
 }
 
-/// A page's elements.
+/// A leaf or branch page.
 #[derive(Debug)]
 struct Page {
     id: u64,
     is_leaf: bool,
     count: u64,
-    /// All of it, in bytes, including pages that it runs over.
+    /// Total size in bytes, including overflow pages.
     extent: u64,
-    /// Its start: all elements' fixed parts at least.
+    /// The start of the page, including at least all element headers.
     head: Bytes,
 }
 
-fn damaged(page: u64, reason: &'static str) -> ReadError {
-    ReadError::Damaged { page, reason }
+fn corrupt(page: u64, reason: &'static str) -> ReadError {
+    ReadError::Corrupt { page, reason }
 }
 
-fn header_of(page: u64, head: &[u8]) -> Result<Header, ReadError> {
-    Header::decode(head).ok_or_else(|| damaged(page, "it is too short"))
+fn decode_header(page: u64, head: &[u8]) -> Result<Header, ReadError> {
+    Header::decode(head).ok_or_else(|| corrupt(page, "page is too short"))
 }
 
 impl Page {
@@ -88,17 +87,17 @@ impl Page {
         let Some(pages_left) =
             database.high_water.checked_sub(id).filter(|left| *left > 0 && id >= FIRST_PAGE)
         else {
-            return Err(damaged(id, "it lies outside of the database"));
+            return Err(corrupt(id, "page id is out of range"));
         };
-        // `id` is below the high-water mark, and that many pages fit into the file.
+        // Cannot overflow: `id` is below the high-water mark, and the file holds that many pages.
         let head = database.read(id * size, size)?;
-        let header = header_of(id, &head)?;
+        let header = decode_header(id, &head)?;
         if header.id != id {
-            return Err(damaged(id, "it says that it is another page"));
+            return Err(corrupt(id, "page header has a different id"));
         }
         let pages = u64::from(header.overflow) + 1;
         if pages > pages_left {
-            return Err(damaged(id, "it runs over the end of the database"));
+            return Err(corrupt(id, "page extends past the end of the database"));
         }
         let mut page = Self::new(id, header, head, pages * size)?;
         let fixed = page.fixed_bytes();
@@ -110,18 +109,18 @@ impl Page {
 
     fn inline(record: Bytes) -> Result<Self, ReadError> {
         let extent = record.len() as u64;
-        Self::new(0, header_of(0, &record)?, record, extent)
+        Self::new(0, decode_header(0, &record)?, record, extent)
     }
 
     fn new(id: u64, header: Header, head: Bytes, extent: u64) -> Result<Self, ReadError> {
         let is_leaf = match header.flags {
             LEAF => true,
             BRANCH => false,
-            _ => return Err(damaged(id, "it is neither a leaf nor a branch")),
+            _ => return Err(corrupt(id, "page is neither a leaf nor a branch")),
         };
         let page = Self { id, is_leaf, count: u64::from(header.count), extent, head };
         if page.fixed_bytes() > extent {
-            return Err(damaged(id, "its elements run over its end"));
+            return Err(corrupt(id, "elements extend past the end of the page"));
         }
         Ok(page)
     }
@@ -130,7 +129,7 @@ impl Page {
         HEADER_BYTES as u64 + self.count * ELEMENT_BYTES as u64
     }
 
-    /// The place of element `index` in the page, and its fixed part.
+    /// Returns the offset and header of element `index`.
     fn element(&self, index: u64) -> Option<(u64, &[u8])> {
         if index >= self.count {
             return None;
@@ -139,7 +138,7 @@ impl Page {
         Some((at as u64, self.head.get(at..at + ELEMENT_BYTES)?))
     }
 
-    /// The page below a branch's element.
+    /// Returns the child page id of branch element `index`.
     fn child(&self, index: u64) -> Option<u64> {
         self.element(index).and_then(|(_, element)| u64_at(element, 8))
     }
@@ -150,14 +149,14 @@ impl Page {
             Some((at + u64::from(position?), u64::from(key?), u64::from(value?), flags?))
         });
         let Some((start, key_bytes, value_bytes, flags)) = parts else {
-            return Err(damaged(self.id, "an element is cut off"));
+            return Err(corrupt(self.id, "truncated element"));
         };
         let length = key_bytes + value_bytes;
         if start < self.fixed_bytes() || start + length > self.extent {
-            return Err(damaged(self.id, "a record lies outside of it"));
+            return Err(corrupt(self.id, "record is out of bounds"));
         }
         if length > MAX_RECORD_BYTES {
-            return Err(damaged(self.id, "a record is longer than any may be"));
+            return Err(corrupt(self.id, "record exceeds the maximum size"));
         }
         let mut record = if start + length <= self.head.len() as u64 {
             self.head.slice(start as usize..(start + length) as usize)
@@ -170,7 +169,7 @@ impl Page {
 }
 
 impl Database {
-    /// The caller has checked that the file is as long.
+    /// Reads `length` bytes at offset `at`. The caller has checked that they lie within the file.
     fn read(&self, at: u64, length: u64) -> io::Result<Bytes> {
         let mut bytes = vec![0; length as usize];
         self.file.read_exact_at(&mut bytes, at)?;
@@ -184,7 +183,7 @@ impl Database {
         }
     }
 
-    /// The record with the highest key of a bucket.
+    /// Returns the bucket's record with the highest key.
     pub(crate) fn last(&self, root: &Root) -> Result<Option<Record>, ReadError> {
         let mut page = self.root_page(root)?;
         for _ in 0..MAX_DEPTH {
@@ -192,25 +191,25 @@ impl Database {
             if page.is_leaf {
                 return page.record(self, last).map(Some);
             }
-            let child = page.child(last).ok_or_else(|| damaged(page.id, "an element is cut off"))?;
+            let child = page.child(last).ok_or_else(|| corrupt(page.id, "truncated element"))?;
             page = Page::load(self, child)?;
         }
-        Err(damaged(page.id, "it lies deeper than any page may"))
+        Err(corrupt(page.id, "tree exceeds the maximum depth"))
     }
 
-    /// All records of a bucket, by ascending key.
+    /// Iterates over a bucket's records in ascending key order.
     pub(crate) fn walk<'a>(&'a self, root: &'a Root) -> Walk<'a> {
         Walk { database: self, root: Some(root), path: Vec::new(), last_key: None }
     }
 }
 
-/// Iterates over a bucket's records; after an error it ends.
+/// Iterator over a bucket's records. Stops after the first error.
 #[derive(Debug)]
 pub(crate) struct Walk<'a> {
     database: &'a Database,
-    /// Until the walk has started.
+    /// `Some` until iteration starts.
     root: Option<&'a Root>,
-    /// The pages from the root down, each with its next element.
+    /// The pages from the root down, each with the index of its next element.
     path: Vec<(Page, u64)>,
     last_key: Option<Bytes>,
 }
@@ -230,18 +229,18 @@ impl Walk<'_> {
             if page.is_leaf {
                 let record = page.record(self.database, index)?;
                 if self.last_key.as_ref().is_some_and(|last| *last >= record.key) {
-                    return Err(damaged(record.page, "its keys do not ascend"));
+                    return Err(corrupt(record.page, "keys are not in ascending order"));
                 }
                 self.last_key = Some(record.key.clone());
                 return Ok(Some(record));
             }
-            let child = page.child(index).ok_or_else(|| damaged(page.id, "an element is cut off"))?;
+            let child = page.child(index).ok_or_else(|| corrupt(page.id, "truncated element"))?;
             let child = Page::load(self.database, child)?;
             if child.count == 0 {
-                return Err(damaged(child.id, "it is empty"));
+                return Err(corrupt(child.id, "non-root page is empty"));
             }
             if self.path.len() == MAX_DEPTH {
-                return Err(damaged(child.id, "it lies deeper than any page may"));
+                return Err(corrupt(child.id, "tree exceeds the maximum depth"));
             }
             self.path.push((child, 0));
         }

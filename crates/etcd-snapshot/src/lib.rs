@@ -1,17 +1,16 @@
-//! etcd's snapshot file: what `etcdctl snapshot save` writes and
-//! `etcdutl snapshot restore` reads.
+//! Reader and writer for etcd's snapshot file, as written by `etcdctl snapshot save` and read by
+//! `etcdutl snapshot restore`.
 //!
-//! The file is a bbolt database, etcd's backend, followed by its SHA-256. The
-//! [`Writer`] lays one out in a single pass over events in revision order, and the
-//! [`Reader`] walks one page by page. Neither holds more than a page for each level
-//! of a tree and the one record in hand, however large the file is. Nothing here
-//! knows how Kvorum stores keys, what becomes of them, or etcd's network interface.
+//! The file is a bbolt database (etcd's backend) followed by its SHA-256. [`Writer`] builds one in a single
+//! pass over events in revision order, and [`Reader`] walks one page by page. Whatever the file size, each
+//! keeps only one page per tree level and the current record in memory. This crate is independent of Kvorum's
+//! storage and of etcd's network API.
 //!
-//! - The files of the writer are restored by etcd 3.4 and later, which starts from them
-//!   and goes on: order and fields that would make etcd stop are refused here.
-//! - The reader takes no byte of the file on trust: lengths and page ids are checked
-//!   before they are followed or allocated by, and every walk ends.
-//! - [`Restored`] reads the folder that a restore makes of such a file.
+//! - etcd 3.4 and later can restore and run from the writer's files: the writer rejects orderings and field
+//!   values that would crash etcd.
+//! - The reader treats the file as untrusted: lengths and page ids are validated before they are followed or
+//!   used to allocate, and every traversal terminates.
+//! - [`Restored`] reads the data directory that a restore creates from such a file.
 
 mod compression;
 mod cursor;
@@ -24,10 +23,10 @@ mod tests;
 mod tree;
 mod writer;
 
-pub use compression::Packing;
+pub use compression::CompressionFormat;
 pub use reader::{Info, ReadError, Reader};
 pub use record::{
     Alarm, Auth, Event, KeyValue, Lease, Member, Permission, Revision, Role, User, UserOptions,
 };
 pub use restored_dir::{NotRestored, Restored};
-pub use writer::{Sealed, SnapshotInfo, WriteError, Writer};
+pub use writer::{FinishedSnapshot, SnapshotInfo, WriteError, Writer};

@@ -1,16 +1,15 @@
-//! The bytes of a bbolt page: headers, elements and the two meta pages.
+//! bbolt's page format: headers, elements and the two meta pages.
 //!
-//! A database is a sequence of pages of one size. A page longer than that size
-//! (because of a large value) says how many more it runs over. Integers are
-//! little-endian, as on every machine that etcd supports.
+//! A database is a sequence of fixed-size pages. A page that needs more space (for a large value) records how
+//! many overflow pages follow it. Integers are little-endian, as on every platform that etcd supports.
 
-/// The size of the pages that are written; what is read says its own.
+/// Page size used for writing. When reading, the file's meta page gives the size.
 pub(crate) const PAGE_SIZE: usize = 4096;
-/// Page id, flags, count of elements, pages that follow as part of this one.
+/// Size of a page header: page id, flags, element count and overflow page count.
 pub(crate) const HEADER_BYTES: usize = 16;
-/// Every element of a leaf or a branch has a fixed part of this size.
+/// Size of an element header in a leaf or branch page.
 pub(crate) const ELEMENT_BYTES: usize = 16;
-/// A bucket's record in its parent: root page and sequence, both 64 bits.
+/// Size of a bucket's record in its parent: root page and sequence, 64 bits each.
 pub(crate) const BUCKET_BYTES: usize = 16;
 
 pub(crate) const BRANCH: u16 = 0x01;
@@ -18,20 +17,20 @@ pub(crate) const LEAF: u16 = 0x02;
 const META: u16 = 0x04;
 pub(crate) const FREELIST: u16 = 0x10;
 
-/// Set on a leaf's element whose value is a bucket.
+/// Set on a leaf element whose value is a bucket.
 pub(crate) const BUCKET_FLAG: u32 = 0x01;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// Of a meta page: its header and 64 bytes.
+/// Size of a meta page's content: the page header plus 64 bytes.
 pub(crate) const META_BYTES: usize = HEADER_BYTES + 64;
-/// The part of it that the checksum covers.
+/// The bytes of a meta page that its checksum covers.
 const CHECKED_BYTES: std::ops::Range<usize> = HEADER_BYTES..META_BYTES - 8;
 
-pub(crate) const SMALLEST_PAGE: u32 = 1024;
-pub(crate) const LARGEST_PAGE: u32 = 65_536;
+pub(crate) const MIN_PAGE_SIZE: u32 = 1024;
+pub(crate) const MAX_PAGE_SIZE: u32 = 65_536;
 
-/// A page's first bytes.
+/// A page header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) id: u64,
@@ -50,7 +49,7 @@ impl Header {
         out
     }
 
-    /// `None` if the bytes end before the header does.
+    /// Returns `None` if `bytes` is too short.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         Some(Self {
             id: u64_at(bytes, 0)?,
@@ -61,29 +60,29 @@ impl Header {
     }
 }
 
-/// The root of a database's tree of buckets, and the end of its pages.
+/// A meta page, which locates the root bucket and the end of the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Meta {
     pub(crate) page_size: u32,
-    /// The page at which the bucket of all top-level buckets starts.
+    /// Root page of the bucket that contains all top-level buckets.
     pub(crate) root: u64,
-    /// The page that lists unused pages; all ones where the database keeps no list.
+    /// The freelist page; `u64::MAX` if the database stores no freelist.
     pub(crate) freelist: u64,
     /// The first page id that has never been used.
     pub(crate) high_water: u64,
-    /// Of the two meta pages, the one with the later transaction holds.
+    /// Transaction id. Of the two meta pages, the one with the higher id is current.
     pub(crate) transaction: u64,
 }
 
 impl Meta {
-    /// The bytes with which page `id` (0 or 1) starts.
+    /// Encodes the start of meta page `id` (0 or 1).
     pub(crate) fn encode(self, id: u64) -> [u8; META_BYTES] {
         let mut out = [0; META_BYTES];
         put(&mut out, 0, &Header { id, flags: META, count: 0, overflow: 0 }.encode());
         put(&mut out, 16, &MAGIC.to_le_bytes());
         put(&mut out, 20, &VERSION.to_le_bytes());
         put(&mut out, 24, &self.page_size.to_le_bytes());
-        // Bytes 28 to 32 are flags that nobody uses; 40 to 48 the root's sequence.
+        // Bytes 28..32 are unused flags; 40..48 are the root bucket's sequence.
         put(&mut out, 32, &self.root.to_le_bytes());
         put(&mut out, 48, &self.freelist.to_le_bytes());
         put(&mut out, 56, &self.high_water.to_le_bytes());
@@ -93,7 +92,7 @@ impl Meta {
         out
     }
 
-    /// `None` unless the bytes start a meta page whose checksum is right.
+    /// Returns `None` unless `bytes` starts with a valid meta page whose checksum matches.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let meta = Self {
             page_size: u32_at(bytes, 24)?,
@@ -103,25 +102,25 @@ impl Meta {
             transaction: u64_at(bytes, 64)?,
         };
         let size = meta.page_size;
-        let sound = Header::decode(bytes)?.flags == META
+        let is_valid = Header::decode(bytes)?.flags == META
             && u32_at(bytes, 16)? == MAGIC
             && u32_at(bytes, 20)? == VERSION
             && u64_at(bytes, 72)? == fnv_1a(bytes.get(CHECKED_BYTES)?)
-            && (SMALLEST_PAGE..=LARGEST_PAGE).contains(&size)
+            && (MIN_PAGE_SIZE..=MAX_PAGE_SIZE).contains(&size)
             && size.is_power_of_two();
-        sound.then_some(meta)
+        is_valid.then_some(meta)
     }
 }
 
-/// The bytes of a bucket's record in its parent; root 0 says that the bucket's only
-/// page follows in the record itself.
+/// Encodes a bucket's record in its parent. Root 0 marks an inline bucket, whose only page follows in the
+/// record itself.
 pub(crate) fn bucket_record(root: u64) -> [u8; BUCKET_BYTES] {
     let mut out = [0; BUCKET_BYTES];
     put(&mut out, 0, &root.to_le_bytes());
     out
 }
 
-/// FNV-1a of 64 bits.
+/// Computes the 64-bit FNV-1a hash.
 fn fnv_1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -140,10 +139,10 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     array_at(bytes, at).map(u64::from_le_bytes)
 }
 
-/// Lays `field` into `out` at a place that the format fixes.
+/// Copies `field` into `out` at a fixed offset.
 fn put(out: &mut [u8], at: usize, field: &[u8]) {
-    let place = out.get_mut(at..at + field.len()).expect("the format's places lie within its records");
-    place.copy_from_slice(field);
+    let slot = out.get_mut(at..at + field.len()).expect("field offsets lie within the record");
+    slot.copy_from_slice(field);
 }
 
 #[cfg(test)]
@@ -151,14 +150,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fnv_1a_gives_the_published_values() {
+    fn fnv_1a_matches_test_vectors() {
         assert_eq!(fnv_1a(b""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv_1a(b"a"), 0xaf63_dc4c_8601_ec8c);
         assert_eq!(fnv_1a(b"foobar"), 0x8594_4171_f739_67e8);
     }
 
     #[test]
-    fn a_meta_page_round_trips_and_any_changed_bit_of_it_is_noticed() {
+    fn meta_page_round_trips_and_detects_bit_flips() {
         let meta = Meta { page_size: 4096, root: 7, freelist: 2, high_water: 8, transaction: 3 };
         let bytes = meta.encode(1);
         assert_eq!(Meta::decode(&bytes), Some(meta));
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_round_trips_and_short_input_is_none() {
+    fn header_round_trips_and_rejects_short_input() {
         let header = Header { id: 9, flags: LEAF, count: 3, overflow: 70_000 };
         assert_eq!(Header::decode(&header.encode()), Some(header));
         assert_eq!(Header::decode(&header.encode()[..15]), None);

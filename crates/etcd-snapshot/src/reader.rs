@@ -1,7 +1,7 @@
-//! Reads a snapshot file, or the database out of an etcd's data folder.
+//! Reader for a snapshot file, or for the database in an etcd data directory.
 //!
-//! The file is checked once for being whole, when it is opened; its content is read as it
-//! is asked for, and an error ends the iterator that met it.
+//! The checksum is verified once, when the file is opened. Content is read lazily, and an iterator stops
+//! after its first error.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,9 +10,9 @@ use std::os::unix::fs::FileExt;
 
 use prost::Message;
 
-use crate::compression::Packing;
+use crate::compression::CompressionFormat;
 use crate::cursor::{Database, Record, Root};
-use crate::page::{LARGEST_PAGE, META_BYTES, Meta, SMALLEST_PAGE};
+use crate::page::{MAX_PAGE_SIZE, META_BYTES, MIN_PAGE_SIZE, Meta};
 use crate::record::{
     ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, Alarm, Auth, CLUSTER_BUCKET, CLUSTER_VERSION,
     CONSISTENT_INDEX, Event, FINISHED_COMPACTION, KEY_BUCKET, KeyValue, LEASE_BUCKET, Lease, MEMBERS_BUCKET,
@@ -21,60 +21,60 @@ use crate::record::{
 use crate::writer::sha256_of;
 
 const CHECKSUM_BYTES: u64 = 32;
-/// A database is a multiple of this, so what is left over tells of a checksum.
+/// A database's size is a multiple of this, so the remainder shows whether a checksum is appended.
 const SECTOR_BYTES: u64 = 512;
 
-/// Why a snapshot cannot be read.
+/// Error reading a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The file could not be read.
     #[error("snapshot file: {0}")]
     Io(#[from] io::Error),
-    /// The file does not hold what it held when it was made.
-    #[error("the SHA-256 at the end of the file is not that of its content")]
+    /// The file's content does not match its checksum.
+    #[error("checksum mismatch: the SHA-256 at the end of the file does not match its content")]
     Checksum,
-    /// The file is packed.
-    #[error("the file is packed by {}; unpack it first: `{} FILE`", .0.name, .0.command)]
-    Packed(Packing),
-    /// This is no database of etcd's.
-    #[error("not a snapshot of etcd: {0}")]
+    /// The file is compressed or archived.
+    #[error("the file is a {} archive; extract it first: `{} FILE`", .0.name, .0.command)]
+    Compressed(CompressionFormat),
+    /// The file is not an etcd database.
+    #[error("not an etcd snapshot: {0}")]
     NotEtcd(&'static str),
-    /// A page is not as it must be.
-    #[error("page {page} is damaged: {reason}")]
-    Damaged {
-        /// The page's id; 0 for one within another page.
+    /// A page is malformed.
+    #[error("page {page} is corrupt: {reason}")]
+    Corrupt {
+        /// The page id; 0 for an inline page.
         page: u64,
-        /// Its fault.
+        /// What is wrong with the page.
         reason: &'static str,
     },
-    /// A record is not what etcd writes.
-    #[error("a {what} on page {page} cannot be decoded")]
+    /// A record is not in etcd's format.
+    #[error("cannot decode {what} record on page {page}")]
     Undecodable {
-        /// The kind of record that it should be.
+        /// The expected kind of record.
         what: &'static str,
-        /// The page that holds it; 0 for one within another page.
+        /// Id of the containing page; 0 for an inline page.
         page: u64,
     },
 }
 
-/// The facts in a snapshot besides keys, leases and members.
+/// A snapshot's metadata: everything except keys, leases and members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Info {
-    /// The Raft index up to which entries are applied.
+    /// Index of the last applied Raft entry.
     pub applied_index: u64,
     /// The Raft term of that entry; 0 before etcd 3.5.
     pub term: u64,
-    /// Revisions below this are no longer to be read; `None` if never compacted.
+    /// Revisions below this one can no longer be read; `None` if never compacted.
     pub compact_revision: Option<i64>,
-    /// The version of etcd whose features the cluster agreed on; absent before 3.5.
+    /// The etcd version that the cluster agreed on; absent before 3.5.
     pub cluster_version: Option<String>,
-    /// The version of the form in which the database is stored; absent before 3.6.
+    /// The storage schema version; absent before 3.6.
     pub storage_version: Option<String>,
-    /// True if clients had to authenticate.
+    /// Whether authentication was enabled.
     pub auth_enabled: bool,
 }
 
-/// The buckets that are read.
+/// The buckets that the reader uses.
 const READ_BUCKETS: [&str; 9] = [
     KEY_BUCKET,
     LEASE_BUCKET,
@@ -87,7 +87,7 @@ const READ_BUCKETS: [&str; 9] = [
     ALARM_BUCKET,
 ];
 
-/// Those of them that the database has, by name.
+/// Roots of the `READ_BUCKETS` that exist in the database, by name.
 type Buckets = BTreeMap<&'static str, Root>;
 
 /// An open snapshot.
@@ -100,66 +100,65 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Opens a snapshot and, if it ends with a checksum, verifies it, for which the
-    /// whole file is read. A database that was copied out of a data folder ends with
-    /// none.
+    /// Opens a snapshot. If it ends with a checksum, reads the whole file to verify it. A database copied
+    /// from a data directory has no checksum.
     ///
     /// # Errors
-    /// `Packed`, `Checksum`, `NotEtcd`, `Damaged`, `Undecodable` and `Io`.
+    /// `Compressed`, `Checksum`, `NotEtcd`, `Corrupt`, `Undecodable` or `Io`.
     pub fn open(file: File) -> Result<Self, ReadError> {
         Self::open_with(file, true)
     }
 
-    /// Opens a snapshot whatever its checksum says. Pages and records are still checked for their form, but
-    /// a changed byte in a key or a value goes unnoticed.
+    /// Opens a snapshot without verifying its checksum. The structure of pages and records is still
+    /// validated, but a corrupt byte in a key or value goes undetected.
     ///
     /// # Errors
-    /// As [`Self::open`], but for `Checksum`.
+    /// The same as [`Self::open`], except `Checksum`.
     pub fn open_unchecked(file: File) -> Result<Self, ReadError> {
         Self::open_with(file, false)
     }
 
-    fn open_with(file: File, verifies: bool) -> Result<Self, ReadError> {
-        if let Some(packing) = Packing::of(&file) {
-            return Err(ReadError::Packed(packing));
+    fn open_with(file: File, verify_checksum: bool) -> Result<Self, ReadError> {
+        if let Some(format) = CompressionFormat::detect(&file) {
+            return Err(ReadError::Compressed(format));
         }
         let size = file.metadata()?.len();
-        let has_checksum = verifies && size % SECTOR_BYTES == CHECKSUM_BYTES;
+        let has_checksum = verify_checksum && size % SECTOR_BYTES == CHECKSUM_BYTES;
         let database_bytes = if has_checksum { size - CHECKSUM_BYTES } else { size };
         if has_checksum {
-            let mut told = [0; CHECKSUM_BYTES as usize];
-            file.read_exact_at(&mut told, database_bytes)?;
-            if sha256_of(&file, database_bytes)? != told {
+            let mut expected = [0; CHECKSUM_BYTES as usize];
+            file.read_exact_at(&mut expected, database_bytes)?;
+            if sha256_of(&file, database_bytes)? != expected {
                 return Err(ReadError::Checksum);
             }
         }
 
-        let meta = meta_of(&file, database_bytes)?;
+        let meta = read_meta(&file, database_bytes)?;
         let pages = database_bytes / u64::from(meta.page_size);
         if meta.high_water > pages {
-            return Err(ReadError::Damaged { page: pages, reason: "the file ends before it" });
+            return Err(ReadError::Corrupt { page: pages, reason: "the file is truncated" });
         }
         let database = Database { file, page_size: meta.page_size, high_water: meta.high_water };
-        let buckets = buckets_of(&database, meta.root)?;
-        let info = info_of(&database, &buckets)?;
+        let buckets = read_buckets(&database, meta.root)?;
+        let info = read_info(&database, &buckets)?;
         Ok(Self { database, buckets, has_checksum, info })
     }
 
-    /// True if the file ended with a checksum that was verified.
+    /// Returns whether the file ends with a checksum that was verified.
     pub fn has_checksum(&self) -> bool {
         self.has_checksum
     }
 
-    /// The facts that the snapshot tells of itself.
+    /// Returns the snapshot's metadata.
     pub fn info(&self) -> &Info {
         &self.info
     }
 
-    /// The store's revision: that of the last event or the compact revision, whichever
-    /// is later; 1 if nothing was ever written, as in etcd.
+    /// Returns the store's revision: that of the last event or the compact revision, whichever is later. As
+    /// in etcd, an empty store is at revision 1.
     ///
     /// # Errors
-    /// `Damaged`, `Undecodable` and `Io`.
+    /// `Corrupt`, `Undecodable` or `Io`.
     pub fn revision(&self) -> Result<i64, ReadError> {
         let last = self.buckets.get(KEY_BUCKET).map(|root| self.database.last(root)).transpose()?.flatten();
         let last = last.map(|last| revision(&last, &last.key)).transpose()?;
@@ -167,31 +166,30 @@ impl Reader {
         Ok(last.max(self.info.compact_revision.unwrap_or_default()).max(1))
     }
 
-    /// All events that are kept, in the order of their revisions.
+    /// Iterates over all retained events in revision order.
     ///
-    /// Events below the compact revision tell what was live there, not all that
-    /// happened: such a put may be superseded or deleted by any event that follows.
-    /// Keys and values share the memory of the page that holds them.
+    /// Events below the compact revision describe the keys that were live there, not the full history: any
+    /// later event may overwrite or delete such a put. Keys and values share the buffer of their page.
     pub fn keys(&self) -> impl Iterator<Item = Result<(Revision, Event), ReadError>> {
         self.decoded(KEY_BUCKET, event).filter_map(Result::transpose)
     }
 
-    /// All leases, by ascending id.
+    /// Iterates over all leases in ascending id order.
     pub fn leases(&self) -> impl Iterator<Item = Result<Lease, ReadError>> {
         self.decoded(LEASE_BUCKET, |record| decode("lease", record))
     }
 
-    /// The members, in the order of the bytes of their ids in hexadecimal.
+    /// Iterates over the members, ordered bytewise by hexadecimal id.
     pub fn members(&self) -> impl Iterator<Item = Result<Member, ReadError>> {
         self.decoded(MEMBERS_BUCKET, |record| {
             serde_json::from_slice(&record.value).map_err(|_| undecodable("member", record))
         })
     }
 
-    /// All users and roles, by name; they are few.
+    /// Returns all users and roles, sorted by name. They are few enough to fit in memory.
     ///
     /// # Errors
-    /// `Damaged`, `Undecodable` and `Io`.
+    /// `Corrupt`, `Undecodable` or `Io`.
     pub fn auth(&self) -> Result<Auth, ReadError> {
         let mut revision = 0;
         for record in self.decoded(AUTH_BUCKET, |record| Ok(record.clone())) {
@@ -205,16 +203,17 @@ impl Reader {
         Ok(Auth { enabled: self.info.auth_enabled, revision, users, roles })
     }
 
-    /// The alarms that are raised.
+    /// Returns the active alarms.
     ///
     /// # Errors
-    /// `Damaged`, `Undecodable` and `Io`.
+    /// `Corrupt`, `Undecodable` or `Io`.
     pub fn alarms(&self) -> Result<Vec<Alarm>, ReadError> {
         let alarm = |record: &Record| Alarm::decode(&*record.key).map_err(|_| undecodable("alarm", record));
         self.decoded(ALARM_BUCKET, alarm).collect()
     }
 
-    /// The records of a bucket that may be absent, up to the first error. Buckets within it are passed over.
+    /// Decodes a bucket's records up to the first error, skipping nested buckets. A missing bucket yields
+    /// nothing.
     fn decoded<T>(
         &self,
         bucket: &'static str,
@@ -229,8 +228,8 @@ impl Reader {
     }
 }
 
-/// The meta page that holds: of those with a right checksum, the later one.
-fn meta_of(file: &File, size: u64) -> Result<Meta, ReadError> {
+/// Returns the current meta page: the newer of those with a valid checksum.
+fn read_meta(file: &File, size: u64) -> Result<Meta, ReadError> {
     let meta_at = |at: u64| -> io::Result<Option<Meta>> {
         if at + META_BYTES as u64 > size {
             return Ok(None);
@@ -240,19 +239,19 @@ fn meta_of(file: &File, size: u64) -> Result<Meta, ReadError> {
         Ok(Meta::decode(&bytes))
     };
     let first = meta_at(0)?;
-    let mut page_size = first.map_or(SMALLEST_PAGE, |meta| meta.page_size);
-    let last_size = first.map_or(LARGEST_PAGE, |meta| meta.page_size);
-    // Without the first page nobody says where the second one starts.
+    let mut page_size = first.map_or(MIN_PAGE_SIZE, |meta| meta.page_size);
+    let last_size = first.map_or(MAX_PAGE_SIZE, |meta| meta.page_size);
+    // If the first meta page is invalid, the page size is unknown, so try each possible one.
     let mut second = None;
     while second.is_none() && page_size <= last_size {
         second = meta_at(u64::from(page_size))?.filter(|meta| meta.page_size == page_size);
         page_size *= 2;
     }
     let later = first.into_iter().chain(second).max_by_key(|meta| meta.transaction);
-    later.ok_or(ReadError::NotEtcd("the file starts with no sound meta page of a bbolt database"))
+    later.ok_or(ReadError::NotEtcd("no valid bbolt meta page at the start of the file"))
 }
 
-fn buckets_of(database: &Database, root: u64) -> Result<Buckets, ReadError> {
+fn read_buckets(database: &Database, root: u64) -> Result<Buckets, ReadError> {
     let mut buckets = Buckets::default();
     let root = Root::Page(root);
     for record in database.walk(&root) {
@@ -264,12 +263,12 @@ fn buckets_of(database: &Database, root: u64) -> Result<Buckets, ReadError> {
         buckets.insert(name, bucket.ok_or(undecodable("bucket", &record))?);
     }
     if !buckets.contains_key(KEY_BUCKET) || !buckets.contains_key(META_BUCKET) {
-        return Err(ReadError::NotEtcd("the database has no bucket of keys, or none about itself"));
+        return Err(ReadError::NotEtcd("the database has no `key` bucket or no `meta` bucket"));
     }
     Ok(buckets)
 }
 
-fn info_of(database: &Database, buckets: &Buckets) -> Result<Info, ReadError> {
+fn read_info(database: &Database, buckets: &Buckets) -> Result<Info, ReadError> {
     let mut info = Info::default();
     for root in [META_BUCKET, CLUSTER_BUCKET, AUTH_BUCKET].into_iter().filter_map(|name| buckets.get(name)) {
         for record in database.walk(root) {
@@ -277,7 +276,7 @@ fn info_of(database: &Database, buckets: &Buckets) -> Result<Info, ReadError> {
             match str::from_utf8(&record.key) {
                 Ok(CONSISTENT_INDEX) => info.applied_index = number(&record)?,
                 Ok(TERM) => info.term = number(&record)?,
-                // A compaction that etcd had begun, it would carry on before it serves.
+                // etcd would finish a scheduled compaction before serving requests.
                 Ok(SCHEDULED_COMPACTION | FINISHED_COMPACTION) => {
                     let (revision, _) = revision(&record, &record.value)?;
                     info.compact_revision = info.compact_revision.max(Some(revision.main));
@@ -317,7 +316,7 @@ fn event(record: &Record) -> Result<Option<(Revision, Event)>, ReadError> {
     let (revision, is_tombstone) = revision(record, &record.key)?;
     let put: KeyValue = decode("key", record)?;
     match (put.key.is_empty(), is_tombstone) {
-        // A restore that raises the revision leaves a record of it without a key.
+        // A restore with a revision bump leaves a marker record without a key.
         (true, false) => Ok(None),
         (true, true) => Err(undecodable("deletion", record)),
         (false, false) => Ok(Some((revision, Event::Put(put)))),

@@ -1,11 +1,11 @@
-//! The content of etcd's buckets: their names, their keys and the forms of their values.
+//! Schema of etcd's buckets: names, keys and value encodings.
 //!
-//! Revisions and lease ids are big-endian, so that the order of keys is theirs.
+//! Revisions and lease ids are big-endian, so that keys sort in numeric order.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The buckets of a database of etcd 3.5, in the order of their names.
+/// The buckets of an etcd 3.5 database, sorted by name.
 pub(crate) const BUCKETS: [&str; 10] = [
     ALARM_BUCKET,
     AUTH_BUCKET,
@@ -38,20 +38,20 @@ pub(crate) const CLUSTER_VERSION: &str = "clusterVersion";
 pub(crate) const AUTH_ENABLED: &str = "authEnabled";
 pub(crate) const AUTH_REVISION: &str = "authRevision";
 
-/// Ends the key of a deletion.
+/// Suffix of a tombstone's key.
 const TOMBSTONE: u8 = b't';
 
-/// When a change happened: `main` numbers transactions, `sub` the changes of one.
+/// The position of a change: `main` numbers transactions, and `sub` the changes within one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
-    /// The transaction.
+    /// The transaction's revision.
     pub main: i64,
-    /// Which of the transaction's changes, from 0.
+    /// Index of the change within the transaction, from 0.
     pub sub: i64,
 }
 
 impl Revision {
-    /// The key of a change at this revision.
+    /// Encodes the bucket key of a change at this revision.
     pub(crate) fn key(self, is_tombstone: bool) -> Vec<u8> {
         let mut key = Vec::with_capacity(18);
         key.extend_from_slice(&self.main.to_be_bytes());
@@ -63,7 +63,7 @@ impl Revision {
         key
     }
 
-    /// The revision that a key says, and whether the key is a deletion's.
+    /// Parses a bucket key into its revision and whether it is a tombstone.
     pub(crate) fn parse(key: &[u8]) -> Option<(Self, bool)> {
         let (main, rest) = key.split_first_chunk()?;
         let (sub, end) = rest.strip_prefix(b"_")?.split_first_chunk()?;
@@ -77,35 +77,35 @@ impl Revision {
     }
 }
 
-/// A key as one write left it: etcd's `mvccpb.KeyValue`.
+/// One version of a key: etcd's `mvccpb.KeyValue`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct KeyValue {
     /// The key; never empty.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// The main revision at which the key came to be.
+    /// The main revision at which the key was created.
     #[prost(int64, tag = "2")]
     pub create_revision: i64,
     /// The main revision of this write.
     #[prost(int64, tag = "3")]
     pub mod_revision: i64,
-    /// Counts the writes since the key came to be, from 1.
+    /// Number of writes since the key was created, starting at 1.
     #[prost(int64, tag = "4")]
     pub version: i64,
     /// The value.
     #[prost(bytes = "bytes", tag = "5")]
     pub value: Bytes,
-    /// The lease with which the key ends; 0 if none.
+    /// The lease that the key is attached to; 0 if none.
     #[prost(int64, tag = "6")]
     pub lease: i64,
 }
 
-/// The change of a key at a revision.
+/// A change to a key at one revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// The key was written.
     Put(KeyValue),
-    /// The key was deleted, or its lease ended.
+    /// The key was deleted, or its lease expired or was revoked.
     Delete {
         /// The key; never empty.
         key: Bytes,
@@ -113,7 +113,7 @@ pub enum Event {
 }
 
 impl Event {
-    /// The key to which it happened.
+    /// Returns the affected key.
     pub fn key(&self) -> &Bytes {
         match self {
             Self::Put(put) => &put.key,
@@ -125,22 +125,22 @@ impl Event {
 /// A lease: etcd's `leasepb.Lease`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Lease {
-    /// The lease's id; above 0.
+    /// The lease id; greater than 0.
     #[prost(int64, tag = "1")]
     pub id: i64,
-    /// Seconds for which the lease was granted.
+    /// The granted TTL in seconds.
     #[prost(int64, tag = "2")]
     pub ttl: i64,
-    /// Seconds that were left when this was recorded; 0 if that was not recorded, and
-    /// the lease starts anew with `ttl`.
+    /// Remaining TTL in seconds at the last checkpoint. 0 means no checkpoint, and the lease restarts with
+    /// the full `ttl`.
     #[prost(int64, tag = "3")]
     pub remaining_ttl: i64,
 }
 
-/// An alarm that is raised: etcd's `etcdserverpb.AlarmMember`.
+/// An active alarm: etcd's `etcdserverpb.AlarmMember`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Alarm {
-    /// The member whose it is.
+    /// The member that the alarm applies to.
     #[prost(uint64, tag = "1")]
     pub member_id: u64,
     /// [`Self::NOSPACE`] or [`Self::CORRUPT`].
@@ -149,18 +149,18 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// There is no room for more.
+    /// The storage quota is exhausted.
     pub const NOSPACE: i32 = 1;
-    /// The data may be damaged.
+    /// The data may be corrupt.
     pub const CORRUPT: i32 = 2;
 }
 
 /// Users and roles, and whether authentication is enabled.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Auth {
-    /// Whether they do.
+    /// Whether authentication is enabled.
     pub enabled: bool,
-    /// Counts the changes, from 1 on; 0 if there never was one.
+    /// The auth revision, which counts changes from 1; 0 if there has been none.
     pub revision: u64,
     /// The users, in any order.
     pub users: Vec<User>,
@@ -169,7 +169,7 @@ pub struct Auth {
 }
 
 impl std::fmt::Debug for Auth {
-    /// Leaves hashes of passwords out.
+    /// Omits password hashes.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { enabled, revision, users, roles } = self;
         let names: Vec<_> = users.iter().map(|user| String::from_utf8_lossy(&user.name)).collect();
@@ -183,21 +183,21 @@ pub struct User {
     /// The name.
     #[prost(bytes = "bytes", tag = "1")]
     pub name: Bytes,
-    /// The hash of the password, as bcrypt writes it; empty if there is none.
+    /// The bcrypt hash of the password; empty if there is none.
     #[prost(bytes = "bytes", tag = "2")]
     pub password: Bytes,
     /// The names of the user's roles.
     #[prost(string, repeated, tag = "3")]
     pub roles: Vec<String>,
-    /// How the user was set up.
+    /// The options that the user was created with.
     #[prost(message, optional, tag = "4")]
     pub options: Option<UserOptions>,
 }
 
-/// How a user was set up: etcd's `authpb.UserAddOptions`.
+/// User creation options: etcd's `authpb.UserAddOptions`.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct UserOptions {
-    /// True if the user logs in by certificate alone.
+    /// Whether the user can authenticate only with a client certificate.
     #[prost(bool, tag = "1")]
     pub no_password: bool,
 }
@@ -208,12 +208,12 @@ pub struct Role {
     /// The name.
     #[prost(bytes = "bytes", tag = "1")]
     pub name: Bytes,
-    /// The rights.
+    /// The role's permissions.
     #[prost(message, repeated, tag = "2")]
     pub permissions: Vec<Permission>,
 }
 
-/// A right to keys: etcd's `authpb.Permission`.
+/// A permission on a key range: etcd's `authpb.Permission`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Permission {
     /// [`Self::READ`], [`Self::WRITE`] or [`Self::READ_WRITE`].
@@ -222,36 +222,35 @@ pub struct Permission {
     /// The first key.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
-    /// The first key behind the range; empty for a single key, a zero byte for no end.
+    /// Exclusive end of the range; empty for a single key, a zero byte for an unbounded range.
     #[prost(bytes = "bytes", tag = "3")]
     pub range_end: Bytes,
 }
 
 impl Permission {
-    /// The right to read.
+    /// Read permission.
     pub const READ: i32 = 0;
-    /// The right to write.
+    /// Write permission.
     pub const WRITE: i32 = 1;
-    /// Both.
+    /// Read and write permission.
     pub const READ_WRITE: i32 = 2;
 }
 
-/// A member of the cluster, as etcd records it. A restore replaces all of them by
-/// those that it is told.
+/// A cluster member, as etcd stores it. A restore replaces all members with those on its command line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The member's id.
     pub id: u64,
-    /// The URLs at which other members reach it.
+    /// The member's peer URLs.
     #[serde(rename = "peerURLs", default, deserialize_with = "null_is_empty")]
     pub peer_urls: Vec<String>,
-    /// True if it only follows, without a vote.
+    /// Whether the member is a non-voting learner.
     #[serde(rename = "isLearner", default, skip_serializing_if = "is_false")]
     pub is_learner: bool,
-    /// Its name; empty until it has started.
+    /// The member's name; empty until it has started.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// The URLs at which clients reach it.
+    /// The member's client URLs.
     #[serde(rename = "clientURLs", default, skip_serializing_if = "Vec::is_empty")]
     pub client_urls: Vec<String>,
 }
@@ -261,12 +260,12 @@ fn is_false(value: &bool) -> bool {
     !value
 }
 
-/// etcd writes a list that was never set as `null`.
+/// etcd encodes an unset list as `null`.
 fn null_is_empty<'de, D: serde::Deserializer<'de>>(source: D) -> Result<Vec<String>, D::Error> {
     Ok(Option::deserialize(source)?.unwrap_or_default())
 }
 
-/// The voters: what Raft's configuration is to etcd.
+/// etcd's Raft configuration: the voters and learners.
 #[derive(Debug, Serialize)]
 pub(crate) struct ConfState {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -283,7 +282,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_revision_round_trips_in_order(
+        fn revision_key_round_trips_and_preserves_order(
             a in (0..i64::MAX, 0..i64::MAX), b in (0..i64::MAX, 0..i64::MAX), is_tombstone in any::<bool>(),
         ) {
             let [a, b] = [a, b].map(|(main, sub)| Revision { main, sub });
@@ -294,7 +293,7 @@ mod tests {
         }
 
         #[test]
-        fn any_key_is_an_answer_not_a_panic(key in proptest::collection::vec(any::<u8>(), 0..20)) {
+        fn revision_parse_never_panics(key in proptest::collection::vec(any::<u8>(), 0..20)) {
             if let Some((revision, is_tombstone)) = Revision::parse(&key) {
                 prop_assert_eq!(revision.key(is_tombstone), key);
             }
@@ -302,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_written_and_read_as_etcd_does() {
+    fn member_json_matches_etcd() {
         let json = r#"{"id":10276657743932975437,"peerURLs":["http://localhost:2380"],"name":"default","clientURLs":["http://localhost:2379"]}"#;
         let member: Member = serde_json::from_str(json).unwrap();
         assert_eq!(serde_json::to_string(&member).unwrap(), json);

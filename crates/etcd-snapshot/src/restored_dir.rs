@@ -1,8 +1,9 @@
-//! The folder that `etcdutl snapshot restore` makes: a database, and a log that names the new members.
+//! Reader for the data directory that `etcdutl snapshot restore` creates: a database, and a WAL that lists
+//! the new members.
 //!
-//! A restore writes one entry for each member, a vote, and the mark of a snapshot that covers them. An etcd
-//! that runs writes more. Its database may then lack changes that only its log or another member has, so a
-//! folder is taken only if its log ends where the restore ended it.
+//! A restore writes one entry per member, a hard state, and a snapshot marker that covers them. A running
+//! etcd appends more, and its database may then lack changes that exist only in its WAL or on another member.
+//! A directory is therefore accepted only if its WAL ends where the restore left it.
 
 use std::collections::HashMap;
 use std::fs::{self, File, TryLockError};
@@ -16,15 +17,15 @@ use sha2::{Digest as _, Sha256};
 use crate::reader::{ReadError, Reader};
 use crate::record::{Event, Member};
 
-/// The only file of a new log.
+/// The only file of a new WAL.
 const FIRST_FILE: &str = "0000000000000000-0000000000000000.wal";
-/// More bytes than any record of a restore has.
-const MOST_RECORD_BYTES: u64 = 1 << 20;
+/// Upper bound on the size of any record that a restore writes.
+const MAX_RECORD_BYTES: u64 = 1 << 20;
 
-/// The kinds of records.
+/// WAL record types.
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
-const VOTE: i64 = 3;
+const HARD_STATE: i64 = 3;
 const CHECKSUM: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
@@ -32,7 +33,7 @@ const SNAPSHOT: i64 = 5;
 struct Record {
     #[prost(int64, tag = "1")]
     kind: i64,
-    /// CRC-32C of the data of all records up to this one.
+    /// Running CRC-32C over the data of all records up to and including this one.
     #[prost(uint32, tag = "2")]
     checksum: u32,
     #[prost(bytes = "bytes", tag = "3")]
@@ -47,56 +48,56 @@ struct Metadata {
     cluster_id: u64,
 }
 
-/// An entry of the log, and also the change of members in it: both have their content in the same field.
+/// A Raft entry, or the configuration change inside it. Both keep their payload in field 4.
 #[derive(Message)]
 struct Wrapper {
     #[prost(bytes = "bytes", tag = "4")]
     content: Bytes,
 }
 
-/// Why a folder is not taken for a restored one.
+/// Why a data directory is not accepted as freshly restored.
 #[derive(Debug, thiserror::Error)]
 pub enum NotRestored {
-    /// Its log or its database has more than a restore writes, or less.
+    /// Its WAL or database holds more or less than a restore writes.
     #[error("an etcd has run on it, or its restore did not finish")]
     Used,
-    /// An etcd holds the lock of its database.
+    /// A running etcd holds the database lock.
     #[error("an etcd is running on it")]
     Running,
-    /// A file is missing or damaged.
-    #[error("{} can't be read ({source})", path.display())]
+    /// A file is missing or corrupt.
+    #[error("failed to read {} ({source})", path.display())]
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// The fault.
+        /// The underlying error.
         source: ReadError,
     },
 }
 
-/// A folder that was restored, and on which no etcd has run.
+/// A restored data directory on which etcd has never run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {
-    /// The member for which it was restored.
+    /// The member that the directory was restored for.
     pub own: Member,
-    /// All members, that one too.
+    /// All members, including `own`.
     pub members: Vec<Member>,
-    /// The id that etcd makes of the members' URLs and the cluster's token.
+    /// The id that etcd derives from the members' URLs and the cluster token.
     pub cluster_id: u64,
     /// The revision of the data.
     pub revision: i64,
-    /// A digest of keys, their history, leases, users and roles. It does not depend on the tool that has
+    /// Digest of the keys, their history, leases, users and roles. It is independent of the tool that
     /// restored them.
     pub digest: u64,
 }
 
 impl Restored {
-    /// The database in the folder `member` of an etcd's data folder.
+    /// Returns the database path inside the `member` directory of an etcd data directory.
     pub fn database(member: &Path) -> PathBuf {
         member.join("snap/db")
     }
 
-    /// Reads the folder `member` of a data folder, the whole database too, and changes nothing. The log is
-    /// looked for in `log` first, if that is given.
+    /// Reads the `member` directory, including the whole database, without modifying it. Uses the WAL in
+    /// `log` if that directory is given and not empty.
     ///
     /// # Errors
     /// See [`NotRestored`].
@@ -109,31 +110,31 @@ impl Restored {
         if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
             return Err(NotRestored::Running);
         }
-        let founding = first_file(&log).map_err(|error| unreadable(&log, error.into()))?;
-        let (metadata, members) = founding.and_then(founding_of).ok_or(NotRestored::Used)?;
+        let wal = first_file(&log).map_err(|error| unreadable(&log, error.into()))?;
+        let (metadata, members) = wal.and_then(parse_restored_wal).ok_or(NotRestored::Used)?;
         let own = members.iter().find(|member| member.id == metadata.member_id).cloned();
         let reader = Reader::open(file).map_err(|error| unreadable(&database, error))?;
-        // Else the log was restored for another database.
+        // Otherwise the WAL was restored for a different database.
         let own = own.filter(|_| reader.info().applied_index == members.len() as u64);
         let own = own.ok_or(NotRestored::Used)?;
-        let (revision, digest) = digest_of(&reader).map_err(|error| unreadable(&database, error))?;
+        let (revision, digest) = compute_digest(&reader).map_err(|error| unreadable(&database, error))?;
         Ok(Self { own, members, cluster_id: metadata.cluster_id, revision, digest })
     }
 }
 
-/// The first file of the log in `folder`; `None` if there is a later one.
-fn first_file(folder: &Path) -> io::Result<Option<BufReader<File>>> {
-    for entry in fs::read_dir(folder)? {
+/// Opens the first WAL file in `dir`. Returns `None` if a later file exists.
+fn first_file(dir: &Path) -> io::Result<Option<BufReader<File>>> {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|ending| ending == "wal") && !path.ends_with(FIRST_FILE) {
+        if path.extension().is_some_and(|extension| extension == "wal") && !path.ends_with(FIRST_FILE) {
             return Ok(None);
         }
     }
-    File::open(folder.join(FIRST_FILE)).map(|file| Some(BufReader::new(file)))
+    File::open(dir.join(FIRST_FILE)).map(|file| Some(BufReader::new(file)))
 }
 
-/// The ids and the members in a log; `None` unless it has the records of a restore, and no others.
-fn founding_of(mut log: impl Read) -> Option<(Metadata, Vec<Member>)> {
+/// Parses the ids and members from a WAL. Returns `None` unless it holds exactly the records of a restore.
+fn parse_restored_wal(mut log: impl Read) -> Option<(Metadata, Vec<Member>)> {
     let mut checksum = 0;
     let mut next = || {
         let record = next_record(&mut log)?;
@@ -150,27 +151,28 @@ fn founding_of(mut log: impl Read) -> Option<(Metadata, Vec<Member>)> {
         members.push(serde_json::from_slice(&change.content).ok()?);
         record = next()?;
     }
-    // A new etcd begins with the same entries, but makes no snapshot of them.
-    let ((VOTE, _), (SNAPSHOT, _)) = (record, next()?) else { return None };
-    // The file is made longer than it is filled.
+    // A newly bootstrapped etcd starts with the same entries, but does not snapshot them.
+    let ((HARD_STATE, _), (SNAPSHOT, _)) = (record, next()?) else { return None };
+    // The file is preallocated, so only zeros may follow.
     let mut rest = Vec::new();
-    log.take(MOST_RECORD_BYTES).read_to_end(&mut rest).ok()?;
+    log.take(MAX_RECORD_BYTES).read_to_end(&mut rest).ok()?;
     rest.iter().all(|byte| *byte == 0).then_some((Metadata::decode(metadata).ok()?, members))
 }
 
-/// Reads a record: seven bytes of its length, one of how it is padded, and itself, filled up to eights.
+/// Reads one record: a 7-byte length, a byte that describes the padding, and the record padded to a multiple
+/// of 8 bytes.
 fn next_record(log: &mut impl Read) -> Option<Record> {
     let mut frame = [0; 8];
     log.read_exact(&mut frame).ok()?;
-    let length = Some(u64::from_le_bytes(frame) << 8 >> 8).filter(|length| *length <= MOST_RECORD_BYTES)?;
+    let length = Some(u64::from_le_bytes(frame) << 8 >> 8).filter(|length| *length <= MAX_RECORD_BYTES)?;
     let mut bytes = vec![0; length.next_multiple_of(8) as usize];
     log.read_exact(&mut bytes).ok()?;
     Record::decode(bytes.get(..length as usize)?).ok()
 }
 
-/// The revision of a database, and the digest of its data. Takes some tens of bytes of memory for each key.
-fn digest_of(reader: &Reader) -> Result<(i64, u64), ReadError> {
-    // Of each part by itself, so that their order makes no difference.
+/// Returns the database's revision and the digest of its data. Uses a few dozen bytes of memory per key.
+fn compute_digest(reader: &Reader) -> Result<(i64, u64), ReadError> {
+    // Items are hashed separately and summed, so that their order does not matter.
     let hash = |kind: &str, bytes: &[u8]| {
         let digest: [u8; 32] = Sha256::new_with_prefix(kind).chain_update(bytes).finalize().into();
         digest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
@@ -179,19 +181,21 @@ fn digest_of(reader: &Reader) -> Result<(i64, u64), ReadError> {
     let compacted = reader.info().compact_revision.unwrap_or_default();
     let mut sum = hash("store", format!("{revision} {compacted} {}", auth.enabled).as_bytes());
     let mut add = |part: u64| sum = sum.wrapping_add(part);
-    // A restore may or may not finish a compaction that had begun, so only what that leaves counts.
-    let mut ground = HashMap::new();
+    // A restore may or may not finish a scheduled compaction, so count only what survives it.
+    let mut live_at_compaction = HashMap::new();
     for event in reader.keys() {
         match event? {
             (at, Event::Put(put)) if at.main <= compacted => {
-                ground.insert(hash("key", &put.key), hash("put", &put.encode_to_vec()));
+                live_at_compaction.insert(hash("key", &put.key), hash("put", &put.encode_to_vec()));
             }
-            (at, Event::Delete { key }) if at.main <= compacted => drop(ground.remove(&hash("key", &key))),
+            (at, Event::Delete { key }) if at.main <= compacted => {
+                live_at_compaction.remove(&hash("key", &key));
+            }
             (_, Event::Put(put)) => add(hash("put", &put.encode_to_vec())),
             (at, Event::Delete { key }) => add(hash(&format!("delete {} ", at.main), &key)),
         }
     }
-    ground.into_values().for_each(&mut add);
+    live_at_compaction.into_values().for_each(&mut add);
     for lease in reader.leases() {
         let lease = lease?;
         add(hash("lease", format!("{} {}", lease.id, lease.ttl).as_bytes()));
@@ -205,7 +209,7 @@ fn digest_of(reader: &Reader) -> Result<(i64, u64), ReadError> {
 mod tests {
     use super::*;
 
-    /// A log with records of these kinds, in which each entry adds the member 7.
+    /// Builds a WAL with records of the given types. Each entry adds member 7.
     fn log(kinds: &[i64]) -> Vec<u8> {
         let wrapped = |content: Vec<u8>| Wrapper { content: content.into() }.encode_to_vec();
         let (mut bytes, mut checksum) = (Vec::new(), 0);
@@ -226,19 +230,22 @@ mod tests {
     }
 
     #[test]
-    fn only_the_whole_log_of_a_restore_is_taken() {
-        let restored = [CHECKSUM, METADATA, SNAPSHOT, ENTRY, VOTE, SNAPSHOT];
+    fn wal_must_match_a_restore_exactly() {
+        let restored = [CHECKSUM, METADATA, SNAPSHOT, ENTRY, HARD_STATE, SNAPSHOT];
         let mut bytes = log(&restored);
-        let (metadata, members) = founding_of(&*bytes).unwrap();
+        let (metadata, members) = parse_restored_wal(&*bytes).unwrap();
         assert_eq!((metadata.cluster_id, members.len(), members[0].name.as_str()), (9, 1, "a"));
         for length in 0..restored.len() {
-            assert!(founding_of(&*log(&restored[..length])).is_none(), "{length} records");
+            assert!(parse_restored_wal(&*log(&restored[..length])).is_none(), "{length} records");
         }
-        for more in [ENTRY, VOTE, SNAPSHOT] {
-            assert!(founding_of(&*log(&[&restored[..], &[more]].concat())).is_none(), "{more} behind it");
+        for extra in [ENTRY, HARD_STATE, SNAPSHOT] {
+            assert!(
+                parse_restored_wal(&*log(&[&restored[..], &[extra]].concat())).is_none(),
+                "extra record of type {extra}"
+            );
         }
         let name = bytes.windows(3).position(|bytes| bytes == br#""a""#).unwrap();
         bytes[name + 1] = b'b';
-        assert!(founding_of(&*bytes).is_none());
+        assert!(parse_restored_wal(&*bytes).is_none());
     }
 }

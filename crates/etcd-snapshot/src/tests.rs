@@ -1,7 +1,7 @@
-//! Snapshot files as a whole: what goes in comes out, the bytes stay what they are,
-//! and damage is an error, whatever it hits.
+//! Whole-file tests: content round-trips, the encoding is stable, and corruption anywhere produces an error
+//! rather than a panic.
 //!
-//! Real etcds are asked by `tests/etcd/snapshot_file.sh`.
+//! `tests/etcd/snapshot_file.sh` tests against real etcd binaries.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -46,7 +46,7 @@ fn at(main: i64, sub: i64) -> Revision {
     Revision { main, sub }
 }
 
-fn written(info: SnapshotInfo, events: &Events, leases: &[Lease]) -> File {
+fn write_snapshot(info: SnapshotInfo, events: &Events, leases: &[Lease]) -> File {
     let mut writer = writer(info);
     for (revision, event) in events {
         writer.push(*revision, event).unwrap();
@@ -54,10 +54,10 @@ fn written(info: SnapshotInfo, events: &Events, leases: &[Lease]) -> File {
     for lease in leases {
         writer.lease(lease).unwrap();
     }
-    let sealed = writer.finish().unwrap();
-    assert_eq!(sealed.file.metadata().unwrap().len(), sealed.size);
-    assert_eq!(sealed.size % 512, 32);
-    sealed.file
+    let finished = writer.finish().unwrap();
+    assert_eq!(finished.file.metadata().unwrap().len(), finished.size);
+    assert_eq!(finished.size % 512, 32);
+    finished.file
 }
 
 fn bytes_of(mut file: &File) -> Vec<u8> {
@@ -78,7 +78,7 @@ fn read(reader: &Reader) -> Result<(Events, Vec<Lease>, Vec<Member>), ReadError>
     Ok((events, leases, reader.members().collect::<Result<_, _>>()?))
 }
 
-/// One of everything, in a file of a few pages.
+/// Returns one of everything, for a file of a few pages.
 fn small() -> (SnapshotInfo, Events, Vec<Lease>) {
     let member = Member {
         id: 0x8e9e_05c5_2164_694d,
@@ -109,7 +109,7 @@ fn small() -> (SnapshotInfo, Events, Vec<Lease>) {
 
 fn small_file() -> File {
     let (info, events, leases) = small();
-    written(info, &events, &leases)
+    write_snapshot(info, &events, &leases)
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -121,21 +121,21 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_bytes_of_a_small_file_stay_what_they_are() {
+fn small_file_matches_golden_bytes() {
     let bytes = bytes_of(&small_file());
     let (database, sha256) = bytes.split_at(bytes.len() - 32);
     assert_eq!(database.len(), 10 * 4096);
-    // This file, etcd 3.4 and 3.5 were seen to restore; the checksum is of every byte.
+    // etcd 3.4 and 3.5 were observed to restore this exact file; the checksum pins every byte.
     assert_eq!(hex(sha256), "2485ef1662a7c48e3780dab989365151bf5cae93e066cbb0aaeb91819e54cbd3");
-    // Page 0: header; magic, version, page size, flags; root, sequence; list of unused
-    // pages, high-water mark; transaction, checksum.
+    // Page 0: header; magic, version, page size, flags; root, sequence; freelist, high-water mark;
+    // transaction, checksum.
     assert_eq!(hex(&database[..16]), "00000000000000000400000000000000");
     assert_eq!(hex(&database[16..32]), "edda0ced02000000".to_owned() + "0010000000000000");
     assert_eq!(hex(&database[32..48]), "0900000000000000".to_owned() + "0000000000000000");
     assert_eq!(hex(&database[48..64]), "0200000000000000".to_owned() + "0a00000000000000");
     assert_eq!(hex(&database[64..72]), "0200000000000000");
-    // Page 3, the first leaf of the keys: header, one record 16 bytes behind its own
-    // start, 17 bytes of key, 12 of value.
+    // Page 3, the first leaf of the key bucket: header, then one element whose record is at offset 16, with a
+    // 17-byte key and a 12-byte value.
     let leaf = &database[3 * 4096..];
     assert_eq!(hex(&leaf[..16]), "03000000000000000200010000000000");
     assert_eq!(hex(&leaf[16..32]), "00000000".to_owned() + "10000000" + "11000000" + "0c000000");
@@ -144,12 +144,12 @@ fn the_bytes_of_a_small_file_stay_what_they_are() {
 }
 
 #[test]
-fn a_small_file_is_read_as_it_was_written() {
+fn small_file_round_trips() {
     let (info, events, leases) = small();
     let reader = Reader::open(small_file()).unwrap();
     assert!(reader.has_checksum());
     assert_eq!(reader.revision().unwrap(), 6);
-    let told = Info {
+    let expected = Info {
         applied_index: info.applied_index,
         term: info.term,
         compact_revision: info.compact_revision,
@@ -157,12 +157,12 @@ fn a_small_file_is_read_as_it_was_written() {
         storage_version: None,
         auth_enabled: false,
     };
-    assert_eq!(*reader.info(), told);
+    assert_eq!(*reader.info(), expected);
     assert_eq!(read(&reader).unwrap(), (events, leases, info.members));
 }
 
 #[test]
-fn users_roles_and_alarms_are_read_as_they_were_written() {
+fn users_roles_and_alarms_round_trip() {
     let text = |text: &'static str| Bytes::from_static(text.as_bytes());
     let user = |name, password, roles: &[&str], no_password| User {
         name: text(name),
@@ -193,32 +193,32 @@ fn users_roles_and_alarms_are_read_as_they_were_written() {
     assert_eq!((reader.auth().unwrap(), reader.alarms().unwrap()), (auth, alarms.to_vec()));
 
     unsorted.users.push(user("bob", "", &[], false));
-    let refused = self::writer(info()).auth(unsorted);
-    assert!(matches!(refused, Err(WriteError::Invalid { what: "user", .. })), "{refused:?}");
+    let result = self::writer(info()).auth(unsorted);
+    assert!(matches!(result, Err(WriteError::Invalid { what: "user", .. })), "{result:?}");
     let without = Reader::open(small_file()).unwrap();
     assert_eq!((without.auth().unwrap(), without.alarms().unwrap()), (Auth::default(), Vec::new()));
 }
 
 #[test]
-fn an_empty_store_is_at_revision_1_and_a_compacted_one_at_its_compaction() {
-    let empty = Reader::open(written(info(), &Vec::new(), &[])).unwrap();
+fn revision_without_events_is_1_or_compact_revision() {
+    let empty = Reader::open(write_snapshot(info(), &Vec::new(), &[])).unwrap();
     assert_eq!(empty.revision().unwrap(), 1);
     assert_eq!(read(&empty).unwrap(), (Vec::new(), Vec::new(), Vec::new()));
     let compacted = SnapshotInfo { compact_revision: Some(9), ..info() };
-    assert_eq!(Reader::open(written(compacted, &Vec::new(), &[])).unwrap().revision().unwrap(), 9);
+    assert_eq!(Reader::open(write_snapshot(compacted, &Vec::new(), &[])).unwrap().revision().unwrap(), 9);
 }
 
 #[test]
-fn a_file_of_three_levels_is_read_as_it_was_written() {
+fn three_level_tree_round_trips() {
     let events: Events = (1..40_000).map(|main| (at(main, 0), put(main, b"key", &[1; 60]))).collect();
-    let file = written(info(), &events, &[]);
+    let file = write_snapshot(info(), &events, &[]);
     let reader = Reader::open(file).unwrap();
     assert_eq!(reader.revision().unwrap(), 39_999);
     assert!(read(&reader).unwrap().0 == events);
 }
 
 #[test]
-fn a_database_without_a_checksum_is_read() {
+fn database_without_checksum_is_readable() {
     let mut bytes = bytes_of(&small_file());
     bytes.truncate(bytes.len() - 32);
     let reader = Reader::open(file_of(&bytes)).unwrap();
@@ -227,7 +227,7 @@ fn a_database_without_a_checksum_is_read() {
 }
 
 #[test]
-fn either_meta_page_is_enough() {
+fn either_meta_page_suffices() {
     for page in [0, 4096] {
         let mut bytes = bytes_of(&small_file());
         bytes.truncate(bytes.len() - 32);
@@ -239,16 +239,16 @@ fn either_meta_page_is_enough() {
 }
 
 #[test]
-fn files_of_others_are_refused() {
+fn non_etcd_files_are_rejected() {
     assert!(matches!(Reader::open(file_of(b"")), Err(ReadError::NotEtcd(_))));
     assert!(matches!(Reader::open(file_of(&[0; 8192])), Err(ReadError::NotEtcd(_))));
     assert!(matches!(Reader::open(file_of(&[0; 32])), Err(ReadError::Checksum)));
 }
 
 #[test]
-fn packed_files_are_refused_with_the_command_that_unpacks_them() {
+fn compressed_file_error_names_extract_command() {
     let tar = [&[b'a'; 257][..], b"ustar  \0"].concat();
-    for (begin, command) in [
+    for (magic, command) in [
         (&b"\x1f\x8b\x08"[..], "gzip -dk"),
         (b"PK\x03\x04", "unzip"),
         (b"\x28\xb5\x2f\xfd", "zstd -d"),
@@ -256,26 +256,26 @@ fn packed_files_are_refused_with_the_command_that_unpacks_them() {
         (b"BZh9", "bzip2 -dk"),
         (&tar, "tar -xf"),
     ] {
-        // As long as a file with a checksum may be.
-        let mut bytes = begin.to_vec();
+        // Use a size that suggests a trailing checksum.
+        let mut bytes = magic.to_vec();
         bytes.resize(512 + 32, 0);
-        let said = Reader::open(file_of(&bytes)).unwrap_err().to_string();
-        assert!(said.ends_with(&format!("unpack it first: `{command} FILE`")), "{said}");
+        let message = Reader::open(file_of(&bytes)).unwrap_err().to_string();
+        assert!(message.ends_with(&format!("extract it first: `{command} FILE`")), "{message}");
     }
 }
 
 #[test]
-fn a_changed_byte_fails_the_checksum() {
+fn changed_byte_fails_checksum() {
     let bytes = bytes_of(&small_file());
-    for place in (0..bytes.len()).step_by(997) {
+    for position in (0..bytes.len()).step_by(997) {
         let mut changed = bytes.clone();
-        changed[place] ^= 0x40;
-        assert!(matches!(Reader::open(file_of(&changed)), Err(ReadError::Checksum)), "byte {place}");
+        changed[position] ^= 0x40;
+        assert!(matches!(Reader::open(file_of(&changed)), Err(ReadError::Checksum)), "byte {position}");
     }
 }
 
 #[test]
-fn a_file_that_grew_shorter_while_open_is_an_error() {
+fn truncation_after_open_is_an_io_error() {
     let file = small_file();
     let reader = Reader::open(file.try_clone().unwrap()).unwrap();
     file.set_len(4096).unwrap();
@@ -283,7 +283,7 @@ fn a_file_that_grew_shorter_while_open_is_an_error() {
 }
 
 #[test]
-fn an_iterator_ends_after_its_error() {
+fn iterator_stops_after_error() {
     let file = small_file();
     let reader = Reader::open(file.try_clone().unwrap()).unwrap();
     file.write_all_at(&[0xff; 16], 3 * 4096 + 32).unwrap();
@@ -293,8 +293,8 @@ fn an_iterator_ends_after_its_error() {
 }
 
 #[test]
-fn the_mark_that_a_raised_revision_leaves_is_no_event_but_counts_as_revision() {
-    // Such a mark cannot be written, so one is made of an event with an empty value.
+fn revision_bump_marker_sets_revision_without_event() {
+    // The writer rejects such a marker, so patch an event with an empty value into one.
     let events = [(at(4, 0), put(4, b"a", b"1")), (at(500, 0), put(500, b"", b""))];
     let mut writer = writer(info());
     assert!(matches!(writer.push(events[1].0, &events[1].1), Err(WriteError::Invalid { .. })));
@@ -303,7 +303,7 @@ fn the_mark_that_a_raised_revision_leaves_is_no_event_but_counts_as_revision() {
     let mut bytes = bytes_of(&writer.finish().unwrap().file);
     bytes.truncate(bytes.len() - 32);
     let record = bytes.windows(3).position(|bytes| bytes == b"\x0a\x01b").unwrap();
-    // An unknown field of one byte takes the place of the key.
+    // Replace the key with an unknown one-byte field.
     bytes[record..record + 3].copy_from_slice(b"\x7a\x01b");
     let reader = Reader::open(file_of(&bytes)).unwrap();
     assert_eq!(reader.revision().unwrap(), 500);
@@ -311,7 +311,7 @@ fn the_mark_that_a_raised_revision_leaves_is_no_event_but_counts_as_revision() {
 }
 
 #[test]
-fn what_etcd_could_not_have_is_refused() {
+fn writer_rejects_invalid_records() {
     let new = |info: SnapshotInfo| Writer::new(tempfile::tempfile().unwrap(), info).is_ok();
     let member = |id| Member {
         id,
@@ -348,7 +348,7 @@ fn what_etcd_could_not_have_is_refused() {
 }
 
 #[test]
-fn what_comes_out_of_order_is_refused() {
+fn writer_rejects_out_of_order_records() {
     let delete = Event::Delete { key: Bytes::from_static(b"k") };
     for earlier in [at(5, 1), at(5, 0), at(4, 9)] {
         let mut writer = writer(info());
@@ -364,9 +364,9 @@ fn what_comes_out_of_order_is_refused() {
     }
 }
 
-// ---- by property ----
+// ---- property tests ----
 
-/// Lengths at which pages fill up, run over and split.
+/// Generates values with lengths at which pages fill up, overflow and split.
 fn value() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         8 => vec(any::<u8>(), 0..200),
@@ -403,8 +403,8 @@ fn leases() -> impl Strategy<Value = Vec<Lease>> {
     })
 }
 
-/// Reads all that can be read; errors are as good as answers.
-fn look_at_everything(file: File) {
+/// Reads everything readable, ignoring errors.
+fn read_everything(file: File) {
     if let Ok(reader) = Reader::open(file) {
         let _ = reader.revision();
         let (keys, leases, members) = (reader.keys(), reader.leases(), reader.members());
@@ -416,8 +416,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn what_goes_in_comes_out(events in events(), leases in leases()) {
-        let reader = Reader::open(written(info(), &events, &leases)).unwrap();
+    fn events_and_leases_round_trip(events in events(), leases in leases()) {
+        let reader = Reader::open(write_snapshot(info(), &events, &leases)).unwrap();
         let last = events.last().map_or(1, |(revision, _)| revision.main);
         prop_assert_eq!(reader.revision().unwrap(), last);
         let (events_out, leases_out, _) = read(&reader).unwrap();
@@ -429,49 +429,49 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// Without the checksum, which would notice all of it. Half of the places are in
-    /// the parts of pages that say where things are.
+    /// The checksum is stripped, because it would catch every change. Half of the changes hit page and
+    /// element headers.
     #[test]
-    fn damage_never_panics_and_every_walk_ends(
-        damage in vec((any::<prop::sample::Index>(), 0_usize..64, any::<bool>(), any::<u8>()), 1..6),
+    fn corruption_never_panics_or_loops(
+        corruptions in vec((any::<prop::sample::Index>(), 0_usize..64, any::<bool>(), any::<u8>()), 1..6),
         cut in proptest::option::of(any::<prop::sample::Index>()),
     ) {
         thread_local!(static INTACT: Vec<u8> = {
             let (info, mut events, leases) = small();
             events.extend((10..400).map(|main| (at(main, 0), put(main, b"key", &[5; 100]))));
-            let mut bytes = bytes_of(&written(info, &events, &leases));
+            let mut bytes = bytes_of(&write_snapshot(info, &events, &leases));
             bytes.truncate(bytes.len() - 32);
             bytes
         });
         let mut bytes = INTACT.with(Clone::clone);
-        for (place, offset, at_a_page, byte) in damage {
-            let place = if at_a_page {
-                place.index(bytes.len() / 4096) * 4096 + offset
+        for (position, offset, in_header, byte) in corruptions {
+            let position = if in_header {
+                position.index(bytes.len() / 4096) * 4096 + offset
             } else {
-                place.index(bytes.len())
+                position.index(bytes.len())
             };
-            bytes[place] = byte;
+            bytes[position] = byte;
         }
         if let Some(cut) = cut {
             bytes.truncate(cut.index(bytes.len()));
         }
-        look_at_everything(file_of(&bytes));
+        read_everything(file_of(&bytes));
     }
 }
 
 #[test]
-fn a_branch_that_is_its_own_child_ends_in_an_error() {
+fn branch_cycle_is_an_error() {
     let events: Events = (1..400).map(|main| (at(main, 0), put(main, b"key", &[5; 100]))).collect();
-    let mut bytes = bytes_of(&written(info(), &events, &[]));
+    let mut bytes = bytes_of(&write_snapshot(info(), &events, &[]));
     bytes.truncate(bytes.len() - 32);
     let branches: Vec<usize> =
         (2..bytes.len() / 4096).filter(|page| bytes[page * 4096 + 8..][..2] == [1, 0]).collect();
-    let [branch] = branches[..] else { panic!("one branch, not {branches:?}") };
+    let [branch] = branches[..] else { panic!("expected one branch, found {branches:?}") };
     for child in [branch as u64, 3] {
         let mut bytes = bytes.clone();
         // The second child of the branch.
         bytes[branch * 4096 + 40..][..8].copy_from_slice(&child.to_le_bytes());
         let reader = Reader::open(file_of(&bytes)).unwrap();
-        assert!(matches!(read(&reader), Err(ReadError::Damaged { .. })));
+        assert!(matches!(read(&reader), Err(ReadError::Corrupt { .. })));
     }
 }

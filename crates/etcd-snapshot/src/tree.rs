@@ -1,21 +1,20 @@
-//! Builds the tree of one bucket from keys in ascending order.
+//! Bulk loader that builds one bucket's B+tree from keys in ascending order.
 //!
-//! Pages are appended as they fill up, leaves and branches alike, so a tree needs
-//! memory for one page a level. Trees that grow side by side may share a file. Of
-//! what a record means, nothing is known here.
+//! Leaf and branch pages are appended as they fill up, so a tree needs memory for one page per level. Several
+//! trees can grow in the same file at once. Records are opaque here.
 //!
-//! A branch page gets at least two children: bbolt never makes one with fewer, and
-//! stops the process when it meets one while it deletes.
+//! Every branch page has at least two children: bbolt never creates one with fewer, and panics if it meets
+//! one during a delete.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 
 use crate::page::{BRANCH, ELEMENT_BYTES, HEADER_BYTES, Header, LEAF, PAGE_SIZE, bucket_record};
 
-/// A bucket whose only page is no larger than this lives in its parent's record.
+/// A bucket whose only page is at most this large is stored inline in its parent's record.
 const INLINE_BYTES: usize = PAGE_SIZE / 4;
 
-/// Appends pages to a file and numbers them.
+/// Appends pages to a file and assigns their ids.
 #[derive(Debug)]
 pub(crate) struct Pages {
     out: BufWriter<File>,
@@ -28,7 +27,7 @@ impl Pages {
         Self { out: BufWriter::with_capacity(64 * PAGE_SIZE, file), next }
     }
 
-    /// Writes out what is buffered; the file and the first page id not used.
+    /// Flushes the buffer. Returns the file and the first unused page id.
     pub(crate) fn finish(self) -> io::Result<(File, u64)> {
         Ok((self.out.into_inner().map_err(io::IntoInnerError::into_error)?, self.next))
     }
@@ -48,11 +47,11 @@ impl Pages {
 
 static ZEROS: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
 
-/// A page that fills up.
+/// A page that is being filled.
 #[derive(Debug, Default)]
 struct Level {
     elements: Vec<Element>,
-    /// Keys and values of all elements, one after another.
+    /// The keys and values of all elements, concatenated.
     data: Vec<u8>,
 }
 
@@ -60,7 +59,7 @@ struct Level {
 struct Element {
     key_bytes: u32,
     value_bytes: u32,
-    /// A leaf's flags or a branch's child page.
+    /// The flags of a leaf element, or the child page id of a branch element.
     tag: u64,
 }
 
@@ -75,13 +74,13 @@ impl Level {
         HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len()
     }
 
-    fn has_room_for(&self, data: usize) -> bool {
+    fn fits(&self, data: usize) -> bool {
         self.size() + ELEMENT_BYTES + data <= PAGE_SIZE
     }
 
     fn add(&mut self, key: &[u8], value: &[u8], tag: u64) {
         let bytes =
-            |part: &[u8]| u32::try_from(part.len()).expect("the writer bounds records far below 4 GiB");
+            |part: &[u8]| u32::try_from(part.len()).expect("the writer limits records to far below 4 GiB");
         self.elements.push(Element { key_bytes: bytes(key), value_bytes: bytes(value), tag });
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
@@ -92,7 +91,7 @@ impl Level {
         self.data.get(..bytes).unwrap_or_default()
     }
 
-    /// Takes the last element off, into a page of its own.
+    /// Moves the last element into a new page.
     fn split_last(&mut self) -> Self {
         let elements = self.elements.split_off(self.elements.len().saturating_sub(1));
         let bytes: usize = elements.iter().map(|element| element.data_bytes()).sum();
@@ -104,16 +103,16 @@ impl Level {
         Header {
             id,
             flags,
-            count: u16::try_from(self.elements.len()).expect("a page has room for some hundred elements"),
-            overflow: u32::try_from(overflow).expect("the writer bounds records far below 4 GiB"),
+            count: u16::try_from(self.elements.len()).expect("a page holds at most a few hundred elements"),
+            overflow: u32::try_from(overflow).expect("the writer limits records to far below 4 GiB"),
         }
     }
 
     fn write_elements(&self, flags: u16, out: &mut impl Write) -> io::Result<()> {
-        // Each element says where its key starts, counted from the element itself.
+        // Each element stores its key's offset relative to the element itself.
         let mut position = self.elements.len() * ELEMENT_BYTES;
         for element in &self.elements {
-            let start = u32::try_from(position).expect("the writer bounds records far below 4 GiB");
+            let start = u32::try_from(position).expect("the writer limits records to far below 4 GiB");
             if flags == BRANCH {
                 out.write_all(&start.to_le_bytes())?;
                 out.write_all(&element.key_bytes.to_le_bytes())?;
@@ -130,7 +129,7 @@ impl Level {
     }
 }
 
-/// The pages of one bucket that are not yet written, from the leaf upwards.
+/// The unwritten pages of one bucket, from the leaf upwards.
 #[derive(Debug, Default)]
 pub(crate) struct Tree {
     leaf: Level,
@@ -138,30 +137,30 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    /// Appends a record; `flags` mark a bucket. The caller keeps keys ascending.
+    /// Appends a record; `flags` marks a nested bucket. The caller must push keys in ascending order.
     pub(crate) fn push(&mut self, pages: &mut Pages, key: &[u8], value: &[u8], flags: u32) -> io::Result<()> {
-        if !self.leaf.elements.is_empty() && !self.leaf.has_room_for(key.len() + value.len()) {
+        if !self.leaf.elements.is_empty() && !self.leaf.fits(key.len() + value.len()) {
             let leaf = std::mem::take(&mut self.leaf);
-            self.grow(pages, &leaf)?;
+            self.write_leaf(pages, &leaf)?;
         }
         self.leaf.add(key, value, u64::from(flags));
         Ok(())
     }
 
-    fn grow(&mut self, pages: &mut Pages, leaf: &Level) -> io::Result<()> {
+    fn write_leaf(&mut self, pages: &mut Pages, leaf: &Level) -> io::Result<()> {
         let child = pages.append(leaf, LEAF)?;
-        self.enter(pages, 0, leaf.first_key().to_vec(), child)
+        self.link_child(pages, 0, leaf.first_key().to_vec(), child)
     }
 
-    /// Enters a page into the branches from `height` up, writing those that it fills.
-    fn enter(&mut self, pages: &mut Pages, height: usize, key: Vec<u8>, child: u64) -> io::Result<()> {
+    /// Links `child` into the branch at `height`, writing out full branches on the way up.
+    fn link_child(&mut self, pages: &mut Pages, height: usize, key: Vec<u8>, child: u64) -> io::Result<()> {
         let (mut key, mut child) = (key, child);
         for branch in self.branches.iter_mut().skip(height) {
-            if branch.has_room_for(key.len()) || branch.elements.len() < 3 {
+            if branch.fits(key.len()) || branch.elements.len() < 3 {
                 branch.add(&key, &[], child);
                 return Ok(());
             }
-            // The last child moves on to the next page, which so never ends with one.
+            // Move the last child to the next page too, so that page never ends up with a single child.
             let mut rest = branch.split_last();
             rest.add(&key, &[], child);
             let full = std::mem::replace(branch, rest);
@@ -174,26 +173,26 @@ impl Tree {
         Ok(())
     }
 
-    /// Writes what is left; the page at which the tree starts.
+    /// Writes the remaining pages and returns the root page id.
     pub(crate) fn finish(mut self, pages: &mut Pages) -> io::Result<u64> {
         let leaf = std::mem::take(&mut self.leaf);
         if self.branches.is_empty() {
             return pages.append(&leaf, LEAF);
         }
-        self.grow(pages, &leaf)?;
+        self.write_leaf(pages, &leaf)?;
         let mut root = 0;
         let mut height = 0;
         while let Some(branch) = self.branches.get_mut(height).map(std::mem::take) {
             root = pages.append(&branch, BRANCH)?;
             height += 1;
             if height < self.branches.len() {
-                self.enter(pages, height, branch.first_key().to_vec(), root)?;
+                self.link_child(pages, height, branch.first_key().to_vec(), root)?;
             }
         }
         Ok(root)
     }
 
-    /// Writes what is left; the value by which the parent finds the bucket.
+    /// Writes the remaining pages and returns the bucket's record for its parent.
     pub(crate) fn finish_bucket(self, pages: &mut Pages) -> io::Result<Vec<u8>> {
         if self.branches.is_empty() && self.leaf.size() <= INLINE_BYTES {
             let mut record = bucket_record(0).to_vec();
@@ -214,8 +213,8 @@ mod tests {
     use super::*;
     use crate::page::{u32_at, u64_at};
 
-    /// Builds a tree of records with keys of one size; its pages and where it starts.
-    fn built(records: u32, key_bytes: usize, value_bytes: usize) -> (Vec<u8>, u64) {
+    /// Builds a tree of equally sized records. Returns its bytes and its root page id.
+    fn build_tree(records: u32, key_bytes: usize, value_bytes: usize) -> (Vec<u8>, u64) {
         let mut pages = Pages::new(tempfile::tempfile().unwrap(), 0);
         let mut tree = Tree::default();
         for record in 0..records {
@@ -232,7 +231,7 @@ mod tests {
         (bytes, root)
     }
 
-    /// The pages and records of the tree that starts at `id`.
+    /// Counts the pages and records of the tree rooted at `id`.
     fn count(bytes: &[u8], id: u64) -> (u64, u64) {
         let page = &bytes[id as usize * PAGE_SIZE..];
         let header = Header::decode(page).unwrap();
@@ -242,12 +241,12 @@ mod tests {
             return (pages, u64::from(header.count));
         }
         assert_eq!(header.flags, BRANCH);
-        assert!(header.count >= 2, "bbolt stops at a branch with a single child");
+        assert!(header.count >= 2, "bbolt panics on a branch with a single child");
         let mut records = 0;
         for element in 0..usize::from(header.count) {
             let at = HEADER_BYTES + element * ELEMENT_BYTES;
             let child = u64_at(page, at + 8).unwrap();
-            // A branch names each child by the first key below it.
+            // A branch element's key is the first key of its child.
             let key = &page[at + u32_at(page, at).unwrap() as usize..][..4];
             assert_eq!(key, first_key(bytes, child));
             let (more_pages, more_records) = count(bytes, child);
@@ -268,20 +267,20 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(100))]
 
         #[test]
-        fn every_page_is_reached_once_and_no_branch_has_a_single_child(
+        fn tree_links_every_page_once_without_single_child_branches(
             records in 0_u32..3000, key_bytes in prop_oneof![4_usize..40, 400_usize..1500, 1000_usize..5000], value_bytes in 0_usize..600,
         ) {
             let records = if key_bytes > 400 { records / 10 } else { records };
-            let (bytes, root) = built(records, key_bytes, value_bytes);
+            let (bytes, root) = build_tree(records, key_bytes, value_bytes);
             prop_assert_eq!(count(&bytes, root), (bytes.len() as u64 / PAGE_SIZE as u64, u64::from(records)));
         }
     }
 
     #[test]
-    fn no_branch_has_a_single_child_wherever_a_tree_ends() {
-        // Each record fills a leaf; a branch page has room for some 120 of 17 bytes.
+    fn branch_has_two_children_at_every_tree_size() {
+        // Each record fills a leaf, and a branch page holds about 120 keys of 17 bytes.
         for records in 1..500 {
-            let (bytes, root) = built(records, 17, 3000);
+            let (bytes, root) = build_tree(records, 17, 3000);
             assert_eq!(count(&bytes, root).1, u64::from(records));
         }
     }

@@ -1,9 +1,8 @@
-//! Writes a snapshot file in one pass.
+//! Single-pass writer for snapshot files.
 //!
-//! Events and leases may be pushed in any mixture, each kind in its own order: every
-//! bucket's tree grows by itself, and their pages interleave in the file. The two
-//! meta pages come first in the file but are known last, so the SHA-256 is taken by
-//! reading the finished database once.
+//! Events and leases may be interleaved, as long as each kind is in order: every bucket's tree grows
+//! independently, and their pages interleave in the file. The two meta pages come first in the file but are
+//! known last, so the SHA-256 is computed by reading the finished database back.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -24,68 +23,68 @@ use crate::record::{
 };
 use crate::tree::{Pages, Tree};
 
-/// The page with the list of unused pages; the two meta pages come before it.
+/// The freelist page, which follows the two meta pages.
 const FREELIST_PAGE: u64 = 2;
 const FIRST_TREE_PAGE: u64 = FREELIST_PAGE + 1;
-/// No key and value together may be longer: etcd's own requests are far below.
+/// Maximum combined size of a key and its value. etcd's own request limit is far lower.
 const MAX_RECORD_BYTES: usize = 1 << 30;
 
-/// Why a snapshot cannot be written.
+/// Error writing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// The file could not be written, or not be read back for its checksum.
+    /// The file could not be written, or read back for its checksum.
     #[error("snapshot file: {0}")]
     Io(#[from] io::Error),
-    /// Something came that must have come before something else.
+    /// An event or lease was pushed out of order.
     #[error("{what} {this} does not come after {last}")]
     OutOfOrder {
-        /// The kind of things that are ordered.
+        /// The kind of item.
         what: &'static str,
-        /// The one that came.
+        /// The item that was pushed.
         this: String,
-        /// The one before it.
+        /// The previous item.
         last: String,
     },
-    /// etcd would stop at this, or lose it.
+    /// etcd would crash on this record, or drop it.
     #[error("{what} is invalid: {reason}")]
     Invalid {
-        /// The record that came.
+        /// The kind of record.
         what: &'static str,
-        /// Its fault.
+        /// What is wrong with it.
         reason: String,
     },
 }
 
-/// The facts in a snapshot besides keys and leases.
+/// A snapshot's metadata: everything except keys and leases.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotInfo {
-    /// The Raft term of the last entry that is applied; above 0, or etcd 3.6 takes the
-    /// file for one of an etcd before 3.5.
+    /// Raft term of the last applied entry. Must be greater than 0, or etcd 3.6 treats the file as older than
+    /// 3.5.
     pub term: u64,
     /// The Raft index of that entry.
     pub applied_index: u64,
-    /// Revisions below this are no longer to be read; `None` if never compacted.
+    /// Revisions below this one can no longer be read; `None` if never compacted.
     pub compact_revision: Option<i64>,
-    /// The version of etcd whose features the cluster agreed on, such as `3.5.0`. A
-    /// restore keeps it, and an etcd that is older may refuse to start from it, so leave
-    /// it out unless that is meant: the restored cluster then settles on its own.
+    /// The etcd version that the cluster agreed on, such as `3.5.0`. A restore keeps it, and an older etcd
+    /// may then fail to start, so omit it unless that is intended: the restored cluster then negotiates its
+    /// own.
     pub cluster_version: Option<String>,
-    /// The members. A restore forgets them.
+    /// The members. A restore discards them.
     pub members: Vec<Member>,
 }
 
 /// A finished snapshot.
 #[derive(Debug)]
-pub struct Sealed {
-    /// The file, positioned at its start; not yet synced to disk.
+pub struct FinishedSnapshot {
+    /// The file, positioned at its start and not yet fsynced.
     pub file: File,
     /// Its size in bytes, including the checksum.
     pub size: u64,
-    /// The checksum with which the file ends: SHA-256 of everything before it.
+    /// The trailing checksum: the SHA-256 of everything before it.
     pub sha256: [u8; 32],
 }
 
-/// Lays out a snapshot file while its content is pushed.
+/// Writes a snapshot file incrementally as content is pushed.
 #[derive(Debug)]
 pub struct Writer {
     pages: Pages,
@@ -96,16 +95,15 @@ pub struct Writer {
     last_lease: Option<i64>,
     auth: Auth,
     alarms: Vec<Alarm>,
-    /// Reused for every record's value.
+    /// Reusable buffer for encoding values.
     value: Vec<u8>,
 }
 
 impl Writer {
-    /// Starts a snapshot in `file`, which must be open for reading and writing; what
-    /// it holds is dropped.
+    /// Starts a snapshot in `file`, which must be open for reading and writing. Truncates the file.
     ///
     /// # Errors
-    /// `Invalid` if `info` is not what etcd could have; `Io`.
+    /// `Invalid` if etcd could not have produced `info`; `Io`.
     pub fn new(mut file: File, info: SnapshotInfo) -> Result<Self, WriteError> {
         check_info(&info)?;
         file.set_len(0)?;
@@ -123,24 +121,23 @@ impl Writer {
         })
     }
 
-    /// Appends an event; each must be of a later revision than the one before.
+    /// Appends an event. Revisions must be strictly increasing.
     ///
-    /// Of each key, what is pushed must be what etcd keeps of it: every event above
-    /// the compact revision and, at or below it, at most the newest, if that is a put.
-    /// The last event or the compact revision, whichever is later, becomes the
-    /// revision of the restored store.
+    /// For each key, push exactly what etcd retains: every event above the compact revision and, at or below
+    /// it, at most the newest event, if that is a put. The restored store's revision is that of the last
+    /// event or the compact revision, whichever is later.
     ///
     /// # Errors
-    /// `OutOfOrder`; `Invalid` for an event that etcd could not have made; `Io`, after
-    /// which the file is of no use.
+    /// `OutOfOrder`; `Invalid` if etcd could not have produced the event; `Io`, after which the file is
+    /// unusable.
     pub fn push(&mut self, revision: Revision, event: &Event) -> Result<(), WriteError> {
         check_event(revision, event)?;
         if let Some(last) = self.last_revision.filter(|last| *last >= revision) {
-            let shown = |revision: Revision| format!("{}.{}", revision.main, revision.sub);
+            let format_revision = |revision: Revision| format!("{}.{}", revision.main, revision.sub);
             return Err(WriteError::OutOfOrder {
                 what: "revision",
-                this: shown(revision),
-                last: shown(last),
+                this: format_revision(revision),
+                last: format_revision(last),
             });
         }
         self.value.clear();
@@ -160,19 +157,23 @@ impl Writer {
         Ok(())
     }
 
-    /// Appends a lease; each must have a higher id than the one before. A key's lease
-    /// must be among them, or etcd drops the key's tie to it.
+    /// Appends a lease. Ids must be strictly increasing. Every lease that a key refers to must be appended,
+    /// or etcd detaches the key from it.
     ///
     /// # Errors
-    /// `OutOfOrder`; `Invalid` for a lease that etcd could not have granted; `Io`, after
-    /// which the file is of no use.
+    /// `OutOfOrder`; `Invalid` if etcd could not have granted the lease; `Io`, after which the file is
+    /// unusable.
     pub fn lease(&mut self, lease: &Lease) -> Result<(), WriteError> {
         if lease.id <= 0 || lease.ttl <= 0 || lease.remaining_ttl < 0 {
             return Err(invalid("lease", format!("{lease:?}")));
         }
         if let Some(last) = self.last_lease.filter(|last| *last >= lease.id) {
-            let shown = |id: i64| format!("{id:016x}");
-            return Err(WriteError::OutOfOrder { what: "lease", this: shown(lease.id), last: shown(last) });
+            let format_id = |id: i64| format!("{id:016x}");
+            return Err(WriteError::OutOfOrder {
+                what: "lease",
+                this: format_id(lease.id),
+                last: format_id(last),
+            });
         }
         self.value.clear();
         lease.encode_raw(&mut self.value);
@@ -181,37 +182,37 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds users and roles, in place of those that were added before.
+    /// Sets the users and roles, replacing any set earlier.
     ///
     /// # Errors
-    /// `Invalid` if a name is empty or there twice.
+    /// `Invalid` if a name is empty or duplicated.
     pub fn auth(&mut self, auth: Auth) -> Result<(), WriteError> {
-        distinct("user", auth.users.iter().map(|user| &user.name))?;
-        distinct("role", auth.roles.iter().map(|role| &role.name))?;
+        ensure_unique_names("user", auth.users.iter().map(|user| &user.name))?;
+        ensure_unique_names("role", auth.roles.iter().map(|role| &role.name))?;
         self.auth = auth;
         Ok(())
     }
 
-    /// Adds the alarms that are raised, in place of those that were added before.
+    /// Sets the active alarms, replacing any set earlier.
     pub fn alarms(&mut self, mut alarms: Vec<Alarm>) {
-        // etcd has no two of the same kind and member.
+        // etcd keeps at most one alarm per kind and member.
         alarms.sort_unstable_by_key(|alarm| (alarm.member_id, alarm.kind));
         alarms.dedup();
         self.alarms = alarms;
     }
 
-    /// Completes the database and appends its SHA-256, for which it is read once.
+    /// Completes the database, then reads it back to compute and append its SHA-256.
     ///
     /// # Errors
-    /// `Io`, after which the file is of no use.
-    pub fn finish(self) -> Result<Sealed, WriteError> {
+    /// `Io`, after which the file is unusable.
+    pub fn finish(self) -> Result<FinishedSnapshot, WriteError> {
         let Self { mut pages, info, mut keys, mut leases, auth, alarms, .. } = self;
         let mut root = Tree::default();
         for name in BUCKETS {
             let tree = match name {
                 KEY_BUCKET => mem::take(&mut keys),
                 LEASE_BUCKET => mem::take(&mut leases),
-                _ => small_bucket(&mut pages, records_of(name, &info, &auth, &alarms))?,
+                _ => small_bucket(&mut pages, bucket_records(name, &info, &auth, &alarms))?,
             };
             let record = tree.finish_bucket(&mut pages)?;
             root.push(&mut pages, name.as_bytes(), &record, BUCKET_FLAG)?;
@@ -219,8 +220,7 @@ impl Writer {
         let root = root.finish(&mut pages)?;
         let (mut file, high_water) = pages.finish()?;
 
-        // Two transactions, of which the second, on page 0, holds: bbolt itself leaves
-        // a copy of a database like this.
+        // Write two transactions, with the newer one on page 0, as bbolt does when it copies a database.
         let header = Header { id: FREELIST_PAGE, flags: FREELIST, count: 0, overflow: 0 };
         file.write_all_at(&header.encode(), FREELIST_PAGE * PAGE_SIZE as u64)?;
         for id in [0, 1] {
@@ -238,18 +238,18 @@ impl Writer {
         let sha256 = sha256_of(&file, database)?;
         file.write_all_at(&sha256, database)?;
         file.rewind()?;
-        Ok(Sealed { file, size: database + sha256.len() as u64, sha256 })
+        Ok(FinishedSnapshot { file, size: database + sha256.len() as u64, sha256 })
     }
 }
 
-/// SHA-256 of the first `bytes` bytes of a file.
+/// Computes the SHA-256 of the first `bytes` bytes of `file`.
 pub(crate) fn sha256_of(file: &File, bytes: u64) -> io::Result<[u8; 32]> {
     let mut hash = Sha256::new();
     let mut block = vec![0; 1 << 20];
     let mut at = 0;
     while at < bytes {
         let length = block.len().min(usize::try_from(bytes - at).unwrap_or(usize::MAX));
-        let part = block.get_mut(..length).expect("the part is no longer than the block");
+        let part = block.get_mut(..length).expect("length is at most the block size");
         file.read_exact_at(part, at)?;
         hash.update(&*part);
         at += length as u64;
@@ -266,28 +266,31 @@ fn check_info(info: &SnapshotInfo) -> Result<(), WriteError> {
         return Err(invalid("applied log id", "term and index start at 1"));
     }
     if info.compact_revision.is_some_and(|revision| revision <= 0) {
-        return Err(invalid("compact revision", "it is not above 0"));
+        return Err(invalid("compact revision", "must be greater than 0"));
     }
     let ids: BTreeSet<u64> = info.members.iter().map(|member| member.id).collect();
     if ids.len() < info.members.len() || ids.contains(&0) {
-        return Err(invalid("members", "ids are not distinct and above 0"));
+        return Err(invalid("members", "ids must be unique and greater than 0"));
     }
     Ok(())
 }
 
 fn check_event(revision: Revision, event: &Event) -> Result<(), WriteError> {
     if revision.main <= 0 || revision.sub < 0 {
-        return Err(invalid("revision", format!("{}.{} is not above 0", revision.main, revision.sub)));
+        return Err(invalid(
+            "revision",
+            format!("{}.{} must be greater than 0", revision.main, revision.sub),
+        ));
     }
     if event.key().is_empty() {
         return Err(invalid("event", "its key is empty"));
     }
     if let Event::Put(put) = event {
-        let is_sound = put.mod_revision == revision.main
+        let is_valid = put.mod_revision == revision.main
             && (1..=revision.main).contains(&put.create_revision)
             && put.version > 0
             && put.lease >= 0;
-        if !is_sound {
+        if !is_valid {
             let history = format!(
                 "created {}, modified {}, version {}, at revision {}",
                 put.create_revision, put.mod_revision, put.version, revision.main
@@ -304,21 +307,21 @@ fn check_event(revision: Revision, event: &Event) -> Result<(), WriteError> {
 }
 
 fn json(value: &impl serde::Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("numbers, strings and lists have a JSON form")
+    serde_json::to_vec(value).expect("numbers, strings and lists always serialize to JSON")
 }
 
-/// Keys with their values.
+/// Key-value pairs.
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// All that is in one of the buckets that are small enough for memory.
-fn records_of(bucket: &str, info: &SnapshotInfo, auth: &Auth, alarms: &[Alarm]) -> Records {
+/// Returns all records of a bucket that is small enough to build in memory.
+fn bucket_records(bucket: &str, info: &SnapshotInfo, auth: &Auth, alarms: &[Alarm]) -> Records {
     match bucket {
         MEMBERS_BUCKET => info.members.iter().map(|it| (format!("{:x}", it.id).into(), json(it))).collect(),
         META_BUCKET => meta(info),
         CLUSTER_BUCKET => {
             info.cluster_version.iter().map(|it| (CLUSTER_VERSION.into(), it.clone().into())).collect()
         }
-        // All that is to be said of an alarm is its key.
+        // An alarm is stored entirely in its key.
         ALARM_BUCKET => alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new())).collect(),
         AUTH_BUCKET if auth.revision > 0 => vec![
             (AUTH_ENABLED.into(), vec![u8::from(auth.enabled)]),
@@ -339,11 +342,14 @@ fn small_bucket(pages: &mut Pages, mut records: Records) -> io::Result<Tree> {
     Ok(tree)
 }
 
-fn distinct<'a>(what: &'static str, names: impl Iterator<Item = &'a Bytes>) -> Result<(), WriteError> {
-    let mut known = BTreeSet::new();
+fn ensure_unique_names<'a>(
+    what: &'static str,
+    names: impl Iterator<Item = &'a Bytes>,
+) -> Result<(), WriteError> {
+    let mut seen = BTreeSet::new();
     for name in names {
-        if name.is_empty() || !known.insert(name) {
-            return Err(invalid(what, format!("the name {name:?} is empty, or there twice")));
+        if name.is_empty() || !seen.insert(name) {
+            return Err(invalid(what, format!("the name {name:?} is empty or duplicated")));
         }
     }
     Ok(())
@@ -354,9 +360,9 @@ fn meta(info: &SnapshotInfo) -> Records {
         let members = info.members.iter().filter(|member| member.is_learner == learners);
         Vec::from_iter(members.map(|member| member.id).collect::<BTreeSet<_>>())
     };
-    let votes = ConfState { voters: ids(false), learners: ids(true), auto_leave: false };
+    let conf_state = ConfState { voters: ids(false), learners: ids(true), auto_leave: false };
     let mut records = vec![
-        (CONF_STATE.into(), json(&votes)),
+        (CONF_STATE.into(), json(&conf_state)),
         (CONSISTENT_INDEX.into(), info.applied_index.to_be_bytes().into()),
         (TERM.into(), info.term.to_be_bytes().into()),
     ];

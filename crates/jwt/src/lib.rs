@@ -1,10 +1,9 @@
-//! Tokens that say themselves whose they are: JSON Web Tokens, as etcd issues them.
+//! JSON Web Tokens for authentication, compatible with etcd's.
 //!
-//! A token names its user and the revision of the rules of users and roles at its login, and is
-//! signed. So every node that has the key can tell whose it is, without having heard of the login.
-//! [`Jwt`] is made of the options that etcd's `--auth-token` takes, and refuses mistakes in etcd's
-//! words. The tokens are read and written by `jsonwebtoken`, over the cryptography of `ring`, which
-//! TLS brings along.
+//! A token is signed, and carries its user name and the auth revision at login. Any node that has the key can
+//! therefore verify it without knowing about the login. [`Jwt`] is configured by the options of etcd's
+//! `--auth-token`, and reports invalid options with etcd's error messages. Tokens are encoded and decoded by
+//! `jsonwebtoken`, using the `ring` cryptography that TLS already depends on.
 
 mod keys;
 mod options;
@@ -18,28 +17,28 @@ use serde::{Deserialize, Serialize};
 
 pub use options::OptionsError;
 
-/// The things that a token says.
+/// The claims of a token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
-    /// The end of its life, in seconds since 1970.
+    /// Expiry time, in seconds since the Unix epoch.
     exp: u64,
-    /// The revision of the rules at the login.
+    /// The auth revision at login.
     pub revision: u64,
-    /// The name of the user.
+    /// The user name.
     pub username: String,
 }
 
 impl Claims {
-    /// Whether its life has ended.
-    pub fn has_ended(&self) -> bool {
+    /// Returns whether the token has expired.
+    pub fn is_expired(&self) -> bool {
         self.exp < jsonwebtoken::get_current_timestamp()
     }
 }
 
-/// Signs tokens, and tells whose they are.
+/// Signs and verifies tokens.
 pub struct Jwt {
     algorithm: Algorithm,
-    /// `None` if there is only the public key.
+    /// `None` if only the public key is configured.
     signer: Option<EncodingKey>,
     verifier: DecodingKey,
     validation: Validation,
@@ -47,7 +46,7 @@ pub struct Jwt {
 }
 
 impl fmt::Debug for Jwt {
-    /// Leaves the keys out.
+    /// Omits the keys.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Jwt")
             .field("algorithm", &self.algorithm)
@@ -56,40 +55,41 @@ impl fmt::Debug for Jwt {
     }
 }
 
-/// Why no token was signed.
+/// Error signing a token.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum SignError {
-    /// There is only the public key.
+    /// Only the public key is configured.
     #[error("auth: token signing attempted with verify-only key; log in at a node that has priv-key")]
     VerifyOnly,
-    /// The key can't sign.
-    #[error("signing a token: {0}")]
+    /// Signing with the private key failed.
+    #[error("failed to sign token: {0}")]
     Failed(String),
 }
 
 impl Jwt {
-    /// Reads the options of etcd's `--auth-token`, and the keys that they name. `None` is for simple
-    /// tokens, which need none.
+    /// Parses the options of etcd's `--auth-token` and loads the keys they name. Returns `None` for simple
+    /// tokens, which need no keys.
     ///
     /// # Errors
-    /// In etcd's words, with the reason behind them.
-    pub fn of_options(text: &str) -> Result<Option<Self>, OptionsError> {
+    /// [`OptionsError`], with etcd's message followed by the reason.
+    pub fn from_options(text: &str) -> Result<Option<Self>, OptionsError> {
         options::read(text)
     }
 
     fn new(algorithm: Algorithm, keys: keys::Keys, ttl: Duration) -> Self {
         provider::install();
         let mut validation = Validation::new(algorithm);
-        // As etcd: neither late ones nor those for others are looked at more closely.
+        // Like etcd, allow no leeway on expiry and ignore the audience.
         validation.leeway = 0;
         validation.validate_aud = false;
         Self { algorithm, signer: keys.signer, verifier: keys.verifier, validation, ttl }
     }
 
-    /// A token for `username`, as of this revision of the rules.
+    /// Signs a token for `username` at the given auth revision.
     ///
     /// # Errors
-    /// When there is only the public key.
+    /// [`SignError::VerifyOnly`] if only the public key is configured; [`SignError::Failed`] if signing
+    /// fails.
     pub fn sign(&self, username: &str, revision: u64) -> Result<String, SignError> {
         let signer = self.signer.as_ref().ok_or(SignError::VerifyOnly)?;
         let exp = jsonwebtoken::get_current_timestamp().saturating_add(self.ttl.as_secs());
@@ -98,14 +98,14 @@ impl Jwt {
             .map_err(|error| SignError::Failed(error.to_string()))
     }
 
-    /// The things that a token says; `None` if it is not signed with this key, or its life has ended.
+    /// Returns the token's claims, or `None` if it was not signed with this key or has expired.
     pub fn verify(&self, token: &str) -> Option<Claims> {
         jsonwebtoken::decode(token, &self.verifier, &self.validation).ok().map(|token| token.claims)
     }
 }
 
-/// Whether a token has the form of these.
-pub fn has_form(token: &str) -> bool {
+/// Returns whether `token` has the three dot-separated parts of a JWT.
+pub fn looks_like_jwt(token: &str) -> bool {
     token.split('.').count() == 3
 }
 

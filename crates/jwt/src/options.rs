@@ -1,4 +1,4 @@
-//! The options that etcd's `--auth-token` takes: a kind of tokens, and what that kind needs.
+//! Parser for etcd's `--auth-token`: a token type followed by its options.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,21 +8,21 @@ use jsonwebtoken::Algorithm;
 
 use crate::{Jwt, keys};
 
-/// How long a token lives unless that is said.
-const TTL: Duration = Duration::from_secs(300);
-/// The longest life that can be asked for.
+/// Default token lifetime.
+const DEFAULT_TTL: Duration = Duration::from_secs(300);
+/// Maximum token lifetime.
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// A mistake in the options, in etcd's words.
+/// Invalid `--auth-token` options. The messages start with etcd's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
-    /// They can't be read.
+    /// The options are malformed, or a key is unusable.
     #[error("auth: invalid auth options: {0}")]
     Invalid(String),
     /// A key is missing.
     #[error("auth: missing key data: {0}")]
     MissingKey(&'static str),
-    /// The two keys do not belong together.
+    /// The public and private keys do not match.
     #[error("auth: public and private keys don't match")]
     Mismatch,
 }
@@ -31,7 +31,7 @@ fn invalid(reason: impl Into<String>) -> OptionsError {
     OptionsError::Invalid(reason.into())
 }
 
-/// Reads `simple`, or `jwt,NAME=VALUE,…`.
+/// Parses `simple` or `jwt,NAME=VALUE,…`.
 pub(crate) fn read(text: &str) -> Result<Option<Jwt>, OptionsError> {
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
@@ -40,42 +40,45 @@ pub(crate) fn read(text: &str) -> Result<Option<Jwt>, OptionsError> {
         let pair = part.split_once('=').filter(|(_, value)| !value.contains('='));
         let (name, value) = pair.ok_or_else(|| invalid(format!("{part:?} is not NAME=VALUE")))?;
         if options.insert(name, value).is_some() {
-            return Err(invalid(format!("{name} is there twice")));
+            return Err(invalid(format!("duplicate option {name}")));
         }
     }
     match kind {
-        // etcd passes over what it does not know of there.
+        // etcd ignores unknown options for simple tokens.
         "simple" => Ok(None),
-        "jwt" => signed(&options).map(Some),
-        other => Err(invalid(format!("{other:?} is no kind of tokens; there are simple and jwt"))),
+        "jwt" => parse_jwt_options(&options).map(Some),
+        other => Err(invalid(format!("unknown token type {other:?}; expected simple or jwt"))),
     }
 }
 
-fn signed(options: &BTreeMap<&str, &str>) -> Result<Jwt, OptionsError> {
+fn parse_jwt_options(options: &BTreeMap<&str, &str>) -> Result<Jwt, OptionsError> {
     const KNOWN: [&str; 4] = ["pub-key", "priv-key", "sign-method", "ttl"];
     if let Some(unknown) = options.keys().find(|name| !KNOWN.contains(name)) {
-        return Err(invalid(format!("{unknown} is none of {}", KNOWN.join(", "))));
+        return Err(invalid(format!("unknown option {unknown}; expected one of {}", KNOWN.join(", "))));
     }
     let method = options.get("sign-method").copied().unwrap_or_default();
     let algorithm = algorithm(method).ok_or_else(|| {
         let known = "RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, HS256, HS384, HS512 or EdDSA";
-        invalid(format!("sign-method is {method:?}, and must be {known}"))
+        invalid(format!("invalid sign-method {method:?}; expected {known}"))
     })?;
     let ttl = match options.get("ttl") {
-        None | Some(&"") => TTL,
+        None | Some(&"") => DEFAULT_TTL,
         Some(text) => kvorum_units::duration_with_unit(text)
             .filter(|ttl| (Duration::from_secs(1)..=MAX_TTL).contains(ttl))
             .ok_or_else(|| {
-                invalid(format!("ttl is {text:?}, and must be a time from 1s to 8760h, such as 5m or 1h30m"))
+                invalid(format!(
+                    "invalid ttl {text:?}; expected a duration from 1s to 8760h, such as 5m or 1h30m"
+                ))
             })?,
     };
     let file = |name| {
         let path = options.get(name).filter(|path| !path.is_empty());
-        let read =
-            |path: &&str| fs::read(path).map_err(|error| invalid(format!("{name} names {path}: {error}")));
+        let read = |path: &&str| {
+            fs::read(path).map_err(|error| invalid(format!("cannot read {name} file {path}: {error}")))
+        };
         path.map(read).transpose()
     };
-    let keys = keys::Keys::of(algorithm, file("priv-key")?, file("pub-key")?)?;
+    let keys = keys::Keys::parse(algorithm, file("priv-key")?, file("pub-key")?)?;
     Ok(Jwt::new(algorithm, keys, ttl))
 }
 

@@ -1,4 +1,4 @@
-//! The cryptography of `ring` for `jsonwebtoken`.
+//! A `jsonwebtoken` crypto provider backed by `ring`.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{Error, ErrorKind};
@@ -14,22 +14,22 @@ use signature::{Signer, Verifier};
 static PROVIDER: CryptoProvider =
     CryptoProvider { signer_factory, verifier_factory, key_utils: KeyUtils::new_unimplemented() };
 
-/// Makes it the one that signs and verifies in this process.
+/// Installs this provider as the process-wide default.
 pub(crate) fn install() {
-    // It is there already from the second time on.
+    // Fails harmlessly if it is already installed.
     let _ = PROVIDER.install_default();
 }
 
 /// A private key, ready to sign.
-enum Private {
+enum PrivateKey {
     Hmac(hmac::Key),
     Rsa(&'static dyn RsaEncoding, Box<RsaKeyPair>),
     Ec(EcdsaKeyPair),
     Ed(Ed25519KeyPair),
 }
 
-impl Private {
-    fn of(algorithm: Algorithm, key: &[u8]) -> Option<Self> {
+impl PrivateKey {
+    fn parse(algorithm: Algorithm, key: &[u8]) -> Option<Self> {
         if let Some(algorithm) = entry(&HMACS, algorithm) {
             return Some(Self::Hmac(hmac::Key::new(algorithm, key)));
         }
@@ -40,7 +40,7 @@ impl Private {
         if let Some(curve) = entry(&CURVES, algorithm) {
             return EcdsaKeyPair::from_pkcs8(curve, key, &SystemRandom::new()).ok().map(Self::Ec);
         }
-        // OpenSSL leaves the public half out.
+        // OpenSSL omits the public key.
         Ed25519KeyPair::from_pkcs8_maybe_unchecked(key).ok().map(Self::Ed)
     }
 
@@ -62,13 +62,13 @@ impl Private {
     }
 }
 
-/// The public half of a private key, as [`UnparsedPublicKey`] takes it.
-pub(crate) fn public_of(algorithm: Algorithm, private: &[u8]) -> Option<Vec<u8>> {
-    Some(match Private::of(algorithm, private)? {
-        Private::Hmac(_) => return None,
-        Private::Rsa(_, pair) => pair.public().as_ref().to_vec(),
-        Private::Ec(pair) => pair.public_key().as_ref().to_vec(),
-        Private::Ed(pair) => pair.public_key().as_ref().to_vec(),
+/// Derives the public key from a private key, in the format that [`UnparsedPublicKey`] expects.
+pub(crate) fn derive_public_key(algorithm: Algorithm, private: &[u8]) -> Option<Vec<u8>> {
+    Some(match PrivateKey::parse(algorithm, private)? {
+        PrivateKey::Hmac(_) => return None,
+        PrivateKey::Rsa(_, pair) => pair.public().as_ref().to_vec(),
+        PrivateKey::Ec(pair) => pair.public_key().as_ref().to_vec(),
+        PrivateKey::Ed(pair) => pair.public_key().as_ref().to_vec(),
     })
 }
 
@@ -104,18 +104,18 @@ const VERIFICATIONS: [(Algorithm, &dyn VerificationAlgorithm); 9] = [
     (Algorithm::EdDSA, &ring_signature::ED25519),
 ];
 
-/// The entry of `algorithm`, if the table is one for its family.
+/// Looks up `algorithm` in `table`. Returns `None` if the table is for another family.
 fn entry<T: Copy>(table: &[(Algorithm, T)], algorithm: Algorithm) -> Option<T> {
     table.iter().find(|(known, _)| *known == algorithm).map(|(_, found)| *found)
 }
 
-fn unusable() -> Error {
+fn invalid_key_format() -> Error {
     ErrorKind::InvalidKeyFormat.into()
 }
 
 struct RingSigner {
     algorithm: Algorithm,
-    key: Private,
+    key: PrivateKey,
 }
 
 impl Signer<Vec<u8>> for RingSigner {
@@ -130,29 +130,29 @@ impl JwtSigner for RingSigner {
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "the library says how it is called")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature is dictated by jsonwebtoken")]
 fn signer_factory(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>, Error> {
-    let suits = key.family() == algorithm.family();
-    let private = suits.then(|| Private::of(*algorithm, key.as_bytes())).flatten();
-    Ok(Box::new(RingSigner { algorithm: *algorithm, key: private.ok_or_else(unusable)? }))
+    let family_matches = key.family() == algorithm.family();
+    let private = family_matches.then(|| PrivateKey::parse(*algorithm, key.as_bytes())).flatten();
+    Ok(Box::new(RingSigner { algorithm: *algorithm, key: private.ok_or_else(invalid_key_format)? }))
 }
 
-/// A public key, or the secret that takes its place.
-enum Public {
+/// A public key, or an HMAC secret.
+enum VerifyingKey {
     Hmac(hmac::Key),
     Key(UnparsedPublicKey<Vec<u8>>),
 }
 
 struct RingVerifier {
     algorithm: Algorithm,
-    key: Public,
+    key: VerifyingKey,
 }
 
 impl Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
         let verified = match &self.key {
-            Public::Hmac(key) => hmac::verify(key, message, signature),
-            Public::Key(key) => key.verify(message, signature),
+            VerifyingKey::Hmac(key) => hmac::verify(key, message, signature),
+            VerifyingKey::Key(key) => key.verify(message, signature),
         };
         verified.map_err(|_| signature::Error::new())
     }
@@ -164,16 +164,16 @@ impl JwtVerifier for RingVerifier {
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "the library says how it is called")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature is dictated by jsonwebtoken")]
 fn verifier_factory(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>, Error> {
     if key.family() != algorithm.family() {
-        return Err(unusable());
+        return Err(invalid_key_format());
     }
     let bytes = key.try_get_as_bytes()?;
     let key = match (entry(&HMACS, *algorithm), entry(&VERIFICATIONS, *algorithm)) {
-        (Some(hmac), _) => Public::Hmac(hmac::Key::new(hmac, bytes)),
-        (None, Some(verification)) => Public::Key(UnparsedPublicKey::new(verification, bytes.to_vec())),
-        (None, None) => return Err(unusable()),
+        (Some(hmac), _) => VerifyingKey::Hmac(hmac::Key::new(hmac, bytes)),
+        (None, Some(verification)) => VerifyingKey::Key(UnparsedPublicKey::new(verification, bytes.to_vec())),
+        (None, None) => return Err(invalid_key_format()),
     };
     Ok(Box::new(RingVerifier { algorithm: *algorithm, key }))
 }

@@ -1,6 +1,5 @@
-//! The raised alarms. They are few, so one cell holds them all, and they are in
-//! memory besides: to look at them costs a command or a read next to nothing.
-//! The writes and reads that they forbid are for others to refuse.
+//! Active alarms. They are few, so all are stored under one metadata key and also cached in memory, which
+//! makes checking them nearly free. Callers are responsible for rejecting the requests that an alarm forbids.
 
 use std::collections::BTreeSet;
 
@@ -8,23 +7,23 @@ use kvorum_core::command::{Alarm, AlarmKind};
 use kvorum_core::error::StorageError;
 
 use crate::engine::Db;
-use crate::schema::{ALARMS_CELL, META};
+use crate::schema::{ALARMS_KEY, META};
 use crate::{Store, WriteSession};
 
-/// The alarms that are raised.
+/// The set of active alarms.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Alarms(pub(super) BTreeSet<Alarm>);
 
 impl Alarms {
-    /// The alarms that `db` holds.
-    pub(super) fn stored(db: &Db) -> Result<Self, StorageError> {
-        let found = db.get(db.family(META), ALARMS_CELL)?;
+    /// Loads the alarms from `db`.
+    pub(super) fn load(db: &Db) -> Result<Self, StorageError> {
+        let found = db.get(db.family(META), ALARMS_KEY)?;
         found
             .map_or_else(|| Ok(Self::default()), |value| Self::decode(&value))
             .map_err(|source| StorageError::Corrupt { what: "the list of alarms", source })
     }
 
-    /// The first alarm that says this. A full disk says that there is no space.
+    /// Returns the first alarm of `kind`. A `LowDisk` alarm also counts as `NoSpace`.
     fn first(&self, kind: AlarmKind) -> Option<Alarm> {
         let from = Alarm { kind, member: 0 };
         let first = self.0.range(from..).next().filter(|alarm| alarm.kind == kind).copied();
@@ -36,19 +35,19 @@ impl Alarms {
 }
 
 impl Store {
-    /// All raised alarms, in their order.
+    /// Returns all active alarms, sorted.
     pub fn alarms(&self) -> Vec<Alarm> {
         self.shared.alarms.load().0.iter().copied().collect()
     }
 
-    /// The first raised alarm that says this.
+    /// Returns the first active alarm of `kind`.
     pub fn alarm_of(&self, kind: AlarmKind) -> Option<Alarm> {
         self.shared.alarms.load().first(kind)
     }
 }
 
 impl WriteSession<'_> {
-    /// The first alarm that is raised now and says this.
+    /// Returns the first active alarm of `kind`, including this session's changes.
     pub fn alarm_of(&self, kind: AlarmKind) -> Option<Alarm> {
         match &self.alarms {
             Some(alarms) => alarms.first(kind),
@@ -56,8 +55,7 @@ impl WriteSession<'_> {
         }
     }
 
-    /// Raises or disarms an alarm; it takes no revision. Answers whether it was
-    /// raised before.
+    /// Raises or disarms an alarm without taking a revision. Returns whether it was active before.
     pub fn set_alarm(&mut self, alarm: Alarm, raised: bool) -> bool {
         let alarms = self.alarms.get_or_insert_with(|| (**self.shared.alarms.load()).clone());
         let was_raised = alarms.0.contains(&alarm);
@@ -67,7 +65,7 @@ impl WriteSession<'_> {
             } else {
                 alarms.0.remove(&alarm);
             }
-            self.batch.put(self.families.meta, ALARMS_CELL, &alarms.encode());
+            self.batch.put(self.families.meta, ALARMS_KEY, &alarms.encode());
         }
         was_raised
     }

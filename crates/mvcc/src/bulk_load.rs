@@ -1,94 +1,94 @@
-//! The ground of a new store: records as another store had them, without the changes that led there.
+//! Bulk-loads an empty store with each key's latest record, without history.
 //!
-//! The changes of the other store are laid down one by one, in their order, and of each key only the
-//! record stays that the last one has left. The ground is finished at a revision, which is the oldest
-//! that can be read, as if all before it had been compacted. From there on the store is like any other.
+//! The source's changes are fed in order, and only the last record of each key is kept. The load finishes at
+//! a revision that becomes the oldest readable one, as if everything before it had been compacted. From then
+//! on the store behaves like any other.
 //!
-//! Until it is finished nothing is promised: who stops half way throws the folder away.
+//! An unfinished load guarantees nothing: the caller must discard the directory.
 
 use std::collections::HashMap;
 
 use kvorum_core::error::StorageError;
 
-use crate::engine::{Batch, Family, Scan};
+use crate::engine::{Batch, ColumnFamily, Scan};
 use crate::lease::store_attachment;
 use crate::schema::{
-    self, APART_BYTES, CHANGES, CURRENT, ChangeKind, HEAD_CELL, Head, LEASE_KEYS, META, OLDEST_REVISION,
+    self, CHANGES, CURRENT, ChangeKind, HEAD_KEY, Head, LARGE_VALUE_BYTES, LEASE_KEYS, META, OLDEST_REVISION,
     RecordCodec as _, StoredChange, StoredValue, VALUES,
 };
-use crate::store::{Shared, Turn};
+use crate::store::{Shared, WriteGuard};
 use crate::view::corrupt_record;
 use crate::{Record, Store};
 
-/// Bytes that are gathered before they are written.
+/// Batch size in bytes.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// A new store whose ground is being laid. Nobody else writes meanwhile.
-pub struct Foundation<'a> {
+/// A bulk load in progress. Holds the store's write lock.
+pub struct BulkLoader<'a> {
     shared: &'a Shared,
-    current: Family<'a>,
-    values: Family<'a>,
-    lease_keys: Family<'a>,
+    current: ColumnFamily<'a>,
+    values: ColumnFamily<'a>,
+    lease_keys: ColumnFamily<'a>,
     batch: Batch,
-    /// The keys in the batch, each with its record; `None` if it has none any more.
-    gathered: HashMap<Box<[u8]>, Option<Laid>>,
+    /// The keys in the unwritten batch, each with its record, or `None` if deleted.
+    pending: HashMap<Box<[u8]>, Option<LoadedRecord>>,
     /// The state hash after the last change.
     hash: u64,
-    /// Keys that hold something.
+    /// Number of live keys.
     keys: u64,
     scratch: Vec<u8>,
-    _turn: Turn<'a>,
+    _guard: WriteGuard<'a>,
 }
 
-/// The parts of a record that are needed to take it away again.
+/// The parts of a loaded record that are needed to replace or delete it.
 #[derive(Debug, Clone, Copy)]
-struct Laid {
+struct LoadedRecord {
     mod_revision: i64,
     lease: i64,
-    /// Whether its value lies apart.
-    is_apart: bool,
+    /// Whether its value is stored separately.
+    is_separate: bool,
 }
 
 impl Store {
-    /// Begins to lay the ground of this store, which has no keys yet and never had any.
+    /// Starts a bulk load. The store must never have held a key.
     ///
     /// # Errors
-    /// When it has, and when the storage fails.
-    pub fn lay_foundation(&self) -> Result<Foundation<'_>, StorageError> {
+    /// [`StorageError::Database`] if the store is not new, or any other [`StorageError`] if the storage
+    /// fails.
+    pub fn bulk_load(&self) -> Result<BulkLoader<'_>, StorageError> {
         let shared = &*self.shared;
-        let turn = shared.take_turn();
+        let guard = shared.lock_for_write();
         let current = shared.family(CURRENT);
         let mut keys = shared.db.cursor(current, Scan::default());
         keys.first()?;
         if shared.head() != Head::EMPTY || keys.key().is_some() {
             return Err(StorageError::Database {
-                action: "laying down a state",
-                reason: "the folder holds one already; choose an empty folder".to_owned(),
+                action: "bulk-loading a store",
+                reason: "the directory already contains data; choose an empty directory".to_owned(),
             });
         }
-        Ok(Foundation {
+        Ok(BulkLoader {
             shared,
             current,
             values: shared.family(VALUES),
             lease_keys: shared.family(LEASE_KEYS),
             batch: Batch::new(),
-            gathered: HashMap::new(),
+            pending: HashMap::new(),
             hash: Head::EMPTY.hash,
             keys: 0,
             scratch: Vec::new(),
-            _turn: turn,
+            _guard: guard,
         })
     }
 }
 
-impl Foundation<'_> {
-    /// Lays down what the `sub`-th change of revision `main`, from zero, has left in `key`: a record,
-    /// or nothing. Changes come in their order; the first revision is 2, and a record has that of its change
-    /// for its mod revision.
+impl BulkLoader<'_> {
+    /// Loads the change at revision `(main, sub)`, which sets `key` to `record` or deletes it. Changes must
+    /// arrive in order, starting at revision 2, and a record's mod revision must be `main`.
     ///
     /// # Errors
-    /// When the storage fails.
-    pub fn lay(
+    /// [`StorageError`] if the storage fails.
+    pub fn load(
         &mut self,
         main: i64,
         sub: u32,
@@ -96,17 +96,17 @@ impl Foundation<'_> {
         record: Option<&Record>,
     ) -> Result<(), StorageError> {
         self.hash = schema::next_hash(&mut self.scratch, self.hash, (main, sub), key, record);
-        let before = self.held(key)?;
+        let before = self.loaded_record(key)?;
         if before.is_none() && record.is_none() {
             return Ok(());
         }
-        // First of all: a change of the same revision may have left a value in the same place.
-        if let Some(before) = before.filter(|before| before.is_apart) {
+        // Delete first, because an earlier change of the same revision may have used the same value key.
+        if let Some(before) = before.filter(|before| before.is_separate) {
             self.batch.delete(self.values, &schema::value_key(before.mod_revision, key));
         }
         match record {
             Some(record) => {
-                if record.value.len() >= APART_BYTES {
+                if record.value.len() >= LARGE_VALUE_BYTES {
                     self.batch.put(self.values, &schema::value_key(record.mod_revision, key), &record.value);
                 }
                 self.scratch.clear();
@@ -119,38 +119,38 @@ impl Foundation<'_> {
         let lease = record.map_or(0, |record| record.lease);
         store_attachment(&mut self.batch, self.lease_keys, key, lease_before, lease);
         self.keys = self.keys + u64::from(record.is_some()) - u64::from(before.is_some());
-        let laid = record.map(|record| Laid {
+        let loaded = record.map(|record| LoadedRecord {
             mod_revision: record.mod_revision,
             lease: record.lease,
-            is_apart: record.value.len() >= APART_BYTES,
+            is_separate: record.value.len() >= LARGE_VALUE_BYTES,
         });
-        self.gathered.insert(key.into(), laid);
+        self.pending.insert(key.into(), loaded);
         if self.batch.size_in_bytes() >= BATCH_BYTES {
             self.shared.db.write(std::mem::take(&mut self.batch))?;
-            self.gathered.clear();
+            self.pending.clear();
         }
         Ok(())
     }
 
-    /// The record that `key` has so far.
-    fn held(&self, key: &[u8]) -> Result<Option<Laid>, StorageError> {
-        if let Some(laid) = self.gathered.get(key) {
-            return Ok(*laid);
+    /// Returns the record loaded for `key` so far.
+    fn loaded_record(&self, key: &[u8]) -> Result<Option<LoadedRecord>, StorageError> {
+        if let Some(loaded) = self.pending.get(key) {
+            return Ok(*loaded);
         }
         let Some(stored) = self.shared.db.get(self.current, key)? else { return Ok(None) };
         let (record, value) = Record::decode(&stored).map_err(corrupt_record)?;
-        let is_apart = matches!(value, StoredValue::Apart(_));
-        Ok(Some(Laid { mod_revision: record.mod_revision, lease: record.lease, is_apart }))
+        let is_separate = matches!(value, StoredValue::Separate(_));
+        Ok(Some(LoadedRecord { mod_revision: record.mod_revision, lease: record.lease, is_separate }))
     }
 
-    /// Lets the store begin at `revision`, which is that of the last change or a later one; answers how
-    /// many keys it has. At revision 1, where there was no change yet, it stays a new store.
+    /// Finishes the load at `revision`, which must not precede the last change, and returns the number of
+    /// keys. At revision 1 there are no changes, and the store stays empty.
     ///
-    /// As after a [leap](crate::WriteSession::bump_revision), a change that nobody is told of stands
-    /// at the oldest revision, and is in the hash chain.
+    /// As after a [revision bump](super::WriteSession::bump_revision), the oldest revision holds a marker
+    /// change that clients never see and that is part of the hash chain.
     ///
     /// # Errors
-    /// When the storage fails.
+    /// [`StorageError`] if the storage fails.
     pub fn finish(mut self, revision: i64) -> Result<u64, StorageError> {
         if revision <= OLDEST_REVISION {
             return Ok(0);
@@ -160,7 +160,7 @@ impl Foundation<'_> {
         self.scratch.clear();
         StoredChange::encode(&mut self.scratch, ChangeKind::Delete, hash, &[], None::<fn(&mut Vec<u8>)>);
         self.batch.put(self.shared.family(CHANGES), &schema::change_key(revision, 0), &self.scratch);
-        self.batch.put(self.shared.family(META), HEAD_CELL, &head.encode());
+        self.batch.put(self.shared.family(META), HEAD_KEY, &head.encode());
         self.shared.commit(self.batch, head, None, None)?;
         Ok(self.keys)
     }

@@ -1,18 +1,15 @@
-//! Gives back what only compacted revisions needed.
+//! Background reclamation of compacted history.
 //!
-//! Compacting is a mark in the head: from then on older revisions are refused.
-//! The data that they needed is removed behind it by a thread of its own, in small
-//! batches between which writes and reads go on. There is nothing to remember of how far
-//! it came: what is still to be removed begins with the oldest change that is still
-//! there.
+//! A compaction only updates the store's head, after which reads of older revisions are rejected. A
+//! background thread then deletes the data in small batches, so that reads and writes continue. It persists
+//! no progress: the remaining work starts at the oldest change that is still stored.
 //!
-//! RocksDB returns the space as it merges files, and merges those soon that are mostly
-//! removals. For that the removals must be in a file, so they are flushed at the end:
-//! otherwise the space would come back with the next tens of megabytes of writes, which a
-//! full disk has no room for.
+//! RocksDB frees the space in its own compactions, and prioritizes files that are mostly tombstones. That
+//! requires the tombstones to be in a file, so they are flushed at the end. Otherwise the space would return
+//! only after tens of megabytes of further writes, which a full disk cannot take.
 //!
-//! Whole files are never dropped at once, although RocksDB could: that happens outside the order of batches,
-//! and a crash that takes the mark back would leave a hole.
+//! Whole files are never dropped, although RocksDB supports it. That would bypass the order of batches, so a
+//! crash that rolls back the compaction would leave a hole.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,16 +27,16 @@ use crate::schema::{
 use crate::view::{corrupt_change, corrupt_record};
 use crate::{Change, Record, history};
 
-/// Changes that are looked through for one batch.
+/// Number of changes scanned per batch.
 const CHANGES_PER_BATCH: usize = 2_000;
-/// Batches after which the changes themselves are removed, as one range: each
-/// such removal costs every later scan a little.
+/// Number of batches after which the changes themselves are deleted as one range. Each range tombstone slows
+/// later scans a little.
 const BATCHES_PER_RANGE: usize = 50;
 
-/// The shortest time between two flushes: a program that compacts all the time would
-/// otherwise have all files merged all the time.
+/// Minimum interval between flushes. Without it, a client that compacts constantly would keep RocksDB
+/// rewriting all files.
 #[cfg(not(feature = "simulation"))]
-const FLUSH_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
+const MIN_FLUSH_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// A background task of the store in a simulation, which has no threads.
 #[cfg(feature = "simulation")]
@@ -49,8 +46,7 @@ pub type Task = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 #[cfg(feature = "simulation")]
 pub static SPAWN: std::sync::OnceLock<fn(Task)> = std::sync::OnceLock::new();
 
-/// The thread that removes. Dropping this ends it, in the middle of the work if
-/// need be.
+/// Handle to the reclamation thread. Dropping it stops the thread, even in the middle of its work.
 pub(super) struct Reclaimer {
     progress: Arc<Progress>,
     thread: Option<JoinHandle<()>>,
@@ -59,27 +55,26 @@ pub(super) struct Reclaimer {
 struct Progress {
     state: Mutex<State>,
     changed: Condvar,
-    /// True if something was removed since the last flush.
+    /// Whether anything was deleted since the last flush.
     has_removed: AtomicBool,
-    /// Former values and deletions that were removed.
+    /// Number of old versions and tombstones deleted.
     versions: Counter,
 }
 
 #[derive(Debug)]
 struct State {
-    /// Changes below this revision are to go.
-    wanted: i64,
-    /// Changes below this revision are gone.
+    /// Changes below this revision are to be deleted.
+    target: i64,
+    /// Changes below this revision have been deleted.
     done: i64,
     stopping: bool,
     failed: Option<StorageError>,
 }
 
 impl Reclaimer {
-    /// Starts the thread; it finishes first what an earlier run left of the
-    /// compaction to `compacted`.
+    /// Starts the thread, which first finishes any interrupted reclamation up to `compacted`.
     pub(super) fn start(db: Arc<Db>, compacted: i64) -> Result<Self, StorageError> {
-        let state = State { wanted: compacted, done: 0, stopping: false, failed: None };
+        let state = State { target: compacted, done: 0, stopping: false, failed: None };
         let progress = Arc::new(Progress {
             state: Mutex::new(state),
             changed: Condvar::new(),
@@ -88,10 +83,10 @@ impl Reclaimer {
         });
         #[cfg(not(feature = "simulation"))]
         let thread = {
-            let work = Arc::clone(&progress);
+            let worker = Arc::clone(&progress);
             let thread = std::thread::Builder::new()
                 .name("kvorum-reclaim".to_owned())
-                .spawn(move || work.run(&db))
+                .spawn(move || worker.run(&db))
                 .map_err(|error| StorageError::file("starting the thread", "kvorum-reclaim", &error))?;
             Some(thread)
         };
@@ -103,22 +98,21 @@ impl Reclaimer {
         Ok(Self { progress, thread })
     }
 
-    /// Asks for what revisions below `compacted` needed to be removed.
+    /// Requests reclamation of the history below `compacted`.
     pub(super) fn request(&self, compacted: i64) {
         let mut state = self.progress.state.lock();
-        if state.wanted < compacted {
-            state.wanted = compacted;
+        if state.target < compacted {
+            state.target = compacted;
             self.progress.changed.notify_all();
         }
     }
 
-    /// How many former values and deletions it has removed.
+    /// Returns the number of old versions and tombstones deleted.
     pub(super) fn versions(&self) -> u64 {
         self.progress.versions.get()
     }
 
-    /// Waits until all below `compacted` is removed, but not past `until`; answers
-    /// whether it is.
+    /// Waits until the history below `compacted` is reclaimed. Returns `false` if `until` passes first.
     pub(super) fn wait(&self, compacted: i64, until: Instant) -> Result<bool, StorageError> {
         let mut state = self.progress.state.lock();
         loop {
@@ -142,7 +136,7 @@ impl Drop for Reclaimer {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that removes compacted revisions panicked");
+            tracing::error!("compaction thread panicked");
         }
     }
 }
@@ -152,9 +146,9 @@ impl Progress {
     fn run(&self, db: &Db) {
         let mut flush_at = Instant::now();
         loop {
-            let wanted = {
+            let target = {
                 let mut state = self.state.lock();
-                while state.done >= state.wanted && !state.stopping {
+                while state.done >= state.target && !state.stopping {
                     if !self.has_removed.load(Ordering::Relaxed) {
                         self.changed.wait(&mut state);
                     } else if self.changed.wait_until(&mut state, flush_at).timed_out() {
@@ -164,59 +158,58 @@ impl Progress {
                 if state.stopping {
                     return;
                 }
-                (state.done < state.wanted).then_some(state.wanted)
+                (state.done < state.target).then_some(state.target)
             };
-            if let Some(wanted) = wanted {
-                if !self.turn(db, wanted) {
+            if let Some(target) = target {
+                if !self.run_once(db, target) {
                     return;
                 }
             } else {
                 self.has_removed.store(false, Ordering::Relaxed);
                 if let Err(error) = db.flush() {
-                    tracing::error!(%error, "the removal of compacted revisions can't be flushed");
+                    tracing::error!(%error, "failed to flush after reclaiming compacted revisions");
                     return;
                 }
-                flush_at = Instant::now() + FLUSH_PAUSE;
+                flush_at = Instant::now() + MIN_FLUSH_INTERVAL;
             }
         }
     }
 
-    /// The same as a task of a simulation, which has no threads: it looks now and then
-    /// whether there is work.
+    /// Runs reclamation as a polling task, because the simulation has no threads.
     #[cfg(feature = "simulation")]
     fn start(self: &Arc<Self>, db: std::sync::Weak<Db>) {
-        const LOOK: std::time::Duration = std::time::Duration::from_millis(200);
+        const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
         let this = Arc::clone(self);
         let spawn = SPAWN.get().expect("the simulation sets `SPAWN` before it opens a store");
         spawn(Box::pin(async move {
             loop {
-                tokio::time::sleep(LOOK).await;
-                let (wanted, is_idle) = {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let (target, is_idle) = {
                     let state = this.state.lock();
                     if state.stopping {
                         return;
                     }
-                    (state.wanted, state.done >= state.wanted)
+                    (state.target, state.done >= state.target)
                 };
                 let Some(db) = db.upgrade() else { return };
-                if !is_idle && !this.turn(&db, wanted) {
+                if !is_idle && !this.run_once(&db, target) {
                     return;
                 }
             }
         }));
     }
 
-    /// Removes what is below `wanted`; answers whether to go on.
-    fn turn(&self, db: &Db, wanted: i64) -> bool {
-        let result = self.reclaim(db, wanted);
+    /// Reclaims the history below `target`. Returns whether the thread should keep running.
+    fn run_once(&self, db: &Db, target: i64) -> bool {
+        let result = self.reclaim(db, target);
         let mut state = self.state.lock();
         match result {
-            Ok(true) => state.done = wanted,
+            Ok(true) => state.done = target,
             Ok(false) => return false,
             Err(error) => {
-                // The store is as right as before, only larger. If it was a write
-                // that failed, the next one of the log stops the node.
-                tracing::error!(%error, "compacted revisions can't be removed; this is tried again at the next start");
+                // The store is still correct, only larger. If a write failed, the next write of the Raft log
+                // stops the node.
+                tracing::error!(%error, "failed to reclaim compacted revisions; will retry at the next start");
                 state.failed = Some(error);
             }
         }
@@ -228,7 +221,8 @@ impl Progress {
         self.state.lock().stopping
     }
 
-    /// Removes the changes below `compacted`, and what serves reads below it beside them. Answers false if it was told to stop before the end.
+    /// Deletes the changes below `compacted`, with their history entries and large values. Returns `false` if
+    /// it was stopped early.
     fn reclaim(&self, db: &Db, compacted: i64) -> Result<bool, StorageError> {
         let (changes, history, values) = (db.family(CHANGES), db.family(HISTORY), db.family(VALUES));
         let mut from = Vec::new();
@@ -240,8 +234,8 @@ impl Progress {
             }
             let mut batch = Batch::new();
             let mut seen = 0;
-            // Records that the compacted revision replaced served only reads before it; the change itself
-            // stays, for watches that begin there.
+            // Include the compacted revision: the records that it replaced served only earlier reads. Its
+            // changes stay, for watches that start there.
             let end = schema::change_key(compacted.saturating_add(1), 0);
             let scan = Scan { start: Some(from.clone()), end: Some(end.to_vec()), bypass_cache: true };
             let mut cursor = db.cursor(changes, scan);
@@ -251,17 +245,18 @@ impl Progress {
             {
                 let stored = StoredChange::decode(value).map_err(corrupt_change)?;
                 let Change { main, sub, kind, key: name, .. } =
-                    Change::of(key, &stored).map_err(corrupt_change)?;
+                    Change::from_stored(key, &stored).map_err(corrupt_change)?;
                 if let Some(replaced) = stored.replaced {
-                    // The changes at the revision of the compaction before are still there, and were counted.
+                    // The changes at the previous compaction's revision are still stored, and were already
+                    // counted.
                     if main > done {
                         self.versions.add(1 + usize::from(kind == ChangeKind::Delete));
                     }
                     let (record, value) = Record::decode(replaced).map_err(corrupt_record)?;
-                    if let StoredValue::Apart(_) = value {
+                    if let StoredValue::Separate(_) = value {
                         batch.delete(values, &schema::value_key(record.mod_revision, &name));
                     }
-                    if history::is_noted(kind, sub, &record) {
+                    if history::is_indexed(kind, sub, &record) {
                         stored_key.clear();
                         schema::history_key(&mut stored_key, &name, main);
                         batch.delete(history, &stored_key);
@@ -270,7 +265,7 @@ impl Progress {
                 seen += 1;
                 from.clear();
                 from.extend_from_slice(key);
-                // The least key after this one.
+                // The smallest key after this one.
                 from.push(0);
                 cursor.step()?;
             }
@@ -292,7 +287,7 @@ impl Progress {
     }
 }
 
-/// Removes the changes before `end`.
+/// Deletes the changes before `end`.
 fn remove_changes(db: &Db, end: &[u8]) -> Result<(), StorageError> {
     let changes = db.family(CHANGES);
     let mut cursor = db.cursor(changes, Scan { end: Some(end.to_vec()), ..Scan::default() });
@@ -301,7 +296,7 @@ fn remove_changes(db: &Db, end: &[u8]) -> Result<(), StorageError> {
     drop(cursor);
     let mut batch = Batch::new();
     batch.delete_range(changes, &start, end);
-    // Files are not dropped at once, outside the order of batches: a crash that
-    // takes the compaction back would leave a hole.
+    // Use a range tombstone instead of dropping files, which would bypass the order of batches (see the
+    // module comment).
     db.write(batch)
 }

@@ -1,8 +1,7 @@
-//! Everything that the store holds, as it was at one moment: for copies of it.
+//! A consistent dump of the whole store, for backups and copies.
 //!
-//! A moment is read part by part, each in one pass and without holding more than some
-//! entries: what was there at the compacted revision, the changes since, the leases.
-//! Together they are the store; writes and compactions meanwhile are not seen.
+//! A dump is read in three parts, each in one pass with bounded memory: the records at the compacted
+//! revision, the changes since, and the leases. Concurrent writes and compactions are not visible to it.
 
 use std::ops::ControlFlow;
 
@@ -12,66 +11,67 @@ use kvorum_core::error::StorageError;
 
 use crate::alarm::Alarms;
 use crate::engine::Scan;
-use crate::history::{Stretch, Written};
+use crate::history::{ChangeRecords, ChangeRun};
 use crate::large_values::read_record;
-use crate::schema::{self, ALARMS_CELL, CHANGES, LEASE_CLOCK_CELL, LEASES, META, StoredChange};
+use crate::schema::{self, ALARMS_KEY, CHANGES, LEASE_CLOCK_KEY, LEASES, META, StoredChange};
 use crate::view::{Bounds, View, corrupt_change};
-use crate::{Change, ChangeKind, KeyValue, Lease, Meter, ReadError, Record, Store};
+use crate::{Change, ChangeKind, KeyValue, Lease, ReadError, Record, ScanBudget, Store};
 
-/// Changes that are held: what one of them left in its key, a later one mostly holds.
-const CHANGES_AT_ONCE: usize = 1_000;
-/// Copies fill no cache: nobody reads all of it again.
+/// Number of changes buffered at a time. A change's resulting record is usually held by a later change in the
+/// same buffer.
+const CHANGE_BUFFER_LEN: usize = 1_000;
+/// Dumps bypass the block cache, because they read everything once.
 const ALL: Scan = Scan { start: None, end: None, bypass_cache: true };
 
-/// A change with what it left its key with; `None` after a deletion.
+/// A change and its resulting record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeptChange {
+pub struct DumpedChange {
     /// The revision of the command.
     pub main: i64,
-    /// The position among the command's changes, from zero.
+    /// The zero-based position among the command's changes.
     pub sub: u32,
     /// The key.
     pub key: Bytes,
-    /// The record of the key since.
+    /// The key's new record; `None` for a deletion.
     pub record: Option<Record>,
 }
 
-/// The store at one moment. While it lives, what is overwritten and compacted keeps
-/// its space on disk.
-pub struct Moment<'a> {
+/// A point-in-time view of the whole store. While it exists, overwritten and compacted data keeps its disk
+/// space.
+pub struct Dump<'a> {
     view: View<'a>,
 }
 
 impl Store {
-    /// The store as it is now, to be copied.
+    /// Opens a dump of the store's current state.
     ///
     /// # Errors
-    /// When the storage fails.
-    pub fn moment(&self) -> Result<Moment<'_>, StorageError> {
-        Ok(Moment { view: View::new(&self.shared)? })
+    /// [`StorageError`] if the storage fails.
+    pub fn dump(&self) -> Result<Dump<'_>, StorageError> {
+        Ok(Dump { view: View::new(&self.shared)? })
     }
 }
 
-impl Moment<'_> {
-    /// The revision of that moment.
+impl Dump<'_> {
+    /// Returns the dump's revision.
     pub fn revision(&self) -> i64 {
         self.view.head.revision
     }
 
-    /// The state hash after it.
+    /// Returns the state hash at that revision.
     pub fn state_hash(&self) -> u64 {
         self.view.head.hash
     }
 
-    /// The revision below which nothing can be read; zero if nothing was compacted.
+    /// Returns the compacted revision, or 0 if nothing has been compacted.
     pub fn compacted(&self) -> i64 {
         self.view.head.compacted
     }
 
-    /// Visits what was there at the compacted revision, in the order of keys.
+    /// Visits the records at the compacted revision, in key order.
     ///
     /// # Errors
-    /// The errors of `visit`, and those of the storage.
+    /// An error from `visit`, or a [`ReadError`] if the storage fails.
     pub fn base<E: From<ReadError>>(
         &self,
         mut visit: impl FnMut(KeyValue) -> Result<(), E>,
@@ -81,7 +81,7 @@ impl Moment<'_> {
         }
         let everything = Bounds { start: Bytes::new(), end: None, bypass_cache: true };
         let mut failed = None;
-        self.view.walk(&everything, self.compacted(), &Meter::unlimited(), |key, stored| {
+        self.view.walk(&everything, self.compacted(), &ScanBudget::unlimited(), |key, stored| {
             let record = read_record(&self.view, key, stored)?;
             Ok(match visit(KeyValue { key: Bytes::copy_from_slice(key), record }) {
                 Ok(()) => ControlFlow::Continue(()),
@@ -94,90 +94,89 @@ impl Moment<'_> {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Visits the changes after the compacted revision, in their order.
+    /// Visits the changes after the compacted revision, in order.
     ///
     /// # Errors
-    /// The errors of `visit`, and those of the storage, also when it lacks a change.
+    /// An error from `visit`, or a [`StorageError`] if the storage fails or a change is missing.
     pub fn changes<E: From<StorageError>>(
         &self,
-        mut visit: impl FnMut(KeptChange) -> Result<(), E>,
+        mut visit: impl FnMut(DumpedChange) -> Result<(), E>,
     ) -> Result<(), E> {
         let shared = self.view.shared;
         let mut changes = self.view.db.cursor(shared.family(CHANGES), ALL);
         let mut reached = self.view.head.oldest();
         changes.seek(&schema::change_key(reached + 1, 0))?;
         loop {
-            let mut stretch = Stretch::default();
+            let mut run = ChangeRun::default();
             while let Some((key, value)) = changes.entry()
-                && stretch.len() < CHANGES_AT_ONCE
+                && run.len() < CHANGE_BUFFER_LEN
             {
                 let stored = StoredChange::decode(value).map_err(corrupt_change)?;
-                let change = Change::of(key, &stored).map_err(corrupt_change)?;
+                let change = Change::from_stored(key, &stored).map_err(corrupt_change)?;
                 if change.main != reached && change.main != reached + 1 {
                     break;
                 }
                 reached = change.main;
-                stretch.push(change, &stored);
+                run.push(change, &stored);
                 changes.step()?;
             }
-            if stretch.len() == 0 {
+            if run.len() == 0 {
                 break;
             }
-            for written in stretch.into_written() {
-                visit(self.kept(written)?)?;
+            for change_records in run.into_records() {
+                visit(self.resolve(change_records)?)?;
             }
         }
         if reached == self.revision() {
             return Ok(());
         }
-        // A copy without it would look like one of another history.
-        Err(lost(format!("no change is stored for revision {}", reached + 1)).into())
+        // A dump without that revision would look like a different history.
+        Err(missing_data(format!("no change is stored for revision {}", reached + 1)).into())
     }
 
-    fn kept(&self, written: Written) -> Result<KeptChange, StorageError> {
-        let record = written.after(&self.view)?;
-        let Change { main, sub, kind, key, .. } = written.change;
-        let is_right = match &record {
+    fn resolve(&self, change_records: ChangeRecords) -> Result<DumpedChange, StorageError> {
+        let record = change_records.after(&self.view)?;
+        let Change { main, sub, kind, key, .. } = change_records.change;
+        let is_consistent = match &record {
             Some(record) => record.mod_revision == main,
             None => kind == ChangeKind::Delete,
         };
-        if !is_right {
-            return Err(lost(format!("no record is stored for a change at revision {main}")));
+        if !is_consistent {
+            return Err(missing_data(format!("no record is stored for a change at revision {main}")));
         }
-        Ok(KeptChange { main, sub, key, record })
+        Ok(DumpedChange { main, sub, key, record })
     }
 
-    /// A blob that was stored under `name` then, by [`WriteSession::set_meta`](crate::WriteSession::set_meta).
+    /// Returns the blob stored under `name` by [`WriteSession::set_meta`](super::WriteSession::set_meta).
     ///
     /// # Errors
-    /// When the storage fails.
+    /// [`StorageError`] if the storage fails.
     pub fn meta(&self, name: &str) -> Result<Option<Bytes>, StorageError> {
-        let found = self.view.db.get(self.view.shared.family(META), &schema::blob_cell(name))?;
+        let found = self.view.db.get(self.view.shared.family(META), &schema::blob_key(name))?;
         Ok(found.map(|bytes| Bytes::copy_from_slice(&bytes)))
     }
 
-    /// The alarms that were raised then.
+    /// Returns the alarms that were active.
     ///
     /// # Errors
-    /// When the storage fails.
+    /// [`StorageError`] if the storage fails or the alarms are corrupt.
     pub fn alarms(&self) -> Result<Vec<Alarm>, StorageError> {
-        let found = self.view.db.get(self.view.shared.family(META), ALARMS_CELL)?;
+        let found = self.view.db.get(self.view.shared.family(META), ALARMS_KEY)?;
         let alarms = found.map_or_else(|| Ok(Alarms::default()), |value| Alarms::decode(&value));
         let alarms = alarms.map_err(|source| StorageError::Corrupt { what: "the list of alarms", source })?;
         Ok(alarms.0.into_iter().collect())
     }
 
-    /// Visits the leases in the order of their ids, each with the milliseconds that
-    /// the lease clock has to go until it may be ended.
+    /// Visits the leases in id order, each with its remaining lease time in milliseconds.
     ///
     /// # Errors
-    /// The errors of `visit`, and those of the storage.
+    /// An error from `visit`, or a [`StorageError`] if the storage fails.
     pub fn leases<E: From<StorageError>>(
         &self,
         mut visit: impl FnMut(Lease, u64) -> Result<(), E>,
     ) -> Result<(), E> {
         let shared = self.view.shared;
-        let clock = self.view.db.get(shared.family(META), LEASE_CLOCK_CELL)?;
+        let clock = self.view.db.get(shared.family(META), LEASE_CLOCK_KEY)?;
         let clock = clock
             .map_or(Ok(0), |value| schema::decode_lease_clock(&value))
             .map_err(|source| StorageError::Corrupt { what: "the lease clock", source })?;
@@ -193,6 +192,6 @@ impl Moment<'_> {
     }
 }
 
-fn lost(reason: String) -> StorageError {
+fn missing_data(reason: String) -> StorageError {
     StorageError::Database { action: "copying the store", reason }
 }

@@ -1,5 +1,5 @@
-//! The feature level of the cluster: what all its members understand. One cell, and a
-//! number in memory besides. The commands that it allows are for others to say.
+//! The cluster's feature level, which all members support. It is stored under one metadata key and cached in
+//! memory. Callers decide which commands a level allows.
 
 use std::sync::atomic::Ordering;
 
@@ -8,12 +8,12 @@ use kvorum_core::command::FIRST_FEATURE_LEVEL;
 use kvorum_core::error::StorageError;
 
 use crate::engine::Db;
-use crate::schema::{FEATURE_LEVEL_CELL, META};
+use crate::schema::{FEATURE_LEVEL_KEY, META};
 use crate::{Store, WriteSession};
 
-/// The level that `db` holds.
-pub(super) fn stored(db: &Db) -> Result<u8, StorageError> {
-    let Some(found) = db.get(db.family(META), FEATURE_LEVEL_CELL)? else { return Ok(FIRST_FEATURE_LEVEL) };
+/// Loads the feature level from `db`.
+pub(super) fn load(db: &Db) -> Result<u8, StorageError> {
+    let Some(found) = db.get(db.family(META), FEATURE_LEVEL_KEY)? else { return Ok(FIRST_FEATURE_LEVEL) };
     match *found {
         [level] => Ok(level),
         _ => Err(StorageError::Corrupt {
@@ -24,19 +24,19 @@ pub(super) fn stored(db: &Db) -> Result<u8, StorageError> {
 }
 
 impl Store {
-    /// The feature level that all members have agreed on.
+    /// Returns the cluster's feature level.
     pub fn feature_level(&self) -> u8 {
         self.shared.feature_level.load(Ordering::Acquire)
     }
 }
 
 impl WriteSession<'_> {
-    /// Raises the feature level to `level`, if it is lower; it takes no revision.
+    /// Raises the feature level to `level` if it is lower, without taking a revision.
     pub fn raise_feature_level(&mut self, level: u8) {
-        let now = self.feature_level.unwrap_or_else(|| self.shared.feature_level.load(Ordering::Acquire));
-        if now < level {
+        let current = self.feature_level.unwrap_or_else(|| self.shared.feature_level.load(Ordering::Acquire));
+        if current < level {
             self.feature_level = Some(level);
-            self.batch.put(self.families.meta, FEATURE_LEVEL_CELL, &[level]);
+            self.batch.put(self.families.meta, FEATURE_LEVEL_KEY, &[level]);
         }
     }
 }

@@ -1,18 +1,18 @@
-//! The past of keys, and how it is found in the changes that replaced it.
+//! Key history: finds old versions through the changes that replaced them.
 //!
-//! Each change holds the record that it has replaced, so the past costs a write no place of its own
-//! among all that was ever written. The newest record of a key, or its last deletion, leads back: the
-//! mod revision of a record names the change that has made it, which holds the one before. A key may
-//! have any number of versions, so some of its changes are noted under the key, and a read begins at
-//! the first of those after the revision that it asks for:
+//! Each change stores the record that it replaced, so a write needs no separate history entry. A key's latest
+//! record, or its last deletion, starts a chain: a record's mod revision names the change that created it,
+//! which holds the previous record. A chain can be arbitrarily long, so some changes are also indexed by key,
+//! and a read starts at the first indexed change after its revision. The indexed changes are:
 //!
-//! - each deletion, for it leaves no record to begin with;
-//! - one of [`STRIDE`] replacements, so that no way is longer;
-//! - those with [`NEAR`] others or more before them at their revision, among which they would have to
-//!   be looked for.
+//! - every deletion, because it leaves no record to start from;
+//! - one in every [`STRIDE`] replacements, which bounds the chain length;
+//! - those preceded by [`MAX_UNINDEXED_SUB`] or more changes in their revision, which would otherwise have to
+//!   be searched.
 //!
-//! Noting every change under its key would cost each write a search in a second list as large as the first.
-//! Reads of the past pay for the saving with a few lookups more, and memory does not grow with the keys.
+//! Indexing every change would cost each write an insert into a second skip list as large as the first.
+//! Historical reads pay for the saving with a few more lookups, and memory does not grow with the number of
+//! keys.
 
 use std::collections::HashMap;
 
@@ -24,91 +24,91 @@ use crate::schema::{self, CHANGES, CURRENT, HISTORY, RecordCodec as _, StoredCha
 use crate::view::{corrupt_change, corrupt_record};
 use crate::{Change, ChangeKind, Record};
 
-/// Replacements of one key from one that is noted to the next.
+/// Number of replacements of a key between two indexed changes.
 const STRIDE: i64 = 8;
-/// Changes of one revision that are looked through for the one of a key.
-const NEAR: u32 = 8;
+/// Maximum number of changes in one revision that are searched for a key's change.
+const MAX_UNINDEXED_SUB: u32 = 8;
 
-/// Whether a change is noted under its key; it is the `sub`-th of its revision, from zero.
-pub(super) fn is_noted(kind: ChangeKind, sub: u32, replaced: &Record) -> bool {
-    kind == ChangeKind::Delete || sub >= NEAR || replaced.version % STRIDE == 0
+/// Returns whether the change at sub revision `sub` is indexed by key.
+pub(super) fn is_indexed(kind: ChangeKind, sub: u32, replaced: &Record) -> bool {
+    kind == ChangeKind::Delete || sub >= MAX_UNINDEXED_SUB || replaced.version % STRIDE == 0
 }
 
-/// A change of a key after the revision that is asked for: the way back begins with it.
+/// A change to a key after the requested revision, from which the chain is followed backwards.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Later {
+pub(super) struct LaterChange {
     revision: i64,
-    /// Its place among the changes of the revision, if that is known.
+    /// Its sub revision, if known.
     sub: Option<u32>,
 }
 
-impl Later {
-    /// The change that has made a record; none if the key was absent at `at` for sure, unless
-    /// something later is noted.
-    pub(super) fn made(record: &Record, at: i64) -> Option<Self> {
+impl LaterChange {
+    /// Returns the change that wrote `record`. Returns `None` if the key was created after `at`, in which
+    /// case only an indexed deletion can lead further back.
+    pub(super) fn from_record(record: &Record, at: i64) -> Option<Self> {
         (record.create_revision <= at).then_some(Self { revision: record.mod_revision, sub: None })
     }
 
-    /// The change at `revision` that an entry in [`HISTORY`] notes.
-    pub(super) fn noted(revision: i64, place: &[u8]) -> Result<Self, StorageError> {
-        let sub = schema::decode_place(place).map_err(corrupt_change)?;
+    /// Decodes the [`HISTORY`] entry of the change at `revision`.
+    pub(super) fn from_index(revision: i64, encoded_sub: &[u8]) -> Result<Self, StorageError> {
+        let sub = schema::decode_sub(encoded_sub).map_err(corrupt_change)?;
         Ok(Self { revision, sub: Some(sub) })
     }
 
-    /// The first change of `key` after `at` that is noted.
-    fn first_noted(
+    /// Returns the first indexed change to `key` after `at`.
+    fn first_indexed(
         entries: &(impl Entries + ?Sized),
         key: &[u8],
         at: i64,
     ) -> Result<Option<Self>, StorageError> {
-        let (mut wanted, mut end) = (Vec::new(), Vec::new());
-        schema::history_key(&mut wanted, key, at + 1);
+        let (mut seek_key, mut end) = (Vec::new(), Vec::new());
+        schema::history_key(&mut seek_key, key, at + 1);
         schema::escape_key_end(&mut end, key);
         let mut history = entries.cursor(HISTORY, Scan { end: Some(end), ..Scan::default() });
-        history.seek(&wanted)?;
-        let Some((stored, place)) = history.entry() else { return Ok(None) };
-        let revision = schema::split_history_key(stored, &mut wanted).map_err(corrupt_change)?;
-        Self::noted(revision, place).map(Some)
+        history.seek(&seek_key)?;
+        let Some((stored, encoded_sub)) = history.entry() else { return Ok(None) };
+        let revision = schema::split_history_key(stored, &mut seek_key).map_err(corrupt_change)?;
+        Self::from_index(revision, encoded_sub).map(Some)
     }
 
-    /// The change of `key` that has made `record`; none if that has replaced nothing.
-    pub(super) fn behind(
+    /// Returns the change to `key` that wrote `record`, or `None` if it replaced nothing.
+    pub(super) fn writer_of(
         entries: &(impl Entries + ?Sized),
         key: &[u8],
         record: &Record,
     ) -> Result<Option<Self>, StorageError> {
         let revision = record.mod_revision;
-        let mut noted = Vec::new();
-        schema::history_key(&mut noted, key, revision);
-        match entries.entry(HISTORY, &noted)? {
-            Some(place) => Self::noted(revision, &place).map(Some),
+        let mut index_key = Vec::new();
+        schema::history_key(&mut index_key, key, revision);
+        match entries.entry(HISTORY, &index_key)? {
+            Some(encoded_sub) => Self::from_index(revision, &encoded_sub).map(Some),
             None => Ok((record.version > 1).then_some(Self { revision, sub: None })),
         }
     }
 
-    /// The deletion that has left `key` absent at `at`; none if it was never there before, or if that is
-    /// forgotten.
+    /// Returns the deletion that left `key` absent at `at`. Returns `None` if the key never existed or the
+    /// deletion was compacted.
     pub(super) fn last_deletion(
         entries: &(impl Entries + ?Sized),
         key: &[u8],
         at: i64,
     ) -> Result<Option<Self>, StorageError> {
-        let (mut start, mut wanted) = (Vec::new(), Vec::new());
+        let (mut start, mut seek_key) = (Vec::new(), Vec::new());
         schema::history_key(&mut start, key, 0);
-        schema::history_key(&mut wanted, key, at);
+        schema::history_key(&mut seek_key, key, at);
         let mut history = entries.cursor(HISTORY, Scan { start: Some(start), ..Scan::default() });
-        // Nothing has happened to the key since, and every deletion is noted.
-        history.seek_for_prev(&wanted)?;
-        let Some((stored, place)) = history.entry() else { return Ok(None) };
-        let revision = schema::split_history_key(stored, &mut wanted).map_err(corrupt_change)?;
-        Self::noted(revision, place).map(Some)
+        // The key has not changed since, and every deletion is indexed.
+        history.seek_for_prev(&seek_key)?;
+        let Some((stored, encoded_sub)) = history.entry() else { return Ok(None) };
+        let revision = schema::split_history_key(stored, &mut seek_key).map_err(corrupt_change)?;
+        Self::from_index(revision, encoded_sub).map(Some)
     }
 
     pub(super) fn revision(self) -> i64 {
         self.revision
     }
 
-    /// The stored record that this change of `key` has replaced; none if the key was absent.
+    /// Returns the encoded record that this change to `key` replaced, or `None` if the key was absent.
     pub(super) fn replaced(
         self,
         entries: &(impl Entries + ?Sized),
@@ -123,18 +123,18 @@ impl Later {
             sub += 1;
         }
         Err(StorageError::Database {
-            action: "reading the past",
+            action: "reading key history",
             reason: format!("no change of the key is stored for revision {}", self.revision),
         })
     }
 }
 
-/// The stored record that `key` had at revision `at`, by way of a `later` change.
-pub(super) fn go_back(
+/// Returns the encoded record of `key` at revision `at`, following the chain back from `later`.
+pub(super) fn follow_chain(
     entries: &(impl Entries + ?Sized),
     key: &[u8],
     at: i64,
-    mut later: Option<Later>,
+    mut later: Option<LaterChange>,
 ) -> Result<Option<Vec<u8>>, StorageError> {
     while let Some(change) = later {
         let Some(stored) = change.replaced(entries, key)? else { break };
@@ -142,14 +142,14 @@ pub(super) fn go_back(
         if record.mod_revision <= at {
             return Ok(Some(stored));
         }
-        later = Later::made(&record, at);
+        later = LaterChange::from_record(&record, at);
     }
     Ok(None)
 }
 
-/// The stored record that `key` had at revision `at`.
+/// Returns the encoded record of `key` at revision `at`.
 ///
-/// The newest one is read first, so this needs no view: a batch meanwhile only adds changes.
+/// Needs no view, because the latest record is read first and a concurrent batch only adds changes.
 pub(super) fn stored_at(
     entries: &(impl Entries + ?Sized),
     key: &[u8],
@@ -161,13 +161,13 @@ pub(super) fn stored_at(
         if record.mod_revision <= at {
             return Ok(Some(newest.to_vec()));
         }
-        later = Later::made(&record, at);
+        later = LaterChange::from_record(&record, at);
     }
-    let later = Later::first_noted(entries, key, at)?.or(later);
-    go_back(entries, key, at, later)
+    let later = LaterChange::first_indexed(entries, key, at)?.or(later);
+    follow_chain(entries, key, at, later)
 }
 
-/// The record that `key` had at revision `at`.
+/// Returns the record of `key` at revision `at`.
 pub(super) fn record_at(
     entries: &(impl Entries + ?Sized),
     key: &[u8],
@@ -176,15 +176,15 @@ pub(super) fn record_at(
     stored_at(entries, key, at)?.map(|stored| read_record(entries, key, &stored)).transpose()
 }
 
-/// Changes that follow one another, each with the record that it has replaced.
+/// A run of consecutive changes, each with the record that it replaced.
 #[derive(Default)]
-pub(super) struct Stretch {
+pub(super) struct ChangeRun {
     changes: Vec<Change>,
-    /// Of each change, the stored record that the key had before.
+    /// For each change, the key's previous encoded record.
     replaced: Vec<Option<Vec<u8>>>,
 }
 
-impl Stretch {
+impl ChangeRun {
     pub(super) fn push(&mut self, change: Change, stored: &StoredChange<'_>) {
         self.changes.push(change);
         self.replaced.push(stored.replaced.map(<[u8]>::to_vec));
@@ -194,41 +194,41 @@ impl Stretch {
         self.changes.len()
     }
 
-    /// The changes in their order, each with what it and the next one of its key have replaced.
-    pub(super) fn into_written(self) -> impl Iterator<Item = Written> {
+    /// Returns the changes in order, each with the records that it and the key's next change replaced.
+    pub(super) fn into_records(self) -> impl Iterator<Item = ChangeRecords> {
         let Self { changes, replaced } = self;
         let mut later = HashMap::new();
         let mut next: Vec<_> =
             changes.iter().enumerate().rev().map(|(n, change)| later.insert(change.key.clone(), n)).collect();
         next.reverse();
-        let left: Vec<_> = next.into_iter().map(|next| replaced.get(next?)?.clone()).collect();
-        changes.into_iter().zip(replaced).zip(left).map(|((change, replaced), left)| Written {
+        let written: Vec<_> = next.into_iter().map(|next| replaced.get(next?)?.clone()).collect();
+        changes.into_iter().zip(replaced).zip(written).map(|((change, replaced), written)| ChangeRecords {
             change,
             replaced,
-            left,
+            written,
         })
     }
 }
 
-/// A change with what stands around it.
-pub(super) struct Written {
+/// A change with access to the key's records before and after it.
+pub(super) struct ChangeRecords {
     pub(super) change: Change,
     replaced: Option<Vec<u8>>,
-    /// The stored record that it has left, if a change close behind has replaced it.
-    left: Option<Vec<u8>>,
+    /// The encoded record that it wrote, if a later change in the same run replaced it.
+    written: Option<Vec<u8>>,
 }
 
-impl Written {
-    /// The record that the key had before; none if it was absent.
+impl ChangeRecords {
+    /// Returns the key's previous record, or `None` if it was absent.
     pub(super) fn before(&self, entries: &(impl Entries + ?Sized)) -> Result<Option<Record>, StorageError> {
         let replaced = self.replaced.as_ref();
         replaced.map(|stored| read_record(entries, &self.change.key, stored)).transpose()
     }
 
-    /// The record that the key had since; none after a deletion.
+    /// Returns the key's new record, or `None` for a deletion.
     pub(super) fn after(&self, entries: &(impl Entries + ?Sized)) -> Result<Option<Record>, StorageError> {
         let Change { main, kind, key, .. } = &self.change;
-        match (kind, &self.left) {
+        match (kind, &self.written) {
             (ChangeKind::Delete, _) => Ok(None),
             (ChangeKind::Put, Some(stored)) => read_record(entries, key, stored).map(Some),
             (ChangeKind::Put, None) => record_at(entries, key, *main),

@@ -1,12 +1,13 @@
-//! Values that lie apart from their records, and how a record gets its own.
+//! Key-value separation: large values are stored apart from their records and loaded on demand.
 //!
-//! A value is written once, under the revision that set it, and is never moved when its key is
-//! overwritten: the change that replaced it names it too. It goes with the compaction of the change that replaced
-//! it. So who reads a record and then its value may find it gone, if both happened in between; who
-//! reads a [`View`] does not.
+//! A large value is written once, under the revision that set it. It is not moved when its key is
+//! overwritten, because the replacing change references it, and it is deleted when that change is compacted.
+//! A reader that reads a record and then its value may therefore find the value gone if both happened in
+//! between. A reader that uses a [`View`] cannot.
 //!
-//! Only large values lie apart, so that merging keys moves none, and counts, lists of keys and compares of
-//! revisions read none. Small ones stay in their records, so that a page of them is one scan.
+//! Separating large values means that RocksDB compactions do not rewrite them, and that counts, keys-only
+//! reads and revision compares do not read them. Small values stay inline, so that a page of them takes a
+//! single scan.
 
 use bytes::Bytes;
 use kvorum_core::codec::DecodeError;
@@ -18,12 +19,12 @@ use crate::schema::{self, RecordCodec as _, StoredValue, VALUES};
 use crate::store::Shared;
 use crate::view::{View, corrupt_record};
 
-/// The stored entries, as they are or as they were at one moment.
+/// Read access to the column families, either live or through a view.
 pub(super) trait Entries {
-    /// The value of `key` in the family of this name.
+    /// Returns the value of `key` in the column family `family`.
     fn entry(&self, family: &'static str, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError>;
 
-    /// A cursor over the family of this name.
+    /// Opens a cursor over the column family `family`.
     fn cursor(&self, family: &'static str, scan: Scan) -> Cursor<'_>;
 }
 
@@ -47,10 +48,11 @@ impl Entries for View<'_> {
     }
 }
 
-/// The value of a record, which has the revision that set it.
+/// Returns a record's value. `header` supplies the revision that set it.
 ///
 /// # Errors
-/// When the storage fails, and when the value is gone.
+/// [`StorageError::Corrupt`] if the value is missing or has the wrong length, or another [`StorageError`] if
+/// the storage fails.
 pub(super) fn read_value(
     entries: &(impl Entries + ?Sized),
     key: &[u8],
@@ -58,24 +60,24 @@ pub(super) fn read_value(
     stored: StoredValue<'_>,
 ) -> Result<Bytes, StorageError> {
     let length = match stored {
-        StoredValue::Here(value) => return Ok(Bytes::copy_from_slice(value)),
-        StoredValue::Apart(length) => length,
+        StoredValue::Inline(value) => return Ok(Bytes::copy_from_slice(value)),
+        StoredValue::Separate(length) => length,
     };
     let value = entries.entry(VALUES, &schema::value_key(header.mod_revision, key))?;
     let have = value.as_ref().map_or(0, |value| value.len());
-    let whole = value.filter(|value| value.len() == length).ok_or(StorageError::Corrupt {
-        what: "a value that lies apart",
+    let complete = value.filter(|value| value.len() == length).ok_or(StorageError::Corrupt {
+        what: "a separately stored value",
         source: DecodeError::Truncated { field: "value", need: length, have },
     })?;
-    Ok(Bytes::copy_from_slice(&whole))
+    Ok(Bytes::copy_from_slice(&complete))
 }
 
-/// A record whose value is read only once it is asked for, if it lies apart.
+/// A record whose separately stored value is loaded on demand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LazyRecord {
-    /// Without its value as long as that is unread.
+    /// The record. Its value is empty if it has not been loaded.
     record: Record,
-    /// The length of a value that was not read.
+    /// The length of the value, if it has not been loaded.
     unread: Option<usize>,
 }
 
@@ -89,30 +91,30 @@ impl LazyRecord {
     pub(super) fn decode(stored: &[u8]) -> Result<Self, StorageError> {
         let (record, value) = Record::decode(stored).map_err(corrupt_record)?;
         Ok(match value {
-            StoredValue::Here(value) => Record { value: Bytes::copy_from_slice(value), ..record }.into(),
-            StoredValue::Apart(length) => Self { record, unread: Some(length) },
+            StoredValue::Inline(value) => Record { value: Bytes::copy_from_slice(value), ..record }.into(),
+            StoredValue::Separate(length) => Self { record, unread: Some(length) },
         })
     }
 
-    /// All of the record but its value, which may be missing.
-    pub(super) fn head(&self) -> &Record {
+    /// Returns the record's metadata. Its value may be missing.
+    pub(super) fn header(&self) -> &Record {
         &self.record
     }
 
-    /// The value, or how long it is.
+    /// Returns the value, or its length if it has not been loaded.
     pub(super) fn value(&self) -> StoredValue<'_> {
-        self.unread.map_or(StoredValue::Here(&self.record.value), StoredValue::Apart)
+        self.unread.map_or(StoredValue::Inline(&self.record.value), StoredValue::Separate)
     }
 
-    /// Appends the stored form.
+    /// Appends the on-disk encoding.
     pub(super) fn encode_to(&self, out: &mut Vec<u8>) {
         self.record.encode_to(self.value().len(), out);
     }
 
-    /// The whole record, which is that of `key`.
+    /// Returns the complete record of `key`, loading the value if necessary.
     ///
     /// # Errors
-    /// As [`read_value`].
+    /// As for [`read_value`].
     pub(super) fn load(&self, entries: &(impl Entries + ?Sized), key: &[u8]) -> Result<Record, StorageError> {
         if self.unread.is_none() {
             return Ok(self.record.clone());
@@ -121,16 +123,16 @@ impl LazyRecord {
     }
 }
 
-/// A copy whose value has memory of its own. As it comes, it is a part of a message or of a log
-/// entry, and would keep all of that.
-pub(super) fn alone(record: &Record) -> Record {
+/// Returns a copy whose value has its own allocation, so that it does not pin the message or log entry that
+/// it came in.
+pub(super) fn deep_copy(record: &Record) -> Record {
     Record { value: Bytes::copy_from_slice(&record.value), ..*record }
 }
 
-/// The whole record of `key` that is stored as these bytes.
+/// Decodes the record of `key` and loads its value.
 ///
 /// # Errors
-/// As [`read_value`], and for bytes that are no record.
+/// As for [`read_value`], and [`StorageError::Corrupt`] if the bytes are not a valid record.
 pub(super) fn read_record(
     entries: &(impl Entries + ?Sized),
     key: &[u8],

@@ -1,8 +1,7 @@
-//! Leases as they are stored, and the keys attached to them.
+//! Lease storage, and the index of attached keys.
 //!
-//! Which key belongs to which lease follows from the keys' records; the index kept
-//! here only finds them without a scan of everything. When a lease ends is for
-//! others to say: nothing here looks at the lease clock.
+//! The keys' records determine which lease each key belongs to; the index only avoids a full scan. Callers
+//! decide when a lease expires: nothing here interprets the lease clock.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,19 +10,18 @@ use bytes::Bytes;
 use kvorum_core::codec::DecodeError;
 use kvorum_core::error::StorageError;
 
-use crate::engine::{Batch, Family, Scan};
-use crate::schema::{self, ATTACHMENT_PREFIX_BYTES, LEASE_CLOCK_CELL, LEASE_KEYS, LEASES, META};
+use crate::engine::{Batch, ColumnFamily, Scan};
+use crate::schema::{self, ATTACHMENT_PREFIX_BYTES, LEASE_CLOCK_KEY, LEASE_KEYS, LEASES, META};
 use crate::store::Shared;
 use crate::{Lease, LeaseChange, Store, WriteSession};
 
 impl Store {
-    /// The lease of this id, also while it is ending.
+    /// Returns the lease `id`, even if it is `ending`.
     pub fn lease(&self, id: i64) -> Result<Option<Lease>, StorageError> {
         stored_lease(&self.shared, id)
     }
 
-    /// Leases with ids greater than `after`, in the order of their ids: at most
-    /// `limit` of them.
+    /// Returns up to `limit` leases with ids greater than `after`, in id order.
     pub fn leases(&self, after: i64, limit: usize) -> Result<Vec<Lease>, StorageError> {
         let shared = &*self.shared;
         let mut cursor = shared.db.cursor(shared.family(LEASES), Scan::default());
@@ -41,8 +39,7 @@ impl Store {
         Ok(leases)
     }
 
-    /// Keys that are attached to the lease `id`, in order, from the one after
-    /// `after` on: at most `limit` of them.
+    /// Returns up to `limit` keys attached to the lease `id`, in key order, starting after `after`.
     pub fn lease_keys(
         &self,
         id: i64,
@@ -59,7 +56,7 @@ impl Store {
         Ok(keys)
     }
 
-    /// The first key from `from` on that is attached to the lease `id`.
+    /// Returns the first key at or after `from` that is attached to the lease `id`.
     pub fn first_lease_key(&self, id: i64, from: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let mut first = None;
         walk_attachments(&self.shared, id, Bound::Included(from), |key| {
@@ -69,14 +66,14 @@ impl Store {
         Ok(first)
     }
 
-    /// The lease clock, in milliseconds.
+    /// Returns the lease clock in milliseconds.
     pub fn lease_clock(&self) -> Result<u64, StorageError> {
         stored_clock(&self.shared)
     }
 }
 
 impl WriteSession<'_> {
-    /// The lease of this id as it is now, also while it is ending.
+    /// Returns the lease `id` as of this session, even if it is `ending`.
     pub fn lease(&self, id: i64) -> Result<Option<Lease>, StorageError> {
         match self.leases.get(&id) {
             Some(lease) => Ok(*lease),
@@ -91,7 +88,7 @@ impl WriteSession<'_> {
         self.committed.leases.push(LeaseChange::Set(lease));
     }
 
-    /// Removes a lease. Keys that are still attached stay.
+    /// Removes a lease without deleting its attached keys.
     pub fn remove_lease(&mut self, id: i64) {
         self.batch.delete(self.families.leases, &schema::lease_key(id));
         self.leases.insert(id, None);
@@ -99,13 +96,13 @@ impl WriteSession<'_> {
         self.committed.leases.push(LeaseChange::Removed(id));
     }
 
-    /// Says that the lease `id` takes no more keys and has none up to `key`: they are not looked
-    /// for again. Callers find the same keys with it or without, only faster.
-    pub fn lease_keys_are_gone(&mut self, id: i64, key: Bytes) {
+    /// Records that the lease `id` accepts no new keys and has none up to `key`, so that later lookups can
+    /// skip that prefix. This is only an optimization, and does not change their results.
+    pub fn mark_lease_swept(&mut self, id: i64, key: Bytes) {
         self.swept.insert(id, Some(key));
     }
 
-    /// Up to which key the lease has none.
+    /// Returns the key up to which the lease is known to have no keys.
     fn swept(&self, id: i64) -> Option<Bytes> {
         match self.swept.get(&id) {
             Some(swept) => swept.clone(),
@@ -113,7 +110,7 @@ impl WriteSession<'_> {
         }
     }
 
-    /// Keys that are attached to the lease `id` now, in order: at most `limit`.
+    /// Returns up to `limit` keys attached to the lease `id` as of this session, in key order.
     pub fn lease_keys(&self, id: i64, limit: usize) -> Result<Vec<Bytes>, StorageError> {
         let swept = self.swept(id);
         let from = match &swept {
@@ -134,7 +131,7 @@ impl WriteSession<'_> {
             {
                 keys.push(Bytes::copy_from_slice(key));
             }
-            // Keys that the session changed are among the added ones, or gone.
+            // A key that this session changed is either in `added` or detached.
             if keys.len() < limit && !changed.contains_key(stored) {
                 keys.push(Bytes::copy_from_slice(stored));
             }
@@ -148,13 +145,13 @@ impl WriteSession<'_> {
         Ok(keys)
     }
 
-    /// The first key from `from` on that is attached to the lease `id` now.
+    /// Returns the first key at or after `from` that is attached to the lease `id` as of this session.
     pub fn first_lease_key(&self, id: i64, from: &Bytes) -> Result<Option<Bytes>, StorageError> {
         let changed = |key: &[u8]| self.attachments.get(&(id, Bytes::copy_from_slice(key)));
         let swept = self.swept(id).filter(|swept| swept >= from);
-        let behind = swept.as_deref().map_or(Bound::Included(from.as_ref()), Bound::Excluded);
+        let start = swept.as_deref().map_or(Bound::Included(from.as_ref()), Bound::Excluded);
         let mut first = None;
-        walk_attachments(self.shared, id, behind, |key| {
+        walk_attachments(self.shared, id, start, |key| {
             let is_attached = changed(key).is_none_or(|attached| *attached);
             first = is_attached.then(|| Bytes::copy_from_slice(key));
             !is_attached
@@ -164,20 +161,19 @@ impl WriteSession<'_> {
         Ok(first.into_iter().chain(added.cloned()).min())
     }
 
-    /// The lease clock, in milliseconds.
+    /// Returns the lease clock in milliseconds.
     pub fn lease_clock(&self) -> Result<u64, StorageError> {
         self.lease_clock.map_or_else(|| stored_clock(self.shared), Ok)
     }
 
     /// Sets the lease clock.
     pub fn set_lease_clock(&mut self, clock: u64) {
-        self.batch.put(self.families.meta, LEASE_CLOCK_CELL, &clock.to_le_bytes());
+        self.batch.put(self.families.meta, LEASE_CLOCK_KEY, &clock.to_le_bytes());
         self.lease_clock = Some(clock);
         self.committed.leases.push(LeaseChange::Clock(clock));
     }
 
-    /// Keeps the index of attachments true when a key goes from one lease to
-    /// another; zero is none.
+    /// Updates the attachment index when a key moves between leases. Zero means no lease.
     pub(super) fn move_attachment(&mut self, key: &Bytes, from: i64, to: i64) {
         if from == to {
             return;
@@ -192,9 +188,15 @@ impl WriteSession<'_> {
     }
 }
 
-/// Adds to `batch` what the index of attachments, `lease_keys`, has to know of a key that goes from one
-/// lease to another; zero is none.
-pub(super) fn store_attachment(batch: &mut Batch, lease_keys: Family<'_>, key: &[u8], from: i64, to: i64) {
+/// Adds to `batch` the updates of the attachment index `lease_keys` for a key that moves between leases. Zero
+/// means no lease.
+pub(super) fn store_attachment(
+    batch: &mut Batch,
+    lease_keys: ColumnFamily<'_>,
+    key: &[u8],
+    from: i64,
+    to: i64,
+) {
     if from == to {
         return;
     }
@@ -211,8 +213,8 @@ pub(super) fn store_attachment(batch: &mut Batch, lease_keys: Family<'_>, key: &
 }
 
 impl Shared {
-    /// Takes over what a batch that was committed has said.
-    pub(super) fn note_swept(&self, swept: BTreeMap<i64, Option<Bytes>>) {
+    /// Merges the sweep positions of a committed batch.
+    pub(super) fn record_swept(&self, swept: BTreeMap<i64, Option<Bytes>>) {
         if swept.is_empty() {
             return;
         }
@@ -233,18 +235,18 @@ fn stored_lease(shared: &Shared, id: i64) -> Result<Option<Lease>, StorageError>
 }
 
 fn stored_clock(shared: &Shared) -> Result<u64, StorageError> {
-    let found = shared.db.get(shared.family(META), LEASE_CLOCK_CELL)?;
+    let found = shared.db.get(shared.family(META), LEASE_CLOCK_KEY)?;
     found
         .map_or(Ok(0), |value| schema::decode_lease_clock(&value))
         .map_err(|source| StorageError::Corrupt { what: "the lease clock", source })
 }
 
-/// All keys behind `after`, or all that there are.
+/// Returns the lower bound for the keys after `after`, or for all keys.
 fn from_after(after: Option<&[u8]>) -> Bound<&[u8]> {
     after.map_or(Bound::Unbounded, Bound::Excluded)
 }
 
-/// Visits the stored keys of a lease in order until `visit` has enough.
+/// Visits a lease's stored keys in order until `visit` returns `false`.
 fn walk_attachments(
     shared: &Shared,
     id: i64,
@@ -260,14 +262,14 @@ fn walk_attachments(
         }
         Bound::Unbounded => schema::attachment_key(&mut start, id, &[]),
     }
-    // The last id of all has no next one; its keys end with the family.
+    // The largest id has no successor, so its keys run to the end of the column family.
     let end = id.checked_add(1).map(|next| schema::lease_key(next).to_vec());
     let scan = Scan { start: Some(start), end, bypass_cache: false };
     let mut cursor = shared.db.cursor(shared.family(LEASE_KEYS), scan);
     cursor.first()?;
     while let Some(stored) = cursor.key() {
         let (_, key) = stored.split_at_checked(ATTACHMENT_PREFIX_BYTES).ok_or(StorageError::Corrupt {
-            what: "an attachment to a lease",
+            what: "a lease attachment",
             source: DecodeError::Truncated {
                 field: "lease id",
                 need: ATTACHMENT_PREFIX_BYTES,

@@ -1,15 +1,13 @@
-//! Versions of keys, ordered by revision.
+//! The multi-version key-value store (MVCC).
 //!
-//! Every command that changes something takes one new main revision. The newest
-//! record of each key is kept apart from what it replaced: reads at the present
-//! meet no old versions, and reads in the past go back from change to change. Readers never
-//! wait for the writer and see whole batches only.
+//! Every command that changes something takes one new main revision. Each key's latest record is stored
+//! separately from its history, so current reads never touch old versions, and historical reads walk back
+//! change by change. Readers never wait for the writer, and see only whole batches.
 //!
-//! Nothing here knows Raft, sockets or time: equal state and equal command give
-//! equal bytes, and a hash that is chained over all changes proves it. Nor does
-//! this write a log of its own: after a crash the store is as it was after one
-//! of its batches, and whoever applied the batches applies the lost ones again,
-//! from the position that it stored in the same batch.
+//! Nothing here knows about Raft, sockets or time. Equal state and equal commands give equal bytes, which a
+//! hash chain over all changes verifies. The store has no write-ahead log of its own. After a crash it is at
+//! some batch boundary, and the caller replays the lost batches from the position that it stored in that
+//! batch.
 //!
 //! `docs/design/storage-format.md` describes every stored byte.
 
@@ -43,50 +41,50 @@ mod view;
 mod write;
 
 pub use crate::engine::{EngineOptions, MemoryUsage};
-pub use bulk_load::Foundation;
+pub use bulk_load::BulkLoader;
 #[cfg(feature = "simulation")]
 pub use compaction::{SPAWN, Task};
-pub use dump::{KeptChange, Moment};
+pub use dump::{Dump, DumpedChange};
 pub use kvorum_core::keyspace::{KeyValue, Record};
 pub use quota::{Quota, Quotas};
-pub use range::Room;
-pub use recent_changes::{ChangedKeys, Recap, RecapQuery};
+pub use range::ResponseBudget;
+pub use recent_changes::{ChangePage, ChangedKeys, ChangesQuery};
 pub use salvage::merge_copies::merge;
-pub use salvage::skip_corrupt::Readable;
-pub use scan_budget::{Extent, Meter};
+pub use salvage::skip_corrupt::SalvagedRange;
+pub use scan_budget::{Extent, ScanBudget};
 pub use schema::{ChangeKind, FORMAT_VERSION, OLDEST_REVISION};
 pub use store::Store;
 pub use txn::TxnLimits;
 pub use versions::{KeyVersion, Versions, VersionsQuery};
-pub use write::{Committed, PutDone, Work, WriteSession};
+pub use write::{Committed, OpCounts, PutResult, WriteSession};
 
 /// The result of a point read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lookup {
-    /// The store's revision at the time of the read. A read of the present is
-    /// exactly the state at this revision.
+    /// The store's revision at the time of the read. A read without a revision sees exactly the state at this
+    /// one.
     pub revision: i64,
     /// The key's record; `None` if absent.
     pub record: Option<Record>,
 }
 
-/// Which keys to read, and how much of them.
+/// A query for one page of a range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeQuery {
-    /// The first key.
+    /// The inclusive start.
     pub start: Bytes,
-    /// The key before which the range ends; `None` is the end of the keyspace.
+    /// The exclusive end, or `None` if unbounded.
     pub end: Option<Bytes>,
-    /// The revision to read at; `None` is the present.
+    /// The revision to read at, or `None` for the current one.
     pub at: Option<i64>,
-    /// At most so many items. Counting ignores it.
+    /// The maximum number of items. Ignored when counting.
     pub limit: usize,
-    /// At most so many bytes of keys and values, but at least one item, so that
-    /// whoever pages always gets on. Counting ignores it.
+    /// The maximum bytes of keys and values. At least one item is returned, so that pagination always makes
+    /// progress. Ignored when counting.
     pub max_bytes: usize,
-    /// Leave the values out.
+    /// Whether to omit values.
     pub keys_only: bool,
-    /// Count the range's keys and return none.
+    /// Whether to return only the number of keys.
     pub count_only: bool,
 }
 
@@ -102,7 +100,7 @@ impl RangeQuery {
         count_only: false,
     };
 
-    /// The keys that it may meet.
+    /// Returns the queried key range.
     pub fn keys(&self) -> KeyRange {
         match &self.end {
             Some(end) => KeyRange::Between { start: self.start.clone(), end: end.clone() },
@@ -111,27 +109,27 @@ impl RangeQuery {
     }
 }
 
-/// A part of a range, in key order, all at one revision.
+/// One page of a range, in key order and at a single revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
     /// The store's revision at the time of the read.
     pub revision: i64,
     /// The revision that the page reflects.
     pub at: i64,
-    /// Keys from the start of the range.
+    /// The first items of the range.
     pub items: Vec<KeyValue>,
-    /// True if the range holds keys after the last item.
+    /// Whether the range has keys after the last item.
     pub more: bool,
-    /// How many keys the range holds; only when counting.
+    /// The number of keys in the range. Set only when counting.
     pub count: Option<u64>,
 }
 
-/// One change of one key.
+/// A change to one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     /// The revision of the command.
     pub main: i64,
-    /// The position among the command's changes, from zero.
+    /// The zero-based position among the command's changes.
     pub sub: u32,
     /// The kind of the change.
     pub kind: ChangeKind,
@@ -142,45 +140,45 @@ pub struct Change {
 }
 
 impl Change {
-    /// Whether it stands for a [leap of the revision](WriteSession::bump_revision): it removes
-    /// the empty key, which no client can name.
+    /// Returns whether this change marks a [revision bump](WriteSession::bump_revision). A bump is recorded
+    /// as a deletion of the empty key, which clients cannot use.
     pub fn is_bump(&self) -> bool {
         self.kind == ChangeKind::Delete && self.key.is_empty()
     }
 }
 
-/// One change of one key, with what the key held before and after.
+/// A change to one key, with its records before and after.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// The kind of the change.
     pub kind: ChangeKind,
     /// The key.
     pub key: Bytes,
-    /// The record of the key since; `None` after a deletion.
+    /// The new record; `None` for a deletion.
     pub record: Option<Record>,
-    /// The record of the key before; `None` if it was absent, or if that was compacted.
+    /// The previous record; `None` if the key was absent or the record was compacted.
     pub previous: Option<Record>,
 }
 
 impl Event {
-    /// Bytes of its key and both values.
+    /// Returns the size of the key and both values in bytes.
     pub fn bytes(&self) -> usize {
         let value = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
         self.key.len() + value(&self.record) + value(&self.previous)
     }
 }
 
-/// All changes of one revision, in the order in which they were made.
+/// All changes of one revision, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevisionEvents {
     /// The revision.
     pub revision: i64,
-    /// The changes; none where revisions were only moved on.
+    /// The changes; empty for a revision bump.
     pub events: Vec<Event>,
 }
 
 impl RevisionEvents {
-    /// Adds a change of `revision` behind `revisions`, of which none is later.
+    /// Appends an event of `revision` to `revisions`, which must not contain a later one.
     fn append(revisions: &mut Vec<Self>, revision: i64, event: Event) {
         match revisions.last_mut().filter(|last| last.revision == revision) {
             Some(last) => last.events.push(event),
@@ -189,52 +187,52 @@ impl RevisionEvents {
     }
 }
 
-/// A promise to keep the keys attached to it until its time is up.
+/// A lease. Its attached keys are deleted when it expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
     /// Its id; never zero.
     pub id: i64,
     /// Its time to live in seconds.
     pub ttl: i64,
-    /// When it may be ended, in milliseconds on the lease clock.
+    /// When it expires, in milliseconds on the lease clock.
     pub expires_at: u64,
-    /// True if it has ended and only its last keys are still to be removed. Nobody can
-    /// attach to it or renew it any more.
+    /// Whether it has expired or been revoked and still has keys to delete. It can no longer be renewed or
+    /// have keys attached.
     pub ending: bool,
 }
 
-/// A change of the leases or of their clock.
+/// A change to a lease or to the lease clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseChange {
-    /// The lease was granted, renewed or is now ending.
+    /// The lease was granted, renewed or marked as `ending`.
     Set(Lease),
-    /// The lease of this id is gone.
+    /// The lease with this id was removed.
     Removed(i64),
-    /// The lease clock stands here, in milliseconds.
+    /// The lease clock advanced to this time, in milliseconds.
     Clock(u64),
 }
 
-/// Why a read gave no answer.
+/// The error of a failed read.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ReadError {
-    /// The revision asked for was compacted, or never existed.
+    /// The requested revision was compacted, or never existed.
     #[error("revision {requested} has been compacted; the oldest that can be read is {oldest}")]
     Compacted {
-        /// The revision asked for.
+        /// The requested revision.
         requested: i64,
         /// The oldest readable revision.
         oldest: i64,
     },
-    /// The revision asked for is not written yet.
+    /// The requested revision has not been written yet.
     #[error("revision {requested} is in the future; the current one is {current}")]
     FutureRevision {
-        /// The revision asked for.
+        /// The requested revision.
         requested: i64,
         /// The store's revision.
         current: i64,
     },
-    /// The reader ended it, by its [`Meter`].
-    #[error("the read was ended before it was complete")]
+    /// The read was stopped by its [`ScanBudget`].
+    #[error("the read was stopped before it completed")]
     Stopped,
     /// The node's storage failed.
     #[error(transparent)]
@@ -242,24 +240,26 @@ pub enum ReadError {
 }
 
 impl ReadError {
-    /// The trouble that made a read fail which has no other reason to.
-    pub fn into_trouble(self) -> StorageError {
+    /// Converts the error of a read that can only fail because of storage.
+    pub fn into_storage_error(self) -> StorageError {
         match self {
             Self::Storage(error) => error,
             Self::Compacted { .. } | Self::FutureRevision { .. } | Self::Stopped => {
-                StorageError::Database { action: "reading what can be read", reason: self.to_string() }
+                StorageError::Database { action: "reading a retained revision", reason: self.to_string() }
             }
         }
     }
 
-    /// The answer that a client of `node` gets.
-    pub fn into_answer(self, node: kvorum_core::NodeId) -> Error {
+    /// Converts this to the error returned to a client of `node`.
+    pub fn into_client_error(self, node: kvorum_core::NodeId) -> Error {
         match self {
             Self::Compacted { requested, oldest } => Error::Compacted { requested, oldest },
             Self::FutureRevision { requested, current } => Error::FutureRevision { requested, current },
-            // Only for want of a place; who has no time left is not there to be told.
-            Self::Stopped => Error::overloaded(node, kvorum_core::limit::Bound::Places),
-            Self::Storage(error) if error.is_damage() => Error::Damaged { node, reason: error.to_string() },
+            // The scan got no permit. A scan that was stopped by its deadline has no caller left.
+            Self::Stopped => Error::overloaded(node, kvorum_core::limit::LimitKind::Concurrency),
+            Self::Storage(error) if error.is_corruption() => {
+                Error::StorageCorrupt { node, reason: error.to_string() }
+            }
             Self::Storage(error) => Error::Internal { node, reason: error.to_string() },
         }
     }

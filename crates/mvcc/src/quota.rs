@@ -1,15 +1,15 @@
-//! Quotas: how many bytes all keys with a prefix may take together, and how many they do.
+//! Prefix quotas: byte limits for all keys with a prefix, and their usage.
 //!
-//! Each quota has a cell of its own, which changes in the same batch as the keys that it counts. A key
-//! counts with the value that it has now. Its past does not: that goes with compactions, which are not
-//! in the hands of those who have the quota. All quotas are in memory besides, so that a key without
-//! one costs a search among them and nothing else.
+//! Each quota has its own metadata key, which is updated in the same batch as the keys that it covers. A key
+//! counts with its current value only. History is excluded because it is freed by compaction, which the
+//! quota's owner does not control. All quotas are also cached in memory, so a key without a quota costs only
+//! one map lookup.
 //!
-//! A quota that is set over keys which are there already is counted part by part, between which
-//! writes go on. Changes of keys that are counted count at once, and the others when their turn has
-//! come. So the bytes are right for as far as the count has come, and the limit binds once it has all.
+//! A quota set over existing keys is counted incrementally while writes continue. Changes to keys that are
+//! already counted update the usage immediately; other keys are picked up when the count reaches them. The
+//! usage is thus exact for the counted keys, and the limit is enforced once the count is complete.
 //!
-//! The refusals of quotas are made here too. A change that adds nothing is never refused.
+//! This module also produces the quota rejections. A change that does not increase usage is never rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -21,36 +21,36 @@ use kvorum_core::command::Rejection;
 use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::KeyRange;
 
-use crate::engine::{Batch, Db, Family, Scan};
+use crate::engine::{Batch, ColumnFamily, Db, Scan};
 use crate::range::Source;
-use crate::schema::{CURRENT, META, QUOTA_CELLS, RecordCodec as _};
+use crate::schema::{CURRENT, META, QUOTA_KEY_PREFIX, RecordCodec as _};
 use crate::store::Shared;
 use crate::view::corrupt_record;
-use crate::{Extent, Meter, ReadError, Record, Store, WriteSession};
+use crate::{Extent, ReadError, Record, ScanBudget, Store, WriteSession};
 
 const QUOTA_VERSION: u8 = 1;
 
-/// A limit on the bytes of all keys with a prefix.
+/// A limit on the total size of all keys with a prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quota {
-    /// The most bytes of keys and their newest values together.
+    /// Maximum bytes of keys and their latest values.
     pub limit: u64,
-    /// The bytes of the keys that are counted.
+    /// Bytes used by the keys counted so far.
     pub used: u64,
-    /// The first key that is not counted yet; `None` once all are.
+    /// The first key not counted yet; `None` once the count is complete.
     pub next: Option<Bytes>,
 }
 
-/// Quotas by their prefixes.
+/// Quotas by prefix.
 pub type Quotas = BTreeMap<Bytes, Quota>;
 
 impl Quota {
-    /// A quota of which nothing is counted.
+    /// Creates a quota whose count has not started.
     fn uncounted(prefix: &Bytes, limit: u64) -> Self {
         Self { limit, used: 0, next: Some(prefix.clone()) }
     }
 
-    /// Whether a change of `key`, which has the prefix, is one of what is counted.
+    /// Returns whether the count has already passed `key`, which must have the prefix.
     fn has_counted(&self, key: &[u8]) -> bool {
         self.next.as_ref().is_none_or(|next| key < next.as_ref())
     }
@@ -73,31 +73,31 @@ impl Quota {
     }
 }
 
-/// The cell of the quota that `prefix` has.
-fn cell_of(prefix: &[u8]) -> Vec<u8> {
-    [QUOTA_CELLS, prefix].concat()
+/// Returns the metadata key of the quota for `prefix`.
+fn quota_key(prefix: &[u8]) -> Vec<u8> {
+    [QUOTA_KEY_PREFIX, prefix].concat()
 }
 
-/// The quotas that `db` holds.
+/// Loads the quotas from `db`.
 pub(super) fn stored(db: &Db) -> Result<Quotas, StorageError> {
-    let end = KeyRange::prefix(QUOTA_CELLS).end().map(|end| end.to_vec());
-    let scan = Scan { start: Some(QUOTA_CELLS.to_vec()), end, bypass_cache: false };
-    let mut cells = db.cursor(db.family(META), scan);
-    cells.first()?;
+    let end = KeyRange::prefix(QUOTA_KEY_PREFIX).end().map(|end| end.to_vec());
+    let scan = Scan { start: Some(QUOTA_KEY_PREFIX.to_vec()), end, bypass_cache: false };
+    let mut cursor = db.cursor(db.family(META), scan);
+    cursor.first()?;
     let mut quotas = Quotas::new();
-    while let Some((name, cell)) = cells.entry() {
-        let prefix = name.strip_prefix(QUOTA_CELLS).unwrap_or_default();
-        let quota = Quota::decode(Bytes::copy_from_slice(cell))
+    while let Some((name, encoded)) = cursor.entry() {
+        let prefix = name.strip_prefix(QUOTA_KEY_PREFIX).unwrap_or_default();
+        let quota = Quota::decode(Bytes::copy_from_slice(encoded))
             .map_err(|source| StorageError::Corrupt { what: "a quota", source })?;
         quotas.insert(Bytes::copy_from_slice(prefix), quota);
-        cells.step()?;
+        cursor.step()?;
     }
     Ok(quotas)
 }
 
-/// The quotas whose prefix `key` has, the longest one first.
+/// Returns the quotas that cover `key`, longest prefix first.
 fn covering<'a>(quotas: &'a Quotas, key: &'a [u8]) -> impl Iterator<Item = (&'a Bytes, &'a Quota)> {
-    // The end of the prefixes that are still to be looked at.
+    // Upper bound of the prefixes left to check.
     let mut end = Bound::Included(key);
     std::iter::from_fn(move || {
         loop {
@@ -106,38 +106,38 @@ fn covering<'a>(quotas: &'a Quotas, key: &'a [u8]) -> impl Iterator<Item = (&'a 
                 end = Bound::Excluded(prefix.as_ref());
                 return Some((prefix, quota));
             }
-            // No prefix of the key lies between this one and what both have in common.
+            // No prefix of the key sorts between this prefix and their common prefix.
             let common = key.iter().zip(prefix).take_while(|(one, other)| one == other).count();
             end = Bound::Included(key.get(..common)?);
         }
     })
 }
 
-/// The bytes that a command adds under quotas, and those that it takes away.
+/// The bytes that a command adds and removes under each quota.
 pub(super) struct Growth {
     quotas: Arc<Quotas>,
-    /// By prefix: added, taken away.
+    /// Bytes added and removed, by prefix.
     changes: BTreeMap<Bytes, (u64, u64)>,
-    /// The keys whose bytes were taken away: several deletions may name one.
-    taken: BTreeSet<Bytes>,
+    /// Keys already counted as removed, because several deletions may cover one key.
+    removed_keys: BTreeSet<Bytes>,
 }
 
 impl Growth {
-    fn under(quotas: Arc<Quotas>) -> Self {
-        Self { quotas, changes: BTreeMap::new(), taken: BTreeSet::new() }
+    fn new(quotas: Arc<Quotas>) -> Self {
+        Self { quotas, changes: BTreeMap::new(), removed_keys: BTreeSet::new() }
     }
 
-    /// Notes that the command leaves `key` with a value of this length.
+    /// Records that the command writes `key` with a value of length `value`.
     pub(super) fn add(&mut self, key: &[u8], value: usize) {
         for (prefix, _) in covering(&self.quotas, key) {
             self.changes.entry(prefix.clone()).or_default().0 += (key.len() + value) as u64;
         }
     }
 
-    /// Notes that `key` has one of this length before it.
-    pub(super) fn take_away(&mut self, key: &[u8], value: usize) {
+    /// Records that the command replaces or deletes `key`, whose value has length `value`.
+    pub(super) fn remove(&mut self, key: &[u8], value: usize) {
         let mut covering = covering(&self.quotas, key).peekable();
-        if covering.peek().is_none() || !self.taken.insert(Bytes::copy_from_slice(key)) {
+        if covering.peek().is_none() || !self.removed_keys.insert(Bytes::copy_from_slice(key)) {
             return;
         }
         for (prefix, _) in covering {
@@ -145,94 +145,94 @@ impl Growth {
         }
     }
 
-    /// Why the command is refused by what was noted, if so: by the first quota that it would exceed.
-    /// One that adds nothing is not, however much there is.
-    pub(super) fn refusal(&self) -> Option<Rejection> {
+    /// Returns the rejection for the first quota that the command would exceed. A command that does not
+    /// increase usage is accepted even over the limit.
+    pub(super) fn rejection(&self) -> Option<Rejection> {
         self.changes.iter().find_map(|(prefix, (added, removed))| {
             let Quota { limit, used, next } = self.quotas.get(prefix)?;
             let bytes = (used + added).saturating_sub(*removed);
-            let is_beyond = next.is_none() && added > removed && bytes > *limit;
-            is_beyond.then(|| Rejection::QuotaExceeded { prefix: prefix.clone(), limit: *limit, bytes })
+            let exceeds_limit = next.is_none() && added > removed && bytes > *limit;
+            exceeds_limit.then(|| Rejection::QuotaExceeded { prefix: prefix.clone(), limit: *limit, bytes })
         })
     }
 }
 
-/// Why a put is refused, if so. The length of the value that the key has `before`, if it has one, is
-/// asked for only where it matters.
-fn why_no_put(
+/// Returns the rejection for a put that would exceed a quota. `before` returns the length of the key's
+/// current value, and is called only if that matters.
+fn put_rejection(
     quotas: &Arc<Quotas>,
     key: &[u8],
     value: usize,
     before: impl FnOnce() -> Result<Option<usize>, StorageError>,
 ) -> Result<Option<Rejection>, StorageError> {
-    let mut growth = Growth::under(Arc::clone(quotas));
+    let mut growth = Growth::new(Arc::clone(quotas));
     growth.add(key, value);
-    if growth.refusal().is_none() {
+    if growth.rejection().is_none() {
         return Ok(None);
     }
     if let Some(before) = before()? {
-        growth.take_away(key, before);
+        growth.remove(key, before);
     }
-    Ok(growth.refusal())
+    Ok(growth.rejection())
 }
 
 impl Store {
-    /// All quotas as of the last batch.
+    /// Returns all quotas as of the last batch.
     pub fn quotas(&self) -> Arc<Quotas> {
         self.shared.quotas.load_full()
     }
 
-    /// Why a put of `key` with a value of this length would be refused for a quota now, if that is certain:
-    /// while a batch becomes visible, nobody can tell.
+    /// Returns the rejection that a put of `key` with a value of length `value` would get now, if that is
+    /// certain. It is not certain while a batch is being published.
     ///
     /// # Errors
-    /// When the storage fails.
-    pub fn why_beyond_quota(&self, key: &[u8], value: usize) -> Result<Option<Rejection>, StorageError> {
+    /// [`StorageError`] if the storage fails.
+    pub fn quota_rejection(&self, key: &[u8], value: usize) -> Result<Option<Rejection>, StorageError> {
         let shared = &*self.shared;
         if shared.quotas.load().is_empty() {
             return Ok(None);
         }
         let revision = shared.head().revision;
-        let refusal = why_no_put(&self.quotas(), key, value, || {
+        let rejection = put_rejection(&self.quotas(), key, value, || {
             let found = shared.db.get(shared.family(CURRENT), key)?;
             let found = found.as_deref().map(Record::decode).transpose().map_err(corrupt_record)?;
             Ok(found.map(|(_, value)| value.len()))
         })?;
-        // Otherwise the quotas may be those of another moment than the key.
-        Ok(refusal.filter(|_| shared.is_settled_at(revision)))
+        // Otherwise the quotas and the key may be from different revisions.
+        Ok(rejection.filter(|_| shared.is_settled_at(revision)))
     }
 }
 
 impl Shared {
-    /// Has all quotas counted anew, for keys that came back by no change.
-    pub(super) fn forget_counts(&self, batch: &mut Batch) {
+    /// Restarts every quota's count. Needed after a rewind, which restores keys without a change.
+    pub(super) fn reset_quota_counts(&self, batch: &mut Batch) {
         let quotas = self.quotas.load_full();
         for (prefix, quota) in &*quotas {
             let uncounted = Quota::uncounted(prefix, quota.limit);
-            batch.put(self.family(META), &cell_of(prefix), &uncounted.encode());
+            batch.put(self.family(META), &quota_key(prefix), &uncounted.encode());
         }
     }
 }
 
-/// The quotas as a session has left them.
-pub(super) struct Book {
+/// The quotas as modified by a write session.
+pub(super) struct QuotaDelta {
     all: Arc<Quotas>,
-    /// The prefixes of those that it has set, changed or removed.
+    /// The prefixes of the quotas that the session set, updated or removed.
     touched: BTreeSet<Bytes>,
 }
 
-impl Book {
+impl QuotaDelta {
     pub(super) fn new(shared: &Shared) -> Self {
         Self { all: shared.quotas.load_full(), touched: BTreeSet::new() }
     }
 
-    /// All quotas, if any has changed.
+    /// Returns all quotas if any of them changed.
     pub(super) fn into_changed(self) -> Option<Arc<Quotas>> {
         (!self.touched.is_empty()).then_some(self.all)
     }
 
-    /// Counts a change of `key`. It had a value of the length `before` and has one of the length `after`,
-    /// or none.
+    /// Counts a change to `key`. `before` and `after` are the value's lengths, or `None` if the key is
+    /// absent.
     pub(super) fn count(&mut self, key: &[u8], before: Option<usize>, after: Option<usize>) {
         if self.all.is_empty() || before == after {
             return;
@@ -242,41 +242,41 @@ impl Book {
         let prefixes: Vec<_> = counting.map(|(prefix, _)| prefix.clone()).collect();
         for prefix in prefixes {
             if let Some(quota) = Arc::make_mut(&mut self.all).get_mut(&prefix) {
-                // Were the count ever wrong, it must not end all replicas.
+                // Saturate, so that a wrong count cannot panic every replica.
                 quota.used = (quota.used + bytes(after)).saturating_sub(bytes(before));
             }
             self.touched.insert(prefix);
         }
     }
 
-    /// Adds the cells that have changed to a batch.
-    pub(super) fn add_to(&self, batch: &mut Batch, meta: Family<'_>) {
+    /// Adds the changed quotas to `batch`.
+    pub(super) fn add_to(&self, batch: &mut Batch, meta: ColumnFamily<'_>) {
         for prefix in &self.touched {
             match self.all.get(prefix) {
-                Some(quota) => batch.put(meta, &cell_of(prefix), &quota.encode()),
-                None => batch.delete(meta, &cell_of(prefix)),
+                Some(quota) => batch.put(meta, &quota_key(prefix), &quota.encode()),
+                None => batch.delete(meta, &quota_key(prefix)),
             }
         }
     }
 }
 
 impl WriteSession<'_> {
-    /// The quota that exactly `prefix` has.
+    /// Returns the quota set on exactly `prefix`.
     pub fn quota(&self, prefix: &[u8]) -> Option<&Quota> {
         self.quotas.all.get(prefix)
     }
 
-    /// Lets the keys that begin with `prefix` take `limit` bytes together; it takes no revision. For a
-    /// new quota nothing is [counted](Self::count_on) yet.
+    /// Limits the keys with `prefix` to `limit` bytes, without taking a revision. A new quota has not
+    /// [counted](Self::continue_count) any keys yet.
     pub fn set_quota(&mut self, prefix: &[u8], limit: u64) {
-        // As it comes, it is a part of a log entry.
+        // Copy the prefix so that it does not pin the whole log entry.
         let prefix = Bytes::copy_from_slice(prefix);
         let uncounted = Quota::uncounted(&prefix, limit);
         Arc::make_mut(&mut self.quotas.all).entry(prefix.clone()).or_insert(uncounted).limit = limit;
         self.quotas.touched.insert(prefix);
     }
 
-    /// Removes the quota that exactly `prefix` has; answers whether there was one.
+    /// Removes the quota set on exactly `prefix`. Returns whether there was one.
     pub fn remove_quota(&mut self, prefix: &[u8]) -> bool {
         let Some((prefix, _)) = Arc::make_mut(&mut self.quotas.all).remove_entry(prefix) else {
             return false;
@@ -285,29 +285,29 @@ impl WriteSession<'_> {
         true
     }
 
-    /// Counts the next keys of the quota that exactly `prefix` has, if there is one and keys are left to
-    /// count: at most so many, but one in any case.
+    /// Continues the count of the quota on exactly `prefix`, if it is incomplete. Counts up to `max`, but at
+    /// least one key.
     ///
     /// # Errors
-    /// When the storage fails. The session must be dropped then.
-    pub fn count_on(&mut self, prefix: &[u8], most: Extent) -> Result<(), StorageError> {
+    /// [`StorageError`] if the storage fails. The session must then be dropped.
+    pub fn continue_count(&mut self, prefix: &[u8], max: Extent) -> Result<(), StorageError> {
         let Some(start) = self.quota(prefix).and_then(|quota| quota.next.clone()) else { return Ok(()) };
         let prefix = Bytes::copy_from_slice(prefix);
         let keys = match KeyRange::prefix(prefix.clone()).end() {
             Some(end) => KeyRange::Between { start, end },
             None => KeyRange::From(start),
         };
-        let (mut left, mut counted, mut next) = (most, 0, None);
-        let walked = self.walk(&keys, None, true, &Meter::unlimited(), &mut |found| {
+        let (mut remaining, mut counted, mut next) = (max, 0, None);
+        let walked = self.walk(&keys, None, true, &ScanBudget::unlimited(), &mut |found| {
             let bytes = found.key.len() + found.value.len();
-            if left.take(bytes) || counted == 0 {
+            if remaining.take(bytes) || counted == 0 {
                 counted += bytes as u64;
                 return Ok(ControlFlow::Continue(()));
             }
             next = Some(Bytes::copy_from_slice(found.key));
             Ok(ControlFlow::Break(()))
         });
-        walked.map_err(ReadError::into_trouble)?;
+        walked.map_err(ReadError::into_storage_error)?;
         if let Some(quota) = Arc::make_mut(&mut self.quotas.all).get_mut(&prefix) {
             quota.used += counted;
             quota.next = next;
@@ -316,26 +316,26 @@ impl WriteSession<'_> {
         Ok(())
     }
 
-    /// Why a put of `key` with a value of this length is refused for a quota, if so.
+    /// Returns the rejection for a put of `key` with a value of length `value`, if it would exceed a quota.
     ///
     /// # Errors
-    /// When the storage fails.
-    pub fn why_beyond_quota(&mut self, key: &[u8], value: usize) -> Result<Option<Rejection>, StorageError> {
+    /// [`StorageError`] if the storage fails.
+    pub fn quota_rejection(&mut self, key: &[u8], value: usize) -> Result<Option<Rejection>, StorageError> {
         if self.quotas.all.is_empty() {
             return Ok(None);
         }
         let quotas = Arc::clone(&self.quotas.all);
-        why_no_put(&quotas, key, value, || self.length_of(key))
+        put_rejection(&quotas, key, value, || self.value_len(key))
     }
 
-    /// The length of the value that `key` has now; `None` if it is absent.
-    pub(super) fn length_of(&mut self, key: &[u8]) -> Result<Option<usize>, StorageError> {
-        Ok(self.look(key)?.map(|record| record.value().len()))
+    /// Returns the length of the key's current value, or `None` if it is absent.
+    pub(super) fn value_len(&mut self, key: &[u8]) -> Result<Option<usize>, StorageError> {
+        Ok(self.get_lazy(key)?.map(|record| record.value().len()))
     }
 
-    /// Nothing yet that a command changes; `None` if there is no quota at all.
+    /// Returns an empty tracker for one command's growth, or `None` if there are no quotas.
     pub(super) fn growth(&self) -> Option<Growth> {
-        (!self.quotas.all.is_empty()).then(|| Growth::under(Arc::clone(&self.quotas.all)))
+        (!self.quotas.all.is_empty()).then(|| Growth::new(Arc::clone(&self.quotas.all)))
     }
 }
 
@@ -345,7 +345,7 @@ mod tests {
 
     use super::*;
 
-    /// Few letters, so that keys and prefixes meet often.
+    /// Uses a small alphabet, so that keys and prefixes often overlap.
     fn text() -> impl Strategy<Value = Bytes> {
         proptest::collection::vec(prop_oneof![Just(0_u8), Just(1), Just(0xff)], 1..5).prop_map(Bytes::from)
     }
@@ -360,7 +360,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_prefixes_of_a_key_are_found(
+        fn covering_finds_all_prefixes_of_key(
             quotas in proptest::collection::btree_map(text(), quota(), 0..20),
             key in text(),
         ) {
@@ -375,17 +375,17 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_decode_or_are_refused(stored in any::<Vec<u8>>()) {
+        fn decoding_arbitrary_bytes_never_panics(stored in any::<Vec<u8>>()) {
             let _ = Quota::decode(stored.into());
         }
     }
 
     #[test]
-    fn stored_bytes_are_those_of_the_format_description() {
+    fn encoding_matches_format_documentation() {
         let quota = Quota { limit: 258, used: 3, next: Some("k".into()) };
         let numbers = b"\x01\x02\x01\0\0\0\0\0\0\x03\0\0\0\0\0\0\0";
         assert_eq!(quota.encode(), [numbers.as_slice(), b"\x01\x01\0\0\0k"].concat());
         assert_eq!(Quota { next: None, ..quota }.encode(), [numbers.as_slice(), b"\0"].concat());
-        assert_eq!(cell_of(b"k"), b"quota/k");
+        assert_eq!(quota_key(b"k"), b"quota/k");
     }
 }

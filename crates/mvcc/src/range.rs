@@ -1,5 +1,5 @@
-//! Range reads and compares as etcd means them, over whatever holds records: a
-//! view of the store, or a batch in the making.
+//! Range reads and compares with etcd's semantics, over either a view of the store or an uncommitted write
+//! session.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -9,25 +9,25 @@ use bytes::Bytes;
 use kvorum_core::command::{Compare, Op, OpOutcome, Relation, Target, Txn, TxnOutcome};
 use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::{KeyRange, RangeRequest, RangeResult, Sort, SortBy};
-use kvorum_core::memory_budget::{AnswerBytes, Held, InflightBytes, UNCOUNTED_ANSWER_BYTES};
+use kvorum_core::memory_budget::{MemoryBudget, Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 
 use crate::large_values::{Entries, read_value};
 use crate::schema::{RecordCodec as _, StoredValue};
 use crate::view::{Bounds, View, check_readable, corrupt_record};
-use crate::{KeyValue, Meter, ReadError, Record, Store};
+use crate::{KeyValue, ReadError, Record, ScanBudget, Store};
 
-/// An item that a walk meets: a key and its record, the value beside it.
-pub(super) struct Found<'a> {
+/// An item visited by a scan: a key, its record header and its stored value.
+pub(super) struct ScanItem<'a> {
     pub(super) key: &'a [u8],
-    /// All of the record but its value.
+    /// The record without its value.
     pub(super) header: Record,
     pub(super) value: StoredValue<'a>,
-    /// Beside it, the values that lie apart.
+    /// The source for values that are stored separately.
     pub(super) entries: &'a dyn Entries,
 }
 
-impl Found<'_> {
-    /// Reads the value, which costs more than all the rest if it lies apart.
+impl ScanItem<'_> {
+    /// Reads the value. For a separately stored value, this is the most expensive part of the visit.
     fn read_value(&self) -> Result<Bytes, StorageError> {
         read_value(self.entries, self.key, &self.header, self.value)
     }
@@ -39,28 +39,32 @@ impl Found<'_> {
     }
 }
 
-pub(super) type Visit<'v> = &'v mut dyn FnMut(&Found<'_>) -> Result<ControlFlow<()>, StorageError>;
+pub(super) type Visitor<'v> = &'v mut dyn FnMut(&ScanItem<'_>) -> Result<ControlFlow<()>, StorageError>;
 
-/// Something that holds records.
+/// A source of records.
 pub(super) trait Source {
-    /// The record of `key` now; its value may be missing unless it is wanted.
+    /// Returns the current record of `key`. The value may be omitted unless `wants_value` is set.
     fn point(&mut self, key: &[u8], wants_value: bool) -> Result<Option<Record>, StorageError>;
 
-    /// Visits the records of `keys` in key order, as of revision `at` or now, as long as
-    /// `meter` permits.
+    /// Visits the records of `keys` in key order, at revision `at` or the current one, within `scan_budget`.
     fn walk(
         &self,
         keys: &KeyRange,
         at: Option<i64>,
         count_only: bool,
-        meter: &Meter<'_>,
-        visit: Visit<'_>,
+        scan_budget: &ScanBudget<'_>,
+        visit: Visitor<'_>,
     ) -> Result<(), ReadError>;
 
-    /// How many keys such a walk visits.
-    fn count(&self, keys: &KeyRange, at: Option<i64>, meter: &Meter<'_>) -> Result<u64, ReadError> {
+    /// Returns the number of keys that `walk` would visit.
+    fn count(
+        &self,
+        keys: &KeyRange,
+        at: Option<i64>,
+        scan_budget: &ScanBudget<'_>,
+    ) -> Result<u64, ReadError> {
         let mut count = 0;
-        self.walk(keys, at, true, meter, &mut |_| {
+        self.walk(keys, at, true, scan_budget, &mut |_| {
             count += 1;
             Ok(ControlFlow::Continue(()))
         })?;
@@ -78,151 +82,161 @@ impl Source for View<'_> {
         keys: &KeyRange,
         at: Option<i64>,
         count_only: bool,
-        meter: &Meter<'_>,
-        visit: Visit<'_>,
+        scan_budget: &ScanBudget<'_>,
+        visit: Visitor<'_>,
     ) -> Result<(), ReadError> {
         let at = at.unwrap_or(self.head.revision);
-        View::walk(self, &Bounds::of(keys, count_only), at, meter, |key, stored| {
+        View::walk(self, &Bounds::from_range(keys, count_only), at, scan_budget, |key, stored| {
             let (header, value) = Record::decode(stored).map_err(corrupt_record)?;
-            visit(&Found { key, header, value, entries: self })
+            visit(&ScanItem { key, header, value, entries: self })
         })
     }
 
-    fn count(&self, keys: &KeyRange, at: Option<i64>, meter: &Meter<'_>) -> Result<u64, ReadError> {
-        View::count(self, &Bounds::of(keys, true), at.unwrap_or(self.head.revision), meter)
+    fn count(
+        &self,
+        keys: &KeyRange,
+        at: Option<i64>,
+        scan_budget: &ScanBudget<'_>,
+    ) -> Result<u64, ReadError> {
+        View::count(self, &Bounds::from_range(keys, true), at.unwrap_or(self.head.revision), scan_budget)
     }
 }
 
-/// How much is counted at once while an answer grows.
-const COUNTED_AT_ONCE: usize = 256 << 10;
+/// Increment in which a growing response reserves memory.
+const RESERVATION_STEP: usize = 256 << 10;
 
-/// The room that the items of one answer have together, however many parts it has.
+/// The size budget shared by all parts of one response.
 #[derive(Debug)]
-pub struct Room {
+pub struct ResponseBudget {
     max: usize,
     used: usize,
-    /// The most that was ever used, also by what the answer did not keep.
-    most: usize,
-    /// The part of it that is counted among all that is in flight, if any is.
-    held: Option<Held>,
-    is_refused: bool,
+    /// Peak usage, including items that were later discarded.
+    peak: usize,
+    /// The reservation in the node's memory budget, if this response is tracked there.
+    reservation: Option<Reservation>,
+    is_denied: bool,
 }
 
-impl Room {
-    /// Room for `max` bytes.
-    pub fn of(max: usize) -> Self {
-        Self { max, used: 0, most: 0, held: None, is_refused: false }
+impl ResponseBudget {
+    /// Creates a budget of `max` bytes.
+    pub fn new(max: usize) -> Self {
+        Self { max, used: 0, peak: 0, reservation: None, is_denied: false }
     }
 
-    /// The same, of which what is used counts as `inflight`. Not for what replicas must
-    /// agree on: how much is in flight differs from one to the next.
-    pub fn counted(max: usize, inflight: &Arc<InflightBytes>) -> Self {
-        Self { held: Some(inflight.hold()), ..Self::of(max) }
+    /// Creates a budget of `max` bytes that also reserves its usage from `inflight`. Do not use it when
+    /// applying commands: in-flight memory differs between replicas.
+    pub fn tracked(max: usize, inflight: &Arc<MemoryBudget>) -> Self {
+        Self { reservation: Some(inflight.reserve()), ..Self::new(max) }
     }
 
-    /// The bytes of the answer that was made in it.
-    pub fn into_counted(self) -> AnswerBytes {
-        let Some(mut held) = self.held else { return AnswerBytes::default() };
-        held.shrink_to(if self.used > UNCOUNTED_ANSWER_BYTES { self.used } else { 0 });
-        held.into()
+    /// Converts the budget into the finished response's reservation.
+    pub fn into_reservation(self) -> ResponseReservation {
+        let Some(mut reservation) = self.reservation else { return ResponseReservation::default() };
+        reservation.shrink_to(if self.used > UNCOUNTED_RESPONSE_BYTES { self.used } else { 0 });
+        reservation.into()
     }
 
-    /// How many bytes there may be.
+    /// Returns the limit in bytes.
     pub fn max(&self) -> usize {
         self.max
     }
 
-    /// The most bytes that were ever asked for.
-    pub fn most(&self) -> usize {
-        self.most
+    /// Returns the peak usage in bytes.
+    pub fn peak(&self) -> usize {
+        self.peak
     }
 
-    /// True if it is short because too much is in flight.
-    pub fn is_refused(&self) -> bool {
-        self.is_refused
+    /// Returns whether the node's memory budget denied a reservation.
+    pub fn is_denied(&self) -> bool {
+        self.is_denied
     }
 
-    /// True if there was not enough, so that the answer is not whole.
-    pub fn is_short(&self) -> bool {
-        self.is_refused || self.used_more_than(self.max)
+    /// Returns whether the budget ran out, so that the response is incomplete.
+    pub fn is_exhausted(&self) -> bool {
+        self.is_denied || self.used_more_than(self.max)
     }
 
-    /// True if more than `bytes` was in use at some time. How much room there is makes no
-    /// difference to that, if it is room for `bytes`.
+    /// Returns whether usage ever exceeded `bytes`. The result is independent of the limit, provided that the
+    /// limit is at least `bytes`.
     pub fn used_more_than(&self, bytes: usize) -> bool {
-        self.most > bytes
+        self.peak > bytes
     }
 
-    /// Takes the room of `item`; answers whether there was enough. Once there was
-    /// not, there is none for anything.
+    /// Charges the budget for `item`, and returns whether it fit. After one failure, all later charges fail
+    /// too.
     pub(super) fn take(&mut self, item: &KeyValue) -> bool {
         self.take_bytes(size(item))
     }
 
-    /// The same for what is no item.
+    /// Charges the budget for `bytes`, and returns whether they fit.
     pub fn take_bytes(&mut self, bytes: usize) -> bool {
-        if !self.is_short() {
-            self.use_in_all(self.used + bytes);
+        if !self.is_exhausted() {
+            self.set_used(self.used + bytes);
         }
-        !self.is_short()
+        !self.is_exhausted()
     }
 
-    fn use_in_all(&mut self, bytes: usize) {
+    fn set_used(&mut self, bytes: usize) {
         self.used = bytes;
-        self.most = self.most.max(bytes);
-        if let Some(held) = &mut self.held
-            && bytes > UNCOUNTED_ANSWER_BYTES.max(held.bytes())
+        self.peak = self.peak.max(bytes);
+        if let Some(reservation) = &mut self.reservation
+            && bytes > UNCOUNTED_RESPONSE_BYTES.max(reservation.bytes())
         {
-            let more = bytes - held.bytes();
-            self.is_refused |= !held.grow(more.max(COUNTED_AT_ONCE)) && !held.grow(more);
+            let more = bytes - reservation.bytes();
+            self.is_denied |= !reservation.grow(more.max(RESERVATION_STEP)) && !reservation.grow(more);
         }
     }
 }
 
-/// Reads a range. Items for which there is no room are left out, and the result says so.
+/// Reads a range. If the response budget runs out, the result is marked as truncated.
 pub(super) fn read_range(
     source: &mut impl Source,
     request: &RangeRequest,
-    room: &mut Room,
-    meter: &Meter<'_>,
+    response_budget: &mut ResponseBudget,
+    scan_budget: &ScanBudget<'_>,
 ) -> Result<RangeResult, ReadError> {
-    if room.is_short() {
+    if response_budget.is_exhausted() {
         return Ok(RangeResult { truncated: true, ..RangeResult::default() });
     }
     if let (KeyRange::One(key), None) = (&request.keys, request.at) {
         let wants_value = !request.count_only && !request.keys_only;
-        return Ok(read_one(source.point(key, wants_value)?, key, request, room));
+        return Ok(read_one(source.point(key, wants_value)?, key, request, response_budget));
     }
     let mut result = RangeResult::default();
     if request.count_only {
-        result.count = source.count(&request.keys, request.at, meter)?;
+        result.count = source.count(&request.keys, request.at, scan_budget)?;
         return Ok(result);
     }
-    let mut collected = Collected::new(request, room);
-    // From here on keys are only counted.
+    let mut collector = RangeCollector::new(request, response_budget);
+    // The rest of the range, whose keys only need to be counted.
     let mut rest = None;
-    source.walk(&request.keys, request.at, false, meter, &mut |found| {
+    source.walk(&request.keys, request.at, false, scan_budget, &mut |found| {
         result.count += 1;
-        if request.revisions.admit(found.header.create_revision, found.header.mod_revision) {
-            collected.take(found)?;
+        if request.revisions.matches(found.header.create_revision, found.header.mod_revision) {
+            collector.take(found)?;
         }
-        if collected.is_complete() {
+        if collector.is_complete() {
             rest = Some(request.keys.after(found.key));
         }
-        let is_done = rest.is_some() || collected.room.is_short();
+        let is_done = rest.is_some() || collector.response_budget.is_exhausted();
         Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
-    (result.items, result.more, result.truncated) = collected.finish();
+    (result.items, result.more, result.truncated) = collector.finish();
     if let Some(rest) = rest.filter(|_| !result.truncated) {
-        result.count += source.count(&rest, request.at, meter)?;
+        result.count += source.count(&rest, request.at, scan_budget)?;
     }
     Ok(result)
 }
 
-fn read_one(record: Option<Record>, key: &Bytes, request: &RangeRequest, room: &mut Room) -> RangeResult {
+fn read_one(
+    record: Option<Record>,
+    key: &Bytes,
+    request: &RangeRequest,
+    response_budget: &mut ResponseBudget,
+) -> RangeResult {
     let Some(record) = record else { return RangeResult::default() };
     let mut result = RangeResult { count: 1, ..RangeResult::default() };
-    if request.count_only || !request.revisions.admit(record.create_revision, record.mod_revision) {
+    if request.count_only || !request.revisions.matches(record.create_revision, record.mod_revision) {
         return result;
     }
     if request.limit == Some(0) {
@@ -231,35 +245,35 @@ fn read_one(record: Option<Record>, key: &Bytes, request: &RangeRequest, room: &
     }
     let value = if request.keys_only { Bytes::new() } else { record.value.clone() };
     let item = KeyValue { key: key.clone(), record: Record { value, ..record } };
-    result.items.extend(room.take(&item).then_some(item));
-    result.truncated = room.is_short();
+    result.items.extend(response_budget.take(&item).then_some(item));
+    result.truncated = response_budget.is_exhausted();
     result
 }
 
-/// The items of a range so far. With a limit it holds no more than twice as many,
-/// however long the range is.
-struct Collected<'r> {
+/// Collects a range's items. With a limit, it buffers about twice the limit at most, however long the range
+/// is.
+struct RangeCollector<'r> {
     request: &'r RangeRequest,
     items: Vec<KeyValue>,
-    admitted: usize,
+    matched: usize,
     bytes: usize,
-    room: &'r mut Room,
-    /// The part of the room that other parts of the answer use.
+    response_budget: &'r mut ResponseBudget,
+    /// Budget already used by other parts of the response.
     used_before: usize,
 }
 
-impl<'r> Collected<'r> {
-    fn new(request: &'r RangeRequest, room: &'r mut Room) -> Self {
-        let used_before = room.used;
-        Self { request, items: Vec::new(), admitted: 0, bytes: 0, room, used_before }
+impl<'r> RangeCollector<'r> {
+    fn new(request: &'r RangeRequest, response_budget: &'r mut ResponseBudget) -> Self {
+        let used_before = response_budget.used;
+        Self { request, items: Vec::new(), matched: 0, bytes: 0, response_budget, used_before }
     }
 
     fn limit(&self) -> usize {
         self.request.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX))
     }
 
-    /// How many items it takes before no other one can matter.
-    fn enough(&self) -> usize {
+    /// Returns the number of items after which no further item can affect the result.
+    fn needed_items(&self) -> usize {
         match self.request.sort {
             None => self.limit(),
             Some(sort) if sort.first_only => self.limit().saturating_add(1),
@@ -267,58 +281,58 @@ impl<'r> Collected<'r> {
         }
     }
 
-    /// Whether it has all items, and knows that there are more.
+    /// Returns whether all items are collected and more are known to exist.
     fn is_complete(&self) -> bool {
-        self.admitted > self.limit() && self.items.len() >= self.enough()
+        self.matched > self.limit() && self.items.len() >= self.needed_items()
     }
 
-    fn take(&mut self, found: &Found<'_>) -> Result<(), StorageError> {
-        self.admitted += 1;
+    fn take(&mut self, found: &ScanItem<'_>) -> Result<(), StorageError> {
+        self.matched += 1;
         let limit = self.limit();
-        if self.items.len() >= self.enough() {
+        if self.items.len() >= self.needed_items() {
             return Ok(());
         }
-        // Sorting by value needs the values even where only keys are asked for.
+        // Sorting by value needs the values even in a keys-only read.
         let by_value = self.request.sort.is_some_and(|sort| sort.by == SortBy::Value);
         let item = found.to_item(self.request.keys_only && !by_value)?;
         self.bytes += size(&item);
         self.items.push(item);
         if self.items.len() / 2 > limit {
-            self.cut(limit);
+            self.sort_and_truncate(limit);
         }
-        self.room.use_in_all(self.used_before + self.bytes);
+        self.response_budget.set_used(self.used_before + self.bytes);
         Ok(())
     }
 
-    fn cut(&mut self, limit: usize) {
+    fn sort_and_truncate(&mut self, limit: usize) {
         if let Some(sort) = self.request.sort {
-            // Stable, so that equal items stay in key order.
+            // A stable sort keeps ties in key order.
             self.items.sort_by(|a, b| order(sort, a, b));
         }
         self.items.truncate(limit);
-        self.weigh();
+        self.recompute_size();
     }
 
-    fn weigh(&mut self) {
+    fn recompute_size(&mut self) {
         self.bytes = self.items.iter().map(size).sum();
     }
 
     fn finish(mut self) -> (Vec<KeyValue>, bool, bool) {
         let limit = self.limit();
-        self.cut(limit);
+        self.sort_and_truncate(limit);
         if self.request.keys_only {
             for item in &mut self.items {
                 item.record.value = Bytes::new();
             }
-            self.weigh();
+            self.recompute_size();
         }
-        self.room.use_in_all(self.used_before + self.bytes);
-        (self.items, self.admitted > limit, self.room.is_short())
+        self.response_budget.set_used(self.used_before + self.bytes);
+        (self.items, self.matched > limit, self.response_budget.is_exhausted())
     }
 }
 
-/// The bytes that an item of an answer counts for besides key and value. Not the size that
-/// the compiler gives it: all replicas must refuse the same transactions.
+/// Fixed overhead charged per response item. It is not `size_of`, because all replicas must reject the same
+/// transactions.
 pub(super) const ITEM_BYTES: usize = 96;
 
 fn size(item: &KeyValue) -> usize {
@@ -336,23 +350,23 @@ fn order(sort: Sort, a: &KeyValue, b: &KeyValue) -> Ordering {
     if sort.descending { ascending.reverse() } else { ascending }
 }
 
-/// True if every key of the compare's range stands as it demands. A range without keys is
-/// compared as one absent key, which has no value to compare.
-pub(super) fn holds(
+/// Returns whether every key in the compare's range satisfies it. An empty range is compared as one absent
+/// key, which fails any value comparison.
+pub(super) fn eval_compare(
     source: &mut impl Source,
     compare: &Compare,
-    meter: &Meter<'_>,
+    scan_budget: &ScanBudget<'_>,
 ) -> Result<bool, ReadError> {
     if let KeyRange::One(key) = &compare.keys {
         let wants_value = matches!(compare.target, Target::Value(_));
         return Ok(match source.point(key, wants_value)? {
-            Some(record) => stands(compare, &record, &record.value),
-            None => stands_absent(compare),
+            Some(record) => record_matches(compare, &record, &record.value),
+            None => absent_key_matches(compare),
         });
     }
     let mut is_empty = true;
-    let mut all_stand = true;
-    source.walk(&compare.keys, None, false, meter, &mut |found| {
+    let mut all_match = true;
+    source.walk(&compare.keys, None, false, scan_budget, &mut |found| {
         is_empty = false;
         let value = match compare.target {
             Target::Value(_) => found.read_value()?,
@@ -360,18 +374,18 @@ pub(super) fn holds(
                 Bytes::new()
             }
         };
-        all_stand = stands(compare, &found.header, &value);
-        Ok(if all_stand { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        all_match = record_matches(compare, &found.header, &value);
+        Ok(if all_match { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
-    Ok(if is_empty { stands_absent(compare) } else { all_stand })
+    Ok(if is_empty { absent_key_matches(compare) } else { all_match })
 }
 
-fn stands_absent(compare: &Compare) -> bool {
+fn absent_key_matches(compare: &Compare) -> bool {
     let absent = Record { value: Bytes::new(), create_revision: 0, mod_revision: 0, version: 0, lease: 0 };
-    !matches!(compare.target, Target::Value(_)) && stands(compare, &absent, &[])
+    !matches!(compare.target, Target::Value(_)) && record_matches(compare, &absent, &[])
 }
 
-fn stands(compare: &Compare, record: &Record, value: &[u8]) -> bool {
+fn record_matches(compare: &Compare, record: &Record, value: &[u8]) -> bool {
     let order = match &compare.target {
         Target::Version(given) => record.version.cmp(given),
         Target::CreateRevision(given) => record.create_revision.cmp(given),
@@ -388,48 +402,48 @@ fn stands(compare: &Compare, record: &Record, value: &[u8]) -> bool {
 }
 
 impl Store {
-    /// Reads a range; answers the store's revision with it. Items that find no `room`
-    /// are left out, and the result says so.
+    /// Reads a range, and returns the store's revision with the result. If `response_budget` runs out, the
+    /// result is marked as truncated.
     ///
     /// # Errors
-    /// `Compacted` or `FutureRevision` if the request's revision can't be read, `Stopped` by
-    /// the `meter`.
+    /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if the revision is not readable, and
+    /// [`ReadError::Stopped`] if `scan_budget` stops the read.
     pub fn read(
         &self,
         request: &RangeRequest,
-        room: &mut Room,
-        meter: &Meter<'_>,
+        response_budget: &mut ResponseBudget,
+        scan_budget: &ScanBudget<'_>,
     ) -> Result<(i64, RangeResult), ReadError> {
         if let KeyRange::One(key) = &request.keys {
             let lookup = self.get(key, request.at)?;
-            return Ok((lookup.revision, read_one(lookup.record, key, request, room)));
+            return Ok((lookup.revision, read_one(lookup.record, key, request, response_budget)));
         }
         let mut view = View::new(&self.shared)?;
         if let Some(at) = request.at {
             check_readable(&view.head, at)?;
         }
-        let result = read_range(&mut view, request, room, meter)?;
+        let result = read_range(&mut view, request, response_budget, scan_budget)?;
         Ok((view.head.revision, result))
     }
 
-    /// Runs a transaction that changes nothing, all of it at one revision. Items of its
-    /// ranges that find no `room` are left out, and the results of those ranges say so.
+    /// Runs a read-only transaction at a single revision. If `response_budget` runs out, the affected ranges
+    /// are marked as truncated.
     ///
     /// # Errors
-    /// `Compacted` or `FutureRevision` if a range's revision can't be read, `Stopped` by the
-    /// `meter`.
+    /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if a range's revision is not readable, and
+    /// [`ReadError::Stopped`] if `scan_budget` stops the read.
     ///
     /// # Panics
-    /// If the transaction may change something.
+    /// If the transaction is not read-only.
     pub fn read_txn(
         &self,
         txn: &Txn,
-        room: &mut Room,
-        meter: &Meter<'_>,
+        response_budget: &mut ResponseBudget,
+        scan_budget: &ScanBudget<'_>,
     ) -> Result<(i64, TxnOutcome), ReadError> {
         assert!(txn.is_read_only(), "only read-only transactions are run without consensus");
         let mut view = View::new(&self.shared)?;
-        let outcome = read_txn(&mut view, txn, room, meter)?;
+        let outcome = read_txn(&mut view, txn, response_budget, scan_budget)?;
         Ok((view.head.revision, outcome))
     }
 }
@@ -437,12 +451,12 @@ impl Store {
 fn read_txn(
     view: &mut View<'_>,
     txn: &Txn,
-    room: &mut Room,
-    meter: &Meter<'_>,
+    response_budget: &mut ResponseBudget,
+    scan_budget: &ScanBudget<'_>,
 ) -> Result<TxnOutcome, ReadError> {
     let mut succeeded = true;
     for compare in &txn.compares {
-        succeeded = succeeded && holds(view, compare, meter)?;
+        succeeded = succeeded && eval_compare(view, compare, scan_budget)?;
     }
     let ops = if succeeded { &txn.success } else { &txn.failure };
     let mut responses = Vec::with_capacity(ops.len());
@@ -452,10 +466,10 @@ fn read_txn(
                 if let Some(at) = request.at {
                     check_readable(&view.head, at)?;
                 }
-                let found = read_range(view, request, room, meter)?;
+                let found = read_range(view, request, response_budget, scan_budget)?;
                 OpOutcome::Range { revision: view.head.revision, found }
             }
-            Op::Txn(txn) => OpOutcome::Txn(read_txn(view, txn, room, meter)?),
+            Op::Txn(txn) => OpOutcome::Txn(read_txn(view, txn, response_budget, scan_budget)?),
             Op::Put(_) | Op::Delete(_) => unreachable!("a read-only transaction has no such operation"),
         });
     }

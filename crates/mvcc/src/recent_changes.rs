@@ -1,8 +1,8 @@
-//! The keys that recent revisions changed, from the newest revision back.
+//! Lists the keys changed by recent revisions, newest first.
 //!
-//! A deleted key is in no listing, so this is how people find one whose name they have forgotten. It reads
-//! the list of changes alone and no values. A page has whole revisions, and looks at a bounded number of
-//! changes however few of them are wanted.
+//! A deleted key appears in no listing, so this is how a user finds one without knowing its name. It reads
+//! only the change log and no values. A page contains whole revisions, and scans a bounded number of changes
+//! however few of them match.
 
 use bytes::Bytes;
 
@@ -10,15 +10,15 @@ use crate::engine::Scan;
 use crate::large_values::Entries as _;
 use crate::schema::{self, CHANGES, ChangeKind};
 use crate::view::{View, corrupt_change};
-use crate::{Change, Meter, ReadError, Store};
+use crate::{Change, ReadError, ScanBudget, Store};
 
-/// Changes after which a page ends with its revision.
-const LOOKED_AT: usize = 50_000;
+/// Number of scanned changes after which a page ends at the next revision boundary.
+const MAX_SCANNED_CHANGES: usize = 50_000;
 
-/// The changes to tell of, and how much of them.
+/// A query for recent changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RecapQuery {
-    /// Only changes of keys that begin with these bytes.
+pub struct ChangesQuery {
+    /// Only changes to keys with this prefix.
     pub prefix: Bytes,
     /// Only revisions after this one.
     pub after: i64,
@@ -26,11 +26,11 @@ pub struct RecapQuery {
     pub before: Option<i64>,
     /// Only deletions.
     pub deletions: bool,
-    /// At most so many revisions.
+    /// Maximum number of revisions.
     pub limit: usize,
-    /// At most so many keys of each are named.
-    pub names: usize,
-    /// About so many bytes of keys at most.
+    /// Maximum number of keys listed per revision.
+    pub max_keys: usize,
+    /// Approximate limit on the total bytes of keys.
     pub max_bytes: usize,
 }
 
@@ -39,41 +39,42 @@ pub struct RecapQuery {
 pub struct ChangedKeys {
     /// The revision.
     pub revision: i64,
-    /// How many there are.
+    /// The number of matching changes.
     pub count: u64,
-    /// The longest beginning that all of them share.
+    /// The longest common prefix of their keys.
     pub prefix: Bytes,
-    /// Some of them, or all.
+    /// The keys, possibly truncated.
     pub keys: Vec<Bytes>,
 }
 
-/// A page of revisions, the newest first.
+/// A page of revisions, newest first.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Recap {
+pub struct ChangePage {
     /// The store's revision at the time of the read.
     pub revision: i64,
-    /// The oldest revision that can be read. Only later ones are told of.
+    /// The oldest readable revision. Only later ones are listed.
     pub oldest: i64,
-    /// The revisions that changed a wanted key.
+    /// The revisions that changed a matching key.
     pub items: Vec<ChangedKeys>,
-    /// The `before` of the next page, if there are earlier changes.
+    /// The `before` value for the next page, if there are earlier changes.
     pub next: Option<i64>,
 }
 
-impl RecapQuery {
-    /// Tells which keys recent revisions changed, leaving out those that are not `is_told`.
+impl ChangesQuery {
+    /// Returns the keys changed by recent revisions, omitting those for which `is_visible` is false.
     ///
     /// # Errors
-    /// `Stopped` by the `meter`, and when the storage fails.
+    /// [`ReadError::Stopped`] if `scan_budget` stops the read, and [`ReadError::Storage`] if the storage
+    /// fails.
     pub fn read(
         &self,
         store: &Store,
-        is_told: impl Fn(&Bytes) -> bool,
-        meter: &Meter<'_>,
-    ) -> Result<Recap, ReadError> {
+        is_visible: impl Fn(&Bytes) -> bool,
+        scan_budget: &ScanBudget<'_>,
+    ) -> Result<ChangePage, ReadError> {
         let view = View::new(&store.shared)?;
         let (revision, oldest) = (view.head.revision, view.head.oldest());
-        let mut page = Recap { revision, oldest, items: Vec::new(), next: None };
+        let mut page = ChangePage { revision, oldest, items: Vec::new(), next: None };
         let first = self.after.clamp(oldest, revision) + 1;
         let before = self.before.unwrap_or(i64::MAX).clamp(first, revision + 1);
         if first == before {
@@ -85,15 +86,17 @@ impl RecapQuery {
         let (mut at, mut seen, mut bytes) = (before, 0, 0);
         while let Some((position, stored)) = changes.entry() {
             let Change { main, kind, key, .. } = Change::decode(position, stored).map_err(corrupt_change)?;
-            let is_full = seen >= LOOKED_AT || page.items.len() >= self.limit || bytes >= self.max_bytes;
+            let is_full =
+                seen >= MAX_SCANNED_CHANGES || page.items.len() >= self.limit || bytes >= self.max_bytes;
             if main != at && is_full {
                 page.next = Some(at);
                 break;
             }
-            meter.count(stored.len())?;
+            scan_budget.count(stored.len())?;
             (at, seen) = (main, seen + 1);
-            // Rights come first, or the time that a page takes would tell which hidden keys have the prefix.
-            let is_wanted = is_told(&key) && (kind == ChangeKind::Delete || !self.deletions);
+            // Check permissions first. Otherwise response timing would reveal which hidden keys have the
+            // prefix.
+            let is_wanted = is_visible(&key) && (kind == ChangeKind::Delete || !self.deletions);
             if is_wanted && key.starts_with(&self.prefix) {
                 if page.items.last().is_none_or(|last| last.revision != main) {
                     bytes += key.len();
@@ -104,10 +107,10 @@ impl RecapQuery {
                         keys: vec![],
                     });
                 }
-                let item = page.items.last_mut().expect("the revision has an item by now");
+                let item = page.items.last_mut().expect("the revision's item was just pushed");
                 item.count += 1;
                 item.prefix.truncate(item.prefix.iter().zip(&key).take_while(|(a, b)| a == b).count());
-                if item.keys.len() < self.names && bytes < self.max_bytes {
+                if item.keys.len() < self.max_keys && bytes < self.max_bytes {
                     bytes += key.len();
                     item.keys.push(key);
                 }

@@ -1,18 +1,16 @@
-//! The newest records of keys that were written lately: what the writer is about to replace,
-//! and what readers of the present ask for, mostly are among them. Found here, a record costs a
-//! fraction of a search in the database.
+//! Cache of the latest records of recently written keys. It covers most records that the writer replaces and
+//! that current reads ask for, at a fraction of the cost of a RocksDB lookup.
 //!
-//! A record found here must never be older than one that a published revision has made
-//! readable. So only the writer fills it, and takes note of a batch before the batch becomes
-//! visible: what is found here may be newer than what a reader may see, which shows in its
-//! revision, but never older. Readers add nothing, for what they read may be replaced before
-//! they have added it.
+//! A cached record must never be older than the one visible at a published revision. Only the writer
+//! therefore fills the cache, before each batch becomes visible. A hit may be newer than a reader is allowed
+//! to see, which its revision shows, but never older. Readers do not insert, because their record might be
+//! replaced before they insert it.
 //!
-//! Every key belongs to one set of three places, where it pushes out the record that was written longest ago.
-//! When all records together take too much memory, sets lose their oldest in turn. A set fills one line of the
-//! processor's cache and a record lies in one piece, so a lookup waits for memory twice.
+//! The cache is three-way set-associative, and evicts the least recently written record of a set. When the
+//! total size exceeds the limit, sets evict their oldest entry round-robin. A set fills one CPU cache line
+//! and a record is one allocation, so a lookup costs two cache misses.
 //!
-//! A search in the database goes through a skip list, which misses the processor's caches at every step.
+//! By comparison, a RocksDB lookup traverses a skip list, with a cache miss at every step.
 
 use std::collections::BTreeMap;
 
@@ -22,47 +20,47 @@ use twox_hash::XxHash3_64;
 
 use crate::Record;
 use crate::large_values::LazyRecord;
-use crate::schema::{APART_BYTES, RECORD_HEADER_BYTES, RecordCodec as _, StoredValue};
+use crate::schema::{LARGE_VALUE_BYTES, RECORD_HEADER_BYTES, RecordCodec as _, StoredValue};
 
-/// The memory that the allocator adds to an entry, roughly.
+/// Approximate allocator overhead per entry.
 const ENTRY_BYTES: usize = 32;
-/// The bytes that there is a set for.
+/// Bytes of capacity per set.
 const SET_BYTES: usize = 640;
-/// Sets are made at the start, whether or not they are ever used. These take 128 MiB.
+/// Maximum number of sets, which take 128 MiB. All sets are allocated up front.
 const MAX_SETS: usize = 2 << 20;
-/// Keys and values that are longer together are not held: a search costs little beside a copy.
-const MAX_BYTES: usize = 2 * APART_BYTES;
+/// Maximum size of a cached key plus value. For larger ones, the lookup is cheap compared with the copy.
+const MAX_BYTES: usize = 2 * LARGE_VALUE_BYTES;
 
-/// See the file's comment.
-pub(super) struct Newest {
-    sets: Box<[Line]>,
-    most_bytes: usize,
-    /// Changed by the writer alone.
-    turn: Mutex<Turn>,
+/// The record cache. See the module comment.
+pub(super) struct RecordCache {
+    sets: Box<[CacheLine]>,
+    max_bytes: usize,
+    /// Used only by the writer.
+    eviction: Mutex<EvictionState>,
 }
 
 #[derive(Default)]
 #[repr(align(64))]
-struct Line(RwLock<Set>);
+struct CacheLine(RwLock<Set>);
 
-/// Entries from the newest to the oldest, and the empty places behind them.
+/// Entries from newest to oldest, followed by empty slots.
 #[derive(Default)]
 struct Set {
-    /// A part of each key's hash, which spares a look at the entries of other keys.
+    /// Part of each key's hash, to avoid dereferencing other keys' entries.
     tags: [u16; 3],
     entries: [Option<Entry>; 3],
 }
 
 #[derive(Default)]
-struct Turn {
-    /// The bytes that are held.
+struct EvictionState {
+    /// Total size of the cached entries.
     bytes: usize,
-    /// The set that loses an entry next when they are too many.
+    /// The next set to evict from when the cache is over its limit.
     next: usize,
 }
 
-/// The length of a key, the key and its whole record, in memory of their own: as they come, they are parts of a
-/// message, and would keep all of it.
+/// The key length, the key and the whole record. They are copied so that they do not pin the message that
+/// they came in.
 struct Entry(Box<[u8]>);
 
 impl Entry {
@@ -70,33 +68,33 @@ impl Entry {
         let mut bytes = Vec::with_capacity(2 + key.len() + RECORD_HEADER_BYTES + record.value.len());
         bytes.extend_from_slice(&(key.len() as u16).to_le_bytes());
         bytes.extend_from_slice(key);
-        record.encode_whole(&mut bytes);
+        record.encode_inline(&mut bytes);
         Self(bytes.into())
     }
 
-    /// The encoded record, if it is that of `key`.
+    /// Returns the encoded record if this is the entry for `key`.
     fn record_of(&self, key: &[u8]) -> Option<&[u8]> {
         let (length, rest) = self.0.split_first_chunk()?;
         rest.strip_prefix(key).filter(|_| usize::from(u16::from_le_bytes(*length)) == key.len())
     }
 }
 
-/// The memory that an entry takes.
+/// Returns an entry's memory usage.
 fn bytes_of(entry: Option<&Entry>) -> usize {
     entry.map_or(0, |entry| entry.0.len() + ENTRY_BYTES)
 }
 
 impl Set {
-    /// The place and the encoded record of `key`.
+    /// Returns the slot and encoded record of `key`.
     fn find(&self, tag: u16, key: &[u8]) -> Option<(usize, &[u8])> {
-        let mut places = self.tags.iter().zip(&self.entries).enumerate().filter(|(_, (own, _))| **own == tag);
-        places.find_map(|(place, (_, entry))| Some((place, entry.as_ref()?.record_of(key)?)))
+        let mut slots = self.tags.iter().zip(&self.entries).enumerate().filter(|(_, (own, _))| **own == tag);
+        slots.find_map(|(slot, (_, entry))| Some((slot, entry.as_ref()?.record_of(key)?)))
     }
 
-    /// Takes the entry at `place` out, and moves those behind it up.
-    fn remove(&mut self, place: usize) -> Option<Entry> {
-        self.tags.get_mut(place..)?.rotate_left(1);
-        self.entries.get_mut(place..)?.rotate_left(1);
+    /// Removes the entry in `slot`, and shifts the later ones forward.
+    fn remove(&mut self, slot: usize) -> Option<Entry> {
+        self.tags.get_mut(slot..)?.rotate_left(1);
+        self.entries.get_mut(slot..)?.rotate_left(1);
         self.entries.last_mut()?.take()
     }
 
@@ -104,7 +102,7 @@ impl Set {
         self.entries.iter_mut().rev().find_map(Option::take)
     }
 
-    /// Puts `entry` first, and answers the one that it pushes out.
+    /// Inserts `entry` at the front, and returns the evicted entry.
     fn push(&mut self, tag: u16, entry: Entry) -> Option<Entry> {
         self.tags.rotate_right(1);
         self.entries.rotate_right(1);
@@ -113,53 +111,52 @@ impl Set {
     }
 }
 
-impl Newest {
-    /// Takes `bytes` at most.
+impl RecordCache {
+    /// Creates a cache that uses at most `bytes`.
     pub(super) fn new(bytes: usize) -> Self {
-        let sets: Box<[_]> = (0..MAX_SETS.min(bytes / SET_BYTES)).map(|_| Line::default()).collect();
-        Self { most_bytes: bytes - size_of_val(&*sets), sets, turn: Mutex::default() }
+        let sets: Box<[_]> = (0..MAX_SETS.min(bytes / SET_BYTES)).map(|_| CacheLine::default()).collect();
+        Self { max_bytes: bytes - size_of_val(&*sets), sets, eviction: Mutex::default() }
     }
 
-    /// The set of `key` and its tag; none if nothing is held at all.
+    /// Returns the set and tag for `key`, or `None` if the cache has no capacity.
     fn set(&self, key: &[u8]) -> Option<(&RwLock<Set>, u16)> {
         let hash = XxHash3_64::oneshot(key);
         let line = self.sets.get((hash as usize).checked_rem(self.sets.len())?)?;
         Some((&line.0, (hash >> 48) as u16))
     }
 
-    /// The record of `key`, if it is known here. None says nothing.
+    /// Returns the cached record of `key`. `None` is a cache miss, and does not mean that the key is absent.
     pub(super) fn get(&self, key: &[u8]) -> Option<Record> {
         let (set, tag) = self.set(key)?;
         match Record::decode(set.read().find(tag, key)?.1) {
-            Ok((head, StoredValue::Here(value))) => {
+            Ok((head, StoredValue::Inline(value))) => {
                 Some(Record { value: Bytes::copy_from_slice(value), ..head })
             }
-            Ok((_, StoredValue::Apart(_))) | Err(_) => None,
+            Ok((_, StoredValue::Separate(_))) | Err(_) => None,
         }
     }
 
-    /// Takes note of what keys hold, before anybody can see it.
-    pub(super) fn note(&self, records: BTreeMap<Bytes, Option<LazyRecord>>) {
-        let mut turn = self.turn.lock();
+    /// Applies a batch's records. Call it before the batch becomes visible.
+    pub(super) fn update(&self, records: BTreeMap<Bytes, Option<LazyRecord>>) {
+        let mut eviction = self.eviction.lock();
         for (key, record) in records {
             let Some((set, tag)) = self.set(&key) else { return };
-            // One whose value was not read says too little.
+            // A record whose value was not loaded cannot be cached.
             let small = record.filter(|record| {
-                matches!(record.value(), StoredValue::Here(value) if key.len() + value.len() <= MAX_BYTES)
+                matches!(record.value(), StoredValue::Inline(value) if key.len() + value.len() <= MAX_BYTES)
             });
-            let entry = small.map(|record| Entry::new(&key, record.head()));
-            turn.bytes += bytes_of(entry.as_ref());
-            let gone = {
+            let entry = small.map(|record| Entry::new(&key, record.header()));
+            eviction.bytes += bytes_of(entry.as_ref());
+            let evicted = {
                 let mut set = set.write();
-                let replaced =
-                    set.find(tag, &key).map(|(place, _)| place).and_then(|place| set.remove(place));
+                let replaced = set.find(tag, &key).map(|(slot, _)| slot).and_then(|slot| set.remove(slot));
                 [replaced, entry.and_then(|entry| set.push(tag, entry))]
             };
-            turn.bytes -= gone.iter().map(|gone| bytes_of(gone.as_ref())).sum::<usize>();
-            while turn.bytes > self.most_bytes {
-                let gone = self.sets.get(turn.next).and_then(|line| line.0.write().remove_oldest());
-                turn.bytes -= bytes_of(gone.as_ref());
-                turn.next = (turn.next + 1) % self.sets.len();
+            eviction.bytes -= evicted.iter().map(|evicted| bytes_of(evicted.as_ref())).sum::<usize>();
+            while eviction.bytes > self.max_bytes {
+                let evicted = self.sets.get(eviction.next).and_then(|line| line.0.write().remove_oldest());
+                eviction.bytes -= bytes_of(evicted.as_ref());
+                eviction.next = (eviction.next + 1) % self.sets.len();
             }
         }
     }
@@ -173,74 +170,74 @@ mod tests {
         Record { value, create_revision: 2, mod_revision: revision, version: 1, lease: 0 }
     }
 
-    fn note(newest: &Newest, key: impl Into<Bytes>, record: Option<Record>) {
-        newest.note(BTreeMap::from([(key.into(), record.map(Into::into))]));
+    fn update(cache: &RecordCache, key: impl Into<Bytes>, record: Option<Record>) {
+        cache.update(BTreeMap::from([(key.into(), record.map(Into::into))]));
     }
 
     #[test]
-    fn what_was_noted_last_is_found_and_what_is_gone_or_too_large_is_not() {
-        let newest = Newest::new(1 << 20);
+    fn latest_record_is_cached_unless_deleted_or_too_large() {
+        let cache = RecordCache::new(1 << 20);
         let (old, new) = (record("old".into(), 2), record("new".into(), 3));
         let large = record(vec![0; MAX_BYTES].into(), 4);
-        assert_eq!(newest.get(b"k"), None);
-        note(&newest, "k", Some(old));
-        note(&newest, "k", Some(new.clone()));
-        assert_eq!(newest.get(b"k"), Some(new.clone()));
-        note(&newest, "k", None);
-        assert_eq!(newest.get(b"k"), None);
-        note(&newest, "k", Some(new));
-        note(&newest, "k", Some(large));
-        assert_eq!(newest.get(b"k"), None);
+        assert_eq!(cache.get(b"k"), None);
+        update(&cache, "k", Some(old));
+        update(&cache, "k", Some(new.clone()));
+        assert_eq!(cache.get(b"k"), Some(new.clone()));
+        update(&cache, "k", None);
+        assert_eq!(cache.get(b"k"), None);
+        update(&cache, "k", Some(new));
+        update(&cache, "k", Some(large));
+        assert_eq!(cache.get(b"k"), None);
     }
 
     #[test]
-    fn a_set_keeps_the_three_keys_that_were_written_last_and_tells_a_key_from_its_beginning() {
-        let newest = Newest::new(SET_BYTES);
-        let known = || ["a", "ab", "c", "d"].map(|key| newest.get(key.as_bytes()).map(|it| it.mod_revision));
+    fn set_keeps_last_three_keys_and_distinguishes_prefixes() {
+        let cache = RecordCache::new(SET_BYTES);
+        let cached = || ["a", "ab", "c", "d"].map(|key| cache.get(key.as_bytes()).map(|it| it.mod_revision));
         for (key, revision) in [("a", 2), ("ab", 3), ("c", 4), ("a", 5), ("d", 6)] {
-            note(&newest, key, Some(record("v".into(), revision)));
+            update(&cache, key, Some(record("v".into(), revision)));
         }
-        assert_eq!(known(), [Some(5), None, Some(4), Some(6)]);
-        note(&newest, "a", None);
-        note(&newest, "ab", Some(record("v".into(), 7)));
-        assert_eq!(known(), [None, Some(7), Some(4), Some(6)]);
+        assert_eq!(cached(), [Some(5), None, Some(4), Some(6)]);
+        update(&cache, "a", None);
+        update(&cache, "ab", Some(record("v".into(), 7)));
+        assert_eq!(cached(), [None, Some(7), Some(4), Some(6)]);
         assert_eq!(Entry::new(b"ab", &record("v".into(), 7)).record_of(b"a"), None);
     }
 
     #[test]
-    fn a_terabyte_of_cache_takes_little_memory_at_the_start() {
-        assert_eq!(size_of_val(&*Newest::new(1 << 40).sets), 128 << 20);
+    fn huge_capacity_preallocates_bounded_memory() {
+        assert_eq!(size_of_val(&*RecordCache::new(1 << 40).sets), 128 << 20);
     }
 
     #[test]
-    fn a_record_whose_value_was_not_read_is_not_held() {
+    fn record_without_loaded_value_is_not_cached() {
         let mut stored = Vec::new();
-        record(Bytes::new(), 2).encode_to(APART_BYTES, &mut stored);
+        record(Bytes::new(), 2).encode_to(LARGE_VALUE_BYTES, &mut stored);
         let unread = LazyRecord::decode(&stored).unwrap();
-        let newest = Newest::new(1 << 20);
-        newest.note(BTreeMap::from([("k".into(), Some(unread))]));
-        assert_eq!(newest.get(b"k"), None);
+        let cache = RecordCache::new(1 << 20);
+        cache.update(BTreeMap::from([("k".into(), Some(unread))]));
+        assert_eq!(cache.get(b"k"), None);
     }
 
     #[test]
-    fn it_keeps_its_bound_and_no_key_finds_an_older_record_or_anothers() {
-        let newest = Newest::new(64 << 10);
+    fn cache_stays_within_limit_and_never_returns_wrong_record() {
+        let cache = RecordCache::new(64 << 10);
         let key = |n: usize| format!("key-{n:04}");
         for round in 0..3 {
             for n in 0..1_000 {
                 let value = vec![n as u8; 100 * round as usize];
-                note(&newest, key(n), Some(record(value.clone().into(), round + 2)));
-                assert!(newest.turn.lock().bytes <= 64 << 10);
-                if let Some(found) = newest.get(key(n).as_bytes()) {
+                update(&cache, key(n), Some(record(value.clone().into(), round + 2)));
+                assert!(cache.eviction.lock().bytes <= 64 << 10);
+                if let Some(found) = cache.get(key(n).as_bytes()) {
                     assert_eq!((found.mod_revision, found.value), (round + 2, value.into()));
                 }
-                // One that is gone takes nothing from others.
-                note(&newest, key(n + 1_000), None);
+                // Deleting an uncached key evicts nothing.
+                update(&cache, key(n + 1_000), None);
             }
-            let found: Vec<_> = (0..1_000).filter_map(|n| newest.get(key(n).as_bytes())).collect();
+            let found: Vec<_> = (0..1_000).filter_map(|n| cache.get(key(n).as_bytes())).collect();
             assert!(found.iter().all(|record| record.mod_revision == round + 2));
             assert!(found.len() > 50, "{}", found.len());
         }
-        assert!(Newest::new(0).get(b"k").is_none());
+        assert!(RecordCache::new(0).get(b"k").is_none());
     }
 }

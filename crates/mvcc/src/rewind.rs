@@ -1,17 +1,15 @@
-//! Takes changes back, until the store is as it was at an earlier revision: for restored backups.
+//! Rewinds a restored store to an earlier revision, for point-in-time recovery.
 //!
-//! Each change holds the record that it has replaced. So the changes are walked backwards, from the
-//! last one to the first after the revision, and give their keys those records again. With a change
-//! goes what it has brought along: its entry in `history`, and a value that lies apart. The last batch
-//! sets the head, and until then the store is of no use to anybody; to rewind it again goes on where it
-//! was left.
+//! Each change holds the record that it replaced. The changes after the target revision are walked backwards,
+//! and each restores its key's previous record. Its `history` entry and any separately stored value are
+//! deleted with it. The last batch sets the head. Until then the store is unusable, and running the rewind
+//! again resumes it.
 //!
-//! Only changes of keys are taken back. Leases, their clock, users, alarms and the feature level have no
-//! revisions and stay. So do quotas, whose keys are counted anew. A key that was attached to a lease which
-//! has ended since comes back without one: nobody could end it any more. And nothing stays of what the layer
-//! above has remembered of commands, because it may be the answer to one that was taken back. A command from
-//! before is not recognised either when it is repeated, which is the lesser evil: to be told of a write that
-//! is not there would be final.
+//! Only key changes are undone. Leases, the lease clock, users, alarms and the feature level have no
+//! revisions and stay. Quotas stay too, but are recounted. A key whose lease no longer exists is restored
+//! without a lease, because nothing could revoke it. The idempotency table is cleared, because it may hold
+//! the outcome of an undone command. A retry of an earlier command is then not recognized either, which is
+//! the lesser evil: acknowledging a write that no longer exists could not be corrected.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -22,29 +20,29 @@ use kvorum_core::error::StorageError;
 use crate::engine::{Batch, Scan};
 use crate::lease::store_attachment;
 use crate::schema::{
-    self, CHANGES, CURRENT, DEDUP, HEAD_CELL, HISTORY, Head, LEASE_KEYS, META, RecordCodec as _,
-    StoredChange, StoredValue, VALUES,
+    self, CHANGES, CURRENT, DEDUP, HEAD_KEY, HISTORY, Head, LEASE_KEYS, META, RecordCodec as _, StoredChange,
+    StoredValue, VALUES,
 };
 use crate::view::{check_readable, corrupt_change, corrupt_record};
 use crate::{Change, ChangeKind, ReadError, Record, Store, history};
 
-/// Changes that one batch takes back at most.
+/// Maximum number of changes undone per batch.
 const CHANGES_PER_BATCH: usize = 2_000;
-/// Bytes of changes from which on a batch takes no further one.
+/// Size of undone changes at which a batch is full.
 const BYTES_PER_BATCH: usize = 4 << 20;
 
 impl Store {
-    /// Takes back all changes after `revision`, for a store that nobody else uses.
+    /// Undoes all changes after `revision`. The caller must have exclusive use of the store.
     ///
-    /// Caches and figures in memory know nothing of it: close the store and open it again before
-    /// anything else is done with it.
+    /// In-memory caches and metrics are not updated, so close and reopen the store before using it.
     ///
     /// # Errors
-    /// `Compacted` or `FutureRevision` if the revision can't be read, and nothing has changed then.
-    /// When the storage fails, or its changes don't lead to what it holds.
+    /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if the revision is not readable, in which
+    /// case nothing has changed. [`ReadError::Storage`] if the storage fails or its changes are inconsistent
+    /// with its records.
     pub fn rewind(&self, revision: i64) -> Result<(), ReadError> {
         let shared = &*self.shared;
-        let _turn = shared.take_turn();
+        let _guard = shared.lock_for_write();
         let hash = self.hash_at(revision)?;
         let Head { revision: newest, compacted, .. } = shared.head();
         if revision == newest {
@@ -53,24 +51,24 @@ impl Store {
         let mut changes = shared.db.cursor(shared.family(CHANGES), after(revision));
         changes.last()?;
         loop {
-            let mut undone = Undone::new(self);
+            let mut undo = UndoBatch::new(self);
             while let Some((position, stored)) = changes.entry()
-                && !undone.is_full()
+                && !undo.is_full()
             {
-                undone.take_back(position, stored)?;
+                undo.undo_change(position, stored)?;
                 changes.step_back()?;
             }
-            let mut batch = undone.into_batch()?;
+            let mut batch = undo.into_batch()?;
             let is_last = changes.key().is_none();
             if is_last {
                 let dedup = shared.family(DEDUP);
                 if let Some(mut end) = shared.db.last_key(dedup)? {
-                    // The least key after the last one.
+                    // The smallest key after the last one.
                     end.push(0);
                     batch.delete_range(dedup, &[], &end);
                 }
-                shared.forget_counts(&mut batch);
-                batch.put(shared.family(META), HEAD_CELL, &Head { revision, hash, compacted }.encode());
+                shared.reset_quota_counts(&mut batch);
+                batch.put(shared.family(META), HEAD_KEY, &Head { revision, hash, compacted }.encode());
             }
             shared.db.write(batch)?;
             if is_last {
@@ -79,10 +77,10 @@ impl Store {
         }
     }
 
-    /// How many keys hold something else now than at `revision`, or are there at one of the two alone.
+    /// Returns the number of keys that were modified, created or deleted between `revision` and now.
     ///
     /// # Errors
-    /// `Compacted` or `FutureRevision` if the revision can't be read.
+    /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if the revision is not readable.
     pub fn keys_changed_since(&self, revision: i64) -> Result<u64, ReadError> {
         let shared = &*self.shared;
         check_readable(&shared.head(), revision)?;
@@ -92,11 +90,12 @@ impl Store {
         while let Some((position, value)) = changes.entry() {
             let stored = StoredChange::decode(value).map_err(corrupt_change)?;
             let differs = if let Some(replaced) = stored.replaced {
-                // Of the changes of a key that was there, the first one counts.
+                // For a key that existed at `revision`, count its first change.
                 Record::decode(replaced).map_err(corrupt_record)?.0.mod_revision <= revision
             } else {
-                // Of a key that was not, the one since which it is there.
-                let Change { main, key, .. } = Change::of(position, &stored).map_err(corrupt_change)?;
+                // For a key that did not, count the change that created its current record.
+                let Change { main, key, .. } =
+                    Change::from_stored(position, &stored).map_err(corrupt_change)?;
                 let now = shared.db.get(shared.family(CURRENT), &key)?;
                 let now = now.as_deref().map(Record::decode).transpose().map_err(corrupt_record)?;
                 now.is_some_and(|(record, _)| record.create_revision == main)
@@ -109,30 +108,30 @@ impl Store {
     }
 }
 
-/// The changes after `revision`, whose blocks are not looked at again.
+/// Returns a scan of the changes after `revision` that bypasses the block cache.
 fn after(revision: i64) -> Scan {
     Scan { start: Some(schema::change_key(revision + 1, 0).to_vec()), end: None, bypass_cache: true }
 }
 
-/// Changes that are taken back together, from the last one on.
-struct Undone<'a> {
+/// A batch of changes being undone, newest first.
+struct UndoBatch<'a> {
     store: &'a Store,
     batch: Batch,
-    keys: BTreeMap<Vec<u8>, Returning>,
-    /// How many changes there are, and how large.
+    keys: BTreeMap<Vec<u8>, RestoredKey>,
+    /// The number and total size of the changes.
     changes: usize,
     bytes: usize,
 }
 
-/// A key on its way back.
-struct Returning {
-    /// The lease that the store has it attached to.
+/// A key that is being restored.
+struct RestoredKey {
+    /// The lease that the key is currently attached to in the store.
     lease: i64,
-    /// The stored record that it had before the changes that are taken back so far.
+    /// Its encoded record from before the changes undone so far.
     record: Option<Vec<u8>>,
 }
 
-impl<'a> Undone<'a> {
+impl<'a> UndoBatch<'a> {
     fn new(store: &'a Store) -> Self {
         Self { store, batch: Batch::new(), keys: BTreeMap::new(), changes: 0, bytes: 0 }
     }
@@ -141,13 +140,13 @@ impl<'a> Undone<'a> {
         self.changes >= CHANGES_PER_BATCH || self.bytes >= BYTES_PER_BATCH
     }
 
-    /// Takes back the change that is stored as `value` under `position`; all later ones are taken back
-    /// already.
-    fn take_back(&mut self, position: &[u8], value: &[u8]) -> Result<(), StorageError> {
+    /// Undoes the change stored as `value` under `position`. All later changes must already be undone.
+    fn undo_change(&mut self, position: &[u8], value: &[u8]) -> Result<(), StorageError> {
         let shared = &*self.store.shared;
         let stored = StoredChange::decode(value).map_err(corrupt_change)?;
-        let Change { main, sub, kind, key, .. } = Change::of(position, &stored).map_err(corrupt_change)?;
-        let returning = match self.keys.entry(key.to_vec()) {
+        let Change { main, sub, kind, key, .. } =
+            Change::from_stored(position, &stored).map_err(corrupt_change)?;
+        let restored = match self.keys.entry(key.to_vec()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
                 let record = shared.db.get(shared.family(CURRENT), &key)?.map(|stored| stored.to_vec());
@@ -155,31 +154,31 @@ impl<'a> Undone<'a> {
                     Some(stored) => Record::decode(stored).map_err(corrupt_record)?.0.lease,
                     None => 0,
                 };
-                new.insert(Returning { lease, record })
+                new.insert(RestoredKey { lease, record })
             }
         };
-        let left = std::mem::replace(&mut returning.record, stored.replaced.map(<[u8]>::to_vec));
-        let left = left.as_deref().map(Record::decode).transpose().map_err(corrupt_record)?;
-        let fits = match (&left, kind) {
+        let written = std::mem::replace(&mut restored.record, stored.replaced.map(<[u8]>::to_vec));
+        let written = written.as_deref().map(Record::decode).transpose().map_err(corrupt_record)?;
+        let is_consistent = match (&written, kind) {
             (Some((record, _)), ChangeKind::Put) => record.mod_revision == main,
             (None, ChangeKind::Delete) => true,
             (Some(_), ChangeKind::Delete) | (None, ChangeKind::Put) => false,
         };
-        if !fits {
+        if !is_consistent {
             return Err(StorageError::Database {
                 action: "rewinding the store",
-                reason: format!("the change at revision {main} did not lead to what its key holds"),
+                reason: format!("the change at revision {main} does not match its key's record"),
             });
         }
-        if let Some((_, StoredValue::Apart(_))) = left {
+        if let Some((_, StoredValue::Separate(_))) = written {
             self.batch.delete(shared.family(VALUES), &schema::value_key(main, &key));
         }
         if let Some(replaced) = stored.replaced {
             let (record, _) = Record::decode(replaced).map_err(corrupt_record)?;
-            if history::is_noted(kind, sub, &record) {
-                let mut noted = Vec::new();
-                schema::history_key(&mut noted, &key, main);
-                self.batch.delete(shared.family(HISTORY), &noted);
+            if history::is_indexed(kind, sub, &record) {
+                let mut index_key = Vec::new();
+                schema::history_key(&mut index_key, &key, main);
+                self.batch.delete(shared.family(HISTORY), &index_key);
             }
         }
         self.batch.delete(shared.family(CHANGES), position);
@@ -188,12 +187,12 @@ impl<'a> Undone<'a> {
         Ok(())
     }
 
-    /// All that has to be written, with each key once.
+    /// Returns the write batch, which writes each key once.
     fn into_batch(self) -> Result<Batch, StorageError> {
         let Self { store, mut batch, keys, .. } = self;
         let shared = &*store.shared;
         let (current, lease_keys) = (shared.family(CURRENT), shared.family(LEASE_KEYS));
-        for (key, Returning { lease: before, record }) in keys {
+        for (key, RestoredKey { lease: before, record }) in keys {
             let lease = match &record {
                 None => {
                     batch.delete(current, &key);
@@ -216,13 +215,13 @@ impl<'a> Undone<'a> {
     }
 }
 
-/// The stored form of a record as it is without its lease.
+/// Encodes a record with its lease cleared.
 fn without_lease(header: &Record, value: StoredValue<'_>) -> Vec<u8> {
-    let here = match value {
-        StoredValue::Here(value) => Bytes::copy_from_slice(value),
-        StoredValue::Apart(_) => Bytes::new(),
+    let inline = match value {
+        StoredValue::Inline(value) => Bytes::copy_from_slice(value),
+        StoredValue::Separate(_) => Bytes::new(),
     };
     let mut stored = Vec::new();
-    Record { value: here, lease: 0, ..*header }.encode_to(value.len(), &mut stored);
+    Record { value: inline, lease: 0, ..*header }.encode_to(value.len(), &mut stored);
     stored
 }

@@ -1,98 +1,97 @@
-//! The keys and bytes that reads look at, counted, so that none goes on without end.
+//! Scan budgets, which limit the keys and bytes that a read may visit.
 //!
-//! An answer may be short and its read long: a count of all keys, a search for the newest one.
-//! The reader says how much it may look at, or is asked now and then whether to go on. Nothing
-//! here knows time.
+//! A small response can need a long scan, such as counting all keys or finding the newest one. The caller
+//! either sets a fixed budget or supplies a callback that is polled periodically. Nothing here depends on
+//! time.
 
 use std::cell::Cell;
 
 use crate::ReadError;
 
-/// The extent of a read between two questions: a few milliseconds of work.
-const BETWEEN_QUESTIONS: Extent = Extent { keys: 4_096, bytes: 4 << 20 };
+/// Work between two calls of the callback: a few milliseconds.
+const POLL_INTERVAL: Extent = Extent { keys: 4_096, bytes: 4 << 20 };
 
-/// A number of keys, with the bytes of them and their values.
+/// A number of keys and their total size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
-    /// Keys.
+    /// Number of keys.
     pub keys: u64,
     /// Bytes of keys and values.
     pub bytes: u64,
 }
 
 impl Extent {
-    /// Takes one key off; answers whether it was still there.
+    /// Deducts one key of `bytes`. Returns whether it fit.
     pub(super) fn take(&mut self, bytes: usize) -> bool {
-        let left = self.keys.checked_sub(1).zip(self.bytes.checked_sub(bytes as u64));
-        if let Some((keys, bytes)) = left {
+        let remaining = self.keys.checked_sub(1).zip(self.bytes.checked_sub(bytes as u64));
+        if let Some((keys, bytes)) = remaining {
             *self = Self { keys, bytes };
         }
-        left.is_some()
+        remaining.is_some()
     }
 }
 
-/// Counts what a read looks at, and ends it.
-pub struct Meter<'a> {
-    left: Cell<Extent>,
-    may_go_on: Option<&'a dyn Fn() -> bool>,
+/// Tracks what a read visits, and stops it when the budget is exhausted.
+pub struct ScanBudget<'a> {
+    remaining: Cell<Extent>,
+    may_continue: Option<&'a dyn Fn() -> bool>,
 }
 
-impl<'a> Meter<'a> {
-    /// For a read that may look at everything.
+impl<'a> ScanBudget<'a> {
+    /// Creates a budget without a limit.
     #[inline]
     pub fn unlimited() -> Self {
-        Self::of(Extent { keys: u64::MAX, bytes: u64::MAX })
+        Self::fixed(Extent { keys: u64::MAX, bytes: u64::MAX })
     }
 
-    /// For a read that may look at `most`. Equal stores end equal reads at the same key.
+    /// Creates a fixed budget of `max`. The same read on equal stores stops at the same key.
     #[inline]
-    pub fn of(most: Extent) -> Self {
-        Self { left: Cell::new(most), may_go_on: None }
+    pub fn fixed(max: Extent) -> Self {
+        Self { remaining: Cell::new(max), may_continue: None }
     }
 
-    /// For a read that asks every few thousand keys whether it `may_go_on`.
+    /// Creates a budget that polls `may_continue` every few thousand keys.
     #[inline]
-    pub fn asking(may_go_on: &'a dyn Fn() -> bool) -> Self {
-        Self { left: Cell::new(BETWEEN_QUESTIONS), may_go_on: Some(may_go_on) }
+    pub fn polled(may_continue: &'a dyn Fn() -> bool) -> Self {
+        Self { remaining: Cell::new(POLL_INTERVAL), may_continue: Some(may_continue) }
     }
 
-    /// Counts a key that is looked at, with the `bytes` of it and its value.
+    /// Counts a visited key whose key and value have `bytes`.
     ///
     /// # Errors
-    /// [`ReadError::Stopped`] when the read is to end.
+    /// [`ReadError::Stopped`] if the read must stop.
     #[inline]
     pub fn count(&self, bytes: usize) -> Result<(), ReadError> {
-        let mut left = self.left.get();
-        if !left.take(bytes) {
-            return self.ask();
+        let mut remaining = self.remaining.get();
+        if !remaining.take(bytes) {
+            return self.poll();
         }
-        self.left.set(left);
+        self.remaining.set(remaining);
         Ok(())
     }
 
-    /// Counts `keys` that were stepped over, of which nothing was looked at. They are no more than there may
-    /// be between two questions.
+    /// Counts `keys` that were skipped without being read. The number must not exceed one polling interval.
     ///
     /// # Errors
-    /// As [`Self::count`].
+    /// As for [`Self::count`].
     pub(super) fn count_keys(&self, keys: u64) -> Result<(), ReadError> {
-        let left = self.left.get();
-        let Some(keys) = left.keys.checked_sub(keys) else { return self.ask() };
-        self.left.set(Extent { keys, ..left });
+        let remaining = self.remaining.get();
+        let Some(keys) = remaining.keys.checked_sub(keys) else { return self.poll() };
+        self.remaining.set(Extent { keys, ..remaining });
         Ok(())
     }
 
-    /// Counts what is only met because it was not removed yet. When that happens differs
-    /// between equal stores, so it ends no read that must end alike on all of them.
+    /// Counts an entry that is only visited because it has not been reclaimed yet. Reclamation timing differs
+    /// between replicas, so this never counts against a fixed budget.
     pub(super) fn count_obsolete(&self) -> Result<(), ReadError> {
-        if self.may_go_on.is_some() { self.count(0) } else { Ok(()) }
+        if self.may_continue.is_some() { self.count(0) } else { Ok(()) }
     }
 
-    fn ask(&self) -> Result<(), ReadError> {
-        if !self.may_go_on.is_some_and(|may_go_on| may_go_on()) {
+    fn poll(&self) -> Result<(), ReadError> {
+        if !self.may_continue.is_some_and(|may_continue| may_continue()) {
             return Err(ReadError::Stopped);
         }
-        self.left.set(BETWEEN_QUESTIONS);
+        self.remaining.set(POLL_INTERVAL);
         Ok(())
     }
 }
@@ -102,27 +101,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_ends_where_its_extent_does() {
-        let meter = Meter::of(Extent { keys: 2, bytes: 100 });
-        assert!(meter.count(60).is_ok() && meter.count_obsolete().is_ok() && meter.count(40).is_ok());
-        assert!(matches!(meter.count(0), Err(ReadError::Stopped)));
-        let meter = Meter::of(Extent { keys: 9, bytes: 100 });
-        assert!(meter.count(60).is_ok() && meter.count(41).is_err());
-        assert!(Meter::unlimited().count(usize::MAX).is_ok());
+    fn fixed_budget_stops_read_at_limit() {
+        let scan_budget = ScanBudget::fixed(Extent { keys: 2, bytes: 100 });
+        assert!(
+            scan_budget.count(60).is_ok()
+                && scan_budget.count_obsolete().is_ok()
+                && scan_budget.count(40).is_ok()
+        );
+        assert!(matches!(scan_budget.count(0), Err(ReadError::Stopped)));
+        let scan_budget = ScanBudget::fixed(Extent { keys: 9, bytes: 100 });
+        assert!(scan_budget.count(60).is_ok() && scan_budget.count(41).is_err());
+        assert!(ScanBudget::unlimited().count(usize::MAX).is_ok());
     }
 
     #[test]
-    fn a_read_that_asks_goes_on_until_it_is_told_to_end() {
-        let asked = Cell::new(0);
-        let may_go_on = || {
-            asked.set(asked.get() + 1);
-            asked.get() < 3
+    fn polled_budget_stops_read_when_callback_returns_false() {
+        let polls = Cell::new(0);
+        let may_continue = || {
+            polls.set(polls.get() + 1);
+            polls.get() < 3
         };
-        let meter = Meter::asking(&may_go_on);
-        let looked_at = std::iter::repeat_with(|| meter.count(1)).take_while(Result::is_ok).count();
-        assert_eq!((asked.get(), looked_at as u64), (3, 3 * BETWEEN_QUESTIONS.keys + 2));
+        let scan_budget = ScanBudget::polled(&may_continue);
+        let visited = std::iter::repeat_with(|| scan_budget.count(1)).take_while(Result::is_ok).count();
+        assert_eq!((polls.get(), visited as u64), (3, 3 * POLL_INTERVAL.keys + 2));
         let always = || true;
-        let large = Meter::asking(&always);
+        let large = ScanBudget::polled(&always);
         assert!(large.count(1 << 30).is_ok() && large.count_obsolete().is_ok());
     }
 }

@@ -1,5 +1,5 @@
-//! The stored form of everything the MVCC engine keeps. `docs/design/storage-format.md` is its
-//! description; a change here without a new format version breaks old data.
+//! The on-disk encoding of the MVCC store, documented in `docs/design/storage-format.md`. Changing it without
+//! a new format version breaks existing data.
 
 use bytes::{BufMut, Bytes};
 use kvorum_core::codec::DecodeError;
@@ -7,72 +7,71 @@ use kvorum_core::command::{Alarm, AlarmKind};
 use twox_hash::XxHash3_64;
 
 use crate::alarm::Alarms;
-use crate::engine::{FamilySpec, Workload};
+use crate::engine::{ColumnFamilySpec, Workload};
 use crate::{Change, Lease, Record};
 
-/// The version of the state folder's format.
+/// The format version of the state directory.
 pub const FORMAT_VERSION: u32 = 1;
 /// The revision of an empty store, and the oldest that can ever be read.
 pub const OLDEST_REVISION: i64 = 1;
 /// The state hash of an empty store.
 pub(super) const EMPTY_HASH: u64 = 0;
 
-/// Key → newest record.
+/// Key → latest record.
 pub(super) const CURRENT: &str = "current";
-/// Escaped key, revision → the place of a change of the key among those of the revision. Only of
-/// [some changes](crate::history).
+/// Escaped key, revision → the sub revision of the key's change. Holds only [some changes](super::past).
 pub(super) const HISTORY: &str = "history";
-/// Revision → what changed, and what that replaced.
+/// Revision → the change and the record that it replaced.
 pub(super) const CHANGES: &str = "changes";
-/// Revision, key → a value that lies apart from its record.
+/// Revision, key → a large value, stored separately from its record.
 pub(super) const VALUES: &str = "values";
-/// Opaque entries of the layer above.
+/// The caller's idempotency table, opaque to the store.
 pub(super) const DEDUP: &str = "dedup";
-/// Lease id → what was promised.
+/// Lease id → TTL and expiry.
 pub(super) const LEASES: &str = "leases";
 /// Lease id, key → nothing.
 pub(super) const LEASE_KEYS: &str = "lease_keys";
-/// Named cells.
+/// Metadata keys.
 pub(super) const META: &str = "meta";
 
-pub(super) const FAMILIES: [FamilySpec; 8] = [
-    FamilySpec { name: CURRENT, workload: Workload::Lookup },
-    FamilySpec { name: HISTORY, workload: Workload::Scan },
-    FamilySpec { name: CHANGES, workload: Workload::Queue },
-    FamilySpec { name: VALUES, workload: Workload::Values },
-    FamilySpec { name: DEDUP, workload: Workload::Lookup },
-    FamilySpec { name: LEASES, workload: Workload::Lookup },
-    FamilySpec { name: LEASE_KEYS, workload: Workload::Scan },
-    FamilySpec { name: META, workload: Workload::Cells },
+pub(super) const FAMILIES: [ColumnFamilySpec; 8] = [
+    ColumnFamilySpec { name: CURRENT, workload: Workload::Lookup },
+    ColumnFamilySpec { name: HISTORY, workload: Workload::Scan },
+    ColumnFamilySpec { name: CHANGES, workload: Workload::Queue },
+    ColumnFamilySpec { name: VALUES, workload: Workload::Values },
+    ColumnFamilySpec { name: DEDUP, workload: Workload::Lookup },
+    ColumnFamilySpec { name: LEASES, workload: Workload::Lookup },
+    ColumnFamilySpec { name: LEASE_KEYS, workload: Workload::Scan },
+    ColumnFamilySpec { name: META, workload: Workload::Metadata },
 ];
 
-/// The cell with the format version.
-pub(super) const FORMAT_CELL: &[u8] = b"format";
-/// The cell with the [`Head`].
-pub(super) const HEAD_CELL: &[u8] = b"head";
-/// The cell with the lease clock.
-pub(super) const LEASE_CLOCK_CELL: &[u8] = b"lease_clock";
-/// The cell with the feature level, one byte; absent at first.
-pub(super) const FEATURE_LEVEL_CELL: &[u8] = b"feature_level";
-/// The cell with the raised alarms.
-pub(super) const ALARMS_CELL: &[u8] = b"alarms";
-/// The beginning of the cells of quotas; the prefix that has the quota follows.
-pub(super) const QUOTA_CELLS: &[u8] = b"quota/";
+/// Metadata key of the format version.
+pub(super) const FORMAT_KEY: &[u8] = b"format";
+/// Metadata key of the [`Head`].
+pub(super) const HEAD_KEY: &[u8] = b"head";
+/// Metadata key of the lease clock.
+pub(super) const LEASE_CLOCK_KEY: &[u8] = b"lease_clock";
+/// Metadata key of the one-byte feature level; initially absent.
+pub(super) const FEATURE_LEVEL_KEY: &[u8] = b"feature_level";
+/// Metadata key of the active alarms.
+pub(super) const ALARMS_KEY: &[u8] = b"alarms";
+/// Prefix of the quotas' metadata keys, followed by the quota's own prefix.
+pub(super) const QUOTA_KEY_PREFIX: &[u8] = b"quota/";
 
-/// The cell of a blob that the layer above calls `name`. The prefix keeps its
-/// names apart from the engine's own.
-pub(super) fn blob_cell(name: &str) -> Vec<u8> {
+/// Returns the metadata key of the caller's blob `name`. The prefix keeps these apart from the store's own
+/// keys.
+pub(super) fn blob_key(name: &str) -> Vec<u8> {
     [b"blob/", name.as_bytes()].concat()
 }
 
-/// The position of the store: changes with every batch.
+/// The store's current position, updated by every batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Head {
     /// The last main revision.
     pub(super) revision: i64,
-    /// The state hash after it.
+    /// The state hash at that revision.
     pub(super) hash: u64,
-    /// Revisions below can't be read. Zero until something is compacted.
+    /// The compacted revision, below which reads fail. Zero until the first compaction.
     pub(super) compacted: i64,
 }
 
@@ -81,7 +80,7 @@ const HEAD_BYTES: usize = 24;
 impl Head {
     pub(super) const EMPTY: Self = Self { revision: OLDEST_REVISION, hash: EMPTY_HASH, compacted: 0 };
 
-    /// The oldest revision that can be read.
+    /// Returns the oldest readable revision.
     pub(super) fn oldest(&self) -> i64 {
         self.compacted.max(OLDEST_REVISION)
     }
@@ -107,31 +106,31 @@ impl Head {
     }
 }
 
-/// Values from this length on lie apart from their records: lists that ask for no values don't read
-/// them, and what replaces a key names its former value instead of copying it.
-pub(super) const APART_BYTES: usize = 1 << 10;
+/// Values of at least this length are stored separately from their records. Keys-only reads then skip them,
+/// and a change references the replaced value instead of copying it.
+pub(super) const LARGE_VALUE_BYTES: usize = 1 << 10;
 
-/// A record with its value behind it.
-const WHOLE_VERSION: u8 = 1;
-/// A record whose value lies apart, with the value's length behind it.
-const APART_VERSION: u8 = 2;
-/// Bytes of a record before its value.
+/// Version byte of a record followed by its value.
+const INLINE_VERSION: u8 = 1;
+/// Version byte of a record followed by the length of its separately stored value.
+const SEPARATE_VERSION: u8 = 2;
+/// Size of a record's fixed header.
 pub(super) const RECORD_HEADER_BYTES: usize = 33;
 
 /// The value of a stored record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StoredValue<'a> {
-    /// It is here.
-    Here(&'a [u8]),
-    /// So many bytes lie apart.
-    Apart(usize),
+    /// The value is stored in the record.
+    Inline(&'a [u8]),
+    /// The value is stored separately, and has this length.
+    Separate(usize),
 }
 
 impl StoredValue<'_> {
     pub(super) fn len(&self) -> usize {
         match self {
-            Self::Here(value) => value.len(),
-            Self::Apart(length) => *length,
+            Self::Inline(value) => value.len(),
+            Self::Separate(length) => *length,
         }
     }
 }
@@ -141,14 +140,14 @@ pub(super) trait RecordCodec: Sized {
     /// Appends the fixed header.
     fn encode_header(&self, version: u8, out: &mut Vec<u8>);
 
-    /// Appends a fixed header, then the value to the end: the form that the state hash covers,
-    /// wherever the value lies.
-    fn encode_whole(&self, out: &mut Vec<u8>);
+    /// Appends the fixed header and the value. The state hash covers this encoding, wherever the value is
+    /// stored.
+    fn encode_inline(&self, out: &mut Vec<u8>);
 
-    /// Appends the stored form, if this is the length of its value.
+    /// Appends the on-disk encoding, given the `length` of the value.
     fn encode_to(&self, length: usize, out: &mut Vec<u8>);
 
-    /// Reads what [`Self::encode_to`] wrote, all but the value, which is left empty.
+    /// Decodes the output of [`Self::encode_to`] into a record with an empty value, and the stored value.
     fn decode(bytes: &[u8]) -> Result<(Self, StoredValue<'_>), DecodeError>;
 }
 
@@ -161,26 +160,26 @@ impl RecordCodec for Record {
         out.put_i64_le(self.lease);
     }
 
-    fn encode_whole(&self, out: &mut Vec<u8>) {
+    fn encode_inline(&self, out: &mut Vec<u8>) {
         out.reserve(RECORD_HEADER_BYTES + self.value.len());
-        self.encode_header(WHOLE_VERSION, out);
+        self.encode_header(INLINE_VERSION, out);
         out.extend_from_slice(&self.value);
     }
 
     fn encode_to(&self, length: usize, out: &mut Vec<u8>) {
-        if length >= APART_BYTES {
-            self.encode_header(APART_VERSION, out);
+        if length >= LARGE_VALUE_BYTES {
+            self.encode_header(SEPARATE_VERSION, out);
             out.put_u64_le(length as u64);
         } else {
-            self.encode_whole(out);
+            self.encode_inline(out);
         }
     }
 
     fn decode(bytes: &[u8]) -> Result<(Self, StoredValue<'_>), DecodeError> {
         let mut fields = Fields(bytes);
         let [version] = fields.array("record version")?;
-        if ![WHOLE_VERSION, APART_VERSION].contains(&version) {
-            return Err(DecodeError::Version { what: "record", found: version, known: APART_VERSION });
+        if ![INLINE_VERSION, SEPARATE_VERSION].contains(&version) {
+            return Err(DecodeError::Version { what: "record", found: version, known: SEPARATE_VERSION });
         }
         let header = Self {
             value: Bytes::new(),
@@ -189,26 +188,26 @@ impl RecordCodec for Record {
             version: i64::from_le_bytes(fields.array("version")?),
             lease: i64::from_le_bytes(fields.array("lease")?),
         };
-        if version == WHOLE_VERSION {
-            return Ok((header, StoredValue::Here(fields.0)));
+        if version == INLINE_VERSION {
+            return Ok((header, StoredValue::Inline(fields.0)));
         }
-        let length = u64::from_le_bytes(fields.array("value's length")?);
+        let length = u64::from_le_bytes(fields.array("value length")?);
         fields.finish()?;
-        Ok((header, StoredValue::Apart(usize::try_from(length).unwrap_or(usize::MAX))))
+        Ok((header, StoredValue::Separate(usize::try_from(length).unwrap_or(usize::MAX))))
     }
 }
 
-/// The bytes of a stored record with its value, wherever that lies.
-pub(super) fn whole_bytes(stored: &[u8]) -> usize {
+/// Returns the size of an encoded record including its value, wherever that is stored.
+pub(super) fn size_with_value(stored: &[u8]) -> usize {
     match Record::decode(stored) {
         Ok((_, value)) => RECORD_HEADER_BYTES + value.len(),
-        // Who reads it will say what is wrong with it.
+        // The decode error is reported when the record is read.
         Err(_) => stored.len(),
     }
 }
 
-/// The key of the value that the change of `key` at `revision` has set: big-endian, so that values are
-/// written in the order of their keys.
+/// Returns the key of the large value written to `key` at `revision`. The revision is big-endian, so values
+/// are written in key order.
 pub(super) fn value_key(revision: i64, key: &[u8]) -> Vec<u8> {
     [revision.to_be_bytes().as_slice(), key].concat()
 }
@@ -216,9 +215,9 @@ pub(super) fn value_key(revision: i64, key: &[u8]) -> Vec<u8> {
 /// The kind of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// It was set.
+    /// The key was set.
     Put,
-    /// It was removed.
+    /// The key was deleted.
     Delete,
 }
 
@@ -239,8 +238,8 @@ impl ChangeKind {
     }
 }
 
-/// The state hash after a change that followed on `hash`: the one at `(main, sub)`, which has left `record`
-/// in `key`, or nothing. `scratch` is room to work in.
+/// Returns the state hash that follows `hash` after the change at `(main, sub)`, which sets `key` to `record`
+/// or deletes it. `scratch` is a reusable buffer.
 pub(super) fn next_hash(
     scratch: &mut Vec<u8>,
     hash: u64,
@@ -256,12 +255,12 @@ pub(super) fn next_hash(
     scratch.push(kind.tag());
     kvorum_core::codec::put_bytes(scratch, key);
     if let Some(record) = record {
-        record.encode_whole(scratch);
+        record.encode_inline(scratch);
     }
     XxHash3_64::oneshot(scratch)
 }
 
-/// The key of a change: big-endian, so that byte order is revision order.
+/// Returns the key of a change. It is big-endian, so byte order is revision order.
 pub(super) fn change_key(main: i64, sub: u32) -> [u8; 12] {
     let mut out = [0; 12];
     let mut rest = out.as_mut_slice();
@@ -270,22 +269,22 @@ pub(super) fn change_key(main: i64, sub: u32) -> [u8; 12] {
     out
 }
 
-/// The bit in a change's first byte that says that the record which it has replaced stands behind.
+/// Flag in a change's first byte: the replaced record follows the key.
 const REPLACED: u8 = 0x10;
 
-/// A change as it is stored.
+/// A decoded entry of the change log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StoredChange<'a> {
     pub(super) kind: ChangeKind,
-    /// The state hash after it.
+    /// The state hash after this change.
     pub(super) hash: u64,
     pub(super) key: &'a [u8],
-    /// The stored form of the record that the key had before; none if it was absent.
+    /// The key's previous encoded record; `None` if it was absent.
     pub(super) replaced: Option<&'a [u8]>,
 }
 
 impl<'a> StoredChange<'a> {
-    /// Appends the stored form. `replaced` appends that of the record that was there before.
+    /// Appends the on-disk encoding. `replaced` appends the encoding of the previous record.
     pub(super) fn encode(
         out: &mut Vec<u8>,
         kind: ChangeKind,
@@ -312,7 +311,7 @@ impl<'a> StoredChange<'a> {
         let (key, replaced) = if tag & REPLACED == 0 {
             (fields.0, None)
         } else {
-            let need = u32::from_le_bytes(fields.array("length of the key")?) as usize;
+            let need = u32::from_le_bytes(fields.array("key length")?) as usize;
             let truncated = DecodeError::Truncated { field: "key", need, have: fields.0.len() };
             let (key, record) = fields.0.split_at_checked(need).ok_or(truncated)?;
             (key, Some(record))
@@ -323,11 +322,11 @@ impl<'a> StoredChange<'a> {
 
 impl Change {
     pub(super) fn decode(key: &[u8], value: &[u8]) -> Result<Self, DecodeError> {
-        Self::of(key, &StoredChange::decode(value)?)
+        Self::from_stored(key, &StoredChange::decode(value)?)
     }
 
-    /// The change that is stored as `stored` under `key`.
-    pub(super) fn of(key: &[u8], stored: &StoredChange<'_>) -> Result<Self, DecodeError> {
+    /// Builds a change from its `key` in the change log and its decoded entry.
+    pub(super) fn from_stored(key: &[u8], stored: &StoredChange<'_>) -> Result<Self, DecodeError> {
         let mut position = Fields(key);
         let main = i64::from_be_bytes(position.array("main revision")?);
         let sub = u32::from_be_bytes(position.array("sub revision")?);
@@ -337,8 +336,8 @@ impl Change {
     }
 }
 
-/// Reads the place of a change among those of its revision, which its entry in [`HISTORY`] holds.
-pub(super) fn decode_place(value: &[u8]) -> Result<u32, DecodeError> {
+/// Decodes the sub revision from a [`HISTORY`] entry.
+pub(super) fn decode_sub(value: &[u8]) -> Result<u32, DecodeError> {
     let mut fields = Fields(value);
     let sub = u32::from_le_bytes(fields.array("sub revision")?);
     fields.finish()?;
@@ -350,14 +349,13 @@ const ESCAPED_ZERO: u8 = 0xff;
 const TERMINATOR: u8 = 0x01;
 const PAST_TERMINATOR: u8 = 0x02;
 
-/// Appends `key` so that byte order stays key order whatever follows, even if
-/// one key is a prefix of another: a zero byte is escaped, and the end is marked
-/// by a pair that sorts before every continuation.
+/// Appends an order-preserving encoding of `key`, which stays ordered whatever follows it, even if one key is
+/// a prefix of another. Zero bytes are escaped, and the terminator sorts before every continuation.
 pub(super) fn escape_key(out: &mut Vec<u8>, key: &[u8]) {
     escape_with_end(out, key, TERMINATOR);
 }
 
-/// Appends what sorts after every entry of `key` and before those of later keys.
+/// Appends a key that sorts after all entries of `key` and before those of later keys.
 pub(super) fn escape_key_end(out: &mut Vec<u8>, key: &[u8]) {
     escape_with_end(out, key, PAST_TERMINATOR);
 }
@@ -375,15 +373,14 @@ fn escape_with_end(out: &mut Vec<u8>, key: &[u8], end: u8) {
     out.extend_from_slice(&[ESCAPE, end]);
 }
 
-/// Appends the history key of the change of `key` at `revision`. A command changes a key at most
-/// once, so this is unique.
+/// Appends the history key for the change to `key` at `revision`. It is unique, because a command changes a
+/// key at most once.
 pub(super) fn history_key(out: &mut Vec<u8>, key: &[u8], revision: i64) {
     escape_key(out, key);
     out.put_i64(revision);
 }
 
-/// Splits a history key: puts the plain key into `key` (instead of what was
-/// there) and returns the revision.
+/// Splits a history key: overwrites `key` with the unescaped key, and returns the revision.
 pub(super) fn split_history_key(stored: &[u8], key: &mut Vec<u8>) -> Result<i64, DecodeError> {
     key.clear();
     let mut rest = stored;
@@ -410,24 +407,24 @@ pub(super) fn split_history_key(stored: &[u8], key: &mut Vec<u8>) -> Result<i64,
     }
 }
 
-/// The key of a lease. With the sign bit turned, byte order is the order of ids.
+/// Returns the key of a lease. The sign bit is flipped, so byte order is id order.
 pub(super) fn lease_key(id: i64) -> [u8; 8] {
     (id.cast_unsigned() ^ (1 << 63)).to_be_bytes()
 }
 
-/// Appends the key of an attachment.
+/// Appends the attachment index key for `key` and the lease `id`.
 pub(super) fn attachment_key(out: &mut Vec<u8>, id: i64, key: &[u8]) {
     out.extend_from_slice(&lease_key(id));
     out.extend_from_slice(key);
 }
 
-/// The bytes before the plain key in the key of an attachment.
+/// Length of the lease id that prefixes an attachment index key.
 pub(super) const ATTACHMENT_PREFIX_BYTES: usize = 8;
 
 const LEASE_VERSION: u8 = 1;
 
 impl Lease {
-    /// The stored form, but for the id, which is its key.
+    /// Encodes the lease without its id, which is the key.
     pub(super) fn encode(&self) -> [u8; 18] {
         let mut out = [0; 18];
         let mut rest = out.as_mut_slice();
@@ -459,7 +456,7 @@ impl Lease {
     }
 }
 
-/// Reads the lease clock's cell.
+/// Decodes the stored lease clock.
 pub(super) fn decode_lease_clock(value: &[u8]) -> Result<u64, DecodeError> {
     let mut fields = Fields(value);
     let clock = u64::from_le_bytes(fields.array("lease clock")?);
@@ -470,7 +467,7 @@ pub(super) fn decode_lease_clock(value: &[u8]) -> Result<u64, DecodeError> {
 const ALARMS_VERSION: u8 = 1;
 
 impl Alarms {
-    /// The stored form: each alarm as kind and member, in their order, to the end.
+    /// Encodes a version byte followed by each alarm's kind and member, in sorted order.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = vec![ALARMS_VERSION];
         for Alarm { kind, member } in &self.0 {
@@ -515,12 +512,12 @@ impl Fields<'_> {
 
 #[cfg(test)]
 mod tests {
-    //! Stored forms round-trip, keep their order, and are fixed to the byte.
+    //! Checks that encodings round-trip, preserve order, and match the documented bytes.
 
     use super::*;
     use proptest::prelude::*;
 
-    /// Keys in which escapes, terminators and prefixes of one another are common.
+    /// Generates keys that are rich in escapes, terminators and shared prefixes.
     fn awkward_key() -> impl Strategy<Value = Vec<u8>> {
         proptest::collection::vec(
             prop_oneof![Just(0_u8), Just(1), Just(2), Just(0xfe), Just(0xff), any::<u8>()],
@@ -544,7 +541,7 @@ mod tests {
         }
 
         #[test]
-        fn the_end_of_a_key_sorts_between_it_and_the_next(a in awkward_key(), b in awkward_key()) {
+        fn key_end_sorts_between_key_and_its_successor(a in awkward_key(), b in awkward_key()) {
             let mut end = Vec::new();
             escape_key_end(&mut end, &a);
             prop_assert!(stored_history_key(&a, i64::MAX) < end);
@@ -563,7 +560,7 @@ mod tests {
 
         #[test]
         fn records_round_trip(
-            value in prop_oneof![any::<Vec<u8>>(), proptest::collection::vec(any::<u8>(), APART_BYTES - 1..APART_BYTES + 2)],
+            value in prop_oneof![any::<Vec<u8>>(), proptest::collection::vec(any::<u8>(), LARGE_VALUE_BYTES - 1..LARGE_VALUE_BYTES + 2)],
             create_revision in any::<i64>(),
             mod_revision in any::<i64>(),
             version in any::<i64>(),
@@ -572,13 +569,13 @@ mod tests {
             let record = Record { value: value.into(), create_revision, mod_revision, version, lease };
             let mut out = Vec::new();
             record.encode_to(record.value.len(), &mut out);
-            prop_assert_eq!(whole_bytes(&out), RECORD_HEADER_BYTES + record.value.len());
+            prop_assert_eq!(size_with_value(&out), RECORD_HEADER_BYTES + record.value.len());
             let (header, value) = Record::decode(&out).unwrap();
             prop_assert_eq!(&header, &Record { value: Bytes::new(), ..record.clone() });
-            let expected = if record.value.len() >= APART_BYTES {
-                StoredValue::Apart(record.value.len())
+            let expected = if record.value.len() >= LARGE_VALUE_BYTES {
+                StoredValue::Separate(record.value.len())
             } else {
-                StoredValue::Here(&record.value)
+                StoredValue::Inline(&record.value)
             };
             prop_assert_eq!(value, expected);
         }
@@ -629,7 +626,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_decode_or_are_refused(input in any::<Vec<u8>>(), key in any::<Vec<u8>>()) {
+        fn decoding_arbitrary_bytes_never_panics(input in any::<Vec<u8>>(), key in any::<Vec<u8>>()) {
             let _ = Lease::decode(&key, &input);
             let _ = decode_lease_clock(&input);
             let _ = Alarms::decode(&input);
@@ -637,12 +634,12 @@ mod tests {
             let _ = Head::decode(&input);
             let _ = Change::decode(&key, &input);
             let _ = split_history_key(&input, &mut Vec::new());
-            let _ = decode_place(&input);
+            let _ = decode_sub(&input);
         }
     }
 
     #[test]
-    fn stored_bytes_are_those_of_the_format_description() {
+    fn encoding_matches_format_documentation() {
         let record = Record {
             value: Bytes::from_static(b"v"),
             create_revision: 2,
@@ -683,10 +680,10 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_an_unknown_version_is_refused() {
+    fn unknown_record_version_is_rejected() {
         assert_eq!(
             Record::decode(&[9; 40]),
-            Err(DecodeError::Version { what: "record", found: 9, known: APART_VERSION })
+            Err(DecodeError::Version { what: "record", found: 9, known: SEPARATE_VERSION })
         );
     }
 }

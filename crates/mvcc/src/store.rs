@@ -1,4 +1,4 @@
-//! The store as a whole: opening it, where it is, and its upkeep.
+//! The [`Store`] handle: opening, the current position, and maintenance.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,93 +15,92 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::alarm::Alarms;
 use crate::compaction::Reclaimer;
-use crate::count_cache::Counts;
-use crate::engine::{Batch, Db, Family, Journal};
+use crate::count_cache::CountCache;
+use crate::engine::{Batch, ColumnFamily, Db, Wal};
 use crate::quota::{self, Quotas};
-use crate::record_cache::Newest;
-use crate::schema::{self, FORMAT_CELL, FORMAT_VERSION, HEAD_CELL, Head};
+use crate::record_cache::RecordCache;
+use crate::schema::{self, FORMAT_KEY, FORMAT_VERSION, HEAD_KEY, Head};
 use crate::{EngineOptions, MemoryUsage, WriteSession, feature_level};
 
-/// A multi-version store in a folder of its own. Clones share it; the folder is
-/// released when the last one is gone.
+/// A multi-version store in its own directory. Clones share the store, and the directory is released when the
+/// last one is dropped.
 #[derive(Clone)]
 pub struct Store {
     pub(super) shared: Arc<Shared>,
 }
 
 pub(super) struct Shared {
-    /// First, because it must have let go of the database before that is closed.
+    /// Declared first, so that it releases the database before that is closed.
     reclaimer: Option<Reclaimer>,
     pub(super) db: Arc<Db>,
-    pub(super) newest: Newest,
-    pub(super) counts: Counts,
-    /// The head of the last batch that is known to be visible.
+    pub(super) record_cache: RecordCache,
+    pub(super) counts: CountCache,
+    /// The head of the last batch known to be visible.
     head: ArcSwap<Head>,
-    /// The revision of the last batch that began to become visible.
+    /// The revision of the last batch whose commit has started.
     committing: AtomicI64,
-    /// The alarms that are raised as of the last visible batch.
+    /// The active alarms as of the last visible batch.
     pub(super) alarms: ArcSwap<Alarms>,
     /// The quotas as of the last visible batch.
     pub(super) quotas: ArcSwap<Quotas>,
     /// The feature level as of the last visible batch.
     pub(super) feature_level: AtomicU8,
-    /// Up to which key leases have none any more, of those that take none and have too many to
-    /// lose at once. Removed entries stay in the way of a scan for some time.
+    /// For each lease whose keys are being deleted in chunks, the key up to which none remain. Lets scans
+    /// skip the tombstones.
     pub(super) swept: Mutex<BTreeMap<i64, Bytes>>,
-    /// By prefix, a key before which there is no dedup entry of the prefix, as of the last visible
-    /// batch. Removed entries stay in the way of a scan too.
+    /// For each prefix, a key before which no dedup entry remains, as of the last visible batch. Lets scans
+    /// skip the tombstones.
     pub(super) dedup_fronts: Mutex<BTreeMap<Bytes, Bytes>>,
-    /// The bytes of the last batch, which the next one is likely to have too.
-    pub(super) batch_bytes: AtomicUsize,
-    turnstile: Turnstile,
+    /// Capacity to preallocate for the next batch, based on the size of the last one.
+    pub(super) batch_capacity: AtomicUsize,
+    write_lock: WriteLock,
 }
 
 impl Store {
-    /// Opens the store in `dir`, and creates it first if there is none.
+    /// Opens the store in `dir`, creating it if necessary.
     ///
     /// # Errors
-    /// When the folder can't be used, is open elsewhere, is damaged, or has a
-    /// format that this release does not know.
+    /// [`StorageError`] if the directory is unusable, already open or corrupt, or has a format that this
+    /// release does not support.
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<Self, StorageError> {
-        let (options, newest_bytes) = parted(options);
-        let db = Db::open(dir, &schema::FAMILIES, Journal::External, &options)?;
+        let (options, record_cache_bytes) = split_cache(options);
+        let db = Db::open(dir, &schema::FAMILIES, Wal::External, &options)?;
         let head = match stored_head(&db, dir)? {
             Some(head) => head,
             None => initialize(&db)?,
         };
         let db = Arc::new(db);
         let reclaimer = Reclaimer::start(Arc::clone(&db), head.compacted)?;
-        Self::new(db, Newest::new(newest_bytes), head, Some(reclaimer))
+        Self::new(db, RecordCache::new(record_cache_bytes), head, Some(reclaimer))
     }
 
-    /// Opens an existing store for reading and changes no file of it: for a look
-    /// into a checkpoint.
+    /// Opens an existing store read-only, without modifying any file. Used to inspect a checkpoint.
     ///
     /// # Errors
-    /// As [`Self::open`], and when there is no store.
+    /// As for [`Self::open`], and [`StorageError::Database`] if there is no store.
     pub fn open_read_only(dir: &Path, options: &EngineOptions) -> Result<Self, StorageError> {
-        let db = Db::open_read_only(dir, &schema::FAMILIES, Journal::External, options)?;
-        let head =
-            stored_head(&db, dir)?.ok_or_else(|| refusal(format!("{} holds no state yet", dir.display())))?;
-        // Nothing is written, so that nothing is noted.
-        Self::new(Arc::new(db), Newest::new(0), head, None)
+        let db = Db::open_read_only(dir, &schema::FAMILIES, Wal::External, options)?;
+        let head = stored_head(&db, dir)?
+            .ok_or_else(|| open_error(format!("{} holds no state yet", dir.display())))?;
+        // Only writes fill the record cache, so it needs no capacity.
+        Self::new(Arc::new(db), RecordCache::new(0), head, None)
     }
 
     fn new(
         db: Arc<Db>,
-        newest: Newest,
+        record_cache: RecordCache,
         head: Head,
         reclaimer: Option<Reclaimer>,
     ) -> Result<Self, StorageError> {
-        let alarms = Alarms::stored(&db)?;
+        let alarms = Alarms::load(&db)?;
         let quotas = quota::stored(&db)?;
-        let feature_level = feature_level::stored(&db)?;
+        let feature_level = feature_level::load(&db)?;
         Ok(Self {
             shared: Arc::new(Shared {
                 reclaimer,
                 db,
-                newest,
-                counts: Counts::default(),
+                record_cache,
+                counts: CountCache::default(),
                 head: ArcSwap::from_pointee(head),
                 committing: AtomicI64::new(head.revision),
                 alarms: ArcSwap::from_pointee(alarms),
@@ -109,127 +108,124 @@ impl Store {
                 feature_level: AtomicU8::new(feature_level),
                 swept: Mutex::default(),
                 dedup_fronts: Mutex::default(),
-                batch_bytes: AtomicUsize::new(0),
-                turnstile: Turnstile::default(),
+                batch_capacity: AtomicUsize::new(0),
+                write_lock: WriteLock::default(),
             }),
         })
     }
 
-    /// The last revision. Everything up to it can be read.
+    /// Returns the current revision.
     pub fn revision(&self) -> i64 {
         self.shared.head().revision
     }
 
-    /// The last revision and the state hash after it. Replicas at the same
-    /// revision have the same hash, or one of them is wrong.
+    /// Returns the current revision and its state hash. Replicas at the same revision have the same hash
+    /// unless one is corrupt.
     pub fn state_hash(&self) -> (i64, u64) {
         let head = self.shared.head();
         (head.revision, head.hash)
     }
 
-    /// The revision below which nothing can be read; zero if nothing was
-    /// compacted.
+    /// Returns the compacted revision, or 0 if nothing has been compacted.
     pub fn compacted_revision(&self) -> i64 {
         self.shared.head().compacted
     }
 
-    /// Waits until all that was compacted up to now is removed, but not past
-    /// `until`; answers whether it is.
+    /// Waits until all compacted history is reclaimed. Returns `false` if `until` passes first.
     ///
     /// # Errors
-    /// When the storage failed meanwhile.
+    /// [`StorageError`] if reclamation failed.
     pub fn wait_reclaimed(&self, until: Instant) -> Result<bool, StorageError> {
         let compacted = self.compacted_revision();
-        // A store that is open for reading only removes nothing.
+        // A read-only store reclaims nothing.
         self.shared.reclaimer.as_ref().map_or(Ok(false), |reclaimer| reclaimer.wait(compacted, until))
     }
 
-    /// How many former values and deletions compactions have removed since the store was opened.
+    /// Returns the number of old versions and tombstones reclaimed since the store was opened.
     pub fn compacted_versions(&self) -> u64 {
         self.shared.reclaimer.as_ref().map_or(0, Reclaimer::versions)
     }
 
-    /// A blob that was stored under `name` by [`WriteSession::set_meta`].
+    /// Returns the blob stored under `name` by [`WriteSession::set_meta`].
     pub fn meta(&self, name: &str) -> Result<Option<Bytes>, StorageError> {
-        let found = self.shared.db.get(self.shared.family(schema::META), &schema::blob_cell(name))?;
+        let found = self.shared.db.get(self.shared.family(schema::META), &schema::blob_key(name))?;
         Ok(found.map(|bytes| Bytes::copy_from_slice(&bytes)))
     }
 
-    /// The entry that was stored under `key` by [`WriteSession::dedup_put`].
+    /// Returns the entry stored under `key` by [`WriteSession::dedup_put`].
     pub fn dedup(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let found = self.shared.db.get(self.shared.family(schema::DEDUP), key)?;
         Ok(found.map(|bytes| Bytes::copy_from_slice(&bytes)))
     }
 
-    /// The blob of this name that a crash right now would leave: whatever was
-    /// applied after it has to be applied again then, and nothing before it.
+    /// Returns the version of the blob `name` that would survive a crash now. Only the batches after that
+    /// version would have to be replayed.
     pub fn durable_meta(&self, name: &str) -> Result<Option<Bytes>, StorageError> {
         let meta = self.shared.family(schema::META);
-        let found = self.shared.db.get_durable(meta, &schema::blob_cell(name))?;
+        let found = self.shared.db.get_durable(meta, &schema::blob_key(name))?;
         Ok(found.map(|bytes| Bytes::copy_from_slice(&bytes)))
     }
 
-    /// Starts the next batch. There is one session at a time: waits for the one
-    /// before to end.
+    /// Starts a write session, blocking until the previous one has ended.
     pub fn begin(&self) -> WriteSession<'_> {
         WriteSession::new(&self.shared)
     }
 
-    /// Makes all committed batches survive a crash, and waits for it.
+    /// Blocks until all committed batches are durable.
     ///
     /// # Errors
-    /// As [`WriteSession::commit`].
+    /// As for [`WriteSession::commit`].
     pub fn flush(&self) -> Result<(), StorageError> {
         self.shared.db.flush()
     }
 
-    /// Builds a copy of the store at its present state in `dir`, which must not
-    /// exist: hard links, whatever the size. Reads and writes go on meanwhile.
+    /// Creates a checkpoint of the current state in `dir`, which must not exist. It uses hard links, so it is
+    /// cheap at any size, and does not block reads or writes.
     pub fn checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
         self.shared.db.checkpoint(dir)
     }
 
-    /// Bytes of the store's data files.
+    /// Returns the size of the store's data files in bytes.
     pub fn disk_bytes(&self) -> u64 {
         self.shared.db.disk_bytes()
     }
 
-    /// Roughly the bytes that its data takes: keys, values and the past that was not compacted. Files that
-    /// only wait to be merged don't count, so that this shrinks with deletions and a compaction alone.
+    /// Returns the approximate size of the live data: keys, values and uncompacted history. Data that only
+    /// awaits RocksDB compaction is excluded, so deleting keys and compacting is enough to reduce it.
     ///
-    /// With `counted_up_to` the answer is exact as long as it is no larger, at the cost of reading that much.
+    /// With `counted_up_to`, the result is exact up to that size, at the cost of reading that much data.
     pub fn kept_bytes(&self, counted_up_to: Option<u64>) -> u64 {
         let db = &self.shared.db;
-        let Some(most) = counted_up_to else { return db.kept_bytes() };
-        // Idempotency keys go only with further writes, so they could keep an alarm raised for good.
-        db.counted_bytes(most, schema::DEDUP).unwrap_or_else(|| db.kept_bytes().max(most))
+        let Some(max) = counted_up_to else { return db.estimated_live_bytes() };
+        // Exclude idempotency keys. Only further writes expire them, so they could keep an alarm active
+        // forever.
+        db.exact_bytes(max, schema::DEDUP).unwrap_or_else(|| db.estimated_live_bytes().max(max))
     }
 
-    /// Roughly how many keys there are.
+    /// Returns the approximate number of keys.
     pub fn approximate_keys(&self) -> u64 {
         self.shared.db.approximate_keys(self.shared.family(schema::CURRENT))
     }
 
-    /// The memory that the store takes.
+    /// Returns the store's memory usage.
     pub fn memory_bytes(&self) -> MemoryUsage {
         self.shared.db.memory()
     }
 
-    /// Why nothing more is written, if an earlier write failed.
+    /// Returns the earlier write error that poisoned the store, if any.
     pub fn poison(&self) -> Option<&StorageError> {
         self.shared.db.poison()
     }
 
-    /// Leaves out the flush when the last handle is dropped: for a store whose folder goes then.
+    /// Skips the flush when the last handle is dropped. Use it when the directory is about to be deleted.
     pub fn abandon(&self) {
         self.shared.db.abandon();
     }
 
-    /// Flushes, and gives up this handle. (Dropping the last handle flushes too,
-    /// but can't tell when it fails.)
+    /// Flushes and drops this handle. Dropping the last handle also flushes, but cannot report an error.
     ///
     /// # Errors
-    /// As [`Self::flush`].
+    /// As for [`Self::flush`].
     pub fn close(self) -> Result<(), StorageError> {
         self.flush()
     }
@@ -242,7 +238,7 @@ impl fmt::Debug for Store {
 }
 
 impl Shared {
-    pub(super) fn family(&self, name: &str) -> Family<'_> {
+    pub(super) fn family(&self, name: &str) -> ColumnFamily<'_> {
         self.db.family(name)
     }
 
@@ -250,16 +246,15 @@ impl Shared {
         **self.head.load()
     }
 
-    /// True if no batch after `revision` had begun to become visible.
+    /// Returns whether no batch after `revision` has started to commit.
     ///
-    /// Call it after reading: a read that saw a batch sees the mark that was set
-    /// before it.
+    /// Call it after the read. The marker is set before a batch is written, so a read that saw the batch also
+    /// sees the marker.
     pub(super) fn is_settled_at(&self, revision: i64) -> bool {
         self.committing.load(Ordering::SeqCst) == revision
     }
 
-    /// Makes a batch visible, and then its head known, with the alarms and the
-    /// quotas if it changed them.
+    /// Writes a batch and then publishes its head, along with the alarms and quotas if it changed them.
     pub(super) fn commit(
         &self,
         batch: Batch,
@@ -268,7 +263,7 @@ impl Shared {
         quotas: Option<Arc<Quotas>>,
     ) -> Result<(), StorageError> {
         self.committing.store(head.revision, Ordering::SeqCst);
-        // First: a reader who finds the batch may make its head known.
+        // Store the quotas first, because a reader that sees the batch may publish its head.
         if let Some(quotas) = quotas {
             self.quotas.store(quotas);
         }
@@ -276,7 +271,7 @@ impl Shared {
         if let Some(alarms) = alarms {
             self.alarms.store(Arc::new(alarms));
         }
-        // Only now: whoever is told a revision must find it.
+        // Publish only after the write: a client that learns a revision must be able to read it.
         self.publish(head);
         if let Some(reclaimer) = &self.reclaimer {
             reclaimer.request(head.compacted);
@@ -284,70 +279,73 @@ impl Shared {
         Ok(())
     }
 
-    /// Makes a head known that was found to be visible: by the writer, or by a
-    /// reader that came between the writer's two steps.
+    /// Publishes a head whose batch is visible. Called by the writer, or by a reader that saw the batch
+    /// before the writer published it.
     pub(super) fn publish(&self, head: Head) {
         let order = |head: &Head| (head.revision, head.compacted);
         self.head.rcu(|known| if order(known) < order(&head) { Arc::new(head) } else { Arc::clone(known) });
     }
 
-    pub(super) fn take_turn(&self) -> Turn<'_> {
-        self.turnstile.enter()
+    pub(super) fn lock_for_write(&self) -> WriteGuard<'_> {
+        self.write_lock.lock()
     }
 }
 
-/// Lets one session in at a time. Unlike a mutex's guard, a [`Turn`] may move to
-/// another thread, as an async task does.
+/// Admits one write session at a time. Unlike a mutex guard, a [`WriteGuard`] can move between threads, as
+/// async tasks do.
 #[derive(Default)]
-struct Turnstile {
-    occupied: Mutex<bool>,
-    freed: Condvar,
+struct WriteLock {
+    locked: Mutex<bool>,
+    released: Condvar,
 }
 
-impl Turnstile {
-    fn enter(&self) -> Turn<'_> {
-        let mut occupied = self.occupied.lock();
-        while *occupied {
-            self.freed.wait(&mut occupied);
+impl WriteLock {
+    fn lock(&self) -> WriteGuard<'_> {
+        let mut locked = self.locked.lock();
+        while *locked {
+            self.released.wait(&mut locked);
         }
-        *occupied = true;
-        Turn { turnstile: self }
+        *locked = true;
+        WriteGuard { write_lock: self }
     }
 }
 
-/// The right to write, until it is dropped.
-pub(super) struct Turn<'a> {
-    turnstile: &'a Turnstile,
+/// Exclusive write access, released on drop.
+pub(super) struct WriteGuard<'a> {
+    write_lock: &'a WriteLock,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        *self.turnstile.occupied.lock() = false;
-        self.turnstile.freed.notify_one();
+        *self.write_lock.locked.lock() = false;
+        self.write_lock.released.notify_one();
     }
 }
 
-/// The share of the memory for what was read or written last that whole records take.
-const NEWEST_SHARE: usize = 4;
+/// The record cache gets one part in this many of the configured cache size.
+const RECORD_CACHE_DIVISOR: usize = 4;
 
-/// The options of the database, and the bytes that are left for the newest records.
-fn parted(options: &EngineOptions) -> (EngineOptions, usize) {
-    let newest = options.block_cache_bytes / NEWEST_SHARE;
-    (EngineOptions { block_cache_bytes: options.block_cache_bytes - newest, ..options.clone() }, newest)
+/// Splits the cache size. Returns the database options and the record cache's capacity in bytes.
+fn split_cache(options: &EngineOptions) -> (EngineOptions, usize) {
+    let record_bytes = options.block_cache_bytes / RECORD_CACHE_DIVISOR;
+    (
+        EngineOptions { block_cache_bytes: options.block_cache_bytes - record_bytes, ..options.clone() },
+        record_bytes,
+    )
 }
 
-/// The head of the stored state; `None` if nothing was stored yet.
+/// Loads the stored head, or returns `None` for a new store.
 fn stored_head(db: &Db, dir: &Path) -> Result<Option<Head>, StorageError> {
     let meta = db.family(schema::META);
     let head = db
-        .get(meta, HEAD_CELL)?
+        .get(meta, HEAD_KEY)?
         .map(|bytes| Head::decode(&bytes))
         .transpose()
         .map_err(|source| StorageError::Corrupt { what: "the state's head", source })?;
-    let Some(format) = db.get(meta, FORMAT_CELL)? else {
+    let Some(format) = db.get(meta, FORMAT_KEY)? else {
         return match head {
             None => Ok(None),
-            Some(_) => Err(refusal(format!("{} holds state without a format version", dir.display()))),
+            Some(_) => Err(open_error(format!("{} holds state without a format version", dir.display()))),
         };
     };
     let format =
@@ -356,26 +354,26 @@ fn stored_head(db: &Db, dir: &Path) -> Result<Option<Head>, StorageError> {
             source: DecodeError::Truncated { field: "format version", need: 4, have: format.len() },
         })?;
     if format != FORMAT_VERSION {
-        return Err(refusal(format!(
+        return Err(open_error(format!(
             "{} has format version {format}, but this release reads {FORMAT_VERSION}; use the release that wrote it or a newer one",
             dir.display()
         )));
     }
     match head {
         Some(head) => Ok(Some(head)),
-        None => Err(refusal(format!("{} holds state without a revision", dir.display()))),
+        None => Err(open_error(format!("{} holds state without a revision", dir.display()))),
     }
 }
 
 fn initialize(db: &Db) -> Result<Head, StorageError> {
     let meta = db.family(schema::META);
     let mut batch = Batch::new();
-    batch.put(meta, FORMAT_CELL, &FORMAT_VERSION.to_le_bytes());
-    batch.put(meta, HEAD_CELL, &Head::EMPTY.encode());
+    batch.put(meta, FORMAT_KEY, &FORMAT_VERSION.to_le_bytes());
+    batch.put(meta, HEAD_KEY, &Head::EMPTY.encode());
     db.write_synced(batch)?;
     Ok(Head::EMPTY)
 }
 
-fn refusal(reason: String) -> StorageError {
+fn open_error(reason: String) -> StorageError {
     StorageError::Database { action: "opening the state", reason }
 }

@@ -1,5 +1,5 @@
-//! The store beside a plain model that keeps every version of every key in
-//! memory: whatever the commands, restarts and crashes, both answer the same.
+//! Model tests: the store must return the same results as an in-memory model of every version, across
+//! commands, restarts and crashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -9,8 +9,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use crate::engine::tests::{copy_folder, removed_on_the_way};
-use crate::engine::{Batch, Db, Journal};
+use crate::engine::tests::{copy_dir, count_skipped_tombstones};
+use crate::engine::{Batch, Db, Wal};
 use crate::*;
 
 mod bulk_load;
@@ -26,10 +26,10 @@ mod versions;
 
 use model::{Model, Op, Step, query, steps};
 
-const ANYTHING: RangeQuery = RangeQuery::ALL;
+const ALL_KEYS: RangeQuery = RangeQuery::ALL;
 
 fn small() -> EngineOptions {
-    EngineOptions::of(1 << 20, 1 << 19)
+    EngineOptions::new(1 << 20, 1 << 19)
 }
 
 fn open(dir: &Path) -> Store {
@@ -60,7 +60,7 @@ fn value(store: &Store, key: &str, at: Option<i64>) -> Option<Bytes> {
     store.get(key.as_bytes(), at).unwrap().record.map(|record| record.value)
 }
 
-/// Applies one batch to both and compares every answer.
+/// Applies one batch to the store and the model, and compares every result.
 fn apply(store: &Store, model: &mut Model, ops: &[Op], applied: u64) {
     let mut session = store.begin();
     for op in ops {
@@ -70,7 +70,10 @@ fn apply(store: &Store, model: &mut Model, ops: &[Op], applied: u64) {
                 let created = model.get(key, model.revision).is_none();
                 let record = model.put(key, value, *lease);
                 let done = session.put(key.clone(), value.clone(), *lease).unwrap();
-                assert_eq!(done, PutDone { revision: record.mod_revision, created, version: record.version });
+                assert_eq!(
+                    done,
+                    PutResult { revision: record.mod_revision, created, version: record.version }
+                );
             }
             Op::Delete(key) => {
                 let expected = model.delete(key).map(|_| model.revision);
@@ -101,18 +104,19 @@ fn assert_equal(store: &Store, model: &Model, queries: &[RangeQuery]) {
             let lookup = store.get(key, Some(at)).unwrap();
             assert_eq!(lookup.record, model.get(key, at), "{key:?} at {at}");
         }
-        let everything = store.range(&RangeQuery { at: Some(at), ..ANYTHING }, &Meter::unlimited()).unwrap();
-        assert_eq!(everything.items, model.range(&ANYTHING, at), "all keys at {at}");
+        let everything =
+            store.range(&RangeQuery { at: Some(at), ..ALL_KEYS }, &ScanBudget::unlimited()).unwrap();
+        assert_eq!(everything.items, model.range(&ALL_KEYS, at), "all keys at {at}");
     }
     for key in model.keys() {
         let lookup = store.get(key, None).unwrap();
         assert_eq!(lookup, Lookup { revision: model.revision, record: model.get(key, model.revision) });
     }
     for query in queries {
-        // The strategy knows no revisions: fold what it chose into the range.
+        // The strategy does not know the valid revisions, so map its choice into their range.
         let at = query.at.map(|at| model.oldest + at.rem_euclid(model.revision - model.oldest + 1));
         let query = RangeQuery { at, ..query.clone() };
-        assert_eq!(store.range(&query, &Meter::unlimited()).unwrap(), model.page(&query), "{query:?}");
+        assert_eq!(store.range(&query, &ScanBudget::unlimited()).unwrap(), model.page(&query), "{query:?}");
     }
     for (change, expected) in store.changes(model.oldest, usize::MAX).unwrap().iter().zip(&model.changes) {
         assert_eq!(
@@ -127,7 +131,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn the_store_answers_as_the_model_across_restarts_and_crashes(
+    fn store_matches_model_across_restarts_and_crashes(
         steps in steps(),
         queries in vec(query(), 1..12),
     ) {
@@ -158,12 +162,12 @@ proptest! {
                 Step::Crash => {
                     let copy = root.path().join((number + 1).to_string());
                     store.shared.db.keep_obsolete_files();
-                    copy_folder(&dir, &copy);
+                    copy_dir(&dir, &copy);
                     drop(store);
                     dir = copy;
                     store = open(&dir);
-                    // Some batches may be lost, but those that are kept are the
-                    // first ones, whole, and the blob tells how many.
+                    // A crash may lose the last batches. The survivors are a prefix of whole batches, and the
+                    // blob says how many.
                     models.truncate(applied(&store) as usize + 1);
                 }
             }
@@ -173,7 +177,7 @@ proptest! {
     }
 
     #[test]
-    fn equal_commands_give_equal_hashes_whatever_the_batches_and_restarts(
+    fn state_hash_is_independent_of_batching_and_restarts(
         ops in vec(model::op(), 1..40),
         split in 1_usize..40,
     ) {
@@ -233,7 +237,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn the_first_dedup_entry_is_the_same_whether_or_not_its_place_is_remembered(
+    fn dedup_first_matches_uncached_lookup(
         sessions in vec((vec((vec(0_u8..3, 0..4), 0_u8..4), 0..8), 0_u8..8), 1..20),
         prefixes in vec(vec(0_u8..3, 0..2), 1..3),
     ) {
@@ -252,7 +256,7 @@ proptest! {
                         session.dedup_delete(key.clone().into());
                         expected.remove(&key);
                     }
-                    // From the front, as those who remove what is due.
+                    // Remove from the front, as expiry does.
                     _ => {
                         let Some((first, _)) = session.dedup_first(&prefixes[0]).unwrap() else { continue };
                         expected.remove(&first[..]);
@@ -281,7 +285,7 @@ proptest! {
 }
 
 #[test]
-fn dedup_entries_that_were_removed_from_the_front_are_not_stepped_over() {
+fn dedup_first_skips_tombstones_at_front() {
     const COUNT: u32 = 300;
     let (_dir, store) = fresh();
     let key = |number: u32| Bytes::from([b"e".as_slice(), &number.to_be_bytes()].concat());
@@ -293,37 +297,37 @@ fn dedup_entries_that_were_removed_from_the_front_are_not_stepped_over() {
     session.commit().unwrap();
     for number in 0..COUNT {
         let mut session = store.begin();
-        let (first, removed) = removed_on_the_way(|| session.dedup_first(b"e").unwrap());
+        let (first, removed) = count_skipped_tombstones(|| session.dedup_first(b"e").unwrap());
         assert_eq!(first.unwrap().0, key(number));
-        assert!(removed <= 1, "{removed} removed entries before {number}");
+        assert!(removed <= 1, "{removed} tombstones before {number}");
         session.dedup_delete(key(number));
         session.dedup_delete([b"t".as_slice(), &number.to_be_bytes()].concat().into());
         session.commit().unwrap();
     }
     let mut session = store.begin();
-    let (_, removed) = removed_on_the_way(|| session.dedup_from(b"e", b"e").unwrap());
+    let (_, removed) = count_skipped_tombstones(|| session.dedup_from(b"e", b"e").unwrap());
     assert!(removed >= u64::from(COUNT), "{removed}");
-    // The last one goes, and nothing of another prefix is met behind it.
+    // After the last entry is removed, the scan does not run into another prefix.
     session.dedup_delete(key(COUNT));
-    let (first, removed) = removed_on_the_way(|| session.dedup_first(b"e").unwrap());
+    let (first, removed) = count_skipped_tombstones(|| session.dedup_first(b"e").unwrap());
     assert!(first.is_none() && removed <= 2, "{removed}");
 }
 
 #[test]
-fn an_empty_store_is_at_revision_one_and_reads_as_empty() {
+fn empty_store_is_at_revision_one() {
     let (dir, store) = fresh();
     let hash = store.state_hash();
     assert_eq!((hash.0, store.compacted_revision(), store.hash_at(1).unwrap()), (1, 0, hash.1));
     assert_eq!(store.get(b"k", None).unwrap(), Lookup { revision: 1, record: None });
     assert_eq!(store.get(b"k", Some(1)).unwrap(), Lookup { revision: 1, record: None });
-    assert_eq!(store.range(&ANYTHING, &Meter::unlimited()).unwrap().items, []);
+    assert_eq!(store.range(&ALL_KEYS, &ScanBudget::unlimited()).unwrap().items, []);
     assert_eq!(store.changes(1, 10).unwrap(), []);
     drop(store);
     assert_eq!(open(dir.path()).state_hash(), hash);
 }
 
 #[test]
-fn deleting_an_absent_key_takes_no_revision() {
+fn delete_of_absent_key_takes_no_revision() {
     let (_dir, store) = fresh();
     assert_eq!(delete(&store, "k"), None);
     assert_eq!(put(&store, "k", "v"), 2);
@@ -333,7 +337,7 @@ fn deleting_an_absent_key_takes_no_revision() {
 }
 
 #[test]
-fn a_key_starts_anew_after_its_deletion() {
+fn put_after_delete_resets_create_revision_and_version() {
     let (_dir, store) = fresh();
     put(&store, "k", "a");
     put(&store, "k", "b");
@@ -347,7 +351,7 @@ fn a_key_starts_anew_after_its_deletion() {
 }
 
 #[test]
-fn a_put_without_a_lease_detaches() {
+fn put_without_lease_detaches_key() {
     let (_dir, store) = fresh();
     let mut session = store.begin();
     session.put("k".into(), "v".into(), 7).unwrap();
@@ -359,10 +363,11 @@ fn a_put_without_a_lease_detaches() {
 }
 
 #[test]
-fn revisions_that_are_not_there_are_refused_by_name() {
+fn compacted_and_future_revisions_are_rejected() {
     let (_dir, store) = fresh();
     put(&store, "k", "v");
-    let range = |at| store.range(&RangeQuery { at: Some(at), ..ANYTHING }, &Meter::unlimited()).map(|_| ());
+    let range =
+        |at| store.range(&RangeQuery { at: Some(at), ..ALL_KEYS }, &ScanBudget::unlimited()).map(|_| ());
     let get = |at| store.get(b"k", Some(at)).map(|_| ());
     let hash = |at| store.hash_at(at).map(|_| ());
     for read in [&range as &dyn Fn(i64) -> Result<(), ReadError>, &get, &hash] {
@@ -377,7 +382,7 @@ fn revisions_that_are_not_there_are_refused_by_name() {
 }
 
 #[test]
-fn a_different_command_gives_a_different_hash_for_good() {
+fn state_hash_depends_on_every_earlier_command() {
     let hashes = |commands: &[(&'static str, &'static str, i64)]| {
         let (_dir, store) = fresh();
         let mut session = store.begin();
@@ -396,8 +401,8 @@ fn a_different_command_gives_a_different_hash_for_good() {
 }
 
 #[test]
-fn the_hash_chain_is_fixed_for_good() {
-    // Nodes of different releases compare hashes: this value may never change.
+fn state_hash_is_stable_across_releases() {
+    // Nodes of different releases compare hashes, so this value must never change.
     let (_dir, store) = fresh();
     put(&store, "k", "v");
     delete(&store, "k");
@@ -405,7 +410,7 @@ fn the_hash_chain_is_fixed_for_good() {
 }
 
 #[test]
-fn changes_from_a_revision_stop_at_the_limit() {
+fn changes_stop_at_limit() {
     let (_dir, store) = fresh();
     for _ in 0..3 {
         put(&store, "k", "v");
@@ -421,7 +426,7 @@ fn changes_from_a_revision_stop_at_the_limit() {
 }
 
 #[test]
-fn a_dropped_session_changes_nothing() {
+fn dropped_session_changes_nothing() {
     let (_dir, store) = fresh();
     put(&store, "k", "v");
     let before = store.state_hash();
@@ -440,7 +445,7 @@ fn a_dropped_session_changes_nothing() {
 }
 
 #[test]
-fn nothing_of_a_batch_is_visible_before_its_commit() {
+fn batch_is_invisible_before_commit() {
     let (_dir, store) = fresh();
     let mut session = store.begin();
     session.put("k".into(), "v".into(), 0).unwrap();
@@ -455,7 +460,7 @@ fn nothing_of_a_batch_is_visible_before_its_commit() {
 }
 
 #[test]
-fn a_durable_blob_is_the_one_that_a_crash_would_leave() {
+fn durable_meta_returns_last_flushed_blob() {
     let (_dir, store) = fresh();
     let set = |applied: &'static [u8]| {
         let mut session = store.begin();
@@ -472,7 +477,7 @@ fn a_durable_blob_is_the_one_that_a_crash_would_leave() {
 }
 
 #[test]
-fn blobs_cannot_overwrite_the_engines_own_cells() {
+fn blobs_cannot_overwrite_internal_metadata() {
     let (dir, store) = fresh();
     let mut session = store.begin();
     session.set_meta("head", b"x".to_vec());
@@ -485,7 +490,7 @@ fn blobs_cannot_overwrite_the_engines_own_cells() {
 }
 
 #[test]
-fn one_session_waits_for_the_other_to_end() {
+fn write_sessions_are_serialized() {
     let (_dir, store) = fresh();
     let ended = AtomicBool::new(false);
     let session = store.begin();
@@ -506,7 +511,7 @@ fn one_session_waits_for_the_other_to_end() {
 }
 
 #[test]
-fn after_a_failed_write_nothing_more_is_written_and_nothing_is_published() {
+fn failed_write_poisons_store_and_publishes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     put(&store, "k", "v");
@@ -527,34 +532,34 @@ fn after_a_failed_write_nothing_more_is_written_and_nothing_is_published() {
 }
 
 #[test]
-fn a_newer_format_is_refused_by_its_number() {
+fn newer_format_version_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path()));
-    let db = Db::open(dir.path(), &schema::FAMILIES, Journal::External, &small()).unwrap();
+    let db = Db::open(dir.path(), &schema::FAMILIES, Wal::External, &small()).unwrap();
     let mut batch = Batch::new();
-    batch.put(db.family(schema::META), schema::FORMAT_CELL, &3_u32.to_le_bytes());
+    batch.put(db.family(schema::META), schema::FORMAT_KEY, &3_u32.to_le_bytes());
     db.write_synced(batch).unwrap();
     drop(db);
-    let refused = Store::open(dir.path(), &small()).err().unwrap().to_string();
-    assert!(refused.contains("format version 3, but this release reads 1"), "{refused}");
+    let error = Store::open(dir.path(), &small()).err().unwrap().to_string();
+    assert!(error.contains("format version 3, but this release reads 1"), "{error}");
 }
 
-/// A snapshot comes from a leader that may not be upgraded yet.
+/// A snapshot may come from a leader that has not been upgraded yet.
 #[test]
-fn a_checkpoint_of_a_release_that_knew_less_is_read_and_opened() {
+fn checkpoint_from_older_release_opens() {
     let dir = tempfile::tempdir().unwrap();
     let (old, copy) = (dir.path().join("old"), dir.path().join("copy"));
     let before: Vec<_> = schema::FAMILIES
         .into_iter()
         .filter(|family| ![schema::LEASES, schema::LEASE_KEYS].contains(&family.name))
         .collect();
-    let db = Db::open(&old, &before, Journal::External, &small()).unwrap();
+    let db = Db::open(&old, &before, Wal::External, &small()).unwrap();
     let head = schema::Head { revision: 7, hash: 5, compacted: 0 };
     let mut batch = Batch::new();
     let meta = db.family(schema::META);
-    batch.put(meta, schema::FORMAT_CELL, &schema::FORMAT_VERSION.to_le_bytes());
-    batch.put(meta, schema::HEAD_CELL, &head.encode());
-    batch.put(meta, &schema::blob_cell("applied"), b"entry 9");
+    batch.put(meta, schema::FORMAT_KEY, &schema::FORMAT_VERSION.to_le_bytes());
+    batch.put(meta, schema::HEAD_KEY, &head.encode());
+    batch.put(meta, &schema::blob_key("applied"), b"entry 9");
     db.write_synced(batch).unwrap();
     db.checkpoint(&copy).unwrap();
     drop(db);
@@ -563,7 +568,7 @@ fn a_checkpoint_of_a_release_that_knew_less_is_read_and_opened() {
     assert_eq!(seen.state_hash(), (7, 5));
     assert_eq!(seen.meta("applied").unwrap().as_deref(), Some(b"entry 9".as_slice()));
     drop(seen);
-    // Installed, it gets what it lacks.
+    // Opening it for writing creates the missing column families.
     let store = Store::open(&copy, &small()).unwrap();
     let mut session = store.begin();
     session.set_lease(Lease { id: 1, ttl: 2, expires_at: 3, ending: false });
@@ -572,14 +577,14 @@ fn a_checkpoint_of_a_release_that_knew_less_is_read_and_opened() {
 }
 
 #[test]
-fn reading_a_folder_without_state_is_refused() {
+fn read_only_open_of_empty_dir_fails() {
     let dir = tempfile::tempdir().unwrap();
     assert!(Store::open_read_only(dir.path(), &small()).is_err());
     assert!(Store::open_read_only(&dir.path().join("missing"), &small()).is_err());
 }
 
 #[test]
-fn a_checkpoint_holds_one_revision_while_writes_go_on() {
+fn checkpoint_is_consistent_during_concurrent_writes() {
     let (dir, store) = fresh();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -609,12 +614,12 @@ fn a_checkpoint_holds_one_revision_while_writes_go_on() {
             assert_eq!(revision, i64::try_from(1 + 4 * applied(&copy)).unwrap());
             assert_eq!(store.hash_at(revision).unwrap(), hash);
             let at = Some(revision);
-            let there = store.range(&RangeQuery { at, ..ANYTHING }, &Meter::unlimited()).unwrap();
-            assert_eq!(copy.range(&ANYTHING, &Meter::unlimited()).unwrap().items, there.items);
-            let middle = RangeQuery { at: Some(revision / 2), ..ANYTHING };
+            let original = store.range(&RangeQuery { at, ..ALL_KEYS }, &ScanBudget::unlimited()).unwrap();
+            assert_eq!(copy.range(&ALL_KEYS, &ScanBudget::unlimited()).unwrap().items, original.items);
+            let middle = RangeQuery { at: Some(revision / 2), ..ALL_KEYS };
             assert_eq!(
-                copy.range(&middle, &Meter::unlimited()).unwrap().items,
-                store.range(&middle, &Meter::unlimited()).unwrap().items
+                copy.range(&middle, &ScanBudget::unlimited()).unwrap().items,
+                store.range(&middle, &ScanBudget::unlimited()).unwrap().items
             );
         }
         stop.store(true, Ordering::SeqCst);
@@ -622,7 +627,7 @@ fn a_checkpoint_holds_one_revision_while_writes_go_on() {
 }
 
 #[test]
-fn a_read_of_the_present_is_exactly_the_state_at_its_revision() {
+fn current_read_matches_state_at_its_revision() {
     let (_dir, store) = fresh();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -637,18 +642,18 @@ fn a_read_of_the_present_is_exactly_the_state_at_its_revision() {
         let (mut present, mut absent) = (0, 0);
         while present < 300 || absent < 300 {
             let now = store.get(b"k", None).unwrap();
-            assert!(now.revision >= last, "revisions go back");
+            assert!(now.revision >= last, "the revision went backwards");
             last = now.revision;
             assert_eq!(store.get(b"k", Some(now.revision)).unwrap().record, now.record);
             match now.record {
                 Some(_) => present += 1,
                 None => absent += 1,
             }
-            let page = store.range(&ANYTHING, &Meter::unlimited()).unwrap();
+            let page = store.range(&ALL_KEYS, &ScanBudget::unlimited()).unwrap();
             assert!(page.at >= last);
             last = page.at;
             let again =
-                store.range(&RangeQuery { at: Some(page.at), ..ANYTHING }, &Meter::unlimited()).unwrap();
+                store.range(&RangeQuery { at: Some(page.at), ..ALL_KEYS }, &ScanBudget::unlimited()).unwrap();
             assert_eq!(again.items, page.items);
             assert!(store.state_hash().0 >= last);
         }
@@ -657,31 +662,31 @@ fn a_read_of_the_present_is_exactly_the_state_at_its_revision() {
 }
 
 #[test]
-fn a_page_holds_one_item_however_large_and_says_that_there_are_more() {
+fn page_returns_oversized_item_and_sets_more() {
     let (_dir, store) = fresh();
     put(&store, "a", "a value beyond the limit");
     put(&store, "b", "v");
-    let page = store.range(&RangeQuery { max_bytes: 3, ..ANYTHING }, &Meter::unlimited()).unwrap();
+    let page = store.range(&RangeQuery { max_bytes: 3, ..ALL_KEYS }, &ScanBudget::unlimited()).unwrap();
     assert_eq!((page.items.len(), page.more), (1, true));
-    let page = store.range(&RangeQuery { limit: 0, ..ANYTHING }, &Meter::unlimited()).unwrap();
+    let page = store.range(&RangeQuery { limit: 0, ..ALL_KEYS }, &ScanBudget::unlimited()).unwrap();
     assert_eq!((page.items.len(), page.more), (0, true));
     let page = store
-        .range(&RangeQuery { start: "b".into(), max_bytes: 0, ..ANYTHING }, &Meter::unlimited())
+        .range(&RangeQuery { start: "b".into(), max_bytes: 0, ..ALL_KEYS }, &ScanBudget::unlimited())
         .unwrap();
     assert_eq!((page.items.len(), page.more), (1, false));
 }
 
 #[test]
-fn stores_and_sessions_may_move_between_threads() {
-    fn moves<T: Send>(_: &T) {}
-    fn is_shared<T: Send + Sync>(_: &T) {}
+fn store_and_session_are_send() {
+    fn is_send<T: Send>(_: &T) {}
+    fn is_sync<T: Send + Sync>(_: &T) {}
     let (_dir, store) = fresh();
-    is_shared(&store);
-    moves(&store.begin());
+    is_sync(&store);
+    is_send(&store.begin());
 }
 
 #[test]
-fn the_upkeep_figures_follow_the_data() {
+fn size_metrics_track_data() {
     let (_dir, store) = fresh();
     put(&store, "a", "v");
     put(&store, "b", "v");

@@ -1,11 +1,12 @@
-//! Transactions: compare, choose a branch, run it at one revision.
+//! Transactions: evaluate the compares, choose a branch, and execute it at one revision.
 //!
-//! All compares are looked at first, nested ones too, then what the branches taken can't do, and only then is
-//! anything changed. A transaction that would remove more than 100,000 keys or 64 MiB is refused, for every
-//! replica holds them in memory. Compares and reads of ranges run while all other writes wait, so they have a
-//! fixed bound too: in keys and bytes, never in time, because all replicas must refuse the same (I3). All
-//! parts of an answer share one room. A transaction that reads a past revision is applied after the batch
-//! before it has been written, for a batch in the making has no past.
+//! All compares, including nested ones, are evaluated first. The chosen branches are then validated, and only
+//! then is anything changed. A transaction that would delete more than 100,000 keys or 64 MiB is rejected,
+//! because every replica holds those in memory. Compares and range reads block all other writes, so they have
+//! a fixed limit too. It is in keys and bytes, never time, because all replicas must reject the same
+//! transactions (I3). All parts of the response share one budget. A transaction that reads a historical
+//! revision is applied after the preceding batch has been written, because an uncommitted batch has no
+//! history.
 
 use std::ops::ControlFlow;
 
@@ -14,20 +15,20 @@ use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::{KeyRange, RangeRequest};
 
 use crate::quota::Growth;
-use crate::range::{Room, Source, holds, read_range};
-use crate::{Extent, KeyValue, Meter, ReadError, Work, WriteSession};
+use crate::range::{ResponseBudget, Source, eval_compare, read_range};
+use crate::{Extent, KeyValue, OpCounts, ReadError, ScanBudget, WriteSession};
 
-/// How much one command may do. One that exceeds it is refused before anything is changed.
+/// Limits on the work of one command. A command that exceeds them is rejected before anything changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxnLimits {
-    /// The extent that all its deletions together may remove.
+    /// The total that its deletions may remove.
     pub removed: Extent,
-    /// The extent that all its compares and reads of ranges together may look at.
+    /// The total that its compares and range reads may scan.
     pub scanned: Extent,
 }
 
-/// The steps of a transaction, once all compares are looked at: they ask about the state
-/// before it.
+/// A transaction's steps after all compares are evaluated. Compares always see the state before the
+/// transaction.
 struct Plan<'t> {
     succeeded: bool,
     steps: Vec<Step<'t>>,
@@ -39,79 +40,78 @@ enum Step<'t> {
 }
 
 impl WriteSession<'_> {
-    /// Runs `txn`, all of it at one revision, or refuses it and changes nothing.
+    /// Executes `txn` at one revision, or rejects it and changes nothing.
     ///
-    /// Answers to operations are collected only if somebody `wants_answers`. Items that
-    /// ranges find and changes replace must find `room`; if they do not, the transaction
-    /// is carried out all the same and [`Rejection::ResponseUnavailable`] says so. One that
-    /// would exceed `limits` is refused. A range at a revision of the past needs an
-    /// untouched session, for what a session changed has no past yet.
+    /// Operation responses are collected only if `wants_responses` is set. Range results and previous values
+    /// must fit `response_budget`. If they do not, the transaction is still executed, and the result is
+    /// [`Rejection::ResponseUnavailable`]. A transaction that would exceed `limits` is rejected. A range at a
+    /// historical revision requires an untouched session, because uncommitted changes have no history yet.
     ///
     /// # Errors
-    /// Trouble with the storage. The session must be dropped then.
+    /// [`StorageError`] if the storage fails. The session must then be dropped.
     pub fn run(
         &mut self,
         txn: &Txn,
-        wants_answers: bool,
-        room: &mut Room,
+        wants_responses: bool,
+        response_budget: &mut ResponseBudget,
         limits: TxnLimits,
     ) -> Result<Result<TxnOutcome, Rejection>, StorageError> {
-        let meter = Meter::of(limits.scanned);
-        let plan = match self.plan(txn, &meter) {
+        let scan_budget = ScanBudget::fixed(limits.scanned);
+        let plan = match self.plan(txn, &scan_budget) {
             Ok(plan) => plan,
             Err(error) => return rejection(error, limits.scanned).map(Err),
         };
-        if let Some(rejection) = self.why_impossible(&plan, &meter, limits)? {
+        if let Some(rejection) = self.validate(&plan, &scan_budget, limits)? {
             return Ok(Err(rejection));
         }
-        let mut left = limits.removed;
-        if !self.removes_within(&plan, &mut left)? {
+        let mut remaining = limits.removed;
+        if !self.removes_within(&plan, &mut remaining)? {
             let Extent { keys, bytes } = limits.removed;
             return Ok(Err(Rejection::DeletionTooLarge { max_keys: keys, max_bytes: bytes }));
         }
-        if let Some(rejection) = self.why_too_much(&plan)? {
+        if let Some(rejection) = self.plan_quota_rejection(&plan)? {
             return Ok(Err(rejection));
         }
-        let operations = |work: &Work| work.puts + work.deletes + work.ranges;
-        let before = operations(self.work());
-        let done = self.at_one_revision(|session| session.carry_out(&plan, wants_answers, room))?;
-        self.work().txns += usize::from(operations(self.work()) > before + 1);
-        if room.is_short() {
+        let operations = |counts: &OpCounts| counts.puts + counts.deletes + counts.ranges;
+        let before = operations(self.op_counts());
+        let done =
+            self.at_one_revision(|session| session.execute(&plan, wants_responses, response_budget))?;
+        self.op_counts().txns += usize::from(operations(self.op_counts()) > before + 1);
+        if response_budget.is_exhausted() {
             return Ok(Err(Rejection::ResponseUnavailable { revision: self.revision() }));
         }
         Ok(Ok(done))
     }
 
-    fn plan<'t>(&mut self, txn: &'t Txn, meter: &Meter<'_>) -> Result<Plan<'t>, ReadError> {
+    fn plan<'t>(&mut self, txn: &'t Txn, scan_budget: &ScanBudget<'_>) -> Result<Plan<'t>, ReadError> {
         let mut succeeded = true;
         for compare in &txn.compares {
-            self.work().ranges += usize::from(succeeded);
-            succeeded = succeeded && holds(self, compare, meter)?;
+            self.op_counts().ranges += usize::from(succeeded);
+            succeeded = succeeded && eval_compare(self, compare, scan_budget)?;
         }
         let ops = if succeeded { &txn.success } else { &txn.failure };
         let mut steps = Vec::with_capacity(ops.len());
         for op in ops {
             steps.push(match op {
-                Op::Txn(nested) => Step::Nested(self.plan(nested, meter)?),
+                Op::Txn(nested) => Step::Nested(self.plan(nested, scan_budget)?),
                 Op::Put(_) | Op::Delete(_) | Op::Range(_) => Step::Op(op),
             });
         }
         Ok(Plan { succeeded, steps })
     }
 
-    /// Looks for what can't be done before anything is, in the order of the operations: of
-    /// several reasons, the first is told.
-    fn why_impossible(
+    /// Validates all operations before any is executed, and returns the first rejection in operation order.
+    fn validate(
         &mut self,
         plan: &Plan<'_>,
-        meter: &Meter<'_>,
+        scan_budget: &ScanBudget<'_>,
         limits: TxnLimits,
     ) -> Result<Option<Rejection>, StorageError> {
         for step in &plan.steps {
             let rejection = match step {
-                Step::Nested(nested) => self.why_impossible(nested, meter, limits)?,
-                Step::Op(Op::Put(put)) => self.why_not_put(put)?,
-                Step::Op(Op::Range(request)) => match self.look_through(request, meter) {
+                Step::Nested(nested) => self.validate(nested, scan_budget, limits)?,
+                Step::Op(Op::Put(put)) => self.validate_put(put)?,
+                Step::Op(Op::Range(request)) => match self.charge_range(request, scan_budget) {
                     Ok(()) => None,
                     Err(error) => Some(rejection(error, limits.scanned)?),
                 },
@@ -124,147 +124,153 @@ impl WriteSession<'_> {
         Ok(None)
     }
 
-    /// Counts what a range has to look at, whether anybody will be told of it or not: all
-    /// replicas must refuse the same.
-    fn look_through(&self, request: &RangeRequest, meter: &Meter<'_>) -> Result<(), ReadError> {
+    /// Charges a range to the scan budget even if no response is wanted, because all replicas must reject the
+    /// same transactions.
+    fn charge_range(&self, request: &RangeRequest, scan_budget: &ScanBudget<'_>) -> Result<(), ReadError> {
         if let Some(at) = request.at {
             self.check_readable(at)?;
         }
         if let KeyRange::One(_) = request.keys {
             return Ok(());
         }
-        self.walk(&request.keys, request.at, true, meter, &mut |_| Ok(ControlFlow::Continue(())))
+        self.walk(&request.keys, request.at, true, scan_budget, &mut |_| Ok(ControlFlow::Continue(())))
     }
 
-    fn why_not_put(&mut self, put: &PutOp) -> Result<Option<Rejection>, StorageError> {
-        if (put.value.is_none() || put.lease.is_none()) && self.look(&put.key)?.is_none() {
+    fn validate_put(&mut self, put: &PutOp) -> Result<Option<Rejection>, StorageError> {
+        if (put.value.is_none() || put.lease.is_none()) && self.get_lazy(&put.key)?.is_none() {
             return Ok(Some(Rejection::KeyNotFound));
         }
-        self.why_not_attach(put.lease.unwrap_or_default())
+        self.attach_rejection(put.lease.unwrap_or_default())
     }
 
-    /// Why no key can be attached to the lease `id`, if so; zero is none.
-    pub fn why_not_attach(&self, id: i64) -> Result<Option<Rejection>, StorageError> {
+    /// Returns the rejection for attaching a key to the lease `id`, if any. Zero means no lease.
+    pub fn attach_rejection(&self, id: i64) -> Result<Option<Rejection>, StorageError> {
         if id == 0 || self.lease(id)?.is_some_and(|lease| !lease.ending) {
             return Ok(None);
         }
         Ok(Some(Rejection::LeaseNotFound { id }))
     }
 
-    /// Takes what the plan's deletions remove off what is `left` to remove; answers
-    /// whether it was enough. A key that two of them name counts twice, and nothing is
-    /// looked at beyond what may be removed.
-    fn removes_within(&mut self, plan: &Plan<'_>, left: &mut Extent) -> Result<bool, StorageError> {
+    /// Deducts the plan's deletions from `remaining`, and returns whether they fit. A key covered by two
+    /// deletions counts twice. The scan stops at the limit.
+    fn removes_within(&mut self, plan: &Plan<'_>, remaining: &mut Extent) -> Result<bool, StorageError> {
         for step in &plan.steps {
-            let is_enough = match step {
-                Step::Nested(nested) => self.removes_within(nested, left)?,
-                Step::Op(Op::Delete(delete)) => self.range_is_within(&delete.keys, left)?,
+            let fits = match step {
+                Step::Nested(nested) => self.removes_within(nested, remaining)?,
+                Step::Op(Op::Delete(delete)) => self.range_is_within(&delete.keys, remaining)?,
                 Step::Op(Op::Put(_) | Op::Range(_) | Op::Txn(_)) => true,
             };
-            if !is_enough {
+            if !fits {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    fn range_is_within(&mut self, keys: &KeyRange, left: &mut Extent) -> Result<bool, StorageError> {
+    fn range_is_within(&mut self, keys: &KeyRange, remaining: &mut Extent) -> Result<bool, StorageError> {
         if let KeyRange::One(key) = keys {
-            return Ok(self.look(key)?.is_none_or(|record| left.take(key.len() + record.value().len())));
+            return Ok(self
+                .get_lazy(key)?
+                .is_none_or(|record| remaining.take(key.len() + record.value().len())));
         }
-        let mut is_enough = true;
-        let looked = self.walk(keys, None, false, &Meter::unlimited(), &mut |found| {
-            is_enough = left.take(found.key.len() + found.value.len());
-            Ok(if is_enough { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        let mut fits = true;
+        let walked = self.walk(keys, None, false, &ScanBudget::unlimited(), &mut |found| {
+            fits = remaining.take(found.key.len() + found.value.len());
+            Ok(if fits { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         });
-        looked.map_err(ReadError::into_trouble)?;
-        Ok(is_enough)
+        walked.map_err(ReadError::into_storage_error)?;
+        Ok(fits)
     }
 
-    /// Why the plan adds more than a quota permits, all its changes together, if so. No key is changed twice.
-    fn why_too_much(&mut self, plan: &Plan<'_>) -> Result<Option<Rejection>, StorageError> {
+    /// Returns the rejection if the plan's changes together would exceed a quota. Assumes that no key is
+    /// changed twice.
+    fn plan_quota_rejection(&mut self, plan: &Plan<'_>) -> Result<Option<Rejection>, StorageError> {
         let Some(mut growth) = self.growth() else { return Ok(None) };
         add_puts(plan, &mut growth);
-        // Only now it matters what was there before.
-        if growth.refusal().is_some() {
-            self.take_away_before(plan, &mut growth)?;
+        // Read the replaced values only if the additions alone exceed a quota.
+        if growth.rejection().is_some() {
+            self.record_removals(plan, &mut growth)?;
         }
-        Ok(growth.refusal())
+        Ok(growth.rejection())
     }
 
-    /// Notes the keys that the plan removes, and what those held that it sets.
-    fn take_away_before(&mut self, plan: &Plan<'_>, growth: &mut Growth) -> Result<(), StorageError> {
+    /// Records the keys that the plan deletes and the values that it overwrites.
+    fn record_removals(&mut self, plan: &Plan<'_>, growth: &mut Growth) -> Result<(), StorageError> {
         for step in &plan.steps {
             match step {
-                Step::Nested(nested) => self.take_away_before(nested, growth)?,
+                Step::Nested(nested) => self.record_removals(nested, growth)?,
                 Step::Op(Op::Put(PutOp { key, value: Some(_), .. })) => {
-                    if let Some(before) = self.length_of(key)? {
-                        growth.take_away(key, before);
+                    if let Some(before) = self.value_len(key)? {
+                        growth.remove(key, before);
                     }
                 }
-                Step::Op(Op::Delete(delete)) => self.take_away_range(&delete.keys, growth)?,
-                // A put without a value keeps the one that is there.
+                Step::Op(Op::Delete(delete)) => self.record_range_removal(&delete.keys, growth)?,
+                // A put without a value keeps the existing one.
                 Step::Op(Op::Put(_) | Op::Range(_) | Op::Txn(_)) => {}
             }
         }
         Ok(())
     }
 
-    fn take_away_range(&mut self, keys: &KeyRange, growth: &mut Growth) -> Result<(), StorageError> {
+    fn record_range_removal(&mut self, keys: &KeyRange, growth: &mut Growth) -> Result<(), StorageError> {
         if let KeyRange::One(key) = keys {
-            if let Some(before) = self.length_of(key)? {
-                growth.take_away(key, before);
+            if let Some(before) = self.value_len(key)? {
+                growth.remove(key, before);
             }
             return Ok(());
         }
-        let walked = self.walk(keys, None, false, &Meter::unlimited(), &mut |found| {
-            growth.take_away(found.key, found.value.len());
+        let walked = self.walk(keys, None, false, &ScanBudget::unlimited(), &mut |found| {
+            growth.remove(found.key, found.value.len());
             Ok(ControlFlow::Continue(()))
         });
-        walked.map_err(ReadError::into_trouble)
+        walked.map_err(ReadError::into_storage_error)
     }
 
-    fn carry_out(
+    fn execute(
         &mut self,
         plan: &Plan<'_>,
-        wants_answers: bool,
-        room: &mut Room,
+        wants_responses: bool,
+        response_budget: &mut ResponseBudget,
     ) -> Result<TxnOutcome, StorageError> {
         let mut responses = Vec::new();
         for step in &plan.steps {
             let response = match step {
-                Step::Nested(nested) => Some(OpOutcome::Txn(self.carry_out(nested, wants_answers, room)?)),
-                Step::Op(Op::Put(put)) => Some(self.carry_out_put(put, wants_answers, room)?),
-                Step::Op(Op::Delete(delete)) => Some(self.carry_out_delete(delete, wants_answers, room)?),
-                // Nobody would hear of it.
-                Step::Op(Op::Range(_)) if !wants_answers => None,
+                Step::Nested(nested) => {
+                    Some(OpOutcome::Txn(self.execute(nested, wants_responses, response_budget)?))
+                }
+                Step::Op(Op::Put(put)) => Some(self.execute_put(put, wants_responses, response_budget)?),
+                Step::Op(Op::Delete(delete)) => {
+                    Some(self.execute_delete(delete, wants_responses, response_budget)?)
+                }
+                // A read without a response has no effect.
+                Step::Op(Op::Range(_)) if !wants_responses => None,
                 Step::Op(Op::Range(request)) => {
-                    self.work().ranges += 1;
-                    // It was looked through before.
-                    let found = read_range(self, request, room, &Meter::unlimited());
-                    let found = found.map_err(ReadError::into_trouble)?;
+                    self.op_counts().ranges += 1;
+                    // Validation has already charged this range to the scan budget.
+                    let found = read_range(self, request, response_budget, &ScanBudget::unlimited());
+                    let found = found.map_err(ReadError::into_storage_error)?;
                     Some(OpOutcome::Range { revision: self.revision(), found })
                 }
                 Step::Op(Op::Txn(_)) => unreachable!("a nested transaction has its own plan"),
             };
-            if wants_answers {
+            if wants_responses {
                 responses.extend(response);
             }
         }
         Ok(TxnOutcome { succeeded: plan.succeeded, responses, ..TxnOutcome::default() })
     }
 
-    fn carry_out_put(
+    fn execute_put(
         &mut self,
         put: &PutOp,
-        wants_answers: bool,
-        room: &mut Room,
+        wants_responses: bool,
+        response_budget: &mut ResponseBudget,
     ) -> Result<OpOutcome, StorageError> {
-        let tells = put.want_previous && wants_answers;
-        let previous = if tells || put.value.is_none() {
+        let returns_previous = put.want_previous && wants_responses;
+        let previous = if returns_previous || put.value.is_none() {
             self.get(&put.key)?
         } else if put.lease.is_none() {
-            self.look(&put.key)?.map(|record| record.head().clone())
+            self.get_lazy(&put.key)?.map(|record| record.header().clone())
         } else {
             None
         };
@@ -272,28 +278,29 @@ impl WriteSession<'_> {
         let value = put.value.clone().or_else(|| kept.map(|kept| kept.value.clone())).unwrap_or_default();
         let lease = put.lease.or(kept.map(|kept| kept.lease)).unwrap_or_default();
         let done = self.put(put.key.clone(), value, lease)?;
-        let previous = previous.filter(|_| tells).map(|record| KeyValue { key: put.key.clone(), record });
-        let previous = previous.filter(|previous| room.take(previous));
+        let previous =
+            previous.filter(|_| returns_previous).map(|record| KeyValue { key: put.key.clone(), record });
+        let previous = previous.filter(|previous| response_budget.take(previous));
         Ok(OpOutcome::Put { revision: done.revision, previous })
     }
 
-    fn carry_out_delete(
+    fn execute_delete(
         &mut self,
         delete: &DeleteOp,
-        wants_answers: bool,
-        room: &mut Room,
+        wants_responses: bool,
+        response_budget: &mut ResponseBudget,
     ) -> Result<OpOutcome, StorageError> {
-        self.work().deletes += 1;
+        self.op_counts().deletes += 1;
         let keys = self.keys_in(&delete.keys)?;
         let count = keys.len() as u64;
         let mut previous = Vec::new();
         for key in keys {
             if delete.want_previous
-                && wants_answers
+                && wants_responses
                 && let Some(record) = self.get(&key)?
             {
                 let removed = KeyValue { key: key.clone(), record };
-                if room.take(&removed) {
+                if response_budget.take(&removed) {
                     previous.push(removed);
                 }
             }
@@ -303,7 +310,7 @@ impl WriteSession<'_> {
     }
 }
 
-/// Notes the keys that the plan sets, with their new values.
+/// Records the keys that the plan puts, with their new values.
 fn add_puts(plan: &Plan<'_>, growth: &mut Growth) {
     for step in &plan.steps {
         match step {
@@ -314,7 +321,7 @@ fn add_puts(plan: &Plan<'_>, growth: &mut Growth) {
     }
 }
 
-/// The refusal of a command that may look at `scanned` and no more.
+/// Converts a read error to the rejection of a command whose scan limit is `scanned`.
 fn rejection(error: ReadError, scanned: Extent) -> Result<Rejection, StorageError> {
     match error {
         ReadError::Compacted { requested, oldest } => Ok(Rejection::Compacted { requested, oldest }),

@@ -1,40 +1,40 @@
-//! Proves the hash chain: that each change of a store is the one that it was when it was made.
+//! Verifies the hash chain, which shows that every change in a store is as it was originally written.
 //!
-//! Checksums tell that files are as they were written. The chain tells more: every hash is computed
-//! anew from the one before and from the record that a read of that revision finds, by the way that
-//! reads go. So a store that proves itself answers for each revision what the one did that it is a
-//! copy of. Records that are older than all changes are in no hash that is left; they are read, for the
-//! checksums that the files have.
+//! Checksums only show that files are unchanged since they were written. The chain shows more: each hash is
+//! recomputed from the previous one and from the record that an ordinary read at that revision returns. A
+//! verified copy therefore returns the same results as its original at every revision. Records older than all
+//! retained changes are not covered by any remaining hash, so they are only read to check the file checksums.
 
 use bytes::Bytes;
 use kvorum_core::error::StorageError;
 
 use crate::engine::Scan;
-use crate::history::Stretch;
+use crate::history::ChangeRun;
 use crate::schema::{self, CHANGES, StoredChange};
 use crate::view::corrupt_change;
-use crate::{Change, Meter, RangeQuery, ReadError, Store};
+use crate::{Change, RangeQuery, ReadError, ScanBudget, Store};
 
-/// Changes that are held: what one of them left in its key, a later one mostly holds.
-const CHANGES_AT_ONCE: usize = 1_000;
-/// Bytes of keys and values that are read at a time.
-const BYTES_AT_ONCE: usize = 4 << 20;
+/// Number of changes buffered at a time. A change's resulting record is usually held by a later change in the
+/// same buffer.
+const CHANGE_BUFFER_LEN: usize = 1_000;
+/// Bytes of keys and values read per page.
+const PAGE_BYTES: usize = 4 << 20;
 
 impl Store {
-    /// Proves all changes after the oldest revision that can be read, and answers how many there are.
-    /// Reads everything else. Nobody writes or compacts meanwhile.
+    /// Verifies all changes after the oldest readable revision, reads all current records, and returns the
+    /// number of changes. There must be no concurrent writes or compactions.
     ///
     /// # Errors
-    /// When one does not fit, which it names, and when the storage fails.
-    pub fn prove(&self) -> Result<u64, ReadError> {
-        self.prove_within(&Meter::unlimited())
+    /// [`ReadError::Storage`] if a hash does not match, naming the revision, or if the storage fails.
+    pub fn verify_hash_chain(&self) -> Result<u64, ReadError> {
+        self.verify_hash_chain_within(&ScanBudget::unlimited())
     }
 
-    /// The same for somebody who may end it.
+    /// Verifies the hash chain under a scan budget, so that the caller can stop it.
     ///
     /// # Errors
-    /// As [`Self::prove`], and when the `meter` ends it.
-    pub fn prove_within(&self, meter: &Meter<'_>) -> Result<u64, ReadError> {
+    /// As for [`Self::verify_hash_chain`], and [`ReadError::Stopped`] if the budget stops it.
+    pub fn verify_hash_chain_within(&self, scan_budget: &ScanBudget<'_>) -> Result<u64, ReadError> {
         let shared = &*self.shared;
         let head = shared.head();
         let mut hash = self.hash_at(head.oldest())?;
@@ -42,55 +42,55 @@ impl Store {
         let later = Scan { start, end: None, bypass_cache: true };
         let mut cursor = shared.db.cursor(shared.family(CHANGES), later);
         cursor.first()?;
-        let (mut proven, mut reached, mut scratch) = (0, head.oldest(), Vec::new());
+        let (mut verified, mut reached, mut scratch) = (0, head.oldest(), Vec::new());
         loop {
-            let mut stretch = Stretch::default();
+            let mut run = ChangeRun::default();
             while let Some((key, value)) = cursor.entry()
-                && stretch.len() < CHANGES_AT_ONCE
+                && run.len() < CHANGE_BUFFER_LEN
             {
                 let stored = StoredChange::decode(value).map_err(corrupt_change)?;
-                let change = Change::of(key, &stored).map_err(corrupt_change)?;
-                stretch.push(change, &stored);
+                let change = Change::from_stored(key, &stored).map_err(corrupt_change)?;
+                run.push(change, &stored);
                 cursor.step()?;
             }
-            if stretch.len() == 0 {
+            if run.len() == 0 {
                 break;
             }
-            for written in stretch.into_written() {
-                let record = written.after(shared)?;
-                meter.count(record.as_ref().map_or(0, |record| record.value.len()))?;
-                let Change { main, sub, key, hash: expected, .. } = &written.change;
+            for change_records in run.into_records() {
+                let record = change_records.after(shared)?;
+                scan_budget.count(record.as_ref().map_or(0, |record| record.value.len()))?;
+                let Change { main, sub, key, hash: expected, .. } = &change_records.change;
                 hash = schema::next_hash(&mut scratch, hash, (*main, *sub), key, record.as_ref());
                 if hash != *expected {
-                    return Err(broken(*main).into());
+                    return Err(hash_mismatch(*main).into());
                 }
                 reached = *main;
-                proven += 1;
+                verified += 1;
             }
         }
         if (reached, hash) != (head.revision, head.hash) {
-            return Err(broken(head.revision).into());
+            return Err(hash_mismatch(head.revision).into());
         }
-        self.read_all(meter)?;
-        Ok(proven)
+        self.read_all(scan_budget)?;
+        Ok(verified)
     }
 
-    /// Reads every key with its value.
-    fn read_all(&self, meter: &Meter<'_>) -> Result<(), ReadError> {
+    /// Reads every key and its value.
+    fn read_all(&self, scan_budget: &ScanBudget<'_>) -> Result<(), ReadError> {
         let mut start = Bytes::new();
         loop {
-            let query = RangeQuery { start, max_bytes: BYTES_AT_ONCE, ..RangeQuery::ALL };
-            let page = self.range(&query, meter)?;
+            let query = RangeQuery { start, max_bytes: PAGE_BYTES, ..RangeQuery::ALL };
+            let page = self.range(&query, scan_budget)?;
             let Some(last) = page.items.last().filter(|_| page.more) else { return Ok(()) };
-            // The first key that can follow.
+            // The smallest key after the last one.
             start = [&last.key[..], b"\0"].concat().into();
         }
     }
 }
 
-fn broken(revision: i64) -> StorageError {
+fn hash_mismatch(revision: i64) -> StorageError {
     StorageError::Database {
-        action: "proving the history",
-        reason: format!("the state hash of revision {revision} does not follow from what is stored"),
+        action: "verifying the hash chain",
+        reason: format!("the state hash of revision {revision} does not match the stored data"),
     }
 }

@@ -1,8 +1,7 @@
-//! Reads: of the present, of the past, of ranges and of changes.
+//! Reads: current and historical lookups, ranges, and the change log.
 //!
-//! A read of the past at revision R takes a key's newest record if that is not newer than R.
-//! Otherwise it goes [back](crate::history) from there, through what changes have replaced, to one that
-//! is not. If there is none, the key was absent.
+//! A read at revision R uses a key's latest record if that is not newer than R. Otherwise it follows the
+//! [history](super::past) of replaced records back to one that is not. If there is none, the key was absent.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -13,43 +12,43 @@ use kvorum_core::codec::DecodeError;
 use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::KeyRange;
 
-use crate::count_cache::{Counting, PART_KEYS, Step};
+use crate::count_cache::{CountGuard, SPAN_KEYS, Step};
 use crate::engine::{Cursor, DbView, Scan};
-use crate::history::{self, Later, Stretch, Written};
+use crate::history::{self, ChangeRecords, ChangeRun, LaterChange};
 use crate::large_values::{LazyRecord, read_record, read_value};
 use crate::schema::{
-    self, CHANGES, CURRENT, HEAD_CELL, HISTORY, Head, META, RecordCodec as _, StoredChange, StoredValue,
+    self, CHANGES, CURRENT, HEAD_KEY, HISTORY, Head, META, RecordCodec as _, StoredChange, StoredValue,
 };
 use crate::store::Shared;
 use crate::{
-    Change, Event, KeyValue, Lookup, Meter, Page, RangeQuery, ReadError, Record, RevisionEvents, Store,
+    Change, Event, KeyValue, Lookup, Page, RangeQuery, ReadError, Record, RevisionEvents, ScanBudget, Store,
 };
 
-/// Entries that a cursor steps over before it seeks: a step is many times
-/// cheaper, but a key may have any number of versions.
+/// Number of entries that a cursor steps over before it seeks. A step is much cheaper, but a key can have any
+/// number of versions.
 const STEPS_BEFORE_SEEK: usize = 4;
 
 impl Store {
-    /// The record of `key` at revision `at`, or now.
+    /// Returns the record of `key` at revision `at`, or at the current revision.
     ///
     /// # Errors
-    /// `Compacted` or `FutureRevision` if `at` can't be read.
+    /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if `at` is not readable.
     pub fn get(&self, key: &[u8], at: Option<i64>) -> Result<Lookup, ReadError> {
         match at {
-            None => Ok(self.get_now(key)?),
+            None => Ok(self.get_latest(key)?),
             Some(at) => self.get_at(key, at),
         }
     }
 
-    fn get_now(&self, key: &[u8]) -> Result<Lookup, StorageError> {
+    fn get_latest(&self, key: &[u8]) -> Result<Lookup, StorageError> {
         let shared = &*self.shared;
         let revision = shared.head().revision;
-        let record = match shared.newest.get(key) {
+        let record = match shared.record_cache.get(key) {
             Some(record) => Ok(Some(record)),
             None => Self::current(shared, key),
         };
-        // A record that is not newer than a revision that was known before the read is the
-        // state at that revision. One whose value is gone by now is none.
+        // A record no newer than the revision published before the read is the state at that revision. An
+        // error may only mean that the value was compacted concurrently, so retry with a view.
         let is_exact = match &record {
             Ok(Some(record)) => record.mod_revision <= revision,
             Ok(None) => shared.is_settled_at(revision),
@@ -72,35 +71,34 @@ impl Store {
         let head = shared.head();
         check_readable(&head, at)?;
         let record = history::record_at(shared, key, at);
-        // A compaction meanwhile may have taken away what leads there, or a value.
+        // A concurrent compaction may have removed part of the chain, or the value.
         check_readable(&shared.head(), at)?;
         Ok(Lookup { revision: head.revision, record: record? })
     }
 
-    /// The keys of a range with their records, all at one revision.
+    /// Reads one page of a range at a single revision.
     ///
     /// # Errors
-    /// `Compacted` or `FutureRevision` if the query's revision can't be read, `Stopped` by the
-    /// `meter`.
-    pub fn range(&self, query: &RangeQuery, meter: &Meter<'_>) -> Result<Page, ReadError> {
+    /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if the revision is not readable, and
+    /// [`ReadError::Stopped`] if `scan_budget` stops the read.
+    pub fn range(&self, query: &RangeQuery, scan_budget: &ScanBudget<'_>) -> Result<Page, ReadError> {
         let view = View::new(&self.shared)?;
         let at = query.at.unwrap_or(view.head.revision);
         check_readable(&view.head, at)?;
         let mut page = Page { revision: view.head.revision, at, items: Vec::new(), more: false, count: None };
         if query.count_only {
-            page.count = Some(view.count(&Bounds::of_query(query), at, meter)?);
+            page.count = Some(view.count(&Bounds::from_query(query), at, scan_budget)?);
             return Ok(page);
         }
-        view.fill(query, meter, &mut page)?;
+        view.fill(query, scan_budget, &mut page)?;
         Ok(page)
     }
 
-    /// The changes from revision `from` on, in order: at least `limit` of them,
-    /// if there are so many, with the last revision whole. None if `from` is not
-    /// written yet.
+    /// Returns the changes from revision `from` on, in order, stopping at the first revision boundary after
+    /// `limit` changes. Returns none if `from` has not been written yet.
     ///
     /// # Errors
-    /// `Compacted` if the changes at `from` are no longer there.
+    /// [`ReadError::Compacted`] if the changes at `from` have been compacted.
     pub fn changes(&self, from: i64, limit: usize) -> Result<Vec<Change>, ReadError> {
         let mut changes = Vec::new();
         self.visit_changes(from, limit, |change, _| changes.push(change))?;
@@ -120,7 +118,7 @@ impl Store {
         cursor.seek(&schema::change_key(from, 0))?;
         while let Some((key, value)) = cursor.entry() {
             let stored = StoredChange::decode(value).map_err(corrupt_change)?;
-            let change = Change::of(key, &stored).map_err(corrupt_change)?;
+            let change = Change::from_stored(key, &stored).map_err(corrupt_change)?;
             let begins_revision = last != Some(change.main);
             if change.main > head.revision || (begins_revision && visited >= limit) {
                 break;
@@ -137,12 +135,12 @@ impl Store {
         Ok(())
     }
 
-    /// The changes from revision `from` on, whole revisions in order: until there are `limit`
-    /// changes or `max_bytes` bytes of keys and values or more, and at least one revision.
-    /// None if `from` is not written yet.
+    /// Returns the events from revision `from` on, as whole revisions in order. Stops once it has `limit`
+    /// changes or `max_bytes` of keys and values, but returns at least one revision. Returns none if `from`
+    /// has not been written yet.
     ///
     /// # Errors
-    /// `Compacted` if the changes at `from` are no longer there.
+    /// [`ReadError::Compacted`] if the changes at `from` have been compacted.
     pub fn events(
         &self,
         from: i64,
@@ -151,27 +149,27 @@ impl Store {
     ) -> Result<Vec<RevisionEvents>, ReadError> {
         let mut revisions: Vec<RevisionEvents> = Vec::new();
         let mut bytes = 0;
-        let mut stretch = Stretch::default();
-        self.visit_changes(from, limit, |change, stored| stretch.push(change, stored))?;
-        for written in stretch.into_written() {
-            let change = &written.change;
+        let mut run = ChangeRun::default();
+        self.visit_changes(from, limit, |change, stored| run.push(change, stored))?;
+        for change_records in run.into_records() {
+            let change = &change_records.change;
             if change.is_bump() {
                 revisions.push(RevisionEvents { revision: change.main, events: Vec::new() });
                 continue;
             }
-            let goes_on = revisions.last().is_some_and(|last| last.revision == change.main);
-            if !goes_on && !revisions.is_empty() && bytes >= max_bytes {
+            let continues_revision = revisions.last().is_some_and(|last| last.revision == change.main);
+            if !continues_revision && !revisions.is_empty() && bytes >= max_bytes {
                 break;
             }
-            let event = match self.event(&written) {
-                // A compaction meanwhile may have taken values away.
+            let event = match self.event(&change_records) {
+                // A concurrent compaction may have removed the values.
                 Err(_) if from < self.shared.head().oldest() => break,
                 event => event?,
             };
             bytes += event.bytes();
-            RevisionEvents::append(&mut revisions, written.change.main, event);
+            RevisionEvents::append(&mut revisions, change_records.change.main, event);
         }
-        // A compaction meanwhile may have taken away what they replaced.
+        // A concurrent compaction may have removed the previous records.
         let oldest = self.shared.head().oldest();
         if from < oldest {
             return Err(ReadError::Compacted { requested: from, oldest });
@@ -179,24 +177,24 @@ impl Store {
         Ok(revisions)
     }
 
-    /// Puts together what a change has replaced, and what by.
-    fn event(&self, written: &Written) -> Result<Event, StorageError> {
+    /// Builds the event for a change from its previous and new records.
+    fn event(&self, change_records: &ChangeRecords) -> Result<Event, StorageError> {
         let shared = &*self.shared;
-        let record = written.after(shared)?;
-        let is_compacted = || written.change.main <= shared.head().compacted;
-        let previous = match written.before(shared) {
-            // At the compacted revision, nobody may read what was there before it.
+        let record = change_records.after(shared)?;
+        let is_compacted = || change_records.change.main <= shared.head().compacted;
+        let previous = match change_records.before(shared) {
+            // The state before the compacted revision must not be exposed.
             _ if is_compacted() => None,
             previous => previous?,
         };
-        let Change { kind, key, .. } = &written.change;
+        let Change { kind, key, .. } = &change_records.change;
         Ok(Event { kind: *kind, key: key.clone(), record, previous })
     }
 
-    /// The state hash after `revision`.
+    /// Returns the state hash at `revision`.
     ///
     /// # Errors
-    /// `Compacted` or `FutureRevision` if the revision can't be read.
+    /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if the revision is not readable.
     pub fn hash_at(&self, revision: i64) -> Result<u64, ReadError> {
         let shared = &*self.shared;
         let head = shared.head();
@@ -225,39 +223,39 @@ impl Store {
     }
 }
 
-/// The whole store right after one of its batches.
+/// A consistent view of the whole store at a batch boundary.
 pub(super) struct View<'a> {
     pub(super) shared: &'a Shared,
     pub(super) db: DbView<'a>,
     pub(super) head: Head,
 }
 
-/// The part of the keyspace that a walk visits.
+/// The key bounds of a scan.
 #[derive(Debug, Clone)]
 pub(super) struct Bounds {
     pub(super) start: Bytes,
-    /// The key before which it ends; `None` is the end of the keyspace.
+    /// The exclusive end, or `None` if unbounded.
     pub(super) end: Option<Bytes>,
-    /// Keeps what is read out of the cache.
+    /// Whether to bypass the block cache.
     pub(super) bypass_cache: bool,
 }
 
 impl Bounds {
-    /// The bounds of `keys`. Counting is kept out of the cache.
-    pub(super) fn of(keys: &KeyRange, count_only: bool) -> Self {
+    /// Returns the bounds of `keys`. Counts bypass the block cache.
+    pub(super) fn from_range(keys: &KeyRange, count_only: bool) -> Self {
         Self { start: keys.start().clone(), end: keys.end(), bypass_cache: count_only }
     }
 
-    fn of_query(query: &RangeQuery) -> Self {
+    fn from_query(query: &RangeQuery) -> Self {
         Self { start: query.start.clone(), end: query.end.clone(), bypass_cache: query.count_only }
     }
 
-    /// True if no key can be within.
+    /// Returns whether the bounds contain no key.
     pub(super) fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 
-    /// The scan of a family whose keys are plain.
+    /// Returns the scan for a column family with unescaped keys.
     pub(super) fn scan(&self) -> Scan {
         Scan {
             start: Some(self.start.to_vec()),
@@ -270,77 +268,77 @@ impl Bounds {
 impl<'a> View<'a> {
     pub(super) fn new(shared: &'a Shared) -> Result<Self, StorageError> {
         let db = shared.db.view();
-        let head = match db.get(shared.family(META), HEAD_CELL)? {
+        let head = match db.get(shared.family(META), HEAD_KEY)? {
             Some(bytes) => Head::decode(&bytes),
             None => Err(DecodeError::Truncated { field: "revision", need: 8, have: 0 }),
         }
         .map_err(|source| StorageError::Corrupt { what: "the state's head", source })?;
-        // The view may be ahead of what the writer has made known. Nobody may be
-        // told a revision that the next read calls the future.
+        // The view may be ahead of the published head. Publish it, so that a client never learns a revision
+        // that its next read rejects as a future one.
         shared.publish(head);
         Ok(Self { shared, db, head })
     }
 
-    /// The record of `key` in this view; its value may be missing unless it is wanted.
+    /// Returns the record of `key` in this view. The value may be omitted unless `wants_value` is set.
     pub(super) fn get(&self, key: &[u8], wants_value: bool) -> Result<Option<Record>, StorageError> {
         let found = self.db.get(self.shared.family(CURRENT), key)?;
         let Some(record) = found.map(|bytes| LazyRecord::decode(&bytes)).transpose()? else {
             return Ok(None);
         };
-        Ok(Some(if wants_value { record.load(self, key)? } else { record.head().clone() }))
+        Ok(Some(if wants_value { record.load(self, key)? } else { record.header().clone() }))
     }
 
-    /// Reads the keys of `query` into `page`, which keeps those before an error.
+    /// Reads the keys of `query` into `page`. On error, `page` keeps the keys read so far.
     pub(super) fn fill(
         &self,
         query: &RangeQuery,
-        meter: &Meter<'_>,
+        scan_budget: &ScanBudget<'_>,
         page: &mut Page,
     ) -> Result<(), ReadError> {
-        let mut room = query.max_bytes;
-        self.walk(&Bounds::of_query(query), page.at, meter, |key, stored| {
+        let mut remaining_bytes = query.max_bytes;
+        self.walk(&Bounds::from_query(query), page.at, scan_budget, |key, stored| {
             let (header, value) = Record::decode(stored).map_err(corrupt_record)?;
-            let value = if query.keys_only { StoredValue::Here(&[]) } else { value };
+            let value = if query.keys_only { StoredValue::Inline(&[]) } else { value };
             let size = key.len() + value.len();
-            if page.items.len() >= query.limit || (size > room && !page.items.is_empty()) {
+            if page.items.len() >= query.limit || (size > remaining_bytes && !page.items.is_empty()) {
                 page.more = true;
                 return Ok(ControlFlow::Break(()));
             }
-            room = room.saturating_sub(size);
+            remaining_bytes = remaining_bytes.saturating_sub(size);
             let record = Record { value: read_value(self, key, &header, value)?, ..header };
             page.items.push(KeyValue { key: Bytes::copy_from_slice(key), record });
             Ok(ControlFlow::Continue(()))
         })
     }
 
-    /// Visits the keys within `bounds` at revision `at`, with their stored
-    /// records, in order, as long as `meter` permits.
+    /// Visits the keys in `bounds` at revision `at` with their encoded records, in order, within
+    /// `scan_budget`.
     pub(super) fn walk(
         &self,
         bounds: &Bounds,
         at: i64,
-        meter: &Meter<'_>,
+        scan_budget: &ScanBudget<'_>,
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, StorageError>,
     ) -> Result<(), ReadError> {
         if bounds.is_empty() {
             return Ok(());
         }
         if at == self.head.revision {
-            self.walk_now(bounds, meter, visit)
+            self.walk_latest(bounds, scan_budget, visit)
         } else {
-            self.walk_at(bounds, at, meter, visit)
+            self.walk_at(bounds, at, scan_budget, visit)
         }
     }
 
-    fn walk_now(
+    fn walk_latest(
         &self,
         bounds: &Bounds,
-        meter: &Meter<'_>,
+        scan_budget: &ScanBudget<'_>,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, StorageError>,
     ) -> Result<(), ReadError> {
         let mut current = self.current(bounds)?;
         while let Some((key, stored)) = current.entry() {
-            meter.count(entry_bytes((key, stored)))?;
+            scan_budget.count(entry_bytes((key, stored)))?;
             if visit(key, stored)?.is_break() {
                 break;
             }
@@ -349,73 +347,79 @@ impl<'a> View<'a> {
         Ok(())
     }
 
-    /// How many keys are within `bounds` at revision `at`, as far as `meter` permits.
-    pub(super) fn count(&self, bounds: &Bounds, at: i64, meter: &Meter<'_>) -> Result<u64, ReadError> {
+    /// Counts the keys in `bounds` at revision `at`, within `scan_budget`.
+    pub(super) fn count(
+        &self,
+        bounds: &Bounds,
+        at: i64,
+        scan_budget: &ScanBudget<'_>,
+    ) -> Result<u64, ReadError> {
         let counting = self.shared.counts.begin();
-        let mut left = bounds.clone();
+        let mut remaining = bounds.clone();
         let mut count = 0;
-        while !left.is_empty() {
-            let next = match counting.next(&left, at) {
-                Step::Known(keys, next) => {
+        while !remaining.is_empty() {
+            let next = match counting.next(&remaining, at) {
+                Step::Cached(keys, next) => {
                     count += keys;
                     Some(next)
                 }
-                Step::Unknown(next) => {
-                    let part = Bounds { end: next.clone().or_else(|| left.end.clone()), ..left.clone() };
+                Step::Uncached(next) => {
+                    let span =
+                        Bounds { end: next.clone().or_else(|| remaining.end.clone()), ..remaining.clone() };
                     count += if at == self.head.revision {
-                        self.count_now(&part, next.as_ref(), &counting, meter)?
+                        self.count_latest(&span, next.as_ref(), &counting, scan_budget)?
                     } else {
-                        self.count_at(&part, at, meter)?
+                        self.count_at(&span, at, scan_budget)?
                     };
                     next
                 }
             };
             let Some(next) = next else { break };
-            left.start = next;
+            remaining.start = next;
         }
         Ok(count)
     }
 
-    /// Counts keys that are there now, of which nobody has to look at any, and leaves the number for
-    /// others. `next` is where a part begins whose number is known.
-    fn count_now(
+    /// Counts current keys without decoding them, and caches the result. `next` is the start of the next
+    /// cached span.
+    fn count_latest(
         &self,
         bounds: &Bounds,
         next: Option<&Bytes>,
-        counting: &Counting<'_>,
-        meter: &Meter<'_>,
+        counting: &CountGuard<'_>,
+        scan_budget: &ScanBudget<'_>,
     ) -> Result<u64, ReadError> {
         let mut current = self.current(bounds)?;
         let mut start = bounds.start.clone();
         let mut count = 0;
         loop {
-            let keys = current.skip(PART_KEYS)?;
+            let keys = current.skip(SPAN_KEYS)?;
             count += keys;
             let end = current.key().map(Bytes::copy_from_slice);
             if let Some(end) = end.as_ref().or(next) {
-                counting.keep(start, end.clone(), keys, self.head.revision);
+                counting.insert(start, end.clone(), keys, self.head.revision);
             }
             let Some(end) = end else { return Ok(count) };
-            meter.count_keys(keys)?;
+            scan_budget.count_keys(keys)?;
             start = end;
         }
     }
 
-    fn count_at(&self, bounds: &Bounds, at: i64, meter: &Meter<'_>) -> Result<u64, ReadError> {
+    fn count_at(&self, bounds: &Bounds, at: i64, scan_budget: &ScanBudget<'_>) -> Result<u64, ReadError> {
         let mut count = 0;
-        self.walk_at(bounds, at, meter, |_, _| {
+        self.walk_at(bounds, at, scan_budget, |_, _| {
             count += 1;
             Ok(ControlFlow::Continue(()))
         })?;
         Ok(count)
     }
 
-    /// Merges keys that are there now with those that were changed.
+    /// Scans a historical revision by merging the current keys with the history index.
     fn walk_at(
         &self,
         bounds: &Bounds,
         at: i64,
-        meter: &Meter<'_>,
+        scan_budget: &ScanBudget<'_>,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, StorageError>,
     ) -> Result<(), ReadError> {
         let mut current = self.current(bounds)?;
@@ -426,9 +430,9 @@ impl<'a> View<'a> {
             let order = match (history.key(), current.key()) {
                 (None, None) => return Ok(()),
                 (None, Some(_)) => Ordering::Greater,
-                (Some(stored), newest) => {
+                (Some(stored), latest) => {
                     schema::split_history_key(stored, &mut changed).map_err(corrupt_history_key)?;
-                    newest.map_or(Ordering::Less, |newest| changed.as_slice().cmp(newest))
+                    latest.map_or(Ordering::Less, |latest| changed.as_slice().cmp(latest))
                 }
             };
             let mut later = None;
@@ -438,29 +442,33 @@ impl<'a> View<'a> {
                 advance_to(&mut history, &bound)?;
                 bound.clear();
                 schema::escape_key_end(&mut bound, &changed);
-                if let Some((stored, place)) = history.entry().filter(|(key, _)| *key < bound.as_slice()) {
+                if let Some((stored, encoded_sub)) =
+                    history.entry().filter(|(key, _)| *key < bound.as_slice())
+                {
                     let revision =
                         schema::split_history_key(stored, &mut changed).map_err(corrupt_history_key)?;
-                    later = Some(Later::noted(revision, place)?);
+                    later = Some(LaterChange::from_index(revision, encoded_sub)?);
                 }
             }
-            let newest = if order.is_ge() { current.entry() } else { None };
-            let key = newest.map_or(changed.as_slice(), |(key, _)| key);
+            let latest = if order.is_ge() { current.entry() } else { None };
+            let key = latest.map_or(changed.as_slice(), |(key, _)| key);
             let record =
-                newest.map(|(_, stored)| Record::decode(stored)).transpose().map_err(corrupt_record)?;
+                latest.map(|(_, stored)| Record::decode(stored)).transpose().map_err(corrupt_record)?;
             let record = record.map(|(record, _)| record);
-            let found = match (newest, &record) {
+            let found = match (latest, &record) {
                 (Some((_, stored)), Some(record)) if record.mod_revision <= at => Some(Cow::Borrowed(stored)),
                 _ => {
-                    let later = later.or(record.as_ref().and_then(|record| Later::made(record, at)));
-                    history::go_back(self, key, at, later)?.map(Cow::Owned)
+                    let later =
+                        later.or(record.as_ref().and_then(|record| LaterChange::from_record(record, at)));
+                    history::follow_chain(self, key, at, later)?.map(Cow::Owned)
                 }
             };
-            // Entries of changes before `at` may be there or not.
-            let looked_at = found.as_deref().or(newest.map(|(_, stored)| stored)).map(schema::whole_bytes);
-            match looked_at.or(later.map(|_| 0)) {
-                Some(bytes) => meter.count(key.len() + bytes)?,
-                None => meter.count_obsolete()?,
+            // History entries before `at` may or may not have been reclaimed, so they count only as obsolete.
+            let scanned_bytes =
+                found.as_deref().or(latest.map(|(_, stored)| stored)).map(schema::size_with_value);
+            match scanned_bytes.or(later.map(|_| 0)) {
+                Some(bytes) => scan_budget.count(key.len() + bytes)?,
+                None => scan_budget.count_obsolete()?,
             }
             if let Some(stored) = found
                 && visit(key, &stored)?.is_break()
@@ -512,12 +520,12 @@ pub(super) fn check_readable(head: &Head, at: i64) -> Result<(), ReadError> {
 
 type Entry<'a> = (&'a [u8], &'a [u8]);
 
-/// The bytes that count for an entry, wherever its value lies.
+/// The accounted size of an entry, whether its value is inline or stored separately.
 fn entry_bytes((key, stored): Entry<'_>) -> usize {
-    key.len() + schema::whole_bytes(stored)
+    key.len() + schema::size_with_value(stored)
 }
 
-/// Goes forward to the first entry at or after `key`.
+/// Advances to the first entry at or after `key`.
 fn advance_to(cursor: &mut Cursor<'_>, key: &[u8]) -> Result<(), StorageError> {
     for _ in 0..STEPS_BEFORE_SEEK {
         if cursor.key().is_none_or(|here| here >= key) {

@@ -1,8 +1,8 @@
-//! The list of files itself: a log of changes in blocks of 32 KiB.
+//! The MANIFEST format: a log of version edits in 32 KiB blocks.
 //!
-//! The blocks are filled with fragments that never cross a block: checksum (4, masked), length (2), type (1)
-//! and payload. Each record is one change: numbers are little-endian in groups of 7 bits, and every field
-//! begins with its kind.
+//! Records are split into fragments that never cross a block boundary: masked checksum (4 bytes), length (2),
+//! type (1) and payload. Each record is one version edit, in which every field starts with a tag and numbers
+//! are varints.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,82 +10,87 @@ use crate::DataFile;
 
 const BLOCK: usize = 32 * 1024;
 const HEADER: usize = 7;
-/// The name under which the list has such checksums.
+/// The checksum function name that the MANIFEST records for CRC-32C.
 const CRC: &[u8] = b"FileChecksumCrc32c";
 
-/// A stored checksum as it was before it was masked, which it is so that data that holds some is checked
-/// as well as other data.
-pub fn unmasked(crc: u32) -> u32 {
+/// Unmasks a stored checksum. `RocksDB` masks CRCs so that data with embedded CRCs is protected as well as
+/// any other data.
+pub fn unmask_crc(crc: u32) -> u32 {
     crc.wrapping_sub(0xa282_ead8).rotate_left(15)
 }
 
-/// Why a list can't be used.
+/// Error parsing a MANIFEST.
 #[derive(Debug)]
-pub(crate) enum Fault {
-    /// It is not what was written.
-    Damaged(String),
-    /// Another release wrote it.
+pub(crate) enum ParseError {
+    /// The MANIFEST is corrupt.
+    Corrupt(String),
+    /// It was written by a different release, in an unsupported format.
     Unknown(String),
 }
 
-/// The files that a list says are needed, by number.
-pub(crate) fn read(list: &[u8]) -> Result<Vec<DataFile>, Fault> {
+/// Returns the live files of a MANIFEST, ordered by file number.
+pub(crate) fn read(manifest: &[u8]) -> Result<Vec<DataFile>, ParseError> {
     let mut files = Files::default();
-    let mut together = Vec::new();
-    for record in records(list, false)? {
-        let edit = Edit::read(&record)?;
-        // Some changes count once the last of them is there.
-        let missing = edit.missing;
-        together.push(edit);
-        if missing == 0 {
-            together.drain(..).for_each(|edit| files.apply(edit));
+    let mut atomic_group = Vec::new();
+    for record in records(manifest, false)? {
+        let edit = VersionEdit::read(&record)?;
+        // The edits of an atomic group take effect only once the last one is present.
+        let remaining_in_group = edit.remaining_in_group;
+        atomic_group.push(edit);
+        if remaining_in_group == 0 {
+            atomic_group.drain(..).for_each(|edit| files.apply(edit));
         }
     }
-    Ok(files.needed())
+    Ok(files.live_files())
 }
 
-/// The whole records of a list. The last one may be torn: it did not count yet. Only `after_crash` a later
-/// part of it may be there without its head.
-pub(crate) fn records(list: &[u8], after_crash: bool) -> Result<Vec<Vec<u8>>, Fault> {
-    let (mut records, mut record, mut is_within) = (Vec::new(), Vec::new(), false);
-    for (number, block) in list.chunks(BLOCK).enumerate() {
+/// Returns the complete records of a MANIFEST. A torn last record is ignored, because it was never committed.
+/// With `after_crash`, a later fragment of it may also be present without its start.
+pub(crate) fn records(manifest: &[u8], after_crash: bool) -> Result<Vec<Vec<u8>>, ParseError> {
+    let (mut records, mut record, mut in_record) = (Vec::new(), Vec::new(), false);
+    for (number, block) in manifest.chunks(BLOCK).enumerate() {
         let mut rest = block;
-        // An end that is too short for a header is left empty.
+        // A block's tail that is too short for a header is padding.
         while let Some((header, payload)) = rest.split_first_chunk::<HEADER>() {
             let at = number * BLOCK + block.len() - rest.len();
-            let damaged = |why: &str| Fault::Damaged(format!("{why} at byte {at}"));
-            // Room for what was never written.
+            let corrupt = |reason: &str| ParseError::Corrupt(format!("{reason} at byte {at}"));
+            // Preallocated space that was never written.
             if *header == [0; HEADER] {
-                let is_rest = list.get(at..).is_some_and(|rest| rest.iter().all(|byte| *byte == 0));
-                return if is_rest || after_crash { Ok(records) } else { Err(damaged("there is a hole")) };
+                let only_zeros_follow =
+                    manifest.get(at..).is_some_and(|rest| rest.iter().all(|byte| *byte == 0));
+                return if only_zeros_follow || after_crash {
+                    Ok(records)
+                } else {
+                    Err(corrupt("zero-filled gap"))
+                };
             }
             let &[c0, c1, c2, c3, l0, l1, kind] = header;
-            let stored = unmasked(u32::from_le_bytes([c0, c1, c2, c3]));
+            let stored = unmask_crc(u32::from_le_bytes([c0, c1, c2, c3]));
             let length = usize::from(u16::from_le_bytes([l0, l1]));
             let seed = crc32c::crc32c(&[kind]);
             let Some((payload, next)) = payload.split_at_checked(length) else {
                 let is_last = block.len() < BLOCK;
-                return if is_last && !fits_any_length(seed, payload, stored) {
+                return if is_last && !matches_any_prefix(seed, payload, stored) {
                     Ok(records)
                 } else {
-                    Err(damaged("a length is wrong"))
+                    Err(corrupt("invalid record length"))
                 };
             };
             if crc32c::crc32c_append(seed, payload) != stored {
-                return Err(damaged("a checksum does not fit"));
+                return Err(corrupt("checksum mismatch"));
             }
             let (begins, ends) = match kind {
                 1 => (true, true),
                 2 => (true, false),
                 3 => (false, false),
                 4 => (false, true),
-                other => return Err(Fault::Unknown(format!("a record of type {other}"))),
+                other => return Err(ParseError::Unknown(format!("a record of type {other}"))),
             };
-            if begins == is_within {
-                return Err(damaged("a part of a record is missing"));
+            if begins == in_record {
+                return Err(corrupt("missing record fragment"));
             }
             record.extend_from_slice(payload);
-            is_within = !ends;
+            in_record = !ends;
             if ends {
                 records.push(std::mem::take(&mut record));
             }
@@ -95,10 +100,11 @@ pub(crate) fn records(list: &[u8], after_crash: bool) -> Result<Vec<Vec<u8>>, Fa
     Ok(records)
 }
 
-/// Whether a payload is there whole, and only its length is wrong.
-fn fits_any_length(seed: u32, payload: &[u8], stored: u32) -> bool {
+/// Returns whether some prefix of `payload` matches the checksum, which means that the record is complete and
+/// only its length is corrupt.
+fn matches_any_prefix(seed: u32, payload: &[u8], stored: u32) -> bool {
     let mut crc = seed;
-    // A change may say nothing.
+    // An edit may be empty.
     crc == stored
         || payload.iter().any(|byte| {
             crc = crc32c::crc32c_append(crc, std::slice::from_ref(byte));
@@ -106,49 +112,49 @@ fn fits_any_length(seed: u32, payload: &[u8], stored: u32) -> bool {
         })
 }
 
-/// A table, as far as it matters here.
+/// The relevant fields of an SST file.
 #[derive(Debug)]
 struct Table {
     number: u64,
     checksum: u32,
-    /// The oldest file of values that it refers to; zero if there is none.
-    oldest_values: u64,
+    /// Number of the oldest blob file that it references; zero if none.
+    oldest_blob_file: u64,
 }
 
-/// A file of values apart from their keys.
+/// A blob file, which stores values separately from their keys.
 #[derive(Debug)]
-struct Values {
+struct BlobFile {
     number: u64,
     checksum: u32,
     count: u64,
-    /// How many of them no key refers to any more.
+    /// Number of blobs that no key references any more.
     garbage: u64,
 }
 
-/// One change of the list.
+/// A version edit: one change to the set of files.
 #[derive(Debug, Default)]
-struct Edit {
+struct VersionEdit {
     family: u64,
     is_drop: bool,
     removed: Vec<u64>,
     tables: Vec<Table>,
-    values: Vec<Values>,
+    blobs: Vec<BlobFile>,
     garbage: Vec<(u64, u64)>,
-    /// How many changes belong to it that come later.
-    missing: u64,
+    /// Number of edits that follow in the same atomic group.
+    remaining_in_group: u64,
 }
 
-impl Edit {
-    fn read(record: &[u8]) -> Result<Self, Fault> {
+impl VersionEdit {
+    fn read(record: &[u8]) -> Result<Self, ParseError> {
         let mut input = Fields(record);
         let mut edit = Self::default();
         while !input.0.is_empty() {
             match input.number()? {
-                // Comparator; names of families; identity.
+                // Comparator, column family name, database id.
                 1 | 201 | 8193 => drop(input.bytes()?),
-                // Numbers of logs, files, sequences, families.
+                // Log, file, sequence and column family numbers.
                 2 | 3 | 4 | 9 | 10 | 203 => drop(input.number()?),
-                // How far a level was merged.
+                // Compaction cursor.
                 5 => drop((input.number()?, input.bytes()?)),
                 6 => {
                     let _level = input.number()?;
@@ -157,27 +163,27 @@ impl Edit {
                 103 => edit.tables.push(input.table()?),
                 200 => edit.family = input.number()?,
                 202 => edit.is_drop = true,
-                300 => edit.missing = input.number()?,
-                400 => edit.values.push(input.values()?),
+                300 => edit.remaining_in_group = input.number()?,
+                400 => edit.blobs.push(input.blob_file()?),
                 401 => {
                     let garbage = (input.number()?, input.number()?);
                     let _bytes = input.number()?;
                     input.end()?;
                     edit.garbage.push(garbage);
                 }
-                // Forms of earlier releases that don't tell their length.
-                8194..=8197 => return Err(Fault::Unknown("an old form of a change".to_owned())),
-                // Fields that any release may pass over.
+                // Formats of earlier releases that have no length prefix.
+                8194..=8197 => return Err(ParseError::Unknown("a version edit in an old format".to_owned())),
+                // Fields that any release may safely ignore.
                 tag if tag & (1 << 13) != 0 => drop(input.bytes()?),
-                tag => return Err(Fault::Unknown(format!("a change of kind {tag}"))),
+                tag => return Err(ParseError::Unknown(format!("a version edit with tag {tag}"))),
             }
         }
         Ok(edit)
     }
 }
 
-/// Takes a number off the front of `bytes`, as the database writes them: seven bits in a byte, the lowest first.
-/// `None` if they end within it.
+/// Decodes a varint from the front of `bytes`: seven bits per byte, least significant first. Returns `None`
+/// if it is truncated.
 pub fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
@@ -190,27 +196,27 @@ pub fn varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// The fields of a record, of which the first ones were read.
+/// The unread fields of a record.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
-    fn number(&mut self) -> Result<u64, Fault> {
-        varint(&mut self.0).ok_or_else(|| Fault::Damaged("a record ends within a field".to_owned()))
+    fn number(&mut self) -> Result<u64, ParseError> {
+        varint(&mut self.0).ok_or_else(|| ParseError::Corrupt("truncated field in a record".to_owned()))
     }
 
-    fn bytes(&mut self) -> Result<&'a [u8], Fault> {
+    fn bytes(&mut self) -> Result<&'a [u8], ParseError> {
         let length = usize::try_from(self.number()?).unwrap_or(usize::MAX);
         let (bytes, rest) = self
             .0
             .split_at_checked(length)
-            .ok_or_else(|| Fault::Damaged("a record ends within a field".to_owned()))?;
+            .ok_or_else(|| ParseError::Corrupt("truncated field in a record".to_owned()))?;
         self.0 = rest;
         Ok(bytes)
     }
 
-    fn table(&mut self) -> Result<Table, Fault> {
+    fn table(&mut self) -> Result<Table, ParseError> {
         let _level = self.number()?;
-        let mut table = Table { number: self.number()?, checksum: 0, oldest_values: 0 };
+        let mut table = Table { number: self.number()?, checksum: 0, oldest_blob_file: 0 };
         let _size = self.number()?;
         let _keys = (self.bytes()?, self.bytes()?);
         let _sequences = (self.number()?, self.number()?);
@@ -218,12 +224,12 @@ impl<'a> Fields<'a> {
         loop {
             match self.number()? {
                 1 => break,
-                4 => table.oldest_values = Fields(self.bytes()?).number()?,
+                4 => table.oldest_blob_file = Fields(self.bytes()?).number()?,
                 7 => checksum = self.bytes()?,
                 8 => method = self.bytes()?,
-                // It lies in another folder, or has what must not be passed over.
+                // The file is in another directory, or has a field that must not be ignored.
                 tag if tag & (1 << 6) != 0 => {
-                    return Err(Fault::Unknown(format!("a table with the field {tag}")));
+                    return Err(ParseError::Unknown(format!("an SST file entry with field {tag}")));
                 }
                 _ => drop(self.bytes()?),
             }
@@ -232,20 +238,20 @@ impl<'a> Fields<'a> {
         Ok(table)
     }
 
-    fn values(&mut self) -> Result<Values, Fault> {
+    fn blob_file(&mut self) -> Result<BlobFile, ParseError> {
         let (number, count, _bytes) = (self.number()?, self.number()?, self.number()?);
         let (method, checksum) = (self.bytes()?, self.bytes()?);
         self.end()?;
-        Ok(Values { number, count, garbage: 0, checksum: known_checksum(method, checksum)? })
+        Ok(BlobFile { number, count, garbage: 0, checksum: known_checksum(method, checksum)? })
     }
 
-    /// Passes over what later releases may add to an entry.
-    fn end(&mut self) -> Result<(), Fault> {
+    /// Skips optional fields that later releases may add to an entry.
+    fn end(&mut self) -> Result<(), ParseError> {
         loop {
             match self.number()? {
                 0 => return Ok(()),
                 tag if tag & (1 << 6) != 0 => {
-                    return Err(Fault::Unknown(format!("values with the field {tag}")));
+                    return Err(ParseError::Unknown(format!("a blob file entry with field {tag}")));
                 }
                 _ => drop(self.bytes()?),
             }
@@ -253,46 +259,46 @@ impl<'a> Fields<'a> {
     }
 }
 
-fn known_checksum(method: &[u8], checksum: &[u8]) -> Result<u32, Fault> {
+fn known_checksum(method: &[u8], checksum: &[u8]) -> Result<u32, ParseError> {
     let crc = checksum.try_into().ok().filter(|_| method == CRC).map(u32::from_be_bytes);
-    crc.ok_or_else(|| Fault::Unknown("a file without a CRC-32C checksum".to_owned()))
+    crc.ok_or_else(|| ParseError::Unknown("a file without a CRC-32C checksum".to_owned()))
 }
 
-/// All files at some place of the list, by family.
+/// The set of files at some point in the MANIFEST, by column family.
 #[derive(Debug, Default)]
 struct Files {
     tables: BTreeMap<u64, BTreeMap<u64, Table>>,
-    values: BTreeMap<u64, BTreeMap<u64, Values>>,
+    blobs: BTreeMap<u64, BTreeMap<u64, BlobFile>>,
 }
 
 impl Files {
-    fn apply(&mut self, edit: Edit) {
+    fn apply(&mut self, edit: VersionEdit) {
         if edit.is_drop {
             self.tables.remove(&edit.family);
-            self.values.remove(&edit.family);
+            self.blobs.remove(&edit.family);
             return;
         }
         // A table that moves to another level is removed and added at once.
         let tables = self.tables.entry(edit.family).or_default();
         tables.retain(|number, _| !edit.removed.contains(number));
         tables.extend(edit.tables.into_iter().map(|table| (table.number, table)));
-        let values = self.values.entry(edit.family).or_default();
-        values.extend(edit.values.into_iter().map(|file| (file.number, file)));
+        let blobs = self.blobs.entry(edit.family).or_default();
+        blobs.extend(edit.blobs.into_iter().map(|file| (file.number, file)));
         for (number, garbage) in edit.garbage {
-            if let Some(file) = values.get_mut(&number) {
+            if let Some(file) = blobs.get_mut(&number) {
                 file.garbage += garbage;
             }
         }
     }
 
-    /// The files of values that no table leads to are gone, or wait to go.
-    fn needed(self) -> Vec<DataFile> {
+    /// Returns the live files. Blob files that no SST file references are already deleted, or about to be.
+    fn live_files(self) -> Vec<DataFile> {
         let mut needed = BTreeMap::new();
-        for (family, values) in self.values {
+        for (family, blobs) in self.blobs {
             let tables = self.tables.get(&family).into_iter().flat_map(BTreeMap::values);
-            let linked: BTreeSet<_> = tables.map(|table| table.oldest_values).filter(|n| *n > 0).collect();
+            let linked: BTreeSet<_> = tables.map(|table| table.oldest_blob_file).filter(|n| *n > 0).collect();
             let Some(oldest) = linked.first() else { continue };
-            let in_use = values.into_values().filter(|file| {
+            let in_use = blobs.into_values().filter(|file| {
                 file.number >= *oldest && (linked.contains(&file.number) || file.garbage < file.count)
             });
             needed.extend(in_use.map(|file| (file.number, (".blob", file.checksum))));

@@ -1,7 +1,7 @@
-//! How those who connect to a listener are met.
+//! Server side of the TLS handshake.
 //!
-//! The first byte tells TLS from plain text, and the protocols that a handshake names tell members
-//! from clients. All of it has one deadline.
+//! The first byte distinguishes TLS from plaintext, and the ALPN protocols distinguish peers from clients.
+//! One deadline covers the whole exchange.
 
 use std::io;
 use std::sync::Arc;
@@ -15,112 +15,113 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 
-use crate::handshake_error::Cause;
-use crate::rejections::Refusals;
+use crate::handshake_error::HandshakeError;
+use crate::rejections::HandshakeFailures;
 use crate::secret::ClusterSecret;
 use crate::stream::Stream;
 use crate::tls::Tls;
 use crate::{HTTP_1, PEER_AND_SECRET_PROTOCOL, PEER_PROTOCOL, SECRET_PROTOCOL, verify};
 
-/// The byte that opens a handshake.
+/// Record type that starts a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
 
-/// The bytes by which plain text is told apart.
+/// Number of bytes to peek at to classify a plaintext connection.
 const FIRST_BYTES: usize = 3;
 
-/// The beginning of HTTP/2 in plain text. Its clients can't read what HTTP/1.1 answers.
+/// Start of the plaintext HTTP/2 preface. Such clients cannot read an HTTP/1.1 response.
 const PREFACE: &[u8] = b"PRI";
 
-/// How long somebody who was refused may take to read why.
-const FAREWELL: Duration = Duration::from_secs(1);
+/// How long a rejected client has to read the reason before the connection is closed.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The most that is read from it meanwhile: what is left unread would take the answer back.
-const MOST_UNREAD: u64 = 64 << 10;
+/// Maximum bytes drained during that time. Closing with unread data would reset the connection and discard
+/// the response.
+const MAX_DRAIN_BYTES: u64 = 64 << 10;
 
-/// How one party is met.
+/// TLS policy for either clients or peers.
 #[derive(Debug, Clone, Default)]
 pub struct Policy {
-    /// `None` for plain text.
+    /// `None` for plaintext only.
     pub tls: Option<Arc<Tls>>,
-    /// Whether plain text will do as well.
+    /// Whether plaintext is accepted in addition to TLS.
     pub allows_plain_text: bool,
 }
 
 impl Policy {
-    /// Whether it does without the certificates of `tls`.
-    pub(crate) fn takes_plain_text(&self) -> bool {
+    /// Returns whether connections are allowed without the certificates of `tls`.
+    pub(crate) fn accepts_plain_text(&self) -> bool {
         self.tls.is_none() || self.allows_plain_text
     }
 
-    /// Whether its requests are answered without a handshake of its own kind.
-    fn takes_anybody(&self) -> bool {
+    /// Returns whether requests are served without a client certificate verified under this policy.
+    fn accepts_anonymous(&self) -> bool {
         self.allows_plain_text || self.tls.as_ref().is_none_or(|tls| !tls.settings().requires_client_cert)
     }
 }
 
-/// Meets those who connect to a listener.
+/// Performs the server-side handshake for one listener.
 #[derive(Debug)]
 pub struct Acceptor {
     listener: &'static str,
-    /// Those that clients may speak, the most wanted first.
+    /// ALPN protocols offered to clients, in order of preference.
     protocols: &'static [&'static [u8]],
-    /// `None` if they are not served.
+    /// `None` if this listener does not serve clients.
     clients: Option<Policy>,
     peers: Option<Policy>,
     secret: Option<Arc<ClusterSecret>>,
-    patience: Duration,
-    refusals: Arc<Refusals>,
+    handshake_timeout: Duration,
+    failures: Arc<HandshakeFailures>,
     port_info: Option<PortInfo>,
 }
 
-/// A connection that was accepted.
-#[expect(clippy::struct_excessive_bools, reason = "each is a fact of its own, and they come in many mixes")]
+/// An accepted connection.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent and occur in many combinations")]
 #[derive(Debug)]
 pub struct Accepted {
     /// The connection.
     pub stream: Stream<TcpStream>,
-    /// The names in the client's certificate, if they say who it is.
+    /// The names in the client certificate, if certificates identify users.
     pub names: Arc<[String]>,
-    /// Whether clients may send their requests on it.
+    /// Whether the connection may carry client requests.
     pub is_for_clients: bool,
-    /// Whether members may.
+    /// Whether the connection may carry peer requests.
     pub is_for_peers: bool,
-    /// Whether the handshake has verified the caller's certificate or secret. It is no stranger then.
-    pub is_proven: bool,
-    /// Whether the caller has proven that it knows the cluster's secret.
+    /// Whether the handshake authenticated the remote end, by certificate or cluster secret.
+    pub is_authenticated: bool,
+    /// Whether the remote end authenticated with the cluster secret.
     pub knows_secret: bool,
 }
 
-/// The terms of one handshake.
-struct Terms<'a> {
+/// The configuration selected for one handshake.
+struct HandshakeConfig<'a> {
     config: Arc<ServerConfig>,
-    /// The operator's files, unless the secret alone is proven.
+    /// The operator's certificates; `None` if only the cluster secret is used.
     tls: Option<&'a Tls>,
-    /// Whether they are those for members.
-    is_peers: bool,
+    /// Whether this is the configuration for peers.
+    is_peer_config: bool,
 }
 
-/// Why a handshake failed, and with whom in mind.
-struct Refused<'a> {
-    cause: Cause,
+/// A failed handshake, with the configuration that was used.
+struct FailedHandshake<'a> {
+    cause: HandshakeError,
     tls: Option<&'a Tls>,
 }
 
 impl Default for Acceptor {
-    /// Accepts everybody in plain text.
+    /// Accepts every connection as plaintext.
     fn default() -> Self {
         Self::new("any", &[HTTP_1], Some(Policy::default()), Some(Policy::default()), Arc::default())
     }
 }
 
 impl Acceptor {
-    /// An acceptor for the listener of this name, which serves the parties that are given.
+    /// Creates an acceptor for the named listener. It serves clients and peers only if their policy is given.
     pub fn new(
         listener: &'static str,
         protocols: &'static [&'static [u8]],
         clients: Option<Policy>,
         peers: Option<Policy>,
-        refusals: Arc<Refusals>,
+        failures: Arc<HandshakeFailures>,
     ) -> Self {
         Self {
             listener,
@@ -128,84 +129,86 @@ impl Acceptor {
             clients,
             peers,
             secret: None,
-            patience: Duration::from_secs(10),
-            refusals,
+            handshake_timeout: Duration::from_secs(10),
+            failures,
             port_info: None,
         }
     }
 
-    /// Sets the description that callers get who have connected to the wrong port. A listener that serves
-    /// both clients and peers has none.
+    /// Sets the port description that is sent to callers that connect to the wrong port. A listener that
+    /// serves both clients and peers has none.
     #[must_use]
     pub fn with_port_info(self, port_info: Option<PortInfo>) -> Self {
         Self { port_info, ..self }
     }
 
-    /// Returns what [`Self::with_port_info`] has set.
+    /// Returns the description set by [`Self::with_port_info`].
     pub fn port_info(&self) -> Option<PortInfo> {
         self.port_info
     }
 
-    /// The same, where members prove `secret` if there is one and members are served.
+    /// Authenticates peers with `secret`. Has no effect if this listener does not serve peers.
     #[must_use]
     pub fn with_secret(self, secret: Option<Arc<ClusterSecret>>) -> Self {
         Self { secret: secret.filter(|_| self.peers.is_some()), ..self }
     }
 
-    /// The same with another deadline for handshakes.
+    /// Sets the handshake timeout.
     #[must_use]
-    pub fn with_patience(self, patience: Duration) -> Self {
-        Self { patience, ..self }
+    pub fn with_handshake_timeout(self, handshake_timeout: Duration) -> Self {
+        Self { handshake_timeout, ..self }
     }
 
-    /// Whether nobody is met with TLS.
+    /// Returns whether this listener never uses TLS.
     pub fn is_plain(&self) -> bool {
         self.secret.is_none() && [&self.clients, &self.peers].into_iter().flatten().all(|it| it.tls.is_none())
     }
 
-    /// Whether clients are served.
+    /// Returns whether this listener serves clients.
     pub fn serves_clients(&self) -> bool {
         self.clients.is_some()
     }
 
-    /// Whether clients are served who show no certificate.
-    pub fn serves_anybody(&self) -> bool {
-        self.clients.as_ref().is_some_and(Policy::takes_anybody)
+    /// Returns whether this listener serves clients that present no certificate.
+    pub fn serves_anonymous_clients(&self) -> bool {
+        self.clients.as_ref().is_some_and(Policy::accepts_anonymous)
     }
 
-    /// Meets somebody who has connected; `None` if it was refused, which the log says then.
+    /// Performs the handshake on a new connection. Returns `None` if it fails; failures are counted and
+    /// logged.
     ///
     /// # Cancel safety
-    /// When dropped, the connection is closed.
+    /// Dropping the future closes the connection.
     pub async fn accept(&self, stream: TcpStream) -> Option<Accepted> {
         if self.is_plain() {
             return Some(self.plain(stream));
         }
         let remote = stream.peer_addr().ok().map(|remote| remote.ip().to_canonical());
-        let refused = match timeout(self.patience, Box::pin(self.meet(stream))).await {
+        let failure = match timeout(self.handshake_timeout, Box::pin(self.handshake(stream))).await {
             Ok(Ok(accepted)) => return accepted,
-            Ok(Err(refused)) => refused,
-            Err(_) => Refused { cause: Cause::Silence, tls: None },
+            Ok(Err(failure)) => failure,
+            Err(_) => FailedHandshake { cause: HandshakeError::Timeout, tls: None },
         };
-        let why = refused.cause.explain(refused.tls.map(Tls::settings));
-        self.refusals.note(self.listener, remote, refused.cause, &why);
+        let reason = failure.cause.explain(failure.tls.map(Tls::settings));
+        self.failures.record(self.listener, remote, failure.cause, &reason);
         None
     }
 
     fn plain(&self, stream: TcpStream) -> Accepted {
-        let takes = |party: &Option<Policy>| party.as_ref().is_some_and(Policy::takes_plain_text);
+        let accepts = |policy: &Option<Policy>| policy.as_ref().is_some_and(Policy::accepts_plain_text);
         Accepted {
             stream: Stream::Plain(stream),
             names: Arc::default(),
-            is_for_clients: takes(&self.clients),
-            is_for_peers: takes(&self.peers),
-            is_proven: false,
+            is_for_clients: accepts(&self.clients),
+            is_for_peers: accepts(&self.peers),
+            is_authenticated: false,
             knows_secret: false,
         }
     }
 
-    /// `None` if it has gone without a word, as those do who only look whether somebody listens.
-    async fn meet(&self, stream: TcpStream) -> Result<Option<Accepted>, Refused<'_>> {
+    /// Performs the handshake. Returns `None` if the remote end closed without sending anything, as TCP
+    /// health checks do.
+    async fn handshake(&self, stream: TcpStream) -> Result<Option<Accepted>, FailedHandshake<'_>> {
         let mut first = [0; FIRST_BYTES];
         let Ok(seen @ 1..) = stream.peek(&mut first).await else { return Ok(None) };
         if first.first() != Some(&HANDSHAKE) {
@@ -216,141 +219,163 @@ impl Acceptor {
             let first = first.get(..seen).unwrap_or_default();
             if let Stream::Plain(mut stream) = accepted.stream {
                 if first.first().is_some_and(u8::is_ascii_uppercase) && first != PREFACE {
-                    self.refuse(&mut stream, "This port speaks TLS: use https:// instead of http://.").await;
+                    self.send_bad_request(
+                        &mut stream,
+                        "This port speaks TLS: use https:// instead of http://.",
+                    )
+                    .await;
                 }
-                farewell(&mut stream).await;
+                lingering_close(&mut stream).await;
             }
-            // A probe follows a failed handshake, whose real cause is in the log already.
+            // A probe follows a failed handshake, whose real cause has already been logged.
             let is_probe = PortInfo::PROBE_METHOD.as_bytes().starts_with(first);
-            return if is_probe { Ok(None) } else { Err(Refused { cause: Cause::PlainText, tls: None }) };
+            return if is_probe {
+                Ok(None)
+            } else {
+                Err(FailedHandshake { cause: HandshakeError::PlainText, tls: None })
+            };
         }
         let mut hello = LazyConfigAcceptor::new(Hello::default(), stream);
         let mut start = match (&mut hello).await {
             Ok(start) => start,
             Err(error) => {
                 if let Some(mut stream) = hello.take_io() {
-                    farewell(&mut stream).await;
+                    lingering_close(&mut stream).await;
                 }
-                return Err(Refused { cause: Cause::of(&error), tls: None });
+                return Err(FailedHandshake { cause: HandshakeError::from_io_error(&error), tls: None });
             }
         };
-        let Terms { config, tls, is_peers } = match self.terms(&start.client_hello()) {
-            Ok(terms) => terms,
+        let HandshakeConfig { config, tls, is_peer_config } = match self.select_config(&start.client_hello())
+        {
+            Ok(selected) => selected,
             Err(cause) => {
-                // As a listener without any TLS answers, by which clients know what is wrong.
+                // Respond as a listener without TLS would, so that clients can tell what is wrong.
                 let advice = "This port speaks plain text: use http:// instead of https://.";
-                self.refuse(&mut start.io, advice).await;
-                farewell(&mut start.io).await;
-                return Err(Refused { cause, tls: None });
+                self.send_bad_request(&mut start.io, advice).await;
+                lingering_close(&mut start.io).await;
+                return Err(FailedHandshake { cause, tls: None });
             }
         };
         let mut stream = match start.into_stream(config).into_fallible().await {
             Ok(stream) => stream,
             Err((error, mut stream)) => {
-                farewell(&mut stream).await;
-                return Err(Refused { cause: Cause::of(&error), tls });
+                lingering_close(&mut stream).await;
+                return Err(FailedHandshake { cause: HandshakeError::from_io_error(&error), tls });
             }
         };
         let chosen = stream.get_ref().1.alpn_protocol();
-        let has_to_prove = tls.is_none() || chosen == Some(PEER_AND_SECRET_PROTOCOL);
-        if let Some(secret) = self.secret.as_ref().filter(|_| has_to_prove) {
-            match secret.check(&mut stream).await {
+        let needs_secret = tls.is_none() || chosen == Some(PEER_AND_SECRET_PROTOCOL);
+        if let Some(secret) = self.secret.as_ref().filter(|_| needs_secret) {
+            match secret.authenticate_as_server(&mut stream).await {
                 Ok(true) => {}
-                Ok(false) => return Err(Refused { cause: Cause::Secret, tls }),
-                Err(error) => return Err(Refused { cause: Cause::of(&error), tls }),
+                Ok(false) => return Err(FailedHandshake { cause: HandshakeError::Secret, tls }),
+                Err(error) => {
+                    return Err(FailedHandshake { cause: HandshakeError::from_io_error(&error), tls });
+                }
             }
-            let accepted = self.secured(stream, tls, is_peers);
+            let accepted = self.secured(stream, tls, is_peer_config);
             return Ok(Some(Accepted {
                 is_for_clients: false,
-                is_proven: true,
+                is_authenticated: true,
                 knows_secret: true,
                 ..accepted
             }));
         }
-        Ok(Some(self.secured(stream, tls, is_peers)))
+        Ok(Some(self.secured(stream, tls, is_peer_config)))
     }
 
-    /// The terms for somebody who opens with `hello`. If one party alone has certificates, everybody who
-    /// speaks TLS is met with them. A member that offers what this node lacks is told so by the handshake.
-    fn terms(&self, hello: &ClientHello<'_>) -> Result<Terms<'_>, Cause> {
-        let names = |protocol| hello.alpn().is_some_and(|mut named| named.any(|name| name == protocol));
-        let is_a_member = [PEER_PROTOCOL, SECRET_PROTOCOL, PEER_AND_SECRET_PROTOCOL].into_iter().any(names);
+    /// Selects the configuration for a client hello. If only clients or only peers have certificates, those
+    /// are used for every TLS connection. A peer that offers a protocol this node lacks learns so from the
+    /// handshake.
+    fn select_config(&self, hello: &ClientHello<'_>) -> Result<HandshakeConfig<'_>, HandshakeError> {
+        let offers = |protocol| hello.alpn().is_some_and(|mut named| named.any(|name| name == protocol));
+        let is_peer = [PEER_PROTOCOL, SECRET_PROTOCOL, PEER_AND_SECRET_PROTOCOL].into_iter().any(offers);
         let by_secret = || {
-            self.secret.as_ref().map(|secret| Terms { config: secret.server(), tls: None, is_peers: true })
+            self.secret.as_ref().map(|secret| HandshakeConfig {
+                config: secret.server(),
+                tls: None,
+                is_peer_config: true,
+            })
         };
-        let as_member = || {
+        let as_peer = || {
             let tls = self.peers.as_ref()?.tls.as_deref()?;
             let protocols: &[&[u8]] = match self.secret {
                 Some(_) => &[PEER_AND_SECRET_PROTOCOL, PEER_PROTOCOL, HTTP_1],
                 None => &[PEER_PROTOCOL, HTTP_1],
             };
-            Some(Terms { config: tls.server(protocols), tls: Some(tls), is_peers: true })
+            Some(HandshakeConfig { config: tls.server(protocols), tls: Some(tls), is_peer_config: true })
         };
         let as_client = || {
             let tls = self.clients.as_ref()?.tls.as_deref()?;
-            Some(Terms { config: tls.server(self.protocols), tls: Some(tls), is_peers: false })
+            Some(HandshakeConfig {
+                config: tls.server(self.protocols),
+                tls: Some(tls),
+                is_peer_config: false,
+            })
         };
-        let wanted = if is_a_member { PortKind::Peer } else { PortKind::Client };
+        let wanted = if is_peer { PortKind::Peer } else { PortKind::Client };
         let is_wrong_port = self.port_info.and_then(|info| info.mismatch(wanted)).is_some();
-        let terms = if !is_a_member {
-            as_client().or_else(as_member)
+        let selected = if !is_peer {
+            as_client().or_else(as_peer)
         } else if is_wrong_port {
-            // A handshake with the clients' certificate would fail for a misleading reason.
+            // A handshake with the client-facing certificate would fail for a misleading reason.
             None
-        } else if names(SECRET_PROTOCOL) && self.peers.as_ref().is_some_and(Policy::takes_plain_text) {
-            by_secret().or_else(as_member).or_else(as_client)
+        } else if offers(SECRET_PROTOCOL) && self.peers.as_ref().is_some_and(Policy::accepts_plain_text) {
+            by_secret().or_else(as_peer).or_else(as_client)
         } else {
-            as_member().or_else(by_secret).or_else(as_client)
+            as_peer().or_else(by_secret).or_else(as_client)
         };
-        terms.ok_or(if is_wrong_port && (is_a_member || self.clients.is_none()) {
-            Cause::WrongPort
+        selected.ok_or(if is_wrong_port && (is_peer || self.clients.is_none()) {
+            HandshakeError::WrongPort
         } else {
-            Cause::Protocol
+            HandshakeError::Protocol
         })
     }
 
-    /// Gives `advice` to a client, as an answer of HTTP/1.1 in plain text.
-    async fn refuse(&self, stream: &mut TcpStream, advice: &str) {
+    /// Sends `advice` as a plaintext HTTP/1.1 400 response.
+    async fn send_bad_request(&self, stream: &mut TcpStream, advice: &str) {
         let port = self.port_info.map(|info| format!("{}: {info}\r\n", PortInfo::HEADER)).unwrap_or_default();
-        // The caller may be a node without certificates, for which the advice is right, or a client.
+        // The caller may be a node without certificates, for which the advice is correct, or a client on the
+        // wrong port.
         let wrong = self.port_info.filter(|_| self.clients.is_none());
         let wrong = wrong.and_then(|info| info.mismatch(PortKind::Client));
-        let note = wrong.map(|wrong| format!(" For clients, {wrong}.")).unwrap_or_default();
-        let length = advice.len() + note.len() + 1;
-        let answer = format!(
-            "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\n{port}connection: close\r\n\r\n{advice}{note}\n"
+        let port_hint = wrong.map(|wrong| format!(" For clients, {wrong}.")).unwrap_or_default();
+        let length = advice.len() + port_hint.len() + 1;
+        let response = format!(
+            "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\n{port}connection: close\r\n\r\n{advice}{port_hint}\n"
         );
-        // It may have gone.
-        let _ = stream.write_all(answer.as_bytes()).await;
+        // The remote end may already have closed the connection.
+        let _ = stream.write_all(response.as_bytes()).await;
     }
 
     fn secured(
         &self,
         stream: tokio_rustls::server::TlsStream<TcpStream>,
         tls: Option<&Tls>,
-        is_peers: bool,
+        is_peer_config: bool,
     ) -> Accepted {
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let names =
-            certificate.filter(|_| tls.is_some_and(|tls| tls.settings().names_users)).map(verify::owner);
-        let takes = |party: &Option<Policy>| party.as_ref().is_some_and(Policy::takes_anybody);
+        let names = certificate
+            .filter(|_| tls.is_some_and(|tls| tls.settings().identifies_users))
+            .map(verify::subject_names);
+        let accepts = |policy: &Option<Policy>| policy.as_ref().is_some_and(Policy::accepts_anonymous);
         Accepted {
-            is_proven: certificate.is_some(),
+            is_authenticated: certificate.is_some(),
             names: names.unwrap_or_default(),
-            is_for_clients: !is_peers || takes(&self.clients),
-            is_for_peers: is_peers || takes(&self.peers),
+            is_for_clients: !is_peer_config || accepts(&self.clients),
+            is_for_peers: is_peer_config || accepts(&self.peers),
             knows_secret: false,
             stream: Stream::Tls(Box::new(TlsStream::Server(stream))),
         }
     }
 }
 
-/// Lets the other side read what it was told last. A connection that is closed while there is
-/// something to read is reset, and takes that back.
-async fn farewell(stream: &mut TcpStream) {
-    let reading = async {
+/// Shuts down the write side and drains the input, so that the remote end can read the last response. Closing
+/// a socket with unread data resets the connection, which discards that response.
+async fn lingering_close(stream: &mut TcpStream) {
+    let drain = async {
         stream.shutdown().await?;
-        tokio::io::copy(&mut stream.take(MOST_UNREAD), &mut tokio::io::sink()).await
+        tokio::io::copy(&mut stream.take(MAX_DRAIN_BYTES), &mut tokio::io::sink()).await
     };
-    let _: Result<io::Result<_>, _> = timeout(FAREWELL, reading).await;
+    let _: Result<io::Result<_>, _> = timeout(LINGER_TIMEOUT, drain).await;
 }

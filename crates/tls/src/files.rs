@@ -1,4 +1,4 @@
-//! The files that TLS is made of, and the things that they hold.
+//! Loading and validation of certificate, key, CA and revocation list (CRL) files.
 
 use std::cmp::Reverse;
 use std::fs;
@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kvorum_client_tls::{Flaw, Trusted, Usage};
+use kvorum_client_tls::{CertLint, TrustStore, Usage};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
@@ -14,48 +14,48 @@ use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{FromDer as _, X509Certificate, X509Version};
 use x509_parser::revocation_list::CertificateRevocationList;
 
-/// Why files can't be used. Each message names the file and says what to do.
+/// Error loading TLS files. Each message names the file and the problem.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The system does not let the node read or write a file.
+    /// A file cannot be read or written.
     #[error("{} can't be {action}: {error}", path.display())]
     File {
         /// The file.
         path: PathBuf,
         /// `read` or `written`.
         action: &'static str,
-        /// The system's reason.
+        /// The OS error.
         error: io::Error,
     },
-    /// A file holds nothing of the kind that is wanted.
-    #[error("{} holds no {expected} in PEM", path.display())]
+    /// A file contains no PEM block of the expected type.
+    #[error("{} contains no {expected} in PEM format", path.display())]
     Missing {
         /// The file.
         path: PathBuf,
-        /// The kind.
+        /// The expected type.
         expected: &'static str,
     },
-    /// A file holds a thing that can't be used.
+    /// A file's content is invalid.
     #[error("{} can't be used: {reason}", path.display())]
     Unusable {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// What is wrong with it.
         reason: String,
     },
-    /// Certificate and key don't belong together.
+    /// The private key does not match the certificate.
     #[error(
-        "the private key in {} does not belong to the certificate in {}; name the two that were made together",
+        "the private key in {} does not match the certificate in {}; use a matching pair",
         key.display(), certificate.display()
     )]
-    OtherKey {
-        /// The file of the key.
+    KeyMismatch {
+        /// The key file.
         key: PathBuf,
-        /// The file of the certificate.
+        /// The certificate file.
         certificate: PathBuf,
     },
-    /// A certificate of the node's own could not be made.
-    #[error("a certificate of its own can't be made for the node: {0}")]
+    /// Generating a self-signed certificate failed.
+    #[error("failed to generate a self-signed certificate: {0}")]
     SelfSigned(#[from] kvorum_certs::Error),
 }
 
@@ -65,51 +65,51 @@ impl Error {
     }
 }
 
-/// The files of one party; all are text in PEM.
+/// The PEM files for either clients or peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Files {
-    /// The certificate, and behind it those of the authorities up to one that others know.
+    /// The certificate, followed by its chain up to a CA that the remote end trusts.
     pub certificate: PathBuf,
     /// Its private key.
     pub key: PathBuf,
-    /// The authorities whose certificates are accepted.
-    pub authorities: Option<PathBuf>,
-    /// The certificates that authorities have taken back.
-    pub revoked: Option<PathBuf>,
+    /// The trusted CA certificates.
+    pub trusted_ca: Option<PathBuf>,
+    /// The certificate revocation lists.
+    pub crl: Option<PathBuf>,
 }
 
-/// The bytes of the files, by which a change is noticed.
+/// The raw contents of the files, which are compared to detect changes.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Contents {
     certificate: Vec<u8>,
     key: Vec<u8>,
-    authorities: Option<Vec<u8>>,
-    revoked: Option<Vec<u8>>,
+    trusted_ca: Option<Vec<u8>>,
+    crl: Option<Vec<u8>>,
 }
 
-/// Files that count together.
+/// A group of files that are reloaded together.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Part {
+pub(crate) enum FileGroup {
     /// The certificate and its key.
-    Own,
-    /// The authorities.
-    Authorities,
-    /// The lists of revoked certificates.
-    Revoked,
+    CertAndKey,
+    /// The trusted CAs.
+    TrustedCa,
+    /// The revocation lists.
+    Crl,
 }
 
-impl Part {
-    pub(crate) const ALL: [Self; 3] = [Self::Own, Self::Authorities, Self::Revoked];
+impl FileGroup {
+    pub(crate) const ALL: [Self; 3] = [Self::CertAndKey, Self::TrustedCa, Self::Crl];
 }
 
 impl Contents {
-    /// These, with one part of `others`.
-    pub(crate) fn with(&self, part: Part, others: &Self) -> Self {
+    /// Returns a copy in which `part` is taken from `others`.
+    pub(crate) fn with(&self, part: FileGroup, others: &Self) -> Self {
         let (own, others) = (self.clone(), others.clone());
         match part {
-            Part::Own => Self { certificate: others.certificate, key: others.key, ..own },
-            Part::Authorities => Self { authorities: others.authorities, ..own },
-            Part::Revoked => Self { revoked: others.revoked, ..own },
+            FileGroup::CertAndKey => Self { certificate: others.certificate, key: others.key, ..own },
+            FileGroup::TrustedCa => Self { trusted_ca: others.trusted_ca, ..own },
+            FileGroup::Crl => Self { crl: others.crl, ..own },
         }
     }
 }
@@ -123,108 +123,112 @@ impl Files {
         Ok(Contents {
             certificate: read(&self.certificate)?,
             key: read(&self.key)?,
-            authorities: self.authorities.as_deref().map(read).transpose()?,
-            revoked: self.revoked.as_deref().map(read).transpose()?,
+            trusted_ca: self.trusted_ca.as_deref().map(read).transpose()?,
+            crl: self.crl.as_deref().map(read).transpose()?,
         })
     }
 
-    /// The same, with the `former` contents of files that can't be read, and the first reason for that.
-    pub(crate) fn read_anew(&self, former: &Contents) -> (Contents, Option<Error>) {
-        let mut reason = None;
-        let mut note = |error| {
-            reason.get_or_insert(error);
+    /// Reads the files again. Unreadable files keep their `previous` contents, and the first error is
+    /// returned too.
+    pub(crate) fn reread(&self, previous: &Contents) -> (Contents, Option<Error>) {
+        let mut first_error = None;
+        let mut record_error = |error| {
+            first_error.get_or_insert(error);
         };
-        let mut found = former.clone();
+        let mut found = previous.clone();
         match read(&self.certificate).and_then(|certificate| Ok((certificate, read(&self.key)?))) {
             Ok((certificate, key)) => (found.certificate, found.key) = (certificate, key),
-            Err(error) => note(error),
+            Err(error) => record_error(error),
         }
-        for (path, content) in
-            [(&self.authorities, &mut found.authorities), (&self.revoked, &mut found.revoked)]
-        {
+        for (path, content) in [(&self.trusted_ca, &mut found.trusted_ca), (&self.crl, &mut found.crl)] {
             match path.as_deref().map(read).transpose() {
                 Ok(read) => *content = read,
-                Err(error) => note(error),
+                Err(error) => record_error(error),
             }
         }
-        (found, reason)
+        (found, first_error)
     }
 }
 
-/// The owner of a certificate.
+/// Whom a certificate belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Owner {
-    /// The node's.
+pub enum CertificateKind {
+    /// This node.
     Node,
-    /// An authority's.
-    Authority,
+    /// A trusted CA.
+    Ca,
 }
 
-/// The end of a certificate.
+/// The expiry time of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Expiry {
-    /// The owner of the certificate that ends.
-    pub owner: Owner,
-    /// When, in seconds since 1970.
+    /// Whom the certificate belongs to.
+    pub kind: CertificateKind,
+    /// Expiry time, in seconds since the Unix epoch.
     pub at: i64,
 }
 
 impl Expiry {
-    /// The seconds until then; negative once it is over.
+    /// Returns the seconds until expiry; negative once expired.
     pub fn seconds_left(self) -> i64 {
         self.at.saturating_sub(i64::try_from(UnixTime::now().as_secs()).unwrap_or(i64::MAX))
     }
 }
 
-/// The things that files hold, checked.
+/// The parsed and validated contents of the files.
 #[derive(Debug)]
-pub(crate) struct Material {
-    /// The certificate with its chain, and the key.
+pub(crate) struct ParsedFiles {
+    /// This node's certificate chain and key.
     pub(crate) own: Arc<CertifiedKey>,
-    /// The certificates that are believed.
-    pub(crate) trusted: Arc<Trusted>,
+    /// The trusted certificates.
+    pub(crate) trusted: Arc<TrustStore>,
     pub(crate) revoked: Vec<CertificateRevocationListDer<'static>>,
-    /// The first end of each owner's certificates.
+    /// The earliest expiry for each kind of certificate.
     pub(crate) expiries: Vec<Expiry>,
-    /// Why others will not accept the node's own certificate, if they won't.
-    pub(crate) doubt: Option<String>,
+    /// Why remote ends will reject this node's certificate, if they will.
+    pub(crate) problem: Option<String>,
 }
 
-impl Material {
-    pub(crate) fn of(files: &Files, contents: &Contents, provider: &CryptoProvider) -> Result<Self, Error> {
+impl ParsedFiles {
+    pub(crate) fn parse(
+        files: &Files,
+        contents: &Contents,
+        provider: &CryptoProvider,
+    ) -> Result<Self, Error> {
         let chain = certificates(&files.certificate, &contents.certificate)?;
-        let key = PrivateKeyDer::from_pem_slice(&contents.key).map_err(|_| Error::Missing {
-            path: files.key.clone(),
-            expected: "private key (without a password)",
-        })?;
+        let key = PrivateKeyDer::from_pem_slice(&contents.key)
+            .map_err(|_| Error::Missing { path: files.key.clone(), expected: "unencrypted private key" })?;
         let key = provider.key_provider.load_private_key(key);
         let own = CertifiedKey::new(chain, key.map_err(|error| Error::unusable(&files.key, &error))?);
-        let own_end = end_of(&files.certificate, &own.cert)?;
-        let doubt = doubt(&files.certificate, &own.cert, own_end)?;
+        let own_expiry = earliest_expiry(&files.certificate, &own.cert)?;
+        let problem = problem(&files.certificate, &own.cert, own_expiry)?;
         if own.keys_match().is_err() {
-            return Err(Error::OtherKey { key: files.key.clone(), certificate: files.certificate.clone() });
+            return Err(Error::KeyMismatch {
+                key: files.key.clone(),
+                certificate: files.certificate.clone(),
+            });
         }
-        let mut expiries = vec![Expiry { owner: Owner::Node, at: own_end }];
-        let (path, found) = match files.authorities.as_deref().zip(contents.authorities.as_deref()) {
+        let mut expiries = vec![Expiry { kind: CertificateKind::Node, at: own_expiry }];
+        let (path, found) = match files.trusted_ca.as_deref().zip(contents.trusted_ca.as_deref()) {
             Some((path, text)) => {
                 let found = certificates(path, text)?;
-                expiries.push(Expiry { owner: Owner::Authority, at: end_of(path, &found)? });
+                expiries.push(Expiry { kind: CertificateKind::Ca, at: earliest_expiry(path, &found)? });
                 (path, found)
             }
-            // Members have certificates of the same issuers.
+            // Without a CA file, trust this node's own chain: peers have certificates from the same issuers.
             None => (files.certificate.as_path(), own.cert.clone()),
         };
-        let mut trusted = Trusted::new(found).map_err(|error| Error::unusable(path, &error))?;
+        let mut trusted = TrustStore::new(found).map_err(|error| Error::unusable(path, &error))?;
         let mut revoked = Vec::new();
-        if let Some((path, text)) = files.revoked.as_deref().zip(contents.revoked.as_deref()) {
-            revoked = revocations(path, text)?;
-            trusted = trusted.revoking(&revoked).map_err(|error| {
-                let advice = "a list must be of version 2, which `openssl ca -gencrl` makes only if its \
-                              configuration has `crlnumber`";
+        if let Some((path, text)) = files.crl.as_deref().zip(contents.crl.as_deref()) {
+            revoked = parse_crls(path, text)?;
+            trusted = trusted.with_crls(&revoked).map_err(|error| {
+                let advice = "the CRL must be version 2, which `openssl ca -gencrl` produces only if its \
+                              configuration sets `crlnumber`";
                 Error::unusable(path, &format!("{error}; {advice}"))
             })?;
         }
-        Ok(Self { own: Arc::new(own), trusted: Arc::new(trusted), revoked, expiries, doubt })
+        Ok(Self { own: Arc::new(own), trusted: Arc::new(trusted), revoked, expiries, problem })
     }
 }
 
@@ -237,63 +241,66 @@ fn certificates(path: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'static>>
     Ok(found)
 }
 
-/// Lists in PEM, or one as it is, for which etcd takes both. The newest comes first: of each authority
-/// that one alone counts, and others may have been left before or behind it.
-fn revocations(path: &Path, text: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
+/// Parses CRLs in PEM, or a single one in DER; etcd accepts both. Sorts the newest first, because only the
+/// first list of each CA is used, and stale lists may remain anywhere in the file.
+fn parse_crls(path: &Path, text: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
     let found: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(text).collect();
     let found = found.map_err(|error| Error::unusable(path, &error))?;
     if !found.is_empty() {
-        // Of those of one second, the last was added last.
-        let dated = found.into_iter().rev().map(|list| Ok((made_at(path, &list)?, list)));
+        // Among lists issued in the same second, the last in the file is the newest.
+        let dated = found.into_iter().rev().map(|list| Ok((issued_at(path, &list)?, list)));
         let mut dated = dated.collect::<Result<Vec<_>, Error>>()?;
-        dated.sort_by_key(|(made_at, _)| Reverse(*made_at));
+        dated.sort_by_key(|(issued_at, _)| Reverse(*issued_at));
         return Ok(dated.into_iter().map(|(_, list)| list).collect());
     }
-    // The byte that begins a sequence in DER.
+    // The DER tag of a sequence.
     if text.first() == Some(&0x30) {
         return Ok(vec![text.to_vec().into()]);
     }
     Err(Error::Missing { path: path.to_owned(), expected: "certificate revocation list" })
 }
 
-/// When a list of revoked certificates was made.
-fn made_at(path: &Path, list: &[u8]) -> Result<i64, Error> {
+/// Returns when a CRL was issued, in seconds since the Unix epoch.
+fn issued_at(path: &Path, list: &[u8]) -> Result<i64, Error> {
     let list = CertificateRevocationList::from_der(list);
     let (_, list) = list.map_err(|error| Error::unusable(path, &error))?;
     Ok(list.last_update().timestamp())
 }
 
-/// Why others will not accept a server with this chain of certificates, of which the first ends at `end`.
-fn doubt(path: &Path, chain: &[CertificateDer<'_>], end: i64) -> Result<Option<String>, Error> {
+/// Returns why clients will reject a server with this certificate chain, if they will. `expires_at` is the
+/// chain's earliest expiry.
+fn problem(path: &Path, chain: &[CertificateDer<'_>], expires_at: i64) -> Result<Option<String>, Error> {
     let now = i64::try_from(UnixTime::now().as_secs()).unwrap_or(i64::MAX);
-    if end <= now {
+    if expires_at <= now {
         return Ok(Some("it has expired".to_owned()));
     }
     let Some(own) = chain.first() else { return Ok(None) };
     let unusable = |error: &dyn ToString| Error::unusable(path, &error.to_string());
     let (_, own) = X509Certificate::from_der(own).map_err(|error| unusable(&error))?;
     if own.version() == X509Version::V1 {
-        return Err(unusable(&Flaw::Version1.explain(Usage::Server)));
+        return Err(unusable(&CertLint::Version1.explain(Usage::Server)));
     }
     if own.validity().not_before.timestamp() > now {
-        return Ok(Some("it is not valid yet; compare the clocks".to_owned()));
+        return Ok(Some("it is not valid yet; check the clocks".to_owned()));
     }
     let usage = own.extended_key_usage().map_err(|error| unusable(&error))?;
-    let serves = usage.is_none_or(|usage| usage.value.server_auth || usage.value.any);
-    if !serves {
-        return Ok(Some("it is not made for servers, which need the usage serverAuth".to_owned()));
+    let allows_server_auth = usage.is_none_or(|usage| usage.value.server_auth || usage.value.any);
+    if !allows_server_auth {
+        return Ok(Some(
+            "it is not valid for servers, which need the extended key usage serverAuth".to_owned(),
+        ));
     }
     let hosts = own.subject_alternative_name().map_err(|error| unusable(&error))?;
-    Ok(hosts.is_none().then(|| Flaw::NoHost.explain(Usage::Server)))
+    Ok(hosts.is_none().then(|| CertLint::NoHost.explain(Usage::Server)))
 }
 
-/// When the first of the certificates ends.
-fn end_of(path: &Path, certificates: &[CertificateDer<'_>]) -> Result<i64, Error> {
-    let mut first = i64::MAX;
+/// Returns the earliest expiry time among `certificates`.
+fn earliest_expiry(path: &Path, certificates: &[CertificateDer<'_>]) -> Result<i64, Error> {
+    let mut earliest = i64::MAX;
     for certificate in certificates {
         let (_, certificate) =
             X509Certificate::from_der(certificate).map_err(|error| Error::unusable(path, &error))?;
-        first = first.min(certificate.validity().not_after.timestamp());
+        earliest = earliest.min(certificate.validity().not_after.timestamp());
     }
-    Ok(first)
+    Ok(earliest)
 }

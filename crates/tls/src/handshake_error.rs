@@ -1,112 +1,115 @@
-//! Why a handshake failed, in words that say what to do.
+//! Classification of handshake failures, with messages that say how to fix them.
 
 use std::io;
 use std::path::Path;
 
-use kvorum_client_tls::{Flaw, Usage};
+use kvorum_client_tls::{CertLint, Usage};
 use rustls::{AlertDescription, CertificateError, Error};
 
 use crate::tls::Settings;
 
-/// The words of both nodes, when their secrets differ.
-pub(crate) const OTHER_SECRET: &str =
-    "it has another cluster secret than this node; start all nodes with the same --cluster-secret-file";
+/// Message that both nodes use when their cluster secrets differ.
+pub(crate) const SECRET_MISMATCH: &str =
+    "it has a different cluster secret; start all nodes with the same --cluster-secret-file";
 
-/// Why somebody who connected was refused.
+/// Why a handshake failed. "The remote" is the other end of the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
-    /// It speaks plain text where TLS is spoken.
+pub enum HandshakeError {
+    /// The remote used plaintext on a TLS port.
     PlainText,
-    /// It shows no certificate.
+    /// The remote presented no certificate.
     NoCertificate,
-    /// No known authority has signed its certificate.
-    UnknownAuthority,
-    /// Its certificate has ended, or has not begun.
+    /// The remote's certificate is not signed by a trusted CA.
+    UnknownCa,
+    /// The remote's certificate has expired or is not valid yet.
     Expired,
-    /// Its certificate was taken back.
+    /// The remote's certificate is revoked.
     Revoked,
-    /// Its certificate bears none of the allowed names.
-    Name,
-    /// Its certificate is made for something else.
-    Purpose,
-    /// Its certificate was made wrongly.
-    Flawed(Flaw),
-    /// Its certificate can't be read.
+    /// The remote's certificate has none of the allowed names.
+    NameNotAllowed,
+    /// The remote's certificate lacks the required extended key usage.
+    KeyUsage,
+    /// The remote's certificate was issued incorrectly.
+    BadCertificate(CertLint),
+    /// The remote's certificate cannot be parsed or is unsupported.
     Unreadable,
-    /// The list of revoked certificates does not come from its authority.
-    List,
-    /// It does not accept this node's certificate, which has expired.
+    /// The certificate revocation list (CRL) is not signed by its CA.
+    RevocationList,
+    /// The remote rejected this node's certificate as expired.
     OwnExpired,
-    /// It does not know the authority of this node's certificate.
-    OwnAuthority,
-    /// It does not accept this node's certificate.
-    Distrust,
-    /// It speaks no version of TLS that is allowed here, or none of the ciphers.
+    /// The remote does not trust the CA of this node's certificate.
+    OwnCaUnknown,
+    /// The remote rejected this node's certificate.
+    RejectedByPeer,
+    /// The remote supports no allowed TLS version or cipher suite.
     Version,
-    /// It wants a protocol that is not spoken here.
+    /// The remote requested an ALPN protocol that this port does not support.
     Protocol,
-    /// It is a client at the peer port, or a node at a port for clients.
+    /// A client connected to the peer port, or a peer to a client port.
     WrongPort,
-    /// It does not prove the cluster's secret.
+    /// The remote failed to authenticate with the cluster secret.
     Secret,
-    /// It took too long.
-    Silence,
-    /// It went away before the handshake was over, as those do that stop or give up.
-    Left,
-    /// It said what makes no sense.
-    Broken,
+    /// The handshake timed out.
+    Timeout,
+    /// The remote closed the connection during the handshake, as happens when it shuts down or cancels.
+    PeerClosed,
+    /// The remote sent malformed TLS messages.
+    Malformed,
 }
 
-impl Cause {
-    /// Its name in figures.
+impl HandshakeError {
+    /// Returns the value of the `reason` label in metrics.
     pub fn name(self) -> &'static str {
         match self {
             Self::PlainText => "plain_text",
             Self::NoCertificate => "no_certificate",
-            Self::UnknownAuthority => "unknown_ca",
+            Self::UnknownCa => "unknown_ca",
             Self::Expired => "expired",
             Self::Revoked => "revoked",
-            Self::Name => "name",
-            Self::Purpose => "key_usage",
-            Self::Flawed(_) => "bad_certificate",
+            Self::NameNotAllowed => "name",
+            Self::KeyUsage => "key_usage",
+            Self::BadCertificate(_) => "bad_certificate",
             Self::Unreadable => "unreadable",
-            Self::List => "revocation_list",
+            Self::RevocationList => "revocation_list",
             Self::OwnExpired => "own_expired",
-            Self::OwnAuthority => "own_ca_unknown",
-            Self::Distrust => "rejected_by_peer",
+            Self::OwnCaUnknown => "own_ca_unknown",
+            Self::RejectedByPeer => "rejected_by_peer",
             Self::Version => "version",
             Self::Protocol => "protocol",
             Self::WrongPort => "wrong_port",
             Self::Secret => "secret",
-            Self::Silence => "timeout",
-            Self::Left => "peer_closed",
-            Self::Broken => "malformed",
+            Self::Timeout => "timeout",
+            Self::PeerClosed => "peer_closed",
+            Self::Malformed => "malformed",
         }
     }
 
-    /// The cause of a failed handshake with somebody who connected.
-    pub(crate) fn of(error: &io::Error) -> Self {
+    /// Classifies the error of a failed handshake.
+    pub(crate) fn from_io_error(error: &io::Error) -> Self {
         match tls_error(error) {
             Some(Error::NoCertificatesPresented) => Self::NoCertificate,
-            Some(Error::InvalidCertificate(error)) => Self::of_certificate(error),
-            Some(Error::InvalidCertRevocationList(_)) => Self::List,
+            Some(Error::InvalidCertificate(error)) => Self::from_certificate_error(error),
+            Some(Error::InvalidCertRevocationList(_)) => Self::RevocationList,
             Some(Error::AlertReceived(AlertDescription::CertificateExpired)) => Self::OwnExpired,
-            Some(Error::AlertReceived(AlertDescription::UnknownCA)) => Self::OwnAuthority,
-            Some(Error::AlertReceived(_)) => Self::Distrust,
+            Some(Error::AlertReceived(AlertDescription::UnknownCA)) => Self::OwnCaUnknown,
+            Some(Error::AlertReceived(_)) => Self::RejectedByPeer,
             Some(Error::PeerIncompatible(_)) => Self::Version,
             Some(Error::NoApplicationProtocol) => Self::Protocol,
-            Some(_) => Self::Broken,
-            None => Self::Left,
+            Some(_) => Self::Malformed,
+            None => Self::PeerClosed,
         }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the library may add others, which are told alike")]
-    fn of_certificate(error: &CertificateError) -> Self {
-        if let Some(flaw) = Flaw::of(error) {
-            return Self::Flawed(flaw);
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "rustls may add variants, which are all reported the same way"
+    )]
+    fn from_certificate_error(error: &CertificateError) -> Self {
+        if let Some(flaw) = CertLint::from_error(error) {
+            return Self::BadCertificate(flaw);
         }
         match error {
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::UnknownAuthority,
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::UnknownCa,
             CertificateError::Expired
             | CertificateError::ExpiredContext { .. }
             | CertificateError::NotValidYet
@@ -114,110 +117,116 @@ impl Cause {
             CertificateError::Revoked => Self::Revoked,
             CertificateError::ApplicationVerificationFailure
             | CertificateError::NotValidForName
-            | CertificateError::NotValidForNameContext { .. } => Self::Name,
+            | CertificateError::NotValidForNameContext { .. } => Self::NameNotAllowed,
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-                Self::Purpose
+                Self::KeyUsage
             }
             _ => Self::Unreadable,
         }
     }
 
-    /// The mistake of somebody who connected, and a way to mend it.
+    /// Describes what is wrong with the remote end, and how to fix it.
     pub(crate) fn explain(self, settings: Option<&Settings>) -> String {
-        let authorities = settings.map_or_else(String::new, authorities);
+        let trusted_cas = settings.map_or_else(String::new, describe_trusted_cas);
         let text = match self {
-            Self::PlainText => "it speaks plain text, and this port speaks TLS; have it use https",
+            Self::PlainText => "it uses plaintext, but this port requires TLS; configure it to use https",
             Self::NoCertificate => {
-                return format!("it shows no certificate; give it one that is signed by {authorities}");
+                return format!("it presented no certificate; give it one signed by {trusted_cas}");
             }
-            Self::UnknownAuthority => {
-                return format!("its certificate is not signed by {authorities}");
+            Self::UnknownCa => {
+                return format!("its certificate is not signed by {trusted_cas}");
             }
             Self::Expired => {
-                "its certificate has expired, or is not valid yet; renew it, and compare the clocks"
+                "its certificate has expired, or is not valid yet; renew it, and check the clocks"
             }
-            Self::Revoked => "its certificate was revoked; give it a new one if it may connect",
-            Self::Name => "its certificate bears none of the allowed names",
-            Self::Purpose if settings.is_some_and(|settings| settings.are_members) => {
-                "its certificate is not made for members, who need the usages serverAuth and clientAuth"
+            Self::Revoked => "its certificate was revoked; issue a new one if it should have access",
+            Self::NameNotAllowed => "its certificate has none of the allowed names",
+            Self::KeyUsage if settings.is_some_and(|settings| settings.for_peers) => {
+                "its certificate is not valid for peers, which need the extended key usages serverAuth and clientAuth"
             }
-            Self::Purpose => "its certificate is not made for clients, who need the usage clientAuth",
-            Self::Flawed(flaw) => {
-                let is_member = settings.is_some_and(|settings| settings.are_members);
-                return flaw.explain(if is_member { Usage::Server } else { Usage::Client });
+            Self::KeyUsage => {
+                "its certificate is not valid for clients, which need the extended key usage clientAuth"
             }
-            Self::Unreadable => "its certificate can't be read",
-            Self::List => {
-                "the list of revoked certificates bears the name of its authority and another signature; have the \
-                 authority make a new one"
+            Self::BadCertificate(flaw) => {
+                let is_peer = settings.is_some_and(|settings| settings.for_peers);
+                return flaw.explain(if is_peer { Usage::Server } else { Usage::Client });
             }
-            Self::OwnExpired => "it does not accept this node's certificate, which has expired; renew it",
-            Self::OwnAuthority => {
-                "it does not know the authority that signed this node's certificate; name that to it, which clients \
-                 of Kvorum and etcd take as --cacert"
+            Self::Unreadable => "its certificate could not be verified",
+            Self::RevocationList => {
+                "the certificate revocation list names its CA as issuer but is not signed by it; have the CA issue a \
+                 new one"
             }
-            Self::Distrust => {
-                "it does not accept this node's certificate; have it know the authority that signed it, and call a \
-                 name that it bears"
+            Self::OwnExpired => "it rejected this node's certificate, which has expired; renew it",
+            Self::OwnCaUnknown => {
+                "it does not trust the CA that signed this node's certificate; give it the CA certificate, which \
+                 Kvorum and etcd clients take as --cacert"
             }
-            Self::Version => "it speaks no version of TLS or no cipher that is allowed here",
+            Self::RejectedByPeer => {
+                "it rejected this node's certificate; make sure that it trusts the issuing CA, and connects to a \
+                 name in the certificate"
+            }
+            Self::Version => "it supports no TLS version or cipher suite that is allowed here",
             Self::Protocol => {
-                "it wants a protocol that is not spoken on this port; if it is a node, give all nodes a cluster \
-                 secret or none, and certificates for each other or none"
+                "it requested a protocol that this port does not support; if it is a node, configure a cluster \
+                 secret on all nodes or none, and peer certificates on all nodes or none"
             }
             Self::WrongPort => {
-                "it has connected to the wrong port; give clients the client port (--http-addr), and nodes the \
+                "it connected to the wrong port; give clients the client port (--http-addr), and nodes the \
                  peer port (--peer-addr)"
             }
-            Self::Secret => OTHER_SECRET,
-            Self::Silence => "its handshake took too long",
-            Self::Left => "it went away during the handshake; its own log may say why",
-            Self::Broken => "its handshake makes no sense",
+            Self::Secret => SECRET_MISMATCH,
+            Self::Timeout => "its handshake timed out",
+            Self::PeerClosed => "it closed the connection during the handshake; its own log may say why",
+            Self::Malformed => "its handshake is malformed",
         };
         text.to_owned()
     }
 }
 
-/// A name for the authorities that are believed.
-pub(crate) fn authorities(settings: &Settings) -> String {
+/// Describes the trusted CAs, for error messages.
+pub(crate) fn describe_trusted_cas(settings: &Settings) -> String {
     let path = |path: &Path| path.display().to_string();
-    match &settings.files.authorities {
-        Some(file) => format!("an authority in {}", path(file)),
+    match &settings.files.trusted_ca {
+        Some(file) => format!("a CA in {}", path(file)),
         None => {
-            format!("an authority in {} (there is no --trusted-ca-file)", path(&settings.files.certificate))
+            format!("a CA in {} (--trusted-ca-file is not set)", path(&settings.files.certificate))
         }
     }
 }
 
-/// The failure of TLS behind one of a connection.
+/// Returns the TLS error wrapped in an I/O error, if any.
 pub(crate) fn tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// The reason that [`refused_certificate`](crate::refused_certificate) gives when this node's has ended.
+/// The reason that [`certificate_rejection`](crate::certificate_rejection) returns when this node's
+/// certificate has expired.
 pub const OWN_EXPIRED: &str = "this node's certificate has expired; renew it";
 
-/// The meaning of an alert with which a member has ended a handshake.
-#[expect(clippy::wildcard_enum_match_arm, reason = "the library may add others, which are told alike")]
+/// Explains an alert with which a peer aborted a handshake.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "rustls may add variants, which are all reported the same way"
+)]
 pub(crate) fn explain_alert(alert: AlertDescription) -> Option<&'static str> {
     Some(match alert {
-        AlertDescription::CertificateRequired => "it wants a certificate, and this node has none to show",
+        AlertDescription::CertificateRequired => "it requires a certificate, and this node has none",
         AlertDescription::UnknownCA => {
-            "it does not know the authority that signed this node's certificate; add that to its file of \
-             authorities"
+            "it does not trust the CA that signed this node's certificate; add that CA to its trusted \
+             CA file"
         }
         AlertDescription::CertificateExpired => OWN_EXPIRED,
         AlertDescription::CertificateRevoked => {
             "this node's certificate was revoked; give this node a new one"
         }
-        AlertDescription::AccessDenied => "this node's certificate bears none of the names that it allows",
+        AlertDescription::AccessDenied => "this node's certificate has none of the names that it allows",
         AlertDescription::BadCertificate
         | AlertDescription::UnsupportedCertificate
         | AlertDescription::CertificateUnknown => {
-            "it does not accept this node's certificate; its log says why"
+            "it rejected this node's certificate; see its log for the reason"
         }
         AlertDescription::ProtocolVersion | AlertDescription::HandshakeFailure => {
-            "it allows no version of TLS that this node speaks; compare tls_min_version"
+            "it allows no TLS version that this node supports; compare tls_min_version on both"
         }
         _ => return None,
     })

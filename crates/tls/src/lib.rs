@@ -1,23 +1,23 @@
-//! TLS for a node: the certificates that it shows, and the ones that it accepts.
+//! TLS for a node: the certificates that it presents, and those that it accepts.
 //!
-//! [`Tls`] is made of files and takes them up again when their content changes. An [`Acceptor`] meets
-//! those who connect to a listener, and a [`Connector`] makes connections to peers. Neither knows
-//! what is said on a connection afterwards.
+//! [`Tls`] is loaded from files and reloads them when their content changes. An [`Acceptor`] performs the
+//! handshake for incoming connections, and a [`Connector`] connects to peers. Neither knows about the
+//! application protocol.
 //!
-//! Members may share a listener with clients. They are told apart by the protocol that they name
-//! first ([`PEER_PROTOCOL`]), so that other authorities and names may count for them. Nothing here
-//! needs or sets a provider of cryptography for the whole process.
+//! Peers may share a listener with clients. They are recognized by their first ALPN protocol
+//! ([`PEER_PROTOCOL`]), so that different CAs and names can apply to them. This crate neither needs nor
+//! installs a process-wide crypto provider.
 //!
-//! - Members that have a [`ClusterSecret`] speak TLS with or without files, and prove the secret to each other
-//!   as the last step of the handshake.
-//! - The first byte of a connection tells TLS from plain text, so one port serves both.
-//! - Files are looked at every two seconds, by their content, and not watched. That notices links that were
-//!   moved, and files that are replaced one after the other count once they fit each other. A new
-//!   configuration is for new handshakes; connections that are there go on.
-//! - Handshakes are work for strangers. They have 10 seconds, and the node bounds their number. An address
-//!   that is refused is named once a minute in the log.
-//! - Sessions are not taken up again where a certificate is demanded, nor between members: that would pass by
-//!   the look at it.
+//! - Peers that have a [`ClusterSecret`] use TLS with or without certificate files, and authenticate each
+//!   other with the secret as the last step of the handshake.
+//! - The first byte of a connection distinguishes TLS from plaintext, so one port serves both.
+//! - Files are polled by content every two seconds rather than watched. This detects swapped symlinks, and
+//!   files that are replaced one at a time take effect once they match again. A new configuration applies to
+//!   new handshakes; existing connections continue.
+//! - Handshakes are work done for unauthenticated clients, so they time out after 10 seconds and the node
+//!   limits their number. Failures are logged at most once a minute per address.
+//! - Session resumption is disabled with mTLS and between peers, because it would bypass certificate
+//!   verification.
 
 mod accept;
 mod connect;
@@ -31,30 +31,31 @@ mod tls;
 mod verify;
 
 pub use accept::{Accepted, Acceptor, Policy};
-pub use connect::{ConnectError, Connector, refused_certificate};
-pub use files::{Error, Expiry, Files, Owner};
-pub use handshake_error::{Cause, OWN_EXPIRED};
-pub use kvorum_client_tls::{AnyServer, Flaw, PortInfo, PortKind, WrongPort, provider};
-pub use rejections::Refusals;
+pub use connect::{ConnectError, Connector, certificate_rejection};
+pub use files::{CertificateKind, Error, Expiry, Files};
+pub use handshake_error::{HandshakeError, OWN_EXPIRED};
+pub use kvorum_client_tls::{AnyServer, CertLint, PortInfo, PortKind, WrongPort, provider};
+pub use rejections::HandshakeFailures;
 pub use secret::ClusterSecret;
 pub use self_signed::SelfSigned;
 pub use stream::Stream;
-pub use tls::{Look, Settings, Tls, Version, keep_up_to_date};
-pub use verify::Names;
+pub use tls::{ReloadOutcome, Settings, Tls, Version, reload_periodically};
+pub use verify::AllowedNames;
 
-/// The protocol that members name in their handshakes with each other.
+/// ALPN protocol for handshakes between peers.
 pub const PEER_PROTOCOL: &[u8] = b"kvorum-peer";
 
-/// The protocol of members who prove the cluster's secret, and have no certificates of the operator's.
+/// ALPN protocol for peers that authenticate with the cluster secret and have no operator-provided
+/// certificates.
 pub const SECRET_PROTOCOL: &[u8] = b"kvorum-secret";
 
-/// The protocol of members who show such certificates, and prove the secret too.
+/// ALPN protocol for peers that authenticate with both a certificate and the cluster secret.
 pub const PEER_AND_SECRET_PROTOCOL: &[u8] = b"kvorum-peer+secret";
 
-/// HTTP/1.1, as handshakes name it.
+/// ALPN protocol for HTTP/1.1.
 pub const HTTP_1: &[u8] = b"http/1.1";
 
-/// HTTP/2, as handshakes name it.
+/// ALPN protocol for HTTP/2.
 pub const HTTP_2: &[u8] = b"h2";
 
 #[cfg(test)]

@@ -1,70 +1,70 @@
-//! Who was refused, for figures and the log.
+//! Metrics and rate-limited logging for failed handshakes.
 //!
-//! A client that is configured wrongly tries again and again. Its address is named once a minute, and
-//! no more addresses are remembered than fit a small table.
+//! A misconfigured client retries indefinitely, so each address is logged at most once a minute. The table of
+//! logged addresses has a fixed maximum size.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::handshake_error::Cause;
+use crate::handshake_error::HandshakeError;
 
-/// The time between two lines about the same address.
-const PAUSE: Duration = Duration::from_secs(60);
+/// Minimum interval between two warnings about the same address.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The most addresses that are remembered. Others have no line of their own until some are forgotten.
-const MOST: usize = 1_024;
+/// Maximum number of tracked addresses. Further addresses get no warning until entries expire.
+const MAX_TRACKED_ADDRS: usize = 1_024;
 
-/// Counts those who were refused on all listeners, and names them in the log.
+/// Counts and logs failed handshakes across all listeners.
 #[derive(Debug, Default)]
-pub struct Refusals {
-    counts: Mutex<BTreeMap<Cause, u64>>,
-    named: Mutex<HashMap<IpAddr, Instant>>,
+pub struct HandshakeFailures {
+    counts: Mutex<BTreeMap<HandshakeError, u64>>,
+    logged: Mutex<HashMap<IpAddr, Instant>>,
 }
 
-impl Refusals {
-    /// How often somebody was refused, by cause; causes that there were not are left out.
-    pub fn counts(&self) -> Vec<(Cause, u64)> {
+impl HandshakeFailures {
+    /// Returns the number of failures by cause, omitting causes that never occurred.
+    pub fn counts(&self) -> Vec<(HandshakeError, u64)> {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone().into_iter().collect()
     }
 
-    /// The same by [`Cause::name`], which several causes may share.
+    /// Returns the number of failures by [`HandshakeError::name`], which several causes may share.
     pub fn counts_by_name(&self) -> BTreeMap<&'static str, u64> {
-        let mut named = BTreeMap::new();
+        let mut by_name = BTreeMap::new();
         for (cause, count) in self.counts() {
-            *named.entry(cause.name()).or_default() += count;
+            *by_name.entry(cause.name()).or_default() += count;
         }
-        named
+        by_name
     }
 
-    pub(crate) fn note(&self, listener: &str, remote: Option<IpAddr>, cause: Cause, why: &str) {
+    pub(crate) fn record(&self, listener: &str, remote: Option<IpAddr>, cause: HandshakeError, reason: &str) {
         *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry(cause).or_default() += 1;
         let Some(remote) = remote else { return };
-        // Nobody has to mend anything for nodes and clients that stop.
-        if cause != Cause::Left && self.may_name(remote, Instant::now()) {
-            // In etcd's words, which filters that were made for its log look for.
+        // A node or client that shuts down mid-handshake needs no operator action.
+        if cause != HandshakeError::PeerClosed && self.should_warn(remote, Instant::now()) {
+            // Use etcd's wording, which log filters written for etcd match on.
             let endpoint = if listener == "peer" { "peer" } else { "client" };
             let event = format!("rejected connection on {endpoint} endpoint");
-            tracing::warn!(%remote, listener, event, "refused a connection: {why}");
+            tracing::warn!(%remote, listener, event, reason = %reason, "rejected connection");
         } else {
-            tracing::debug!(%remote, listener, "refused a connection: {why}");
+            tracing::debug!(%remote, listener, reason = %reason, "rejected connection");
         }
     }
 
-    /// Whether it is time for a line about this address.
-    fn may_name(&self, remote: IpAddr, now: Instant) -> bool {
-        let mut named = self.named.lock().unwrap_or_else(PoisonError::into_inner);
-        if named.get(&remote).is_some_and(|at| now.duration_since(*at) < PAUSE) {
+    /// Returns whether a warning about `remote` is due, and if so records it.
+    fn should_warn(&self, remote: IpAddr, now: Instant) -> bool {
+        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        if logged.get(&remote).is_some_and(|at| now.duration_since(*at) < LOG_INTERVAL) {
             return false;
         }
-        if named.len() >= MOST {
-            named.retain(|_, at| now.duration_since(*at) < PAUSE);
+        if logged.len() >= MAX_TRACKED_ADDRS {
+            logged.retain(|_, at| now.duration_since(*at) < LOG_INTERVAL);
         }
-        if named.len() >= MOST {
+        if logged.len() >= MAX_TRACKED_ADDRS {
             return false;
         }
-        named.insert(remote, now);
+        logged.insert(remote, now);
         true
     }
 }
@@ -76,33 +76,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_named_once_a_minute_and_few_are_remembered() {
-        let refusals = Refusals::default();
+    fn warnings_are_rate_limited_per_address() {
+        let failures = HandshakeFailures::default();
         let now = Instant::now();
         let addr = |n: usize| IpAddr::from(Ipv4Addr::from(u32::try_from(n).unwrap()));
-        assert!(refusals.may_name(addr(0), now) && !refusals.may_name(addr(0), now));
-        let named = (1..2 * MOST).filter(|n| refusals.may_name(addr(*n), now)).count();
-        assert_eq!(named, MOST - 1);
-        let later = now + PAUSE;
-        assert!(refusals.may_name(addr(2 * MOST), later) && refusals.may_name(addr(0), later));
-        assert_eq!(refusals.named.lock().unwrap().len(), 2);
+        assert!(failures.should_warn(addr(0), now) && !failures.should_warn(addr(0), now));
+        let logged = (1..2 * MAX_TRACKED_ADDRS).filter(|n| failures.should_warn(addr(*n), now)).count();
+        assert_eq!(logged, MAX_TRACKED_ADDRS - 1);
+        let later = now + LOG_INTERVAL;
+        assert!(
+            failures.should_warn(addr(2 * MAX_TRACKED_ADDRS), later) && failures.should_warn(addr(0), later)
+        );
+        assert_eq!(failures.logged.lock().unwrap().len(), 2);
     }
 
     #[test]
-    fn causes_that_share_a_name_are_one_figure() {
-        let refusals = Refusals::default();
-        for flaw in [kvorum_client_tls::Flaw::Authority, kvorum_client_tls::Flaw::Version1] {
-            refusals.note("peer", None, Cause::Flawed(flaw), "");
+    fn causes_with_same_name_share_a_metric() {
+        let failures = HandshakeFailures::default();
+        for flaw in [kvorum_client_tls::CertLint::CaUsedAsLeaf, kvorum_client_tls::CertLint::Version1] {
+            failures.record("peer", None, HandshakeError::BadCertificate(flaw), "");
         }
-        assert_eq!(refusals.counts_by_name(), BTreeMap::from([("bad_certificate", 2)]));
+        assert_eq!(failures.counts_by_name(), BTreeMap::from([("bad_certificate", 2)]));
     }
 
     #[test]
-    fn refusals_are_counted_by_cause() {
-        let refusals = Refusals::default();
-        for cause in [Cause::Broken, Cause::PlainText, Cause::Broken] {
-            refusals.note("http", None, cause, "");
+    fn failures_are_counted_by_cause() {
+        let failures = HandshakeFailures::default();
+        for cause in [HandshakeError::Malformed, HandshakeError::PlainText, HandshakeError::Malformed] {
+            failures.record("http", None, cause, "");
         }
-        assert_eq!(refusals.counts(), [(Cause::PlainText, 1), (Cause::Broken, 2)]);
+        assert_eq!(failures.counts(), [(HandshakeError::PlainText, 1), (HandshakeError::Malformed, 2)]);
     }
 }

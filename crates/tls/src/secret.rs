@@ -1,14 +1,16 @@
-//! The proof that both ends of a connection know the cluster's secret, which neither of them says.
+//! Mutual authentication with the cluster secret, without sending the secret itself.
 //!
-//! Each end exports the same bytes from its TLS 1.3 session (the channel binding of RFC 9266), and sends an
-//! HMAC of them and of its role under the secret. No other connection has these bytes. So somebody in
-//! between, who needs a session with each side, can't pass a proof on, and nobody can use one again.
+//! Both ends export the same bytes from their TLS 1.3 session (the channel binding of RFC 9266). Each sends a
+//! proof: an HMAC of its role and those bytes, keyed with the secret. The bytes are unique to the connection,
+//! so a proof cannot be replayed, and a man in the middle, who needs a separate session with each side,
+//! cannot relay it.
 //!
-//! The caller proves first. Somebody who only connects is therefore shown nothing to test guesses against.
+//! The client sends its proof first. An attacker who merely connects therefore gets nothing to test guesses
+//! against.
 //!
-//! The session is made with the operator's certificates if there are any, so that both count. Otherwise the
-//! node that is called shows one that it has made at its start. That one vouches for nothing, so that neither
-//! its names nor the clock matter.
+//! The session uses the operator's certificates if there are any, so that both checks apply. Otherwise the
+//! server presents a self-signed certificate generated at startup. That certificate is not verified, so
+//! neither its names nor the clock matter.
 
 use std::io;
 use std::sync::Arc;
@@ -30,98 +32,109 @@ use tokio_rustls::{client, server};
 use crate::SECRET_PROTOCOL;
 use crate::files::Error;
 
-/// The bytes of one proof, and of a channel binding.
-const BYTES: usize = 32;
-/// The label by which RFC 9266 exports a channel binding.
-const BINDING: &[u8] = b"EXPORTER-Channel-Binding";
-/// The roles, so that a proof that is sent back answers nothing.
-const CALLER: &[u8] = b"kvorum caller";
-const CALLED: &[u8] = b"kvorum called";
+/// Size of a proof, and of the channel binding.
+const PROOF_BYTES: usize = 32;
+/// The exporter label that RFC 9266 defines for channel binding.
+const BINDING_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
+/// Role labels, which prevent a proof from being reflected back to its sender.
+const CLIENT_ROLE: &[u8] = b"kvorum caller";
+const SERVER_ROLE: &[u8] = b"kvorum called";
 
-/// The cluster's secret, as a node proves it to others and has them prove it.
+/// The cluster secret, with which peers authenticate each other.
 pub struct ClusterSecret {
-    /// Two while one replaces the other, and otherwise the same one twice.
+    /// Both secrets during a rotation; otherwise the same secret twice.
     keys: [Hmac<Sha256>; 2],
-    is_demanded: bool,
-    /// The name by which the node opens its handshakes.
+    is_required: bool,
+    /// The SNI name that this node sends in its handshakes.
     name: ServerName<'static>,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
 
 impl ClusterSecret {
-    /// The `secret` of the node with the id `node`, and an `other` one that counts as well. Unless it
-    /// `is_demanded`, the node also calls those who have none.
+    /// Creates the authenticator for node `node`. `other` is a second secret that is also accepted, for
+    /// rotation. Unless `is_required` is set, the node also connects to peers that have no secret.
     ///
     /// # Errors
-    /// When the system gives no random numbers for a key.
-    pub fn new(node: u64, secret: &str, other: Option<&str>, is_demanded: bool) -> Result<Arc<Self>, Error> {
-        let key = |secret: &str| Hmac::new_from_slice(secret.as_bytes()).expect("a key may have any length");
+    /// [`Error`] if the OS provides no randomness for generating the certificate's key.
+    pub fn new(node: u64, secret: &str, other: Option<&str>, is_required: bool) -> Result<Arc<Self>, Error> {
+        let key =
+            |secret: &str| Hmac::new_from_slice(secret.as_bytes()).expect("HMAC accepts keys of any length");
         let name = format!("node-{node}.kvorum");
         let own = self_signed(&Subject { name: &name, days: 1, ..Subject::default() })?;
-        let (made, fits) = ("it was made a moment ago", "the provider knows TLS 1.3");
-        let certificate = CertificateDer::from_pem_slice(own.certificate.as_bytes()).expect(made);
-        let private = PrivateKeyDer::from_pem_slice(own.key.as_bytes()).expect(made);
+        let (generated, supported) = ("it was just generated", "the provider supports TLS 1.3");
+        let certificate = CertificateDer::from_pem_slice(own.certificate.as_bytes()).expect(generated);
+        let private = PrivateKeyDer::from_pem_slice(own.key.as_bytes()).expect(generated);
 
         let server = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
-        let server = server.expect(fits).with_no_client_auth();
-        let mut server = server.with_single_cert(vec![certificate], private).expect(made);
+        let server = server.expect(supported).with_no_client_auth();
+        let mut server = server.with_single_cert(vec![certificate], private).expect(generated);
         server.alpn_protocols = vec![SECRET_PROTOCOL.to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
 
         let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
-        let anybody = Arc::new(AnyServer::new(&provider()));
-        let client = client.expect(fits).dangerous().with_custom_certificate_verifier(anybody);
+        let no_verification = Arc::new(AnyServer::new(&provider()));
+        let client = client.expect(supported).dangerous().with_custom_certificate_verifier(no_verification);
         let mut client = client.with_no_client_auth();
         client.alpn_protocols = vec![SECRET_PROTOCOL.to_vec()];
         client.resumption = Resumption::disabled();
 
         Ok(Arc::new(Self {
             keys: [key(secret), key(other.unwrap_or(secret))],
-            is_demanded,
-            name: ServerName::try_from(name).expect("letters, digits and a dot are a name"),
+            is_required,
+            name: ServerName::try_from(name).expect("letters, digits and a dot form a valid DNS name"),
             server: Arc::new(server),
             client: Arc::new(client),
         }))
     }
 
-    pub(crate) fn is_demanded(&self) -> bool {
-        self.is_demanded
+    pub(crate) fn is_required(&self) -> bool {
+        self.is_required
     }
 
-    /// The side of those who accept, where there are no certificates of the operator's.
+    /// Returns the server configuration for use without operator-provided certificates.
     pub(crate) fn server(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.server)
     }
 
-    /// The side of those who connect, and the name that they open with. It is their own: no host has to be
-    /// named, and a capture of the traffic then tells who calls.
+    /// Returns the client configuration and the SNI name to send. The name is this node's own: no host needs
+    /// to be named, and a packet capture then shows which node is connecting.
     pub(crate) fn client(&self) -> (Arc<ClientConfig>, ServerName<'static>) {
         (Arc::clone(&self.client), self.name.clone())
     }
 
-    /// Proves the secret to the node that is called, and tells whether that one proves it too.
-    pub(crate) async fn prove(&self, stream: &mut client::TlsStream<TcpStream>) -> io::Result<bool> {
+    /// Client side: sends this node's proof, and returns whether the server's proof is valid.
+    pub(crate) async fn authenticate_as_client(
+        &self,
+        stream: &mut client::TlsStream<TcpStream>,
+    ) -> io::Result<bool> {
         let Some(binding) = binding(stream.get_ref().1) else { return Ok(false) };
-        let proofs = self.keys.each_ref().map(|key| proof(key, CALLER, &binding).finalize().into_bytes());
+        let proofs =
+            self.keys.each_ref().map(|key| proof(key, CLIENT_ROLE, &binding).finalize().into_bytes());
         stream.write_all(&proofs.concat()).await?;
         stream.flush().await?;
-        let mut answer = [0; BYTES];
-        stream.read_exact(&mut answer).await?;
-        Ok(self.keys.iter().any(|key| proof(key, CALLED, &binding).verify_slice(&answer).is_ok()))
+        let mut response = [0; PROOF_BYTES];
+        stream.read_exact(&mut response).await?;
+        Ok(self.keys.iter().any(|key| proof(key, SERVER_ROLE, &binding).verify_slice(&response).is_ok()))
     }
 
-    /// Tells whether a caller proves the secret, and proves it in turn if so. Others are answered zeros.
-    pub(crate) async fn check(&self, stream: &mut server::TlsStream<TcpStream>) -> io::Result<bool> {
+    /// Server side: returns whether the client's proof is valid. Responds with this node's proof if so, and
+    /// with zeros otherwise.
+    pub(crate) async fn authenticate_as_server(
+        &self,
+        stream: &mut server::TlsStream<TcpStream>,
+    ) -> io::Result<bool> {
         let Some(binding) = binding(stream.get_ref().1) else { return Ok(false) };
-        let mut given = [0; 2 * BYTES];
-        stream.read_exact(&mut given).await?;
+        let mut received = [0; 2 * PROOF_BYTES];
+        stream.read_exact(&mut received).await?;
         let shared = self.keys.iter().find(|key| {
-            given.chunks(BYTES).any(|given| proof(key, CALLER, &binding).verify_slice(given).is_ok())
+            received
+                .chunks(PROOF_BYTES)
+                .any(|received| proof(key, CLIENT_ROLE, &binding).verify_slice(received).is_ok())
         });
-        let answer = shared.map(|key| proof(key, CALLED, &binding).finalize().into_bytes());
-        stream.write_all(&answer.unwrap_or_default()).await?;
+        let response = shared.map(|key| proof(key, SERVER_ROLE, &binding).finalize().into_bytes());
+        stream.write_all(&response.unwrap_or_default()).await?;
         stream.flush().await?;
         Ok(shared.is_some())
     }
@@ -129,15 +142,15 @@ impl ClusterSecret {
 
 impl std::fmt::Debug for ClusterSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ClusterSecret").field("is_demanded", &self.is_demanded).finish_non_exhaustive()
+        f.debug_struct("ClusterSecret").field("is_required", &self.is_required).finish_non_exhaustive()
     }
 }
 
-/// The bytes that the two ends of this session have, and nobody else. Before TLS 1.3, somebody in between
-/// could make two sessions have the same.
-fn binding<Side>(session: &ConnectionCommon<Side>) -> Option<[u8; BYTES]> {
-    let is_recent = session.protocol_version() == Some(ProtocolVersion::TLSv1_3);
-    session.export_keying_material([0; BYTES], BINDING, None).ok().filter(|_| is_recent)
+/// Exports the session's channel binding, which only its two ends know. Returns `None` before TLS 1.3, where
+/// a man in the middle could give two sessions the same value.
+fn binding<Side>(session: &ConnectionCommon<Side>) -> Option<[u8; PROOF_BYTES]> {
+    let is_tls13 = session.protocol_version() == Some(ProtocolVersion::TLSv1_3);
+    session.export_keying_material([0; PROOF_BYTES], BINDING_LABEL, None).ok().filter(|_| is_tls13)
 }
 
 fn proof(key: &Hmac<Sha256>, role: &[u8], binding: &[u8]) -> Hmac<Sha256> {

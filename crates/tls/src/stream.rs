@@ -7,22 +7,22 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 
-/// A stream over `S`, which is encrypted or not.
+/// A plaintext or TLS stream over `S`.
 #[derive(Debug)]
 pub enum Stream<S> {
-    /// Text as it is.
+    /// Plaintext.
     Plain(S),
-    /// TLS after its handshake.
+    /// TLS, after the handshake.
     Tls(Box<TlsStream<S>>),
 }
 
 impl<S> Stream<S> {
-    /// Whether TLS is spoken on it.
+    /// Returns whether the stream uses TLS.
     pub fn is_encrypted(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
 
-    /// The stream below.
+    /// Returns the underlying stream.
     pub fn get_ref(&self) -> &S {
         match self {
             Self::Plain(stream) => stream,

@@ -1,4 +1,4 @@
-//! Members and clients meet each other over real connections, with certificates made for the test.
+//! Handshakes of peers and clients over real connections, with certificates generated for each test.
 
 use std::fs;
 use std::io;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvorum_certs::{Authority, Certified, Role, Subject};
+use kvorum_certs::{CertAndKey, CertificateAuthority, Role, Subject};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -20,20 +20,20 @@ use super::*;
 mod pinned_certs;
 mod secret;
 
-/// Far beyond what a handshake takes, so that a hang fails instead of waiting.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Far longer than any handshake, so that a hang fails the test.
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A folder with certificates in it.
-struct Folder {
+/// A CA and a temporary directory for certificate files.
+struct TestPki {
     dir: TempDir,
-    authority: Authority,
+    ca: CertificateAuthority,
 }
 
-impl Folder {
+impl TestPki {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::new(&dir.path().display().to_string(), 30).unwrap();
-        Self { dir, authority }
+        let ca = CertificateAuthority::new(&dir.path().display().to_string(), 30).unwrap();
+        Self { dir, ca }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -44,41 +44,42 @@ impl Folder {
         fs::write(self.path(name), text).unwrap();
     }
 
-    fn issue(&self, name: &str, role: Role, uris: &[&str]) -> Certified {
+    fn issue(&self, name: &str, role: Role, uris: &[&str]) -> CertAndKey {
         let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned()];
         let uris: Vec<_> = uris.iter().map(|uri| (*uri).to_owned()).collect();
         let hosts = if role == Role::Member { &hosts[..] } else { &[] };
-        self.authority.issue(&Subject { name, hosts, uris: &uris, days: 30 }, role).unwrap()
+        self.ca.issue(&Subject { name, hosts, uris: &uris, days: 30 }, role).unwrap()
     }
 
-    /// Settings with a certificate of a member, which ask for one of the authority.
+    /// Writes a peer certificate, and returns settings that use it and require client certificates from the
+    /// CA.
     fn member(&self, name: &str) -> Settings {
         let own = self.issue(name, Role::Member, &[]);
         let file = |kind: &str| format!("{name}-{kind}.pem");
         self.write(&file("certificate"), &own.certificate);
         self.write(&file("key"), &own.key);
-        self.write(&file("authorities"), &self.authority.certified().certificate);
-        self.write(&file("revoked"), &self.authority.revoke([], 30).unwrap());
+        self.write(&file("authorities"), &self.ca.cert_and_key().certificate);
+        self.write(&file("revoked"), &self.ca.revoke([], 30).unwrap());
         let files = Files {
             certificate: self.path(&file("certificate")),
             key: self.path(&file("key")),
-            authorities: Some(self.path(&file("authorities"))),
-            revoked: Some(self.path(&file("revoked"))),
+            trusted_ca: Some(self.path(&file("authorities"))),
+            crl: Some(self.path(&file("revoked"))),
         };
         Settings {
-            party: "clients",
+            label: "clients",
             files,
             requires_client_cert: true,
-            names_users: true,
+            identifies_users: true,
             ..Settings::default()
         }
     }
 }
 
-/// A client that believes the authority, and shows `own` if it has one.
-fn client(authority: &Authority, own: Option<&Certified>) -> ClientConfig {
+/// Builds a client that trusts `ca` and presents `own`, if given.
+fn client(ca: &CertificateAuthority, own: Option<&CertAndKey>) -> ClientConfig {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(authority.certified().certificate.as_bytes()).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_slice(ca.cert_and_key().certificate.as_bytes()).unwrap()).unwrap();
     let builder = ClientConfig::builder_with_provider(provider());
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
     match own {
@@ -91,23 +92,23 @@ fn client(authority: &Authority, own: Option<&Certified>) -> ClientConfig {
     }
 }
 
-/// A listener and whoever meets those who connect to it.
-struct Door {
+/// A TCP listener with its acceptor.
+struct TestServer {
     acceptor: Arc<Acceptor>,
-    refusals: Arc<Refusals>,
+    failures: Arc<HandshakeFailures>,
     listener: TcpListener,
 }
 
-impl Door {
+impl TestServer {
     async fn new(clients: Option<Policy>, peers: Option<Policy>) -> Self {
-        let refusals = Arc::<Refusals>::default();
-        let acceptor = Acceptor::new("test", &[HTTP_2, HTTP_1], clients, peers, Arc::clone(&refusals));
+        let failures = Arc::<HandshakeFailures>::default();
+        let acceptor = Acceptor::new("test", &[HTTP_2, HTTP_1], clients, peers, Arc::clone(&failures));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        Self { acceptor: Arc::new(acceptor), refusals, listener }
+        Self { acceptor: Arc::new(acceptor), failures, listener }
     }
 
-    /// Serves clients alone.
-    async fn of(tls: &Arc<Tls>) -> Self {
+    /// Creates a server for clients only.
+    async fn for_clients(tls: &Arc<Tls>) -> Self {
         Self::new(Some(Policy { tls: Some(Arc::clone(tls)), allows_plain_text: false }), None).await
     }
 
@@ -115,8 +116,8 @@ impl Door {
         TcpStream::connect(self.listener.local_addr().unwrap()).await.unwrap()
     }
 
-    /// The outcome of a connection that `client` makes.
-    async fn meet<T>(&self, client: impl Future<Output = T>) -> (Option<Accepted>, T) {
+    /// Runs `client` while accepting one connection, and returns both results.
+    async fn accept_one<T>(&self, client: impl Future<Output = T>) -> (Option<Accepted>, T) {
         let accept = async {
             let (stream, _) = self.listener.accept().await.unwrap();
             let mut accepted = self.acceptor.accept(stream).await;
@@ -126,32 +127,34 @@ impl Door {
             }
             accepted
         };
-        tokio::time::timeout(PATIENCE, async { tokio::join!(accept, client) }).await.expect("it ends in time")
+        tokio::time::timeout(TEST_TIMEOUT, async { tokio::join!(accept, client) })
+            .await
+            .expect("the connection timed out")
     }
 
-    /// Has a client shake hands, and gives what it was told.
-    async fn greet(&self, config: ClientConfig) -> (Option<Accepted>, io::Result<String>) {
-        self.meet(async {
+    /// Connects with `config`, and returns the accepted connection and what the client read.
+    async fn handshake(&self, config: ClientConfig) -> (Option<Accepted>, io::Result<String>) {
+        self.accept_one(async {
             let name = ServerName::try_from("localhost").unwrap();
             let connector = TlsConnector::from(Arc::new(config));
             let mut stream = connector.connect(name, self.dial().await).await?;
-            let mut told = String::new();
-            stream.read_to_string(&mut told).await.map(|_| told)
+            let mut received = String::new();
+            stream.read_to_string(&mut received).await.map(|_| received)
         })
         .await
     }
 
-    /// The cause for which a client is refused.
-    async fn refuses(&self, config: ClientConfig) -> Cause {
-        let before = self.refusals.counts();
-        let (accepted, told) = self.greet(config).await;
-        assert!(accepted.is_none() && told.is_err(), "{accepted:?}: {told:?}");
-        let counts = self.refusals.counts();
-        counts.into_iter().find(|count| !before.contains(count)).expect("it is counted").0
+    /// Asserts that a client is rejected, and returns the cause.
+    async fn rejects(&self, config: ClientConfig) -> HandshakeError {
+        let before = self.failures.counts();
+        let (accepted, received) = self.handshake(config).await;
+        assert!(accepted.is_none() && received.is_err(), "{accepted:?}: {received:?}");
+        let counts = self.failures.counts();
+        counts.into_iter().find(|count| !before.contains(count)).expect("the failure was not counted").0
     }
 
-    /// The certificate that a client is shown.
-    async fn shows(&self, config: ClientConfig) -> CertificateDer<'static> {
+    /// Returns the certificate that the server presents.
+    async fn presented_certificate(&self, config: ClientConfig) -> CertificateDer<'static> {
         let client = async {
             let name = ServerName::try_from("localhost").unwrap();
             let connector = TlsConnector::from(Arc::new(config));
@@ -159,121 +162,121 @@ impl Door {
             stream.read_to_end(&mut Vec::new()).await.unwrap();
             stream.get_ref().1.peer_certificates().unwrap()[0].clone()
         };
-        self.meet(client).await.1
+        self.accept_one(client).await.1
     }
 
     async fn accepts(&self, config: ClientConfig) -> Accepted {
-        let (accepted, told) = self.greet(config).await;
-        assert_eq!(told.unwrap(), "welcome");
+        let (accepted, received) = self.handshake(config).await;
+        assert_eq!(received.unwrap(), "welcome");
         accepted.unwrap()
     }
 }
 
-/// Looks at files that were changed, until they count or don't.
-fn look(tls: &Tls) -> Look {
-    let look = tls.look();
-    if matches!(look, Look::Changing) { tls.look() } else { look }
+/// Reloads, polling a second time if the files have just changed.
+fn reload(tls: &Tls) -> ReloadOutcome {
+    let reload = tls.reload();
+    if matches!(reload, ReloadOutcome::Changing) { tls.reload() } else { reload }
 }
 
 #[tokio::test]
-async fn a_certificate_says_who_its_owner_is() {
-    let folder = Folder::new();
-    let tls = Tls::load(folder.member("kv1")).unwrap();
-    let door = Door::of(&tls).await;
-    let own = folder.issue("billing", Role::Client, &["spiffe://example.org/billing"]);
-    let accepted = door.accepts(client(&folder.authority, Some(&own))).await;
+async fn client_certificate_identifies_user() {
+    let pki = TestPki::new();
+    let tls = Tls::load(pki.member("kv1")).unwrap();
+    let server = TestServer::for_clients(&tls).await;
+    let own = pki.issue("billing", Role::Client, &["spiffe://example.org/billing"]);
+    let accepted = server.accepts(client(&pki.ca, Some(&own))).await;
     assert_eq!(*accepted.names, ["billing", "spiffe://example.org/billing"]);
-    assert!(accepted.is_for_clients && !accepted.is_for_peers && accepted.is_proven);
-    assert_eq!(door.refuses(client(&folder.authority, None)).await, Cause::NoCertificate);
-    let stranger = Folder::new().issue("billing", Role::Client, &[]);
-    assert_eq!(door.refuses(client(&folder.authority, Some(&stranger))).await, Cause::UnknownAuthority);
+    assert!(accepted.is_for_clients && !accepted.is_for_peers && accepted.is_authenticated);
+    assert_eq!(server.rejects(client(&pki.ca, None)).await, HandshakeError::NoCertificate);
+    let outsider = TestPki::new().issue("billing", Role::Client, &[]);
+    assert_eq!(server.rejects(client(&pki.ca, Some(&outsider))).await, HandshakeError::UnknownCa);
     let old = Subject { name: "billing", days: 0, ..Subject::default() };
-    let old = folder.authority.issue(&old, Role::Client).unwrap();
-    assert_eq!(door.refuses(client(&folder.authority, Some(&old))).await, Cause::Expired);
+    let old = pki.ca.issue(&old, Role::Client).unwrap();
+    assert_eq!(server.rejects(client(&pki.ca, Some(&old))).await, HandshakeError::Expired);
 }
 
 #[tokio::test]
-async fn names_count_only_if_they_are_to() {
-    let folder = Folder::new();
-    let tls = Tls::load(Settings { names_users: false, ..folder.member("kv1") }).unwrap();
-    let own = folder.issue("billing", Role::Client, &[]);
-    assert!(Door::of(&tls).await.accepts(client(&folder.authority, Some(&own))).await.names.is_empty());
+async fn certificate_names_are_ignored_unless_enabled() {
+    let pki = TestPki::new();
+    let tls = Tls::load(Settings { identifies_users: false, ..pki.member("kv1") }).unwrap();
+    let own = pki.issue("billing", Role::Client, &[]);
+    assert!(TestServer::for_clients(&tls).await.accepts(client(&pki.ca, Some(&own))).await.names.is_empty());
 }
 
 #[tokio::test]
-async fn each_file_counts_once_it_has_changed() {
-    let folder = Folder::new();
-    let tls = Tls::load(folder.member("kv1")).unwrap();
-    let door = Door::of(&tls).await;
-    let own = folder.issue("billing", Role::Client, &[]);
-    let config = || client(&folder.authority, Some(&own));
-    assert!(matches!(look(&tls), Look::Same));
+async fn reload_applies_each_changed_file() {
+    let pki = TestPki::new();
+    let tls = Tls::load(pki.member("kv1")).unwrap();
+    let server = TestServer::for_clients(&tls).await;
+    let own = pki.issue("billing", Role::Client, &[]);
+    let config = || client(&pki.ca, Some(&own));
+    assert!(matches!(reload(&tls), ReloadOutcome::Unchanged));
 
-    let first = door.shows(config()).await;
+    let first = server.presented_certificate(config()).await;
 
-    // Certificate and key, one after the other.
-    let next = folder.issue("kv1", Role::Member, &[]);
-    folder.write("kv1-certificate.pem", &next.certificate);
-    assert!(matches!(tls.look(), Look::Changing), "they don't match for a moment");
-    folder.write("kv1-key.pem", &next.key);
-    assert!(matches!(look(&tls), Look::Taken));
-    assert_eq!(tls.refused_files(), 0);
-    let second = door.shows(config()).await;
+    // Replace the certificate, then the key.
+    let next = pki.issue("kv1", Role::Member, &[]);
+    pki.write("kv1-certificate.pem", &next.certificate);
+    assert!(matches!(tls.reload(), ReloadOutcome::Changing), "certificate and key briefly mismatch");
+    pki.write("kv1-key.pem", &next.key);
+    assert!(matches!(reload(&tls), ReloadOutcome::Reloaded));
+    assert_eq!(tls.reload_failures(), 0);
+    let second = server.presented_certificate(config()).await;
     let next = CertificateDer::from_pem_slice(next.certificate.as_bytes()).unwrap();
     assert!(second != first && second == next);
 
     // The revocation list.
-    let revoked = folder.authority.revoke([own.certificate.as_str()], 30).unwrap();
-    folder.write("kv1-revoked.pem", &revoked);
-    assert!(matches!(look(&tls), Look::Taken));
-    assert_eq!(door.refuses(config()).await, Cause::Revoked);
-    folder.write("kv1-revoked.pem", &folder.authority.revoke([], 30).unwrap());
-    assert!(matches!(look(&tls), Look::Taken));
-    door.accepts(config()).await;
+    let revoked = pki.ca.revoke([own.certificate.as_str()], 30).unwrap();
+    pki.write("kv1-revoked.pem", &revoked);
+    assert!(matches!(reload(&tls), ReloadOutcome::Reloaded));
+    assert_eq!(server.rejects(config()).await, HandshakeError::Revoked);
+    pki.write("kv1-revoked.pem", &pki.ca.revoke([], 30).unwrap());
+    assert!(matches!(reload(&tls), ReloadOutcome::Reloaded));
+    server.accepts(config()).await;
 
-    // A list that is added behind an older one.
-    let none = folder.authority.revoke([], 30).unwrap();
-    let revoked = folder.authority.revoke([own.certificate.as_str()], 30).unwrap();
-    folder.write("kv1-revoked.pem", &format!("{none}{revoked}"));
-    assert!(matches!(look(&tls), Look::Taken));
-    assert_eq!(door.refuses(config()).await, Cause::Revoked);
+    // A CRL appended after an older one.
+    let none = pki.ca.revoke([], 30).unwrap();
+    let revoked = pki.ca.revoke([own.certificate.as_str()], 30).unwrap();
+    pki.write("kv1-revoked.pem", &format!("{none}{revoked}"));
+    assert!(matches!(reload(&tls), ReloadOutcome::Reloaded));
+    assert_eq!(server.rejects(config()).await, HandshakeError::Revoked);
 
-    // One of another authority that has the same name.
-    let twin = Authority::new(&folder.dir.path().display().to_string(), 30).unwrap();
-    folder.write("kv1-revoked.pem", &twin.revoke([], 30).unwrap());
-    assert!(matches!(look(&tls), Look::Taken));
-    assert_eq!(door.refuses(config()).await, Cause::List);
+    // A CRL from a different CA with the same name.
+    let twin = CertificateAuthority::new(&pki.dir.path().display().to_string(), 30).unwrap();
+    pki.write("kv1-revoked.pem", &twin.revoke([], 30).unwrap());
+    assert!(matches!(reload(&tls), ReloadOutcome::Reloaded));
+    assert_eq!(server.rejects(config()).await, HandshakeError::RevocationList);
 
-    // The authorities.
-    folder.write("kv1-revoked.pem", &none);
-    assert!(matches!(look(&tls), Look::Taken));
-    let other = Folder::new();
-    folder.write("kv1-authorities.pem", &other.authority.certified().certificate);
-    assert!(matches!(look(&tls), Look::Taken));
-    assert_eq!(door.refuses(config()).await, Cause::UnknownAuthority);
+    // The trusted CAs.
+    pki.write("kv1-revoked.pem", &none);
+    assert!(matches!(reload(&tls), ReloadOutcome::Reloaded));
+    let other = TestPki::new();
+    pki.write("kv1-authorities.pem", &other.ca.cert_and_key().certificate);
+    assert!(matches!(reload(&tls), ReloadOutcome::Reloaded));
+    assert_eq!(server.rejects(config()).await, HandshakeError::UnknownCa);
     let theirs = other.issue("billing", Role::Client, &[]);
-    door.accepts(client(&folder.authority, Some(&theirs))).await;
+    server.accepts(client(&pki.ca, Some(&theirs))).await;
 
-    // A part of a file counts for nobody, though it could be used.
-    let own = folder.authority.certified().certificate;
-    folder.write("kv1-authorities.pem", &own);
-    assert!(matches!(tls.look(), Look::Changing));
-    door.accepts(client(&folder.authority, Some(&theirs))).await;
-    folder.write("kv1-authorities.pem", &format!("{own}{}", other.authority.certified().certificate));
-    assert!(matches!(tls.look(), Look::Changing));
-    assert!(matches!(tls.look(), Look::Taken));
-    door.accepts(client(&folder.authority, Some(&theirs))).await;
-    door.accepts(config()).await;
+    // A half-written file is not applied, even though it is valid.
+    let own = pki.ca.cert_and_key().certificate;
+    pki.write("kv1-authorities.pem", &own);
+    assert!(matches!(tls.reload(), ReloadOutcome::Changing));
+    server.accepts(client(&pki.ca, Some(&theirs))).await;
+    pki.write("kv1-authorities.pem", &format!("{own}{}", other.ca.cert_and_key().certificate));
+    assert!(matches!(tls.reload(), ReloadOutcome::Changing));
+    assert!(matches!(tls.reload(), ReloadOutcome::Reloaded));
+    server.accepts(client(&pki.ca, Some(&theirs))).await;
+    server.accepts(config()).await;
 }
 
 #[tokio::test]
-async fn broken_files_leave_the_former_ones_in_force() {
-    let folder = Folder::new();
-    let tls = Tls::load(folder.member("kv1")).unwrap();
-    let door = Door::of(&tls).await;
-    let own = folder.issue("billing", Role::Client, &[]);
+async fn reload_keeps_previous_files_on_error() {
+    let pki = TestPki::new();
+    let tls = Tls::load(pki.member("kv1")).unwrap();
+    let server = TestServer::for_clients(&tls).await;
+    let own = pki.issue("billing", Role::Client, &[]);
     for (nth, name) in (1..).zip(["certificate", "key", "authorities", "revoked"]) {
-        let path = folder.path(&format!("kv1-{name}.pem"));
+        let path = pki.path(&format!("kv1-{name}.pem"));
         let before = fs::read(&path).unwrap();
         for broken in [None, Some(""), Some("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")]
         {
@@ -281,270 +284,285 @@ async fn broken_files_leave_the_former_ones_in_force() {
                 None => fs::remove_file(&path).unwrap(),
                 Some(text) => fs::write(&path, text).unwrap(),
             }
-            let Look::Refused(error) = look(&tls) else { panic!("{name} with {broken:?} counts") };
+            let ReloadOutcome::Failed(error) = reload(&tls) else {
+                panic!("{name} with {broken:?} was accepted")
+            };
             assert!(error.to_string().contains(&format!("kv1-{name}.pem")), "{error}");
-            door.accepts(client(&folder.authority, Some(&own))).await;
+            server.accepts(client(&pki.ca, Some(&own))).await;
         }
-        assert!(tls.refused_files() >= nth, "{name}");
+        assert!(tls.reload_failures() >= nth, "{name}");
         fs::write(&path, before).unwrap();
-        assert!(matches!(look(&tls), Look::Same));
+        assert!(matches!(reload(&tls), ReloadOutcome::Unchanged));
     }
 }
 
 #[tokio::test]
-async fn a_certificate_that_nobody_accepts_does_not_replace_a_good_one() {
-    let folder = Folder::new();
-    let tls = Tls::load(folder.member("kv1")).unwrap();
-    let door = Door::of(&tls).await;
-    let own = folder.issue("billing", Role::Client, &[]);
-    let first = door.shows(client(&folder.authority, Some(&own))).await;
-    let ended = Subject { name: "kv1", hosts: &["localhost".to_owned()], days: 0, ..Subject::default() };
-    let ended = folder.authority.issue(&ended, Role::Member).unwrap();
-    for (pair, why) in [(ended, "expired"), (folder.issue("kv1", Role::Client, &[]), "serverAuth")] {
-        folder.write("kv1-certificate.pem", &pair.certificate);
-        folder.write("kv1-key.pem", &pair.key);
-        let Look::Refused(error) = look(&tls) else { panic!("it counts") };
-        assert!(error.to_string().contains(why), "{error}");
-        assert!(door.shows(client(&folder.authority, Some(&own))).await == first);
+async fn reload_keeps_good_certificate_over_unacceptable_one() {
+    let pki = TestPki::new();
+    let tls = Tls::load(pki.member("kv1")).unwrap();
+    let server = TestServer::for_clients(&tls).await;
+    let own = pki.issue("billing", Role::Client, &[]);
+    let first = server.presented_certificate(client(&pki.ca, Some(&own))).await;
+    let expired = Subject { name: "kv1", hosts: &["localhost".to_owned()], days: 0, ..Subject::default() };
+    let expired = pki.ca.issue(&expired, Role::Member).unwrap();
+    for (pair, expected) in [(expired, "expired"), (pki.issue("kv1", Role::Client, &[]), "serverAuth")] {
+        pki.write("kv1-certificate.pem", &pair.certificate);
+        pki.write("kv1-key.pem", &pair.key);
+        let ReloadOutcome::Failed(error) = reload(&tls) else { panic!("the certificate was accepted") };
+        assert!(error.to_string().contains(expected), "{error}");
+        assert!(server.presented_certificate(client(&pki.ca, Some(&own))).await == first);
     }
 }
 
 #[tokio::test]
-async fn a_broken_list_keeps_no_new_certificate_away() {
-    let folder = Folder::new();
-    let tls = Tls::load(folder.member("kv1")).unwrap();
-    folder.write("kv1-revoked.pem", "x");
-    assert!(matches!(look(&tls), Look::Refused(_)));
-    assert!(matches!(look(&tls), Look::Refused(_)));
-    assert_eq!(tls.refused_files(), 1, "it is told once");
-    let next = folder.issue("kv1", Role::Member, &[]);
-    folder.write("kv1-certificate.pem", &next.certificate);
-    folder.write("kv1-key.pem", &next.key);
-    assert!(matches!(look(&tls), Look::Refused(_)));
-    assert_eq!(tls.refused_files(), 2, "and again with the next change");
-    let own = folder.issue("billing", Role::Client, &[]);
-    let shown = Door::of(&tls).await.shows(client(&folder.authority, Some(&own))).await;
-    assert!(shown == CertificateDer::from_pem_slice(next.certificate.as_bytes()).unwrap());
+async fn invalid_crl_does_not_block_certificate_reload() {
+    let pki = TestPki::new();
+    let tls = Tls::load(pki.member("kv1")).unwrap();
+    pki.write("kv1-revoked.pem", "x");
+    assert!(matches!(reload(&tls), ReloadOutcome::Failed(_)));
+    assert!(matches!(reload(&tls), ReloadOutcome::Failed(_)));
+    assert_eq!(tls.reload_failures(), 1, "the failure is reported once");
+    let next = pki.issue("kv1", Role::Member, &[]);
+    pki.write("kv1-certificate.pem", &next.certificate);
+    pki.write("kv1-key.pem", &next.key);
+    assert!(matches!(reload(&tls), ReloadOutcome::Failed(_)));
+    assert_eq!(tls.reload_failures(), 2, "and again with the next change");
+    let own = pki.issue("billing", Role::Client, &[]);
+    let presented =
+        TestServer::for_clients(&tls).await.presented_certificate(client(&pki.ca, Some(&own))).await;
+    assert!(presented == CertificateDer::from_pem_slice(next.certificate.as_bytes()).unwrap());
 }
 
 #[tokio::test]
-async fn links_to_other_files_are_noticed() {
-    let folder = Folder::new();
-    let settings = folder.member("kv1");
-    let next = folder.issue("kv1", Role::Member, &[]);
+async fn reload_detects_symlink_swap() {
+    let pki = TestPki::new();
+    let settings = pki.member("kv1");
+    let next = pki.issue("kv1", Role::Member, &[]);
     for (version, pair) in [("a", None), ("b", Some(&next))] {
-        fs::create_dir(folder.path(version)).unwrap();
+        fs::create_dir(pki.path(version)).unwrap();
         for (name, text) in [("certificate", pair.map(|it| &it.certificate)), ("key", pair.map(|it| &it.key))]
         {
-            let from = folder.path(&format!("kv1-{name}.pem"));
+            let from = pki.path(&format!("kv1-{name}.pem"));
             let text = text.map_or_else(|| fs::read_to_string(from).unwrap(), Clone::clone);
-            folder.write(&format!("{version}/{name}.pem"), &text);
+            pki.write(&format!("{version}/{name}.pem"), &text);
         }
     }
-    std::os::unix::fs::symlink("a", folder.path("data")).unwrap();
-    let (certificate, key) = (folder.path("data/certificate.pem"), folder.path("data/key.pem"));
+    std::os::unix::fs::symlink("a", pki.path("data")).unwrap();
+    let (certificate, key) = (pki.path("data/certificate.pem"), pki.path("data/key.pem"));
     let files = Files { certificate, key, ..settings.files.clone() };
     let tls = Tls::load(Settings { files, ..settings }).unwrap();
-    std::os::unix::fs::symlink("b", folder.path("next")).unwrap();
-    fs::rename(folder.path("next"), folder.path("data")).unwrap();
-    assert!(matches!(look(&tls), Look::Taken));
+    std::os::unix::fs::symlink("b", pki.path("next")).unwrap();
+    fs::rename(pki.path("next"), pki.path("data")).unwrap();
+    assert!(matches!(reload(&tls), ReloadOutcome::Reloaded));
 }
 
 #[tokio::test]
-async fn allowed_names_keep_others_out() {
-    let folder = Folder::new();
-    let names = |names| Settings { names, ..folder.member("kv1") };
+async fn name_allowlist_rejects_other_certificates() {
+    let pki = TestPki::new();
+    let names = |names| Settings { names, ..pki.member("kv1") };
     let text = |text: &str| vec!["other".to_owned(), text.to_owned()];
-    let config = |own: &Certified| client(&folder.authority, Some(own));
-    let (member, app) = (folder.issue("kv2", Role::Member, &[]), folder.issue("app", Role::Client, &[]));
+    let config = |own: &CertAndKey| client(&pki.ca, Some(own));
+    let (member, app) = (pki.issue("kv2", Role::Member, &[]), pki.issue("app", Role::Client, &[]));
 
-    let door = Door::of(&Tls::load(names(Names::Common(text("kv2")))).unwrap()).await;
-    door.accepts(config(&member)).await;
-    assert_eq!(door.refuses(config(&app)).await, Cause::Name);
+    let server = TestServer::for_clients(&Tls::load(names(AllowedNames::Common(text("kv2")))).unwrap()).await;
+    server.accepts(config(&member)).await;
+    assert_eq!(server.rejects(config(&app)).await, HandshakeError::NameNotAllowed);
 
-    let door = Door::of(&Tls::load(names(Names::Hosts(text("localhost")))).unwrap()).await;
-    door.accepts(config(&member)).await;
-    assert_eq!(door.refuses(config(&app)).await, Cause::Name);
+    let server =
+        TestServer::for_clients(&Tls::load(names(AllowedNames::Hosts(text("localhost")))).unwrap()).await;
+    server.accepts(config(&member)).await;
+    assert_eq!(server.rejects(config(&app)).await, HandshakeError::NameNotAllowed);
 }
 
 #[tokio::test]
-async fn versions_below_the_lowest_are_refused() {
-    let folder = Folder::new();
-    let settings = Settings { requires_client_cert: false, ..folder.member("kv1") };
+async fn tls_version_below_minimum_is_rejected() {
+    let pki = TestPki::new();
+    let settings = Settings { requires_client_cert: false, ..pki.member("kv1") };
     let old = || {
         let builder = ClientConfig::builder_with_provider(provider());
         let mut roots = RootCertStore::empty();
-        let authority = folder.authority.certified().certificate;
-        roots.add(CertificateDer::from_pem_slice(authority.as_bytes()).unwrap()).unwrap();
+        let ca = pki.ca.cert_and_key().certificate;
+        roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).unwrap()).unwrap();
         let builder = builder.with_protocol_versions(&[&rustls::version::TLS12]).unwrap();
         builder.with_root_certificates(roots).with_no_client_auth()
     };
-    Door::of(&Tls::load(settings.clone()).unwrap()).await.accepts(old()).await;
-    let door = Door::of(&Tls::load(Settings { least: Version::Tls13, ..settings }).unwrap()).await;
-    assert_eq!(door.refuses(old()).await, Cause::Version);
-    door.accepts(client(&folder.authority, None)).await;
+    TestServer::for_clients(&Tls::load(settings.clone()).unwrap()).await.accepts(old()).await;
+    let server =
+        TestServer::for_clients(&Tls::load(Settings { min_version: Version::Tls13, ..settings }).unwrap())
+            .await;
+    assert_eq!(server.rejects(old()).await, HandshakeError::Version);
+    server.accepts(client(&pki.ca, None)).await;
 }
 
 #[tokio::test]
-async fn plain_text_is_answered_in_words_that_its_client_reads() {
-    let folder = Folder::new();
-    let door = Door::of(&Tls::load(folder.member("kv1")).unwrap()).await;
-    let ask = async |bytes: &[u8]| {
-        let mut stream = door.dial().await;
+async fn plaintext_http1_client_gets_readable_error() {
+    let pki = TestPki::new();
+    let server = TestServer::for_clients(&Tls::load(pki.member("kv1")).unwrap()).await;
+    let send = async |bytes: &[u8]| {
+        let mut stream = server.dial().await;
         stream.write_all(bytes).await.unwrap();
-        let mut answer = String::new();
-        let _ = stream.read_to_string(&mut answer).await;
-        answer
+        let mut response = String::new();
+        let _ = stream.read_to_string(&mut response).await;
+        response
     };
     let request =
         [b"PUT /v1/kv/a HTTP/1.1\r\nHost: h\r\nContent-Length: 9000\r\n\r\n", &[b'v'; 9_000][..]].concat();
-    let (accepted, answer) = door.meet(ask(&request)).await;
+    let (accepted, response) = server.accept_one(send(&request)).await;
     assert!(
-        accepted.is_none() && answer.starts_with("HTTP/1.1 400 ") && answer.contains("https://"),
-        "{answer}"
+        accepted.is_none() && response.starts_with("HTTP/1.1 400 ") && response.contains("https://"),
+        "{response}"
     );
-    let (accepted, answer) = door.meet(ask(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")).await;
-    assert!(accepted.is_none() && answer.is_empty(), "{answer}");
-    assert_eq!(door.refusals.counts(), [(Cause::PlainText, 2)]);
+    let (accepted, response) = server.accept_one(send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")).await;
+    assert!(accepted.is_none() && response.is_empty(), "{response}");
+    assert_eq!(server.failures.counts(), [(HandshakeError::PlainText, 2)]);
 }
 
 #[tokio::test]
-async fn who_only_looks_whether_somebody_listens_is_not_counted() {
-    let folder = Folder::new();
-    let door = Door::of(&Tls::load(folder.member("kv1")).unwrap()).await;
-    let (accepted, ()) = door.meet(async { drop(door.dial().await) }).await;
-    assert!(accepted.is_none() && door.refusals.counts().is_empty());
+async fn tcp_health_check_is_not_counted_as_failure() {
+    let pki = TestPki::new();
+    let server = TestServer::for_clients(&Tls::load(pki.member("kv1")).unwrap()).await;
+    let (accepted, ()) = server.accept_one(async { drop(server.dial().await) }).await;
+    assert!(accepted.is_none() && server.failures.counts().is_empty());
 }
 
 #[tokio::test]
-async fn handshakes_have_a_deadline() {
-    let folder = Folder::new();
-    let tls = Some(Tls::load(folder.member("kv1")).unwrap());
-    let refusals = Arc::<Refusals>::default();
+async fn stalled_handshake_times_out() {
+    let pki = TestPki::new();
+    let tls = Some(Tls::load(pki.member("kv1")).unwrap());
+    let failures = Arc::<HandshakeFailures>::default();
     let clients = Some(Policy { tls, allows_plain_text: false });
-    let acceptor = Acceptor::new("test", &[HTTP_1], clients, None, Arc::clone(&refusals));
+    let acceptor = Acceptor::new("test", &[HTTP_1], clients, None, Arc::clone(&failures));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let door =
-        Door { acceptor: Arc::new(acceptor.with_patience(Duration::from_millis(50))), refusals, listener };
+    let server = TestServer {
+        acceptor: Arc::new(acceptor.with_handshake_timeout(Duration::from_millis(50))),
+        failures,
+        listener,
+    };
     for first in [&[][..], &[0x16], &[0x16, 3, 1, 2, 0, 1]] {
         let silent = async {
-            let mut stream = door.dial().await;
+            let mut stream = server.dial().await;
             stream.write_all(first).await.unwrap();
             let _ = stream.read(&mut [0]).await;
         };
-        assert!(door.meet(silent).await.0.is_none());
+        assert!(server.accept_one(silent).await.0.is_none());
     }
-    assert_eq!(door.refusals.counts(), [(Cause::Silence, 3)]);
+    assert_eq!(server.failures.counts(), [(HandshakeError::Timeout, 3)]);
 }
 
-/// Members that call each other, and how their port is served.
-async fn call(caller: &Arc<Tls>, door: &Door, host: &str) -> (Option<Accepted>, Result<String, String>) {
+/// Connects to `server` as a peer, and returns the accepted connection and what the peer read.
+async fn connect_as_peer(
+    caller: &Arc<Tls>,
+    server: &TestServer,
+    host: &str,
+) -> (Option<Accepted>, Result<String, String>) {
     let connector = Connector::new(Policy { tls: Some(Arc::clone(caller)), allows_plain_text: false }, None);
-    door.meet(async {
-        let dial = || TcpStream::connect(door.listener.local_addr().unwrap());
-        let mut stream = connector.connect(dial, host).await.map_err(|error| error.to_string())?;
-        let mut told = String::new();
-        match stream.read_to_string(&mut told).await {
-            Ok(_) => Ok(told),
-            Err(error) => Err(refused_certificate(&error).map_or_else(|| error.to_string(), str::to_owned)),
-        }
-    })
-    .await
+    server
+        .accept_one(async {
+            let dial = || TcpStream::connect(server.listener.local_addr().unwrap());
+            let mut stream = connector.connect(dial, host).await.map_err(|error| error.to_string())?;
+            let mut received = String::new();
+            match stream.read_to_string(&mut received).await {
+                Ok(_) => Ok(received),
+                Err(error) => {
+                    Err(certificate_rejection(&error).map_or_else(|| error.to_string(), str::to_owned))
+                }
+            }
+        })
+        .await
 }
 
-fn members(settings: Settings) -> Settings {
-    Settings { party: "peers", are_members: true, names_users: false, ..settings }
+fn peer_settings(settings: Settings) -> Settings {
+    Settings { label: "peers", for_peers: true, identifies_users: false, ..settings }
 }
 
 #[tokio::test]
-async fn members_are_told_from_clients_on_a_common_port() {
-    let folder = Folder::new();
+async fn shared_port_distinguishes_peers_from_clients() {
+    let pki = TestPki::new();
     let policy =
         |settings| Some(Policy { tls: Some(Tls::load(settings).unwrap()), allows_plain_text: false });
-    let door = Door::new(policy(folder.member("kv1")), policy(members(folder.member("kv1")))).await;
-    let app = folder.issue("app", Role::Client, &[]);
-    let accepted = door.accepts(client(&folder.authority, Some(&app))).await;
+    let server = TestServer::new(policy(pki.member("kv1")), policy(peer_settings(pki.member("kv1")))).await;
+    let app = pki.issue("app", Role::Client, &[]);
+    let accepted = server.accepts(client(&pki.ca, Some(&app))).await;
     assert!(accepted.is_for_clients && !accepted.is_for_peers);
-    let member = Tls::load(members(folder.member("kv2"))).unwrap();
-    let (accepted, told) = call(&member, &door, "localhost").await;
-    assert_eq!(told.as_deref(), Ok("welcome"));
+    let member = Tls::load(peer_settings(pki.member("kv2"))).unwrap();
+    let (accepted, received) = connect_as_peer(&member, &server, "localhost").await;
+    assert_eq!(received.as_deref(), Ok("welcome"));
     let accepted = accepted.unwrap();
     assert!(accepted.is_for_peers && !accepted.is_for_clients);
 
-    // A client's certificate is no member's, although the same authority has signed it.
-    let mut posing = client(&folder.authority, Some(&app));
-    posing.alpn_protocols = vec![PEER_PROTOCOL.to_vec()];
-    assert_eq!(door.refuses(posing).await, Cause::Purpose);
+    // A client certificate is not valid for a peer, even though the same CA signed it.
+    let mut impostor = client(&pki.ca, Some(&app));
+    impostor.alpn_protocols = vec![PEER_PROTOCOL.to_vec()];
+    assert_eq!(server.rejects(impostor).await, HandshakeError::KeyUsage);
 }
 
 #[tokio::test]
-async fn each_member_says_what_is_wrong_with_the_other() {
-    let folder = Folder::new();
-    let member = |name: &str| members(folder.member(name));
+async fn peer_handshake_errors_name_the_cause() {
+    let pki = TestPki::new();
+    let member = |name: &str| peer_settings(pki.member(name));
     let load = |settings| Tls::load(settings).unwrap();
-    let door_of =
-        async |tls| Door::new(None, Some(Policy { tls: Some(tls), allows_plain_text: false })).await;
+    let server_with =
+        async |tls| TestServer::new(None, Some(Policy { tls: Some(tls), allows_plain_text: false })).await;
     let (first, second) = (load(member("kv1")), load(member("kv2")));
-    let door = door_of(Arc::clone(&first)).await;
+    let server = server_with(Arc::clone(&first)).await;
 
-    let (_, told) = call(&second, &door, "kv1.example.org").await;
-    let error = told.unwrap_err();
+    let (_, received) = connect_as_peer(&second, &server, "kv1.example.org").await;
+    let error = received.unwrap_err();
     assert!(error.contains("is for localhost, 127.0.0.1 and not for kv1.example.org"), "{error}");
 
-    let stranger = Folder::new();
-    let theirs = load(members(stranger.member("kv3")));
-    let (_, told) = call(&theirs, &door, "localhost").await;
-    assert!(told.as_ref().is_err_and(|error| error.contains("kv3-authorities.pem")), "{told:?}");
-    // It knows the others, who don't know it.
-    stranger.write("kv3-authorities.pem", &folder.authority.certified().certificate);
-    assert!(matches!(look(&theirs), Look::Taken));
-    let (_, told) = call(&theirs, &door, "localhost").await;
-    assert!(told.as_ref().is_err_and(|error| error.contains("does not know the authority")), "{told:?}");
+    let outsider = TestPki::new();
+    let theirs = load(peer_settings(outsider.member("kv3")));
+    let (_, received) = connect_as_peer(&theirs, &server, "localhost").await;
+    assert!(received.as_ref().is_err_and(|error| error.contains("kv3-authorities.pem")), "{received:?}");
+    // The outsider now trusts the cluster's CA, but not the other way round.
+    outsider.write("kv3-authorities.pem", &pki.ca.cert_and_key().certificate);
+    assert!(matches!(reload(&theirs), ReloadOutcome::Reloaded));
+    let (_, received) = connect_as_peer(&theirs, &server, "localhost").await;
+    assert!(received.as_ref().is_err_and(|error| error.contains("does not trust the CA")), "{received:?}");
 
-    // The list of those who are called counts as well.
-    let own = fs::read_to_string(folder.path("kv1-certificate.pem")).unwrap();
-    folder.write("kv2-revoked.pem", &folder.authority.revoke([own.as_str()], 30).unwrap());
-    assert!(matches!(look(&second), Look::Taken));
-    let (_, told) = call(&second, &door, "localhost").await;
-    assert!(told.as_ref().is_err_and(|error| error.contains("revoked")), "{told:?}");
+    // The CRL also applies to dialed peers.
+    let own = fs::read_to_string(pki.path("kv1-certificate.pem")).unwrap();
+    pki.write("kv2-revoked.pem", &pki.ca.revoke([own.as_str()], 30).unwrap());
+    assert!(matches!(reload(&second), ReloadOutcome::Reloaded));
+    let (_, received) = connect_as_peer(&second, &server, "localhost").await;
+    assert!(received.as_ref().is_err_and(|error| error.contains("revoked")), "{received:?}");
 
-    let choosy = load(Settings { names: Names::Common(vec!["kv9".to_owned()]), ..member("kv4") });
-    let (_, told) = call(&choosy, &door, "localhost").await;
-    assert!(told.as_ref().is_err_and(|error| error.contains("allowed names")), "{told:?}");
+    let strict = load(Settings { names: AllowedNames::Common(vec!["kv9".to_owned()]), ..member("kv4") });
+    let (_, received) = connect_as_peer(&strict, &server, "localhost").await;
+    assert!(received.as_ref().is_err_and(|error| error.contains("allowed names")), "{received:?}");
 }
 
 #[tokio::test]
-async fn who_may_speak_plain_text_is_served_beside_the_others() {
-    let folder = Folder::new();
+async fn plaintext_peer_and_tls_client_share_a_port() {
+    let pki = TestPki::new();
     let tls = |settings| Some(Tls::load(settings).unwrap());
-    let clients = Policy { tls: tls(folder.member("kv1")), allows_plain_text: false };
-    let peers = Policy { tls: tls(members(folder.member("kv1"))), allows_plain_text: true };
-    let door = Door::new(Some(clients), Some(peers)).await;
-    let (accepted, ()) = door
-        .meet(async {
-            let mut stream = door.dial().await;
+    let clients = Policy { tls: tls(pki.member("kv1")), allows_plain_text: false };
+    let peers = Policy { tls: tls(peer_settings(pki.member("kv1"))), allows_plain_text: true };
+    let server = TestServer::new(Some(clients), Some(peers)).await;
+    let (accepted, ()) = server
+        .accept_one(async {
+            let mut stream = server.dial().await;
             stream.write_all(b"POST /vote HTTP/1.1\r\n\r\n").await.unwrap();
             let _ = stream.read_to_end(&mut Vec::new()).await;
         })
         .await;
     let accepted = accepted.unwrap();
     assert!(accepted.is_for_peers && !accepted.is_for_clients && matches!(accepted.stream, Stream::Plain(_)));
-    let own = folder.issue("app", Role::Client, &[]);
-    door.accepts(client(&folder.authority, Some(&own))).await;
+    let own = pki.issue("app", Role::Client, &[]);
+    server.accepts(client(&pki.ca, Some(&own))).await;
 }
 
 #[tokio::test]
-async fn a_node_makes_its_own_certificate_and_keeps_it_while_it_will_do() {
+async fn self_signed_certificate_is_reused_until_stale() {
     use std::os::unix::fs::PermissionsExt as _;
 
     let dir = tempfile::tempdir().unwrap();
     let (certificate, key) = (dir.path().join("tls/peer.pem"), dir.path().join("tls/peer-key.pem"));
-    let files =
-        Files { certificate: certificate.clone(), key: key.clone(), authorities: None, revoked: None };
+    let files = Files { certificate: certificate.clone(), key: key.clone(), trusted_ca: None, crl: None };
     let own = |days, hosts: &[&str]| {
         let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
         let self_signed = Some(SelfSigned { hosts, days });
-        members(Settings { files: files.clone(), self_signed, ..Settings::default() })
+        peer_settings(Settings { files: files.clone(), self_signed, ..Settings::default() })
     };
     let tls = Tls::load(own(365, &["127.0.0.1", "no host"])).unwrap();
     assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o600);
@@ -552,37 +570,38 @@ async fn a_node_makes_its_own_certificate_and_keeps_it_while_it_will_do() {
     let first = fs::read(&certificate).unwrap();
     Tls::load(own(365, &["127.0.0.1"])).unwrap();
     assert_eq!(fs::read(&certificate).unwrap(), first);
-    // Another name, and less time left than a tenth of what it should have.
+    // Regenerated for a new host name, and when less than a tenth of the lifetime remains.
     for settings in [own(365, &["127.0.0.1", "kv1"]), own(3_651, &["kv1"])] {
         let before = fs::read(&certificate).unwrap();
         Tls::load(settings).unwrap();
         assert_ne!(fs::read(&certificate).unwrap(), before);
     }
 
-    // Others are encrypted with, and not verified.
-    let door = Door::new(None, Some(Policy { tls: Some(tls), allows_plain_text: false })).await;
-    let stranger = Folder::new();
-    let settings = Settings { self_signed: Some(SelfSigned::default()), ..members(stranger.member("kv2")) };
-    let files = Files { authorities: None, revoked: None, ..settings.files.clone() };
+    // Connections to peers are encrypted but not verified.
+    let server = TestServer::new(None, Some(Policy { tls: Some(tls), allows_plain_text: false })).await;
+    let outsider = TestPki::new();
+    let settings =
+        Settings { self_signed: Some(SelfSigned::default()), ..peer_settings(outsider.member("kv2")) };
+    let files = Files { trusted_ca: None, crl: None, ..settings.files.clone() };
     let other = Tls::load(Settings { files, requires_client_cert: false, ..settings }).unwrap();
-    assert_eq!(call(&other, &door, "elsewhere").await.1.as_deref(), Ok("welcome"));
+    assert_eq!(connect_as_peer(&other, &server, "elsewhere").await.1.as_deref(), Ok("welcome"));
 }
 
 #[test]
-fn files_that_can_not_be_used_are_named_at_the_start() {
-    let folder = Folder::new();
-    let settings = folder.member("kv1");
-    let refusal = |change: &dyn Fn(&mut Files)| {
+fn load_error_names_invalid_file() {
+    let pki = TestPki::new();
+    let settings = pki.member("kv1");
+    let load_error = |change: &dyn Fn(&mut Files)| {
         let mut settings = settings.clone();
         change(&mut settings.files);
         Tls::load(settings).unwrap_err().to_string()
     };
-    let missing = refusal(&|files| files.certificate = folder.path("none.pem"));
+    let missing = load_error(&|files| files.certificate = pki.path("none.pem"));
     assert!(missing.contains("none.pem can't be read: No such file"), "{missing}");
-    let own = folder.issue("kv2", Role::Member, &[]);
-    folder.write("other-key.pem", &own.key);
-    let other = refusal(&|files| files.key = folder.path("other-key.pem"));
-    assert!(other.contains("does not belong to the certificate"), "{other}");
-    let swapped = refusal(&|files| files.key = files.certificate.clone());
-    assert!(swapped.contains("holds no private key"), "{swapped}");
+    let own = pki.issue("kv2", Role::Member, &[]);
+    pki.write("other-key.pem", &own.key);
+    let other = load_error(&|files| files.key = pki.path("other-key.pem"));
+    assert!(other.contains("does not match the certificate"), "{other}");
+    let swapped = load_error(&|files| files.key = files.certificate.clone());
+    assert!(swapped.contains("contains no unencrypted private key"), "{swapped}");
 }

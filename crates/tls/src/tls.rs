@@ -1,4 +1,4 @@
-//! The configuration of one party's links, kept as its files are.
+//! TLS configuration for either clients or peers, reloaded when its files change.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,20 +12,20 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 
-use crate::files::{Contents, Error, Expiry, Files, Material, Part};
+use crate::files::{Contents, Error, Expiry, FileGroup, Files, ParsedFiles};
 use crate::self_signed::SelfSigned;
-use crate::verify::{ClientVerifier, Names, ServerVerifier};
+use crate::verify::{AllowedNames, ClientVerifier, ServerVerifier};
 
 static FROM_1_2: [&SupportedProtocolVersion; 2] = [&rustls::version::TLS13, &rustls::version::TLS12];
 static ONLY_1_3: [&SupportedProtocolVersion; 1] = [&rustls::version::TLS13];
 
-/// The lowest version of TLS that is spoken.
+/// The minimum TLS version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Version {
-    /// TLS 1.2, and 1.3 with those who know it.
+    /// TLS 1.2 or 1.3.
     #[default]
     Tls12,
-    /// TLS 1.3.
+    /// TLS 1.3 only.
     Tls13,
 }
 
@@ -38,59 +38,59 @@ impl Version {
     }
 }
 
-/// The terms on which one party is met.
-#[expect(clippy::struct_excessive_bools, reason = "each is a term of its own")]
+/// TLS settings for either clients or peers.
+#[expect(clippy::struct_excessive_bools, reason = "the settings are independent")]
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// A name for the party: `clients` or `peers`.
-    pub party: &'static str,
-    /// Its files.
+    /// Label for logs and metrics: `clients` or `peers`.
+    pub label: &'static str,
+    /// The certificate, key, CA and CRL files.
     pub files: Files,
-    /// Has the node make certificate and key by itself, in these files.
+    /// If set, the node generates a self-signed certificate and key at the paths in `files`.
     pub self_signed: Option<SelfSigned>,
-    /// Whether those who connect must show a certificate, of one of the authorities.
+    /// Whether to require a client certificate signed by a trusted CA (mTLS).
     pub requires_client_cert: bool,
-    /// The names that are allowed in certificates of the others.
-    pub names: Names,
-    /// Whether a certificate says which user its owner is.
-    pub names_users: bool,
-    /// Whether the party are members, who connect to each other both ways.
-    pub are_members: bool,
-    /// Whether members that are called prove the cluster's secret. Their certificates need no authority then,
-    /// unless one is named.
-    pub proves_secret: bool,
-    /// The lowest version.
-    pub least: Version,
+    /// The names allowed in the remote end's certificate.
+    pub names: AllowedNames,
+    /// Whether a client certificate identifies a user.
+    pub identifies_users: bool,
+    /// Whether these settings are for peers, which act as both client and server.
+    pub for_peers: bool,
+    /// Whether dialed peers authenticate with the cluster secret. If so, their certificates are verified only
+    /// if a CA file is configured.
+    pub uses_cluster_secret: bool,
+    /// The minimum TLS version.
+    pub min_version: Version,
 }
 
-/// Configurations that were made of the same files.
+/// The rustls configurations built from one version of the files.
 #[derive(Debug)]
-struct Made {
+struct Configs {
     server: ServerConfig,
     client: ClientConfig,
     expiries: Vec<Expiry>,
-    /// Why others will not accept the node's certificate, if they won't.
-    doubt: Option<String>,
+    /// Why remote ends will reject this node's certificate, if they will.
+    problem: Option<String>,
 }
 
-impl Made {
-    fn of(settings: &Settings, contents: &Contents) -> Result<Self, Error> {
+impl Configs {
+    fn build(settings: &Settings, contents: &Contents) -> Result<Self, Error> {
         let provider = provider();
-        let Material { own, trusted, revoked, expiries, doubt } =
-            Material::of(&settings.files, contents, &provider)?;
+        let ParsedFiles { own, trusted, revoked, expiries, problem } =
+            ParsedFiles::parse(&settings.files, contents, &provider)?;
         let files = &settings.files;
-        // Only these two can be wrong: the others were looked at.
-        let blamed = files.revoked.as_ref().or(files.authorities.as_ref()).unwrap_or(&files.certificate);
-        let versions = settings.least.versions();
-        let fits = "the provider knows both versions";
+        // Only the CRL or the CA file can still be at fault; the other files were already validated.
+        let blamed = files.crl.as_ref().or(files.trusted_ca.as_ref()).unwrap_or(&files.certificate);
+        let versions = settings.min_version.versions();
+        let supported = "the provider supports both TLS versions";
 
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
-        let builder = builder.with_protocol_versions(versions).expect(fits);
+        let builder = builder.with_protocol_versions(versions).expect(supported);
         let builder = if settings.requires_client_cert {
-            let chains = trusted.authorities().map(|authorities| {
+            let chains = trusted.roots().map(|authorities| {
                 WebPkiClientVerifier::builder_with_provider(authorities, Arc::clone(&provider))
                     .with_crls(revoked)
-                    // An authority without a list has taken nothing back.
+                    // A CA without a CRL has revoked nothing.
                     .allow_unknown_revocation_status()
                     .build()
             });
@@ -98,197 +98,200 @@ impl Made {
                 trusted: Arc::clone(&trusted),
                 chains: chains.transpose().map_err(|error| Error::unusable(blamed, &error))?,
                 names: settings.names.clone(),
-                serve: settings.are_members,
+                requires_server_usage: settings.for_peers,
             }))
         } else {
             builder.with_no_client_auth()
         };
         let mut server = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&own))));
         if settings.requires_client_cert {
-            // A session that is taken up again would spare its owner the look at its certificate.
+            // A resumed session would skip verification of the client certificate.
             server.session_storage = Arc::new(NoServerSessionStorage {});
             server.send_tls13_tickets = 0;
         }
 
-        let believes_all =
-            (settings.self_signed.is_some() || settings.proves_secret) && files.authorities.is_none();
-        let verifier: Arc<dyn ServerCertVerifier> = if believes_all {
+        let skip_verification =
+            (settings.self_signed.is_some() || settings.uses_cluster_secret) && files.trusted_ca.is_none();
+        let verifier: Arc<dyn ServerCertVerifier> = if skip_verification {
             Arc::new(AnyServer::new(&provider))
         } else {
             Arc::new(ServerVerifier { trusted, names: settings.names.clone() })
         };
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)
-            .expect(fits)
+            .expect(supported)
             .dangerous()
             .with_custom_certificate_verifier(verifier)
             .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
-        // Members that are called show their certificate each time as well.
+        // Likewise, verify a dialed peer's certificate on every connection.
         client.resumption = Resumption::disabled();
-        Ok(Self { server, client, expiries, doubt })
+        Ok(Self { server, client, expiries, problem })
     }
 }
 
-/// The outcome of a look at the files.
+/// The result of [`Tls::reload`].
 #[derive(Debug)]
-pub enum Look {
-    /// They are as they were.
-    Same,
-    /// All that have changed count from now on.
-    Taken,
-    /// They have changed since the last look, and may be half written or replaced one after the other.
+pub enum ReloadOutcome {
+    /// The files are unchanged.
+    Unchanged,
+    /// All changed files are now in effect.
+    Reloaded,
+    /// The files changed since the last poll. They may be half written, or being replaced one at a time.
     Changing,
-    /// Some can't be used, and the former ones go on to count in their place.
-    Refused(Error),
+    /// Some files are invalid, and their previous versions stay in effect.
+    Failed(Error),
 }
 
-/// The last look at the files.
-struct Looked {
-    /// Those that count.
+/// State kept between polls of the files.
+struct ReloadState {
+    /// The contents in effect.
     contents: Contents,
-    /// Others that were found, and why some could not be read.
-    others: Option<(Contents, Option<String>)>,
-    /// Whether it was told that some of them don't count.
-    is_told: bool,
+    /// Different contents seen at the last poll, and the read error, if any.
+    pending: Option<(Contents, Option<String>)>,
+    /// Whether the failure to load `pending` has been logged.
+    is_reported: bool,
 }
 
-/// TLS as one party is met with it.
+/// Reloadable TLS configuration for either clients or peers.
 pub struct Tls {
     settings: Settings,
-    made: ArcSwap<Made>,
-    looked: Mutex<Looked>,
-    refused: AtomicU64,
+    configs: ArcSwap<Configs>,
+    reload_state: Mutex<ReloadState>,
+    failed_reloads: AtomicU64,
 }
 
 impl Tls {
-    /// Reads the files, or makes the ones that the node is to make.
+    /// Loads the files, first generating a self-signed certificate if one is configured.
     ///
     /// # Errors
-    /// The first file that can't be used.
+    /// An [`Error`] for the first file that is missing or invalid.
     pub fn load(settings: Settings) -> Result<Arc<Self>, Error> {
         if let Some(own) = &settings.self_signed {
             own.ensure(&settings.files)?;
         }
         let contents = settings.files.read()?;
-        let made = Made::of(&settings, &contents)?;
-        if let Some(doubt) = &made.doubt {
+        let configs = Configs::build(&settings, &contents)?;
+        if let Some(problem) = &configs.problem {
             let certificate = settings.files.certificate.display();
             tracing::warn!(
-                listener = settings.party,
-                "others will not accept the certificate in {certificate}: {doubt}"
+                listener = settings.label,
+                %certificate, reason = %problem, "clients and peers will reject this node's certificate"
             );
         }
-        let made = ArcSwap::from_pointee(made);
-        let looked = Mutex::new(Looked { contents, others: None, is_told: false });
-        Ok(Arc::new(Self { settings, made, looked, refused: AtomicU64::new(0) }))
+        let configs = ArcSwap::from_pointee(configs);
+        let looked = Mutex::new(ReloadState { contents, pending: None, is_reported: false });
+        Ok(Arc::new(Self { settings, configs, reload_state: looked, failed_reloads: AtomicU64::new(0) }))
     }
 
-    /// Looks at the files, and takes up those that have changed if two looks agree. Each counts by itself,
-    /// so that a broken list does not keep a new certificate away. Connections that are open stay.
-    pub fn look(&self) -> Look {
-        let mut looked = self.looked();
-        let (found, mut refusal) = self.read(&looked.contents);
-        if refusal.is_none() && found == looked.contents {
-            (looked.others, looked.is_told) = (None, false);
-            return Look::Same;
+    /// Polls the files, and applies changes once two consecutive polls see the same content. Each group of
+    /// files is applied independently, so that an invalid CRL does not block a new certificate. Open
+    /// connections are unaffected.
+    pub fn reload(&self) -> ReloadOutcome {
+        let mut state = self.reload_state();
+        let (found, mut first_error) = self.read(&state.contents);
+        if first_error.is_none() && found == state.contents {
+            (state.pending, state.is_reported) = (None, false);
+            return ReloadOutcome::Unchanged;
         }
-        // A part of a list of authorities can be a list too.
-        let others = Some((found.clone(), refusal.as_ref().map(ToString::to_string)));
-        if looked.others != others {
-            (looked.others, looked.is_told) = (others, false);
-            return Look::Changing;
+        // A half-written CA bundle can also be a valid bundle, so wait until the content is stable.
+        let pending = Some((found.clone(), first_error.as_ref().map(ToString::to_string)));
+        if state.pending != pending {
+            (state.pending, state.is_reported) = (pending, false);
+            return ReloadOutcome::Changing;
         }
-        let party = self.settings.party;
-        let mut taken = None;
-        for part in Part::ALL {
-            let next = looked.contents.with(part, &found);
-            if next == looked.contents {
+        let label = self.settings.label;
+        let mut rebuilt = None;
+        for part in FileGroup::ALL {
+            let next = state.contents.with(part, &found);
+            if next == state.contents {
                 continue;
             }
-            match self.make(&next) {
-                Ok(made) => {
-                    looked.contents = next;
-                    taken = Some(made);
+            match self.rebuild(&next) {
+                Ok(configs) => {
+                    state.contents = next;
+                    rebuilt = Some(configs);
                 }
                 Err(error) => {
-                    refusal.get_or_insert(error);
+                    first_error.get_or_insert(error);
                 }
             }
         }
-        if let Some(made) = taken {
-            self.made.store(Arc::new(made));
-            tracing::info!(listener = party, days = self.days_left(), "loaded new certificate files");
+        if let Some(configs) = rebuilt {
+            self.configs.store(Arc::new(configs));
+            tracing::info!(listener = label, days = self.days_left(), "loaded new certificate files");
         }
-        let Some(refusal) = refusal else {
-            (looked.others, looked.is_told) = (None, false);
-            return Look::Taken;
+        let Some(first_error) = first_error else {
+            (state.pending, state.is_reported) = (None, false);
+            return ReloadOutcome::Reloaded;
         };
-        if !std::mem::replace(&mut looked.is_told, true) {
-            self.refused.fetch_add(1, Ordering::Relaxed);
+        if !std::mem::replace(&mut state.is_reported, true) {
+            self.failed_reloads.fetch_add(1, Ordering::Relaxed);
             tracing::error!(
-                listener = party,
-                "a new certificate file doesn't count, the former one still does: {refusal}"
+                listener = label,
+                error = %first_error,
+                "failed to reload a certificate file; keeping the previous one"
             );
         }
-        Look::Refused(refusal)
+        ReloadOutcome::Failed(first_error)
     }
 
-    /// Makes the configurations anew, unless others would accept this node no more.
-    fn make(&self, contents: &Contents) -> Result<Made, Error> {
-        let made = Made::of(&self.settings, contents)?;
-        match &made.doubt {
-            Some(doubt) if self.made.load().doubt.is_none() => {
-                Err(Error::unusable(&self.settings.files.certificate, doubt))
+    /// Builds new configurations. Fails if that would replace an acceptable certificate with one that remote
+    /// ends reject.
+    fn rebuild(&self, contents: &Contents) -> Result<Configs, Error> {
+        let configs = Configs::build(&self.settings, contents)?;
+        match &configs.problem {
+            Some(problem) if self.configs.load().problem.is_none() => {
+                Err(Error::unusable(&self.settings.files.certificate, problem))
             }
-            _ => Ok(made),
+            _ => Ok(configs),
         }
     }
 
-    /// Reads the files, after the node has made those that it is to make. Those that can't be read are
-    /// as in `former`.
-    fn read(&self, former: &Contents) -> (Contents, Option<Error>) {
+    /// Reads the files, after renewing a self-signed certificate if needed. Unreadable files keep their
+    /// `previous` contents.
+    fn read(&self, previous: &Contents) -> (Contents, Option<Error>) {
         let own = self.settings.self_signed.as_ref();
-        let made = own.map_or(Ok(()), |own| own.ensure(&self.settings.files));
-        let (found, unread) = self.settings.files.read_anew(former);
-        (found, made.err().or(unread))
+        let generated = own.map_or(Ok(()), |own| own.ensure(&self.settings.files));
+        let (found, read_error) = self.settings.files.reread(previous);
+        (found, generated.err().or(read_error))
     }
 
-    fn looked(&self) -> MutexGuard<'_, Looked> {
-        // It is written whole or not at all.
-        self.looked.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reload_state(&self) -> MutexGuard<'_, ReloadState> {
+        // The state is never left half updated, so poisoning is harmless.
+        self.reload_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The terms.
+    /// Returns the settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// How often new files were refused.
-    pub fn refused_files(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    /// Returns the number of failed reloads.
+    pub fn reload_failures(&self) -> u64 {
+        self.failed_reloads.load(Ordering::Relaxed)
     }
 
-    /// The first end of each owner's certificates.
+    /// Returns the earliest expiry for each kind of certificate.
     pub fn expiries(&self) -> Vec<Expiry> {
-        self.made.load().expiries.clone()
+        self.configs.load().expiries.clone()
     }
 
-    /// The whole days until the node's own certificate ends; negative once it has.
+    /// Returns the whole days until this node's certificate expires; negative once it has.
     pub fn days_left(&self) -> i64 {
-        let own = self.made.load().expiries.first().copied();
+        let own = self.configs.load().expiries.first().copied();
         own.map_or(0, |own| own.seconds_left().div_euclid(86_400))
     }
 
-    /// The side of those who accept, as of now, which speak one of `protocols`.
+    /// Returns the current server configuration, accepting the ALPN `protocols`.
     pub(crate) fn server(&self, protocols: &[&[u8]]) -> Arc<ServerConfig> {
-        let mut server = self.made.load().server.clone();
+        let mut server = self.configs.load().server.clone();
         server.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Arc::new(server)
     }
 
-    /// The side of those who connect, as of now, which offer `protocols`.
+    /// Returns the current client configuration, offering the ALPN `protocols`.
     pub(crate) fn client(&self, protocols: &[&[u8]]) -> Arc<ClientConfig> {
-        let mut client = self.made.load().client.clone();
+        let mut client = self.configs.load().client.clone();
         client.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Arc::new(client)
     }
@@ -300,17 +303,17 @@ impl std::fmt::Debug for Tls {
     }
 }
 
-/// Looks at the files of all parties again and again, for as long as it is polled. Their content
-/// counts, and not their times, so that links to others are noticed as well.
-pub async fn keep_up_to_date(parties: Vec<Arc<Tls>>, pause: Duration) {
+/// Reloads all `configs` every `interval`, until the future is dropped. Compares content rather than
+/// modification times, so that swapped symlinks are detected too.
+pub async fn reload_periodically(configs: Vec<Arc<Tls>>, interval: Duration) {
     loop {
-        tokio::time::sleep(pause).await;
-        for tls in &parties {
+        tokio::time::sleep(interval).await;
+        for tls in &configs {
             let tls = Arc::clone(tls);
-            // A disk may be slow.
-            let looked = tokio::task::spawn_blocking(move || tls.look()).await;
-            if let Err(error) = looked {
-                tracing::error!(%error, "certificate files could not be looked at");
+            // File reads can block.
+            let result = tokio::task::spawn_blocking(move || tls.reload()).await;
+            if let Err(error) = result {
+                tracing::error!(%error, "certificate reload task failed");
             }
         }
     }

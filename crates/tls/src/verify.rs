@@ -1,11 +1,11 @@
-//! Whether the other side is one that may be talked to, by its certificate.
+//! Certificate verifiers for clients and peers.
 //!
-//! [`Trusted`] and a library check signatures, times, purposes and revocation; the names that an operator
-//! allows are checked here.
+//! [`TrustStore`] and webpki check signatures, validity periods, key usage and revocation. This module adds the
+//! operator's allowlist of names.
 
 use std::sync::Arc;
 
-use kvorum_client_tls::{Trusted, Usage};
+use kvorum_client_tls::{TrustStore, Usage};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -15,19 +15,19 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// The names of which a certificate must bear one.
+/// Allowlist of names, of which a certificate must have at least one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Names {
-    /// Any name will do.
+pub enum AllowedNames {
+    /// Any name is allowed.
     #[default]
     Any,
     /// One of these common names.
     Common(Vec<String>),
-    /// One for which a server of one of these hosts could show the certificate.
+    /// The certificate must be valid for one of these hosts.
     Hosts(Vec<String>),
 }
 
-impl Names {
+impl AllowedNames {
     fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         let is_allowed = match self {
             Self::Any => true,
@@ -50,13 +50,13 @@ fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
 }
 
-/// The names of a certificate's owner: its common name if it has one, then its URIs.
-pub(crate) fn owner(certificate: &CertificateDer<'_>) -> Arc<[String]> {
+/// Returns the identities in a certificate: its common name, if any, followed by its URI SANs.
+pub(crate) fn subject_names(certificate: &CertificateDer<'_>) -> Arc<[String]> {
     let mut names: Vec<_> = common_name(certificate).into_iter().collect();
     if let Ok((_, certificate)) = X509Certificate::from_der(certificate)
-        && let Ok(Some(others)) = certificate.subject_alternative_name()
+        && let Ok(Some(sans)) = certificate.subject_alternative_name()
     {
-        for name in &others.value.general_names {
+        for name in &sans.value.general_names {
             if let GeneralName::URI(uri) = name {
                 names.push((*uri).to_owned());
             }
@@ -65,31 +65,31 @@ pub(crate) fn owner(certificate: &CertificateDer<'_>) -> Arc<[String]> {
     names.into()
 }
 
-/// Members show the same certificate when they call and when they are called. One that is made for
-/// clients alone is no member's, even if the same authority has signed it, and neither is one that does
-/// not say what it is for, as many authorities make them for clients. A trusted authority's own
-/// certificate need not say it, since its key could sign one that does.
-fn check_that_it_serves(certificate: &CertificateDer<'_>, trusted: &Trusted) -> Result<(), Error> {
-    let is_authority = trusted.is_authority(certificate);
+/// Checks that a certificate allows `serverAuth`, as a peer's must: peers present the same certificate as
+/// client and as server. This rejects a client-only certificate from the same CA, and also one without
+/// extended key usage, which many CAs issue to clients. A trusted CA's own certificate is exempt from the
+/// latter, since its key could sign a conforming one.
+fn check_server_usage(certificate: &CertificateDer<'_>, trusted: &TrustStore) -> Result<(), Error> {
+    let is_ca = trusted.is_ca(certificate);
     let (_, certificate) =
         X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
     let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
-    if usage.map_or(is_authority, |usage| usage.value.server_auth || usage.value.any) {
+    if usage.map_or(is_ca, |usage| usage.value.server_auth || usage.value.any) {
         Ok(())
     } else {
         Err(CertificateError::InvalidPurpose.into())
     }
 }
 
-/// Verifies those who connect.
+/// Verifies the certificates of incoming connections.
 #[derive(Debug)]
 pub(crate) struct ClientVerifier {
-    pub(crate) trusted: Arc<Trusted>,
-    /// Checks chains to the authorities among them, if there are any.
+    pub(crate) trusted: Arc<TrustStore>,
+    /// Verifies chains to the CAs among the trusted certificates, if there are any.
     pub(crate) chains: Option<Arc<dyn ClientCertVerifier>>,
-    pub(crate) names: Names,
-    /// Whether they must be members, who serve as well.
-    pub(crate) serve: bool,
+    pub(crate) names: AllowedNames,
+    /// Whether the certificate must also allow `serverAuth`, as a peer's does.
+    pub(crate) requires_server_usage: bool,
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -103,12 +103,12 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if !self.trusted.holds(end_entity, Usage::Client, now)? {
+        if !self.trusted.is_pinned(end_entity, Usage::Client, now)? {
             let chains = self.chains.as_ref().ok_or(CertificateError::UnknownIssuer)?;
             chains.verify_client_cert(end_entity, intermediates, now)?;
         }
-        if self.serve {
-            check_that_it_serves(end_entity, &self.trusted)?;
+        if self.requires_server_usage {
+            check_server_usage(end_entity, &self.trusted)?;
         }
         self.names.check(end_entity)?;
         Ok(ClientCertVerified::assertion())
@@ -137,11 +137,11 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
-/// Verifies members that are called.
+/// Verifies the certificates of dialed peers.
 #[derive(Debug)]
 pub(crate) struct ServerVerifier {
-    pub(crate) trusted: Arc<Trusted>,
-    pub(crate) names: Names,
+    pub(crate) trusted: Arc<TrustStore>,
+    pub(crate) names: AllowedNames,
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -155,7 +155,7 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let verified =
             self.trusted.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)?;
-        check_that_it_serves(end_entity, &self.trusted)?;
+        check_server_usage(end_entity, &self.trusted)?;
         self.names.check(end_entity)?;
         Ok(verified)
     }
@@ -185,24 +185,24 @@ impl ServerCertVerifier for ServerVerifier {
 
 #[cfg(test)]
 mod tests {
-    use kvorum_certs::{Authority, Role, Subject};
+    use kvorum_certs::{CertificateAuthority, Role, Subject};
     use rustls::pki_types::pem::PemObject as _;
 
     use super::*;
 
     #[test]
-    fn a_certificate_serves_only_if_it_says_so() {
-        let authority = Authority::new("a cluster", 30).unwrap();
+    fn server_usage_must_be_explicit() {
+        let ca = CertificateAuthority::new("a cluster", 30).unwrap();
         let subject = Subject { name: "kv1", days: 30, ..Subject::default() };
-        let of = |role| authority.issue(&subject, role).unwrap();
+        let issue = |role| ca.issue(&subject, role).unwrap();
         let check = |text: &str| {
             let certificate = CertificateDer::from_pem_slice(text.as_bytes()).unwrap();
-            check_that_it_serves(&certificate, &Trusted::new(Vec::new()).unwrap())
+            check_server_usage(&certificate, &TrustStore::new(Vec::new()).unwrap())
         };
-        assert_eq!(check(&of(Role::Member).certificate), Ok(()));
-        let refusal: Result<(), Error> = Err(CertificateError::InvalidPurpose.into());
-        assert_eq!(check(&of(Role::Client).certificate), refusal);
-        // That of an authority that is not trusted says nothing of its use.
-        assert_eq!(check(&authority.certified().certificate), refusal);
+        assert_eq!(check(&issue(Role::Member).certificate), Ok(()));
+        let rejection: Result<(), Error> = Err(CertificateError::InvalidPurpose.into());
+        assert_eq!(check(&issue(Role::Client).certificate), rejection);
+        // An untrusted CA's certificate has no extended key usage, and is not exempt.
+        assert_eq!(check(&ca.cert_and_key().certificate), rejection);
     }
 }

@@ -1,13 +1,12 @@
-//! A stream that lets what is written to it gather before it is sent.
+//! Stream wrapper that coalesces small writes.
 //!
-//! One task serves an HTTP/2 connection with many calls. A batch of the log makes many of its
-//! answers ready together, but the task is woken by the first of them and would send it alone,
-//! then each of the others; and h2 sends a payload of some hundred bytes by itself if it may
-//! write from several buffers at once. Each such write costs more than the answer that it
-//! carries. So the tasks that are ready have their turn before anything is sent, and short
-//! pieces are copied together.
+//! One task serves an HTTP/2 connection with many requests. A Raft log batch completes many responses at
+//! once, but the task is woken by the first and would send each one separately. h2 also sends a payload of a
+//! few hundred bytes on its own if the stream supports vectored writes. Each such write costs more than the
+//! response it carries. This wrapper therefore yields to other ready tasks before sending, and copies short
+//! writes into one buffer.
 //!
-//! Nothing is held back that was flushed: no answer waits for another one that may never come.
+//! A flush always sends the buffer, so no response waits for another that may never come.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -15,69 +14,69 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes that are held at most until they are flushed. Longer pieces are not copied.
-const HELD_BYTES: usize = 16 << 10;
+/// Maximum bytes buffered between flushes. Larger writes are not copied.
+const MAX_BUFFERED_BYTES: usize = 16 << 10;
 
-/// A stream around `S`; reads pass through.
+/// Coalesces writes to `S`. Reads pass through.
 #[derive(Debug)]
-pub struct Gathering<S> {
+pub struct CoalescingStream<S> {
     stream: S,
-    /// Written to here, and from `sent` on not to `stream`.
-    held: Vec<u8>,
+    /// Buffered bytes. Those from `sent` onwards have not been written to `stream` yet.
+    buffered: Vec<u8>,
     sent: usize,
-    /// True if other tasks had their turn since the last flush.
+    /// Whether this task has yielded since the last flush.
     has_yielded: bool,
 }
 
-impl<S> Gathering<S> {
-    /// Nothing is held yet.
+impl<S> CoalescingStream<S> {
+    /// Wraps `stream` with an empty buffer.
     pub fn new(stream: S) -> Self {
-        Self { stream, held: Vec::new(), sent: 0, has_yielded: false }
+        Self { stream, buffered: Vec::new(), sent: 0, has_yielded: false }
     }
 
-    /// Lets the tasks that are ready run once.
-    fn poll_others(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    /// Yields to other ready tasks, once per flush.
+    fn poll_yield(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.has_yielded {
             return Poll::Ready(());
         }
         self.has_yielded = true;
-        // Woken while it runs, a task goes to the end of the queue.
+        // A task that is woken while running goes to the back of the run queue.
         context.waker().wake_by_ref();
         Poll::Pending
     }
 }
 
-impl<S: AsyncWrite + Unpin> Gathering<S> {
-    /// Sends what is held and, behind it, `more`; answers how much of that was sent, which is
-    /// nothing only if it is empty.
+impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
+    /// Sends the buffer followed by `more`. Returns how many bytes of `more` were sent, which is zero only if
+    /// it is empty.
     fn poll_send(&mut self, context: &mut Context<'_>, more: &[u8]) -> Poll<io::Result<usize>> {
         loop {
-            let held = self.held.get(self.sent..).unwrap_or_default();
-            if held.is_empty() {
-                self.held.clear();
+            let buffered = self.buffered.get(self.sent..).unwrap_or_default();
+            if buffered.is_empty() {
+                self.buffered.clear();
                 self.sent = 0;
                 if more.is_empty() {
                     return Poll::Ready(Ok(0));
                 }
                 return Pin::new(&mut self.stream).poll_write(context, more);
             }
-            let parts = [IoSlice::new(held), IoSlice::new(more)];
+            let parts = [IoSlice::new(buffered), IoSlice::new(more)];
             let sent = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, &parts))?;
             if sent == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            let of_more = sent.saturating_sub(held.len());
-            self.sent += sent - of_more;
-            if of_more > 0 {
-                self.held.clear();
+            let sent_from_more = sent.saturating_sub(buffered.len());
+            self.sent += sent - sent_from_more;
+            if sent_from_more > 0 {
+                self.buffered.clear();
                 self.sent = 0;
-                return Poll::Ready(Ok(of_more));
+                return Poll::Ready(Ok(sent_from_more));
             }
         }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Gathering<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for CoalescingStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -87,16 +86,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gathering<S> {
     }
 }
 
-/// It says that it can't write from several buffers, for which h2 copies short payloads together.
-impl<S: AsyncWrite + Unpin> AsyncWrite for Gathering<S> {
+/// Reports no support for vectored writes, which makes h2 coalesce short payloads.
+impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_others(context));
-        if self.held.len() + bytes.len() <= HELD_BYTES {
-            self.held.extend_from_slice(bytes);
+        ready!(self.poll_yield(context));
+        if self.buffered.len() + bytes.len() <= MAX_BUFFERED_BYTES {
+            self.buffered.extend_from_slice(bytes);
             return Poll::Ready(Ok(bytes.len()));
         }
         self.poll_send(context, bytes)
@@ -122,17 +121,18 @@ mod tests {
 
     use super::*;
 
-    /// Takes at most so many bytes a write, none on every second one, and notes each write.
+    /// Test writer that records each write, accepts at most `max_write` bytes at a time, and returns
+    /// `Pending` on every other call.
     #[derive(Debug, Clone, Default)]
-    struct Narrow {
-        most: usize,
+    struct ThrottledWriter {
+        max_write: usize,
         writes: Arc<Mutex<Vec<Vec<u8>>>>,
         is_full: bool,
     }
 
-    impl Narrow {
-        fn of(most: usize) -> Self {
-            Self { most, ..Self::default() }
+    impl ThrottledWriter {
+        fn new(max_write: usize) -> Self {
+            Self { max_write, ..Self::default() }
         }
 
         fn writes(&self) -> Vec<usize> {
@@ -144,7 +144,7 @@ mod tests {
         }
     }
 
-    impl AsyncWrite for Narrow {
+    impl AsyncWrite for ThrottledWriter {
         fn poll_write(
             self: Pin<&mut Self>,
             context: &mut Context<'_>,
@@ -163,10 +163,11 @@ mod tests {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            let most = self.most;
-            let taken: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).take(most).collect();
-            let count = taken.len();
-            self.writes.lock().unwrap().push(taken);
+            let max_write = self.max_write;
+            let accepted: Vec<u8> =
+                parts.iter().flat_map(|part| part.iter().copied()).take(max_write).collect();
+            let count = accepted.len();
+            self.writes.lock().unwrap().push(accepted);
             Poll::Ready(Ok(count))
         }
 
@@ -180,62 +181,62 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn short_pieces_are_sent_together_once_they_are_flushed() {
-        let narrow = Narrow::of(usize::MAX);
-        let mut stream = Gathering::new(narrow.clone());
+    async fn short_writes_are_coalesced_until_flush() {
+        let sink = ThrottledWriter::new(usize::MAX);
+        let mut stream = CoalescingStream::new(sink.clone());
         for _ in 0..10 {
             stream.write_all(b"some bytes").await.unwrap();
         }
-        assert_eq!(narrow.writes(), []);
+        assert_eq!(sink.writes(), []);
         stream.flush().await.unwrap();
         stream.flush().await.unwrap();
-        assert_eq!(narrow.writes(), [100]);
+        assert_eq!(sink.writes(), [100]);
         stream.write_all(b"last").await.unwrap();
         stream.shutdown().await.unwrap();
-        assert_eq!(narrow.writes(), [100, 4]);
+        assert_eq!(sink.writes(), [100, 4]);
     }
 
     #[tokio::test]
-    async fn a_long_piece_goes_with_what_came_before_it() {
-        let narrow = Narrow::of(usize::MAX);
-        let mut stream = Gathering::new(narrow.clone());
+    async fn large_write_is_sent_together_with_buffer() {
+        let sink = ThrottledWriter::new(usize::MAX);
+        let mut stream = CoalescingStream::new(sink.clone());
         stream.write_all(b"head").await.unwrap();
-        stream.write_all(&[7; HELD_BYTES]).await.unwrap();
-        assert_eq!(narrow.writes(), [4 + HELD_BYTES]);
+        stream.write_all(&[7; MAX_BUFFERED_BYTES]).await.unwrap();
+        assert_eq!(sink.writes(), [4 + MAX_BUFFERED_BYTES]);
     }
 
     #[tokio::test]
-    async fn every_byte_arrives_once_and_in_order_however_little_is_taken_at_a_time() {
-        for most in [1, 7, 1_000, HELD_BYTES + 1] {
-            let narrow = Narrow::of(most);
-            let mut stream = Gathering::new(narrow.clone());
+    async fn partial_writes_preserve_bytes_and_order() {
+        for max_write in [1, 7, 1_000, MAX_BUFFERED_BYTES + 1] {
+            let sink = ThrottledWriter::new(max_write);
+            let mut stream = CoalescingStream::new(sink.clone());
             let mut expected = Vec::new();
-            for (piece, length) in
-                [10, 3_000, 1, HELD_BYTES, 2 * HELD_BYTES, 0, 5_000].into_iter().enumerate()
+            for (chunk, length) in
+                [10, 3_000, 1, MAX_BUFFERED_BYTES, 2 * MAX_BUFFERED_BYTES, 0, 5_000].into_iter().enumerate()
             {
-                let bytes = vec![piece as u8; length];
+                let bytes = vec![chunk as u8; length];
                 stream.write_all(&bytes).await.unwrap();
                 expected.extend(bytes);
-                if piece == 2 {
+                if chunk == 2 {
                     stream.flush().await.unwrap();
-                    assert_eq!(narrow.bytes(), expected);
+                    assert_eq!(sink.bytes(), expected);
                 }
             }
             stream.flush().await.unwrap();
-            assert_eq!(narrow.bytes(), expected, "{most} at a time");
+            assert_eq!(sink.bytes(), expected, "{max_write} at a time");
         }
     }
 
     #[tokio::test]
-    async fn tasks_that_are_ready_write_before_anything_is_sent() {
-        let narrow = Narrow::of(usize::MAX);
-        let (sender, mut pieces) = tokio::sync::mpsc::channel::<&[u8]>(3);
-        let mut stream = Gathering::new(narrow.clone());
-        let writing = tokio::spawn(async move {
-            while let Some(piece) = pieces.recv().await {
-                stream.write_all(piece).await.unwrap();
-                while let Ok(piece) = pieces.try_recv() {
-                    stream.write_all(piece).await.unwrap();
+    async fn ready_tasks_write_before_first_send() {
+        let sink = ThrottledWriter::new(usize::MAX);
+        let (sender, mut chunks) = tokio::sync::mpsc::channel::<&[u8]>(3);
+        let mut stream = CoalescingStream::new(sink.clone());
+        let writer_task = tokio::spawn(async move {
+            while let Some(chunk) = chunks.recv().await {
+                stream.write_all(chunk).await.unwrap();
+                while let Ok(chunk) = chunks.try_recv() {
+                    stream.write_all(chunk).await.unwrap();
                 }
                 stream.flush().await.unwrap();
             }
@@ -246,13 +247,13 @@ mod tests {
             tokio::spawn(async move { sender.try_send(b"another ").unwrap() });
         }
         drop(sender);
-        writing.await.unwrap();
-        assert_eq!(narrow.writes(), [22]);
+        writer_task.await.unwrap();
+        assert_eq!(sink.writes(), [22]);
     }
 
     #[tokio::test]
-    async fn a_stream_that_takes_nothing_is_an_error() {
-        let mut stream = Gathering::new(Narrow::of(0));
+    async fn zero_length_write_is_an_error() {
+        let mut stream = CoalescingStream::new(ThrottledWriter::new(0));
         stream.write_all(b"some bytes").await.unwrap();
         assert_eq!(stream.flush().await.unwrap_err().kind(), io::ErrorKind::WriteZero);
     }

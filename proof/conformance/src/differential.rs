@@ -1,8 +1,7 @@
-//! The same random sequences against two servers, until they differ.
+//! Differential testing: runs the same random sequences against two servers until they diverge.
 //!
-//! A worker has a pair of servers for itself, because sequences that share a store
-//! would share its revisions. The sequence with number `n` depends on the seed and `n`
-//! alone, so that one that fails can be repeated without those before it.
+//! Each worker has its own pair of servers, because sequences that shared a store would share its revisions.
+//! Sequence `n` depends only on the seed and `n`, so a failing one can be reproduced without those before it.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -20,23 +19,23 @@ use crate::generate::sequences;
 use crate::response::Reply;
 use crate::server::{Server, ServerError};
 use crate::step::Step;
-use crate::users::{Call, Users};
-use crate::versions::{Parting, change_between, kept_rule};
+use crate::users::{Call, UserOp};
+use crate::versions::{Divergence, change_between, is_known_etcd_bug};
 
-/// Two servers, or what stands for them in a test.
+/// Two servers, or fakes of them in tests.
 pub trait Pair {
-    /// Sweeps both, and lets both answer each call.
+    /// Resets both servers, sends every call to both, and returns their responses.
     ///
     /// # Errors
-    /// When a server cannot be asked.
-    fn answers(&mut self, calls: &[Call]) -> Result<(Vec<Reply>, Vec<Reply>), ServerError>;
+    /// [`ServerError`] if a server cannot be reached or reset.
+    fn run_calls(&mut self, calls: &[Call]) -> Result<(Vec<Reply>, Vec<Reply>), ServerError>;
 
-    /// True if these two may give these different answers to that call, `is_guarded` or not:
-    /// whether they ask callers who they are.
-    fn may_differ(&self, call: &Call, left: &Reply, right: &Reply, is_guarded: bool) -> bool;
+    /// Returns whether these servers are allowed to respond differently to `call` in this way. `auth_enabled`
+    /// says whether authentication is on at that point.
+    fn may_differ(&self, call: &Call, left: &Reply, right: &Reply, auth_enabled: bool) -> bool;
 }
 
-/// Two servers at endpoints, asked at the same time.
+/// Two real servers, queried concurrently.
 pub struct Servers {
     left: Server,
     right: Server,
@@ -44,10 +43,10 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Connects to both.
+    /// Connects to both servers.
     ///
     /// # Errors
-    /// When one cannot be reached.
+    /// [`ServerError`] if one cannot be reached or does not report its status.
     pub async fn connect(left: &str, right: &str) -> Result<Self, ServerError> {
         let (left, right) = tokio::try_join!(Server::connect(left), Server::connect(right))?;
         Ok(Self { left, right, runtime: Handle::current() })
@@ -55,43 +54,44 @@ impl Servers {
 }
 
 impl Pair for Servers {
-    fn answers(&mut self, calls: &[Call]) -> Result<(Vec<Reply>, Vec<Reply>), ServerError> {
-        self.runtime.block_on(async { tokio::try_join!(self.left.answers(calls), self.right.answers(calls)) })
+    fn run_calls(&mut self, calls: &[Call]) -> Result<(Vec<Reply>, Vec<Reply>), ServerError> {
+        self.runtime
+            .block_on(async { tokio::try_join!(self.left.run_calls(calls), self.right.run_calls(calls)) })
     }
 
-    fn may_differ(&self, call: &Call, left: &Reply, right: &Reply, is_guarded: bool) -> bool {
+    fn may_differ(&self, call: &Call, left: &Reply, right: &Reply, auth_enabled: bool) -> bool {
         let (left, right) = ((self.left.version(), left), (self.right.version(), right));
         let (old, new) = if left.0 <= right.0 { (left, right) } else { (right, left) };
-        let parting = Parting { call, old: old.1, new: new.1, is_guarded };
-        kept_rule(&parting, old.0, new.0) || change_between(&parting, old.0, new.0).is_some()
+        let divergence = Divergence { call, old: old.1, new: new.1, auth_enabled };
+        is_known_etcd_bug(&divergence, old.0, new.0) || change_between(&divergence, old.0, new.0).is_some()
     }
 }
 
-/// A server could not be asked any more; perhaps the sequence has ended its process.
+/// A server became unavailable. The sequence may have crashed it.
 #[derive(Debug, thiserror::Error)]
-#[error("sequence {number} came to no end: {calls:#?}")]
-pub struct Stopped {
-    /// The number of the sequence.
+#[error("sequence {number} did not finish: {calls:#?}")]
+pub struct SequenceAborted {
+    /// The sequence number.
     pub number: u64,
-    /// The calls, of which one may be the reason.
+    /// The calls, one of which may be the cause.
     pub calls: Vec<Call>,
-    /// The error that was noticed.
+    /// The error that was observed.
     #[source]
     pub source: ServerError,
 }
 
-/// A sequence on which the two servers differ, made as short as it could be.
+/// A sequence on which the two servers differ, shrunk as far as possible.
 #[derive(Debug)]
 pub struct Difference {
-    /// Its number; with the seed it repeats the failure.
+    /// The sequence number. Together with the seed, it reproduces the failure.
     pub number: u64,
     /// The calls.
     pub calls: Vec<Call>,
-    /// The answers of the left server to them.
+    /// The left server's responses.
     pub left: Vec<Reply>,
-    /// The answers of the right server to them.
+    /// The right server's responses.
     pub right: Vec<Reply>,
-    /// The first call that was answered differently.
+    /// Index of the first call with different responses.
     pub at: usize,
     /// Whether the servers differed again when the sequence was repeated.
     pub is_repeatable: bool,
@@ -99,33 +99,33 @@ pub struct Difference {
 
 impl fmt::Display for Difference {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let how = if self.is_repeatable { "at its shortest" } else { "once, and not when it was repeated" };
-        writeln!(out, "sequence {} is answered differently; {how}:", self.number)?;
+        let how = if self.is_repeatable { "shrunk to" } else { "not reproduced when repeated" };
+        writeln!(out, "sequence {} got different responses; {how}:", self.number)?;
         for (at, call) in self.calls.iter().enumerate() {
             writeln!(out, "  {:>2}. {call:?}", at + 1)?;
         }
-        writeln!(out, "answer {}:", self.at + 1)?;
+        writeln!(out, "response {}:", self.at + 1)?;
         writeln!(out, "  left:  {:?}", self.left.get(self.at))?;
         writeln!(out, "  right: {:?}", self.right.get(self.at))
     }
 }
 
-/// Which sequences are run.
+/// Which sequences to run.
 #[derive(Clone, Debug, Args)]
 pub struct Plan {
-    /// How many sequences of calls.
+    /// Number of sequences.
     #[arg(long, default_value_t = 10_000)]
     pub sequences: u64,
-    /// The number of the first sequence, to repeat one.
+    /// Number of the first sequence; use it to reproduce one.
     #[arg(long, default_value_t = 0)]
     pub first: u64,
-    /// What all choices follow from.
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// How many calls a sequence has, from..to.
+    /// Number of calls per sequence, as FROM..TO.
     #[arg(long, default_value = "1..30", value_parser = lengths)]
     pub steps: RangeInclusive<usize>,
-    /// After how many differing sequences a worker ends.
+    /// Stop a worker after this many differing sequences.
     #[arg(long, default_value_t = 1)]
     pub differences: usize,
 }
@@ -141,12 +141,12 @@ fn lengths(text: &str) -> Result<RangeInclusive<usize>, String> {
 /// The results of a comparison.
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// How many sequences were run.
+    /// Number of sequences run.
     pub sequences: u64,
-    /// How many calls were compared.
+    /// Number of calls compared.
     pub calls: u64,
-    /// How many sequences were left at an answer that may differ between the versions.
-    pub left_early: u64,
+    /// Number of sequences cut short at a response that is allowed to differ between the versions.
+    pub cut_short: u64,
     /// The differences between the servers.
     pub differences: Vec<Difference>,
 }
@@ -155,55 +155,56 @@ impl Findings {
     fn add(&mut self, other: Self) {
         self.sequences += other.sequences;
         self.calls += other.calls;
-        self.left_early += other.left_early;
+        self.cut_short += other.cut_short;
         self.differences.extend(other.differences);
     }
 
-    /// A line to be read, and the differences before it.
-    pub fn report(&self, plan: &Plan, took: Duration) -> String {
+    /// Formats the differences, followed by a summary line.
+    pub fn report(&self, plan: &Plan, elapsed: Duration) -> String {
         let (seed, from, to) = (plan.seed, plan.steps.start(), plan.steps.end());
-        let tell = |difference: &Difference| {
+        let describe = |difference: &Difference| {
             let first = difference.number;
             format!(
-                "{difference}repeat it with --seed {seed} --first {first} --sequences 1 --steps {from}..{to}\n\n"
+                "{difference}reproduce with --seed {seed} --first {first} --sequences 1 --steps {from}..{to}\n\n"
             )
         };
-        let Self { sequences, calls, left_early, differences } = self;
-        let sum = format!(
-            "{sequences} sequences, {calls} calls, {} differences, {left_early} left early, seed {seed}, {:.1} s\n",
+        let Self { sequences, calls, cut_short, differences } = self;
+        let summary = format!(
+            "{sequences} sequences, {calls} calls, {} differences, {cut_short} cut short, seed {seed}, {:.1} s\n",
             differences.len(),
-            took.as_secs_f64()
+            elapsed.as_secs_f64()
         );
-        differences.iter().map(tell).chain([sum]).collect()
+        differences.iter().map(describe).chain([summary]).collect()
     }
 }
 
-/// The place from which on the two servers can't be compared, and whether that is allowed there.
+/// Returns the index from which the two servers can no longer be compared, and whether the difference there
+/// is allowed.
 ///
-/// An answer that may differ ends a sequence only if one of them may have changed something.
+/// An allowed difference ends the sequence only if the call may have changed the state of either server.
 fn first_difference(
     pair: &impl Pair,
     calls: &[Call],
     left: &[Reply],
     right: &[Reply],
 ) -> Option<(usize, bool)> {
-    let mut is_guarded = false;
+    let mut auth_enabled = false;
     for (at, ((call, left), right)) in calls.iter().zip(left).zip(right).enumerate() {
         if left != right {
-            let is_allowed = pair.may_differ(call, left, right, is_guarded);
-            let is_refused = |answer| matches!(answer, &Reply::Refused { .. });
-            if !is_allowed || !(call.step.only_reads() || is_refused(left) && is_refused(right)) {
+            let is_allowed = pair.may_differ(call, left, right, auth_enabled);
+            let is_rejected = |reply| matches!(reply, &Reply::Rejected { .. });
+            if !is_allowed || !(call.step.is_read_only() || is_rejected(left) && is_rejected(right)) {
                 return Some((at, is_allowed));
             }
         } else if matches!(left, Reply::Done(_)) {
-            is_guarded |= call.step == Step::Users(Users::Enable);
-            is_guarded &= call.step != Step::Users(Users::Disable);
+            auth_enabled |= call.step == Step::Users(UserOp::Enable);
+            auth_enabled &= call.step != Step::Users(UserOp::Disable);
         }
     }
     None
 }
 
-/// A runner whose choices follow from the seed and the number alone.
+/// Creates a runner whose randomness depends only on `seed` and `number`.
 fn runner(seed: u64, number: u64) -> TestRunner {
     let mut bytes = [0; 32];
     let halves = seed.to_le_bytes().into_iter().chain(number.to_le_bytes());
@@ -212,42 +213,41 @@ fn runner(seed: u64, number: u64) -> TestRunner {
     TestRunner::new_with_rng(config, TestRng::from_seed(RngAlgorithm::ChaCha, &bytes))
 }
 
-/// Runs sequence `number`, and shortens it if the two servers differ on it.
+/// Runs sequence `number`, and shrinks it if the two servers differ on it.
 ///
 /// # Errors
-/// When a server cannot be asked.
+/// [`SequenceAborted`] if a server becomes unavailable.
 pub fn run_sequence(
     pair: &mut impl Pair,
     plan: &Plan,
     number: u64,
     findings: &mut Findings,
-) -> Result<(), Stopped> {
+) -> Result<(), SequenceAborted> {
     let mut runner = runner(plan.seed, number);
-    let tree = sequences(plan.steps.clone())
-        .new_tree(&mut runner)
-        .expect("no choice of a sequence is ever rejected");
+    let tree =
+        sequences(plan.steps.clone()).new_tree(&mut runner).expect("the strategy never rejects a sequence");
     let calls = tree.current();
-    let stopped = |source| Stopped { number, calls: calls.clone(), source };
-    let (left, right) = pair.answers(&calls).map_err(stopped)?;
+    let aborted = |source| SequenceAborted { number, calls: calls.clone(), source };
+    let (left, right) = pair.run_calls(&calls).map_err(aborted)?;
     findings.sequences += 1;
     match first_difference(pair, &calls, &left, &right) {
         None => findings.calls += left.len() as u64,
         Some((at, true)) => {
             findings.calls += at as u64;
-            findings.left_early += 1;
+            findings.cut_short += 1;
         }
         Some((at, false)) => {
             findings.calls += at as u64 + 1;
             let seen = Difference { number, calls: calls.clone(), left, right, at, is_repeatable: false };
-            findings.differences.push(shorten(pair, runner, tree, seen).map_err(stopped)?);
+            findings.differences.push(shrink(pair, runner, tree, seen).map_err(aborted)?);
         }
     }
     Ok(())
 }
 
-/// Looks for the shortest sequence that is still answered differently. Answers what was `seen` before
-/// if they agree this time.
-fn shorten(
+/// Searches for the shortest sequence that still gets different responses. Returns `seen` unchanged if the
+/// servers agree this time.
+fn shrink(
     pair: &mut impl Pair,
     mut runner: TestRunner,
     tree: impl ValueTree<Value = Vec<Call>>,
@@ -256,16 +256,16 @@ fn shorten(
     let number = seen.number;
     let pair = RefCell::new(pair);
     let unreachable = RefCell::new(None);
-    // A shorter sequence is tried only after a longer one that differed: the last is the shortest.
+    // A shorter sequence is tried only after a longer one failed, so the last failure is the shortest.
     let shortest = RefCell::new(seen);
     let _ = runner.run_one(tree, |calls| {
         let mut pair = pair.borrow_mut();
-        match pair.answers(&calls) {
+        match pair.run_calls(&calls) {
             Ok((left, right)) => match first_difference(&**pair, &calls, &left, &right) {
                 Some((at, false)) => {
                     let difference = Difference { number, calls, left, right, at, is_repeatable: true };
                     shortest.replace(difference);
-                    Err(TestCaseError::fail("the answers differ"))
+                    Err(TestCaseError::fail("the responses differ"))
                 }
                 Some((_, true)) | None => Ok(()),
             },
@@ -278,11 +278,11 @@ fn shorten(
     unreachable.into_inner().map_or_else(|| Ok(shortest.into_inner()), Err)
 }
 
-/// Runs the plan with a worker for each pair of servers.
+/// Runs the plan with one worker per pair of servers.
 ///
 /// # Errors
-/// When a server cannot be asked any more.
-pub async fn run(plan: &Plan, pairs: Vec<Servers>) -> Result<Findings, Stopped> {
+/// [`SequenceAborted`] if a server becomes unavailable.
+pub async fn run(plan: &Plan, pairs: Vec<Servers>) -> Result<Findings, SequenceAborted> {
     let next = Arc::new(AtomicU64::new(plan.first));
     let mut workers = Vec::new();
     for mut servers in pairs {
@@ -308,8 +308,8 @@ pub async fn run(plan: &Plan, pairs: Vec<Servers>) -> Result<Findings, Stopped> 
 
 #[cfg(test)]
 mod tests {
-    //! Servers that are stood in for by a small store, one of which answers falsely:
-    //! the difference must be found, shortened, and repeatable.
+    //! Tests with two fake servers, one of which responds incorrectly. The difference must be found, shrunk,
+    //! and reproducible.
 
     use std::collections::BTreeMap;
 
@@ -319,14 +319,14 @@ mod tests {
     use super::*;
     use crate::step::Put;
 
-    /// Counts the writes of each key. One of the two forgets their previous values.
+    /// Two fakes that track each key's last write. The right one can be made to omit `prev_kv`.
     struct Fakes {
-        /// How many sequences it still forgets them in.
+        /// Number of remaining runs in which it omits `prev_kv`.
         forgetful: usize,
-        excused: bool,
+        allowed: bool,
     }
 
-    fn fake_answers(calls: &[Call], forgetful: bool) -> Vec<Reply> {
+    fn fake_replies(calls: &[Call], forgetful: bool) -> Vec<Reply> {
         let mut keys: BTreeMap<Bytes, i64> = BTreeMap::new();
         let mut revision = 0;
         calls
@@ -335,30 +335,30 @@ mod tests {
                 if let Step::Put(Put { key, previous, .. }) = &call.step {
                     revision += 1;
                     let before = keys.insert(key.clone(), revision);
-                    let shown = before.filter(|_| *previous && !forgetful);
+                    let previous_revision = before.filter(|_| *previous && !forgetful);
                     let header = pb::ResponseHeader { revision, ..Default::default() };
-                    let prev_kv = shown.map(|mod_revision| kvorum_etcd_proto::mvccpb::KeyValue {
+                    let prev_kv = previous_revision.map(|mod_revision| kvorum_etcd_proto::mvccpb::KeyValue {
                         key: key.clone(),
                         mod_revision,
                         ..Default::default()
                     });
                     Reply::Put(pb::PutResponse { header: Some(header), prev_kv })
                 } else {
-                    Reply::Refused { code: tonic::Code::Unimplemented, message: "only writes".into() }
+                    Reply::Rejected { code: tonic::Code::Unimplemented, message: "only writes".into() }
                 }
             })
             .collect()
     }
 
     impl Pair for Fakes {
-        fn answers(&mut self, calls: &[Call]) -> Result<(Vec<Reply>, Vec<Reply>), ServerError> {
+        fn run_calls(&mut self, calls: &[Call]) -> Result<(Vec<Reply>, Vec<Reply>), ServerError> {
             let is_forgetful = self.forgetful > 0;
             self.forgetful = self.forgetful.saturating_sub(1);
-            Ok((fake_answers(calls, false), fake_answers(calls, is_forgetful)))
+            Ok((fake_replies(calls, false), fake_replies(calls, is_forgetful)))
         }
 
         fn may_differ(&self, _: &Call, _: &Reply, _: &Reply, _: bool) -> bool {
-            self.excused
+            self.allowed
         }
     }
 
@@ -379,52 +379,52 @@ mod tests {
 
     #[test]
     fn equal_servers_have_no_differences() {
-        let findings = run_all(&mut Fakes { forgetful: 0, excused: false }, &plan());
+        let findings = run_all(&mut Fakes { forgetful: 0, allowed: false }, &plan());
         assert_eq!((findings.sequences, findings.differences.len()), (200, 0));
         assert!(findings.calls > 1000);
     }
 
     #[test]
-    fn a_false_answer_is_found_and_shortened_to_the_calls_it_takes() {
-        let findings = run_all(&mut Fakes { forgetful: usize::MAX, excused: false }, &plan());
-        let difference = findings.differences.first().expect("the forgetful server is found out");
+    fn difference_is_found_and_shrunk() {
+        let findings = run_all(&mut Fakes { forgetful: usize::MAX, allowed: false }, &plan());
+        let difference = findings.differences.first().expect("the faulty server is detected");
         let steps = difference.calls.iter().map(|call| &call.step).collect::<Vec<_>>();
         let [Step::Put(first), Step::Put(second)] = steps[..] else {
             panic!("two writes are enough: {difference}");
         };
         assert_eq!((&first.key, second.previous), (&second.key, true));
         assert_eq!((difference.at, difference.is_repeatable), (1, true));
-        // Nothing is left of what did not matter.
+        // Everything irrelevant has been shrunk away.
         assert_eq!((first.lease, first.previous, &first.value[..]), (0, false, &b"x"[..]));
     }
 
     #[test]
-    fn a_false_answer_that_is_not_repeated_is_told_as_it_was() {
+    fn unreproducible_difference_is_reported_unshrunk() {
         let plan = Plan { steps: 30..=30, ..plan() };
         let number =
-            run_all(&mut Fakes { forgetful: usize::MAX, excused: false }, &plan).differences[0].number;
+            run_all(&mut Fakes { forgetful: usize::MAX, allowed: false }, &plan).differences[0].number;
         let plan = Plan { first: number, sequences: 1, ..plan };
-        let findings = run_all(&mut Fakes { forgetful: 1, excused: false }, &plan);
-        let difference = findings.differences.first().expect("it was seen once");
+        let findings = run_all(&mut Fakes { forgetful: 1, allowed: false }, &plan);
+        let difference = findings.differences.first().expect("the difference was seen once");
         assert_eq!((difference.calls.len(), difference.is_repeatable), (30, false));
         assert_ne!(difference.left[difference.at], difference.right[difference.at]);
     }
 
     #[test]
-    fn a_sequence_follows_from_the_seed_and_its_number() {
-        let all = run_all(&mut Fakes { forgetful: usize::MAX, excused: false }, &plan());
+    fn sequence_is_determined_by_seed_and_number() {
+        let all = run_all(&mut Fakes { forgetful: usize::MAX, allowed: false }, &plan());
         let number = all.differences[0].number;
         let again = run_all(
-            &mut Fakes { forgetful: usize::MAX, excused: false },
+            &mut Fakes { forgetful: usize::MAX, allowed: false },
             &Plan { first: number, sequences: 1, ..plan() },
         );
         assert_eq!(again.differences[0].calls, all.differences[0].calls);
     }
 
     #[test]
-    fn what_versions_may_differ_in_ends_a_sequence_without_blame() {
-        let findings = run_all(&mut Fakes { forgetful: usize::MAX, excused: true }, &plan());
+    fn allowed_difference_cuts_sequence_short() {
+        let findings = run_all(&mut Fakes { forgetful: usize::MAX, allowed: true }, &plan());
         assert!(findings.differences.is_empty());
-        assert!(findings.left_early > 0);
+        assert!(findings.cut_short > 0);
     }
 }

@@ -1,7 +1,7 @@
-//! The material of sequences: few keys, few values and few leases, so that calls meet,
-//! and every field of every request.
+//! Proptest strategies for sequences of calls. They cover every field of every request, and use few keys,
+//! values and leases so that calls interact.
 //!
-//! Simpler comes first in every choice, because that is what shrinking leads to.
+//! Every choice lists the simplest option first, because shrinking moves toward it.
 
 use std::ops::RangeInclusive;
 
@@ -18,10 +18,10 @@ mod users;
 
 pub use users::{ROOT, ROOT_PASSWORDS};
 
-/// Keys that lie between, before and after each other in every way.
+/// Keys that cover every ordering and prefix relationship.
 const KEYS: [&[u8]; 8] = [b"a", b"b", b"c", b"ab", b"a\0", b"\0", b"b/x", b"\xff"];
 
-/// Ends of ranges that are no keys: all that follow, and the end of a prefix.
+/// Special range ends: unbounded, or the end of a prefix.
 const ENDS: [&[u8]; 4] = [b"\0", b"b0", b"d", b"\xff\xff"];
 
 const VALUES: [&[u8]; 5] = [b"x", b"", b"y", b"xx", b"\0\xff"];
@@ -31,10 +31,11 @@ const LEASES: [i64; 3] = [101, 102, 103];
 const RESULTS: [CompareResult; 4] =
     [CompareResult::Equal, CompareResult::Greater, CompareResult::Less, CompareResult::NotEqual];
 
-/// Sequences of that many calls; one in four has users, and those calls besides that make them.
+/// Generates sequences with a length in `lengths`. One in four uses authentication, and has additional calls
+/// that set it up.
 pub fn sequences(lengths: RangeInclusive<usize>) -> impl Strategy<Value = Vec<Call>> {
-    let anybody = vec(step().prop_map(Call::from), lengths.clone());
-    prop_oneof![3 => anybody.boxed(), 1 => users::sequences(lengths).boxed()]
+    let anonymous = vec(step().prop_map(Call::from), lengths.clone());
+    prop_oneof![3 => anonymous.boxed(), 1 => users::sequences(lengths).boxed()]
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -42,7 +43,7 @@ fn step() -> impl Strategy<Value = Step> {
         12 => put().prop_map(Step::Put),
         10 => range().prop_map(Step::Range),
         4 => delete().prop_map(Step::Delete),
-        8 => txn(2).prop_map(|txn| Step::Txn(survivable(txn))),
+        8 => txn(2).prop_map(|txn| Step::Txn(without_crashes(txn))),
         2 => (since(), any::<bool>()).prop_map(|(revision, physical)| Step::Compact { revision, physical }),
         3 => (lease(), prop_oneof![8 => 60_i64..1000, 1 => Just(9_000_000_000), 1 => Just(9_000_000_001)])
             .prop_map(|(id, ttl)| Step::Grant { id, ttl }),
@@ -85,7 +86,7 @@ fn since() -> impl Strategy<Value = Revision> {
     ]
 }
 
-/// Mostly none.
+/// Generates a revision to read at: usually 0, meaning the latest.
 fn now_or_since() -> impl Strategy<Value = Revision> {
     prop_oneof![3 => Just(Revision::Exactly(0)), 1 => since()]
 }
@@ -94,17 +95,17 @@ fn bound() -> impl Strategy<Value = Revision> {
     prop_oneof![6 => Just(Revision::Exactly(0)), 1 => since()]
 }
 
-fn rarely(times_in_a_hundred: u32) -> impl Strategy<Value = bool> {
-    prop_oneof![100 - times_in_a_hundred => Just(false), times_in_a_hundred => Just(true)]
+fn with_percent_chance(percent: u32) -> impl Strategy<Value = bool> {
+    prop_oneof![100 - percent => Just(false), percent => Just(true)]
 }
 
 fn range() -> impl Strategy<Value = Range> {
     let limit = prop_oneof![4 => Just(0_i64), 3 => 1_i64..5, 1 => Just(-1_i64)];
     let order = prop_oneof![20 => 0..3_i32, 1 => Just(7_i32)];
-    // No unknown target: it ends the process of an etcd before 3.6, which does not check.
+    // No unknown sort target: etcd before 3.6 does not validate it, and crashes.
     let target = 0..5_i32;
     let bounds = [bound().boxed(), bound().boxed(), bound().boxed(), bound().boxed()];
-    let flags = (rarely(20), rarely(15), rarely(15));
+    let flags = (with_percent_chance(20), with_percent_chance(15), with_percent_chance(15));
     (keys(), limit, now_or_since(), order, target, flags, bounds).prop_map(
         |(keys, limit, revision, order, target, (serializable, keys_only, count_only), bounds)| Range {
             keys,
@@ -122,17 +123,24 @@ fn range() -> impl Strategy<Value = Range> {
 
 fn put() -> impl Strategy<Value = Put> {
     let lease = prop_oneof![3 => Just(0_i64), 1 => lease()];
-    // Fields that are to be ignored are mostly left empty, as they must be.
-    (key(), value(), lease, rarely(30), rarely(10), rarely(10), rarely(80)).prop_map(
-        |(key, value, lease, previous, ignore_value, ignore_lease, fitting)| Put {
+    // Fields that are to be ignored are usually left empty, as etcd requires.
+    (
+        key(),
+        value(),
+        lease,
+        with_percent_chance(30),
+        with_percent_chance(10),
+        with_percent_chance(10),
+        with_percent_chance(80),
+    )
+        .prop_map(|(key, value, lease, previous, ignore_value, ignore_lease, is_valid)| Put {
             key,
-            value: if fitting && ignore_value { Bytes::new() } else { value },
-            lease: if fitting && ignore_lease { 0 } else { lease },
+            value: if is_valid && ignore_value { Bytes::new() } else { value },
+            lease: if is_valid && ignore_lease { 0 } else { lease },
             previous,
             ignore_value,
             ignore_lease,
-        },
-    )
+        })
 }
 
 fn delete() -> impl Strategy<Value = Delete> {
@@ -149,7 +157,7 @@ fn operand() -> impl Strategy<Value = Operand> {
     ]
 }
 
-/// The operand mostly fits its target; when it does not, etcd takes it as absent.
+/// Generates a comparison. The operand usually matches the target; if not, etcd treats it as absent.
 fn compare() -> impl Strategy<Value = Compare> {
     let result = select(&RESULTS[..]);
     let other =
@@ -185,14 +193,14 @@ fn txn(depth: u32) -> BoxedStrategy<Txn> {
         .boxed()
 }
 
-/// The transaction without what ends etcd's process.
+/// Removes from a transaction what would crash etcd.
 ///
-/// A deletion of all keys from one on is not held against the puts of the same
-/// transaction, although it deletes their keys. That is answered, and compared. A put
-/// that keeps the value or the lease of a key that is gone by then is a panic.
-fn survivable(txn: Txn) -> Txn {
+/// etcd does not check an open-ended delete for conflicts with puts in the same transaction, even though it
+/// deletes their keys. That alone gets a response, and is compared. But a put with `ignore_value` or
+/// `ignore_lease` on a key that has been deleted by then panics.
+fn without_crashes(txn: Txn) -> Txn {
     if has_open_deletion(&txn.success) || has_open_deletion(&txn.failure) {
-        keeping_nothing(txn)
+        without_ignore_flags(txn)
     } else {
         txn
     }
@@ -206,11 +214,11 @@ fn has_open_deletion(ops: &[Op]) -> bool {
     })
 }
 
-fn keeping_nothing(txn: Txn) -> Txn {
+fn without_ignore_flags(txn: Txn) -> Txn {
     let all = |ops: Vec<Op>| {
         ops.into_iter().map(|op| match op {
             Op::Put(put) => Op::Put(Put { ignore_value: false, ignore_lease: false, ..put }),
-            Op::Txn(txn) => Op::Txn(keeping_nothing(txn)),
+            Op::Txn(txn) => Op::Txn(without_ignore_flags(txn)),
             Op::Range(_) | Op::Delete(_) | Op::Nothing => op,
         })
     };

@@ -1,4 +1,4 @@
-//! Holds a server to etcd's behaviour, by clients that know nothing of the server.
+//! Black-box conformance tests that check a server against etcd's behavior.
 //!
 //! [`differential`] sends the same requests to two servers and compares every response. The binary's
 //! `watch` command checks etcd's watch guarantees with the torture's watchers and checkers. Neither depends

@@ -1,8 +1,6 @@
-//! The command line: `kvorum-conformance --left A --right B`, and
-//! `kvorum-conformance watch --endpoints A,B,C`.
+//! Command line: `kvorum-conformance --left A --right B`.
 //!
-//! Exit codes: 0 when all is well, 1 when something is not, 2 when a server could not
-//! be asked.
+//! Exit codes: 0 if the servers agree, 1 if they differ, 2 if a server was unavailable.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -12,7 +10,7 @@ use clap::{Args, Parser, Subcommand};
 use kvorum_conformance::differential::{self, Plan, Servers};
 use kvorum_torture::workload::external;
 
-/// Compares a server with etcd, and checks the promises of its watches.
+/// Compares a server with etcd.
 #[derive(Parser)]
 #[command(
     name = "kvorum-conformance",
@@ -37,10 +35,10 @@ enum Command {
 
 #[derive(Args)]
 struct Compare {
-    /// The servers to compare with, HOST:PORT; each single, and nobody else's.
+    /// Reference servers, as HOST:PORT; each must be a single node dedicated to this run.
     #[arg(long, value_delimiter = ',', required = true)]
     left: Vec<String>,
-    /// The servers to compare, as many.
+    /// Servers under test, one for each of --left.
     #[arg(long, value_delimiter = ',', required = true)]
     right: Vec<String>,
 }
@@ -57,7 +55,7 @@ async fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            // Nobody can be told that nobody can be told.
+            // There is nowhere to report a failed write to stderr.
             let reason = error.source().map_or(String::new(), |source| format!(": {source}"));
             let _ = writeln!(io::stderr(), "error: {error}{reason}");
             ExitCode::from(2)
@@ -67,7 +65,7 @@ async fn main() -> ExitCode {
 
 async fn compare(args: Compare, plan: &Plan) -> Result<bool, Box<dyn std::error::Error>> {
     if args.left.len() != args.right.len() {
-        return Err("--left and --right must name as many servers".into());
+        return Err("--left and --right must name the same number of servers".into());
     }
 
     let mut pairs = Vec::new();

@@ -1,113 +1,113 @@
-//! The answer of a server, without what may differ between two equal servers.
+//! Server responses, normalized to remove what may differ between equivalent servers.
 //!
-//! Revisions become relative to where the sequence began. Of ids and terms only it is
-//! kept whether they were given, which nested answers of etcd do not do. Of the
-//! seconds that a lease has left it is kept whether there are any.
+//! Revisions become relative to the start of the sequence. Ids and terms are reduced to whether they are set,
+//! which in etcd's nested responses they are not. A lease's remaining TTL is reduced to whether it is
+//! positive.
 
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
 use pb::response_op::Response;
 
-/// The words to a caller who has shown no token.
+/// The error for a request without a token.
 pub const NO_USER: &str = "etcdserver: user name is empty";
 
-/// The words to one whose token is none.
+/// The error for a request with an invalid token.
 pub const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
 
-/// The words to one who has no right.
+/// The error for a request that lacks a permission.
 pub const DENIED: &str = "etcdserver: permission denied";
 
-/// One answer, or the refusal.
+/// A response or an error status.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// To a read.
+    /// Response to `Range`.
     Range(pb::RangeResponse),
-    /// To a write.
+    /// Response to `Put`.
     Put(pb::PutResponse),
-    /// To a deletion.
+    /// Response to `DeleteRange`.
     Delete(pb::DeleteRangeResponse),
-    /// To a transaction.
+    /// Response to `Txn`.
     Txn(pb::TxnResponse),
-    /// To a compaction.
+    /// Response to `Compact`.
     Compact(pb::CompactionResponse),
-    /// To a new lease.
+    /// Response to `LeaseGrant`.
     Grant(pb::LeaseGrantResponse),
-    /// To the end of a lease.
+    /// Response to `LeaseRevoke`.
     Revoke(pb::LeaseRevokeResponse),
-    /// To a renewal.
+    /// Response to `LeaseKeepAlive`.
     KeepAlive(pb::LeaseKeepAliveResponse),
-    /// To a look at a lease.
+    /// Response to `LeaseTimeToLive`.
     TimeToLive(pb::LeaseTimeToLiveResponse),
-    /// To a look at all leases.
+    /// Response to `LeaseLeases`.
     Leases(pb::LeaseLeasesResponse),
-    /// To a new watch.
+    /// Response to creating a watch.
     Watch {
-        /// The number that it got.
+        /// The assigned watch id.
         id: i64,
-        /// Why it was cancelled at once, if it was.
+        /// The cancel reason, if the watch was cancelled immediately.
         cancelled: Option<String>,
     },
-    /// To a change of users and roles, and to a login.
+    /// Response to a change of users or roles, or to a login.
     Done(Option<pb::ResponseHeader>),
-    /// To the question whether authentication is enabled.
+    /// Response to `AuthStatus`.
     AuthStatus(pb::AuthStatusResponse),
-    /// Names of users or roles.
+    /// A list of user or role names.
     Names(Option<pb::ResponseHeader>, Vec<String>),
-    /// The rights of a role.
-    Rights(pb::AuthRoleGetResponse),
-    /// The status instead of an answer.
-    Refused {
-        /// The name of the status code.
+    /// A role's permissions.
+    Permissions(pb::AuthRoleGetResponse),
+    /// An error status.
+    Rejected {
+        /// The gRPC status code.
         code: tonic::Code,
-        /// The text, which clients of etcd match by the letter.
+        /// The message, which etcd clients match exactly.
         message: String,
     },
 }
 
 impl Reply {
-    /// True if it is a refusal in these words.
-    pub fn is_refusal(&self, words: &str) -> bool {
-        matches!(self, Self::Refused { message, .. } if message == words)
+    /// Returns whether this is an error with exactly the message `expected`.
+    pub fn is_error(&self, expected: &str) -> bool {
+        matches!(self, Self::Rejected { message, .. } if message == expected)
     }
 
-    /// True if the caller was refused for want of a right.
+    /// Returns whether the request was denied for lack of a permission.
     pub fn is_denied(&self) -> bool {
         let is_cancelled =
             matches!(self, Self::Watch { cancelled: Some(reason), .. } if reason.ends_with(DENIED));
-        is_cancelled || self.is_refusal(DENIED)
+        is_cancelled || self.is_error(DENIED)
     }
 
-    /// True if the caller was refused for who it is.
-    pub fn is_refused_caller(&self) -> bool {
-        let words = [NO_USER, INVALID_TOKEN, DENIED];
-        words.into_iter().any(|words| self.is_refusal(words))
+    /// Returns whether the request failed authentication or authorization.
+    pub fn is_auth_error(&self) -> bool {
+        let messages = [NO_USER, INVALID_TOKEN, DENIED];
+        messages.into_iter().any(|message| self.is_error(message))
             || matches!(self, Self::Watch { cancelled: Some(_), .. })
     }
 
-    /// The same answer with what may differ taken out.
+    /// Removes what may differ between equivalent servers, making revisions relative to `base`.
     #[must_use]
     pub fn normalised(mut self, base: i64) -> Self {
         match &mut self {
-            Self::Range(answer) => range(answer, base),
-            Self::Put(answer) => put(answer, base),
-            Self::Delete(answer) => delete(answer, base),
-            Self::Txn(answer) => txn(answer, base),
-            Self::Compact(answer) => header(&mut answer.header, base),
-            Self::Grant(answer) => header(&mut answer.header, base),
-            Self::Revoke(answer) => header(&mut answer.header, base),
-            Self::KeepAlive(answer) => header(&mut answer.header, base),
-            Self::TimeToLive(answer) => {
-                header(&mut answer.header, base);
-                answer.ttl = answer.ttl.min(1);
-                answer.keys.sort();
+            Self::Range(response) => range(response, base),
+            Self::Put(response) => put(response, base),
+            Self::Delete(response) => delete(response, base),
+            Self::Txn(response) => txn(response, base),
+            Self::Compact(response) => header(&mut response.header, base),
+            Self::Grant(response) => header(&mut response.header, base),
+            Self::Revoke(response) => header(&mut response.header, base),
+            Self::KeepAlive(response) => header(&mut response.header, base),
+            Self::TimeToLive(response) => {
+                header(&mut response.header, base);
+                response.ttl = response.ttl.min(1);
+                response.keys.sort();
             }
-            Self::Leases(answer) => {
-                header(&mut answer.header, base);
-                answer.leases.sort_by_key(|lease| lease.id);
+            Self::Leases(response) => {
+                header(&mut response.header, base);
+                response.leases.sort_by_key(|lease| lease.id);
             }
-            Self::Done(given) | Self::Names(given, _) => header(given, base),
-            Self::AuthStatus(answer) => header(&mut answer.header, base),
-            Self::Rights(answer) => header(&mut answer.header, base),
-            Self::Watch { .. } | Self::Refused { .. } => {}
+            Self::Done(response_header) | Self::Names(response_header, _) => header(response_header, base),
+            Self::AuthStatus(response) => header(&mut response.header, base),
+            Self::Permissions(response) => header(&mut response.header, base),
+            Self::Watch { .. } | Self::Rejected { .. } => {}
         }
         self
     }
@@ -118,7 +118,7 @@ fn header(header: &mut Option<pb::ResponseHeader>, base: i64) {
         header.cluster_id = header.cluster_id.min(1);
         header.member_id = header.member_id.min(1);
         header.raft_term = header.raft_term.min(1);
-        // The headers of nested transactions tell none.
+        // Headers of nested transactions have no revision.
         if header.revision != 0 {
             header.revision -= base;
         }
@@ -130,29 +130,29 @@ fn key_value(kv: &mut mvccpb::KeyValue, base: i64) {
     kv.mod_revision -= base;
 }
 
-fn range(answer: &mut pb::RangeResponse, base: i64) {
-    header(&mut answer.header, base);
-    answer.kvs.iter_mut().for_each(|kv| key_value(kv, base));
+fn range(response: &mut pb::RangeResponse, base: i64) {
+    header(&mut response.header, base);
+    response.kvs.iter_mut().for_each(|kv| key_value(kv, base));
 }
 
-fn put(answer: &mut pb::PutResponse, base: i64) {
-    header(&mut answer.header, base);
-    answer.prev_kv.iter_mut().for_each(|kv| key_value(kv, base));
+fn put(response: &mut pb::PutResponse, base: i64) {
+    header(&mut response.header, base);
+    response.prev_kv.iter_mut().for_each(|kv| key_value(kv, base));
 }
 
-fn delete(answer: &mut pb::DeleteRangeResponse, base: i64) {
-    header(&mut answer.header, base);
-    answer.prev_kvs.iter_mut().for_each(|kv| key_value(kv, base));
+fn delete(response: &mut pb::DeleteRangeResponse, base: i64) {
+    header(&mut response.header, base);
+    response.prev_kvs.iter_mut().for_each(|kv| key_value(kv, base));
 }
 
-fn txn(answer: &mut pb::TxnResponse, base: i64) {
-    header(&mut answer.header, base);
-    for op in &mut answer.responses {
+fn txn(response: &mut pb::TxnResponse, base: i64) {
+    header(&mut response.header, base);
+    for op in &mut response.responses {
         match &mut op.response {
-            Some(Response::ResponseRange(answer)) => range(answer, base),
-            Some(Response::ResponsePut(answer)) => put(answer, base),
-            Some(Response::ResponseDeleteRange(answer)) => delete(answer, base),
-            Some(Response::ResponseTxn(answer)) => txn(answer, base),
+            Some(Response::ResponseRange(response)) => range(response, base),
+            Some(Response::ResponsePut(response)) => put(response, base),
+            Some(Response::ResponseDeleteRange(response)) => delete(response, base),
+            Some(Response::ResponseTxn(response)) => txn(response, base),
             None => {}
         }
     }

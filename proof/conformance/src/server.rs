@@ -1,4 +1,4 @@
-//! A server at an endpoint: it is swept before a sequence and then asked step by step.
+//! Client for a server under comparison, which is reset before each sequence and then driven step by step.
 
 mod users;
 
@@ -18,29 +18,29 @@ use tonic::{Code, Response, Status, Streaming};
 use self::users::Logins;
 use crate::response::Reply;
 use crate::step::{Keys, Step};
-use crate::users::{Call, Who};
+use crate::users::{Call, Caller};
 
-/// How long a single call may take before it counts as an answer of its own.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for one call. A timeout counts as that call's response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Why a server cannot be asked.
+/// Why a server cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// Nothing listens, or the address is none.
+    /// The connection failed, or the address is invalid.
     #[error("cannot connect to {endpoint}")]
     Connect {
         /// The endpoint.
         endpoint: String,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: tonic::transport::Error,
     },
-    /// The server refused a call that prepares a sequence.
-    #[error("{endpoint} refuses to be prepared: {status}")]
+    /// The server rejected a request that prepares a sequence.
+    #[error("failed to prepare {endpoint}: {status}")]
     Prepare {
         /// The endpoint.
         endpoint: String,
-        /// Its answer.
+        /// The error status.
         status: Status,
     },
 }
@@ -51,14 +51,14 @@ impl ServerError {
     }
 }
 
-/// The address `HOST:PORT`, to be connected to.
+/// Builds the gRPC endpoint for `HOST:PORT`.
 fn address(endpoint: &str) -> Result<Endpoint, ServerError> {
     Endpoint::from_shared(format!("http://{endpoint}"))
         .map_err(|source| ServerError::connect(endpoint, source))
 }
 
 async fn connect(endpoint: &str) -> Result<Channel, ServerError> {
-    let address = address(endpoint)?.connect_timeout(Duration::from_secs(5)).timeout(PATIENCE);
+    let address = address(endpoint)?.connect_timeout(Duration::from_secs(5)).timeout(REQUEST_TIMEOUT);
     address.connect().await.map_err(|source| ServerError::connect(endpoint, source))
 }
 
@@ -69,19 +69,20 @@ pub struct Server {
     kv: KvClient<Channel>,
     lease: LeaseClient<Channel>,
     auth: AuthClient<Channel>,
-    /// The tokens that the sequence was given.
+    /// The tokens issued during the current sequence.
     logins: Logins,
-    /// The revision of users and roles at which the sequence began.
-    users_since: u64,
-    /// True if there may be users and roles.
+    /// The auth revision at the start of the sequence.
+    base_auth_revision: u64,
+    /// Whether users or roles may exist.
     has_users: bool,
 }
 
 impl Server {
-    /// Connects and learns the version of etcd that the server claims to be.
+    /// Connects, and reads the etcd version that the server reports.
     ///
     /// # Errors
-    /// When nothing listens, or the version is not told.
+    /// [`ServerError::Connect`] if the connection fails; [`ServerError::Prepare`] if the status request
+    /// fails.
     pub async fn connect(endpoint: &str) -> Result<Self, ServerError> {
         let channel = connect(endpoint).await?;
         let status = MaintenanceClient::new(channel.clone())
@@ -97,23 +98,23 @@ impl Server {
             lease: LeaseClient::new(channel.clone()),
             auth: AuthClient::new(channel),
             logins: Logins::default(),
-            users_since: 0,
+            base_auth_revision: 0,
             has_users: true,
         })
     }
 
-    /// The version of etcd that the server claims to be: major and minor.
+    /// Returns the major and minor etcd version that the server reports.
     pub fn version(&self) -> (u32, u32) {
         self.version
     }
 
-    /// Removes every user, role, key and lease, forgets the past, and tells the revision then.
+    /// Removes every user, role, key and lease, compacts the history, and returns the resulting revision.
     ///
-    /// Afterwards that revision is the oldest that can be read, on every server.
-    async fn sweep(&mut self) -> Result<i64, Status> {
+    /// On every server, that revision is then the oldest readable one.
+    async fn reset(&mut self) -> Result<i64, Status> {
         self.logins = Logins::default();
         if self.has_users {
-            self.users_since = self.sweep_users().await?;
+            self.base_auth_revision = self.reset_auth().await?;
             self.has_users = false;
         }
         let leases = self.lease.lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner();
@@ -125,7 +126,8 @@ impl Server {
             pb::DeleteRangeRequest { key: everything.clone(), range_end: everything, prev_kv: false };
         let deleted = self.kv.delete_range(request).await?.into_inner();
         let mut base = deleted.header.map_or(0, |header| header.revision);
-        // Revisions a little before it must be revisions, and none that mean something else.
+        // Revisions slightly below the base must be real revisions, not zero or negative, which have special
+        // meanings.
         while base < 8 {
             let key = Bytes::from_static(b"past");
             self.kv.put(pb::PutRequest { key: key.clone(), ..Default::default() }).await?;
@@ -134,77 +136,79 @@ impl Server {
         }
         match self.kv.compact(pb::CompactionRequest { revision: base, physical: false }).await {
             Ok(_) => Ok(base),
-            // Nothing has happened since the last time.
+            // Already compacted: nothing was written since the last reset.
             Err(status) if status.code() == Code::OutOfRange => Ok(base),
             Err(status) => Err(status),
         }
     }
 
-    /// Sweeps the server, and answers each call.
+    /// Resets the server, sends each call, and returns the normalized responses.
     ///
     /// # Errors
-    /// When the server cannot be swept.
-    pub async fn answers(&mut self, calls: &[Call]) -> Result<Vec<Reply>, ServerError> {
+    /// [`ServerError::Prepare`] if the server cannot be reset.
+    pub async fn run_calls(&mut self, calls: &[Call]) -> Result<Vec<Reply>, ServerError> {
         let base = self
-            .sweep()
+            .reset()
             .await
             .map_err(|status| ServerError::Prepare { endpoint: self.endpoint.clone(), status })?;
-        let mut answers = Vec::with_capacity(calls.len());
+        let mut responses = Vec::with_capacity(calls.len());
         for call in calls {
-            answers.push(self.answer(call, base).await.normalised(base));
+            responses.push(self.execute(call, base).await.normalised(base));
         }
-        Ok(answers)
+        Ok(responses)
     }
 
-    async fn answer(&mut self, Call { by, step }: &Call, base: i64) -> Reply {
+    async fn execute(&mut self, Call { caller: by, step }: &Call, base: i64) -> Reply {
         let by = *by;
         match step {
             Step::Range(range) => {
-                wrap(self.kv.range(self.logins.sent(by, range.request(base))).await, Reply::Range)
+                wrap(self.kv.range(self.logins.request_as(by, range.request(base))).await, Reply::Range)
             }
-            Step::Put(put) => wrap(self.kv.put(self.logins.sent(by, put.request())).await, Reply::Put),
+            Step::Put(put) => wrap(self.kv.put(self.logins.request_as(by, put.request())).await, Reply::Put),
             Step::Delete(delete) => {
-                wrap(self.kv.delete_range(self.logins.sent(by, delete.request())).await, Reply::Delete)
+                wrap(self.kv.delete_range(self.logins.request_as(by, delete.request())).await, Reply::Delete)
             }
-            Step::Txn(txn) => wrap(self.kv.txn(self.logins.sent(by, txn.request(base))).await, Reply::Txn),
+            Step::Txn(txn) => {
+                wrap(self.kv.txn(self.logins.request_as(by, txn.request(base))).await, Reply::Txn)
+            }
             Step::Compact { revision, physical } => {
-                let request = pb::CompactionRequest { revision: revision.on(base), physical: *physical };
-                wrap(self.kv.compact(self.logins.sent(by, request)).await, Reply::Compact)
+                let request = pb::CompactionRequest { revision: revision.resolve(base), physical: *physical };
+                wrap(self.kv.compact(self.logins.request_as(by, request)).await, Reply::Compact)
             }
             Step::Grant { id, ttl } => {
                 let request = pb::LeaseGrantRequest { id: *id, ttl: *ttl };
-                wrap(self.lease.lease_grant(self.logins.sent(by, request)).await, Reply::Grant)
+                wrap(self.lease.lease_grant(self.logins.request_as(by, request)).await, Reply::Grant)
             }
             Step::Revoke { id } => {
-                let request = self.logins.sent(by, pb::LeaseRevokeRequest { id: *id });
+                let request = self.logins.request_as(by, pb::LeaseRevokeRequest { id: *id });
                 wrap(self.lease.lease_revoke(request).await, Reply::Revoke)
             }
             Step::KeepAlive { id } => {
-                self.keep_alive(by, *id).await.unwrap_or_else(|status| refused(&status))
+                self.keep_alive(by, *id).await.unwrap_or_else(|status| rejected(&status))
             }
             Step::TimeToLive { id, keys } => {
-                let request = self.logins.sent(by, pb::LeaseTimeToLiveRequest { id: *id, keys: *keys });
+                let request = self.logins.request_as(by, pb::LeaseTimeToLiveRequest { id: *id, keys: *keys });
                 wrap(self.lease.lease_time_to_live(request).await, Reply::TimeToLive)
             }
             Step::Leases => {
-                let request = self.logins.sent(by, pb::LeaseLeasesRequest {});
+                let request = self.logins.request_as(by, pb::LeaseLeasesRequest {});
                 wrap(self.lease.lease_leases(request).await, Reply::Leases)
             }
-            Step::Watch(keys) => self.watch(by, keys).await.unwrap_or_else(|status| refused(&status)),
-            Step::Users(users) => self.answer_users(by, *users).await,
-            Step::Roles(roles) => self.answer_roles(by, roles).await,
+            Step::Watch(keys) => self.watch(by, keys).await.unwrap_or_else(|status| rejected(&status)),
+            Step::Users(users) => self.execute_user_call(by, *users).await,
+            Step::Roles(roles) => self.execute_role_call(by, roles).await,
         }
     }
 
-    async fn keep_alive(&mut self, by: Who, id: i64) -> Result<Reply, Status> {
-        let requests = self.logins.sent(by, tokio_stream::once(pb::LeaseKeepAliveRequest { id }));
-        let mut answers = self.lease.lease_keep_alive(requests).await?.into_inner();
-        let answer = answers.message().await?;
-        finish(answers).await;
-        Ok(Reply::KeepAlive(answer.ok_or_else(ended)?))
+    async fn keep_alive(&mut self, by: Caller, id: i64) -> Result<Reply, Status> {
+        let requests = self.logins.request_as(by, tokio_stream::once(pb::LeaseKeepAliveRequest { id }));
+        let mut responses = self.lease.lease_keep_alive(requests).await?.into_inner();
+        let response = responses.message().await?;
+        drain(responses).await;
+        Ok(Reply::KeepAlive(response.ok_or_else(stream_ended)?))
     }
 
-    async fn watch(&mut self, by: Who, keys: &Keys) -> Result<Reply, Status> {
+    async fn watch(&mut self, by: Caller, keys: &Keys) -> Result<Reply, Status> {
         let create = pb::WatchCreateRequest {
             key: keys.key.clone(),
             range_end: keys.end.clone(),
@@ -212,36 +216,39 @@ impl Server {
         };
         let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = tokio_stream::once(create);
-        // The answers have no end of their own, and a connection of theirs ends with them: see `finish`.
+        // A watch stream never ends by itself, so give it its own connection, which closes with it; see
+        // `drain`.
         let channel =
             connect(&self.endpoint).await.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut watch = WatchClient::new(channel);
-        let mut answers = watch.watch(self.logins.sent(by, requests)).await?.into_inner();
-        let answer = answers.message().await?.ok_or_else(ended)?;
-        Ok(Reply::Watch { id: answer.watch_id, cancelled: answer.canceled.then_some(answer.cancel_reason) })
+        let mut responses = watch.watch(self.logins.request_as(by, requests)).await?.into_inner();
+        let response = responses.message().await?.ok_or_else(stream_ended)?;
+        Ok(Reply::Watch {
+            id: response.watch_id,
+            cancelled: response.canceled.then_some(response.cancel_reason),
+        })
     }
 }
 
-/// Reads a stream to its end. Streams that are let go before can cost the connection: answers that come
-/// when HTTP/2's client has forgotten them count as faults of the server, which end it when there are
-/// many.
-async fn finish<T>(mut answers: Streaming<T>) {
-    let end = async { while let Ok(Some(_)) = answers.message().await {} };
-    // A server that doesn't end it is found out by other calls.
-    let _ = tokio::time::timeout(PATIENCE, end).await;
+/// Reads a stream to its end. Dropping a stream early can kill the connection: the HTTP/2 client counts
+/// frames for streams it has forgotten as server errors, and closes the connection after too many.
+async fn drain<T>(mut responses: Streaming<T>) {
+    let end = async { while let Ok(Some(_)) = responses.message().await {} };
+    // If the server never ends the stream, other calls will expose that.
+    let _ = tokio::time::timeout(REQUEST_TIMEOUT, end).await;
 }
 
-fn ended() -> Status {
-    Status::unknown("the stream ended without an answer")
+fn stream_ended() -> Status {
+    Status::unknown("the stream ended without a response")
 }
 
-fn wrap<T>(result: Result<Response<T>, Status>, answer: impl FnOnce(T) -> Reply) -> Reply {
+fn wrap<T>(result: Result<Response<T>, Status>, to_reply: impl FnOnce(T) -> Reply) -> Reply {
     match result {
-        Ok(response) => answer(response.into_inner()),
-        Err(status) => refused(&status),
+        Ok(response) => to_reply(response.into_inner()),
+        Err(status) => rejected(&status),
     }
 }
 
-fn refused(status: &Status) -> Reply {
-    Reply::Refused { code: status.code(), message: status.message().to_owned() }
+fn rejected(status: &Status) -> Reply {
+    Reply::Rejected { code: status.code(), message: status.message().to_owned() }
 }

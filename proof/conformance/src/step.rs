@@ -1,8 +1,7 @@
-//! One call, as it is generated: every field of a request, with revisions that are
-//! counted from where the sequence began.
+//! Generated requests: every field of a request, with revisions relative to the start of the sequence.
 //!
-//! A step says the same to every server, whatever that server's revisions are. Nothing
-//! here knows how a step is sent or what the right answer to it is.
+//! A step means the same on every server, whatever that server's revisions are. This module knows neither how
+//! a step is sent nor what the correct response is.
 
 use std::fmt;
 
@@ -11,20 +10,20 @@ use kvorum_etcd_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 
-use crate::users::{Roles, Users};
+use crate::users::{RoleOp, UserOp};
 
-/// A revision that does not depend on the server's past.
+/// A revision that is independent of the server's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Revision {
-    /// As it is: zero and negative numbers mean something of their own.
+    /// A literal value. Zero and negative numbers have special meanings.
     Exactly(i64),
-    /// That much after the revision at which the sequence began.
+    /// An offset from the revision at which the sequence began.
     Since(i64),
 }
 
 impl Revision {
-    /// The revision as a server with that base knows it.
-    pub fn on(self, base: i64) -> i64 {
+    /// Returns the absolute revision on a server whose sequence began at `base`.
+    pub fn resolve(self, base: i64) -> i64 {
         match self {
             Self::Exactly(revision) => revision,
             Self::Since(steps) => base + steps,
@@ -32,22 +31,22 @@ impl Revision {
     }
 }
 
-/// The keys of a call, and the field `range_end` with its special values.
+/// A request's `key` and `range_end`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Keys {
     /// The first key, or the only one.
     pub key: Bytes,
-    /// Empty for a single key, one zero byte for all that follow, else the end.
+    /// The exclusive end; empty for a single key, a zero byte for an unbounded range.
     pub end: Bytes,
 }
 
 impl Keys {
-    /// True if they end before they begin.
-    pub fn are_none(&self) -> bool {
+    /// Returns whether the range is empty, because its end is not after its start.
+    pub fn is_empty(&self) -> bool {
         !self.end.is_empty() && &self.end[..] != b"\0" && self.end <= self.key
     }
 
-    /// True if the key is one of them.
+    /// Returns whether the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         match &self.end[..] {
             b"" => key == self.key,
@@ -57,30 +56,30 @@ impl Keys {
     }
 }
 
-/// Every field of a range.
+/// The fields of a range request.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Range {
     /// The keys to read.
     pub keys: Keys,
-    /// At most so many; none when not positive.
+    /// Maximum number of keys; no limit if not positive.
     pub limit: i64,
-    /// When it is read.
+    /// The revision to read at.
     pub revision: Revision,
-    /// None, ascending, descending, or a number that is no order.
+    /// Sort order: none, ascending, descending, or an invalid number.
     pub order: i32,
-    /// Key, version, creation, modification, or value.
+    /// Sort target: key, version, create revision, mod revision or value.
     pub target: i32,
-    /// True if any node may answer from what it has.
+    /// Whether any node may respond from its local state.
     pub serializable: bool,
-    /// True if values are left out.
+    /// Whether values are omitted.
     pub keys_only: bool,
-    /// True if everything but the count is left out.
+    /// Whether only the count is returned.
     pub count_only: bool,
-    /// Bounds of the revision of modification, then of creation.
+    /// Minimum and maximum mod revision, then minimum and maximum create revision.
     pub bounds: [Revision; 4],
 }
 
-/// Every field of a put.
+/// The fields of a put request.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Put {
     /// The key.
@@ -89,50 +88,50 @@ pub struct Put {
     pub value: Bytes,
     /// The lease, zero for none.
     pub lease: i64,
-    /// True if the answer shows what was there.
+    /// Whether the response includes the previous key-value pair.
     pub previous: bool,
-    /// True if the value stays as it is.
+    /// Whether the current value is kept.
     pub ignore_value: bool,
-    /// True if the lease stays as it is.
+    /// Whether the current lease is kept.
     pub ignore_lease: bool,
 }
 
-/// Every field of a deletion.
+/// The fields of a delete request.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Delete {
     /// The keys to delete.
     pub keys: Keys,
-    /// True if the answer shows what was there.
+    /// Whether the response includes the deleted key-value pairs.
     pub previous: bool,
 }
 
-/// The value with which a comparison compares its target.
+/// The operand of a comparison. It may not match the comparison's target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operand {
-    /// A version, which may stand beside another target than it should.
+    /// A version.
     Version(i64),
-    /// A revision of creation.
+    /// A create revision.
     Create(Revision),
-    /// A revision of modification.
+    /// A mod revision.
     Mod(Revision),
     /// A value.
     Value(Bytes),
     /// A lease.
     Lease(i64),
-    /// Nothing, which etcd reads as zero or empty.
+    /// No operand, which etcd treats as zero or empty.
     Absent,
 }
 
 /// One comparison of a transaction.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Compare {
-    /// The keys, all of which must compare so.
+    /// The keys, all of which must satisfy the comparison.
     pub keys: Keys,
-    /// How the two are related.
+    /// The comparison operator.
     pub result: CompareResult,
     /// The property of the key that is compared.
     pub target: CompareTarget,
-    /// With what.
+    /// The value to compare with.
     pub operand: Operand,
 }
 
@@ -145,7 +144,7 @@ pub enum Op {
     Put(Put),
     /// A deletion.
     Delete(Delete),
-    /// A transaction within.
+    /// A nested transaction.
     Txn(Txn),
     /// An operation without a request.
     Nothing,
@@ -154,15 +153,15 @@ pub enum Op {
 /// A transaction.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Txn {
-    /// All of these must hold.
+    /// The conditions, all of which must hold.
     pub compares: Vec<Compare>,
-    /// The operations that are carried out then.
+    /// The operations executed if they hold.
     pub success: Vec<Op>,
-    /// The operations that are carried out otherwise.
+    /// The operations executed otherwise.
     pub failure: Vec<Op>,
 }
 
-/// One call of a sequence.
+/// One request of a sequence.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Step {
     /// A read.
@@ -175,47 +174,47 @@ pub enum Step {
     Txn(Txn),
     /// A compaction.
     Compact {
-        /// The revision below which everything is forgotten.
+        /// The revision below which history is discarded.
         revision: Revision,
-        /// True if the answer waits until it is gone from the disk.
+        /// Whether the response waits until the history is removed from disk.
         physical: bool,
     },
-    /// A new lease.
+    /// A lease grant.
     Grant {
-        /// Its id, never zero: an id that the server chooses cannot be compared.
+        /// The lease id. Never zero, because server-assigned ids cannot be compared.
         id: i64,
-        /// Seconds; long enough not to run out meanwhile.
+        /// TTL in seconds; long enough not to expire during the sequence.
         ttl: i64,
     },
-    /// The end of a lease.
+    /// A lease revocation.
     Revoke {
-        /// Which.
+        /// The lease id.
         id: i64,
     },
-    /// A renewal.
+    /// A lease renewal.
     KeepAlive {
-        /// Which.
+        /// The lease id.
         id: i64,
     },
-    /// A look at a lease.
+    /// A query of a lease's TTL.
     TimeToLive {
-        /// Which.
+        /// The lease id.
         id: i64,
-        /// True if its keys are shown.
+        /// Whether the attached keys are returned.
         keys: bool,
     },
-    /// A look at all leases.
+    /// A listing of all leases.
     Leases,
-    /// A new watch, which is left when it was answered.
+    /// A new watch, which is dropped after the first response.
     Watch(Keys),
-    /// A call about users.
-    Users(Users),
-    /// A call about roles.
-    Roles(Roles),
+    /// A request about users.
+    Users(UserOp),
+    /// A request about roles.
+    Roles(RoleOp),
 }
 
 impl Step {
-    /// True if any range of keys in it is one that the test picks.
+    /// Returns whether any key range in the step satisfies `test`.
     pub fn has_keys(&self, test: impl Fn(&Keys) -> bool) -> bool {
         match self {
             Self::Range(range) => test(&range.keys),
@@ -234,8 +233,8 @@ impl Step {
         }
     }
 
-    /// True if it leaves every key, lease, user and role as it is, whatever is answered.
-    pub fn only_reads(&self) -> bool {
+    /// Returns whether the step leaves all keys, leases, users and roles unchanged, whatever the response.
+    pub fn is_read_only(&self) -> bool {
         match self {
             Self::Range(_)
             | Self::TimeToLive { .. }
@@ -243,8 +242,8 @@ impl Step {
             | Self::KeepAlive { .. }
             | Self::Watch(_) => true,
             Self::Txn(txn) => !txn.has_op(&|op| matches!(op, Op::Put(_) | Op::Delete(_))),
-            Self::Users(users) => users.only_reads(),
-            Self::Roles(roles) => roles.only_reads(),
+            Self::Users(users) => users.is_read_only(),
+            Self::Roles(roles) => roles.is_read_only(),
             Self::Put(_)
             | Self::Delete(_)
             | Self::Compact { .. }
@@ -255,14 +254,14 @@ impl Step {
 }
 
 impl Range {
-    /// The request for a server with that base.
+    /// Builds the request for a server whose sequence began at `base`.
     pub fn request(&self, base: i64) -> pb::RangeRequest {
-        let [min_mod, max_mod, min_create, max_create] = self.bounds.map(|bound| bound.on(base));
+        let [min_mod, max_mod, min_create, max_create] = self.bounds.map(|bound| bound.resolve(base));
         pb::RangeRequest {
             key: self.keys.key.clone(),
             range_end: self.keys.end.clone(),
             limit: self.limit,
-            revision: self.revision.on(base),
+            revision: self.revision.resolve(base),
             sort_order: self.order,
             sort_target: self.target,
             serializable: self.serializable,
@@ -275,24 +274,24 @@ impl Range {
         }
     }
 
-    /// True if its order is none.
+    /// Returns whether the sort order is invalid.
     pub fn has_unknown_order(&self) -> bool {
         !(0..=2).contains(&self.order)
     }
 
-    /// True if it asks for a state that may not be there.
+    /// Returns whether it reads at an explicit revision, which may be unavailable.
     pub fn has_revision(&self) -> bool {
         self.revision != Revision::Exactly(0)
     }
 }
 
 impl Put {
-    /// True if it asks for something that may not be there: the key, or a lease.
-    pub fn may_be_impossible(&self) -> bool {
+    /// Returns whether it depends on a key or lease that may not exist.
+    pub fn has_preconditions(&self) -> bool {
         self.ignore_value || self.ignore_lease || self.lease != 0
     }
 
-    /// The request, which is the same for every server.
+    /// Builds the request, which is the same for every server.
     pub fn request(&self) -> pb::PutRequest {
         pb::PutRequest {
             key: self.key.clone(),
@@ -306,7 +305,7 @@ impl Put {
 }
 
 impl Delete {
-    /// The request, which is the same for every server.
+    /// Builds the request, which is the same for every server.
     pub fn request(&self) -> pb::DeleteRangeRequest {
         pb::DeleteRangeRequest {
             key: self.keys.key.clone(),
@@ -320,8 +319,8 @@ impl Compare {
     fn request(&self, base: i64) -> pb::Compare {
         let operand = match &self.operand {
             Operand::Version(version) => Some(TargetUnion::Version(*version)),
-            Operand::Create(revision) => Some(TargetUnion::CreateRevision(revision.on(base))),
-            Operand::Mod(revision) => Some(TargetUnion::ModRevision(revision.on(base))),
+            Operand::Create(revision) => Some(TargetUnion::CreateRevision(revision.resolve(base))),
+            Operand::Mod(revision) => Some(TargetUnion::ModRevision(revision.resolve(base))),
             Operand::Value(value) => Some(TargetUnion::Value(value.clone())),
             Operand::Lease(lease) => Some(TargetUnion::Lease(*lease)),
             Operand::Absent => None,
@@ -351,7 +350,7 @@ impl Op {
 }
 
 impl Txn {
-    /// The request for a server with that base.
+    /// Builds the request for a server whose sequence began at `base`.
     pub fn request(&self, base: i64) -> pb::TxnRequest {
         let ops = |ops: &[Op]| ops.iter().map(|op| op.request(base)).collect();
         pb::TxnRequest {
@@ -361,43 +360,42 @@ impl Txn {
         }
     }
 
-    /// True if a key that it sets is among those that it deletes, in whichever branches, and
-    /// the deletion is open to the end of the keyspace or one of the two is in a transaction
-    /// within.
-    pub fn may_change_twice_unseen(&self) -> bool {
+    /// Returns whether, in any branches, it puts a key that it also deletes, where the delete is open-ended
+    /// or one of the two is in a nested transaction.
+    pub fn has_hidden_put_delete_conflict(&self) -> bool {
         let (mut puts, mut deletes) = (Vec::new(), Vec::new());
-        self.changes(false, &mut puts, &mut deletes);
-        puts.iter().any(|(key, key_within)| {
-            deletes.iter().any(|(keys, keys_within)| {
-                let unseen = *key_within || *keys_within || &keys.end[..] == b"\0";
-                unseen && keys.contains(key)
+        self.collect_changes(false, &mut puts, &mut deletes);
+        puts.iter().any(|(key, key_nested)| {
+            deletes.iter().any(|(keys, keys_nested)| {
+                let hidden = *key_nested || *keys_nested || &keys.end[..] == b"\0";
+                hidden && keys.contains(key)
             })
         })
     }
 
-    /// The keys that it sets and those that it deletes, and whether that is done within.
-    fn changes<'t>(
+    /// Collects the keys that it puts and deletes, each with whether the operation is nested.
+    fn collect_changes<'t>(
         &'t self,
-        within: bool,
+        nested: bool,
         puts: &mut Vec<(&'t Bytes, bool)>,
         deletes: &mut Vec<(&'t Keys, bool)>,
     ) {
         for op in self.success.iter().chain(&self.failure) {
             match op {
-                Op::Put(put) => puts.push((&put.key, within)),
-                Op::Delete(delete) => deletes.push((&delete.keys, within)),
-                Op::Txn(txn) => txn.changes(true, puts, deletes),
+                Op::Put(put) => puts.push((&put.key, nested)),
+                Op::Delete(delete) => deletes.push((&delete.keys, nested)),
+                Op::Txn(txn) => txn.collect_changes(true, puts, deletes),
                 Op::Range(_) | Op::Nothing => {}
             }
         }
     }
 
-    /// True if any range of it, however deep, is one that the test picks.
+    /// Returns whether any range operation, at any depth, satisfies `test`.
     pub fn has_range(&self, test: impl Fn(&Range) -> bool) -> bool {
         self.has_op(&|op| matches!(op, Op::Range(range) if test(range)))
     }
 
-    /// True if any put of it, however deep, is one that the test picks.
+    /// Returns whether any put, at any depth, satisfies `test`.
     pub fn has_put(&self, test: impl Fn(&Put) -> bool) -> bool {
         self.has_op(&|op| matches!(op, Op::Put(put) if test(put)))
     }
@@ -412,11 +410,11 @@ impl Txn {
             })
     }
 
-    /// True if any operation of it, however deep, is one that the test picks.
+    /// Returns whether any operation, at any depth, satisfies `test`.
     pub fn has_op(&self, test: &impl Fn(&Op) -> bool) -> bool {
         self.success.iter().chain(&self.failure).any(|op| {
-            let within = matches!(op, Op::Txn(txn) if txn.has_op(test));
-            within || test(op)
+            let nested = matches!(op, Op::Txn(txn) if txn.has_op(test));
+            nested || test(op)
         })
     }
 }
@@ -431,12 +429,16 @@ impl fmt::Debug for Keys {
     }
 }
 
-/// Writes a name and those of the parts that are not as usual.
-fn brief(out: &mut fmt::Formatter<'_>, name: &str, parts: &[(&str, bool, &dyn fmt::Debug)]) -> fmt::Result {
+/// Writes `name`, followed by the parts that differ from their defaults.
+fn write_non_defaults(
+    out: &mut fmt::Formatter<'_>,
+    name: &str,
+    parts: &[(&str, bool, &dyn fmt::Debug)],
+) -> fmt::Result {
     write!(out, "{name}(")?;
     let mut first = true;
-    for (name, shown, part) in parts {
-        if *shown {
+    for (name, is_set, part) in parts {
+        if *is_set {
             let separator = if first { "" } else { ", " };
             let equals = if name.is_empty() { "" } else { " " };
             write!(out, "{separator}{name}{equals}{part:?}")?;
@@ -450,7 +452,7 @@ impl fmt::Debug for Range {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let none = Revision::Exactly(0);
         let [min_mod, max_mod, min_create, max_create] = self.bounds;
-        brief(
+        write_non_defaults(
             out,
             "range",
             &[
@@ -473,7 +475,7 @@ impl fmt::Debug for Range {
 
 impl fmt::Debug for Put {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        brief(
+        write_non_defaults(
             out,
             "put",
             &[
@@ -490,7 +492,11 @@ impl fmt::Debug for Put {
 
 impl fmt::Debug for Delete {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        brief(out, "delete", &[("", true, &self.keys), ("prev_kv", self.previous, &self.previous)])
+        write_non_defaults(
+            out,
+            "delete",
+            &[("", true, &self.keys), ("prev_kv", self.previous, &self.previous)],
+        )
     }
 }
 

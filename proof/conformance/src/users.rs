@@ -1,7 +1,7 @@
-//! The callers of steps, and the calls that say what callers may do.
+//! The callers of steps, and the requests that manage users and roles.
 //!
-//! A caller is named by the login that it goes back to, so that a step says the same to every
-//! server, whatever the tokens are there.
+//! A caller is identified by the login that issued its token, so that a step means the same on every server,
+//! although the tokens differ.
 
 use std::fmt;
 
@@ -12,47 +12,48 @@ pub type Name = &'static str;
 
 /// The token that a call carries.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Who {
-    /// None.
-    Nobody,
-    /// One that no login gave.
-    Stranger,
-    /// That of the last login by this name in the sequence, whatever has become of the user since.
+pub enum Caller {
+    /// No token.
+    Anonymous,
+    /// A token that was never issued.
+    UnknownToken,
+    /// The token of this user's last login in the sequence, even if the user has since changed or been
+    /// deleted.
     User(Name),
-    /// That of the login before the last one.
-    Formerly(Name),
+    /// The token of this user's second-to-last login.
+    PreviousLogin(Name),
 }
 
-/// One call of a sequence, and who makes it.
+/// One request of a sequence, and its caller.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Call {
     /// The caller.
-    pub by: Who,
-    /// The thing that is asked for.
+    pub caller: Caller,
+    /// The request.
     pub step: Step,
 }
 
-/// A right as etcd numbers it.
+/// A permission type, with etcd's numbering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Right {
-    /// To read.
+pub enum PermissionType {
+    /// Read permission.
     Read = 0,
-    /// To write.
+    /// Write permission.
     Write = 1,
-    /// Both.
+    /// Read and write permission.
     ReadWrite = 2,
 }
 
-/// A call about users, roles, and whether anybody is asked for them.
+/// A request about users, or about whether authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Users {
-    /// Switches authentication on.
+pub enum UserOp {
+    /// Enables authentication.
     Enable,
-    /// Switches it off.
+    /// Disables authentication.
     Disable,
-    /// Asks whether it is on.
+    /// Queries whether authentication is enabled.
     Status,
-    /// Asks for a token.
+    /// Requests a token.
     LogIn {
         /// The user.
         user: Name,
@@ -63,7 +64,7 @@ pub enum Users {
     Add {
         /// The user.
         user: Name,
-        /// The password; `None` for one who has none.
+        /// The password; `None` for a user without one.
         password: Option<&'static str>,
     },
     /// Removes a user.
@@ -78,21 +79,21 @@ pub enum Users {
         /// The new password.
         password: &'static str,
     },
-    /// Looks at a user.
+    /// Gets a user.
     Get {
         /// The user.
         user: Name,
     },
-    /// Looks at the names of all.
+    /// Lists all users.
     List,
-    /// Gives a user a role.
+    /// Grants a role to a user.
     GrantRole {
         /// The user.
         user: Name,
         /// The role.
         role: Name,
     },
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     RevokeRole {
         /// The user.
         user: Name,
@@ -101,9 +102,9 @@ pub enum Users {
     },
 }
 
-/// A call about roles.
+/// A request about roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Roles {
+pub enum RoleOp {
     /// Adds a role.
     Add {
         /// The role.
@@ -114,34 +115,34 @@ pub enum Roles {
         /// The role.
         role: Name,
     },
-    /// Looks at a role.
+    /// Gets a role.
     Get {
         /// The role.
         role: Name,
     },
-    /// Looks at the names of all.
+    /// Lists all roles.
     List,
-    /// Gives a role a right.
+    /// Grants a permission to a role.
     Grant {
         /// The role.
         role: Name,
-        /// The right.
-        right: Right,
-        /// To which keys.
+        /// The permission type.
+        permission: PermissionType,
+        /// The key range.
         keys: Keys,
     },
-    /// Takes a right from a role.
+    /// Revokes a permission from a role.
     Revoke {
         /// The role.
         role: Name,
-        /// To which keys.
+        /// The key range.
         keys: Keys,
     },
 }
 
-impl Users {
-    /// True if it leaves everything as it is.
-    pub fn only_reads(&self) -> bool {
+impl UserOp {
+    /// Returns whether the request changes nothing.
+    pub fn is_read_only(&self) -> bool {
         match self {
             Self::Status | Self::Get { .. } | Self::List => true,
             Self::Enable
@@ -156,9 +157,9 @@ impl Users {
     }
 }
 
-impl Roles {
-    /// True if it leaves everything as it is.
-    pub fn only_reads(&self) -> bool {
+impl RoleOp {
+    /// Returns whether the request changes nothing.
+    pub fn is_read_only(&self) -> bool {
         match self {
             Self::Get { .. } | Self::List => true,
             Self::Add { .. } | Self::Delete { .. } | Self::Grant { .. } | Self::Revoke { .. } => false,
@@ -168,25 +169,25 @@ impl Roles {
 
 impl From<Step> for Call {
     fn from(step: Step) -> Self {
-        Self { by: Who::Nobody, step }
+        Self { caller: Caller::Anonymous, step }
     }
 }
 
-impl fmt::Debug for Who {
+impl fmt::Debug for Caller {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Nobody => out.write_str("nobody"),
-            Self::Stranger => out.write_str("a stranger"),
+            Self::Anonymous => out.write_str("anonymous"),
+            Self::UnknownToken => out.write_str("unknown token"),
             Self::User(name) => out.write_str(name),
-            Self::Formerly(name) => write!(out, "{name} before the last login"),
+            Self::PreviousLogin(name) => write!(out, "{name} (previous token)"),
         }
     }
 }
 
 impl fmt::Debug for Call {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.by != Who::Nobody {
-            write!(out, "{:?}: ", self.by)?;
+        if self.caller != Caller::Anonymous {
+            write!(out, "{:?}: ", self.caller)?;
         }
         self.step.fmt(out)
     }

@@ -1,81 +1,81 @@
-//! The places where versions of etcd answer differently, and what is right then.
+//! Known behavior differences between etcd versions, and which behavior is correct.
 //!
-//! The newest version is followed. A difference that stands here is no failure as long
-//! as one of the two servers claims to be older than the change and the other does not.
+//! The newest version is the reference. A difference listed here is not a failure if one of the two servers
+//! reports a version before the change and the other does not.
 
 use crate::generate::ROOT;
 use crate::response::{INVALID_TOKEN, Reply};
 use crate::step::{Keys, Op, Put, Range, Step};
-use crate::users::{Call, Roles, Users, Who};
+use crate::users::{Call, Caller, RoleOp, UserOp};
 
-/// The version that a server claims to have: major and minor.
+/// The major and minor version that a server reports.
 pub type Version = (u32, u32);
 
-/// A call to which an older and a newer server gave different answers.
-pub struct Parting<'a> {
+/// A call to which an older and a newer server responded differently.
+pub struct Divergence<'a> {
     /// The call.
     pub call: &'a Call,
-    /// The answer of the server that claims to be older.
+    /// The response of the server with the older version.
     pub old: &'a Reply,
-    /// The answer of the other.
+    /// The response of the server with the newer version.
     pub new: &'a Reply,
-    /// True if both asked callers who they are.
-    pub is_guarded: bool,
+    /// Whether authentication was enabled on both.
+    pub auth_enabled: bool,
 }
 
-/// A change of behaviour between versions of etcd.
+/// A behavior change between etcd versions.
 pub struct Change {
-    /// The first version that behaves in the new way.
+    /// The first version with the new behavior.
     pub since: Version,
-    /// The change, and why the new way is right.
+    /// What changed, and why the new behavior is correct.
     pub reason: &'static str,
-    /// True if the answers may differ by it.
-    pub concerns: fn(&Parting<'_>) -> bool,
+    /// Returns whether this change explains a divergence.
+    pub explains: fn(&Divergence<'_>) -> bool,
 }
 
-/// Every known change, the oldest first.
+/// All known changes.
 pub const CHANGES: [Change; 8] = [
     Change {
         since: (3, 6),
-        reason: "an order that is none is refused; earlier versions take it for no order",
-        concerns: |at| {
-            let alone = matches!(&at.call.step, Step::Range(range) if range.has_unknown_order());
-            let within = matches!(&at.call.step, Step::Txn(txn) if txn.has_range(Range::has_unknown_order));
-            alone || within
+        reason: "an invalid sort order is rejected; earlier versions treat it as no order",
+        explains: |at| {
+            let top_level = matches!(&at.call.step, Step::Range(range) if range.has_unknown_order());
+            let nested = matches!(&at.call.step, Step::Txn(txn) if txn.has_range(Range::has_unknown_order));
+            top_level || nested
         },
     },
     Change {
         since: (3, 6),
-        reason: "of several operations of a transaction that can't be done, the first is named; \
-                 earlier versions look at all puts before any range",
-        concerns: |at| {
+        reason: "if several operations of a transaction would fail, the error is that of the first; \
+                 earlier versions check all puts before any range",
+        explains: |at| {
             matches!(&at.call.step, Step::Txn(txn)
-                if txn.has_range(Range::has_revision) && txn.has_put(Put::may_be_impossible))
+                if txn.has_range(Range::has_revision) && txn.has_put(Put::has_preconditions))
         },
     },
     Change {
         since: (3, 6),
-        reason: "a token is ignored while authentication is off; 3.5 before 3.5.10 refuses one that it \
-                 does not know, and shuts clients out that still have theirs",
-        concerns: |at| {
+        reason: "a token is ignored while authentication is disabled; 3.5 before 3.5.10 rejects an unknown \
+                 one, which locks out clients that still send theirs",
+        explains: |at| {
             let is_watch = matches!(at.call.step, Step::Watch(_));
-            !at.is_guarded && (at.old.is_refusal(INVALID_TOKEN) || is_watch && at.old.is_refused_caller())
+            !at.auth_enabled && (at.old.is_error(INVALID_TOKEN) || is_watch && at.old.is_auth_error())
         },
     },
     Change {
         since: (3, 6),
-        reason: "a right to no keys is refused; 3.5 before 3.5.8 stores it",
-        concerns: |at| {
-            matches!(at.call.step, Step::Roles(Roles::Grant { .. }))
-                && at.new.is_refusal("etcdserver: invalid auth management")
+        reason: "a permission on an empty key range is rejected; 3.5 before 3.5.8 stores it",
+        explains: |at| {
+            matches!(at.call.step, Step::Roles(RoleOp::Grant { .. }))
+                && at.new.is_error("etcdserver: invalid auth management")
         },
     },
     Change {
         since: (3, 6),
-        reason: "every call but a login needs a user, and every operation of a transaction for its right, \
-                 at every depth; releases before 3.5.28 let callers pass, which was mended for security",
-        concerns: |at| {
-            let was_open = match &at.call.step {
+        reason: "every request except a login requires a user, and every operation of a transaction requires its \
+                 permission, at any depth; releases before 3.5.28 skipped these checks, a security bug",
+        explains: |at| {
+            let was_unchecked = match &at.call.step {
                 Step::Compact { .. }
                 | Step::Grant { .. }
                 | Step::Revoke { .. }
@@ -83,62 +83,63 @@ pub const CHANGES: [Change; 8] = [
                 | Step::TimeToLive { .. }
                 | Step::Leases => true,
                 Step::Txn(txn) => txn.has_op(&|op| matches!(op, Op::Txn(_) | Op::Put(_))),
-                // The right to the first key was enough.
+                // Permission on the first key used to be enough.
                 Step::Watch(keys) => &keys.end[..] == b"\0",
                 Step::Range(_) | Step::Put(_) | Step::Delete(_) | Step::Users(_) | Step::Roles(_) => false,
             };
-            // Nobody may refuse the user `root` for want of a right.
-            let is_due = at.call.by != Who::User(ROOT) || !at.new.is_denied();
-            at.is_guarded && was_open && is_due && at.new.is_refused_caller()
+            // Root must never be denied for lack of a permission.
+            let is_justified = at.call.caller != Caller::User(ROOT) || !at.new.is_denied();
+            at.auth_enabled && was_unchecked && is_justified && at.new.is_auth_error()
         },
     },
     Change {
         since: (3, 6),
-        reason: "a refused watch has no number and says for which reason it is refused; 3.5 before 3.5.6 gives it \
-                 the number that was asked for, and the same reason always",
-        concerns: |at| {
-            let is_refused = |answer: &Reply| matches!(answer, Reply::Watch { cancelled: Some(_), .. });
-            is_refused(at.old) && is_refused(at.new)
+        reason: "a rejected watch has no id and gives the specific reason; 3.5 before 3.5.6 returns the \
+                 requested id, and always the same reason",
+        explains: |at| {
+            let is_rejected = |reply: &Reply| matches!(reply, Reply::Watch { cancelled: Some(_), .. });
+            is_rejected(at.old) && is_rejected(at.new)
         },
     },
     Change {
         since: (3, 7),
-        reason: "everybody may ask whether authentication is on, since that is the first thing to know",
-        concerns: |at| {
-            matches!(at.call.step, Step::Users(Users::Status))
-                && at.old.is_refused_caller()
+        reason: "any client may query whether authentication is enabled, since it needs to know that first",
+        explains: |at| {
+            matches!(at.call.step, Step::Users(UserOp::Status))
+                && at.old.is_auth_error()
                 && matches!(at.new, Reply::AuthStatus(_))
         },
     },
     Change {
         since: (3, 6),
-        reason: "the role `root` shows the right that it has",
-        concerns: |at| matches!(at.call.step, Step::Roles(Roles::Get { role: ROOT })),
+        reason: "the `root` role lists its permission",
+        explains: |at| matches!(at.call.step, Step::Roles(RoleOp::Get { role: ROOT })),
     },
 ];
 
-/// True if two servers of these versions may part as they did because Kvorum, which claims a
-/// version that none of the others has, keeps etcd's rule where etcd overlooks it:
+/// Returns whether the divergence is explained by Kvorum enforcing a rule of etcd's that etcd itself misses.
+/// Kvorum is recognized by reporting a version that none of the other servers has.
 ///
-/// - No transaction changes a key twice. etcd takes a deletion up to the end of the keyspace for one
-///   of nothing, and does not look for the keys of a nested transaction among what later ones delete;
-///   then it makes two changes at one revision, or panics.
-/// - A range that ends before it begins is asked for like its first key. etcd refuses some of them to
-///   who may read that key, depending on how the rights are cut into ranges.
+/// - A transaction must not change a key twice. etcd treats an open-ended delete as deleting nothing, and
+///   does not check the keys of a nested transaction against later deletes; it then makes two changes at one
+///   revision, or panics.
+/// - A range that ends before it starts is authorized like its first key. etcd denies some such ranges to
+///   users who may read that key, depending on how their permissions are split into ranges.
 ///
-/// A third one, that a right replaces the one to the same range, shows only later, in what is allowed:
-/// the calls that lead to it are never drawn (`generate/users.rs`).
-pub fn kept_rule(parting: &Parting<'_>, old: Version, new: Version) -> bool {
-    let step = &parting.call.step;
-    let changes_twice = matches!(step, Step::Txn(txn) if txn.may_change_twice_unseen());
-    let of_no_keys = parting.is_guarded && parting.old.is_refused_caller() && step.has_keys(Keys::are_none);
-    old != new && (changes_twice || of_no_keys)
+/// A third rule, that a permission replaces an earlier one for the same range, only affects what is allowed
+/// later. Calls that would trigger it are never generated (see `generate/users.rs`).
+pub fn is_known_etcd_bug(divergence: &Divergence<'_>, old: Version, new: Version) -> bool {
+    let step = &divergence.call.step;
+    let changes_twice = matches!(step, Step::Txn(txn) if txn.has_hidden_put_delete_conflict());
+    let empty_range_denied =
+        divergence.auth_enabled && divergence.old.is_auth_error() && step.has_keys(Keys::is_empty);
+    old != new && (changes_twice || empty_range_denied)
 }
 
-/// The change by which two servers of these versions may part as they did.
-pub fn change_between(parting: &Parting<'_>, old: Version, new: Version) -> Option<&'static Change> {
+/// Returns the change between versions `old` and `new` that explains the divergence, if any.
+pub fn change_between(divergence: &Divergence<'_>, old: Version, new: Version) -> Option<&'static Change> {
     let between = |change: &&Change| old < change.since && change.since <= new;
-    CHANGES.iter().filter(between).find(|change| (change.concerns)(parting))
+    CHANGES.iter().filter(between).find(|change| (change.explains)(divergence))
 }
 
 #[cfg(test)]
@@ -150,8 +151,8 @@ mod tests {
     const KVORUM: (u32, u32) = (3, 7);
     const ETCD: (u32, u32) = (3, 5);
 
-    fn refused(words: &str) -> Reply {
-        Reply::Refused { code: tonic::Code::PermissionDenied, message: words.to_owned() }
+    fn rejected(message: &str) -> Reply {
+        Reply::Rejected { code: tonic::Code::PermissionDenied, message: message.to_owned() }
     }
 
     fn put() -> Op {
@@ -173,35 +174,35 @@ mod tests {
         Txn { compares: Vec::new(), success: ops.to_vec(), failure: Vec::new() }
     }
 
-    /// Whether something that is known explains the two answers.
-    fn is_kept(step: &Step, old: Version) -> bool {
-        let (call, refused) = (step.clone().into(), refused(""));
-        let parting = Parting { call: &call, old: &refused, new: &refused, is_guarded: false };
-        kept_rule(&parting, old, KVORUM)
+    /// Returns whether a known etcd bug explains a divergence on `step`.
+    fn is_excused(step: &Step, old: Version) -> bool {
+        let (call, rejected) = (step.clone().into(), rejected(""));
+        let divergence = Divergence { call: &call, old: &rejected, new: &rejected, auth_enabled: false };
+        is_known_etcd_bug(&divergence, old, KVORUM)
     }
 
     #[test]
-    fn only_what_etcd_overlooks_is_excused_and_only_beside_etcd() {
-        let within = |op: Op| Op::Txn(txn(&[op]));
-        for overlooked in [[put(), delete("a", "\0")], [within(put()), within(delete("b", ""))]] {
+    fn etcd_bugs_are_excused_only_against_etcd() {
+        let nested = |op: Op| Op::Txn(txn(&[op]));
+        for overlooked in [[put(), delete("a", "\0")], [nested(put()), nested(delete("b", ""))]] {
             let step = Step::Txn(txn(&overlooked));
-            assert!(is_kept(&step, ETCD), "{step:?}");
-            assert!(!is_kept(&step, KVORUM), "{step:?}");
+            assert!(is_excused(&step, ETCD), "{step:?}");
+            assert!(!is_excused(&step, KVORUM), "{step:?}");
         }
         for seen in [
             [put(), delete("b", "")],
             [put(), delete("a", "c")],
             [put(), delete("c", "\0")],
-            [within(put()), within(delete("c", ""))],
+            [nested(put()), nested(delete("c", ""))],
             [put(), put()],
         ] {
             let step = Step::Txn(txn(&seen));
-            assert!(!is_kept(&step, ETCD), "{step:?}");
+            assert!(!is_excused(&step, ETCD), "{step:?}");
         }
     }
 
     #[test]
-    fn which_of_two_reasons_is_told_may_differ_and_only_between_versions() {
+    fn txn_error_order_may_differ_only_across_versions() {
         let keys = Keys { key: "a".into(), end: "".into() };
         let range = |revision| {
             Op::Range(Range {
@@ -226,9 +227,9 @@ mod tests {
         });
         let past = Revision::Since(1);
         let excused = |step: Step, older| {
-            let (call, refused) = (step.into(), refused(""));
-            let parting = Parting { call: &call, old: &refused, new: &refused, is_guarded: false };
-            change_between(&parting, older, KVORUM).is_some()
+            let (call, rejected) = (step.into(), rejected(""));
+            let divergence = Divergence { call: &call, old: &rejected, new: &rejected, auth_enabled: false };
+            change_between(&divergence, older, KVORUM).is_some()
         };
         let both = Step::Txn(txn(&[range(past), Op::Txn(txn(std::slice::from_ref(&leased)))]));
         assert!(excused(both.clone(), ETCD));
@@ -239,20 +240,26 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_that_only_newer_versions_know_is_excused_where_it_is_due() {
+    fn new_auth_checks_are_excused_only_where_they_apply() {
         let put = Step::Txn(txn(&[put()]));
-        let excused = |by, step: &Step, old: &Reply, new: &Reply, is_guarded| {
-            let call = Call { by, step: step.clone() };
-            change_between(&Parting { call: &call, old, new, is_guarded }, ETCD, KVORUM).is_some()
+        let excused = |by, step: &Step, old: &Reply, new: &Reply, auth_enabled| {
+            let call = Call { caller: by, step: step.clone() };
+            change_between(&Divergence { call: &call, old, new, auth_enabled }, ETCD, KVORUM).is_some()
         };
-        let (ann, root) = (Who::User("ann"), Who::User(ROOT));
-        let (done, denied, invalid) = (Reply::Done(None), refused(DENIED), refused(INVALID_TOKEN));
+        let (ann, root) = (Caller::User("ann"), Caller::User(ROOT));
+        let (done, denied, invalid) = (Reply::Done(None), rejected(DENIED), rejected(INVALID_TOKEN));
         for step in [Step::Leases, put.clone()] {
             assert!(excused(ann, &step, &done, &denied, true), "{step:?}");
-            assert!(!excused(ann, &step, &denied, &done, true), "{step:?}: nobody may be let in by it");
-            assert!(!excused(ann, &step, &done, &denied, false), "{step:?}: nobody is asked");
-            assert!(!excused(root, &step, &done, &denied, true), "{step:?}: root has every right");
-            assert!(excused(root, &step, &done, &invalid, true), "{step:?}: but not by an old token");
+            assert!(
+                !excused(ann, &step, &denied, &done, true),
+                "{step:?}: the newer server must not be more permissive"
+            );
+            assert!(!excused(ann, &step, &done, &denied, false), "{step:?}: authentication is disabled");
+            assert!(!excused(root, &step, &done, &denied, true), "{step:?}: root has every permission");
+            assert!(
+                excused(root, &step, &done, &invalid, true),
+                "{step:?}: root's token can still be invalid"
+            );
         }
         let watch = Step::Watch(Keys { key: "a".into(), end: "".into() });
         let open = Step::Watch(Keys { key: "a".into(), end: "\0".into() });
@@ -273,7 +280,7 @@ mod tests {
             &cancelled(-1, DENIED),
             true
         ));
-        // A token of before is ignored while nobody is asked, and only then.
+        // A stale token is ignored only while authentication is disabled.
         assert!(excused(ann, &put, &invalid, &done, false));
         assert!(!excused(ann, &put, &invalid, &done, true));
     }

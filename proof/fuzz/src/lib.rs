@@ -1,9 +1,8 @@
-//! Kvorum's parsers without what they need not: storage, sockets and Raft itself.
+//! Kvorum's parsers, built without storage, sockets or a running Raft.
 //!
-//! The modules below are the server's own files, compiled once more under the paths by
-//! which they name each other. A build of the server with the fuzzer's instrumentation
-//! would compile RocksDB with it, which takes far longer and finds nothing here. The
-//! stand-ins for the rest of the server are below them, and as small as they can be.
+//! The modules below are the server's own source files, compiled again under the paths by which they refer to
+//! each other. Building the whole server with fuzzer instrumentation would also compile RocksDB with it,
+//! which takes far longer and finds nothing here. Minimal stubs for the rest of the server follow them.
 
 #![expect(dead_code, reason = "the server uses more of these files than the targets do")]
 
@@ -19,7 +18,7 @@ pub mod admission {
     pub mod client_info;
 }
 
-/// How log ids, votes, memberships and entries are written.
+/// The encoding of log ids, votes, memberships and entries.
 #[path = "../../../src/store"]
 pub mod store {
     pub mod log {
@@ -38,28 +37,28 @@ pub mod openraft_network {
 
     use crate::{LogId, SnapshotMeta, TypeConfig, Vote};
 
-    /// Looks at an append as a node does before Raft sees it.
+    /// Validates an append request as a node does before passing it to Raft.
     pub fn check_append(request: &AppendEntriesRequest<TypeConfig>) -> bool {
         validate::check_append(request).is_ok()
     }
 
-    /// Looks at a vote request as a node does before Raft sees it.
+    /// Validates a vote request as a node does before passing it to Raft.
     pub fn check_vote(request: &VoteRequest<TypeConfig>) -> bool {
         validate::check_vote(request).is_ok()
     }
 
-    /// Looks at a request to take over as a node does before Raft sees it.
+    /// Validates a leadership transfer request as a node does before passing it to Raft.
     pub fn check_transfer(request: &TransferLeaderRequest<TypeConfig>) -> bool {
         validate::check_transfer(request).is_ok()
     }
 
-    /// Looks at a snapshot's announcement as a node does before it takes it.
+    /// Validates a snapshot's metadata as a node does before accepting the snapshot.
     pub fn check_snapshot(vote: &Vote, meta: &SnapshotMeta, committed: Option<LogId>) -> bool {
         validate::check_snapshot(vote, meta, committed).is_ok()
     }
 }
 
-/// The rules for requests.
+/// Request validation and credentials.
 #[path = "../../../src/service"]
 pub mod service {
     mod validate;
@@ -76,22 +75,22 @@ pub mod service {
     use crate::config::Limits;
     use crate::error::Error;
 
-    /// Checks a transaction as every front's are.
+    /// Validates a transaction as every API frontend does.
     ///
     /// # Errors
-    /// The first rule that is broken.
+    /// The [`Error`] for the first rule that is violated.
     pub fn check_txn(txn: &Txn, limits: &Limits) -> Result<(), Error> {
         validate::check_txn(txn, limits)
     }
 
-    /// The form in which nodes know a token, and the log index from which on it is known.
+    /// Returns the fingerprint under which nodes store a token, and the log index from which it is valid.
     pub fn read_token(token: &str) -> (Bytes, u64) {
-        let (letters, index) = credentials::parted(token);
+        let (letters, index) = credentials::split_token(token);
         (credentials::fingerprint(letters), index)
     }
 }
 
-/// The first look at the bytes of etcd's clients; their messages to requests of ours, and outcomes back.
+/// Preprocessing of bytes from etcd clients, and conversion between etcd's messages and Kvorum's.
 #[path = "../../../src/etcd_api"]
 pub mod etcd_api {
     mod grpc {
@@ -102,17 +101,17 @@ pub mod etcd_api {
 
     use tokio::io::ReadBuf;
 
-    /// The bytes that the library gets, `room` at a time, from a connection that brings `sent` in parts of
-    /// `size`.
-    pub fn read_connection(sent: &[u8], size: usize, room: usize) -> Vec<u8> {
-        let (mut lenient, mut read, mut room) =
-            (grpc::h2_authority_fix::Lenient::default(), Vec::new(), vec![0; room]);
-        let (mut stream, context) = (Parts(sent, size), &mut Context::from_waker(Waker::noop()));
+    /// Returns the bytes that the HTTP/2 library reads, `buffer_size` at a time, from a connection that
+    /// delivers `sent` in chunks of `size`.
+    pub fn read_connection(sent: &[u8], size: usize, buffer_size: usize) -> Vec<u8> {
+        let (mut rewriter, mut read, mut scratch) =
+            (grpc::h2_authority_fix::AuthorityRewriter::default(), Vec::new(), vec![0; buffer_size]);
+        let (mut stream, context) = (ChunkedReader(sent, size), &mut Context::from_waker(Waker::noop()));
         loop {
-            let mut buffer = ReadBuf::new(&mut room);
+            let mut buffer = ReadBuf::new(&mut scratch);
             assert!(
-                lenient.poll_read(&mut stream, context, &mut buffer, &mut 1).is_ready(),
-                "it never stalls"
+                rewriter.poll_read(&mut stream, context, &mut buffer, &mut 1).is_ready(),
+                "the read never stalls"
             );
             if buffer.filled().is_empty() {
                 return read;
@@ -121,10 +120,10 @@ pub mod etcd_api {
         }
     }
 
-    /// Bytes that arrive in parts of a size.
-    struct Parts<'a>(&'a [u8], usize);
+    /// A reader that delivers bytes in chunks of a fixed size.
+    struct ChunkedReader<'a>(&'a [u8], usize);
 
-    impl tokio::io::AsyncRead for Parts<'_> {
+    impl tokio::io::AsyncRead for ChunkedReader<'_> {
         fn poll_read(
             mut self: std::pin::Pin<&mut Self>,
             _: &mut Context<'_>,
@@ -145,28 +144,27 @@ pub mod etcd_api {
 
         use crate::command::{Txn, TxnOutcome};
 
-        /// Reads a transaction of at most `max_operations`.
+        /// Converts a transaction of at most `max_operations` operations.
         ///
         /// # Errors
-        /// The answer of etcd's checks to such a request.
+        /// The `Status` with which etcd's validation rejects the request.
         pub fn txn(request: pb::TxnRequest, max_operations: usize) -> Result<Txn, Status> {
             convert::txn(request, max_operations)
         }
 
-        /// True if a transaction may be answered from the state of the node that is
-        /// asked.
-        pub fn may_be_behind(request: &pb::TxnRequest) -> bool {
-            convert::may_be_behind(request)
+        /// Returns whether a transaction may be served from the node's local state.
+        pub fn is_serializable(request: &pb::TxnRequest) -> bool {
+            convert::is_serializable(request)
         }
 
-        /// Writes the answer to a transaction.
+        /// Converts a transaction's outcome to etcd's response.
         pub fn txn_response(done: TxnOutcome) -> pb::TxnResponse {
             convert::txn_response(pb::ResponseHeader::default(), done)
         }
     }
 }
 
-/// The names in certificates.
+/// Extraction of names from certificates.
 #[path = "../../../crates/tls/src"]
 pub mod tls {
     mod verify;
@@ -175,29 +173,29 @@ pub mod tls {
 
     use rustls::pki_types::CertificateDer;
 
-    /// The names by which the owner of a certificate is known.
-    pub fn owner(certificate: &[u8]) -> Arc<[String]> {
-        verify::owner(&CertificateDer::from(certificate))
+    /// Returns the identities in a certificate.
+    pub fn subject_names(certificate: &[u8]) -> Arc<[String]> {
+        verify::subject_names(&CertificateDer::from(certificate))
     }
 }
 
-/// Stands in for the configuration: what the rules for requests look at.
+/// Stub of the configuration that request validation uses.
 pub mod config {
-    /// The largest request that may be allowed.
-    pub const MOST_REQUEST_BYTES: usize = 62 << 20;
+    /// Upper bound on the configurable request size.
+    pub const REQUEST_BYTES_CEILING: usize = 62 << 20;
 
-    /// Bounds on what one request may take.
+    /// Size limits for one request.
     pub struct Limits {
-        /// Longest key, in bytes.
+        /// Maximum key size in bytes.
         pub max_key_bytes: usize,
-        /// Longest value, in bytes.
+        /// Maximum value size in bytes.
         pub max_value_bytes: usize,
-        /// Most operations in one transaction.
+        /// Maximum number of operations in one transaction.
         pub max_txn_ops: usize,
     }
 }
 
-/// Stands in for how tasks are started: what Openraft is told to run on.
+/// Stub of task spawning: the runtime that Openraft uses.
 pub(crate) mod tasks {
     pub(crate) use openraft::TokioRuntime as Runtime;
 }

@@ -1,4 +1,4 @@
-//! The content of the log and of the replicas' answers: commands and outcomes.
+//! Fuzzes the encodings of commands, which go into the Raft log, and of their outcomes.
 
 #![no_main]
 
@@ -36,14 +36,14 @@ fuzz_target!(|data: &[u8]| {
 
 fn check_command(command: &Command) {
     assert_eq!(command.encode().decode().as_ref(), Ok(command));
-    let json = serde_json::to_string(command).expect("commands have a JSON form");
+    let json = serde_json::to_string(command).expect("commands serialize to JSON");
     let read: Command = serde_json::from_str(&json).unwrap_or_else(|error| panic!("{error} in {json}"));
     assert_eq!(&read, command);
 }
 
 fn check_outcome(outcome: Outcome) {
     assert_eq!(Outcome::decode(outcome.encode().into()).as_ref(), Ok(&outcome));
-    let json = serde_json::to_string(&outcome).expect("outcomes have a JSON form");
+    let json = serde_json::to_string(&outcome).expect("outcomes serialize to JSON");
     let read: Outcome = serde_json::from_str(&json).unwrap_or_else(|error| panic!("{error} in {json}"));
     assert_eq!(read, outcome);
     if let OutcomeResult::Txn(done) = outcome.result {

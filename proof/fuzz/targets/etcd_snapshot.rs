@@ -1,6 +1,6 @@
-//! Snapshot files of etcd that are damaged: whole ones with some bytes changed or cut off.
+//! Fuzzes the etcd snapshot reader with a valid file that is mutated or truncated.
 //!
-//! They come from the outside, and a restore reads them before anything else is checked.
+//! These files are untrusted input, and a restore parses them before anything else is checked.
 
 #![no_main]
 
@@ -10,11 +10,11 @@ use std::sync::LazyLock;
 use kvorum_etcd_snapshot::{Event, KeyValue, Lease, Member, Reader, Revision, SnapshotInfo, Writer};
 use libfuzzer_sys::fuzz_target;
 
-/// How many records are looked at: a damaged tree may lead in circles.
-const MOST: usize = 100_000;
+/// Maximum number of records to read, in case a corrupt tree has a cycle.
+const MAX_RECORDS: usize = 100_000;
 
-/// A whole file without its checksum, which would hide all else.
-static WHOLE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+/// A valid file without its checksum, which would otherwise reject every mutation up front.
+static INTACT: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let info = SnapshotInfo {
         term: 3,
         applied_index: 700,
@@ -44,14 +44,14 @@ static WHOLE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     for id in 1..100 {
         writer.lease(&Lease { id, ttl: 60, remaining_ttl: 0 }).expect("it can be written");
     }
-    let sealed = writer.finish().expect("it can be written");
-    let mut bytes = vec![0; sealed.size as usize - 32];
-    std::os::unix::fs::FileExt::read_exact_at(&sealed.file, &mut bytes, 0).expect("it can be read");
+    let finished = writer.finish().expect("it can be written");
+    let mut bytes = vec![0; finished.size as usize - 32];
+    std::os::unix::fs::FileExt::read_exact_at(&finished.file, &mut bytes, 0).expect("it can be read");
     bytes
 });
 
 fuzz_target!(|data: &[u8]| {
-    let mut bytes = WHOLE.clone();
+    let mut bytes = INTACT.clone();
     let (changes, rest) = data.as_chunks::<4>();
     if let [high, low, ..] = rest {
         bytes.truncate(bytes.len() * usize::from(u16::from_be_bytes([*high, *low])) / 65_536);
@@ -59,15 +59,15 @@ fuzz_target!(|data: &[u8]| {
     for [high, middle, low, byte] in changes {
         let at = u32::from_be_bytes([0, *high, *middle, *low]) as usize;
         let len = bytes.len().max(1);
-        if let Some(place) = bytes.get_mut(at % len) {
-            *place = *byte;
+        if let Some(slot) = bytes.get_mut(at % len) {
+            *slot = *byte;
         }
     }
     let mut file = tempfile::tempfile_in("/dev/shm").or_else(|_| tempfile::tempfile()).expect("a file");
     file.write_all(&bytes).and_then(|()| file.seek(SeekFrom::Start(0))).expect("a file can be written");
     let Ok(reader) = Reader::open(file) else { return };
     let _ = (reader.info(), reader.revision());
-    let _ = reader.keys().take(MOST).take_while(Result::is_ok).count();
-    let _ = reader.leases().take(MOST).take_while(Result::is_ok).count();
-    let _ = reader.members().take(MOST).take_while(Result::is_ok).count();
+    let _ = reader.keys().take(MAX_RECORDS).take_while(Result::is_ok).count();
+    let _ = reader.leases().take(MAX_RECORDS).take_while(Result::is_ok).count();
+    let _ = reader.members().take(MAX_RECORDS).take_while(Result::is_ok).count();
 });

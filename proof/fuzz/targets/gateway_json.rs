@@ -1,7 +1,7 @@
-//! A JSON document to a message and back.
+//! Fuzzes the conversion between JSON and protobuf messages.
 //!
-//! The gateway must write everything that it reads as the same message; and every answer
-//! of a server it must write or refuse.
+//! Every message that the gateway parses must round-trip, and every server response must either convert to
+//! valid JSON or be rejected.
 
 #![no_main]
 
@@ -21,7 +21,7 @@ fuzz_target!(|data: &[u8]| {
     let method = &METHODS[usize::from(*choice) % METHODS.len()];
     let _ = (method.to_protobuf)(document);
     if let Ok(json) = (method.to_json)(Bytes::copy_from_slice(document)) {
-        serde_json::from_slice::<serde_json::Value>(&json).expect("an answer in JSON is JSON");
+        serde_json::from_slice::<serde_json::Value>(&json).expect("a converted response is valid JSON");
     }
     match choice % 16 {
         0 => round_trip::<pb::TxnRequest>(document),
@@ -43,8 +43,7 @@ fuzz_target!(|data: &[u8]| {
     }
 });
 
-/// The message in `input`, as JSON or as protobuf, is the same after a round in either
-/// form.
+/// Parses `input` as JSON and as protobuf, and asserts that any resulting message round-trips through both.
 fn round_trip<M: Message + Default + PartialEq + Debug + Serialize + DeserializeOwned>(input: &[u8]) {
     if let Ok(message) = serde_json::from_slice::<M>(input) {
         check(&message);
@@ -57,7 +56,7 @@ fn round_trip<M: Message + Default + PartialEq + Debug + Serialize + Deserialize
 fn check<M: Message + Default + PartialEq + Debug + Serialize + DeserializeOwned>(message: &M) {
     let bytes = message.encode_to_vec();
     assert_eq!(&M::decode(&bytes[..]).expect("what was encoded decodes"), message);
-    // A number that names nothing has no JSON form.
+    // An unknown enum value has no JSON encoding.
     if let Ok(json) = serde_json::to_string(message) {
         let read: M = serde_json::from_str(&json).unwrap_or_else(|error| panic!("{error} in {json}"));
         assert_eq!(&read, message, "{json}");

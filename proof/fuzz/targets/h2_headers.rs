@@ -1,4 +1,4 @@
-//! The bytes of a connection to etcd's port, on their way to the library that reads HTTP/2.
+//! Fuzzes the `:authority` rewriter, which preprocesses connections to the etcd port for the HTTP/2 library.
 
 #![no_main]
 
@@ -8,12 +8,15 @@ use libfuzzer_sys::fuzz_target;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 fuzz_target!(|input: (bool, u8, u8, &[u8])| {
-    let (is_http_2, size, room, frames) = input;
+    let (is_http_2, size, buffer_size, frames) = input;
     let sent = [if is_http_2 { PREFACE } else { b"" }, frames].concat();
     let whole = read_connection(&sent, sent.len() + 1, sent.len() + 1);
     assert_eq!(whole.len(), sent.len());
     for pair in sent.iter().zip(&whole) {
-        assert!(pair.0 == pair.1 || matches!(pair, (0x41, 0x77) | (0x81, 0xb7)), "only a name changes");
+        assert!(
+            pair.0 == pair.1 || matches!(pair, (0x41, 0x77) | (0x81, 0xb7)),
+            "only a header name changes"
+        );
     }
-    assert_eq!(read_connection(&sent, usize::from(size) + 1, usize::from(room) + 1), whole);
+    assert_eq!(read_connection(&sent, usize::from(size) + 1, usize::from(buffer_size) + 1), whole);
 });

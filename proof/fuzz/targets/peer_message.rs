@@ -1,4 +1,4 @@
-//! Single messages between nodes, in both encodings, and the checks before Raft sees them.
+//! Fuzzes single peer messages in both encodings, and their validation before they reach Raft.
 
 #![no_main]
 
@@ -67,18 +67,18 @@ fuzz_target!(|data: &[u8]| {
     }
 });
 
-/// Reads a message, and asserts that both its encodings keep it.
+/// Decodes a message, and asserts that it round-trips through both encodings.
 fn message<M: Message>(encoding: Encoding, input: Bytes) -> Option<M> {
     let message = M::decode(encoding, input).ok()?;
     let binary = message.encode(Encoding::Binary);
     for encoding in [Encoding::Binary, Encoding::Json] {
         let again = M::decode(encoding, message.encode(encoding)).expect("what was encoded decodes");
-        assert_eq!(again.encode(Encoding::Binary), binary, "by way of {encoding:?}");
+        assert_eq!(again.encode(Encoding::Binary), binary, "round trip through {encoding:?}");
     }
     Some(message)
 }
 
-/// Reads what is stored or embedded, and asserts that it is kept.
+/// Decodes a stored or embedded value, and asserts that it round-trips.
 fn stored<K, T: Encode<K>, E: std::fmt::Debug>(input: Bytes, read: impl Fn(&mut Reader) -> Result<T, E>) {
     let Ok(value) = read(&mut Reader::new(input)) else { return };
     let mut out = Vec::new();

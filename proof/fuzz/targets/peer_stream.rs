@@ -1,4 +1,4 @@
-//! Streams between nodes: the same frames come out, however the bytes arrive.
+//! Fuzzes peer streams: the same frames are decoded however the bytes are chunked.
 
 #![no_main]
 
@@ -9,36 +9,36 @@ use libfuzzer_sys::fuzz_target;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 
 fuzz_target!(|data: &[u8]| {
-    let [choice, piece, data @ ..] = data else { return };
+    let [choice, chunk_size, data @ ..] = data else { return };
     let encoding = if choice & 0x80 == 0 { Encoding::Binary } else { Encoding::Json };
     match choice & 3 {
-        0 => frames::<AppendEntriesRequest<TypeConfig>>(encoding, data, *piece),
-        1 => frames::<StreamAppendResult<TypeConfig>>(encoding, data, *piece),
-        _ => frames::<SnapshotFrame>(encoding, data, *piece),
+        0 => frames::<AppendEntriesRequest<TypeConfig>>(encoding, data, *chunk_size),
+        1 => frames::<StreamAppendResult<TypeConfig>>(encoding, data, *chunk_size),
+        _ => frames::<SnapshotFrame>(encoding, data, *chunk_size),
     }
 });
 
-fn frames<M: Message>(encoding: Encoding, data: &[u8], piece: u8) {
-    let (whole, ended) = cut::<M>(encoding, [data].into_iter());
-    let pieces = cut::<M>(encoding, data.chunks(usize::from(piece) + 1));
-    assert_eq!((&whole, ended), (&pieces.0, pieces.1));
+fn frames<M: Message>(encoding: Encoding, data: &[u8], chunk_size: u8) {
+    let (whole, failed) = decode_frames::<M>(encoding, [data].into_iter());
+    let chunked = decode_frames::<M>(encoding, data.chunks(usize::from(chunk_size) + 1));
+    assert_eq!((&whole, failed), (&chunked.0, chunked.1));
 
-    // Written anew, the frames are the same.
+    // Re-encoding and decoding again yields the same frames.
     let again: Vec<u8> = whole.iter().flat_map(|frame| frame.1.clone()).collect();
-    let (again, ended) = cut::<M>(encoding, [&again[..]].into_iter());
-    assert!(!ended);
+    let (again, failed) = decode_frames::<M>(encoding, [&again[..]].into_iter());
+    assert!(!failed);
     assert_eq!(again, whole);
 }
 
-/// The messages in binary, each with the frame that carries it, and whether one was refused.
-fn cut<'a, M: Message>(
+/// Decodes `chunks`. Returns each message's binary encoding with its frame, and whether decoding failed.
+fn decode_frames<'a, M: Message>(
     encoding: Encoding,
-    pieces: impl Iterator<Item = &'a [u8]>,
+    chunks: impl Iterator<Item = &'a [u8]>,
 ) -> (Vec<(Bytes, Bytes)>, bool) {
     let mut decoder = FrameDecoder::new(encoding);
     let mut found = Vec::new();
-    for piece in pieces {
-        decoder.push(piece);
+    for chunk in chunks {
+        decoder.push(chunk);
         loop {
             match decoder.next_frame::<M>() {
                 Ok(Some(message)) => {

@@ -1,7 +1,7 @@
-//! A transaction as clients send it: to ours, through the rules, into the log and back.
+//! Fuzzes a client's transaction through conversion, validation, and a round trip through the log encoding.
 //!
-//! The rule that no key is changed twice is held to a slow and simple form of itself, and the
-//! count of operations before decoding to what is decoded.
+//! The duplicate-key check is compared with a slow, simple reference implementation, and the operation count
+//! taken before decoding with the decoded request.
 
 #![no_main]
 
@@ -16,15 +16,15 @@ use kvorum_fuzz::service::check_txn;
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 
-/// Small, so that the limits are met.
+/// Small, so that inputs reach the limits.
 const LIMITS: Limits = Limits { max_key_bytes: 16, max_value_bytes: 64, max_txn_ops: 32 };
 
 fuzz_target!(|data: &[u8]| {
     let counted = operations_in_txn(data);
     let Ok(request) = pb::TxnRequest::decode(data) else { return };
-    // Of a part that is sent twice, only the later may be left.
-    assert!(operations_of(&request) <= counted, "{counted} of {request:?}");
-    let _ = services::may_be_behind(&request);
+    // If a field is sent twice, decoding may keep only the last, so the count is an upper bound.
+    assert!(count_operations(&request) <= counted, "{counted} of {request:?}");
+    let _ = services::is_serializable(&request);
     let Ok(txn) = services::txn(request, LIMITS.max_txn_ops) else { return };
     match check_txn(&txn, &LIMITS) {
         Ok(()) => assert!(!changes_twice(&txn.success) && !changes_twice(&txn.failure), "{txn:?}"),
@@ -33,14 +33,14 @@ fuzz_target!(|data: &[u8]| {
         }
         Err(_) => return,
     }
-    let command = Command::of(Write::Txn(txn));
+    let command = Command::new(Write::Txn(txn));
     assert_eq!(command.encode().decode().as_ref(), Ok(&command));
 });
 
-/// The compares and operations of a transaction, nested ones too.
-fn operations_of(txn: &pb::TxnRequest) -> usize {
+/// Counts the comparisons and operations of a transaction, including nested ones.
+fn count_operations(txn: &pb::TxnRequest) -> usize {
     let nested = txn.success.iter().chain(&txn.failure).map(|op| match &op.request {
-        Some(pb::request_op::Request::RequestTxn(txn)) => 1 + operations_of(txn),
+        Some(pb::request_op::Request::RequestTxn(txn)) => 1 + count_operations(txn),
         _ => 1,
     });
     txn.compare.len() + nested.sum::<usize>()
@@ -52,13 +52,13 @@ enum Change<'a> {
     Delete(&'a KeyRange),
 }
 
-/// True if two operations of the list, or of a list inside, may change one key.
+/// Returns whether two operations in `ops`, or in a nested list, may change the same key.
 fn changes_twice(ops: &[Op]) -> bool {
     let changes: Vec<Vec<Change<'_>>> = ops.iter().map(changes_of).collect();
     let inside = |txn: &Txn| changes_twice(&txn.success) || changes_twice(&txn.failure);
     ops.iter().any(|op| matches!(op, Op::Txn(txn) if inside(txn)))
         || changes.iter().enumerate().any(|(at, one)| {
-            changes.iter().skip(at + 1).any(|other| one.iter().any(|a| other.iter().any(|b| clash(a, b))))
+            changes.iter().skip(at + 1).any(|other| one.iter().any(|a| other.iter().any(|b| conflicts(a, b))))
         })
 }
 
@@ -71,8 +71,8 @@ fn changes_of(op: &Op) -> Vec<Change<'_>> {
     }
 }
 
-/// To delete twice is to change once.
-fn clash(one: &Change<'_>, other: &Change<'_>) -> bool {
+/// Returns whether two changes conflict. Deleting a key twice counts as one change.
+fn conflicts(one: &Change<'_>, other: &Change<'_>) -> bool {
     match (one, other) {
         (Change::Put(one), Change::Put(other)) => one == other,
         (Change::Put(key), Change::Delete(keys)) | (Change::Delete(keys), Change::Put(key)) => match keys {

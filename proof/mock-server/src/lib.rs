@@ -1,8 +1,8 @@
-//! An HTTP server for tests that answers by a script.
+//! Scripted mock HTTP server for tests.
 //!
-//! It knows just enough HTTP/1.1 for the client: requests with a length, answers
-//! with a length, connections that are kept. It listens on a free loopback port
-//! and ends when it is dropped. [`Secured`] puts TLS in front of it, or of any other server.
+//! It implements just enough HTTP/1.1 for the client: requests and responses with `Content-Length`, and
+//! keep-alive. It listens on a free loopback port and stops on drop. [`TlsProxy`] terminates TLS in front of
+//! it, or of any other server.
 
 mod tls;
 
@@ -12,78 +12,78 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-pub use tls::{Secured, Terms};
+pub use tls::{TlsProxy, TlsSettings};
 
-/// A request as it arrived.
+/// A received request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// The method.
+    /// The HTTP method.
     pub method: String,
-    /// The path with its query, as it was sent.
+    /// The path and query string, as sent.
     pub target: String,
-    /// Header names in lower case, and values.
+    /// Headers, with lowercase names.
     pub headers: Vec<(String, String)>,
-    /// The body.
+    /// The request body.
     pub body: Vec<u8>,
 }
 
 impl Request {
-    /// A header's value.
+    /// Returns the value of the header `name`.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 }
 
-/// The server's reaction to a request.
+/// How the server reacts to a request.
 #[derive(Debug, Clone)]
 pub enum Step {
-    /// Answers.
+    /// Sends a response.
     Reply {
-        /// The status.
+        /// The status code.
         status: u16,
         /// Additional headers.
         headers: Vec<(String, String)>,
-        /// The body.
+        /// The response body.
         body: Vec<u8>,
     },
-    /// Answers 200 with a body that has no announced end.
+    /// Responds 200 with a body of unspecified length.
     Stream {
-        /// The body that is sent.
+        /// The response body.
         body: Vec<u8>,
-        /// True if the connection then stays open in silence, or is closed.
-        stays: bool,
+        /// Whether the connection stays open and idle afterwards, instead of being closed.
+        keep_open: bool,
     },
-    /// Closes the connection without an answer.
+    /// Closes the connection without responding.
     Close,
-    /// Keeps the connection open and never answers.
+    /// Keeps the connection open and never responds.
     Hang,
 }
 
 impl Step {
-    /// An answer with a body.
+    /// Creates a response with a body.
     pub fn reply(status: u16, body: impl Into<Vec<u8>>) -> Self {
         Self::Reply { status, headers: Vec::new(), body: body.into() }
     }
 
-    /// A stream of server-sent events, each given by its kind, its id and its data.
-    /// It ends after them, or stays open if `stays`.
-    pub fn events(events: &[(&str, i64, serde_json::Value)], stays: bool) -> Self {
+    /// Creates a stream of server-sent events, each given as type, id and data. The stream then closes,
+    /// unless `keep_open` is set.
+    pub fn events(events: &[(&str, i64, serde_json::Value)], keep_open: bool) -> Self {
         let mut body = String::from(": a comment\n\n");
         for (kind, id, data) in events {
             body.extend(["event: ", kind, "\nid: ", &id.to_string(), "\ndata: ", &data.to_string(), "\n\n"]);
         }
-        Self::Stream { body: body.into_bytes(), stays }
+        Self::Stream { body: body.into_bytes(), keep_open }
     }
 
-    /// An error as the API words it.
+    /// Creates an error response in the API's format.
     pub fn error(status: u16, code: &str) -> Self {
         let body = serde_json::json!({ "error": { "code": code, "message": code, "details": {} } });
-        Self::reply(status, body.to_string()).with("x-kvorum-error", code)
+        Self::reply(status, body.to_string()).with_header("x-kvorum-error", code)
     }
 
-    /// The same answer with another header.
+    /// Adds a header to the response.
     #[must_use]
-    pub fn with(mut self, name: &str, value: &str) -> Self {
+    pub fn with_header(mut self, name: &str, value: &str) -> Self {
         if let Self::Reply { headers, .. } = &mut self {
             headers.push((name.to_owned(), value.to_owned()));
         }
@@ -93,16 +93,16 @@ impl Step {
 
 type Script = dyn FnMut(&Request) -> Step + Send;
 
-/// A running server.
-pub struct Scripted {
+/// A running mock server.
+pub struct MockServer {
     addr: String,
     requests: Arc<Mutex<Vec<Request>>>,
     task: JoinHandle<()>,
 }
 
-impl Scripted {
-    /// Starts a server that does with each request what `script` says. It serves requests for a stamp by
-    /// itself and does not record them.
+impl MockServer {
+    /// Starts a server that handles each request with `script`. Requests to `/v1/stamp` are served directly
+    /// and not recorded.
     ///
     /// # Panics
     /// If no loopback port can be bound.
@@ -110,7 +110,7 @@ impl Scripted {
         Self::listen(Box::new(script), true).await
     }
 
-    /// Starts a server whose `script` also gets the requests for a stamp.
+    /// Starts a server whose `script` also handles requests to `/v1/stamp`.
     ///
     /// # Panics
     /// If no loopback port can be bound.
@@ -134,7 +134,7 @@ impl Scripted {
         Self { addr, requests, task }
     }
 
-    /// Starts a server that takes the steps in order and repeats the last one.
+    /// Starts a server that plays `steps` in order and then repeats the last one.
     ///
     /// # Panics
     /// If there are no steps, or no loopback port can be bound.
@@ -151,18 +151,18 @@ impl Scripted {
         .await
     }
 
-    /// `host:port`.
+    /// Returns the listen address as `host:port`.
     pub fn addr(&self) -> &str {
         &self.addr
     }
 
-    /// The requests that have arrived so far.
+    /// Returns the requests received so far.
     pub fn requests(&self) -> Vec<Request> {
         self.requests.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-impl Drop for Scripted {
+impl Drop for MockServer {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -187,14 +187,14 @@ async fn serve(
         match step {
             Step::Close => return None,
             Step::Hang => std::future::pending::<()>().await,
-            Step::Stream { body, stays } => {
+            Step::Stream { body, keep_open } => {
                 let head =
                     "HTTP/1.1 200 Scripted\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n";
                 stream.write_all(head.as_bytes()).await.ok()?;
                 stream.write_all(&body).await.ok()?;
                 stream.flush().await.ok()?;
-                if stays {
-                    // Until the client has gone.
+                if keep_open {
+                    // Wait for the client to disconnect.
                     let _ = stream.read_u8().await;
                 }
                 return None;

@@ -1,7 +1,7 @@
-//! The mapped control file, and the moment at which the library is loaded.
+//! The memory-mapped control file, and the library's initialization.
 //!
-//! Must never fail silently: a run whose faults don't work would prove nothing, so a
-//! control file that is named and can't be used ends the process.
+//! This must never fail silently: a run whose faults do not work would test nothing. If a control file is
+//! configured but unusable, the process exits.
 
 use std::ffi::CStr;
 use std::sync::OnceLock;
@@ -11,42 +11,42 @@ use libc::c_int;
 
 use crate::{clock, layout};
 
-/// The exit code of a process whose control file can't be used.
-const UNUSABLE: c_int = 97;
+/// Exit code of a process whose control file is unusable.
+const EXIT_BAD_CONTROL_FILE: c_int = 97;
 
-// These are set before the program begins, and only read from then on, which never waits.
+// These are set before `main` and only read afterwards, which never blocks.
 static WORDS: OnceLock<&[AtomicU64]> = OnceLock::new();
-/// The data folder, without a slash at its end.
+/// Path of the data directory, without a trailing slash.
 pub(crate) static DATA: OnceLock<&[u8]> = OnceLock::new();
-/// The folder of the archive, likewise.
+/// Path of the archive directory, without a trailing slash.
 pub(crate) static ARCHIVE: OnceLock<&[u8]> = OnceLock::new();
 static RANDOM: AtomicU64 = AtomicU64::new(0);
 
-/// Called by the dynamic linker before the program begins.
+/// Called by the dynamic linker before `main`.
 #[used]
 #[unsafe(link_section = ".init_array")]
-static BEGIN: extern "C" fn() = begin;
+static INIT: extern "C" fn() = init;
 
-extern "C" fn begin() {
-    clock::begin();
-    let Some(control) = variable(layout::ENV_CONTROL) else { return };
-    let Some(data) = variable(layout::ENV_DATA) else {
-        give_up(b"the torture library was given a control file and no data folder\n");
+extern "C" fn init() {
+    clock::init();
+    let Some(control) = env_var(layout::ENV_CONTROL) else { return };
+    let Some(data) = env_var(layout::ENV_DATA) else {
+        die(b"the torture library was given a control file but no data directory\n");
     };
     DATA.get_or_init(|| data.to_bytes());
-    if let Some(archive) = variable(layout::ENV_ARCHIVE) {
+    if let Some(archive) = env_var(layout::ENV_ARCHIVE) {
         ARCHIVE.get_or_init(|| archive.to_bytes());
     }
     let words = map(control);
     if words.get(layout::MAGIC).is_none_or(|magic| magic.load(Ordering::Relaxed) != layout::MAGIC_VALUE) {
-        give_up(b"the torture library was given a file that is no control file\n");
+        die(b"the torture library was given a file that is not a control file\n");
     }
     WORDS.get_or_init(|| words);
     RANDOM.store(get(layout::SEED), Ordering::Relaxed);
 }
 
-fn variable(name: &CStr) -> Option<&'static CStr> {
-    // SAFETY: no thread that could change the environment runs yet, and its strings outlive all calls.
+fn env_var(name: &CStr) -> Option<&'static CStr> {
+    // SAFETY: no other thread exists yet to change the environment, and its strings outlive all calls.
     unsafe {
         let value = libc::getenv(name.as_ptr());
         (!value.is_null()).then(|| CStr::from_ptr(value))
@@ -55,67 +55,66 @@ fn variable(name: &CStr) -> Option<&'static CStr> {
 
 fn map(path: &CStr) -> &'static [AtomicU64] {
     let size = layout::WORDS * size_of::<u64>();
-    // SAFETY: the path is a C string; the mapping is new, aligned to a page, and never unmapped. A file
-    // that is too short is found before it is touched.
+    // SAFETY: the path is a C string; the mapping is new, page-aligned and never unmapped. A file that is too
+    // short is rejected before it is accessed.
     unsafe {
         let fd = libc::open(path.as_ptr(), libc::O_RDWR | libc::O_CLOEXEC);
         if fd < 0 {
-            give_up(b"the torture library can't open its control file\n");
+            die(b"the torture library can't open its control file\n");
         }
         if libc::lseek(fd, 0, libc::SEEK_END) < size as libc::off_t {
-            give_up(b"the torture library was given a control file that is too short\n");
+            die(b"the torture library was given a control file that is too short\n");
         }
         let access = libc::PROT_READ | libc::PROT_WRITE;
         let mapped = libc::mmap(std::ptr::null_mut(), size, access, libc::MAP_SHARED, fd, 0);
         if mapped == libc::MAP_FAILED {
-            give_up(b"the torture library can't map its control file\n");
+            die(b"the torture library can't map its control file\n");
         }
         libc::close(fd);
         std::slice::from_raw_parts(mapped.cast(), layout::WORDS)
     }
 }
 
-fn give_up(message: &[u8]) -> ! {
-    // SAFETY: the message is a slice, and ending the process is the purpose.
+fn die(message: &[u8]) -> ! {
+    // SAFETY: the pointer and length come from a slice, and exiting is intended.
     unsafe {
         libc::syscall(libc::SYS_write, libc::STDERR_FILENO, message.as_ptr(), message.len());
-        libc::_exit(UNUSABLE)
+        libc::_exit(EXIT_BAD_CONTROL_FILE)
     }
 }
 
-/// A word of the control file; `None` where there is none.
-pub(crate) fn word(place: usize) -> Option<&'static AtomicU64> {
-    debug_assert!(place < layout::WORDS);
-    WORDS.get()?.get(place)
+/// Returns a word of the control file, or `None` if there is no control file.
+pub(crate) fn word(index: usize) -> Option<&'static AtomicU64> {
+    debug_assert!(index < layout::WORDS);
+    WORDS.get()?.get(index)
 }
 
-/// The value of a word; 0 where there is no control file.
-pub(crate) fn get(place: usize) -> u64 {
-    word(place).map_or(0, |word| word.load(Ordering::Relaxed))
+/// Returns the value of a word, or 0 if there is no control file.
+pub(crate) fn get(index: usize) -> u64 {
+    word(index).map_or(0, |word| word.load(Ordering::Relaxed))
 }
 
-/// Counts something that happened.
-pub(crate) fn count(place: usize) {
-    if let Some(word) = word(place) {
+/// Increments a counter word.
+pub(crate) fn count(index: usize) {
+    if let Some(word) = word(index) {
         word.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// Takes one from a word that tells how often something is to happen; false if it was 0.
-pub(crate) fn take(place: usize) -> bool {
-    word(place).is_some_and(|word| {
+/// Decrements a countdown word. Returns `false` if it was already 0.
+pub(crate) fn take(index: usize) -> bool {
+    word(index).is_some_and(|word| {
         word.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     })
 }
 
-/// True if something that happens as often as a word says, in a thousand times, happens
-/// now.
-pub(crate) fn roll(place: usize) -> bool {
-    let per_mille = get(place);
+/// Returns `true` with the probability, in thousandths, that a word holds.
+pub(crate) fn roll(index: usize) -> bool {
+    let per_mille = get(index);
     per_mille > 0 && random() % 1_000 < per_mille
 }
 
-/// `SplitMix64`, as the harness's own random numbers.
+/// `SplitMix64`, the same generator that the harness uses.
 fn random() -> u64 {
     const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
     let mut mixed = RANDOM.fetch_add(STEP, Ordering::Relaxed).wrapping_add(STEP);

@@ -1,78 +1,78 @@
-//! The control file: words of eight bytes, in the machine's order, that the harness
-//! writes and a node's process reads.
+//! Layout of the control file: 8-byte words in native byte order, which the harness writes and a node's
+//! process reads.
 //!
-//! Both sides compile this file, so that they can't disagree. It must hold nothing
-//! but the places of the words and what they mean.
+//! Both sides compile this file, so they cannot disagree. It must contain only the indexes of the words and
+//! their meanings.
 
 use std::ffi::CStr;
 
-/// How many words the file has.
+/// Number of words in the file.
 pub(crate) const WORDS: usize = 24;
 
-/// The value of [`MAGIC`]: this layout and no other.
+/// The value at [`MAGIC`], which identifies this exact layout.
 pub(crate) const MAGIC_VALUE: u64 = 0x6b76_746f_7274_0002;
 
-/// Place of the number that tells that this is a control file.
+/// Index of the magic number that marks a control file.
 pub(crate) const MAGIC: usize = 0;
-/// Seconds by which the wall clock is ahead, signed.
+/// Signed wall clock offset in seconds.
 pub(crate) const CLOCK_OFFSET: usize = 1;
-/// The folders whose files are struck, bits of [`FOLDER_LOG`] and the like; 0 is none,
-/// whatever else is set.
-pub(crate) const FOLDERS: usize = 2;
-/// How many writes in a thousand fail with EIO.
+/// Bitmask of the directories targeted by disk faults, such as [`DIR_LOG`]. 0 disables them, whatever else is
+/// set.
+pub(crate) const TARGET_DIRS: usize = 2;
+/// Writes per thousand that fail with EIO.
 pub(crate) const WRITE_ERROR_PER_MILLE: usize = 3;
-/// How many of the next writes fail with EIO.
+/// Number of upcoming writes that fail with EIO.
 pub(crate) const WRITE_ERRORS: usize = 4;
-/// Not 0: half of a write that fails has reached the file.
+/// If non-zero, a failed write is torn: half of it reaches the file.
 pub(crate) const TORN: usize = 5;
-/// How many syncs in a thousand fail with EIO.
+/// Fsyncs per thousand that fail with EIO.
 pub(crate) const SYNC_ERROR_PER_MILLE: usize = 6;
-/// How many of the next syncs fail with EIO.
+/// Number of upcoming fsyncs that fail with EIO.
 pub(crate) const SYNC_ERRORS: usize = 7;
-/// Not 0: the disk has room for [`ROOM_BYTES`] more, and then writes fail with ENOSPC.
-pub(crate) const BOUNDED: usize = 8;
-/// How many bytes the disk still has room for.
-pub(crate) const ROOM_BYTES: usize = 9;
-/// Microseconds that each sync takes longer.
+/// If non-zero, only [`FREE_BYTES`] more can be written before writes fail with ENOSPC.
+pub(crate) const SPACE_LIMITED: usize = 8;
+/// Remaining disk space in bytes.
+pub(crate) const FREE_BYTES: usize = 9;
+/// Delay added to each fsync, in microseconds.
 pub(crate) const SYNC_DELAY_MICROS: usize = 10;
-/// Microseconds that each write takes longer.
+/// Delay added to each write, in microseconds.
 pub(crate) const WRITE_DELAY_MICROS: usize = 11;
-/// The seed of random numbers.
+/// The random seed.
 pub(crate) const SEED: usize = 12;
 
-/// Not 0: syncs do nothing and succeed.
-pub(crate) const LYING: usize = 13;
+/// If non-zero, fsyncs succeed without doing anything.
+pub(crate) const SKIP_SYNCS: usize = 13;
 
-/// The IPv4 address, as a number, from which the process opens connections; 0 is any.
+/// Source IPv4 address of outgoing connections, as a number; 0 for any.
 pub(crate) const ADDRESS: usize = 14;
 
-/// The error with which writes to the archive fail, as the system numbers it; 0 is none.
+/// The errno with which writes to the archive fail; 0 for none.
 pub(crate) const ARCHIVE_ERROR: usize = 15;
 
-/// Counted by the process: writes that failed with EIO, and all that failed in the archive.
+/// Counter kept by the node: writes that failed with EIO, plus all failures in the archive.
 pub(crate) const FAILED_WRITES: usize = 16;
-/// Counted by the process: syncs that failed with EIO.
+/// Counter kept by the node: fsyncs that failed with EIO.
 pub(crate) const FAILED_SYNCS: usize = 17;
-/// Counted by the process: writes that failed with ENOSPC.
-pub(crate) const REFUSED_WRITES: usize = 18;
-/// Counted by the process: writes and syncs that were made slow.
+/// Counter kept by the node: writes that failed with ENOSPC.
+pub(crate) const ENOSPC_WRITES: usize = 18;
+/// Counter kept by the node: writes and fsyncs that were delayed.
 pub(crate) const DELAYED: usize = 19;
-/// Counted by the process: times it was told another time than the system's.
+/// Counter kept by the node: clock reads that returned a shifted time.
 pub(crate) const CLOCK_READS: usize = 20;
 
-/// Microseconds that each write to the archive takes longer.
+/// Delay added to each write to the archive, in microseconds.
 pub(crate) const ARCHIVE_DELAY_MICROS: usize = 21;
 
-/// Files below `log/`.
-pub(crate) const FOLDER_LOG: u64 = 1;
-/// Files below `state/`.
-pub(crate) const FOLDER_STATE: u64 = 2;
-/// All other files of the data folder.
-pub(crate) const FOLDER_OTHER: u64 = 4;
+/// Files under `log/`.
+pub(crate) const DIR_LOG: u64 = 1;
+/// Files under `state/`.
+pub(crate) const DIR_STATE: u64 = 2;
+/// All other files in the data directory.
+pub(crate) const DIR_OTHER: u64 = 4;
 
-/// The environment variable that names the control file.
+/// Environment variable with the path of the control file.
 pub(crate) const ENV_CONTROL: &CStr = c"KVORUM_TORTURE_CONTROL";
-/// The environment variable that names the data folder, without symbolic links.
+/// Environment variable with the canonical path of the data directory.
 pub(crate) const ENV_DATA: &CStr = c"KVORUM_TORTURE_DATA";
-/// The environment variable that names the folder of the archive, likewise. There may be none.
+/// Optional environment variable with the canonical path of the archive directory.
 pub(crate) const ENV_ARCHIVE: &CStr = c"KVORUM_TORTURE_ARCHIVE";

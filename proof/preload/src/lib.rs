@@ -1,20 +1,15 @@
-//! Makes the disk of a node under torture fail and its wall clock jump.
+//! Fault injection for torture tests: makes a node's disk fail and its wall clock jump.
 //!
-//! The dynamic linker loads this library before the C library (`LD_PRELOAD`), so that
-//! the process's calls of `write`, `fsync`, `clock_gettime` and the like arrive here, and
-//! `connect`, by which the harness knows who calls.
-//! The faults stand in a small file that the harness shares with it (`layout.rs`).
-//! Without that file all calls pass as they are.
+//! The dynamic linker loads this library before libc (`LD_PRELOAD`), so it intercepts the process's calls to
+//! `write`, `fsync`, `clock_gettime` and similar. It also intercepts `connect`, so that the harness can tell
+//! which node opened a connection. The harness sets the faults in a small shared control file (`layout.rs`).
+//! Without that file, all calls pass through unchanged.
 //!
-//! It must never allocate, lock or panic: it runs inside any call of any thread, also
-//! before the program's own allocator is ready. It touches files of the data folder and of
-//! the archive alone; what is sent and what is logged pass untouched, and so does the
-//! monotonic clock.
+//! The library must never allocate, lock or panic: it runs inside arbitrary calls on any thread, even before
+//! the program's allocator is ready. It affects only files in the data directory and the archive; network
+//! traffic, log output and the monotonic clock are untouched.
 
-#![expect(
-    unsafe_code,
-    reason = "functions of the C library have raw pointers, and are replaced by their names"
-)]
+#![expect(unsafe_code, reason = "libc functions take raw pointers, and are interposed by symbol name")]
 
 pub mod address;
 pub mod clock;

@@ -1,7 +1,7 @@
-//! Connections to nodes, by TLS or without: the one place that makes them.
+//! The harness's only way to connect to nodes, with or without TLS.
 //!
-//! Nothing here knows what is said on a connection. Files with certificates are read for each one, so
-//! that it is made as they are by then.
+//! This module is independent of the application protocol. Certificate files are read for each connection, so
+//! it always uses their current content.
 
 use std::io;
 use std::pin::Pin;
@@ -21,10 +21,10 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tower_service::Service;
 
-/// How long a client lets a connection take to be made.
-pub const CONNECT: Duration = Duration::from_secs(1);
+/// Connect timeout for clients.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The protocol that is spoken on a connection.
+/// The application protocol of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
     /// HTTP/1.1.
@@ -34,7 +34,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Its name in handshakes.
+    /// Returns the ALPN protocol name.
     fn name(self) -> &'static str {
         match self {
             Self::Http1 => "http/1.1",
@@ -43,7 +43,7 @@ impl Protocol {
     }
 }
 
-/// Both directions of a connection, whatever carries them.
+/// A bidirectional byte stream over any transport.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
@@ -57,28 +57,28 @@ impl Connection for Stream {
     }
 }
 
-/// The way to the nodes of a run, which all speak TLS or all do not.
+/// Connects to the nodes of a run. Either all of them use TLS or none does.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Dialer {
     tls: Option<Tls>,
-    former: Option<Tls>,
+    previous: Option<Tls>,
 }
 
 impl Dialer {
-    /// The way to nodes that speak TLS.
+    /// Creates a dialer for nodes that use TLS.
     pub fn secured(tls: Tls) -> Self {
-        Self { tls: Some(tls), former: None }
+        Self { tls: Some(tls), previous: None }
     }
 
-    /// The same, and how those speak TLS who still have the certificate that was replaced last.
+    /// Sets the TLS configuration of clients that still hold the certificate from before the last rotation.
     #[must_use]
-    pub fn with_former(self, tls: Tls) -> Self {
-        Self { former: Some(tls), ..self }
+    pub fn with_previous(self, tls: Tls) -> Self {
+        Self { previous: Some(tls), ..self }
     }
 
-    /// The way of those who still have that certificate.
-    pub fn former(&self) -> Option<Self> {
-        self.former.clone().map(Self::secured)
+    /// Returns a dialer that uses the certificate from before the last rotation.
+    pub fn previous(&self) -> Option<Self> {
+        self.previous.clone().map(Self::secured)
     }
 
     /// Connects to `HOST:PORT`.
@@ -86,30 +86,31 @@ impl Dialer {
         let stream = TcpStream::connect(addr).await?;
         stream.set_nodelay(true)?;
         match &self.tls {
-            Some(tls) => Ok(Box::new(shake_hands(tls, addr, stream, protocol).await?)),
+            Some(tls) => Ok(Box::new(handshake(tls, addr, stream, protocol).await?)),
             None => Ok(Box::new(stream)),
         }
     }
 
-    /// The certificate that the node at `HOST:PORT` shows now; `None` if it shows none or does not answer.
+    /// Returns the certificate that the node at `HOST:PORT` currently presents, or `None` if it presents none
+    /// or does not respond.
     pub async fn certificate(&self, addr: &str) -> Option<Vec<u8>> {
         let tls = self.tls.as_ref()?;
-        let looking = async {
+        let connecting = async {
             let stream = TcpStream::connect(addr).await?;
-            shake_hands(tls, addr, stream, Protocol::Http1).await
+            handshake(tls, addr, stream, Protocol::Http1).await
         };
-        let stream = timeout(CONNECT, looking).await.ok()?.ok()?;
+        let stream = timeout(CONNECT_TIMEOUT, connecting).await.ok()?.ok()?;
         let (_, session) = stream.get_ref();
         session.peer_certificates()?.first().map(|certificate| certificate.to_vec())
     }
 
-    /// The same way for a library's client, whose connections may take `limit` each.
+    /// Returns a connector for hyper or tonic clients, with a connect timeout of `limit`.
     pub fn connector(&self, protocol: Protocol, limit: Duration) -> Connector {
         Connector { dialer: self.clone(), protocol, limit }
     }
 }
 
-async fn shake_hands(
+async fn handshake(
     tls: &Tls,
     addr: &str,
     stream: TcpStream,
@@ -121,7 +122,7 @@ async fn shake_hands(
     Box::pin(TlsConnector::from(Arc::new(config)).connect(name, stream)).await
 }
 
-/// Makes the connections of a library's client.
+/// A [`Dialer`] as a connector for hyper or tonic clients.
 #[derive(Debug, Clone)]
 pub struct Connector {
     dialer: Dialer,
@@ -150,32 +151,34 @@ impl Service<Uri> for Connector {
 
 #[cfg(test)]
 mod tests {
-    use kvorum_mock_server::{Scripted, Secured, Step, Terms};
+    use kvorum_mock_server::{MockServer, Step, TlsProxy, TlsSettings};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
 
-    async fn ask(dialer: &Dialer, addr: &str) -> io::Result<Vec<u8>> {
+    async fn request_status_line(dialer: &Dialer, addr: &str) -> io::Result<Vec<u8>> {
         let mut stream = dialer.connect(addr, Protocol::Http1).await?;
         stream.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await?;
-        let mut begin = vec![0; 12];
-        stream.read_exact(&mut begin).await?;
-        Ok(begin)
+        let mut status_line = vec![0; 12];
+        stream.read_exact(&mut status_line).await?;
+        Ok(status_line)
     }
 
     #[tokio::test]
-    async fn nodes_are_reached_by_tls_and_without() {
-        let node = Scripted::steps([Step::reply(200, "one"), Step::reply(200, "two")]).await;
-        assert_eq!(ask(&Dialer::default(), node.addr()).await.unwrap(), b"HTTP/1.1 200");
+    async fn dialer_connects_with_and_without_tls() {
+        let node = MockServer::steps([Step::reply(200, "one"), Step::reply(200, "two")]).await;
+        assert_eq!(request_status_line(&Dialer::default(), node.addr()).await.unwrap(), b"HTTP/1.1 200");
         assert_eq!(Dialer::default().certificate(node.addr()).await, None);
 
-        let terms = Terms { wants_certificates: true, ..Terms::default() };
-        let secured = Secured::start(node.addr(), terms).await;
+        let terms = TlsSettings { require_client_cert: true, ..TlsSettings::default() };
+        let secured = TlsProxy::start(node.addr(), terms).await;
         let [certificate, key] = secured.client("client");
-        let dialer = Dialer::secured(Tls::new().ca(secured.authority()).certificate(certificate, key));
-        assert_eq!(ask(&dialer, secured.addr()).await.unwrap(), b"HTTP/1.1 200");
-        let shown = dialer.certificate(secured.addr()).await;
-        assert!(shown.is_some_and(|certificate| !certificate.is_empty()));
-        assert!(ask(&Dialer::secured(Tls::new().ca(secured.authority())), secured.addr()).await.is_err());
+        let dialer = Dialer::secured(Tls::new().ca(secured.ca()).certificate(certificate, key));
+        assert_eq!(request_status_line(&dialer, secured.addr()).await.unwrap(), b"HTTP/1.1 200");
+        let presented = dialer.certificate(secured.addr()).await;
+        assert!(presented.is_some_and(|certificate| !certificate.is_empty()));
+        assert!(
+            request_status_line(&Dialer::secured(Tls::new().ca(secured.ca())), secured.addr()).await.is_err()
+        );
     }
 }

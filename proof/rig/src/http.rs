@@ -1,7 +1,6 @@
-//! HTTP/1.1 as a client without opinions speaks it: over one connection, or over a pool of them.
+//! A minimal HTTP/1.1 client, over a single connection or a pool.
 //!
-//! Nothing is ever sent twice, and what ends without an answer says whether the call can
-//! have been sent at all.
+//! It never retries, and an error says whether the request may have been sent.
 
 mod pool;
 
@@ -19,53 +18,53 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 pub use self::pool::Pool;
-use crate::dial::{CONNECT, Dialer, Protocol};
+use crate::dial::{CONNECT_TIMEOUT, Dialer, Protocol};
 
-/// No answer of these workloads comes near this.
-const LARGEST: usize = 32 << 20;
+/// Maximum response size, far above anything these workloads produce.
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
-/// The request.
+/// An HTTP request.
 #[derive(Debug, Clone)]
-pub struct Question {
+pub struct HttpRequest {
     /// The method.
     pub method: Method,
     /// The path with its query.
     pub path: String,
-    /// Headers besides those that every call has.
+    /// Headers in addition to those that every request has.
     pub headers: Vec<(&'static str, String)>,
     /// The body.
     pub body: String,
 }
 
-impl Question {
-    /// A call without body or headers of its own.
+impl HttpRequest {
+    /// Creates a request without a body or extra headers.
     pub fn new(method: Method, path: impl Into<String>) -> Self {
         Self { method, path: path.into(), headers: Vec::new(), body: String::new() }
     }
 
-    /// The same with a body.
+    /// Sets the body.
     #[must_use]
     pub fn with_body(self, body: impl Into<String>) -> Self {
         Self { body: body.into(), ..self }
     }
 
-    /// The same with a header.
+    /// Adds a header.
     #[must_use]
-    pub fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
+    pub fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.headers.push((name, value.into()));
         self
     }
 
-    /// The same with the header that says who asks, if there is one.
+    /// Adds an `authorization` header, if a value is given.
     #[must_use]
-    pub fn by(self, authorization: Option<String>) -> Self {
+    pub fn with_authorization(self, authorization: Option<String>) -> Self {
         match authorization {
-            Some(authorization) => self.with("authorization", authorization),
+            Some(authorization) => self.with_header("authorization", authorization),
             None => self,
         }
     }
 
-    fn request(self, addr: &str) -> Result<Request<Full<Bytes>>, Trouble> {
+    fn into_hyper(self, addr: &str) -> Result<Request<Full<Bytes>>, SendError> {
         let mut request = Request::builder()
             .method(self.method)
             .uri(self.path)
@@ -75,13 +74,13 @@ impl Question {
             request = request.header(name, value);
         }
         let body = Full::new(Bytes::from(self.body));
-        request.body(body).map_err(|error| Trouble::NotSent(format!("cannot be asked: {error}")))
+        request.body(body).map_err(|error| SendError::NotSent(format!("invalid request: {error}")))
     }
 }
 
-/// A whole answer.
+/// A complete HTTP response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status code.
     pub status: u16,
     /// The headers.
@@ -90,18 +89,18 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-impl Answer {
-    /// The body as JSON, null if it is none.
+impl HttpResponse {
+    /// Returns the body as JSON, or null if it is not valid JSON.
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or(Value::Null)
     }
 
-    /// The body as text for people: what is no UTF-8 is replaced.
+    /// Returns the body as text, replacing invalid UTF-8.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// Checks that it is a 2xx.
+    /// Checks that the status is 2xx.
     pub fn ok(&self) -> Result<(), String> {
         if (200..300).contains(&self.status) {
             Ok(())
@@ -110,89 +109,90 @@ impl Answer {
         }
     }
 
-    /// The content of a 2xx; anything else is an error.
+    /// Parses the JSON body of a 2xx response. Any other status is an error.
     pub fn parse<T: DeserializeOwned>(&self) -> Result<T, String> {
         self.ok()?;
         serde_json::from_slice(&self.body).map_err(|error| format!("{error}: {}", self.text()))
     }
 
-    /// The code of an error in the API's form.
+    /// Returns the `code` of an API error response.
     pub fn code(&self) -> Option<String> {
         self.json().pointer("/error/code")?.as_str().map(str::to_owned)
     }
 
-    /// The number in a header, with or without quotes.
+    /// Parses a header as a number, with or without quotes.
     pub fn number(&self, name: &str) -> Option<i64> {
         self.headers.get(name)?.to_str().ok()?.trim_matches('"').parse().ok()
     }
 
-    /// An answer that no node gave, for tests of those who read answers.
-    pub fn of(status: u16, body: &str) -> Self {
+    /// Creates a response by hand, for testing code that reads responses.
+    pub fn new(status: u16, body: &str) -> Self {
         Self { status, headers: HeaderMap::new(), body: Bytes::from(body.to_owned()) }
     }
 
-    /// The same with a header.
+    /// Adds a header.
     #[must_use]
-    pub fn with(mut self, name: &'static str, value: &str) -> Self {
-        self.headers.insert(name, value.parse().expect("it can stand in a header"));
+    pub fn with_header(mut self, name: &'static str, value: &str) -> Self {
+        self.headers.insert(name, value.parse().expect("a valid header value"));
         self
     }
 }
 
-/// Why there is no answer.
+/// Why a request got no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Trouble {
-    /// It was certainly not sent.
+pub enum SendError {
+    /// The request was definitely not sent.
     #[error("not sent: {0}")]
     NotSent(String),
-    /// It may have been sent.
+    /// The request may have been sent.
     #[error("lost: {0}")]
     Lost(String),
 }
 
-/// A connection that is made when it is needed.
+/// An HTTP connection that connects on demand.
 #[derive(Debug)]
-pub struct Link {
+pub struct HttpConnection {
     addr: String,
     dialer: Dialer,
     sender: Option<SendRequest<Full<Bytes>>>,
     connections: u64,
 }
 
-impl Link {
-    /// A connection to `HOST:PORT`, which is not made yet.
+impl HttpConnection {
+    /// Creates a connection to `HOST:PORT`, without connecting yet.
     pub fn new(addr: &str, dialer: &Dialer) -> Self {
         Self { addr: addr.to_owned(), dialer: dialer.clone(), sender: None, connections: 0 }
     }
 
-    /// How often it was made: once, unless it was lost.
+    /// Returns how many times it has connected: once, unless the connection was lost.
     pub fn connections(&self) -> u64 {
         self.connections
     }
 
-    /// Sends once, and waits for the whole answer no longer than `limit`.
+    /// Sends the request once, and waits up to `limit` for the complete response.
     ///
     /// # Errors
-    /// Tells if it can have been sent. The next call makes a new connection.
-    pub async fn send(&mut self, question: Question, limit: Duration) -> Result<Answer, Trouble> {
-        let request = question.request(&self.addr)?;
-        let mut sender = self.ready(limit.min(CONNECT)).await?;
+    /// [`SendError`], which says whether the request may have been sent. The next request then reconnects.
+    pub async fn send(&mut self, message: HttpRequest, limit: Duration) -> Result<HttpResponse, SendError> {
+        let request = message.into_hyper(&self.addr)?;
+        let mut sender = self.ready(limit.min(CONNECT_TIMEOUT)).await?;
         let exchange = async {
             let response = start(&mut sender, request).await?;
-            let (head, body) = response.into_parts();
-            let body = Limited::new(body, LARGEST).collect().await;
-            let body = body.map_err(|error| Trouble::Lost(format!("answer broke off: {error}")))?.to_bytes();
-            Ok(Answer { status: head.status.as_u16(), headers: head.headers, body })
+            let (parts, body) = response.into_parts();
+            let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+            let body =
+                body.map_err(|error| SendError::Lost(format!("incomplete response: {error}")))?.to_bytes();
+            Ok(HttpResponse { status: parts.status.as_u16(), headers: parts.headers, body })
         };
-        let answer = timeout(limit, exchange)
+        let complete = timeout(limit, exchange)
             .await
-            .unwrap_or_else(|_| Err(Trouble::Lost(format!("no answer within {limit:?}"))))?;
+            .unwrap_or_else(|_| Err(SendError::Lost(format!("no response within {limit:?}"))))?;
         self.sender = Some(sender);
-        Ok(answer)
+        Ok(complete)
     }
 
-    /// The connection that there is, if it still stands, else a new one.
-    async fn ready(&mut self, limit: Duration) -> Result<SendRequest<Full<Bytes>>, Trouble> {
+    /// Returns the existing connection if it is still usable, or else a new one.
+    async fn ready(&mut self, limit: Duration) -> Result<SendRequest<Full<Bytes>>, SendError> {
         if let Some(mut sender) = self.sender.take()
             && let Ok(Ok(())) = timeout(limit, sender.ready()).await
         {
@@ -204,7 +204,11 @@ impl Link {
     }
 }
 
-async fn connect(dialer: &Dialer, addr: &str, limit: Duration) -> Result<SendRequest<Full<Bytes>>, Trouble> {
+async fn connect(
+    dialer: &Dialer,
+    addr: &str,
+    limit: Duration,
+) -> Result<SendRequest<Full<Bytes>>, SendError> {
     let connecting = async {
         let stream = dialer.connect(addr, Protocol::Http1).await.map_err(|error| error.to_string())?;
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())
@@ -212,8 +216,8 @@ async fn connect(dialer: &Dialer, addr: &str, limit: Duration) -> Result<SendReq
     let (sender, connection) = timeout(limit, connecting)
         .await
         .unwrap_or_else(|_| Err(format!("no connection within {limit:?}")))
-        .map_err(Trouble::NotSent)?;
-    // Its end shows in the sender.
+        .map_err(SendError::NotSent)?;
+    // Connection errors surface through the sender.
     tokio::spawn(connection);
     Ok(sender)
 }
@@ -221,104 +225,105 @@ async fn connect(dialer: &Dialer, addr: &str, limit: Duration) -> Result<SendReq
 async fn start(
     sender: &mut SendRequest<Full<Bytes>>,
     request: Request<Full<Bytes>>,
-) -> Result<hyper::Response<Incoming>, Trouble> {
+) -> Result<hyper::Response<Incoming>, SendError> {
     sender.try_send_request(request).await.map_err(|mut error| {
-        // A request that is given back did not begin to be written.
+        // If hyper returns the request, none of it was written.
         if error.take_message().is_some() {
-            Trouble::NotSent(error.error().to_string())
+            SendError::NotSent(error.error().to_string())
         } else {
-            Trouble::Lost(error.error().to_string())
+            SendError::Lost(error.error().to_string())
         }
     })
 }
 
-/// Opens an answer that has no end, over a connection of its own.
+/// Opens a streaming response on a dedicated connection.
 ///
 /// # Errors
-/// The answer that came instead.
+/// [`StreamError`] if the node responds with a status other than 200, or does not respond.
 pub async fn stream(
     dialer: &Dialer,
     addr: &str,
-    question: Question,
+    message: HttpRequest,
     limit: Duration,
-) -> Result<Incoming, StreamRefused> {
+) -> Result<Incoming, StreamError> {
     let opening = async {
-        let request = question.request(addr)?;
+        let request = message.into_hyper(addr)?;
         let mut sender = connect(dialer, addr, limit).await?;
         start(&mut sender, request).await
     };
     let opened = timeout(limit, opening).await;
-    let response = opened.unwrap_or_else(|_| Err(Trouble::Lost(format!("no answer within {limit:?}"))))?;
+    let response =
+        opened.unwrap_or_else(|_| Err(SendError::Lost(format!("no response within {limit:?}"))))?;
     if response.status().as_u16() == 200 {
         return Ok(response.into_body());
     }
     let status = response.status().as_u16();
     let headers = response.headers().clone();
-    let body = timeout(limit, Limited::new(response.into_body(), LARGEST).collect()).await;
+    let body = timeout(limit, Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect()).await;
     let body =
         body.map_or_else(|_| Bytes::new(), |body| body.map_or_else(|_| Bytes::new(), Collected::to_bytes));
-    Err(StreamRefused::Told(Answer { status, headers, body }))
+    Err(StreamError::Rejected(HttpResponse { status, headers, body }))
 }
 
-/// Why a stream did not open.
+/// Why a stream could not be opened.
 #[derive(Debug)]
-pub enum StreamRefused {
-    /// The node answered otherwise.
-    Told(Answer),
-    /// It did not answer.
-    Silent(Trouble),
+pub enum StreamError {
+    /// The node responded with a status other than 200.
+    Rejected(HttpResponse),
+    /// The node did not respond.
+    NoResponse(SendError),
 }
 
-impl From<Trouble> for StreamRefused {
-    fn from(trouble: Trouble) -> Self {
-        Self::Silent(trouble)
+impl From<SendError> for StreamError {
+    fn from(error: SendError) -> Self {
+        Self::NoResponse(error)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use kvorum_mock_server::{Scripted, Step};
+    use kvorum_mock_server::{MockServer, Step};
 
     use super::*;
 
     const LIMIT: Duration = Duration::from_millis(300);
 
-    fn question() -> Question {
-        Question::new(Method::PUT, "/v1/kv/a").with_body("x").with("if-match", "\"3\"")
+    fn put_request() -> HttpRequest {
+        HttpRequest::new(Method::PUT, "/v1/kv/a").with_body("x").with_header("if-match", "\"3\"")
     }
 
     #[tokio::test]
-    async fn a_connection_is_kept_and_replaced() {
-        let server = Scripted::steps([
-            Step::reply(200, "one").with("etag", "\"12\""),
+    async fn connection_is_reused_and_reopened() {
+        let server = MockServer::steps([
+            Step::reply(200, "one").with_header("etag", "\"12\""),
             Step::reply(404, r#"{"error":{"code":"not_found"}}"#),
             Step::Close,
             Step::reply(200, "three"),
         ])
         .await;
-        let mut link = Link::new(server.addr(), &Dialer::default());
-        let first = link.send(question(), LIMIT).await.unwrap();
+        let mut connection = HttpConnection::new(server.addr(), &Dialer::default());
+        let first = connection.send(put_request(), LIMIT).await.unwrap();
         assert_eq!((first.status, first.text().as_str(), first.number("etag")), (200, "one", Some(12)));
-        assert_eq!(link.send(question(), LIMIT).await.unwrap().code().as_deref(), Some("not_found"));
-        assert!(matches!(link.send(question(), LIMIT).await, Err(Trouble::Lost(_))));
-        assert_eq!(link.send(question(), LIMIT).await.unwrap().text(), "three");
+        assert_eq!(connection.send(put_request(), LIMIT).await.unwrap().code().as_deref(), Some("not_found"));
+        assert!(matches!(connection.send(put_request(), LIMIT).await, Err(SendError::Lost(_))));
+        assert_eq!(connection.send(put_request(), LIMIT).await.unwrap().text(), "three");
         let seen = server.requests();
         assert_eq!(seen.len(), 4, "nothing is sent twice");
-        assert_eq!(link.connections(), 2, "one was closed");
+        assert_eq!(connection.connections(), 2, "one was closed");
         assert_eq!((seen[0].method.as_str(), seen[0].header("if-match")), ("PUT", Some("\"3\"")));
         assert_eq!((seen[0].target.as_str(), seen[0].body.as_slice()), ("/v1/kv/a", &b"x"[..]));
     }
 
     #[tokio::test]
-    async fn silence_may_have_been_heard_and_a_refused_connection_not() {
-        let server = Scripted::steps([Step::Hang]).await;
+    async fn timeout_is_lost_and_connect_failure_is_not_sent() {
+        let server = MockServer::steps([Step::Hang]).await;
         let addr = server.addr().to_owned();
-        let mut link = Link::new(&addr, &Dialer::default());
-        let silence = link.send(question(), LIMIT).await.unwrap_err();
-        assert_eq!(silence, Trouble::Lost("no answer within 300ms".to_owned()));
+        let mut connection = HttpConnection::new(&addr, &Dialer::default());
+        let timed_out = connection.send(put_request(), LIMIT).await.unwrap_err();
+        assert_eq!(timed_out, SendError::Lost("no response within 300ms".to_owned()));
         let nowhere = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let mut link = Link::new(&nowhere.to_string(), &Dialer::default());
-        let refused = link.send(question(), LIMIT).await.unwrap_err();
-        assert!(matches!(refused, Trouble::NotSent(_)), "{refused:?}");
+        let mut connection = HttpConnection::new(&nowhere.to_string(), &Dialer::default());
+        let error = connection.send(put_request(), LIMIT).await.unwrap_err();
+        assert!(matches!(error, SendError::NotSent(_)), "{error:?}");
     }
 }

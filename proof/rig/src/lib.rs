@@ -1,8 +1,9 @@
-//! The rig that the torture, the simulation, the comparison with etcd and the tests of real nodes share.
+//! Test harness shared by the torture tests, the simulation, the etcd conformance tests and the cluster
+//! tests.
 //!
-//! It has random numbers that a seed repeats ([`dice`]), connections to nodes ([`dial`], [`http`]), links
-//! that can be cut and slowed down ([`links`], [`proxy`]), and the judge of etcd's promises about watches
-//! ([`watch`]). It knows nodes only from outside, and nothing of the run that it is part of.
+//! It provides a seeded RNG ([`dice`]), connections to nodes ([`dial`], [`http`]), network links that can be
+//! partitioned and delayed ([`links`], [`proxy`]), and a checker for etcd's watch guarantees ([`watch`]). It
+//! treats nodes as black boxes, and knows nothing about the test that uses it.
 
 pub mod dial;
 pub mod http;

@@ -1,8 +1,8 @@
-//! The fate of bytes on the way between two nodes, or between clients and a node.
+//! Network faults on the links between two nodes, or between clients and a node.
 //!
-//! A link has a direction. Its effect is the sum of rules that were laid on it; each rule
-//! is lifted by whoever laid it, so that faults may overlap. Nothing here moves bytes: the
-//! proxies do, and ask here.
+//! A link is directed. Its effect is the combination of all rules that apply to it. Each rule is removed by
+//! the fault that added it, so faults can overlap. This module moves no bytes: the proxies do, and consult
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,52 +13,53 @@ use tokio::sync::watch;
 
 use crate::NodeId;
 
-/// The sender or receiver that stands for all clients.
+/// The pseudo node id that represents all clients.
 pub const CLIENTS: NodeId = 0;
 
-/// From whom to whom.
+/// A directed link: sender and receiver.
 pub type Link = (NodeId, NodeId);
 
-/// The effect of a link on its bytes.
+/// What a link does to its traffic.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Effect {
-    /// They are held back, and delivered when that is over.
+    /// Bytes are held back, and delivered when the fault ends.
     pub cut: bool,
-    /// The same for both ways of the connections that the sender has opened; those that the
-    /// receiver has opened go on.
+    /// Like `cut`, but for both directions of the connections that the sender opened. Connections that the
+    /// receiver opened are unaffected.
     pub unreachable: bool,
-    /// New connections of the sender wait until that is over; those that are there go on.
-    pub barred: bool,
-    /// They take so much longer.
+    /// The sender's new connections wait until the fault ends. Existing ones are unaffected.
+    pub blocks_connect: bool,
+    /// Added latency.
     pub delay: Duration,
-    /// They take up to so much longer again.
+    /// Maximum random latency on top of `delay`.
     pub jitter: Duration,
-    /// So many of them pass in a second.
+    /// Bandwidth limit.
     pub bytes_per_second: Option<u64>,
 }
 
 impl Effect {
-    /// Nothing passes.
+    /// Returns an effect that lets nothing through.
     pub fn cut() -> Self {
         Self { cut: true, ..Self::default() }
     }
 
-    /// The sender can't call the receiver, which can call the sender.
+    /// Returns an effect under which the sender cannot reach the receiver, but the receiver can reach the
+    /// sender.
     pub fn unreachable() -> Self {
         Self { unreachable: true, ..Self::default() }
     }
 
-    /// The sender makes no new connection to the receiver.
-    pub fn barred() -> Self {
-        Self { barred: true, ..Self::default() }
+    /// Returns an effect that blocks the sender's new connections to the receiver.
+    pub fn blocks_connect() -> Self {
+        Self { blocks_connect: true, ..Self::default() }
     }
 
-    fn and(self, other: Self) -> Self {
+    fn combine(self, other: Self) -> Self {
         let rates = [self.bytes_per_second, other.bytes_per_second];
         Self {
             cut: self.cut || other.cut,
             unreachable: self.unreachable || other.unreachable,
-            barred: self.barred || other.barred,
+            blocks_connect: self.blocks_connect || other.blocks_connect,
             delay: self.delay + other.delay,
             jitter: self.jitter + other.jitter,
             bytes_per_second: rates.into_iter().flatten().min(),
@@ -66,111 +67,111 @@ impl Effect {
     }
 }
 
-/// Names a rule, to lift it.
+/// Identifies a rule, so that it can be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RuleId(u64);
 
 #[derive(Debug, Default)]
-struct Weather {
+struct NetworkState {
     next_rule: u64,
     rules: BTreeMap<RuleId, (BTreeSet<Link>, Effect)>,
-    /// How often the connections were broken that were opened over a link.
+    /// For each link, how many times the connections opened over it have been reset.
     resets: BTreeMap<Link, u64>,
 }
 
-impl Weather {
+impl NetworkState {
     fn effect(&self, link: Link) -> Effect {
-        let of_link = self.rules.values().filter(|(links, _)| links.contains(&link));
-        of_link.fold(Effect::default(), |sum, (_, effect)| sum.and(*effect))
+        let matching = self.rules.values().filter(|(links, _)| links.contains(&link));
+        matching.fold(Effect::default(), |sum, (_, effect)| sum.combine(*effect))
     }
 }
 
-/// All links of a cluster; clones share them.
+/// All links of a cluster. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct Links {
-    weather: Arc<watch::Sender<Weather>>,
+    state: Arc<watch::Sender<NetworkState>>,
     connections: Arc<AtomicU64>,
 }
 
 impl Links {
-    /// Lays a rule on some links, until it is lifted.
-    pub fn lay(&self, links: impl IntoIterator<Item = Link>, effect: Effect) -> RuleId {
+    /// Applies `effect` to `links` until the rule is removed.
+    pub fn add_rule(&self, links: impl IntoIterator<Item = Link>, effect: Effect) -> RuleId {
         let links = links.into_iter().collect();
         let mut id = RuleId(0);
-        self.weather.send_modify(|weather| {
-            weather.next_rule += 1;
-            id = RuleId(weather.next_rule);
-            weather.rules.insert(id, (links, effect));
+        self.state.send_modify(|state| {
+            state.next_rule += 1;
+            id = RuleId(state.next_rule);
+            state.rules.insert(id, (links, effect));
         });
         id
     }
 
-    /// Lifts a rule; nothing happens if it was lifted before.
-    pub fn lift(&self, rule: RuleId) {
-        self.weather.send_modify(|weather| {
-            weather.rules.remove(&rule);
+    /// Removes a rule. Does nothing if it was already removed.
+    pub fn remove_rule(&self, rule: RuleId) {
+        self.state.send_modify(|state| {
+            state.rules.remove(&rule);
         });
     }
 
-    /// Lifts all rules.
+    /// Removes all rules.
     pub fn heal(&self) {
-        self.weather.send_modify(|weather| weather.rules.clear());
+        self.state.send_modify(|state| state.rules.clear());
     }
 
-    /// Breaks all connections that pass over one of the links, with a reset.
+    /// Resets all connections that use one of `links`, whichever side opened them.
     pub fn reset(&self, links: impl IntoIterator<Item = Link>) {
         self.reset_opened(links.into_iter().flat_map(|(from, to)| [(from, to), (to, from)]));
     }
 
-    /// Breaks only the connections that the sender of one of the links has opened.
+    /// Resets only the connections that were opened by the sender of one of `links`.
     pub fn reset_opened(&self, links: impl IntoIterator<Item = Link>) {
-        self.weather.send_modify(|weather| {
+        self.state.send_modify(|state| {
             for link in links {
-                *weather.resets.entry(link).or_default() += 1;
+                *state.resets.entry(link).or_default() += 1;
             }
         });
     }
 
-    /// The effect of a link now.
+    /// Returns a link's current effect.
     pub fn effect(&self, link: Link) -> Effect {
-        self.weather.borrow().effect(link)
+        self.state.borrow().effect(link)
     }
 
-    /// How many connections came to the proxies so far.
+    /// Returns how many connections the proxies have accepted so far.
     pub fn connections(&self) -> u64 {
         self.connections.load(Ordering::Relaxed)
     }
 
-    /// Counts a connection, and gives it a number.
+    /// Counts a new connection and returns its number.
     pub(crate) fn count_connection(&self) -> u64 {
         self.connections.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Waits until a new connection may be opened over a link.
-    pub(crate) async fn admitted(&self, link: Link) {
-        let admits = |effect: Effect| !(effect.cut || effect.unreachable || effect.barred);
-        self.until(|weather| admits(weather.effect(link))).await;
+    /// Waits until a new connection may be opened over `link`.
+    pub(crate) async fn wait_until_connectable(&self, link: Link) {
+        let admits = |effect: Effect| !(effect.cut || effect.unreachable || effect.blocks_connect);
+        self.wait_until(|state| admits(state.effect(link))).await;
     }
 
-    /// Waits until bytes may pass over a link, on a connection that was opened over `opened`.
-    pub(crate) async fn passable(&self, link: Link, opened: Link) {
-        self.until(|weather| !weather.effect(link).cut && !weather.effect(opened).unreachable).await;
+    /// Waits until bytes may pass over `link`, on a connection that was opened over `opened`.
+    pub(crate) async fn wait_until_passable(&self, link: Link, opened: Link) {
+        self.wait_until(|state| !state.effect(link).cut && !state.effect(opened).unreachable).await;
     }
 
-    /// Waits until the connections that were opened over a link are broken, from this call on.
-    pub(crate) fn broken(&self, opened: Link) -> impl Future<Output = ()> {
-        let resets = move |weather: &Weather| weather.resets.get(&opened).copied();
-        let seen = resets(&self.weather.borrow());
-        self.until(move |weather| resets(weather) != seen)
+    /// Waits for the next reset, after this call, of the connections opened over `opened`.
+    pub(crate) fn wait_for_reset(&self, opened: Link) -> impl Future<Output = ()> {
+        let resets = move |state: &NetworkState| state.resets.get(&opened).copied();
+        let seen = resets(&self.state.borrow());
+        self.wait_until(move |state| resets(state) != seen)
     }
 
-    async fn until(&self, holds: impl FnMut(&Weather) -> bool) {
-        // The sender lives in `self`, so that it can't be closed.
-        let _ = self.weather.subscribe().wait_for(holds).await;
+    async fn wait_until(&self, condition: impl FnMut(&NetworkState) -> bool) {
+        // The sender lives in `self`, so the channel cannot close.
+        let _ = self.state.subscribe().wait_for(condition).await;
     }
 }
 
-/// All links between nodes of one group and of another, both ways.
+/// Returns all links between the two groups of nodes, in both directions.
 pub fn between(some: &[NodeId], others: &[NodeId]) -> Vec<Link> {
     let pairs = some.iter().flat_map(|a| others.iter().map(move |b| (*a, *b)));
     pairs.filter(|(a, b)| a != b).flat_map(|(a, b)| [(a, b), (b, a)]).collect()

@@ -1,14 +1,12 @@
-//! The proxy before each port of a node, which lets bytes pass as the links say.
+//! TCP proxy in front of each node port, which forwards bytes subject to the link faults.
 //!
-//! A connection belongs to one sender for good (nodes keep connections by target): to the node
-//! from whose own address it comes, which the torture's library sees to; without that library,
-//! to the one that its handshake or its first request names; else to the clients. Bytes from
-//! the sender obey the link sender → target, and bytes back the link target → sender.
-//! Bytes on a cut link are held back, as a real partition does, and delivered late, also
-//! when the sender is gone by then.
+//! Each connection is attributed to one sender for its lifetime (nodes keep connections per target). The
+//! sender is the node that owns the source address, which the torture preload library assigns; without that
+//! library, the node named in the TLS handshake or the first request; otherwise the clients. Bytes from the
+//! sender follow the link sender → target, and responses the link target → sender. As in a real partition,
+//! bytes on a cut link are held back and delivered late, even if the sender has gone by then.
 //!
-//! A proxy listens only while its node runs, so that a node that is down refuses
-//! connections through it too.
+//! A proxy listens only while its node runs, so that connecting to a stopped node through it fails too.
 
 #[cfg(test)]
 mod tests;
@@ -27,33 +25,33 @@ use tokio::time::Instant;
 
 use crate::NodeId;
 use crate::links::{CLIENTS, Link, Links};
-use crate::rng::Dice;
+use crate::rng::SeededRng;
 
-/// A head longer than this is no peer's.
+/// Maximum size of the request headers; a peer never sends more.
 const MAX_HEAD_BYTES: usize = 16 << 10;
-/// The first byte of all that speaks TLS.
+/// The first byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
-/// 127.1.0.0: the addresses on loopback from which nodes call, each by its id.
-const NODES: u32 = 0x7f01_0000;
-/// Bytes that are read at once.
-const PIECE_BYTES: usize = 16 << 10;
-/// Pieces that are on their way at once; a sender waits when there are more.
-const PIECES: usize = 64;
-/// How often bytes pass where only so many may pass in a second.
-const TRICKLES_PER_SECOND: u64 = 20;
-/// How long to wait before a port that is taken is tried again.
+/// 127.1.0.0: base of the loopback addresses that nodes connect from, offset by node id.
+const NODE_ADDR_BASE: u32 = 0x7f01_0000;
+/// Maximum bytes per read.
+const CHUNK_BYTES: usize = 16 << 10;
+/// Maximum chunks in flight. Beyond that, the sender gets backpressure.
+const MAX_CHUNKS_IN_FLIGHT: usize = 64;
+/// Writes per second on a link with a bandwidth limit.
+const THROTTLED_WRITES_PER_SECOND: u64 = 20;
+/// Interval between attempts to bind a port that is in use.
 const BIND_RETRY: Duration = Duration::from_millis(10);
 
-/// The callers that use a proxy.
+/// Who connects to a proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Callers {
-    /// Other nodes, which name themselves.
+    /// Other nodes, each identified individually.
     Peers,
-    /// Clients, all of them alike.
+    /// Clients, which are all treated as one sender.
     Clients,
 }
 
-/// The proxy before one port; dropping it breaks all its connections.
+/// The proxy in front of one port. Dropping it closes all its connections.
 #[derive(Debug)]
 pub struct Proxy {
     address: String,
@@ -62,23 +60,23 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Stands before `inner`, a port of `target`, at `address`; it does not listen yet.
+    /// Creates a proxy at `address` for `inner`, a port of node `target`. It does not listen yet.
     ///
     /// # Panics
-    /// Outside of a runtime.
+    /// If called outside a Tokio runtime.
     pub fn new(links: &Links, callers: Callers, target: NodeId, address: String, inner: String) -> Self {
         let (is_open, open) = watch::channel(false);
-        let front = Front { links: links.clone(), callers, target, inner };
-        let task = tokio::spawn(serve(front, address.clone(), open));
+        let forwarder = Forwarder { links: links.clone(), callers, target, inner };
+        let task = tokio::spawn(serve(forwarder, address.clone(), open));
         Self { address, is_open, task }
     }
 
-    /// The address at which it is called.
+    /// Returns the proxy's listen address.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Begins or ceases to listen. Connections that there are go on.
+    /// Starts or stops listening. Existing connections are unaffected.
     pub fn set_open(&self, is_open: bool) {
         self.is_open.send_replace(is_open);
     }
@@ -91,14 +89,14 @@ impl Drop for Proxy {
 }
 
 #[derive(Debug, Clone)]
-struct Front {
+struct Forwarder {
     links: Links,
     callers: Callers,
     target: NodeId,
     inner: String,
 }
 
-async fn serve(front: Front, address: String, mut open: watch::Receiver<bool>) {
+async fn serve(forwarder: Forwarder, address: String, mut open: watch::Receiver<bool>) {
     let mut connections = JoinSet::new();
     while open.wait_for(|open| *open).await.is_ok() {
         let Ok(listener) = TcpListener::bind(&address).await else {
@@ -108,9 +106,9 @@ async fn serve(front: Front, address: String, mut open: watch::Receiver<bool>) {
         loop {
             tokio::select! {
                 accepted = listener.accept() => if let Ok((stream, _)) = accepted {
-                    let front = front.clone();
-                    // A connection that breaks is what proxies are for.
-                    connections.spawn(async move { front.carry(stream).await.unwrap_or(()) });
+                    let forwarder = forwarder.clone();
+                    // Connection errors are expected: causing them is the proxy's job.
+                    connections.spawn(async move { forwarder.forward(stream).await.unwrap_or(()) });
                 },
                 Some(_) = connections.join_next() => {}
                 _ = open.wait_for(|open| !*open) => break,
@@ -119,10 +117,10 @@ async fn serve(front: Front, address: String, mut open: watch::Receiver<bool>) {
     }
 }
 
-impl Front {
-    async fn carry(&self, mut sender: TcpStream) -> io::Result<()> {
-        // Each connection draws delays of its own.
-        let mut dice = Dice::new(self.links.count_connection());
+impl Forwarder {
+    async fn forward(&self, mut sender: TcpStream) -> io::Result<()> {
+        // Each connection gets its own random delays.
+        let mut rng = SeededRng::new(self.links.count_connection());
         sender.set_nodelay(true)?;
         let mut head = BytesMut::new();
         let from = match self.callers {
@@ -139,32 +137,32 @@ impl Front {
                 }
             },
         };
-        let there = (from, self.target);
-        let mut broken = pin!(self.links.broken(there));
+        let outbound = (from, self.target);
+        let mut reset = pin!(self.links.wait_for_reset(outbound));
         tokio::select! {
-            () = self.links.admitted(there) => {}
-            () = &mut broken => return sender.set_zero_linger(),
+            () = self.links.wait_until_connectable(outbound) => {}
+            () = &mut reset => return sender.set_zero_linger(),
         }
         let mut receiver = TcpStream::connect(&self.inner).await?;
         receiver.set_nodelay(true)?;
-        let is_broken = {
+        let was_reset = {
             let (from_sender, to_sender) = sender.split();
             let (from_receiver, to_receiver) = receiver.split();
-            let back = (self.target, from);
-            // Each way ends by itself: what is held back on one is delivered even though
-            // the other is over.
+            let inbound = (self.target, from);
+            // Each direction finishes independently: bytes held back in one are delivered even after the
+            // other has closed.
             let both = async {
                 tokio::join!(
-                    self.pump(head.freeze(), from_sender, to_receiver, (there, there), dice.fork()),
-                    self.pump(Bytes::new(), from_receiver, to_sender, (back, there), dice.fork()),
+                    self.pump(head.freeze(), from_sender, to_receiver, (outbound, outbound), rng.fork()),
+                    self.pump(Bytes::new(), from_receiver, to_sender, (inbound, outbound), rng.fork()),
                 )
             };
             tokio::select! {
                 _ = both => false,
-                () = &mut broken => true,
+                () = &mut reset => true,
             }
         };
-        if is_broken {
+        if was_reset {
             sender.set_zero_linger()?;
             receiver.set_zero_linger()?;
         }
@@ -177,40 +175,40 @@ impl Front {
         from: impl AsyncRead + Unpin,
         to: impl AsyncWrite + Unpin,
         (link, opened): (Link, Link),
-        dice: Dice,
+        rng: SeededRng,
     ) {
-        let (pieces, arriving) = mpsc::channel(PIECES);
-        let taken = self.take(first, from, pieces, link, dice);
-        let ((), written) = tokio::join!(taken, self.give(arriving, to, (link, opened)));
-        // The other way may still go on.
+        let (chunks, queued) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
+        let reading = self.read_chunks(first, from, chunks, link, rng);
+        let ((), written) = tokio::join!(reading, self.write_chunks(queued, to, (link, opened)));
+        // The other direction may still be active.
         written.unwrap_or(());
     }
 
-    /// Reads pieces and notes when each may arrive.
-    async fn take(
+    /// Reads chunks, and queues each with the time at which it may be delivered.
+    async fn read_chunks(
         &self,
         first: Bytes,
         mut from: impl AsyncRead + Unpin,
-        pieces: mpsc::Sender<Piece>,
+        chunks: mpsc::Sender<Chunk>,
         link: Link,
-        mut dice: Dice,
+        mut rng: SeededRng,
     ) {
-        let mut ready = Instant::now();
+        let mut due = Instant::now();
         let mut bytes = first;
         loop {
             if !bytes.is_empty() {
                 let effect = self.links.effect(link);
-                let jitter = effect.jitter.mul_f64(dice.below(1_000) as f64 / 1_000.0);
-                ready = ready.max(Instant::now() + effect.delay + jitter);
-                if pieces.send(Piece { bytes, ready }).await.is_err() {
+                let jitter = effect.jitter.mul_f64(rng.below(1_000) as f64 / 1_000.0);
+                due = due.max(Instant::now() + effect.delay + jitter);
+                if chunks.send(Chunk { bytes, due }).await.is_err() {
                     return;
                 }
             }
-            let mut buffer = BytesMut::with_capacity(PIECE_BYTES);
+            let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
             let read = tokio::select! {
                 read = from.read_buf(&mut buffer) => read,
-                // Nobody takes them any more.
-                () = pieces.closed() => return,
+                // The writer has stopped.
+                () = chunks.closed() => return,
             };
             match read {
                 Ok(0) | Err(_) => return,
@@ -219,59 +217,60 @@ impl Front {
         }
     }
 
-    /// Writes pieces when it is time.
-    async fn give(
+    /// Writes each queued chunk once it is due and the link allows it.
+    async fn write_chunks(
         &self,
-        mut pieces: mpsc::Receiver<Piece>,
+        mut chunks: mpsc::Receiver<Chunk>,
         mut to: impl AsyncWrite + Unpin,
         (link, opened): (Link, Link),
     ) -> io::Result<()> {
-        while let Some(Piece { mut bytes, ready }) = pieces.recv().await {
-            tokio::time::sleep_until(ready).await;
+        while let Some(Chunk { mut bytes, due }) = chunks.recv().await {
+            tokio::time::sleep_until(due).await;
             while !bytes.is_empty() {
-                self.links.passable(link, opened).await;
+                self.links.wait_until_passable(link, opened).await;
                 match self.links.effect(link).bytes_per_second {
                     None => to.write_all(&bytes.split_to(bytes.len())).await?,
                     Some(rate) => {
-                        let count = (rate / TRICKLES_PER_SECOND).max(1) as usize;
+                        let count = (rate / THROTTLED_WRITES_PER_SECOND).max(1) as usize;
                         to.write_all(&bytes.split_to(count.min(bytes.len()))).await?;
-                        tokio::time::sleep(Duration::from_secs(1) / TRICKLES_PER_SECOND as u32).await;
+                        tokio::time::sleep(Duration::from_secs(1) / THROTTLED_WRITES_PER_SECOND as u32).await;
                     }
                 }
             }
         }
-        self.links.passable(link, opened).await;
+        self.links.wait_until_passable(link, opened).await;
         to.shutdown().await
     }
 }
 
-/// The address from which a node calls others.
+/// Returns the source address of a node's outgoing connections.
 pub fn address_of(node: NodeId) -> Ipv4Addr {
-    Ipv4Addr::from(NODES | (node as u32 & 0xffff))
+    Ipv4Addr::from(NODE_ADDR_BASE | (node as u32 & 0xffff))
 }
 
-/// The node that calls from `address`, if one does.
+/// Returns the node that owns the source `address`, if any.
 fn node_at(address: IpAddr) -> Option<NodeId> {
     let IpAddr::V4(address) = address else { return None };
     let address = u32::from(address);
-    (address & !0xffff == NODES).then_some(NodeId::from(address & 0xffff))
+    (address & !0xffff == NODE_ADDR_BASE).then_some(NodeId::from(address & 0xffff))
 }
 
 #[derive(Debug)]
-struct Piece {
+struct Chunk {
     bytes: Bytes,
-    ready: Instant,
+    due: Instant,
 }
 
-/// The sender that a whole request head or first record of TLS names; the clients for someone who is no node.
+/// Returns the sender named in the request headers or the first TLS record, or `CLIENTS` if they name no
+/// node. Returns `None` if `head` is incomplete.
 fn sender_of(head: &[u8]) -> Option<NodeId> {
     let text = String::from_utf8_lossy(head);
     if head.first() == Some(&HANDSHAKE) {
         let [_, _, _, high, low, record @ ..] = head else { return None };
-        // Nodes that have a secret and no certificates open with `node-ID.kvorum`.
+        // Nodes that have a cluster secret and no certificates send `node-ID.kvorum` as the SNI name.
         let named = text.split_once(".kvorum").and_then(|(before, _)| before.rsplit_once("node-"));
-        let is_whole = record.len() >= usize::from(u16::from_be_bytes([*high, *low]));
-        return is_whole.then(|| named.and_then(|(_, id)| id.parse().ok()).unwrap_or(CLIENTS));
+        let is_complete = record.len() >= usize::from(u16::from_be_bytes([*high, *low]));
+        return is_complete.then(|| named.and_then(|(_, id)| id.parse().ok()).unwrap_or(CLIENTS));
     }
     let (head, _) = text.split_once("\r\n\r\n")?;
     let named = head.lines().find_map(|line| {

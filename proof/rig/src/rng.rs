@@ -1,26 +1,29 @@
-//! Random numbers that a seed repeats.
+//! A seeded, reproducible random number generator.
 
 use std::time::Duration;
 
-/// Random numbers from a seed (`SplitMix64`, Steele et al., OOPSLA 2014).
+/// A seeded RNG (`SplitMix64`, Steele et al., OOPSLA 2014).
 #[derive(Debug, Clone)]
-pub struct Dice(u64);
+pub struct SeededRng(u64);
 
-impl Dice {
-    /// The sequence that belongs to `seed`.
+impl SeededRng {
+    /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x2545_f491_4f6c_dd1d))
     }
 
-    /// A sequence of its own for a part of the run, so that what one part draws does
-    /// not depend on how much another one drew.
+    /// Derives an independent generator for one part of a run, so that its numbers do not depend on how many
+    /// another part has consumed.
     #[must_use]
     pub fn fork(&mut self) -> Self {
         Self::new(self.next())
     }
 
-    /// Any number.
-    #[expect(clippy::should_implement_trait, reason = "a sequence without an end is no iterator here")]
+    /// Returns the next random number.
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "the sequence is infinite, and is not used as an iterator"
+    )]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -29,27 +32,27 @@ impl Dice {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`, which must not be 0.
+    /// Returns a number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: usize) -> usize {
         (self.next() % bound as u64) as usize
     }
 
-    /// True if something that happens `percent` times in a hundred happens now.
+    /// Returns `true` with a probability of `percent` percent.
     pub fn chance(&mut self, percent: usize) -> bool {
         self.below(100) < percent
     }
 
-    /// A time of at least `from` and less than `to` milliseconds.
+    /// Returns a duration in the range `from..to` milliseconds.
     pub fn millis(&mut self, from: usize, to: usize) -> Duration {
         Duration::from_millis((from + self.below(to - from)) as u64)
     }
 
-    /// One of `items`.
+    /// Returns a random element of `items`.
     ///
     /// # Panics
-    /// If there is none.
+    /// If `items` is empty.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
-        let place = self.below(items.len());
-        items.get(place).expect("the place is below the length")
+        let index = self.below(items.len());
+        items.get(index).expect("the index is in bounds")
     }
 }

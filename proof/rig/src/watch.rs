@@ -1,42 +1,42 @@
-//! The promises of etcd about watches, judged for one watcher against all that happened.
+//! Checker for etcd's watch guarantees: compares one watcher's stream with the full change history.
 //!
-//! The judge hears what the watcher asked and was told, in that order. It keeps what has been told and
-//! what has been promised, and every contradiction becomes a breach. It needs no server, and knows of a
-//! change only its key, its revision, and whether it equals another one.
+//! The checker is fed the watcher's requests and responses in order. It tracks what the server has delivered
+//! and promised, and records every contradiction as a violation. It needs no server, and uses only a change's
+//! key, revision and equality.
 //!
-//! A *resume point* is a revision after which a client may watch again: the header of a complete event
-//! response, a progress notification, or `created` for a watch without a start revision. Every one is
-//! checked, whether or not the watcher resumed from it.
+//! A *resume point* is a revision after which a client may resume watching: the header of a complete event
+//! response, a progress notification, or `created` for a watch without a start revision. Every resume point
+//! is checked, whether or not the watcher resumed from it.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// A change of one key.
+/// A change to one key.
 pub trait Change: PartialEq + fmt::Debug {
-    /// The key that was changed.
+    /// Returns the changed key.
     fn key(&self) -> &[u8];
 
-    /// The revision of the change.
+    /// Returns the revision of the change.
     fn revision(&self) -> i64;
 }
 
-/// A promise of etcd about watches.
+/// One of etcd's watch guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Promise {
-    /// Events are told in the order of their revisions.
+pub enum Guarantee {
+    /// Events are delivered in revision order.
     Ordered,
-    /// No event is told twice.
+    /// No event is delivered twice.
     Unique,
-    /// No event is left out between two that are told.
+    /// No event is skipped between two delivered events.
     Reliable,
-    /// A revision is told as a whole, in one message.
+    /// All events of a revision are delivered in one response.
     Atomic,
-    /// A watch from a revision begins there, neither earlier nor later.
+    /// A watch with a start revision starts exactly there.
     Resumable,
-    /// Progress comes only after everything up to its revision.
+    /// A progress notification follows all events up to its revision.
     Bookmarkable,
-    /// An event says what happened to a key that is watched. No promise of its own in etcd's words, but
-    /// what all the others are worth.
+    /// An event describes a real change to a watched key. etcd does not list this guarantee, but all the
+    /// others depend on it.
     Faithful,
     /// No event has a revision at or below an earlier resume point.
     Monotonic,
@@ -44,46 +44,46 @@ pub enum Promise {
     Seamless,
 }
 
-/// A promise that was not kept.
+/// A violated guarantee.
 #[derive(Debug)]
-pub struct Breach<'a, C> {
-    /// The promise.
-    pub promise: Promise,
-    /// The change that was told wrongly, or not at all.
+pub struct WatchViolation<'a, C> {
+    /// The guarantee that was violated.
+    pub guarantee: Guarantee,
+    /// The change that was delivered incorrectly or not at all.
     pub change: &'a C,
-    /// The breach, for people.
+    /// Human-readable description.
     pub text: String,
 }
 
-/// The judge of one watcher.
+/// Checks the stream of one watcher.
 #[derive(Debug)]
-pub struct Judge<'a, C> {
-    /// The changes of the watched keys as they should be told, by revision.
-    truth: &'a [&'a C],
-    breaches: Vec<Breach<'a, C>>,
-    /// The revisions and keys that were told.
-    told: BTreeSet<(i64, &'a [u8])>,
-    watch: Watch,
+pub struct WatchChecker<'a, C> {
+    /// The expected events for the watched keys, sorted by revision.
+    expected: &'a [&'a C],
+    violations: Vec<WatchViolation<'a, C>>,
+    /// Revision and key of each delivered event.
+    delivered: BTreeSet<(i64, &'a [u8])>,
+    watch: WatchState,
 }
 
-/// The facts since the watcher asked last.
+/// State of the current watch, since its create request.
 #[derive(Debug, Default)]
-struct Watch {
-    /// The first revision that may be told, once that is known.
+struct WatchState {
+    /// The first revision that may be delivered, once known.
     from: Option<i64>,
-    /// True if the watcher has named that revision.
+    /// Whether the watcher specified that start revision.
     resumes: bool,
-    /// The first revision that is not known to be told.
+    /// The first revision not yet known to be delivered.
     next: Option<i64>,
-    /// The revision that was told first.
+    /// The first delivered revision.
     first: Option<i64>,
-    /// The newest revision that was told.
+    /// The highest delivered revision.
     last: Option<i64>,
-    /// The newest revision that ended a message, and so must not go on.
-    whole: Option<i64>,
-    /// The newest revision that progress named.
+    /// The highest revision that ended a response; no more of its events may follow.
+    completed: Option<i64>,
+    /// The highest revision in a progress notification.
     bookmark: Option<i64>,
-    /// The resume point that came last.
+    /// The most recent resume point.
     resume_point: Option<i64>,
     /// The highest resume point, including those of the streams that this one resumes.
     high_water: Option<i64>,
@@ -91,25 +91,26 @@ struct Watch {
     passed: Option<i64>,
 }
 
-impl<'a, C: Change> Judge<'a, C> {
-    /// A judge who knows `truth`: all changes of the watched keys as they should be told, by revision.
-    pub fn new(truth: &'a [&'a C]) -> Self {
-        Self { truth, breaches: Vec::new(), told: BTreeSet::new(), watch: Watch::default() }
+impl<'a, C: Change> WatchChecker<'a, C> {
+    /// Creates a checker. `expected` holds all changes to the watched keys, sorted by revision.
+    pub fn new(expected: &'a [&'a C]) -> Self {
+        Self { expected, violations: Vec::new(), delivered: BTreeSet::new(), watch: WatchState::default() }
     }
 
-    /// The watcher asks for all from a revision on, or for all that comes. From there on it may be told
-    /// again what it was told before, unless it resumes from its last resume point.
+    /// Records a new watch, from revision `from` or for future events only. Events from there on may be
+    /// delivered again, unless the watch resumes from its last resume point.
     pub fn opened(&mut self, from: Option<i64>) {
-        self.told.split_off(&(from.unwrap_or(i64::MIN), &[][..]));
+        self.delivered.split_off(&(from.unwrap_or(i64::MIN), &[][..]));
         let after = from.map(|from| from - 1);
-        let Watch { resume_point, high_water, passed, .. } = self.watch;
-        self.watch = Watch { from, resumes: from.is_some(), next: from, passed: after, ..Watch::default() };
+        let WatchState { resume_point, high_water, passed, .. } = self.watch;
+        self.watch =
+            WatchState { from, resumes: from.is_some(), next: from, passed: after, ..WatchState::default() };
         if after.is_some() && after == resume_point {
-            self.watch = Watch { resume_point, high_water, passed, ..self.watch };
+            self.watch = WatchState { resume_point, high_water, passed, ..self.watch };
         }
     }
 
-    /// The server says at which revision it is as the watch begins.
+    /// Records the `created` response and the server's revision in it.
     pub fn created(&mut self, revision: i64) {
         if self.watch.from.is_none() {
             self.resume_point(revision);
@@ -124,51 +125,58 @@ impl<'a, C: Change> Judge<'a, C> {
             self.event(event);
         }
         let Some(last) = self.watch.last else { return };
-        self.all_told(last, Promise::Reliable);
-        self.watch.whole = Some(last);
+        self.check_delivered(last, Guarantee::Reliable);
+        self.watch.completed = Some(last);
         self.resume_point(revision);
     }
 
-    /// The server says that it has told everything up to a revision.
+    /// Records a progress notification: the server claims to have sent everything up to `revision`.
     pub fn progress(&mut self, revision: i64) {
-        self.all_told(revision, Promise::Bookmarkable);
+        self.check_delivered(revision, Guarantee::Bookmarkable);
         self.watch.bookmark = self.watch.bookmark.max(Some(revision));
         self.resume_point(revision);
     }
 
-    /// The first revision that is not known to be told; `None` if the watcher asked for what comes and
-    /// nothing came yet.
-    pub fn awaited(&self) -> Option<i64> {
+    /// Returns the first revision not yet known to be delivered, or `None` if the watch has no start revision
+    /// and nothing has arrived yet.
+    pub fn next_revision(&self) -> Option<i64> {
         self.watch.next
     }
 
-    /// The promises that were broken, if everything through `until` had to be told in the end.
-    pub fn finish(mut self, until: Option<i64>) -> Vec<Breach<'a, C>> {
+    /// Returns all violations. Events up to and including `until` must have been delivered by now.
+    pub fn finish(mut self, until: Option<i64>) -> Vec<WatchViolation<'a, C>> {
         if let Some(until) = until {
-            self.all_told(until, Promise::Reliable);
+            self.check_delivered(until, Guarantee::Reliable);
         }
-        self.breaches
+        self.violations
     }
 
-    fn broken(&mut self, promise: Promise, change: &'a C, how: &str) {
-        let text = format!("{} at revision {} {how}", change.key().escape_ascii(), change.revision());
-        self.breaches.push(Breach { promise, change, text });
+    fn record_violation(&mut self, guarantee: Guarantee, change: &'a C, detail: &str) {
+        let text = format!("{} at revision {} {detail}", change.key().escape_ascii(), change.revision());
+        self.violations.push(WatchViolation { guarantee, change, text });
     }
 
     /// Checks what a client would miss or repeat if it resumed after `revision`.
     fn resume_point(&mut self, revision: i64) {
-        let Watch { first, last, high_water, passed, .. } = self.watch;
-        // A watch whose start is unknown owes everything from its first event on.
+        let WatchState { first, last, high_water, passed, .. } = self.watch;
+        // A watch with an unknown start must deliver everything from its first event on.
         if let Some(checked) = passed.or(first.map(|first| first - 1)) {
-            let due = self.between(checked.saturating_add(1), revision);
-            if let Some(missed) = due.iter().find(|it| !self.told.contains(&(it.revision(), it.key()))) {
-                self.broken(Promise::Seamless, missed, &format!("is lost by resuming after {revision}"));
+            let required = self.between(checked.saturating_add(1), revision);
+            if let Some(missed) =
+                required.iter().find(|it| !self.delivered.contains(&(it.revision(), it.key())))
+            {
+                self.record_violation(
+                    Guarantee::Seamless,
+                    missed,
+                    &format!("is lost by resuming after {revision}"),
+                );
             }
         }
         let passed = passed.max(last).unwrap_or(revision);
         if let Some(old) = self.between(revision.saturating_add(1), passed).first() {
-            let how = format!("is sent on resuming after {revision}, to a client that has passed {passed}");
-            self.broken(Promise::Seamless, old, &how);
+            let detail =
+                format!("is resent on resuming after {revision}, although the client has passed {passed}");
+            self.record_violation(Guarantee::Seamless, old, &detail);
         }
         self.watch.resume_point = Some(revision);
         self.watch.high_water = high_water.max(Some(revision));
@@ -177,74 +185,92 @@ impl<'a, C: Change> Judge<'a, C> {
 
     fn event(&mut self, event: &'a C) {
         let at = event.revision();
-        let Watch { from, last, whole, bookmark, high_water, .. } = self.watch;
+        let WatchState { from, last, completed, bookmark, high_water, .. } = self.watch;
         if let Some(point) = high_water.filter(|point| at <= *point) {
-            self.broken(Promise::Monotonic, event, &format!("is sent after resume point {point}"));
+            self.record_violation(
+                Guarantee::Monotonic,
+                event,
+                &format!("is sent after resume point {point}"),
+            );
         }
         if let Some(from) = from.filter(|from| at < *from) {
-            self.broken(Promise::Resumable, event, &format!("is told to a watch from {from} on"));
+            self.record_violation(
+                Guarantee::Resumable,
+                event,
+                &format!("is delivered to a watch that starts at {from}"),
+            );
         }
-        if !self.told.insert((at, event.key())) {
-            return self.broken(Promise::Unique, event, "is told again");
+        if !self.delivered.insert((at, event.key())) {
+            return self.record_violation(Guarantee::Unique, event, "is delivered twice");
         }
         if let Some(last) = last.filter(|last| at < *last) {
-            self.broken(Promise::Ordered, event, &format!("is told after revision {last}"));
-        } else if Some(at) <= whole {
-            self.broken(Promise::Atomic, event, "is told in a later message than others of that revision");
+            self.record_violation(Guarantee::Ordered, event, &format!("is delivered after revision {last}"));
+        } else if Some(at) <= completed {
+            self.record_violation(
+                Guarantee::Atomic,
+                event,
+                "is delivered in a later response than other events of that revision",
+            );
         }
         if let Some(bookmark) = bookmark.filter(|bookmark| at <= *bookmark) {
-            self.broken(Promise::Bookmarkable, event, &format!("is told after progress to {bookmark}"));
+            self.record_violation(
+                Guarantee::Bookmarkable,
+                event,
+                &format!("is delivered after a progress notification for {bookmark}"),
+            );
         }
-        let happened = self.between(at, at);
-        if !happened.contains(&event) {
-            let how = match happened.iter().find(|change| change.key() == event.key()) {
-                Some(change) => format!("is told as {event:?}, and was {change:?}"),
-                None => "is told, and is no change of a watched key".to_owned(),
+        let actual = self.between(at, at);
+        if !actual.contains(&event) {
+            let detail = match actual.iter().find(|change| change.key() == event.key()) {
+                Some(change) => format!("is delivered as {event:?}, expected {change:?}"),
+                None => "is delivered, but is not a change to a watched key".to_owned(),
             };
-            self.broken(Promise::Faithful, event, &how);
+            self.record_violation(Guarantee::Faithful, event, &detail);
         }
         self.watch.next.get_or_insert(at);
         self.watch.first.get_or_insert(at);
         self.watch.last = last.max(Some(at));
     }
 
-    /// Finds what was left out up to a revision: of changes in a row that break one promise, the first.
-    fn all_told(&mut self, revision: i64, promise: Promise) {
-        let due = self.watch.next.map(|next| self.between(next, revision)).unwrap_or_default();
-        let mut missing: Vec<_> = due
+    /// Checks for missing events up to `revision`. Of consecutive events that violate the same guarantee,
+    /// only the first is reported.
+    fn check_delivered(&mut self, revision: i64, guarantee: Guarantee) {
+        let required = self.watch.next.map(|next| self.between(next, revision)).unwrap_or_default();
+        let mut missing: Vec<_> = required
             .iter()
-            .filter(|change| !self.told.contains(&(change.revision(), change.key())))
-            .map(|change| (self.broken_by_gap(change.revision(), promise), *change))
+            .filter(|change| !self.delivered.contains(&(change.revision(), change.key())))
+            .map(|change| (self.violated_by_gap(change.revision(), guarantee), *change))
             .collect();
         let count = missing.len();
-        missing.dedup_by_key(|(promise, _)| *promise);
-        for (promise, change) in missing {
-            self.broken(
-                promise,
+        missing.dedup_by_key(|(guarantee, _)| *guarantee);
+        for (guarantee, change) in missing {
+            self.record_violation(
+                guarantee,
                 change,
-                &format!("is left out, as one of {count} through revision {revision}"),
+                &format!("is missing (one of {count} up to revision {revision})"),
             );
         }
         self.watch.next = self.watch.next.max(Some(revision.saturating_add(1)));
     }
 
-    /// The promise that is broken if a change at that revision is missing where `promise` called for it.
-    fn broken_by_gap(&self, at: i64, promise: Promise) -> Promise {
-        if promise != Promise::Reliable {
-            promise
-        } else if self.told.range((at, &[][..])..).next().is_some_and(|(told, _)| *told == at) {
-            Promise::Atomic
+    /// Returns the guarantee violated if an event at revision `at` is missing where `guarantee` required it.
+    fn violated_by_gap(&self, at: i64, guarantee: Guarantee) -> Guarantee {
+        if guarantee != Guarantee::Reliable {
+            guarantee
+        } else if self.delivered.range((at, &[][..])..).next().is_some_and(|(delivered, _)| *delivered == at)
+        {
+            Guarantee::Atomic
         } else if self.watch.resumes && self.watch.first.is_none_or(|first| at < first) {
-            Promise::Resumable
+            Guarantee::Resumable
         } else {
-            Promise::Reliable
+            Guarantee::Reliable
         }
     }
 
-    /// The changes in the revisions from one to another, both included.
+    /// Returns the changes in revisions `from..=to`.
     fn between(&self, from: i64, to: i64) -> &'a [&'a C] {
-        let begin = self.truth.partition_point(|change| change.revision() < from);
-        let end = self.truth.partition_point(|change| change.revision() <= to);
-        self.truth.get(begin..end).unwrap_or_default()
+        let begin = self.expected.partition_point(|change| change.revision() < from);
+        let end = self.expected.partition_point(|change| change.revision() <= to);
+        self.expected.get(begin..end).unwrap_or_default()
     }
 }

@@ -1,4 +1,4 @@
-//! Many seeds: each in a process of its own, a few at a time.
+//! Batch runner: runs many seeds in parallel, each in its own process.
 
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
@@ -12,9 +12,10 @@ const USAGE: &str = "\
 Usage: simulate.sh --seeds N [--from S] [--jobs J] [--canary restore|lie]
        simulate.sh --seed S [--show] [--canary restore|lie]
 
-Runs N seeds, each in a process of its own, or one seed in this one; --show prints
-what happens. A canary makes Kvorum or its disks worse than they are, to see that it
-is found: `restore` lets a restarted leader go on, `lie` lets disks lie about syncs.
+Runs N seeds, each in its own process, or a single seed in this process.
+--show prints the trace.
+--canary injects a bug to verify that it is detected: `restore` lets a restarted leader
+resume its term, `lie` makes disks acknowledge syncs without performing them.
 ";
 
 #[derive(Default)]
@@ -23,7 +24,7 @@ struct Args {
     seed: Option<u64>,
     from: u64,
     jobs: usize,
-    shows: bool,
+    show_trace: bool,
     canary: Option<String>,
 }
 
@@ -38,7 +39,7 @@ fn parse() -> Option<Args> {
             "--from" => args.from = words.next()?.parse().ok()?,
             "--jobs" => args.jobs = words.next()?.parse().ok()?,
             "--canary" => args.canary = Some(words.next()?),
-            "--show" => args.shows = true,
+            "--show" => args.show_trace = true,
             _ => return None,
         }
     }
@@ -60,8 +61,8 @@ pub(crate) fn main() -> ExitCode {
         }
     };
     match (args.seed, args.seeds) {
-        (Some(seed), None) => one(seed, canary, args.shows),
-        (None, Some(seeds)) => many(&args, seeds),
+        (Some(seed), None) => run_one(seed, canary, args.show_trace),
+        (None, Some(seeds)) => run_many(&args, seeds),
         (Some(_), Some(_)) | (None, None) => {
             eprint!("{USAGE}");
             ExitCode::from(2)
@@ -69,9 +70,9 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "what a run or many runs gave is what the program is asked for")]
-fn one(seed: u64, canary: Option<Canary>, shows: bool) -> ExitCode {
-    if shows {
+#[expect(clippy::print_stdout, reason = "run results are the program's output")]
+fn run_one(seed: u64, canary: Option<Canary>, show_trace: bool) -> ExitCode {
+    if show_trace {
         trace::show();
     }
     if let Ok(filter) = std::env::var("RUST_LOG") {
@@ -79,18 +80,18 @@ fn one(seed: u64, canary: Option<Canary>, shows: bool) -> ExitCode {
     }
     match run(seed, canary) {
         Ok(report) => {
-            println!("{}", serde_json::to_string(&report).expect("a report has a JSON form"));
+            println!("{}", serde_json::to_string(&report).expect("a report serializes to JSON"));
             if report.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
         Err(error) => {
-            eprintln!("seed {seed} can't be run: {error}");
+            eprintln!("failed to run seed {seed}: {error}");
             ExitCode::from(3)
         }
     }
 }
 
 #[derive(Default)]
-struct Sum {
+struct Totals {
     runs: u64,
     failing: u64,
     simulated_ms: u64,
@@ -100,68 +101,73 @@ struct Sum {
     failed: u64,
 }
 
-#[expect(clippy::print_stdout, reason = "what a run or many runs gave is what the program is asked for")]
-fn many(args: &Args, seeds: u64) -> ExitCode {
+#[expect(clippy::print_stdout, reason = "run results are the program's output")]
+fn run_many(args: &Args, seeds: u64) -> ExitCode {
     let next = AtomicU64::new(0);
-    let sum = Mutex::new(Sum::default());
-    let begun = std::time::Instant::now();
+    let totals = Mutex::new(Totals::default());
+    let started = std::time::Instant::now();
     std::thread::scope(|scope| {
         for _ in 0..args.jobs {
             scope.spawn(|| {
                 loop {
-                    let place = next.fetch_add(1, Ordering::Relaxed);
-                    if place >= seeds {
+                    let offset = next.fetch_add(1, Ordering::Relaxed);
+                    if offset >= seeds {
                         return;
                     }
-                    let seed = args.from + place;
-                    let result = child(seed, args.canary.as_deref());
-                    note(&mut sum.lock().expect("no thread panics"), seed, args.canary.as_deref(), result);
+                    let seed = args.from + offset;
+                    let result = run_in_child(seed, args.canary.as_deref());
+                    record_result(
+                        &mut totals.lock().expect("no thread panics"),
+                        seed,
+                        args.canary.as_deref(),
+                        result,
+                    );
                 }
             });
         }
     });
-    let sum = sum.into_inner().expect("no thread panics");
-    let took = begun.elapsed();
+    let totals = totals.into_inner().expect("no thread panics");
+    let elapsed = started.elapsed();
     println!(
         "{} seeds from {} in {:.1} s: {} s simulated, {} steps, {} operations acknowledged, {} failed, {} unknown; {} seeds with problems",
-        sum.runs,
+        totals.runs,
         args.from,
-        took.as_secs_f64(),
-        sum.simulated_ms / 1_000,
-        sum.steps,
-        sum.acknowledged,
-        sum.failed,
-        sum.unknown,
-        sum.failing
+        elapsed.as_secs_f64(),
+        totals.simulated_ms / 1_000,
+        totals.steps,
+        totals.acknowledged,
+        totals.failed,
+        totals.unknown,
+        totals.failing
     );
-    if sum.failing == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if totals.failing == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Adds what came out of a run, and says so if that is bad.
-#[expect(clippy::print_stdout, reason = "what a run or many runs gave is what the program is asked for")]
-fn note(sum: &mut Sum, seed: u64, canary: Option<&str>, result: Result<Report, String>) {
-    sum.runs += 1;
+/// Adds a run's result to the totals, and prints its first problem, if any.
+#[expect(clippy::print_stdout, reason = "run results are the program's output")]
+fn record_result(totals: &mut Totals, seed: u64, canary: Option<&str>, result: Result<Report, String>) {
+    totals.runs += 1;
     let problem = match result {
         Ok(report) => {
-            sum.simulated_ms += report.simulated_ms;
-            sum.steps += report.steps;
-            sum.acknowledged += report.acknowledged;
-            sum.unknown += report.unknown;
-            sum.failed += report.failed;
+            totals.simulated_ms += report.simulated_ms;
+            totals.steps += report.steps;
+            totals.acknowledged += report.acknowledged;
+            totals.unknown += report.unknown;
+            totals.failed += report.failed;
             let more = report.problems.len().saturating_sub(1);
             report.problems.first().map(|first| format!("{first} (and {more} more)"))
         }
         Err(problem) => Some(problem),
     };
     if let Some(problem) = problem {
-        sum.failing += 1;
+        totals.failing += 1;
         let canary = canary.map_or_else(String::new, |canary| format!(" --canary {canary}"));
         println!("seed {seed}: {problem}\n  ./simulate.sh --seed {seed}{canary} --show");
     }
 }
 
-/// Runs a seed in a process of its own.
-fn child(seed: u64, canary: Option<&str>) -> Result<Report, String> {
+/// Runs a seed in a child process.
+fn run_in_child(seed: u64, canary: Option<&str>) -> Result<Report, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new(program);
     command.args(["--seed", &seed.to_string()]);
@@ -169,14 +175,17 @@ fn child(seed: u64, canary: Option<&str>) -> Result<Report, String> {
         command.args(["--canary", canary]);
     }
     let output = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
-    let last_words = String::from_utf8_lossy(&output.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     match serde_json::from_slice::<Report>(&output.stdout) {
         Ok(mut report) => {
-            if !last_words.is_empty() && !report.problems.is_empty() {
-                report.problems.insert(0, last_words);
+            if !stderr.is_empty() && !report.problems.is_empty() {
+                report.problems.insert(0, stderr);
             }
             Ok(report)
         }
-        Err(error) => Err(format!("it ended with {} ({error}): {last_words}", output.status)),
+        Err(error) => Err(format!(
+            "child process exited with {} and no valid report ({error}): {stderr}",
+            output.status
+        )),
     }
 }

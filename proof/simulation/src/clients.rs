@@ -1,7 +1,6 @@
-//! How clients reach the simulated nodes: by their services, as if over a connection.
+//! Client transport for the simulation: calls each node's service directly, as if over a connection.
 //!
-//! The work of clients and the judgement on it are the torture's: see
-//! `kvorum_torture::workload`.
+//! The workloads and checkers are those of the torture test; see `kvorum_torture::workload`.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,15 +8,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum::NodeId;
-use kvorum::auth::{AccessChange, AccessRefusal, Grant, Right};
+use kvorum::auth::{AuthChange, AuthError, Permission, PermissionType};
 use kvorum::command::{self, Command, Op, OpOutcome, OutcomeResult, PutOp, Relation, Target, TxnOutcome};
 use kvorum::error::Error;
 use kvorum::keyspace::{KeyRange, KeyValue, RangeRequest};
 use kvorum::service::{Caller, Consistency, Credentials, Service};
 use kvorum::watch::{WatchEvent, WatchMessage, WatchRequest};
-use kvorum_torture::history::{Call, Compare, Outcome, Record, Step, StepResult, Way};
-use kvorum_torture::rng::Dice;
-use kvorum_torture::workload::{Change, Changed, Endpoint, Granted, Host, Renewal, Wire};
+use kvorum_torture::history::{ClientApi, ClientRequest, Compare, Outcome, Record, Step, StepResult};
+use kvorum_torture::rng::SeededRng;
+use kvorum_torture::workload::{
+    AdminTransport, AuthChangeOutcome, ClientTransport, Endpoint, GrantedLease, RbacChange, Renewal,
+};
 
 use tokio::sync::mpsc;
 
@@ -25,76 +26,79 @@ use crate::cluster::Cluster;
 use crate::trace;
 use crate::users::User;
 
-/// How long a client waits that is patient: longer than a node takes.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Default client timeout, longer than any node's request timeout.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One client's way to all nodes.
-pub(crate) struct Direct {
+/// One client's transport to all nodes.
+pub(crate) struct DirectClient {
     cluster: Rc<Cluster>,
     user: User,
-    /// Of its last login.
+    /// Auth token from the last login.
     token: Option<String>,
 }
 
-/// How often a write under an idempotency key is made at most.
-const ATTEMPTS: usize = 3;
+/// Maximum attempts for a write with an idempotency key.
+const MAX_ATTEMPTS: usize = 3;
 
-/// The form of a request, where several mean the same.
+/// Selects among equivalent encodings of a request.
 #[derive(Debug, Clone, Copy)]
-struct Form {
-    /// A single step goes by the call of its own.
+struct RequestShape {
+    /// Send a single step as a put, delete or range request instead of a transaction.
     is_plain: bool,
-    /// A key is read as a range that has no other.
+    /// Read a key as a range that contains only that key.
     is_range: bool,
-    /// A transaction lies inside another one.
+    /// Nest the transaction in another one.
     is_nested: bool,
 }
 
-impl Form {
-    fn draw(dice: &mut Dice) -> Self {
-        Self { is_plain: dice.chance(50), is_range: dice.chance(20), is_nested: dice.chance(20) }
+impl RequestShape {
+    fn random(rng: &mut SeededRng) -> Self {
+        Self { is_plain: rng.chance(50), is_range: rng.chance(20), is_nested: rng.chance(20) }
     }
 }
 
-/// The answer to a call.
-type Told = Result<(i64, bool, Vec<StepResult>), Error>;
+/// A transaction's revision, whether its compares succeeded, and its step results.
+type TxnResult = Result<(i64, bool, Vec<StepResult>), Error>;
 
-/// The answer to a question.
-enum Heard<T> {
-    /// Nobody was there to be asked.
-    Nobody,
-    /// The node answered.
-    Answer(T),
-    /// It was asked, and there was no answer.
-    Nothing(String),
+/// The transport-level result of a request.
+enum Delivery<T> {
+    /// The node is down, so the request was not sent.
+    NodeDown,
+    /// The node responded.
+    Response(T),
+    /// The request was sent, but no response arrived.
+    NoResponse(String),
 }
 
-impl Direct {
+impl DirectClient {
     pub(crate) fn new(cluster: Rc<Cluster>, user: User) -> Self {
         Self { cluster, user, token: None }
     }
 
-    /// The credentials of the next call: a password, or the token of a login.
-    async fn credentials(&mut self, node: NodeId, dice: &mut Dice) -> Credentials {
-        if !self.cluster.has_users || self.user == User::Operator {
+    /// Returns the credentials for the next request: a password or an auth token.
+    async fn credentials(&mut self, node: NodeId, rng: &mut SeededRng) -> Credentials {
+        if !self.cluster.auth_enabled || self.user == User::Operator {
             return self.cluster.operator();
         }
         let name = self.user.name();
-        if self.token.is_none() && dice.chance(30) {
+        if self.token.is_none() && rng.chance(30) {
             let logging_in =
                 move |service: Arc<Service>| async move { service.log_in(name, name, None).await };
-            let heard = self.reach(node, dice, logging_in).await;
-            trace::note(|| format!("{name} logs in at {node}: {}", matches!(heard, Heard::Answer(Ok(_)))));
-            match heard {
-                Heard::Answer(Ok(token)) => self.token = Some(token),
-                Heard::Answer(Err(Error::Access(refusal))) => {
-                    self.cluster.problem(format!("{name} can't log in at node {node}: {refusal}"));
+            let delivery = self.spawn_on_node(node, rng, logging_in).await;
+            trace::record(|| {
+                format!("{name} logs in at {node}: {}", matches!(delivery, Delivery::Response(Ok(_))))
+            });
+            match delivery {
+                Delivery::Response(Ok(token)) => self.token = Some(token),
+                Delivery::Response(Err(Error::Access(auth_error))) => {
+                    self.cluster
+                        .report_problem(format!("{name} failed to log in at node {node}: {auth_error}"));
                 }
-                Heard::Answer(Err(_)) | Heard::Nobody | Heard::Nothing(_) => {}
+                Delivery::Response(Err(_)) | Delivery::NodeDown | Delivery::NoResponse(_) => {}
             }
         }
         match &self.token {
-            Some(token) if dice.chance(80) => {
+            Some(token) if rng.chance(80) => {
                 Credentials { token: Some(token.clone()), ..Credentials::default() }
             }
             Some(_) | None => {
@@ -103,140 +107,150 @@ impl Direct {
         }
     }
 
-    /// Asks a node as the client's user.
-    async fn ask<T, F>(
+    /// Sends a request to a node as the client's user.
+    async fn send<T, F>(
         &mut self,
         node: NodeId,
-        dice: &mut Dice,
+        rng: &mut SeededRng,
         work: impl FnOnce(Caller) -> F + Send + 'static,
-    ) -> Heard<T>
+    ) -> Delivery<T>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let credentials = self.credentials(node, dice).await;
-        self.reach(node, dice, move |service| work(service.caller(credentials))).await
+        let credentials = self.credentials(node, rng).await;
+        self.spawn_on_node(node, rng, move |service| work(service.caller(credentials))).await
     }
 
-    /// Asks a node as one of its tasks, which ends with it.
-    async fn reach<T, F>(
+    /// Runs a request as a task of the node, so that it dies with the node.
+    async fn spawn_on_node<T, F>(
         &self,
         node: NodeId,
-        dice: &mut Dice,
+        rng: &mut SeededRng,
         work: impl FnOnce(Arc<Service>) -> F + Send + 'static,
-    ) -> Heard<T>
+    ) -> Delivery<T>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let Some((scope, service)) = self.cluster.service(node) else { return Heard::Nobody };
-        let asking = scope.handle().spawn(work(service));
-        let stop = asking.abort_handle();
-        let patience = if dice.chance(10) { dice.millis(1, 500) } else { PATIENCE };
-        match tokio::time::timeout(patience, asking).await {
-            Ok(Ok(answer)) => Heard::Answer(answer),
-            Ok(Err(gone)) => Heard::Nothing(gone.to_string()),
+        let Some((scope, service)) = self.cluster.service(node) else { return Delivery::NodeDown };
+        let task = scope.handle().spawn(work(service));
+        let stop = task.abort_handle();
+        let timeout = if rng.chance(10) { rng.millis(1, 500) } else { CLIENT_TIMEOUT };
+        match tokio::time::timeout(timeout, task).await {
+            Ok(Ok(response)) => Delivery::Response(response),
+            Ok(Err(error)) => Delivery::NoResponse(error.to_string()),
             Err(_) => {
-                // Some servers notice that their client has gone.
-                if dice.chance(50) {
+                // The server only sometimes notices that the client has disconnected.
+                if rng.chance(50) {
                     stop.abort();
                 }
-                Heard::Nothing("the client gave up".to_owned())
+                Delivery::NoResponse("the client timed out".to_owned())
             }
         }
     }
 
-    /// Makes a call once, at one node.
+    /// Makes one attempt at a request, on one node.
     async fn attempt(
         &mut self,
         node: NodeId,
-        call: &Call,
-        form: Form,
-        token: Option<Bytes>,
-        dice: &mut Dice,
+        request: &ClientRequest,
+        shape: RequestShape,
+        idempotency_key: Option<Bytes>,
+        rng: &mut SeededRng,
     ) -> Outcome {
-        let (asked, named) = (call.clone(), token.clone());
-        let heard = self
-            .ask(node, dice, move |caller| async move {
-                match &asked {
-                    Call::Txn { .. } => {
-                        let done = carry_out(&caller, &asked, form, named).await;
+        let (request_copy, key_copy) = (request.clone(), idempotency_key.clone());
+        let delivery = self
+            .send(node, rng, move |caller| async move {
+                match &request_copy {
+                    ClientRequest::Txn { .. } => {
+                        let done = execute_txn(&caller, &request_copy, shape, key_copy).await;
                         done.map(|(revision, succeeded, results)| Outcome::Done {
                             revision,
                             succeeded,
                             results,
                         })
                     }
-                    Call::SeedWrite { key, value } => seed_write(&caller, key, value.as_deref(), named).await,
-                    Call::SeedRead { key } => seed_read(&caller, key).await,
+                    ClientRequest::BaseWrite { key, value } => {
+                        base_write(&caller, key, value.as_deref(), key_copy).await
+                    }
+                    ClientRequest::BaseRead { key } => base_read(&caller, key).await,
                 }
             })
             .await;
-        let outcome = match heard {
-            Heard::Nobody => Outcome::Failed { reason: "not sent: nobody is there".to_owned() },
-            Heard::Answer(Ok(outcome)) => outcome,
-            Heard::Answer(Err(error)) => {
-                if matches!(error, Error::Access(AccessRefusal::InvalidToken)) {
+        let outcome = match delivery {
+            Delivery::NodeDown => Outcome::Failed { reason: "not sent: the node is down".to_owned() },
+            Delivery::Response(Ok(outcome)) => outcome,
+            Delivery::Response(Err(error)) => {
+                if matches!(error, Error::Access(AuthError::InvalidToken)) {
                     self.token = None;
                 }
-                told(&error)
+                error_outcome(&error)
             }
-            Heard::Nothing(reason) => Outcome::Unknown { reason },
+            Delivery::NoResponse(reason) => Outcome::Unknown { reason },
         };
-        trace::note(|| format!("a client at {node}: {call:?} under {token:?} -> {outcome:?}"));
+        trace::record(|| {
+            format!("a client at {node}: {request:?} with idempotency key {idempotency_key:?} -> {outcome:?}")
+        });
         outcome
     }
 }
 
-impl Wire for Direct {
-    fn choose_way(&mut self, call: &Call, _dice: &mut Dice) -> Way {
-        match call {
-            Call::Txn { .. } => Way::Grpc,
-            Call::SeedWrite { .. } | Call::SeedRead { .. } => Way::Seed,
+impl ClientTransport for DirectClient {
+    fn choose_api(&mut self, request: &ClientRequest, _rng: &mut SeededRng) -> ClientApi {
+        match request {
+            ClientRequest::Txn { .. } => ClientApi::Grpc,
+            ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => ClientApi::Base,
         }
     }
 
-    async fn call(&mut self, _way: Way, endpoint: &Endpoint, call: &Call, dice: &mut Dice) -> Outcome {
+    async fn call(
+        &mut self,
+        _api: ClientApi,
+        endpoint: &Endpoint,
+        request: &ClientRequest,
+        rng: &mut SeededRng,
+    ) -> Outcome {
         let node = endpoint.node;
-        let form = Form::draw(dice);
-        let token =
-            (!call.only_reads() && dice.chance(20)).then(|| Bytes::from(format!("{:016x}", dice.next())));
-        let attempts = if token.is_some() { ATTEMPTS } else { 1 };
-        let mut outcome = self.attempt(node, call, form, token.clone(), dice).await;
+        let shape = RequestShape::random(rng);
+        let idempotency_key =
+            (!request.is_read_only() && rng.chance(20)).then(|| Bytes::from(format!("{:016x}", rng.next())));
+        let attempts = if idempotency_key.is_some() { MAX_ATTEMPTS } else { 1 };
+        let mut outcome = self.attempt(node, request, shape, idempotency_key.clone(), rng).await;
         for _ in 1..attempts {
             if !matches!(outcome, Outcome::Unknown { .. }) {
                 break;
             }
-            let pause = dice.millis(1, 300);
-            tokio::time::sleep(pause).await;
+            let backoff = rng.millis(1, 300);
+            tokio::time::sleep(backoff).await;
             let nodes = self.cluster.all();
-            let node = *dice.pick(&nodes);
-            let told = self.attempt(node, call, form, token.clone(), dice).await;
-            // That this attempt did nothing says nothing of the ones before it.
-            if !matches!(told, Outcome::Failed { .. }) {
-                outcome = told;
+            let node = *rng.pick(&nodes);
+            let retried = self.attempt(node, request, shape, idempotency_key.clone(), rng).await;
+            // A failed retry says nothing about the outcome of earlier attempts.
+            if !matches!(retried, Outcome::Failed { .. }) {
+                outcome = retried;
             }
         }
         outcome
     }
 
-    async fn grant(&mut self, endpoint: &Endpoint, ttl: i64, dice: &mut Dice) -> Option<Granted> {
+    async fn grant(&mut self, endpoint: &Endpoint, ttl: i64, rng: &mut SeededRng) -> Option<GrantedLease> {
         let granting = move |caller: Caller| async move { caller.lease_grant(0, ttl).await };
-        let heard = self.ask(endpoint.node, dice, granting).await;
-        let Heard::Answer(Ok(granted)) = heard else { return None };
-        trace::note(|| format!("a client at {}: {granted:?}", endpoint.node));
-        Some(Granted { id: granted.id, ttl: seconds(granted.ttl)? })
+        let delivery = self.send(endpoint.node, rng, granting).await;
+        let Delivery::Response(Ok(granted)) = delivery else { return None };
+        trace::record(|| format!("a client at {}: {granted:?}", endpoint.node));
+        Some(GrantedLease { id: granted.id, ttl: seconds(granted.ttl)? })
     }
 
-    async fn keep_alive(&mut self, endpoint: &Endpoint, id: i64, dice: &mut Dice) -> Renewal {
+    async fn keep_alive(&mut self, endpoint: &Endpoint, id: i64, rng: &mut SeededRng) -> Renewal {
         let renewing = move |caller: Caller| async move { caller.lease_keep_alive(id).await };
-        let heard = self.ask(endpoint.node, dice, renewing).await;
-        let Heard::Answer(Ok(renewed)) = heard else { return Renewal::Unknown };
-        trace::note(|| format!("a client at {}: lease {id}: {renewed:?}", endpoint.node));
-        seconds(renewed.ttl).map_or(Renewal::Gone, Renewal::Renewed)
+        let delivery = self.send(endpoint.node, rng, renewing).await;
+        let Delivery::Response(Ok(renewed)) = delivery else { return Renewal::Unknown };
+        trace::record(|| format!("a client at {}: lease {id}: {renewed:?}", endpoint.node));
+        seconds(renewed.ttl).map_or(Renewal::NotFound, Renewal::Renewed)
     }
 
-    /// The lock service belongs to the gRPC front, which is not simulated.
+    /// The lock service is part of the gRPC frontend, which is not simulated.
     async fn acquire(&mut self, _endpoint: &Endpoint, _name: &str, _lease: i64) -> Option<String> {
         None
     }
@@ -248,12 +262,12 @@ impl Wire for Direct {
         endpoint: &Endpoint,
         prefix: &str,
         time: Duration,
-        dice: &mut Dice,
-        tell: &mut (dyn FnMut(String) + Send),
+        rng: &mut SeededRng,
+        on_value: &mut (dyn FnMut(String) + Send),
     ) {
-        let credentials = self.credentials(endpoint.node, dice).await;
+        let credentials = self.credentials(endpoint.node, rng).await;
         let Some((scope, service)) = self.cluster.service(endpoint.node) else { return };
-        let request = WatchRequest::of(KeyRange::prefix(prefix.to_owned()));
+        let request = WatchRequest::new(KeyRange::prefix(prefix.to_owned()));
         let (sender, mut receiver) = mpsc::channel(4);
         let watching = scope.handle().spawn(async move {
             let mut watches = service.caller(credentials).watches();
@@ -263,11 +277,11 @@ impl Wire for Direct {
         });
         let _ = tokio::time::timeout(time, async {
             while let Some(message) = receiver.recv().await {
-                trace::note(|| format!("a watcher of {prefix}: {message:?}"));
+                trace::record(|| format!("a watcher of {prefix}: {message:?}"));
                 match message {
                     WatchMessage::Events { events, .. } => {
                         let records = events.iter().filter_map(WatchEvent::record);
-                        records.for_each(|found| tell(record(found).value));
+                        records.for_each(|found| on_value(record(found).value));
                     }
                     WatchMessage::Canceled { .. } | WatchMessage::Closed => return,
                     WatchMessage::Created { .. } | WatchMessage::Progress { .. } => {}
@@ -278,49 +292,58 @@ impl Wire for Direct {
         watching.abort();
     }
 
-    async fn revoke(&mut self, endpoint: &Endpoint, id: i64, dice: &mut Dice) {
+    async fn revoke(&mut self, endpoint: &Endpoint, id: i64, rng: &mut SeededRng) {
         let revoking = move |caller: Caller| async move { caller.lease_revoke(id).await.is_ok() };
-        if let Heard::Answer(is_revoked) = self.ask(endpoint.node, dice, revoking).await {
-            trace::note(|| format!("a client at {}: lease {id} revoked: {is_revoked}", endpoint.node));
+        if let Delivery::Response(is_revoked) = self.send(endpoint.node, rng, revoking).await {
+            trace::record(|| format!("a client at {}: lease {id} revoked: {is_revoked}", endpoint.node));
         }
     }
 }
 
-impl Host for Direct {
-    async fn change(&mut self, endpoint: &Endpoint, change: &Change, dice: &mut Dice) -> Changed {
-        let wished = access_change(change);
-        let changing = move |caller: Caller| async move { caller.change_access(wished).await };
-        let heard = self.ask(endpoint.node, dice, changing).await;
-        let changed = match &heard {
-            Heard::Nobody => Changed::No,
-            Heard::Answer(Ok(())) => Changed::Yes,
-            // An attempt before this one was carried out.
-            Heard::Answer(Err(Error::Access(
-                AccessRefusal::RoleExists
-                | AccessRefusal::RoleNotFound
-                | AccessRefusal::RoleNotGranted
-                | AccessRefusal::PermissionNotGranted,
-            ))) => Changed::Yes,
-            Heard::Answer(Err(error)) if matches!(told(error), Outcome::Failed { .. }) => Changed::No,
-            Heard::Answer(Err(_)) | Heard::Nothing(_) => Changed::Unknown,
+impl AdminTransport for DirectClient {
+    async fn change(
+        &mut self,
+        endpoint: &Endpoint,
+        change: &RbacChange,
+        rng: &mut SeededRng,
+    ) -> AuthChangeOutcome {
+        let requested = access_change(change);
+        let changing = move |caller: Caller| async move { caller.change_auth(requested).await };
+        let delivery = self.send(endpoint.node, rng, changing).await;
+        let changed = match &delivery {
+            Delivery::NodeDown => AuthChangeOutcome::NotApplied,
+            Delivery::Response(Ok(())) => AuthChangeOutcome::Applied,
+            // An earlier attempt was executed.
+            Delivery::Response(Err(Error::Access(
+                AuthError::RoleExists
+                | AuthError::RoleNotFound
+                | AuthError::RoleNotGranted
+                | AuthError::PermissionNotGranted,
+            ))) => AuthChangeOutcome::Applied,
+            Delivery::Response(Err(error)) if matches!(error_outcome(error), Outcome::Failed { .. }) => {
+                AuthChangeOutcome::NotApplied
+            }
+            Delivery::Response(Err(_)) | Delivery::NoResponse(_) => AuthChangeOutcome::Unknown,
         };
-        trace::note(|| format!("the host at {}: {change:?} -> {changed:?}", endpoint.node));
+        trace::record(|| format!("the admin at {}: {change:?} -> {changed:?}", endpoint.node));
         changed
     }
 }
 
-fn access_change(change: &Change) -> AccessChange {
+fn access_change(change: &RbacChange) -> AuthChange {
     let user = User::Guest.name().to_owned();
     match change.clone() {
-        Change::AddRole(name) => AccessChange::AddRole { name },
-        Change::DeleteRole(name) => AccessChange::DeleteRole { name },
-        Change::GrantKeys(role, prefix) => AccessChange::GrantKeys {
+        RbacChange::AddRole(name) => AuthChange::AddRole { name },
+        RbacChange::DeleteRole(name) => AuthChange::DeleteRole { name },
+        RbacChange::GrantKeys(role, prefix) => AuthChange::GrantKeys {
             role,
-            grant: Grant { keys: KeyRange::prefix(prefix), permission: Right::ReadWrite },
+            grant: Permission { keys: KeyRange::prefix(prefix), permission: PermissionType::ReadWrite },
         },
-        Change::RevokeKeys(role, prefix) => AccessChange::RevokeKeys { role, keys: KeyRange::prefix(prefix) },
-        Change::GrantRole(role) => AccessChange::GrantRole { user, role },
-        Change::RevokeRole(role) => AccessChange::RevokeRole { user, role },
+        RbacChange::RevokeKeys(role, prefix) => {
+            AuthChange::RevokeKeys { role, keys: KeyRange::prefix(prefix) }
+        }
+        RbacChange::GrantRole(role) => AuthChange::GrantRole { user, role },
+        RbacChange::RevokeRole(role) => AuthChange::RevokeRole { user, role },
     }
 }
 
@@ -328,42 +351,42 @@ fn seconds(number: i64) -> Option<Duration> {
     u64::try_from(number).ok().filter(|seconds| *seconds > 0).map(Duration::from_secs)
 }
 
-fn told(error: &Error) -> Outcome {
+fn error_outcome(error: &Error) -> Outcome {
     let reason = match error {
-        Error::Access(refusal) => format!("{}: {refusal}", refusal.code()),
+        Error::Access(auth_error) => format!("{}: {auth_error}", auth_error.code()),
         error => error.to_string(),
     };
-    if matches!(error, Error::Unknown { .. } | Error::AnswerLost { .. }) {
+    if matches!(error, Error::Unknown { .. } | Error::ResponseUnavailable { .. }) {
         Outcome::Unknown { reason }
     } else {
         Outcome::Failed { reason }
     }
 }
 
-fn one(key: &str) -> KeyRange {
+fn single_key(key: &str) -> KeyRange {
     KeyRange::One(Bytes::copy_from_slice(key.as_bytes()))
 }
 
-/// The keys that a read of one names.
-fn read_of(key: &str, form: Form) -> KeyRange {
+/// Returns the key range for reading a single key.
+fn read_range(key: &str, shape: RequestShape) -> KeyRange {
     let key = Bytes::copy_from_slice(key.as_bytes());
-    if !form.is_range {
+    if !shape.is_range {
         return KeyRange::One(key);
     }
     let end = [&key[..], b"\0"].concat().into();
     KeyRange::Between { start: key, end }
 }
 
-fn op(step: &Step, form: Form) -> Op {
+fn op(step: &Step, shape: RequestShape) -> Op {
     match step {
-        Step::Get { key } => Op::Range(RangeRequest::of(read_of(key, form))),
+        Step::Get { key } => Op::Range(RangeRequest::new(read_range(key, shape))),
         Step::Put { key, value, lease } => Op::Put(PutOp {
             key: Bytes::copy_from_slice(key.as_bytes()),
             value: Some(Bytes::copy_from_slice(value.as_bytes())),
             lease: Some(lease.unwrap_or(0)),
             want_previous: false,
         }),
-        Step::Delete { key } => Op::Delete(command::DeleteOp { keys: one(key), want_previous: false }),
+        Step::Delete { key } => Op::Delete(command::DeleteOp { keys: single_key(key), want_previous: false }),
     }
 }
 
@@ -373,10 +396,10 @@ fn compare(compare: &Compare) -> command::Compare {
         Compare::CreateRevision { key, revision } => (key, Target::CreateRevision(*revision)),
         Compare::Value { key, value } => (key, Target::Value(Bytes::copy_from_slice(value.as_bytes()))),
     };
-    command::Compare { keys: one(key), target, relation: Relation::Equal }
+    command::Compare { keys: single_key(key), target, relation: Relation::Equal }
 }
 
-/// A key's record as the history has it.
+/// Converts a record to the history's representation.
 pub(crate) fn record(record: &kvorum::keyspace::Record) -> Record {
     Record {
         value: String::from_utf8_lossy(&record.value).into_owned(),
@@ -387,7 +410,7 @@ pub(crate) fn record(record: &kvorum::keyspace::Record) -> Record {
     }
 }
 
-fn got(items: &[KeyValue]) -> StepResult {
+fn get_result(items: &[KeyValue]) -> StepResult {
     StepResult::Got(items.first().map(|item| record(&item.record)))
 }
 
@@ -395,25 +418,31 @@ fn results(done: &TxnOutcome) -> Vec<StepResult> {
     let result = |response: &OpOutcome| match response {
         OpOutcome::Put { .. } => StepResult::Put,
         OpOutcome::Deleted { count, .. } => StepResult::Deleted(*count as i64),
-        OpOutcome::Range { found, .. } => got(&found.items),
-        OpOutcome::Txn(_) => unreachable!("a transaction lies alone in another one"),
+        OpOutcome::Range { found, .. } => get_result(&found.items),
+        OpOutcome::Txn(_) => unreachable!("a nested transaction is always the only operation of its parent"),
     };
     done.responses.iter().map(result).collect()
 }
 
 fn put(key: &str, value: &str, lease: i64) -> Command {
     let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(value.as_bytes()));
-    Command::of(command::Write::Put { key, value, lease })
+    Command::new(command::Write::Put { key, value, lease })
 }
 
-/// Carries a call out.
-async fn carry_out(caller: &Caller, call: &Call, form: Form, token: Option<Bytes>) -> Told {
-    let Call::Txn { compares, then, otherwise, local } = call else {
-        unreachable!("only transactions are carried out as such")
+/// Executes a transaction request.
+async fn execute_txn(
+    caller: &Caller,
+    request: &ClientRequest,
+    shape: RequestShape,
+    idempotency_key: Option<Bytes>,
+) -> TxnResult {
+    let ClientRequest::Txn { compares, then, otherwise, local } = request else {
+        unreachable!("only called for transactions")
     };
-    let idempotency = token.map(|token| caller.idempotency(token)).transpose()?;
+    let idempotency =
+        idempotency_key.map(|idempotency_key| caller.idempotency(idempotency_key)).transpose()?;
     let consistency = if *local { Consistency::Local } else { Consistency::Linearizable };
-    if form.is_plain && compares.is_empty() {
+    if shape.is_plain && compares.is_empty() {
         match then.as_slice() {
             [Step::Put { key, value, lease }] => {
                 let command = Command { idempotency, ..put(key, value, lease.unwrap_or(0)) };
@@ -424,53 +453,54 @@ async fn carry_out(caller: &Caller, call: &Call, form: Form, token: Option<Bytes
                 let command = Command { idempotency, ..Command::delete(key.clone()) };
                 let outcome = caller.write(command).await?;
                 let OutcomeResult::Deleted { count } = outcome.result else {
-                    return Err(Error::Invalid("a deletion was answered with something else".to_owned()));
+                    return Err(Error::Invalid("unexpected response to a delete".to_owned()));
                 };
                 return Ok((outcome.revision, true, vec![StepResult::Deleted(count as i64)]));
             }
             [Step::Get { key }] => {
                 let (revision, found) =
-                    caller.read(RangeRequest::of(read_of(key, form)), consistency).await?;
-                return Ok((revision, true, vec![got(&found.items)]));
+                    caller.read(RangeRequest::new(read_range(key, shape)), consistency).await?;
+                return Ok((revision, true, vec![get_result(&found.items)]));
             }
             _ => {}
         }
     }
     let txn = command::Txn {
         compares: compares.iter().map(compare).collect(),
-        success: then.iter().map(|step| op(step, form)).collect(),
-        failure: otherwise.iter().map(|step| op(step, form)).collect(),
+        success: then.iter().map(|step| op(step, shape)).collect(),
+        failure: otherwise.iter().map(|step| op(step, shape)).collect(),
     };
-    if !form.is_nested {
+    if !shape.is_nested {
         let (revision, done) = caller.txn(txn, idempotency, consistency).await?;
         return Ok((revision, done.succeeded, results(&done)));
     }
-    let (revision, outer) = caller.txn(command::Txn::of(Op::Txn(txn)), idempotency, consistency).await?;
+    let (revision, outer) = caller.txn(command::Txn::from_op(Op::Txn(txn)), idempotency, consistency).await?;
     match outer.responses.as_slice() {
         [OpOutcome::Txn(done)] => Ok((revision, done.succeeded, results(done))),
-        _ => Err(Error::Invalid("a nested transaction was answered with something else".to_owned())),
+        _ => Err(Error::Invalid("unexpected response to a nested transaction".to_owned())),
     }
 }
 
-/// The request that the seed's `/write` makes to the service.
-async fn seed_write(
+/// Makes the service request behind the base API's `/write`.
+async fn base_write(
     caller: &Caller,
     key: &str,
     value: Option<&str>,
-    token: Option<Bytes>,
+    idempotency_key: Option<Bytes>,
 ) -> Result<Outcome, Error> {
     let command = match value {
         Some(value) => put(key, value, 0),
         None => Command::delete(key.to_owned()),
     };
-    let idempotency = token.map(|token| caller.idempotency(token)).transpose()?;
+    let idempotency =
+        idempotency_key.map(|idempotency_key| caller.idempotency(idempotency_key)).transpose()?;
     let command = Command { idempotency, ..command };
-    caller.write(command).await.map(|_| Outcome::SeedWritten)
+    caller.write(command).await.map(|_| Outcome::BaseWritten)
 }
 
-/// The request that the seed's `/read` makes to it.
-async fn seed_read(caller: &Caller, key: &str) -> Result<Outcome, Error> {
-    let (_, found) = caller.read(RangeRequest::of(one(key)), Consistency::Linearizable).await?;
+/// Makes the service request behind the base API's `/read`.
+async fn base_read(caller: &Caller, key: &str) -> Result<Outcome, Error> {
+    let (_, found) = caller.read(RangeRequest::new(single_key(key)), Consistency::Linearizable).await?;
     let value = found.items.first().map(|item| String::from_utf8_lossy(&item.record.value).into_owned());
-    Ok(Outcome::SeedFound { value: value.unwrap_or_default() })
+    Ok(Outcome::BaseFound { value: value.unwrap_or_default() })
 }

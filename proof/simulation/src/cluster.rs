@@ -1,4 +1,4 @@
-//! The nodes: their folders, their lives, their ends.
+//! The simulated nodes: their data directories, starts, stops and crashes.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use kvorum::NodeId;
 use kvorum::command::FEATURE_LEVEL;
 use kvorum::config::{Config, PeerEncoding};
 use kvorum::node::replica::{Addrs, Replica, start_replica};
-use kvorum::openraft_network::Carrier;
+use kvorum::openraft_network::PeerHttpClient;
 use kvorum::service::{Credentials, Service};
 use kvorum::simulation::Scope;
 use kvorum::store::FatalHook;
@@ -21,17 +21,17 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use rocksdb::disk::Crash;
 use tokio::task::{JoinHandle, yield_now};
 
-use crate::peer::Doors;
+use crate::peer::PeerServices;
 use crate::plan::Plan;
 use crate::{net, trace};
 
-/// The token of whoever operates the nodes.
-const OPERATOR: &str = "operator";
-/// Steps that a node's remains get to be dropped in.
-const DROPPING: usize = 50;
+/// The operator's auth token.
+const OPERATOR_TOKEN: &str = "operator";
+/// Scheduler yields after a crash, to let the node's remaining tasks be dropped.
+const DROP_YIELDS: usize = 50;
 
-/// One life of a node.
-struct Life {
+/// One incarnation of a node, from start to stop or crash.
+struct Incarnation {
     scope: Scope,
     core: Arc<Replica>,
 }
@@ -39,25 +39,25 @@ struct Life {
 /// A node, running or not.
 #[derive(Default)]
 struct Slot {
-    life: Option<Life>,
-    /// True if somebody is about to start or to end it.
-    is_held: bool,
-    /// True if its disk was made to fail in this life.
+    incarnation: Option<Incarnation>,
+    /// Whether a task has claimed the node in order to start or stop it.
+    is_claimed: bool,
+    /// Whether a disk failure was injected into this incarnation.
     may_fail: bool,
 }
 
 /// All nodes of a run.
 pub(crate) struct Cluster {
     root: PathBuf,
-    /// True if nodes require a login.
-    pub(crate) has_users: bool,
+    /// Whether authentication is enabled.
+    pub(crate) auth_enabled: bool,
     configs: BTreeMap<NodeId, Config>,
     slots: RefCell<BTreeMap<NodeId, Slot>>,
-    /// The nodes that run the next release: an operator who stops a node upgrades it.
+    /// The nodes that run the next release. Every graceful stop upgrades the node.
     upgraded: RefCell<BTreeSet<NodeId>>,
-    /// Held while members change or forget.
-    pub(crate) members: tokio::sync::Mutex<()>,
-    /// Things that must not happen and did.
+    /// Held during a membership change or a wipe.
+    pub(crate) membership_lock: tokio::sync::Mutex<()>,
+    /// Invariant violations seen so far.
     problems: RefCell<Vec<String>>,
 }
 
@@ -67,18 +67,18 @@ impl Cluster {
         let slots = configs.keys().map(|id| (*id, Slot::default())).collect();
         Rc::new(Self {
             root: root.to_owned(),
-            has_users: plan.has_users,
+            auth_enabled: plan.auth_enabled,
             configs,
             slots: RefCell::new(slots),
             upgraded: RefCell::default(),
-            members: tokio::sync::Mutex::default(),
+            membership_lock: tokio::sync::Mutex::default(),
             problems: RefCell::default(),
         })
     }
 
-    pub(crate) fn problem(&self, what: String) {
-        trace::note(|| format!("PROBLEM: {what}"));
-        self.problems.borrow_mut().push(what);
+    pub(crate) fn report_problem(&self, message: String) {
+        trace::record(|| format!("PROBLEM: {message}"));
+        self.problems.borrow_mut().push(message);
     }
 
     pub(crate) fn take_problems(&self) -> Vec<String> {
@@ -93,38 +93,42 @@ impl Cluster {
         self.root.join(id.to_string())
     }
 
-    /// The nodes that run.
+    /// Returns the nodes that are running and unclaimed.
     pub(crate) fn running(&self) -> Vec<NodeId> {
         let slots = self.slots.borrow();
-        slots.iter().filter(|(_, slot)| slot.life.is_some() && !slot.is_held).map(|(id, _)| *id).collect()
+        slots
+            .iter()
+            .filter(|(_, slot)| slot.incarnation.is_some() && !slot.is_claimed)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
-    /// A node's service and the life it belongs to.
+    /// Returns a node's service and the task scope of its current incarnation.
     pub(crate) fn service(&self, id: NodeId) -> Option<(Scope, Arc<Service>)> {
         let slots = self.slots.borrow();
-        let life = slots.get(&id)?.life.as_ref()?;
-        Some((life.scope.clone(), life.core.service.clone()))
+        let incarnation = slots.get(&id)?.incarnation.as_ref()?;
+        Some((incarnation.scope.clone(), incarnation.core.service.clone()))
     }
 
     pub(crate) fn core(&self, id: NodeId) -> Option<Arc<Replica>> {
         let slots = self.slots.borrow();
-        Some(Arc::clone(&slots.get(&id)?.life.as_ref()?.core))
+        Some(Arc::clone(&slots.get(&id)?.incarnation.as_ref()?.core))
     }
 
-    /// The credentials of somebody who may do everything.
+    /// Returns credentials with all permissions.
     pub(crate) fn operator(&self) -> Credentials {
-        let token = self.has_users.then(|| OPERATOR.to_owned());
+        let token = self.auth_enabled.then(|| OPERATOR_TOKEN.to_owned());
         Credentials { token, ..Credentials::default() }
     }
 
-    /// The node that leads, as it says itself.
+    /// Returns a node that considers itself the leader.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         self.running()
             .into_iter()
             .find(|id| self.service(*id).is_some_and(|(_, service)| service.is_leader()))
     }
 
-    /// The running nodes that are members, if there is a leader who knows; else all that run.
+    /// Returns the running members according to the leader, or all running nodes if there is no leader.
     pub(crate) fn serving(&self) -> Vec<NodeId> {
         let mut nodes = self.running();
         if let Some(leader) = self.leader().and_then(|leader| self.core(leader)) {
@@ -136,23 +140,23 @@ impl Cluster {
         nodes
     }
 
-    /// Takes a node for oneself, running or not; false if somebody else has it.
-    pub(crate) fn hold(&self, id: NodeId) -> bool {
+    /// Claims a node exclusively, whether or not it is running. Returns false if it is already claimed.
+    pub(crate) fn try_claim(&self, id: NodeId) -> bool {
         let mut slots = self.slots.borrow_mut();
-        slots.get_mut(&id).is_some_and(|slot| !std::mem::replace(&mut slot.is_held, true))
+        slots.get_mut(&id).is_some_and(|slot| !std::mem::replace(&mut slot.is_claimed, true))
     }
 
-    pub(crate) fn let_go(&self, id: NodeId) {
+    pub(crate) fn release(&self, id: NodeId) {
         if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {
-            slot.is_held = false;
+            slot.is_claimed = false;
         }
     }
 
     /// Starts a node that is not running.
     pub(crate) async fn start(&self, id: NodeId) {
         let Some(mut config) = self.configs.get(&id).cloned() else { return };
-        config.feature_level = self.understands(id);
-        trace::note(|| format!("{id} starts"));
+        config.feature_level = self.max_feature_level(id);
+        trace::record(|| format!("{id} starts"));
         let scope = Scope::new(id);
         let addrs = Addrs {
             advertise: net::addr(id),
@@ -162,47 +166,47 @@ impl Cluster {
         let (hook, handle) = (fatal(&scope), scope.handle());
         let starting = scope.handle().spawn(async move {
             let data = DataDir::open(&config.data_dir, config.id).map_err(|error| error.to_string())?;
-            start_replica(&config, Arc::new(data), addrs, Carrier::default(), hook, handle)
+            start_replica(&config, Arc::new(data), addrs, PeerHttpClient::default(), hook, handle)
                 .await
                 .map_err(|error| error.to_string())
         });
         match starting.await {
             Ok(Ok(core)) => {
-                core.service.trust_operator(OPERATOR.to_owned());
-                let doors = Doors { inbound: core.inbound.clone(), service: core.service.clone() };
-                net::join(id, scope.handle(), doors);
-                let life = Life { scope, core: Arc::new(core) };
+                core.service.set_operator_token(OPERATOR_TOKEN.to_owned());
+                let services = PeerServices { inbound: core.inbound.clone(), service: core.service.clone() };
+                net::join(id, scope.handle(), services);
+                let incarnation = Incarnation { scope, core: Arc::new(core) };
                 if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {
-                    slot.life = Some(life);
+                    slot.incarnation = Some(incarnation);
                     slot.may_fail = false;
                 }
             }
             Ok(Err(error)) => {
                 scope.end();
-                self.problem(format!("node {id} does not start: {error}"));
+                self.report_problem(format!("node {id} failed to start: {error}"));
             }
             Err(error) => {
                 scope.end();
-                self.problem(format!("node {id} does not start: {error}"));
+                self.report_problem(format!("node {id} failed to start: {error}"));
             }
         }
     }
 
-    /// Ends a node at once; what it leaves on disk is what `crash` leaves.
+    /// Kills a node immediately. `crash` determines what survives on disk.
     pub(crate) async fn crash(&self, id: NodeId, crash: Crash) {
-        let life = self.slots.borrow_mut().get_mut(&id).and_then(|slot| slot.life.take());
-        let Some(Life { scope, core }) = life else { return };
-        trace::note(|| format!("{id} crashes: {crash:?}"));
+        let incarnation = self.slots.borrow_mut().get_mut(&id).and_then(|slot| slot.incarnation.take());
+        let Some(Incarnation { scope, core }) = incarnation else { return };
+        trace::record(|| format!("{id} crashes: {crash:?}"));
         scope.end();
         rocksdb::disk::crash(&self.dir(id), crash);
         net::leave(id);
         drop(core);
-        for _ in 0..DROPPING {
+        for _ in 0..DROP_YIELDS {
             yield_now().await;
         }
     }
 
-    /// True if the other voters are a majority, as a leader knows them.
+    /// Returns whether `id` is a voter and the other voters form a quorum, according to the leader.
     pub(crate) fn can_spare(&self, id: NodeId) -> bool {
         let Some(leader) = self.leader().and_then(|leader| self.core(leader)) else { return false };
         let metrics = leader.raft.metrics();
@@ -213,56 +217,56 @@ impl Cluster {
         }
     }
 
-    /// Ends a node at once and empties its folder.
+    /// Kills a node and removes its data directory.
     pub(crate) async fn wipe(&self, id: NodeId) {
         self.crash(id, Crash::Machine).await;
         if let Err(error) = std::fs::remove_dir_all(self.dir(id)) {
-            self.problem(format!("the folder of node {id} can't be removed: {error}"));
+            self.report_problem(format!("failed to remove the data directory of node {id}: {error}"));
         }
     }
 
-    /// True if a node that lost its folder has again all that it once confirmed.
-    pub(crate) fn remembers(&self, id: NodeId) -> bool {
+    /// Returns whether a wiped node has regained every entry that it once acknowledged.
+    pub(crate) fn has_caught_up(&self, id: NodeId) -> bool {
         let identity = std::fs::read_to_string(self.dir(id).join("IDENTITY")).unwrap_or_default();
         let identity: serde_json::Value = serde_json::from_str(&identity).unwrap_or_default();
         identity["cluster_id"].is_string() && identity["vote_after"].is_null()
     }
 
-    /// The highest feature level that a node understands.
-    pub(crate) fn understands(&self, id: NodeId) -> u8 {
+    /// Returns the highest feature level that a node supports.
+    pub(crate) fn max_feature_level(&self, id: NodeId) -> u8 {
         FEATURE_LEVEL + u8::from(self.upgraded.borrow().contains(&id))
     }
 
-    /// Stops a node as an operator would.
+    /// Shuts a node down gracefully.
     pub(crate) async fn stop(&self, id: NodeId) {
         let Some(core) = self.core(id) else { return };
         let Some((scope, _)) = self.service(id) else { return };
-        trace::note(|| format!("{id} stops"));
+        trace::record(|| format!("{id} stops"));
         let stopping = scope.handle().spawn(async move {
             let _ = tokio::time::timeout(Duration::from_secs(3), core.members.resign()).await;
             core.inbound.close();
-            core.service.end_watches().await;
+            core.service.cancel_watches().await;
             let _ = core.raft.shutdown().await;
             core.store.flush().and(core.log.close().await).map_err(|error| error.to_string())
         });
         let problem = match tokio::time::timeout(Duration::from_secs(30), stopping).await {
             Ok(Ok(stopped)) => stopped.err().filter(|_| !self.may_fail(id)),
             Ok(Err(error)) => Some(error.to_string()).filter(|_| !scope.is_over()),
-            Err(_) => Some("it takes too long".to_owned()),
+            Err(_) => Some("timed out".to_owned()),
         };
         if let Some(problem) = problem {
-            self.problem(format!("node {id} does not stop well: {problem}"));
+            self.report_problem(format!("node {id} failed to shut down cleanly: {problem}"));
         }
         self.crash(id, Crash::Process).await;
         self.upgraded.borrow_mut().insert(id);
     }
 
-    /// Lets the next sync of a node's disk fail.
+    /// Makes the next sync on a node's disk fail.
     pub(crate) fn fail_next_sync(&self, id: NodeId) {
         if rocksdb::disk::fail_next_sync(&self.dir(id))
             && let Some(slot) = self.slots.borrow_mut().get_mut(&id)
         {
-            trace::note(|| format!("{id} has a disk that fails"));
+            trace::record(|| format!("{id} will fail its next sync"));
             slot.may_fail = true;
         }
     }
@@ -271,39 +275,40 @@ impl Cluster {
         self.slots.borrow().get(&id).is_some_and(|slot| slot.may_fail)
     }
 
-    /// Watches over the nodes, as their process's main function does: one whose log or
-    /// Raft has failed ends, and is started again after a while.
+    /// Supervises the nodes like the server's `main`: a node whose log store or Raft core has failed exits,
+    /// and is restarted after a delay.
     pub(crate) fn supervise(self: &Rc<Self>) -> JoinHandle<()> {
         let this = Rc::clone(self);
         tokio::task::spawn_local(async move {
             loop {
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 for id in this.running() {
-                    // Somebody may have taken it while another one was started.
+                    // Another task may have claimed this node while a previous one was restarting.
                     if !this.running().contains(&id) {
                         continue;
                     }
                     let Some((core, (scope, _))) = this.core(id).zip(this.service(id)) else { continue };
                     let stopped = core.raft.metrics().borrow_watched().running_state.clone().err();
-                    // Once is enough, for it stays so.
-                    let damage = core.integrity.damage().filter(|_| this.problems.borrow().is_empty());
+                    // Report corruption only once, because the condition persists.
+                    let corruption =
+                        core.integrity.corruption().filter(|_| this.problems.borrow().is_empty());
                     drop(core);
-                    if let Some(damage) = damage {
-                        this.problem(format!("node {id} finds data damaged: {damage}"));
+                    if let Some(corruption) = corruption {
+                        this.report_problem(format!("node {id} reports corruption: {corruption}"));
                     }
                     if !scope.is_over() && stopped.is_none() {
                         continue;
                     }
                     if !this.may_fail(id) {
-                        let why =
-                            stopped.map_or_else(|| "its log failed".to_owned(), |fatal| fatal.to_string());
-                        this.problem(format!("node {id} stopped by itself: {why}"));
+                        let reason = stopped
+                            .map_or_else(|| "its log store failed".to_owned(), |fatal| fatal.to_string());
+                        this.report_problem(format!("node {id} stopped unexpectedly: {reason}"));
                     }
-                    if this.hold(id) {
+                    if this.try_claim(id) {
                         this.crash(id, Crash::Machine).await;
                         tokio::time::sleep(Duration::from_millis(500)).await;
                         this.start(id).await;
-                        this.let_go(id);
+                        this.release(id);
                     }
                 }
             }
@@ -311,11 +316,11 @@ impl Cluster {
     }
 }
 
-/// The stand-in for the end of the process in production: nothing of the node runs on.
+/// Returns a hook that stands in for the process exit in production: it ends all tasks of the node.
 fn fatal(scope: &Scope) -> FatalHook {
     let scope = scope.clone();
     Arc::new(move |error| {
-        trace::note(|| format!("the log failed: {error}"));
+        trace::record(|| format!("the log store failed: {error}"));
         scope.end();
     })
 }
@@ -330,10 +335,10 @@ fn config(plan: &Plan, root: &Path, id: NodeId) -> Config {
     config.storage.raft_log_cache_bytes = plan.log_cache;
     config.limits.request_timeout = plan.request_timeout;
     config.raft.learner_catch_up_timeout = Duration::from_secs(10);
-    // The least that there is.
+    // The minimum cost.
     config.security.bcrypt_cost = 4;
     config.raft.snapshot_rate_bytes_per_second = std::num::NonZero::new(plan.snapshot_rate);
-    // No node may take itself for damaged, whatever happens.
+    // Run hash checks often: no fault may make a node consider itself corrupt.
     config.storage.corrupt_check_interval = Some(Duration::from_secs(2));
     config.storage.scrub_interval = None;
     if plan.is_json {

@@ -1,37 +1,31 @@
-//! Runs a whole cluster of Kvorum in one thread, from one seed.
+//! Deterministic simulation: runs a whole Kvorum cluster on one thread, from one seed.
 //!
-//! A run starts three or five nodes and lets clients work on them while machines lose
-//! power, links break and operators interfere. Time is simulated: when nobody has
-//! anything to do it jumps to the next moment at which somebody has, so that a minute
-//! takes some milliseconds. Everything that is left to chance is drawn from the seed, so
-//! a run that fails can be had again, step by step.
+//! A run starts three or five nodes and drives client workloads while machines lose power, links fail and
+//! operators intervene. Time is simulated: when all tasks are idle, the clock jumps to the next timer, so a
+//! minute takes milliseconds. All randomness derives from the seed, so a failing run can be replayed step by
+//! step.
 //!
-//! **Real** is the node: Openraft, the log store with its group commit, the state
-//! machine, snapshots and generations, the MVCC engine, the inbound checks, what peers
-//! send and how it is encoded, the service (proposer, forwarder, read index, leases and
-//! their clock, membership), watches.
+//! **Real:** the node. That is Openraft, the log store with its group commit, the state machine, snapshots
+//! and generations, the MVCC engine, inbound message validation, peer messages and their encoding, the
+//! service (proposer, forwarder, read index, leases and their clock, membership) and watches.
 //!
-//! **Simulated** is what lies below and beside it:
-//! - RocksDB, by a crate with its interface (`rocksdb/`) that keeps in memory what the
-//!   real one would keep, and loses at a crash what the real one may lose: see there.
-//!   Kvorum's own files (identity, `CURRENT`, snapshots) are real ones in memory; they
-//!   are written atomically and lose nothing.
-//! - the network (`net.rs`): connections in place of Kvorum's HTTP client, with delays,
-//!   cuts and breaks, and in place of its server a dispatch that does the same
-//!   (`peer.rs`).
-//! - threads: the log's writer, reclaiming and blocking work are tasks. All tasks of a node
-//!   belong to its present life (`kvorum::simulation::Scope`) and end with it at once.
-//! - clocks and random numbers (`system.rs`).
+//! **Simulated:** everything below and around it.
+//! - RocksDB, by a crate with the same interface (`rocksdb/`) that keeps data in memory and, on a crash,
+//!   loses what RocksDB may lose. Kvorum's own files (identity, `CURRENT`, snapshots) are real files on a
+//!   tmpfs; they are written atomically and lose nothing.
+//! - The network. `net.rs` replaces Kvorum's HTTP client with connections that suffer delays, partitions and
+//!   resets, and `peer.rs` replaces its server with an equivalent dispatcher.
+//! - Threads. The log writer, space reclamation and blocking work run as tasks. All tasks of a node belong to
+//!   its current incarnation (`kvorum::simulation::Scope`) and die with it.
+//! - Clocks and random numbers (`system.rs`).
 //!
-//! The order in which tasks run is Tokio's, shaken by tasks that let others go first as
-//! the seed draws it.
+//! Tasks run in Tokio's order, perturbed by random yields derived from the seed.
 //!
-//! It **can't find** data races and deadlocks of threads, since there are none; what the
-//! HTTP and gRPC fronts do; what RocksDB does wrong; torn or damaged files; what only shows
-//! with much data or many nodes.
+//! The simulation **cannot find** data races or deadlocks between threads (there are none), bugs in the HTTP
+//! and gRPC frontends or in RocksDB, problems with torn or corrupt files, or bugs that need much data or many
+//! nodes.
 //!
-//! Each run is a process of its own (`batch.rs`): what a run leaves in a process would
-//! change the next one.
+//! Each run has its own process (`batch.rs`), because leftover process state would affect the next run.
 
 mod batch;
 mod clients;

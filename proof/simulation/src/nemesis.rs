@@ -1,10 +1,10 @@
-//! Faults: which, when, to whom.
+//! Fault injection: chooses the kind, time and target of each fault.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use kvorum::NodeId;
-use kvorum_torture::rng::Dice;
+use kvorum_torture::rng::SeededRng;
 use rocksdb::disk::Crash;
 use tokio::time::{sleep, timeout};
 
@@ -13,135 +13,140 @@ use crate::plan::{Fault, Plan};
 use crate::watcher::Watcher;
 use crate::{net, system, trace, world};
 
-/// How long an operator waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// Timeout of an operator's request.
+const OPERATOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// One source of faults.
 pub(crate) struct Nemesis {
     pub(crate) cluster: Rc<Cluster>,
     pub(crate) watcher: Rc<Watcher>,
-    pub(crate) dice: Dice,
+    pub(crate) rng: SeededRng,
     pub(crate) plan: Plan,
 }
 
 impl Nemesis {
-    /// Does harm until `until`, on the run's clock.
+    /// Injects faults until the simulated time `until`.
     pub(crate) async fn run(mut self, until: Duration) {
         if self.plan.faults.is_empty() {
             return;
         }
         loop {
-            let calm = self.dice.millis(1, self.plan.calm_ms + 1);
-            sleep(calm).await;
+            let interval = self.rng.millis(1, self.plan.fault_interval_ms + 1);
+            sleep(interval).await;
             if u128::from(system::now()) >= until.as_nanos() {
                 return;
             }
-            let fault = *self.dice.pick(&self.plan.faults);
-            let length = self.dice.millis(1, self.plan.fault_ms + 1);
-            trace::note(|| format!("fault: {fault:?} for {length:?}"));
-            self.strike(fault, length).await;
+            let fault = *self.rng.pick(&self.plan.faults);
+            let duration = self.rng.millis(1, self.plan.fault_ms + 1);
+            trace::record(|| format!("fault: {fault:?} for {duration:?}"));
+            self.inject(fault, duration).await;
         }
     }
 
-    /// A running node, more often than not the leader.
+    /// Picks a running node, with a bias towards the leader.
     fn victim(&mut self) -> Option<NodeId> {
         let running = self.cluster.running();
         if let Some(leader) = self.cluster.leader()
-            && self.dice.chance(50)
+            && self.rng.chance(50)
         {
             return Some(leader);
         }
-        if running.is_empty() { None } else { Some(*self.dice.pick(&running)) }
+        if running.is_empty() { None } else { Some(*self.rng.pick(&running)) }
     }
 
-    async fn strike(&mut self, fault: Fault, length: Duration) {
+    async fn inject(&mut self, fault: Fault, duration: Duration) {
         let Some(victim) = self.victim() else { return };
         match fault {
-            Fault::Kill => self.down(&[victim], Some(Crash::Process), length).await,
-            Fault::PowerLoss => self.down(&[victim], Some(Crash::Machine), length).await,
-            Fault::Stop => self.down(&[victim], None, length).await,
+            Fault::Kill => self.take_down(&[victim], Some(Crash::Process), duration).await,
+            Fault::PowerLoss => self.take_down(&[victim], Some(Crash::Machine), duration).await,
+            Fault::Stop => self.take_down(&[victim], None, duration).await,
             Fault::Blackout => {
                 let all = self.cluster.running();
-                let share = *self.dice.pick(&[50, 100, 100]);
-                let struck: Vec<_> = all.into_iter().filter(|_| self.dice.chance(share)).collect();
-                self.down(&struck, Some(Crash::Machine), length).await;
+                let percent = *self.rng.pick(&[50, 100, 100]);
+                let victims: Vec<_> = all.into_iter().filter(|_| self.rng.chance(percent)).collect();
+                self.take_down(&victims, Some(Crash::Machine), duration).await;
             }
-            Fault::Partition | Fault::OneWay | Fault::SlowLinks => self.links(fault, victim, length).await,
+            Fault::Partition | Fault::OneWay | Fault::SlowLinks => {
+                self.disrupt_links(fault, victim, duration).await
+            }
             Fault::Pause => {
                 let Some((scope, _)) = self.cluster.service(victim) else { return };
                 scope.pause();
-                sleep(length).await;
+                sleep(duration).await;
                 scope.resume();
             }
             Fault::SlowDisk => {
-                let sync = self.dice.millis(10, 400);
+                let sync = self.rng.millis(10, 400);
                 world::slow_disk(victim, sync);
-                sleep(length).await;
+                sleep(duration).await;
                 world::slow_disk(victim, Duration::ZERO);
             }
             Fault::FailedSync => self.cluster.fail_next_sync(victim),
             Fault::Clock => {
-                let off = self.dice.below(2_000_000) as i64 - 1_000_000;
-                world::skew_clock(victim, off * 1_000_000);
+                let skew_ms = self.rng.below(2_000_000) as i64 - 1_000_000;
+                world::skew_clock(victim, skew_ms * 1_000_000);
             }
-            Fault::Snapshot | Fault::Compact | Fault::Transfer => self.manage(fault, victim).await,
-            // The knowledge of a wiped node must be with a majority of the others, and
-            // stay there.
+            Fault::Snapshot | Fault::Compact | Fault::Transfer => self.run_admin_op(fault, victim).await,
+            // The entries that a wiped node acknowledged must remain on a quorum of the others, so membership
+            // must not change during a wipe.
             Fault::Membership => {
                 let cluster = Rc::clone(&self.cluster);
-                if let Ok(_members) = cluster.members.try_lock() {
-                    self.manage(fault, victim).await;
+                if let Ok(_members) = cluster.membership_lock.try_lock() {
+                    self.run_admin_op(fault, victim).await;
                 }
             }
-            Fault::Wipe => self.wipe(victim, length).await,
+            Fault::Wipe => self.wipe(victim, duration).await,
         }
     }
 
-    /// Takes nodes down for a while: as `crash` says, or as an operator does.
-    async fn down(&mut self, nodes: &[NodeId], crash: Option<Crash>, length: Duration) {
-        let held: Vec<_> = nodes.iter().copied().filter(|node| self.cluster.hold(*node)).collect();
-        for node in &held {
+    /// Takes nodes down for a while: by `crash`, or by graceful shutdown if that is `None`.
+    async fn take_down(&mut self, nodes: &[NodeId], crash: Option<Crash>, duration: Duration) {
+        let claimed: Vec<_> = nodes.iter().copied().filter(|node| self.cluster.try_claim(*node)).collect();
+        for node in &claimed {
             match crash {
                 Some(crash) => self.cluster.crash(*node, crash).await,
                 None => self.cluster.stop(*node).await,
             }
         }
-        // Some are back at once, before anybody has noticed.
-        sleep(if self.dice.chance(50) { length } else { Duration::from_millis(1) }).await;
-        for node in held {
+        // Sometimes restart immediately, before the peers have noticed.
+        sleep(if self.rng.chance(50) { duration } else { Duration::from_millis(1) }).await;
+        for node in claimed {
             self.cluster.start(node).await;
-            self.cluster.let_go(node);
+            self.cluster.release(node);
         }
     }
 
-    /// Lets a voter come back with an empty folder, and waits until it remembers.
-    async fn wipe(&mut self, victim: NodeId, length: Duration) {
+    /// Restarts a voter with an empty data directory, and waits for it to catch up.
+    async fn wipe(&mut self, victim: NodeId, duration: Duration) {
         let cluster = Rc::clone(&self.cluster);
-        let Ok(members) = cluster.members.try_lock() else { return };
-        if !cluster.can_spare(victim) || !cluster.hold(victim) {
+        let Ok(members) = cluster.membership_lock.try_lock() else { return };
+        if !cluster.can_spare(victim) || !cluster.try_claim(victim) {
             return;
         }
         cluster.wipe(victim).await;
-        sleep(if self.dice.chance(50) { length } else { Duration::from_millis(1) }).await;
+        sleep(if self.rng.chance(50) { duration } else { Duration::from_millis(1) }).await;
         cluster.start(victim).await;
-        cluster.let_go(victim);
-        let remembers = async {
-            while !cluster.remembers(victim) {
+        cluster.release(victim);
+        let caught_up = async {
+            while !cluster.has_caught_up(victim) {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        if timeout(PATIENCE, remembers).await.is_err() {
-            // Other faults keep it from that: no second one may forget.
-            trace::note(|| format!("{victim} has not caught up"));
+        if timeout(OPERATOR_TIMEOUT, caught_up).await.is_err() {
+            // Other faults prevent it from catching up. Leak the lock so that no second node is wiped.
+            trace::record(|| format!("{victim} has not caught up"));
             std::mem::forget(members);
         }
     }
 
-    async fn links(&mut self, fault: Fault, victim: NodeId, length: Duration) {
+    async fn disrupt_links(&mut self, fault: Fault, victim: NodeId, duration: Duration) {
         let all = self.cluster.all();
-        let alone = self.dice.chance(50);
-        let side: Vec<_> =
-            all.iter().copied().filter(|node| *node == victim || (!alone && self.dice.chance(40))).collect();
+        let victim_only = self.rng.chance(50);
+        let side: Vec<_> = all
+            .iter()
+            .copied()
+            .filter(|node| *node == victim || (!victim_only && self.rng.chance(40)))
+            .collect();
         let mut links: Vec<(NodeId, NodeId)> = Vec::new();
         for one in &side {
             for other in all.iter().filter(|other| !side.contains(other)) {
@@ -150,27 +155,27 @@ impl Nemesis {
             }
         }
         if fault == Fault::OneWay {
-            let outwards = self.dice.chance(50);
+            let outwards = self.rng.chance(50);
             links.retain(|(from, _)| side.contains(from) == outwards);
         }
         if fault == Fault::SlowLinks {
-            net::slow(&links, self.dice.millis(5, 500));
+            net::slow(&links, self.rng.millis(5, 500));
         } else {
             net::cut(&links);
         }
-        sleep(length).await;
-        if fault == Fault::SlowLinks { net::quicken(&links) } else { net::mend(&links) }
+        sleep(duration).await;
+        if fault == Fault::SlowLinks { net::restore_latency(&links) } else { net::heal_links(&links) }
     }
 
-    /// A request of an operator. It may fail, and no promise is broken by that.
-    async fn manage(&mut self, fault: Fault, node: NodeId) {
+    /// Sends an admin request. It may fail without violating any guarantee.
+    async fn run_admin_op(&mut self, fault: Fault, node: NodeId) {
         let Some((scope, service)) = self.cluster.service(node) else { return };
         let seen = self.watcher.seen();
         let nodes = self.cluster.all();
-        let (other, removes) = (*self.dice.pick(&nodes), self.dice.chance(50));
+        let (other, removes) = (*self.rng.pick(&nodes), self.rng.chance(50));
         let operator = service.caller(self.cluster.operator());
-        let asking = scope.handle().spawn(async move {
-            let told = if fault == Fault::Snapshot {
+        let task = scope.handle().spawn(async move {
+            let result = if fault == Fault::Snapshot {
                 operator.build_snapshot().await.map(|_| ())
             } else if fault == Fault::Compact {
                 operator.compact(seen, false).await.map(|_| ())
@@ -184,9 +189,9 @@ impl Nemesis {
                     Err(error) => Err(error),
                 }
             };
-            told.map_err(|error| error.to_string())
+            result.map_err(|error| error.to_string())
         });
-        let told = timeout(PATIENCE, asking).await;
-        trace::note(|| format!("operator at {node}: {fault:?} {other} -> {told:?}"));
+        let result = timeout(OPERATOR_TIMEOUT, task).await;
+        trace::record(|| format!("operator at {node}: {fault:?} {other} -> {result:?}"));
     }
 }

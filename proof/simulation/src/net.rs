@@ -1,11 +1,9 @@
-//! The network: connections whose pieces arrive in order, late, or not at all. The head
-//! of a message, a body that is known as a whole, and its end are one piece, as they are
-//! one packet.
+//! Simulated network: connections whose chunks arrive in order, late, or not at all. The headers, a body of
+//! known length and the end of a message travel together, like a single packet.
 //!
-//! A request is a connection of its own: pieces of its body go to the peer's service
-//! while pieces of the answer come back. A cut link holds pieces back, as TCP does, until
-//! it is whole again or somebody gives up; a broken connection loses what is under way,
-//! and the receiver learns that it broke. Nothing arrives twice.
+//! Each request has its own full-duplex connection: request chunks go to the peer's service while response
+//! chunks come back. A cut link holds chunks back, as TCP does, until it heals or one side gives up. A reset
+//! connection loses the chunks in flight, and the receiver sees the reset. Nothing is delivered twice.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,30 +17,30 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame};
 use hyper::{Request, Response, StatusCode};
 use kvorum::NodeId;
-use kvorum::openraft_network::http_client::Lost;
-use kvorum::openraft_network::transport::{AnswerBody, PeerBody, Purpose};
-use kvorum::service::peers::PeerAnswer;
+use kvorum::openraft_network::http_client::SendError;
+use kvorum::openraft_network::transport::{PeerBody, PeerResponseBody, Purpose};
+use kvorum::service::peers::PeerResponse;
 use kvorum::simulation::{Handle, current_node};
-use kvorum_torture::rng::Dice;
+use kvorum_torture::rng::SeededRng;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::peer::{self, Doors};
+use crate::peer::{self, PeerServices};
 use crate::trace;
 
-/// Pieces on their way on one connection.
-const UNDER_WAY: usize = 16;
-/// How long a connection that nobody answers may take to be made.
+/// Maximum chunks in flight on one connection.
+const MAX_CHUNKS_IN_FLIGHT: usize = 16;
+/// Timeout for connecting to an unreachable peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Net {
-    dice: Dice,
+    rng: SeededRng,
     latency_us: usize,
-    breaks: usize,
-    peers: BTreeMap<NodeId, (Handle, Doors)>,
+    resets_per_10k: usize,
+    peers: BTreeMap<NodeId, (Handle, PeerServices)>,
     cut: BTreeSet<(NodeId, NodeId)>,
     slow: BTreeMap<(NodeId, NodeId), Duration>,
-    /// Changes with the links.
+    /// Notifies waiters when links are cut or healed.
     changes: watch::Sender<u64>,
 }
 
@@ -50,16 +48,16 @@ thread_local! {
     static NET: RefCell<Option<Net>> = const { RefCell::new(None) };
 }
 
-fn with<T>(work: impl FnOnce(&mut Net) -> T) -> T {
-    NET.with_borrow_mut(|net| work(net.as_mut().expect("the network is there while a run is on")))
+fn with_net<T>(work: impl FnOnce(&mut Net) -> T) -> T {
+    NET.with_borrow_mut(|net| work(net.as_mut().expect("the network exists during a run")))
 }
 
-/// Begins a run.
-pub(crate) fn begin(dice: Dice, latency_us: usize, breaks: usize) {
+/// Sets up the network for a run.
+pub(crate) fn begin(rng: SeededRng, latency_us: usize, resets_per_10k: usize) {
     NET.set(Some(Net {
-        dice,
+        rng,
         latency_us,
-        breaks,
+        resets_per_10k,
         peers: BTreeMap::new(),
         cut: BTreeSet::new(),
         slow: BTreeMap::new(),
@@ -67,12 +65,12 @@ pub(crate) fn begin(dice: Dice, latency_us: usize, breaks: usize) {
     }));
 }
 
-/// Ends a run.
+/// Tears down the network.
 pub(crate) fn end() {
     NET.take();
 }
 
-/// The address at which a node is reached.
+/// Returns a node's peer address.
 pub(crate) fn addr(node: NodeId) -> String {
     format!("10.0.0.{node}:7000")
 }
@@ -82,70 +80,70 @@ fn node_at(addr: &str) -> Option<NodeId> {
 }
 
 /// Connects a node.
-pub(crate) fn join(node: NodeId, handle: Handle, doors: Doors) {
-    with(|net| net.peers.insert(node, (handle, doors)));
+pub(crate) fn join(node: NodeId, handle: Handle, services: PeerServices) {
+    with_net(|net| net.peers.insert(node, (handle, services)));
 }
 
 /// Disconnects a node.
 pub(crate) fn leave(node: NodeId) {
-    drop(with(|net| net.peers.remove(&node)));
+    drop(with_net(|net| net.peers.remove(&node)));
 }
 
-/// Cuts the links.
+/// Cuts the given links.
 pub(crate) fn cut(links: &[(NodeId, NodeId)]) {
-    with(|net| {
+    with_net(|net| {
         net.cut.extend(links);
         net.changes.send_modify(|changes| *changes += 1);
     });
 }
 
-/// Makes the links whole.
-pub(crate) fn mend(links: &[(NodeId, NodeId)]) {
-    with(|net| {
+/// Heals the given links.
+pub(crate) fn heal_links(links: &[(NodeId, NodeId)]) {
+    with_net(|net| {
         net.cut.retain(|link| !links.contains(link));
         net.changes.send_modify(|changes| *changes += 1);
     });
 }
 
-/// Makes the links slower by so much.
+/// Adds the latency `by` to the given links.
 pub(crate) fn slow(links: &[(NodeId, NodeId)], by: Duration) {
-    with(|net| net.slow.extend(links.iter().map(|link| (*link, by))));
+    with_net(|net| net.slow.extend(links.iter().map(|link| (*link, by))));
 }
 
-/// Makes the links as fast as others.
-pub(crate) fn quicken(links: &[(NodeId, NodeId)]) {
-    with(|net| net.slow.retain(|link, _| !links.contains(link)));
+/// Removes the extra latency from the given links.
+pub(crate) fn restore_latency(links: &[(NodeId, NodeId)]) {
+    with_net(|net| net.slow.retain(|link, _| !links.contains(link)));
 }
 
-/// Ends all that is wrong with links.
+/// Clears all network faults.
 pub(crate) fn heal() {
-    with(|net| {
+    with_net(|net| {
         net.cut.clear();
         net.slow.clear();
-        net.breaks = 0;
+        net.resets_per_10k = 0;
         net.changes.send_modify(|changes| *changes += 1);
     });
 }
 
-/// How long a piece takes.
+/// Returns a random latency for one chunk.
 fn delay(from: NodeId, to: NodeId) -> Duration {
-    with(|net| {
+    with_net(|net| {
         let slow = net.slow.get(&(from, to)).copied().unwrap_or_default();
-        slow + Duration::from_micros(50 + net.dice.below(net.latency_us) as u64)
+        slow + Duration::from_micros(50 + net.rng.below(net.latency_us) as u64)
     })
 }
 
 fn is_cut(from: NodeId, to: NodeId) -> bool {
-    with(|net| net.cut.contains(&(from, to)))
+    with_net(|net| net.cut.contains(&(from, to)))
 }
 
-fn breaks() -> bool {
-    with(|net| net.breaks > 0 && net.dice.below(10_000) < net.breaks)
+fn should_reset() -> bool {
+    with_net(|net| net.resets_per_10k > 0 && net.rng.below(10_000) < net.resets_per_10k)
 }
 
-/// Waits until the link is whole.
-async fn pass(from: NodeId, to: NodeId) {
-    let mut changes = with(|net| net.changes.subscribe());
+/// Waits until the link is not cut.
+async fn wait_for_link(from: NodeId, to: NodeId) {
+    let mut changes = with_net(|net| net.changes.subscribe());
     while is_cut(from, to) {
         if changes.changed().await.is_err() {
             return;
@@ -153,201 +151,208 @@ async fn pass(from: NodeId, to: NodeId) {
     }
 }
 
-/// A piece of the traffic on a connection.
-enum Piece {
+/// A unit of traffic on a connection, with its arrival time.
+enum Chunk {
     Data(Bytes, Instant),
     End(Instant),
 }
 
-/// One direction of a connection: where its pieces go in.
-struct Wire {
+/// The sending end of one direction of a connection.
+struct ChunkSender {
     from: NodeId,
     to: NodeId,
-    pieces: mpsc::Sender<Piece>,
+    chunks: mpsc::Sender<Chunk>,
     last: Instant,
 }
 
-impl Wire {
-    fn new(from: NodeId, to: NodeId, pieces: mpsc::Sender<Piece>) -> Self {
-        Self { from, to, pieces, last: Instant::now() }
+impl ChunkSender {
+    fn new(from: NodeId, to: NodeId, chunks: mpsc::Sender<Chunk>) -> Self {
+        Self { from, to, chunks, last: Instant::now() }
     }
 
-    /// When a piece that is sent now arrives: never before the one before it.
+    /// Returns the arrival time of a chunk sent now, which is never before that of the previous chunk.
     fn due(&mut self) -> Instant {
         self.last = self.last.max(Instant::now() + delay(self.from, self.to));
         self.last
     }
 
-    /// True if the connection still stands.
+    /// Sends a chunk. Returns false if the connection is broken.
     async fn send(&mut self, data: Bytes) -> bool {
-        if breaks() {
+        if should_reset() {
             return false;
         }
         let due = self.due();
-        self.pieces.send(Piece::Data(data, due)).await.is_ok()
+        self.chunks.send(Chunk::Data(data, due)).await.is_ok()
     }
 
-    /// Sends what travels with the piece before it.
-    async fn send_along(&mut self, data: Bytes) {
-        let _ = self.pieces.send(Piece::Data(data, self.last)).await;
+    /// Sends data in the same packet as the previous chunk.
+    async fn send_in_same_packet(&mut self, data: Bytes) {
+        let _ = self.chunks.send(Chunk::Data(data, self.last)).await;
     }
 
     async fn end(mut self) {
         let due = self.due();
-        let _ = self.pieces.send(Piece::End(due)).await;
+        let _ = self.chunks.send(Chunk::End(due)).await;
     }
 
-    /// Ends with the piece before it.
-    async fn end_along(self) {
-        let _ = self.pieces.send(Piece::End(self.last)).await;
+    /// Ends the stream in the same packet as the previous chunk.
+    async fn end_in_same_packet(self) {
+        let _ = self.chunks.send(Chunk::End(self.last)).await;
     }
 }
 
-/// The next piece of a connection; `None` at its end.
-async fn receive(pieces: &mut mpsc::Receiver<Piece>, from: NodeId, to: NodeId) -> io::Result<Option<Bytes>> {
-    let reset = || io::Error::new(io::ErrorKind::ConnectionReset, "the connection was reset");
-    let Some(piece) = pieces.recv().await else { return Err(reset()) };
-    let (data, due) = match piece {
-        Piece::Data(data, due) => (Some(data), due),
-        Piece::End(due) => (None, due),
+/// Returns the next chunk of a connection, or `None` at the end of the stream.
+async fn receive(chunks: &mut mpsc::Receiver<Chunk>, from: NodeId, to: NodeId) -> io::Result<Option<Bytes>> {
+    let reset = || io::Error::new(io::ErrorKind::ConnectionReset, "connection reset");
+    let Some(chunk) = chunks.recv().await else { return Err(reset()) };
+    let (data, due) = match chunk {
+        Chunk::Data(data, due) => (Some(data), due),
+        Chunk::End(due) => (None, due),
     };
     sleep_until(due).await;
-    pass(from, to).await;
+    wait_for_link(from, to).await;
     Ok(data)
 }
 
-/// Carries a request to the peer that it names, and the answer back.
-pub(crate) fn carry(
+/// Delivers a request to the peer in its URI, and returns the response.
+pub(crate) fn send_request(
     purpose: Purpose,
     request: Request<PeerBody>,
-) -> BoxFuture<'static, Result<Response<AnswerBody>, Lost>> {
+) -> BoxFuture<'static, Result<Response<PeerResponseBody>, SendError>> {
     let from = current_node();
-    let here = Handle::current();
+    let local = Handle::current();
     async move {
         let (head, body) = request.into_parts();
         let to = head.uri.authority().and_then(|addr| node_at(addr.as_str()));
         let Some(to) = to else {
-            let reason = "there is no such host".to_owned();
-            return Err(Lost { is_unseen: true, reason, ..Lost::default() });
+            let reason = "no such host".to_owned();
+            return Err(SendError { not_delivered: true, reason, ..SendError::default() });
         };
-        trace::note(|| format!("{from}>{to} {purpose:?} {}", head.uri.path()));
-        // A connection of the pool, or one that has to be made.
-        let is_new = with(|net| net.dice.chance(30));
+        trace::record(|| format!("{from}>{to} {purpose:?} {}", head.uri.path()));
+        // Either reuse a pooled connection or open a new one.
+        let is_new = with_net(|net| net.rng.chance(30));
         sleep(delay(from, to)).await;
         if is_new && (is_cut(from, to) || is_cut(to, from)) {
             sleep(CONNECT_TIMEOUT).await;
-            return Err(Lost { is_unseen: true, reason: "no answer".to_owned(), ..Lost::default() });
+            return Err(SendError {
+                not_delivered: true,
+                reason: "connect timed out".to_owned(),
+                ..SendError::default()
+            });
         }
-        pass(from, to).await;
-        let Some((there, doors)) = with(|net| net.peers.get(&to).cloned()) else {
+        wait_for_link(from, to).await;
+        let Some((remote, services)) = with_net(|net| net.peers.get(&to).cloned()) else {
             sleep(delay(to, from)).await;
-            pass(to, from).await;
-            // One of the pool was broken by its other end.
+            wait_for_link(to, from).await;
+            // A pooled connection has been closed by the peer.
             let reason = if is_new { "connection refused" } else { "connection reset" };
-            return Err(Lost {
-                is_unseen: is_new,
-                is_refused: is_new,
+            return Err(SendError {
+                not_delivered: is_new,
+                connection_refused: is_new,
                 reason: reason.to_owned(),
-                ..Lost::default()
+                ..SendError::default()
             });
         };
-        let (up, arriving) = mpsc::channel(UNDER_WAY);
-        let (down, mut answered) = mpsc::channel(UNDER_WAY);
-        let (answering, answer) = oneshot::channel();
-        // Dropping the answer drops the connection.
-        let (interest, interested) = oneshot::channel::<()>();
-        here.spawn(upload(Wire::new(from, to, up), body, interested));
-        let arriving = Arriving { pieces: arriving, from, to };
-        there.spawn(serve(doors, head, arriving, answering, Wire::new(to, from, down)));
-        let Ok((status, due)) = answer.await else {
+        let (up, incoming) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
+        let (down, mut response_chunks) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
+        let (status_tx, status_rx) = oneshot::channel();
+        // Dropping the response closes the connection.
+        let (cancel_guard, canceled) = oneshot::channel::<()>();
+        local.spawn(upload(ChunkSender::new(from, to, up), body, canceled));
+        let incoming = IncomingBody { chunks: incoming, from, to };
+        remote.spawn(serve(services, head, incoming, status_tx, ChunkSender::new(to, from, down)));
+        let Ok((status, due)) = status_rx.await else {
             sleep(delay(to, from)).await;
-            return Err(Lost { reason: "connection reset".to_owned(), ..Lost::default() });
+            return Err(SendError { reason: "connection reset".to_owned(), ..SendError::default() });
         };
         sleep_until(due).await;
-        pass(to, from).await;
-        let pieces = stream::unfold(Some((answered_by(&mut answered), interest)), move |state| async move {
-            let (mut pieces, interest) = state?;
-            match receive(&mut pieces, to, from).await {
-                Ok(Some(data)) => Some((Ok(Frame::data(data)), Some((pieces, interest)))),
-                Ok(None) => None,
-                Err(error) => Some((Err(error), None)),
-            }
-        });
-        let mut response = Response::new(StreamBody::new(pieces).boxed_unsync());
+        wait_for_link(to, from).await;
+        let chunks = stream::unfold(
+            Some((take_receiver(&mut response_chunks), cancel_guard)),
+            move |state| async move {
+                let (mut chunks, cancel_guard) = state?;
+                match receive(&mut chunks, to, from).await {
+                    Ok(Some(data)) => Some((Ok(Frame::data(data)), Some((chunks, cancel_guard)))),
+                    Ok(None) => None,
+                    Err(error) => Some((Err(error), None)),
+                }
+            },
+        );
+        let mut response = Response::new(StreamBody::new(chunks).boxed_unsync());
         *response.status_mut() = status;
         Ok(response)
     }
     .boxed()
 }
 
-/// Takes the receiver out of the place where it waited for the head.
-fn answered_by(pieces: &mut mpsc::Receiver<Piece>) -> mpsc::Receiver<Piece> {
-    let (_, nothing) = mpsc::channel(1);
-    std::mem::replace(pieces, nothing)
+/// Moves the receiver out of `chunks` once the response headers have arrived.
+fn take_receiver(chunks: &mut mpsc::Receiver<Chunk>) -> mpsc::Receiver<Chunk> {
+    let (_, placeholder) = mpsc::channel(1);
+    std::mem::replace(chunks, placeholder)
 }
 
-/// Sends the body of a request, as long as somebody wants the answer.
-async fn upload(mut wire: Wire, mut body: PeerBody, interested: oneshot::Receiver<()>) {
-    let is_whole = body.size_hint().exact().is_some();
+/// Sends the request body for as long as the caller awaits the response.
+async fn upload(mut sender: ChunkSender, mut body: PeerBody, canceled: oneshot::Receiver<()>) {
+    let has_known_length = body.size_hint().exact().is_some();
     let sending = async {
         while let Some(frame) = body.frame().await {
             let Ok(frame) = frame else { return };
             let Ok(data) = frame.into_data() else { continue };
-            if is_whole {
-                wire.send_along(data).await;
-            } else if !wire.send(data).await {
+            if has_known_length {
+                sender.send_in_same_packet(data).await;
+            } else if !sender.send(data).await {
                 return;
             }
         }
-        if is_whole { wire.end_along().await } else { wire.end().await }
+        if has_known_length { sender.end_in_same_packet().await } else { sender.end().await }
     };
     tokio::select! {
         biased;
-        _ = interested => {}
+        _ = canceled => {}
         () = sending => {}
     }
 }
 
-/// The body of a request as its receiver gets it.
-pub(crate) struct Arriving {
-    pieces: mpsc::Receiver<Piece>,
+/// A request body, as seen by the receiver.
+pub(crate) struct IncomingBody {
+    chunks: mpsc::Receiver<Chunk>,
     from: NodeId,
     to: NodeId,
 }
 
-impl Arriving {
-    /// The next piece; `None` at the end.
+impl IncomingBody {
+    /// Returns the next chunk, or `None` at the end.
     pub(crate) async fn next(&mut self) -> io::Result<Option<Bytes>> {
-        receive(&mut self.pieces, self.from, self.to).await
+        receive(&mut self.chunks, self.from, self.to).await
     }
 }
 
-/// The peer's end of a connection.
+/// Serves the peer's end of a connection.
 async fn serve(
-    doors: Doors,
+    services: PeerServices,
     head: hyper::http::request::Parts,
-    body: Arriving,
-    answering: oneshot::Sender<(StatusCode, Instant)>,
-    mut wire: Wire,
+    body: IncomingBody,
+    status_tx: oneshot::Sender<(StatusCode, Instant)>,
+    mut sender: ChunkSender,
 ) {
-    let (status, answer) = peer::serve(&doors, &head, body).await;
-    drop(doors);
-    if breaks() || answering.send((status, wire.due())).is_err() {
+    let (status, response) = peer::serve(&services, &head, body).await;
+    drop(services);
+    if should_reset() || status_tx.send((status, sender.due())).is_err() {
         return;
     }
-    match answer {
-        PeerAnswer::Whole(body) | PeerAnswer::Held(body, _) => {
-            wire.send_along(body).await;
-            wire.end_along().await;
+    match response {
+        PeerResponse::Full(body) | PeerResponse::Reserved(body, _) => {
+            sender.send_in_same_packet(body).await;
+            sender.end_in_same_packet().await;
             return;
         }
-        PeerAnswer::Stream(mut pieces, _) => {
-            while let Some(piece) = pieces.recv().await {
-                if !wire.send(piece).await {
+        PeerResponse::Stream(mut chunks, _) => {
+            while let Some(chunk) = chunks.recv().await {
+                if !sender.send(chunk).await {
                     return;
                 }
             }
         }
     }
-    wire.end().await;
+    sender.end().await;
 }

@@ -1,4 +1,4 @@
-//! The peers' end of messages: carries them to the service, as the HTTP front does on a node.
+//! Server side of peer RPCs: dispatches them to the service, as the HTTP frontend does on a real node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,28 +8,36 @@ use hyper::StatusCode;
 use hyper::http::request::Parts;
 use kvorum::error::Error;
 use kvorum::openraft_network::Inbound;
-use kvorum::openraft_network::metrics::Exchange;
+use kvorum::openraft_network::metrics::PeerCounters;
 use kvorum::service::Service;
-use kvorum::service::peers::{PeerAnswer, PeerCall};
+use kvorum::service::peers::{PeerRequest, PeerResponse};
 use kvorum::simulation::Handle;
 use tokio::sync::mpsc;
 
-use crate::net::Arriving;
+use crate::net::IncomingBody;
 
-/// Pieces of a stream that may wait between the network and Raft.
-const PIECES_AHEAD: usize = 16;
+/// Maximum chunks of a stream buffered between the network and Raft.
+const MAX_BUFFERED_CHUNKS: usize = 16;
 
 /// The parts of a node that peers can reach.
 #[derive(Clone)]
-pub(crate) struct Doors {
+pub(crate) struct PeerServices {
     pub(crate) inbound: Inbound,
     pub(crate) service: Arc<Service>,
 }
 
-/// Carries a request out.
-pub(crate) async fn serve(doors: &Doors, head: &Parts, body: Arriving) -> (StatusCode, PeerAnswer) {
-    let error = match doors.service.serve_peer(&doors.inbound, head.uri.path(), Call { head, body }).await {
-        Ok((_, answer)) => return (StatusCode::OK, answer),
+/// Handles a peer request.
+pub(crate) async fn serve(
+    services: &PeerServices,
+    head: &Parts,
+    body: IncomingBody,
+) -> (StatusCode, PeerResponse) {
+    let error = match services
+        .service
+        .serve_peer(&services.inbound, head.uri.path(), SimulatedRequest { head, body })
+        .await
+    {
+        Ok((_, response)) => return (StatusCode::OK, response),
         Err(error) => error,
     };
     let status = match error {
@@ -40,16 +48,16 @@ pub(crate) async fn serve(doors: &Doors, head: &Parts, body: Arriving) -> (Statu
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     let body = serde_json::json!({ "error": { "code": error.code(), "message": error.to_string() } });
-    (status, PeerAnswer::Whole(body.to_string().into()))
+    (status, PeerResponse::Full(body.to_string().into()))
 }
 
-/// A call that came over the simulated network, where only members speak.
-struct Call<'a> {
+/// A request received over the simulated network, on which every sender is a trusted peer.
+struct SimulatedRequest<'a> {
     head: &'a Parts,
-    body: Arriving,
+    body: IncomingBody,
 }
 
-impl PeerCall for Call<'_> {
+impl PeerRequest for SimulatedRequest<'_> {
     fn header(&self, name: &str) -> Option<&str> {
         self.head.headers.get(name).and_then(|value| value.to_str().ok())
     }
@@ -62,21 +70,21 @@ impl PeerCall for Call<'_> {
         false
     }
 
-    fn note_peer(&self) {}
+    fn mark_peer(&self) {}
 
-    async fn body(&mut self, _most: usize) -> Result<Bytes, Error> {
+    async fn body(&mut self, _max_bytes: usize) -> Result<Bytes, Error> {
         let mut all = BytesMut::new();
-        while let Some(piece) = self.body.next().await.map_err(|error| Error::Invalid(error.to_string()))? {
-            all.extend_from_slice(&piece);
+        while let Some(chunk) = self.body.next().await.map_err(|error| Error::Invalid(error.to_string()))? {
+            all.extend_from_slice(&chunk);
         }
         Ok(all.freeze())
     }
 
-    fn pieces(self, _patience: Duration, _exchange: Arc<Exchange>) -> mpsc::Receiver<Bytes> {
-        let (mut body, (sender, receiver)) = (self.body, mpsc::channel(PIECES_AHEAD));
+    fn chunks(self, _timeout: Duration, _exchange: Arc<PeerCounters>) -> mpsc::Receiver<Bytes> {
+        let (mut body, (sender, receiver)) = (self.body, mpsc::channel(MAX_BUFFERED_CHUNKS));
         Handle::current().spawn(async move {
-            while let Ok(Some(piece)) = body.next().await {
-                if sender.send(piece).await.is_err() {
+            while let Ok(Some(chunk)) = body.next().await {
+                if sender.send(chunk).await.is_err() {
                     return;
                 }
             }

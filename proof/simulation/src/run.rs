@@ -1,4 +1,4 @@
-//! One run: from a seed to a verdict.
+//! A single run, from seed to verdict.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,37 +10,39 @@ use std::time::Duration;
 use kvorum::NodeId;
 use kvorum::error::Error;
 use kvorum::keyspace::{KeyRange, RangeRequest};
-use kvorum::mvcc::{Meter, Room};
+use kvorum::mvcc::{ResponseBudget, ScanBudget};
 use kvorum::simulation::Scope;
 use kvorum_torture::check::check;
 use kvorum_torture::history::{History, NodeState, Outcome};
 use kvorum_torture::record::Clock;
-use kvorum_torture::workload::{Crew, Endpoint, Phase, Recorded, Shared, entertain, wrongly_refused};
+use kvorum_torture::workload::{
+    ClientWorkload, Endpoint, Phase, Recorded, Shared, run_rbac_workload, wrongful_denials,
+};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use serde::{Deserialize, Serialize};
 use tokio::task::LocalSet;
 use tokio::time::{sleep, timeout};
 
-use crate::clients::{Direct, record};
+use crate::clients::{DirectClient, record};
 use crate::cluster::Cluster;
 use crate::nemesis::Nemesis;
 use crate::plan::{Canary, Plan};
-use crate::users::{User, introduce};
+use crate::users::{User, set_up_auth};
 use crate::watcher::Watcher;
-use crate::world::{Chance, DiskFate};
+use crate::world::{DiskRng, SeededWorld};
 use crate::{net, system, trace, world};
 
-/// How long a cluster without faults may take to come to rest.
-const REST: Duration = Duration::from_secs(120);
-/// Clients whose right is taken away and given back.
+/// Maximum time for the cluster to converge once faults have stopped.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Number of clients whose permission is repeatedly revoked and granted.
 const GUESTS: usize = 2;
-/// How long clients go on once all faults have ended.
-const CALM: Duration = Duration::from_secs(2);
+/// How long clients keep running after all faults have stopped.
+const COOLDOWN: Duration = Duration::from_secs(2);
 
-/// As much as a main thread has.
+/// The stack size of a main thread.
 const STACK_BYTES: usize = 8 << 20;
-/// How long a run may take, in real time.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// Real-time limit for a run.
+const RUN_TIMEOUT: Duration = Duration::from_secs(300);
 
 static PANICS: AtomicU64 = AtomicU64::new(0);
 
@@ -48,7 +50,7 @@ static PANICS: AtomicU64 = AtomicU64::new(0);
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) seed: u64,
-    /// Of all that happened.
+    /// Hash of the run's trace.
     pub(crate) hash: String,
     pub(crate) steps: u64,
     pub(crate) simulated_ms: u64,
@@ -60,112 +62,114 @@ pub(crate) struct Report {
     pub(crate) problems: Vec<String>,
 }
 
-/// A folder in memory, gone with this.
-struct Folder(PathBuf);
+/// A temporary directory, on a tmpfs if possible, that is removed on drop.
+struct TempDir(PathBuf);
 
-impl Folder {
+impl TempDir {
     fn new() -> std::io::Result<Self> {
         let memory = Path::new("/dev/shm");
         let parent = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
         let path = parent.join(format!("kvorum-simulation-{}", std::process::id()));
-        // An earlier process of this number may have left it.
+        // An earlier process with the same pid may have left it behind.
         let _ = std::fs::remove_dir_all(&path);
         std::fs::create_dir(&path)?;
         Ok(Self(path))
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-/// Runs a seed. One run in a process: it takes the process's clock and random numbers.
+/// Runs a seed. Only one run per process is possible, because it takes over the process's clock and random
+/// numbers.
 ///
-/// On a thread of its own, which has drawn nothing yet: what the process did before does
-/// not matter.
+/// The run gets a fresh thread, whose thread-local RNGs are not yet seeded, so earlier activity of the
+/// process cannot affect it.
 pub(crate) fn run(seed: u64, canary: Option<Canary>) -> std::io::Result<Report> {
     let thread = std::thread::Builder::new().name("run".to_owned()).stack_size(STACK_BYTES);
-    let run = thread.spawn(move || run_here(seed, canary))?;
-    run.join().map_err(|_| std::io::Error::other("it panicked"))?
+    let run = thread.spawn(move || run_on_current_thread(seed, canary))?;
+    run.join().map_err(|_| std::io::Error::other("the run panicked"))?
 }
 
-fn run_here(seed: u64, canary: Option<Canary>) -> std::io::Result<Report> {
-    let folder = Folder::new()?;
-    watch_over()?;
+fn run_on_current_thread(seed: u64, canary: Option<Canary>) -> std::io::Result<Report> {
+    let dir = TempDir::new()?;
+    install_watchdog()?;
     system::begin(seed);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-    let mut plan = Plan::draw(seed, canary);
+    let mut plan = Plan::generate(seed, canary);
     let local = LocalSet::new();
-    let report = local.block_on(&runtime, simulate(&mut plan, &folder.0));
+    let report = local.block_on(&runtime, simulate(&mut plan, &dir.0));
     Ok(report)
 }
 
-/// Ends the process if the run does not end, and counts panics.
-fn watch_over() -> std::io::Result<()> {
+/// Installs a panic counter, and a watchdog that exits the process if the run hangs.
+fn install_watchdog() -> std::io::Result<()> {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         PANICS.fetch_add(1, Ordering::Relaxed);
         print(panic);
     }));
-    std::thread::Builder::new().name("patience".to_owned()).spawn(|| {
-        std::thread::sleep(PATIENCE);
-        eprintln!("the run does not end");
+    std::thread::Builder::new().name("watchdog".to_owned()).spawn(|| {
+        std::thread::sleep(RUN_TIMEOUT);
+        eprintln!("the run timed out");
         std::process::exit(71);
     })?;
     Ok(())
 }
 
 async fn simulate(plan: &mut Plan, root: &Path) -> Report {
-    trace::note(|| format!("{plan:?}"));
-    rocksdb::disk::begin(DiskFate { dice: plan.dice.fork(), flushes: plan.flushes });
+    trace::record(|| format!("{plan:?}"));
+    rocksdb::disk::begin(DiskRng { rng: plan.rng.fork(), flush_percent: plan.flush_percent });
     if plan.canary == Some(Canary::LyingDisk) {
-        rocksdb::disk::lie();
+        rocksdb::disk::ignore_syncs();
     }
-    net::begin(plan.dice.fork(), plan.latency_us, plan.breaks);
-    kvorum::simulation::install(Rc::new(Chance::new(plan)));
+    net::begin(plan.rng.fork(), plan.latency_us, plan.resets_per_10k);
+    kvorum::simulation::install(Rc::new(SeededWorld::new(plan)));
     let cluster = Cluster::new(plan, root);
-    let watcher = Watcher::new(Rc::clone(&cluster), plan.dice.fork());
-    // The clock is moved by steps of tasks, and there may be no node left that takes any.
-    let outside = Scope::new(0);
-    outside.handle().spawn(async {
+    let watcher = Watcher::new(Rc::clone(&cluster), plan.rng.fork());
+    // Task steps advance the clock, so keep one task running even when all nodes are down.
+    let ticker = Scope::new(0);
+    ticker.handle().spawn(async {
         loop {
             sleep(Duration::from_millis(10)).await;
         }
     });
     let (mut recorded, mut final_states) = (Recorded::default(), Vec::new());
-    if found(plan, &cluster).await && (!plan.has_users || introduce(&cluster).await) {
+    if bootstrap(plan, &cluster).await && (!plan.auth_enabled || set_up_auth(&cluster).await) {
         let supervisor = cluster.supervise();
         let watching = tokio::task::spawn_local(Rc::clone(&watcher).run());
-        recorded = trouble(plan, &cluster, &watcher).await;
-        match rest(&cluster).await {
+        recorded = nemesis_task(plan, &cluster, &watcher).await;
+        match wait_for_convergence(&cluster).await {
             Some(members) => final_states = states(&cluster, &members),
-            None => cluster.problem(format!("the cluster does not come to rest: {}", describe(&cluster))),
+            None => cluster.report_problem(format!("the cluster did not converge: {}", describe(&cluster))),
         }
         let last = final_states.first().map_or(0, |state| state.revision);
-        if !watcher.reaches(last).await {
-            cluster.problem(format!("the watcher saw {} and not {last}", watcher.seen()));
+        if !watcher.wait_for_revision(last).await {
+            cluster
+                .report_problem(format!("the watcher reached revision {}, expected {last}", watcher.seen()));
         }
         supervisor.abort();
         watching.abort();
     } else {
-        cluster.problem("the cluster was not founded".to_owned());
+        cluster.report_problem("cluster bootstrap failed".to_owned());
     }
-    outside.end();
+    ticker.end();
     recorded.watches.push(watcher.log());
     let mut problems = cluster.take_problems();
-    problems.append(&mut recorded.broken);
-    problems.extend(wrongly_refused(&recorded.operations));
+    problems.append(&mut recorded.violations);
+    problems.extend(wrongful_denials(&recorded.operations));
     let history = recorded.into_history(final_states);
     if !history.final_states.is_empty() {
         problems.extend(check(&history).problems.iter().map(ToString::to_string));
     }
     let panics = PANICS.load(Ordering::Relaxed);
     if panics > 0 {
-        problems.push(format!("there were {panics} panics"));
+        problems.push(format!("{panics} panics occurred"));
     }
-    let report = sum_up(plan.seed, &history, problems);
+    let report = summarize(plan.seed, &history, problems);
     for node in cluster.all() {
         cluster.crash(node, rocksdb::disk::Crash::Process).await;
     }
@@ -173,8 +177,8 @@ async fn simulate(plan: &mut Plan, root: &Path) -> Report {
     report
 }
 
-fn sum_up(seed: u64, history: &History, problems: Vec<String>) -> Report {
-    let (hash, steps) = trace::sum();
+fn summarize(seed: u64, history: &History, problems: Vec<String>) -> Report {
+    let (hash, steps) = trace::summary();
     let count = |wanted: fn(&Outcome) -> bool| {
         history.operations.iter().filter(|operation| wanted(&operation.outcome)).count() as u64
     };
@@ -192,8 +196,8 @@ fn sum_up(seed: u64, history: &History, problems: Vec<String>) -> Report {
     }
 }
 
-/// Starts all nodes and makes the voters a cluster.
-async fn found(plan: &Plan, cluster: &Rc<Cluster>) -> bool {
+/// Starts all nodes and bootstraps a cluster of the voters.
+async fn bootstrap(plan: &Plan, cluster: &Rc<Cluster>) -> bool {
     for node in cluster.all() {
         cluster.start(node).await;
     }
@@ -202,75 +206,80 @@ async fn found(plan: &Plan, cluster: &Rc<Cluster>) -> bool {
         let Some((scope, service)) = cluster.service(1) else { return false };
         let members = members.clone();
         let operator = service.caller(cluster.operator());
-        let founding = scope.handle().spawn(async move { operator.init(members).await });
-        match timeout(Duration::from_secs(10), founding).await {
+        let init_task = scope.handle().spawn(async move { operator.init(members).await });
+        match timeout(Duration::from_secs(10), init_task).await {
             Ok(Ok(Ok(()) | Err(Error::Conflict { .. }))) => return true,
-            told => trace::note(|| format!("founding: {told:?}")),
+            result => trace::record(|| format!("bootstrap: {result:?}")),
         }
         sleep(Duration::from_millis(200)).await;
     }
     false
 }
 
-/// Clients work while faults happen, and for a while longer.
-async fn trouble(plan: &mut Plan, cluster: &Rc<Cluster>, watcher: &Rc<Watcher>) -> Recorded {
+/// Runs the workload during fault injection, and for a while afterwards.
+async fn nemesis_task(plan: &mut Plan, cluster: &Rc<Cluster>, watcher: &Rc<Watcher>) -> Recorded {
     let endpoints =
         cluster.all().into_iter().map(|node| Endpoint { node, http: String::new(), grpc: String::new() });
-    let (_endpoints, known) = tokio::sync::watch::channel(endpoints.collect::<Arc<[_]>>());
-    let (phase, told) = tokio::sync::watch::channel(Phase::Work);
-    let shared = Arc::new(Shared::new(Clock::new(), plan.request_timeout, known, told));
-    let pause = Duration::from_millis(plan.think_ms);
-    let crew = Rc::new(Crew::new(Arc::clone(&shared), plan.registers, plan.weights.clone(), pause));
-    let mut recorded = Recorded { bank_total: crew.bank_total(), ..Recorded::default() };
+    let (_endpoints, endpoints_rx) = tokio::sync::watch::channel(endpoints.collect::<Arc<[_]>>());
+    let (phase, phase_rx) = tokio::sync::watch::channel(Phase::Work);
+    let shared = Arc::new(Shared::new(Clock::new(), plan.request_timeout, endpoints_rx, phase_rx));
+    let think_time = Duration::from_millis(plan.think_ms);
+    let workload =
+        Rc::new(ClientWorkload::new(Arc::clone(&shared), plan.registers, plan.weights.clone(), think_time));
+    let mut recorded = Recorded { bank_total: workload.bank_total(), ..Recorded::default() };
 
     let mut clients = Vec::new();
     for number in 0..plan.clients + plan.lockers {
-        let (crew, dice) = (Rc::clone(&crew), plan.dice.fork());
-        let wire = Direct::new(Rc::clone(cluster), User::Worker);
+        let (workload, rng) = (Rc::clone(&workload), plan.rng.fork());
+        let wire = DirectClient::new(Rc::clone(cluster), User::Worker);
         let takes_locks = number >= plan.clients;
         clients.push(tokio::task::spawn_local(async move {
-            if takes_locks { crew.lock(dice, wire).await } else { crew.work(dice, wire).await }
+            if takes_locks {
+                workload.run_lock_client(rng, wire).await
+            } else {
+                workload.run_client(rng, wire).await
+            }
         }));
     }
-    if plan.has_users {
-        let guests = (0..GUESTS).map(|_| Direct::new(Rc::clone(cluster), User::Guest)).collect();
-        let host = Direct::new(Rc::clone(cluster), User::Operator);
-        let entertaining = entertain(Arc::clone(&shared), plan.dice.fork(), guests, host, None);
-        clients.push(tokio::task::spawn_local(entertaining));
+    if plan.auth_enabled {
+        let guests = (0..GUESTS).map(|_| DirectClient::new(Rc::clone(cluster), User::Guest)).collect();
+        let host = DirectClient::new(Rc::clone(cluster), User::Operator);
+        let guest_workload = run_rbac_workload(Arc::clone(&shared), plan.rng.fork(), guests, host, None);
+        clients.push(tokio::task::spawn_local(guest_workload));
     }
-    let until = Duration::from_nanos(system::now()) + plan.length;
-    let mut troubles = Vec::new();
+    let until = Duration::from_nanos(system::now()) + plan.duration;
+    let mut nemeses = Vec::new();
     for _ in 0..plan.nemeses {
         let nemesis = Nemesis {
             cluster: Rc::clone(cluster),
             watcher: Rc::clone(watcher),
-            dice: plan.dice.fork(),
+            rng: plan.rng.fork(),
             plan: plan.clone(),
         };
-        troubles.push(tokio::task::spawn_local(nemesis.run(until)));
+        nemeses.push(tokio::task::spawn_local(nemesis.run(until)));
     }
-    for trouble in troubles {
-        if let Err(error) = trouble.await {
-            cluster.problem(format!("a part of the simulation ended: {error}"));
+    for nemesis_task in nemeses {
+        if let Err(error) = nemesis_task.await {
+            cluster.report_problem(format!("a nemesis task failed: {error}"));
         }
     }
-    // There is none if the seed drew no faults.
+    // The nemeses return immediately if the plan has no faults.
     sleep(until.saturating_sub(Duration::from_nanos(system::now()))).await;
     heal(cluster).await;
-    sleep(CALM).await;
+    sleep(COOLDOWN).await;
     phase.send_replace(Phase::Halt);
     for client in clients {
         match client.await {
-            Ok(done) => recorded.take_in(done),
-            Err(error) => cluster.problem(format!("a client ended: {error}")),
+            Ok(done) => recorded.merge(done),
+            Err(error) => cluster.report_problem(format!("a client task failed: {error}")),
         }
     }
     recorded
 }
 
-/// Ends all faults.
+/// Clears all faults.
 async fn heal(cluster: &Rc<Cluster>) {
-    trace::note(|| "all faults end".to_owned());
+    trace::record(|| "healing all faults".to_owned());
     net::heal();
     for node in cluster.all() {
         world::slow_disk(node, Duration::ZERO);
@@ -281,7 +290,7 @@ async fn heal(cluster: &Rc<Cluster>) {
     sleep(Duration::from_secs(1)).await;
 }
 
-/// How far the nodes are, for people.
+/// Describes each node's progress, for error messages.
 fn describe(cluster: &Cluster) -> String {
     let nodes = cluster.all().into_iter().map(|node| match cluster.core(node) {
         None => format!("{node} is down"),
@@ -293,14 +302,14 @@ fn describe(cluster: &Cluster) -> String {
     nodes.collect::<Vec<_>>().join("; ")
 }
 
-/// Waits until there is a leader and all members have applied the same; answers who they
-/// are.
-async fn rest(cluster: &Rc<Cluster>) -> Option<BTreeSet<NodeId>> {
-    let begun = system::now();
-    while u128::from(system::now() - begun) < REST.as_nanos() {
+/// Waits until there is a leader and all members have applied its whole log. Returns the members, or `None`
+/// on timeout.
+async fn wait_for_convergence(cluster: &Rc<Cluster>) -> Option<BTreeSet<NodeId>> {
+    let started = system::now();
+    while u128::from(system::now() - started) < CONVERGENCE_TIMEOUT.as_nanos() {
         sleep(Duration::from_millis(100)).await;
         let Some(leader) = cluster.leader().and_then(|leader| cluster.core(leader)) else { continue };
-        // Without leases nothing more is written, so this comes first.
+        // Check leases first: once all have expired, nothing more is written.
         if leader
             .service
             .caller(cluster.operator())
@@ -317,34 +326,35 @@ async fn rest(cluster: &Rc<Cluster>) -> Option<BTreeSet<NodeId>> {
                 metrics.membership_config.membership().nodes().map(|(id, _)| *id).collect();
             (members, metrics.last_log_index)
         };
-        let is_there = |node: &NodeId| {
+        let has_applied_all = |node: &NodeId| {
             cluster.core(*node).is_some_and(|core| core.store.applied_log_id().map(|id| id.index) == last)
         };
-        if members.iter().all(is_there) {
+        if members.iter().all(has_applied_all) {
             return Some(members);
         }
     }
     None
 }
 
-/// The states of nodes that are at rest.
+/// Returns the final states of the converged members.
 fn states(cluster: &Rc<Cluster>, members: &BTreeSet<NodeId>) -> Vec<NodeState> {
     let mut states = Vec::new();
     let mut levels = BTreeSet::new();
     for node in members {
         let Some(core) = cluster.core(*node) else { continue };
         let level = core.store.store().feature_level();
-        if level > cluster.understands(*node) {
-            cluster.problem(format!("the feature level is {level}, which node {node} does not understand"));
+        if level > cluster.max_feature_level(*node) {
+            cluster
+                .report_problem(format!("node {node} does not support the cluster's feature level {level}"));
         }
         levels.insert(level);
         let read = core.store.store().read(
-            &RangeRequest::of(KeyRange::all()),
-            &mut Room::of(usize::MAX),
-            &Meter::unlimited(),
+            &RangeRequest::new(KeyRange::all()),
+            &mut ResponseBudget::new(usize::MAX),
+            &ScanBudget::unlimited(),
         );
         let Ok((_, found)) = read else {
-            cluster.problem(format!("node {node} can't be read"));
+            cluster.report_problem(format!("failed to read the state of node {node}"));
             continue;
         };
         let (revision, hash) = core.store.store().state_hash();
@@ -361,7 +371,7 @@ fn states(cluster: &Rc<Cluster>, members: &BTreeSet<NodeId>) -> Vec<NodeState> {
         });
     }
     if levels.len() > 1 {
-        cluster.problem(format!("the members have the feature levels {levels:?}"));
+        cluster.report_problem(format!("members disagree on the feature level: {levels:?}"));
     }
     states
 }

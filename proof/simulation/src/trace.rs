@@ -1,34 +1,34 @@
-//! The events of a run, as a hash and for people.
+//! The trace of a run: hashed to check determinism, and optionally printed.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::system;
 
-/// Everything so far.
+/// Running summary of the trace.
 #[derive(Default)]
 struct Trace {
     hash: u64,
     steps: u64,
 }
 
-/// Of the process: a run has a thread of its own.
-static IS_SHOWN: AtomicBool = AtomicBool::new(false);
+/// Process-wide rather than thread-local, because the run has its own thread.
+static PRINT_ENABLED: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     static TRACE: RefCell<Trace> = RefCell::default();
 }
 
-/// Shows what happens from now on.
+/// Enables printing of the trace.
 pub(crate) fn show() {
-    IS_SHOWN.store(true, Ordering::Relaxed);
+    PRINT_ENABLED.store(true, Ordering::Relaxed);
 }
 
 fn mix(hash: u64, word: u64) -> u64 {
     (hash.rotate_left(5) ^ word).wrapping_mul(0x517c_c1b7_2722_0a95)
 }
 
-/// A task takes a step.
+/// Records one step of a task.
 pub(crate) fn step(node: u64, task: u64) {
     TRACE.with_borrow_mut(|trace| {
         trace.steps += 1;
@@ -36,19 +36,19 @@ pub(crate) fn step(node: u64, task: u64) {
     });
 }
 
-/// Something that people want to know happened.
-pub(crate) fn note(what: impl FnOnce() -> String) {
-    let what = what();
+/// Records an event, and prints it if enabled.
+pub(crate) fn record(message: impl FnOnce() -> String) {
+    let message = message();
     TRACE.with_borrow_mut(|trace| {
-        trace.hash = what.bytes().fold(trace.hash, |hash, byte| mix(hash, u64::from(byte)));
+        trace.hash = message.bytes().fold(trace.hash, |hash, byte| mix(hash, u64::from(byte)));
     });
-    if IS_SHOWN.load(Ordering::Relaxed) {
+    if PRINT_ENABLED.load(Ordering::Relaxed) {
         let now = system::now();
-        eprintln!("{:>6}.{:03} {what}", now / 1_000_000_000, now / 1_000_000 % 1_000);
+        eprintln!("{:>6}.{:03} {message}", now / 1_000_000_000, now / 1_000_000 % 1_000);
     }
 }
 
-/// The hash of all that happened, and the number of steps.
-pub(crate) fn sum() -> (u64, u64) {
+/// Returns the trace hash and the number of steps.
+pub(crate) fn summary() -> (u64, u64) {
     TRACE.with_borrow(|trace| (trace.hash, trace.steps))
 }

@@ -1,9 +1,9 @@
-//! The users of a run whose nodes require a login.
+//! Users for runs with authentication enabled.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use kvorum::auth::{AccessChange, AccessRefusal, Grant, ROOT, Right};
+use kvorum::auth::{AuthChange, AuthError, Permission, PermissionType, ROOT};
 use kvorum::error::Error;
 use kvorum::keyspace::KeyRange;
 use kvorum_torture::history::keys;
@@ -12,14 +12,14 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::Cluster;
 use crate::trace;
 
-/// Somebody who calls nodes. The password of a user is its name.
+/// The identity of a client. Each user's password is its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum User {
-    /// May do everything.
+    /// Has all permissions.
     Operator,
-    /// May read and write all keys that clients work on.
+    /// May read and write all workload keys.
     Worker,
-    /// May read and write what it is allowed to at times.
+    /// Has permissions that are granted and revoked during the run.
     Guest,
 }
 
@@ -33,45 +33,45 @@ impl User {
     }
 }
 
-/// The role of the workers.
-const WORK: &str = "work";
+/// The workers' role.
+const WORKER_ROLE: &str = "work";
 
-/// Adds the users, and lets nodes require a login; false if they don't.
-pub(crate) async fn introduce(cluster: &Rc<Cluster>) -> bool {
+/// Adds the users and enables authentication. Returns whether that succeeded.
+pub(crate) async fn set_up_auth(cluster: &Rc<Cluster>) -> bool {
     let worker = User::Worker.name().to_owned();
     let mut changes = vec![
-        AccessChange::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() },
-        AccessChange::AddRole { name: WORK.to_owned() },
-        AccessChange::GrantRole { user: worker, role: WORK.to_owned() },
+        AuthChange::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() },
+        AuthChange::AddRole { name: WORKER_ROLE.to_owned() },
+        AuthChange::GrantRole { user: worker, role: WORKER_ROLE.to_owned() },
     ];
-    for prefix in [keys::REGISTER, keys::SEED, keys::LIST, keys::COUNTER, keys::BANK, keys::LOCK] {
-        let grant = Grant { keys: KeyRange::prefix(prefix), permission: Right::ReadWrite };
-        changes.push(AccessChange::GrantKeys { role: WORK.to_owned(), grant });
+    for prefix in [keys::REGISTER, keys::BASE, keys::LIST, keys::COUNTER, keys::BANK, keys::LOCK] {
+        let grant = Permission { keys: KeyRange::prefix(prefix), permission: PermissionType::ReadWrite };
+        changes.push(AuthChange::GrantKeys { role: WORKER_ROLE.to_owned(), grant });
     }
-    changes.push(AccessChange::Enable);
+    changes.push(AuthChange::Enable);
     for _ in 0..20 {
         let Some((scope, service)) = cluster.service(1) else { return false };
         let operator = service.caller(cluster.operator());
         let changes = changes.clone();
-        let introducing = scope.handle().spawn(async move {
+        let task = scope.handle().spawn(async move {
             for user in [User::Operator, User::Worker, User::Guest] {
                 let name = user.name().to_owned();
                 match operator.add_user(name.clone(), Some(name)).await {
-                    Ok(()) | Err(Error::Access(AccessRefusal::UserExists)) => {}
+                    Ok(()) | Err(Error::Access(AuthError::UserExists)) => {}
                     Err(error) => return Err(error),
                 }
             }
             for change in changes {
-                match operator.change_access(change).await {
-                    Ok(()) | Err(Error::Access(AccessRefusal::RoleExists)) => {}
+                match operator.change_auth(change).await {
+                    Ok(()) | Err(Error::Access(AuthError::RoleExists)) => {}
                     Err(error) => return Err(error),
                 }
             }
             Ok(())
         });
-        match timeout(Duration::from_secs(30), introducing).await {
+        match timeout(Duration::from_secs(30), task).await {
             Ok(Ok(Ok(()))) => return true,
-            told => trace::note(|| format!("introducing users: {told:?}")),
+            result => trace::record(|| format!("auth setup: {result:?}")),
         }
         sleep(Duration::from_millis(200)).await;
     }

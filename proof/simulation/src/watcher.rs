@@ -1,4 +1,4 @@
-//! A watcher of all keys that goes to another node whenever its own is gone.
+//! A watcher of all keys that fails over to another node when its node goes down.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kvorum::keyspace::KeyRange;
 use kvorum::watch::{CancelReason, WatchEvent, WatchMessage, WatchRequest};
-use kvorum_torture::history::{Event, WatchLog, WatchNote, Way};
-use kvorum_torture::rng::Dice;
+use kvorum_torture::history::{ClientApi, Event, WatchLog, WatchLogEntry};
+use kvorum_torture::rng::SeededRng;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
@@ -15,72 +15,73 @@ use crate::clients::record;
 use crate::cluster::Cluster;
 use crate::{system, trace};
 
-/// The watcher, with the notes of what it was told.
+/// The watcher and the log of what it received.
 pub(crate) struct Watcher {
     cluster: Rc<Cluster>,
-    dice: RefCell<Dice>,
-    pub(crate) notes: RefCell<Vec<WatchNote>>,
-    /// The last revision of which it was told everything.
+    rng: RefCell<SeededRng>,
+    pub(crate) entries: RefCell<Vec<WatchLogEntry>>,
+    /// The last revision received in full.
     seen: RefCell<i64>,
-    /// The last resume point. Like etcd's clients, the watcher believes one that goes back.
+    /// The last resume point. Like etcd's clients, the watcher accepts one that moves backwards.
     resume_point: Cell<i64>,
 }
 
 impl Watcher {
-    pub(crate) fn new(cluster: Rc<Cluster>, dice: Dice) -> Rc<Self> {
+    pub(crate) fn new(cluster: Rc<Cluster>, rng: SeededRng) -> Rc<Self> {
         Rc::new(Self {
             cluster,
-            dice: RefCell::new(dice),
-            notes: RefCell::default(),
+            rng: RefCell::new(rng),
+            entries: RefCell::default(),
             seen: RefCell::new(1),
             resume_point: Cell::new(1),
         })
     }
 
-    /// The last revision of which it was told everything.
+    /// Returns the last revision received in full.
     pub(crate) fn seen(&self) -> i64 {
         *self.seen.borrow()
     }
 
-    /// All it was told.
+    /// Returns everything received so far.
     pub(crate) fn log(&self) -> WatchLog {
-        WatchLog::new(0, Way::Grpc, String::new(), self.notes.borrow().clone())
+        WatchLog::new(0, ClientApi::Grpc, String::new(), self.entries.borrow().clone())
     }
 
-    fn note(&self, note: WatchNote) {
-        self.notes.borrow_mut().push(note);
+    fn push_entry(&self, entry: WatchLogEntry) {
+        self.entries.borrow_mut().push(entry);
     }
 
-    /// Watches for ever.
+    /// Watches forever.
     pub(crate) async fn run(self: Rc<Self>) {
         loop {
-            // One that was removed has nothing to tell.
+            // A removed member receives no events.
             let nodes = self.cluster.serving();
-            let node = if nodes.is_empty() { None } else { Some(*self.dice.borrow_mut().pick(&nodes)) };
+            let node = if nodes.is_empty() { None } else { Some(*self.rng.borrow_mut().pick(&nodes)) };
             if let Some(node) = node {
                 self.follow(node).await;
             }
-            let pause = self.dice.borrow_mut().millis(1, 200);
-            sleep(pause).await;
+            let backoff = self.rng.borrow_mut().millis(1, 200);
+            sleep(backoff).await;
         }
     }
 
-    /// Watches at one node until it is gone, or for a while.
+    /// Watches on one node until it goes down, or for a random time.
     async fn follow(&self, node: kvorum::NodeId) {
         let Some((scope, service)) = self.cluster.service(node) else { return };
         let from = self.resume_point.get() + 1;
-        self.note(WatchNote::Opened { at: system::now(), node, from_revision: from });
+        self.push_entry(WatchLogEntry::Opened { at: system::now(), node, from_revision: from });
         let (sender, mut receiver) = mpsc::channel(4);
         let mut watches = service.caller(self.cluster.operator()).watches();
         let reading = scope.handle().spawn(async move {
             let request =
-                WatchRequest { from: Some(from), progress: true, ..WatchRequest::of(KeyRange::all()) };
+                WatchRequest { from: Some(from), progress: true, ..WatchRequest::new(KeyRange::all()) };
             if watches.create(request).await.is_err() {
                 return;
             }
             loop {
                 let message = watches.next().await;
-                // First while a node that lags has not yet reached the start, then between events.
+                // Request progress right after creation, when a lagging node has not yet reached the start
+                // revision, and then between events.
                 if matches!(message, WatchMessage::Created { .. } | WatchMessage::Events { .. }) {
                     watches.request_progress();
                 }
@@ -89,29 +90,29 @@ impl Watcher {
                 }
             }
         });
-        let patience = self.dice.borrow_mut().millis(500, 8_000);
-        let _ = tokio::time::timeout(patience, async {
+        let duration = self.rng.borrow_mut().millis(500, 8_000);
+        let _ = tokio::time::timeout(duration, async {
             while let Some(message) = receiver.recv().await {
-                if !self.hear(message) {
+                if !self.handle_message(message) {
                     return;
                 }
             }
         })
         .await;
         reading.abort();
-        self.note(WatchNote::Lost {
+        self.push_entry(WatchLogEntry::Lost {
             at: system::now(),
-            reason: "the watcher went on to another node".to_owned(),
+            reason: "the watcher switched to another node".to_owned(),
         });
     }
 
-    /// Writes a message down; answers whether there may be more.
-    fn hear(&self, message: WatchMessage) -> bool {
+    /// Records a message. Returns whether the stream is still open.
+    fn handle_message(&self, message: WatchMessage) -> bool {
         let at = system::now();
-        trace::note(|| format!("watcher: {message:?}"));
+        trace::record(|| format!("watcher: {message:?}"));
         match message {
             WatchMessage::Created { revision, .. } => {
-                self.note(WatchNote::Created { at, revision });
+                self.push_entry(WatchLogEntry::Created { at, revision });
                 true
             }
             WatchMessage::Events { revision, events, .. } => {
@@ -122,19 +123,23 @@ impl Watcher {
                     record: event.record().map(record),
                     previous: None,
                 };
-                self.note(WatchNote::Events { at, revision, events: events.iter().map(event).collect() });
+                self.push_entry(WatchLogEntry::Events {
+                    at,
+                    revision,
+                    events: events.iter().map(event).collect(),
+                });
                 self.resume_point.set(revision);
                 *self.seen.borrow_mut() = last;
                 true
             }
             WatchMessage::Progress { revision, .. } => {
-                self.note(WatchNote::Progress { at, revision });
+                self.push_entry(WatchLogEntry::Progress { at, revision });
                 self.resume_point.set(revision);
                 true
             }
             WatchMessage::Canceled { reason, .. } => {
                 if let CancelReason::Compacted { compacted } = reason {
-                    self.note(WatchNote::Compacted { at, compact_revision: compacted });
+                    self.push_entry(WatchLogEntry::Compacted { at, compact_revision: compacted });
                 }
                 false
             }
@@ -142,8 +147,8 @@ impl Watcher {
         }
     }
 
-    /// Waits until it has seen `revision`; false if that takes too long.
-    pub(crate) async fn reaches(&self, revision: i64) -> bool {
+    /// Waits until the watcher has received `revision`. Returns false on timeout.
+    pub(crate) async fn wait_for_revision(&self, revision: i64) -> bool {
         for _ in 0..600 {
             if self.seen() >= revision {
                 return true;

@@ -1,5 +1,4 @@
-//! The answers to Kvorum's seams: who goes first, how long things take, where requests
-//! go.
+//! Implementation of Kvorum's simulation hooks: task scheduling, latencies and request routing.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -8,21 +7,21 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use hyper::{Request, Response};
 use kvorum::NodeId;
-use kvorum::openraft_network::http_client::Lost;
-use kvorum::openraft_network::transport::{AnswerBody, PeerBody, Purpose};
+use kvorum::openraft_network::http_client::SendError;
+use kvorum::openraft_network::transport::{PeerBody, PeerResponseBody, Purpose};
 use kvorum::simulation::World;
-use kvorum_torture::rng::Dice;
+use kvorum_torture::rng::SeededRng;
 use tokio::time::Instant;
 
 use crate::plan::{Canary, Plan};
 use crate::{net, system, trace};
 
-/// The peculiarities of a node's machine.
+/// Faults currently injected into a node's machine.
 #[derive(Debug, Clone, Copy, Default)]
 struct Machine {
-    /// Added to every sync.
+    /// Extra latency of every sync.
     sync: Duration,
-    /// How far its wall clock is off, in nanoseconds.
+    /// Wall clock skew, in nanoseconds.
     skew: i64,
 }
 
@@ -30,12 +29,12 @@ thread_local! {
     static MACHINES: RefCell<BTreeMap<NodeId, Machine>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Makes the syncs of a node take so much longer.
+/// Adds latency to every sync of a node.
 pub(crate) fn slow_disk(node: NodeId, sync: Duration) {
     MACHINES.with_borrow_mut(|machines| machines.entry(node).or_default().sync = sync);
 }
 
-/// Sets a node's wall clock wrong.
+/// Skews a node's wall clock.
 pub(crate) fn skew_clock(node: NodeId, skew: i64) {
     MACHINES.with_borrow_mut(|machines| machines.entry(node).or_default().skew = skew);
 }
@@ -44,86 +43,86 @@ fn machine(node: NodeId) -> Machine {
     MACHINES.with_borrow(|machines| machines.get(&node).copied().unwrap_or_default())
 }
 
-/// The world of a run.
-pub(crate) struct Chance {
-    began: Instant,
+/// The seeded [`World`] of a run.
+pub(crate) struct SeededWorld {
+    started: Instant,
     jitter: usize,
     sync_ms: usize,
-    restores: bool,
-    steps: RefCell<Dice>,
-    times: RefCell<Dice>,
-    /// Guards against tasks that wake each other for ever.
-    stuck: Cell<(u64, u64)>,
+    leader_restore: bool,
+    yield_rng: RefCell<SeededRng>,
+    latency_rng: RefCell<SeededRng>,
+    /// The current instant and the steps taken at it, for livelock detection.
+    steps_at_instant: Cell<(u64, u64)>,
 }
 
-impl Chance {
+impl SeededWorld {
     pub(crate) fn new(plan: &mut Plan) -> Self {
         Self {
-            began: Instant::now(),
+            started: Instant::now(),
             jitter: plan.jitter,
             sync_ms: plan.sync_ms,
-            restores: plan.canary == Some(Canary::LeaderRestore),
-            steps: RefCell::new(plan.dice.fork()),
-            times: RefCell::new(plan.dice.fork()),
-            stuck: Cell::new((0, 0)),
+            leader_restore: plan.canary == Some(Canary::LeaderRestore),
+            yield_rng: RefCell::new(plan.rng.fork()),
+            latency_rng: RefCell::new(plan.rng.fork()),
+            steps_at_instant: Cell::new((0, 0)),
         }
     }
 }
 
-/// More steps than any node takes at one moment.
-const LIVELOCK: u64 = 2_000_000;
+/// More steps than a node ever takes at a single instant.
+const LIVELOCK_STEPS: u64 = 2_000_000;
 
-impl World for Chance {
+impl World for SeededWorld {
     fn step(&self, node: NodeId, task: u64) -> bool {
-        let now = self.began.elapsed().as_nanos() as u64;
+        let now = self.started.elapsed().as_nanos() as u64;
         system::set_clock(now, machine(node).skew);
         trace::step(node, task);
-        let (moment, steps) = self.stuck.get();
-        self.stuck.set(if moment == now { (moment, steps + 1) } else { (now, 0) });
-        if steps >= LIVELOCK {
-            eprintln!("tasks of node {node} wake each other for ever at {now} ns");
+        let (instant, steps) = self.steps_at_instant.get();
+        self.steps_at_instant.set(if instant == now { (instant, steps + 1) } else { (now, 0) });
+        if steps >= LIVELOCK_STEPS {
+            eprintln!("livelock: tasks of node {node} keep waking each other at {now} ns");
             std::process::exit(70);
         }
-        self.jitter > 0 && self.steps.borrow_mut().chance(self.jitter)
+        self.jitter > 0 && self.yield_rng.borrow_mut().chance(self.jitter)
     }
 
     fn sync_time(&self, node: NodeId) -> Duration {
-        let mut dice = self.times.borrow_mut();
-        machine(node).sync + Duration::from_micros(100 + dice.below(self.sync_ms * 1_000) as u64)
+        let mut rng = self.latency_rng.borrow_mut();
+        machine(node).sync + Duration::from_micros(100 + rng.below(self.sync_ms * 1_000) as u64)
     }
 
     fn job_time(&self, _node: NodeId) -> Duration {
-        let mut dice = self.times.borrow_mut();
-        if dice.chance(50) { Duration::ZERO } else { dice.millis(1, 30) }
+        let mut rng = self.latency_rng.borrow_mut();
+        if rng.chance(50) { Duration::ZERO } else { rng.millis(1, 30) }
     }
 
     fn carry(
         &self,
         purpose: Purpose,
         request: Request<PeerBody>,
-    ) -> BoxFuture<'static, Result<Response<AnswerBody>, Lost>> {
-        net::carry(purpose, request)
+    ) -> BoxFuture<'static, Result<Response<PeerResponseBody>, SendError>> {
+        net::send_request(purpose, request)
     }
 
     fn spoil(&self, raft: &mut openraft::Config) {
-        if self.restores {
+        if self.leader_restore {
             raft.enable_leader_restore = Some(true);
         }
     }
 }
 
-/// The draws of the simulated disks.
-pub(crate) struct DiskFate {
-    pub(crate) dice: Dice,
-    pub(crate) flushes: usize,
+/// Randomness for the simulated disks.
+pub(crate) struct DiskRng {
+    pub(crate) rng: SeededRng,
+    pub(crate) flush_percent: usize,
 }
 
-impl rocksdb::disk::Fate for DiskFate {
-    fn draw(&mut self, bound: usize) -> usize {
-        self.dice.below(bound)
+impl rocksdb::disk::DiskRandomness for DiskRng {
+    fn random_below(&mut self, bound: usize) -> usize {
+        self.rng.below(bound)
     }
 
     fn flush_percent(&self) -> usize {
-        self.flushes
+        self.flush_percent
     }
 }

@@ -1,95 +1,95 @@
-//! The calls of clients and the answers to them: all that the checkers believe.
+//! The history of a run: client requests and their responses, which are the checkers' only input.
 //!
-//! Every call is written down with its start, its end and its outcome, by the client
-//! that made it, before anybody judges it. Times are nanoseconds of the one monotonic
-//! clock of the process that runs the clients, counted from the start of the run.
+//! Each client records every request with its start time, completion time and outcome. Times are nanoseconds
+//! since the start of the run, on the monotonic clock of the single process that runs all clients.
 //!
-//! Nothing here judges, and nothing here knows faults.
+//! This module neither checks histories nor knows about faults.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Nanoseconds since the run began.
+/// Nanoseconds since the run started.
 pub type Nanos = u64;
 
-/// The number of a node.
+/// A node id.
 pub type NodeId = u64;
 
-/// The interface over which a call went.
+/// The API through which a request was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Way {
+pub enum ClientApi {
     /// The HTTP API v1.
     Http,
     /// etcd's API over gRPC.
     Grpc,
-    /// `/write` and `/read`, which tell no revisions.
-    Seed,
+    /// The base API's `/write` and `/read`, which return no revisions.
+    Base,
 }
 
-/// A call and what became of it.
+/// A request and its outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
-    /// The client; it makes one call after the other.
+    /// The client, which sends one request at a time.
     pub client: u32,
-    /// The node that was asked.
+    /// The node that the request was sent to.
     pub node: NodeId,
-    /// How it was asked.
-    pub way: Way,
-    /// Before the call was sent.
-    pub begun: Nanos,
-    /// After the outcome was known, or the client gave up. A call whose outcome is
-    /// unknown may still take effect later.
-    pub ended: Nanos,
-    /// The call.
-    pub call: Call,
-    /// The answer.
+    /// The API used.
+    pub api: ClientApi,
+    /// Taken before the request was sent.
+    pub start: Nanos,
+    /// Taken after the outcome was known or the client timed out. A request with an unknown outcome may still
+    /// take effect later.
+    pub end: Nanos,
+    /// The request.
+    pub request: ClientRequest,
+    /// The outcome.
     pub outcome: Outcome,
 }
 
-/// A call of a client. All keys and values are text; every value that a register is given
-/// is unique in the run.
+/// A client request. All keys and values are text, and every value written to a register is unique within the
+/// run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Call {
+pub enum ClientRequest {
     /// An atomic transaction. A plain get or put is one without compares.
     Txn {
-        /// All must hold for `then`, else `otherwise` is done.
+        /// If all hold, `then` is executed; otherwise `otherwise`.
         compares: Vec<Compare>,
         /// Steps if the compares hold.
         then: Vec<Step>,
         /// Steps if they do not.
         otherwise: Vec<Step>,
-        /// A read of the node's own state, which may be old. Only if all steps read.
+        /// Whether this is a local (serializable) read, which may be stale. Only valid if all steps are
+        /// reads.
         local: bool,
     },
-    /// The seed's `/write`: sets the key, or deletes it.
-    SeedWrite {
+    /// The base API's `/write`: sets or deletes the key.
+    BaseWrite {
         /// The key.
         key: String,
         /// The new value; `None` deletes.
         value: Option<String>,
     },
-    /// The seed's `/read?consistency=linearizable`.
-    SeedRead {
+    /// The base API's `/read?consistency=linearizable`.
+    BaseRead {
         /// The key.
         key: String,
     },
 }
 
-impl Call {
-    /// A transaction, which is no local read.
+impl ClientRequest {
+    /// Creates a linearizable transaction.
     pub fn txn(compares: Vec<Compare>, then: Vec<Step>, otherwise: Vec<Step>) -> Self {
         Self::Txn { compares, then, otherwise, local: false }
     }
 
-    /// A transaction of one step, without compares.
-    pub fn one(step: Step) -> Self {
+    /// Creates a transaction with one step and no compares.
+    pub fn single_step(step: Step) -> Self {
         Self::txn(Vec::new(), vec![step], Vec::new())
     }
 
-    /// A read of keys; if `local`, of the node's own state.
+    /// Creates a read of `keys`, which is served from the node's own state if `local`.
     pub fn read(keys: &[String], local: bool) -> Self {
         Self::Txn {
             compares: Vec::new(),
@@ -99,16 +99,16 @@ impl Call {
         }
     }
 
-    /// The steps of both branches; the seed's calls have none.
+    /// Returns the steps of both branches. Base API requests have none.
     pub fn steps(&self) -> impl Iterator<Item = &Step> {
         let branches =
             if let Self::Txn { then, otherwise, .. } = self { Some([then, otherwise]) } else { None };
         branches.into_iter().flatten().flatten()
     }
 
-    /// True if it can't change anything.
-    pub fn only_reads(&self) -> bool {
-        !matches!(self, Self::SeedWrite { .. }) && self.steps().all(|step| matches!(step, Step::Get { .. }))
+    /// Returns whether the request is read-only.
+    pub fn is_read_only(&self) -> bool {
+        !matches!(self, Self::BaseWrite { .. }) && self.steps().all(|step| matches!(step, Step::Get { .. }))
     }
 }
 
@@ -116,31 +116,31 @@ impl Call {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Compare {
-    /// The revision of its last change; 0 if it is absent.
+    /// Compares the revision of the key's last change, which is 0 if it is absent.
     ModRevision {
         /// The key.
         key: String,
-        /// The revision that it must be.
+        /// The expected revision.
         revision: i64,
     },
-    /// The revision at which it came to be; 0 if it is absent.
+    /// Compares the key's create revision, which is 0 if it is absent.
     CreateRevision {
         /// The key.
         key: String,
-        /// The revision that it must be.
+        /// The expected revision.
         revision: i64,
     },
-    /// Its value; never holds for an absent key.
+    /// Compares the key's value; never holds for an absent key.
     Value {
         /// The key.
         key: String,
-        /// The value that it must be.
+        /// The expected value.
         value: String,
     },
 }
 
 impl Compare {
-    /// The key that is compared.
+    /// Returns the compared key.
     pub fn key(&self) -> &str {
         let (Self::ModRevision { key, .. } | Self::CreateRevision { key, .. } | Self::Value { key, .. }) =
             self;
@@ -163,7 +163,7 @@ pub enum Step {
         key: String,
         /// Its new value.
         value: String,
-        /// The lease with which it ends, if any.
+        /// The lease to attach, if any.
         lease: Option<i64>,
     },
     /// Deletes a key.
@@ -174,17 +174,17 @@ pub enum Step {
 }
 
 impl Step {
-    /// A read of a key.
+    /// Creates a read of a key.
     pub fn get(key: impl Into<String>) -> Self {
         Self::Get { key: key.into() }
     }
 
-    /// A write of a key, without a lease.
+    /// Creates a put without a lease.
     pub fn put(key: impl Into<String>, value: String) -> Self {
         Self::Put { key: key.into(), value, lease: None }
     }
 
-    /// The key that it is about.
+    /// Returns the step's key.
     pub fn key(&self) -> &str {
         let (Self::Get { key } | Self::Put { key, .. } | Self::Delete { key }) = self;
         key
@@ -196,63 +196,63 @@ impl Step {
 pub struct Record {
     /// The value.
     pub value: String,
-    /// The revision at which it came to be.
+    /// The revision at which the key was created.
     pub create_revision: i64,
     /// The revision of its last change.
     pub mod_revision: i64,
-    /// Changes since it came to be, with that one.
+    /// Number of puts since creation, including the first.
     pub version: i64,
     /// Its lease; 0 if it has none.
     pub lease: i64,
 }
 
-/// The answer to a client.
+/// The outcome of a request, as the client saw it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// A transaction was carried out.
+    /// A transaction was executed.
     Done {
         /// The store's revision after it, or the one that a read reflects.
         revision: i64,
-        /// True if the compares held.
+        /// Whether the compares held.
         succeeded: bool,
         /// One for each step of the branch that was taken.
         results: Vec<StepResult>,
     },
-    /// The seed's `/write` was carried out.
-    SeedWritten,
-    /// The seed's `/read` was answered; an absent key reads as `""`.
-    SeedFound {
+    /// A base API `/write` was executed.
+    BaseWritten,
+    /// A base API `/read` succeeded; an absent key reads as `""`.
+    BaseFound {
         /// The value.
         value: String,
     },
-    /// It certainly was not and will not be carried out.
+    /// The request was not and will not be executed.
     Failed {
-        /// The error that the client was told.
+        /// The error that the client received.
         reason: String,
     },
-    /// It may or may not have been carried out, or may yet be.
+    /// The request may have been executed, or may still be.
     Unknown {
-        /// The error that the client was told, or that it was told nothing.
+        /// The error that the client received, or a description of the timeout.
         reason: String,
     },
 }
 
 impl Outcome {
-    /// The outcome of a transaction of one step, without compares.
-    pub fn of_step(revision: i64, result: StepResult) -> Self {
+    /// Creates the outcome of a transaction with one step and no compares.
+    pub fn from_step(revision: i64, result: StepResult) -> Self {
         Self::Done { revision, succeeded: true, results: vec![result] }
     }
 
-    /// Why the call failed or its outcome is unknown; `None` if it was carried out.
+    /// Returns why the request failed or has an unknown outcome, or `None` if it was executed.
     pub fn reason(&self) -> Option<&String> {
         match self {
             Self::Failed { reason } | Self::Unknown { reason } => Some(reason),
-            Self::Done { .. } | Self::SeedWritten | Self::SeedFound { .. } => None,
+            Self::Done { .. } | Self::BaseWritten | Self::BaseFound { .. } => None,
         }
     }
 
-    /// True if nobody knows whether the call was carried out.
+    /// Returns whether it is unknown if the request was executed.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Unknown { .. })
     }
@@ -262,36 +262,36 @@ impl Outcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StepResult {
-    /// Of a get: the record; `None` if the key is absent.
+    /// Result of a get: the record, or `None` if the key is absent.
     Got(Option<Record>),
-    /// Of a put.
+    /// Result of a put.
     Put,
-    /// Of a delete: how many keys were deleted.
+    /// Result of a delete: the number of deleted keys.
     Deleted(i64),
 }
 
-/// A time during which a client had reason to believe that it alone held a lock.
+/// An interval during which a client was entitled to assume that it alone held a lock.
 ///
-/// A lease lasts at least its time to live from the moment at which the last
-/// keep-alive that was answered was *sent*; beyond that the client must not believe it.
+/// A lease lasts at least its TTL from the time at which the last acknowledged keep-alive was *sent*. The
+/// client must not rely on it beyond that.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holding {
+pub struct LockHold {
     /// The client.
     pub client: u32,
     /// The name of the lock.
     pub lock: String,
-    /// The lease on which it rests.
+    /// The lease that backs the lock.
     pub lease: i64,
-    /// The create revision of the lock's key: greater for every later holder.
+    /// The fencing token: the create revision of the lock's key, which is higher for every later holder.
     pub fencing: i64,
-    /// When the client was told that it holds the lock.
+    /// When the client learned that it held the lock.
     pub from: Nanos,
-    /// Until when it believed so: it began to release it, was told that it lost it, or
-    /// the lease could have ended.
+    /// When the client started to release the lock, learned that it had lost it, or its lease could have
+    /// expired.
     pub until: Nanos,
 }
 
-/// A change of a key, as a watcher saw it.
+/// A change to a key, as a watcher received it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The key.
@@ -305,54 +305,54 @@ pub struct Event {
     pub previous: Option<Box<Record>>,
 }
 
-/// An event in the life of a watcher, in its order.
+/// One entry in a watcher's log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum WatchNote {
-    /// It asked a node for everything from a revision on; 0 is from now on.
+pub enum WatchLogEntry {
+    /// The watcher requested all events from a revision on; 0 means future events only.
     Opened {
-        /// When.
+        /// Timestamp.
         at: Nanos,
         /// The node.
         node: NodeId,
-        /// From where.
+        /// The start revision.
         from_revision: i64,
     },
     /// The node confirmed the watch.
     Created {
-        /// When.
+        /// Timestamp.
         at: Nanos,
         /// The revision after which a watch without a start revision begins.
         revision: i64,
     },
-    /// Changes that came together in one message.
+    /// The events of one response.
     Events {
-        /// When.
+        /// Timestamp.
         at: Nanos,
         /// The message's resume point: the revision in its header, or its id.
         revision: i64,
-        /// In the order in which they came.
+        /// The events, in the order received.
         events: Vec<Event>,
     },
-    /// It was told that it has seen all changes up to a revision.
+    /// A progress notification: all changes up to the revision have been delivered.
     Progress {
-        /// When.
+        /// Timestamp.
         at: Nanos,
         /// The revision.
         revision: i64,
     },
-    /// It was told that what it asked for is compacted.
+    /// The watch was canceled because the requested revision is compacted.
     Compacted {
-        /// When.
+        /// Timestamp.
         at: Nanos,
         /// The oldest revision that can be watched from.
         compact_revision: i64,
     },
-    /// The stream ended some other way.
+    /// The stream ended for another reason.
     Lost {
-        /// When.
+        /// Timestamp.
         at: Nanos,
-        /// The error that was told.
+        /// The error received.
         reason: String,
     },
 }
@@ -370,17 +370,17 @@ pub struct WatchOptions {
     pub require_leader: bool,
 }
 
-/// All that a watcher was told during the run.
+/// Everything that one watcher received during the run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchLog {
-    /// Its number.
+    /// The watcher's id.
     pub watcher: u32,
-    /// How it watched.
-    pub way: Way,
-    /// The prefix of the keys that it watched; empty is all keys.
+    /// The API used.
+    pub api: ClientApi,
+    /// The watched key prefix; empty for all keys.
     pub prefix: String,
-    /// The events in its life.
-    pub notes: Vec<WatchNote>,
+    /// The log entries, in order.
+    pub entries: Vec<WatchLogEntry>,
     /// The further options of its requests.
     pub options: WatchOptions,
     /// The revision through which it must have received every event, if it was not free to stop earlier.
@@ -389,8 +389,8 @@ pub struct WatchLog {
 
 impl WatchLog {
     /// Creates the log of a prefix watcher with default options.
-    pub fn new(watcher: u32, way: Way, prefix: String, notes: Vec<WatchNote>) -> Self {
-        Self { watcher, way, prefix, notes, options: WatchOptions::default(), until: None }
+    pub fn new(watcher: u32, api: ClientApi, prefix: String, entries: Vec<WatchLogEntry>) -> Self {
+        Self { watcher, api, prefix, entries, options: WatchOptions::default(), until: None }
     }
 
     /// Returns true if the watch covers `key`.
@@ -402,15 +402,15 @@ impl WatchLog {
         }
     }
 
-    /// All changes that it was told.
+    /// Returns all received events.
     pub fn events(&self) -> impl Iterator<Item = &Event> {
-        self.notes
-            .iter()
-            .flat_map(|note| if let WatchNote::Events { events, .. } = note { &events[..] } else { &[] })
+        self.entries.iter().flat_map(|entry| {
+            if let WatchLogEntry::Events { events, .. } = entry { &events[..] } else { &[] }
+        })
     }
 }
 
-/// A node's state once all faults were over and all nodes had applied the whole log.
+/// A node's final state, after all faults had ended and all nodes had applied the whole log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeState {
     /// The node.
@@ -419,28 +419,28 @@ pub struct NodeState {
     pub revision: i64,
     /// The last log index that it had applied.
     pub applied_index: u64,
-    /// The hash over all that it ever applied.
+    /// The hash of all changes that it has applied.
     pub state_hash: String,
-    /// All keys, by local reads.
+    /// All keys, fetched with local reads.
     pub records: BTreeMap<String, Record>,
 }
 
-/// The moment whose state was wanted back.
+/// The target of a point-in-time restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Moment {
+pub enum RestoreTarget {
     /// The state at a revision.
     Revision(i64),
-    /// The last state by this time. No clock of a node had jumped before.
+    /// The last state at or before this time. Only used if no node's clock had jumped before.
     Time(Nanos),
 }
 
-/// A state that was restored out of the archive of the run.
+/// A state restored from the run's archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredState {
-    /// The moment that was asked for.
-    pub wanted: Moment,
-    /// The revision that was said to be restored.
+    /// The requested target.
+    pub wanted: RestoreTarget,
+    /// The revision that the restore reported.
     pub revision: i64,
     /// All keys.
     pub records: BTreeMap<String, Record>,
@@ -449,41 +449,40 @@ pub struct RestoredState {
 /// A whole run, as the checkers see it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// All calls, in no particular order.
+    /// All operations, in no particular order.
     pub operations: Vec<Operation>,
     /// All watchers. At least one of them watches all keys from revision 2 to the end.
     pub watches: Vec<WatchLog>,
-    /// All times during which a lock was held.
-    pub holdings: Vec<Holding>,
+    /// All intervals during which a lock was held.
+    pub lock_holds: Vec<LockHold>,
     /// The sum of all accounts of the bank; `None` if there was no bank.
     pub bank_total: Option<i64>,
-    /// The nodes at the end.
+    /// The nodes' final states.
     pub final_states: Vec<NodeState>,
-    /// States out of the archive.
+    /// States restored from the archive.
     pub restored: Vec<RestoredState>,
 }
 
-/// Prefixes of keys by workload. The prefix of a key says all that a checker of a
-/// workload knows of it.
+/// Key prefixes by workload. A checker recognizes its workload's keys by the prefix alone.
 pub mod keys {
-    /// Registers, whose every value is unique: put, get, compare-and-set, delete.
+    /// Registers with unique values: put, get, compare-and-set, delete.
     pub const REGISTER: &str = "reg/";
-    /// Registers to which the right of those who use them comes and goes.
+    /// Registers whose users' permission is repeatedly revoked and granted.
     pub const GUEST: &str = "reg/guest/";
-    /// Registers that are read and written by the seed's calls; their values are unique too.
-    pub const SEED: &str = "seed/";
+    /// Registers accessed through the base API; their values are unique too.
+    pub const BASE: &str = "base/";
     /// Lists of unique numbers, joined by commas, that transactions read and append to.
     pub const LIST: &str = "list/";
-    /// Numbers that are counted up by compare-and-set.
+    /// Counters that are incremented by compare-and-set.
     pub const COUNTER: &str = "ctr/";
     /// Balances, between which transactions move money.
     pub const BANK: &str = "bank/";
-    /// Keys of locks, which end with their lease.
+    /// Lock keys, which are deleted when their lease expires.
     pub const LOCK: &str = "lock/";
-    /// Keys of etcd's lock service, one for each client below the name of its lock. The
-    /// service sets and deletes them, and no call says so.
+    /// Keys of etcd's lock service, one per client under the lock's name. The service writes and deletes
+    /// them, so no recorded request accounts for them.
     pub const MUTEX: &str = "mutex/";
 
-    /// All of them; guests' keys are registers.
-    pub const ALL: [&str; 7] = [REGISTER, SEED, LIST, COUNTER, BANK, LOCK, MUTEX];
+    /// All prefixes. Guest keys are covered by `REGISTER`.
+    pub const ALL: [&str; 7] = [REGISTER, BASE, LIST, COUNTER, BANK, LOCK, MUTEX];
 }

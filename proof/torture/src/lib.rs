@@ -1,11 +1,10 @@
-//! Proves Kvorum's promises by trying to break them.
+//! Jepsen-style fault injection tests of Kvorum's guarantees.
 //!
-//! A run starts nodes as processes, lets clients work on them through every node and
-//! interface, and does to them meanwhile what happens to machines: kills, power losses,
-//! partitions, pauses, failing disks, jumping clocks. All that clients were told is
-//! written down ([`history`]), and once the cluster has come to rest, checkers that know
-//! nothing of the faults look for an answer that was a lie. The nodes archive everything
-//! meanwhile, and random moments are restored ([`restores`]).
+//! A run starts nodes as processes and drives client workloads through every node and API while it injects
+//! faults: kills, power losses, partitions, pauses, disk failures and clock jumps. Every response is recorded
+//! ([`history`]). Once the cluster has converged, checkers that know nothing about the faults search the
+//! history for consistency violations. The nodes archive continuously during the run, and random points in
+//! time are restored ([`restores`]).
 
 pub mod bit_flip;
 pub mod bitrot;
@@ -21,5 +20,5 @@ pub mod run;
 pub mod timeline;
 pub mod workload;
 
-// Whoever drives the workloads hands them dice.
+// Re-exported because callers pass an RNG to the workloads.
 pub use kvorum_rig::rng;

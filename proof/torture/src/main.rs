@@ -1,4 +1,4 @@
-//! The `kvorum-torture` program: its command line, and nothing else.
+//! Command line of the `kvorum-torture` program.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,19 +7,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser, Subcommand};
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 use kvorum_torture::bitrot::Series;
 use kvorum_torture::fault::Fault;
-use kvorum_torture::options::{Options, SEEDS, random_seed};
-use kvorum_torture::run::{Ran, judge, run};
+use kvorum_torture::options::{Options, SEED_LIMIT, random_seed};
+use kvorum_torture::run::{RunResult, recheck, run};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A promise was broken, or a planted bug was not found.
-const BROKEN: u8 = 1;
-/// The run could not take place.
-const FAILED: u8 = 2;
+/// Exit code: a guarantee was violated, or a mutant was not detected.
+const EXIT_VIOLATION: u8 = 1;
+/// Exit code: the run could not be executed.
+const EXIT_ERROR: u8 = 2;
 
-/// Real nodes of Kvorum under real faults, and checkers of all that clients were told
+/// Run real Kvorum nodes under real faults and check every client response
 #[derive(Parser)]
 #[command(name = "kvorum-torture", version, arg_required_else_help = true)]
 struct Cli {
@@ -29,18 +29,18 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Torture a cluster and judge what its clients were told
+    /// Inject faults into a cluster and check the clients' history
     Run(RunArgs),
-    /// Judge a run again from what its folder holds
+    /// Check the history of an earlier run again
     Check {
-        /// The folder of the run
+        /// The run's directory
         #[arg(value_name = "DIR")]
-        folder: PathBuf,
+        dir: PathBuf,
     },
-    /// Flip bits in files of nodes, in many short runs, and see that nothing is lost
+    /// Flip bits in the nodes' files, in many short runs, and check that no data is lost
     #[command(name = "bitrot")]
-    Rot(Series),
-    /// Show that builds with a planted bug are caught
+    Bitrot(Series),
+    /// Verify that mutants (builds with an injected bug) are detected
     Mutants(MutantArgs),
     /// List all faults
     Faults,
@@ -50,10 +50,10 @@ enum Command {
 struct RunArgs {
     #[command(flatten)]
     common: Options,
-    /// The seed of all choices [default: a random one]
+    /// Seed for all random choices [default: random]
     #[arg(long)]
     seed: Option<u64>,
-    /// Runs, one after the other, each with a seed that follows from the first
+    /// Number of consecutive runs, with seeds derived from the first
     #[arg(long, default_value_t = 1)]
     runs: u64,
 }
@@ -62,20 +62,20 @@ struct RunArgs {
 struct MutantArgs {
     #[command(flatten)]
     common: Options,
-    /// The planted bugs, by name
+    /// The mutants to test, by name
     #[arg(long, value_delimiter = ',', default_values_t = MUTANTS.map(|(name, _)| name.to_owned()))]
     only: Vec<String>,
-    /// Minutes within which each must be caught
+    /// Time limit for detecting each mutant, in minutes
     #[arg(long, default_value_t = 30, value_parser = kvorum_units::minutes::<u64>)]
     minutes: u64,
 }
 
-/// In the place of faults: short runs with flipped bits, so many after one another.
-const ROT: &str = "bitrot";
-const ROT_RUNS: u64 = 6;
+/// Stands in for a fault list: the mutant is tested with batches of `BITROT_RUNS` short bit rot runs.
+const BITROT: &str = "bitrot";
+const BITROT_RUNS: u64 = 6;
 
-/// The planted bugs of the server, and the faults that can show each. All faults together
-/// show them too, but each of these comes up less often then.
+/// The server's mutants, each with the faults that expose it. Running all faults would expose them too, but
+/// more slowly.
 const MUTANTS: [(&str, &str); 12] = [
     ("acknowledge-unsynced", "power-loss,kill-leader"),
     ("read-without-index", "pause,partition,isolate-leader,one-way,slow-link"),
@@ -87,43 +87,43 @@ const MUTANTS: [(&str, &str); 12] = [
     ("deposed-lessor", "pause-leader,isolate-leader,one-way-leader"),
     ("unchecked-txn", "revoke-permission"),
     ("archive-gap", "kill-leader,isolate-leader,transfer"),
-    ("take-over-unread", ROT),
-    ("vote-after-loss", ROT),
+    ("take-over-unread", BITROT),
+    ("vote-after-loss", BITROT),
 ];
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> ExitCode {
-    // Dropping the work ends all nodes and unmounts their disks.
+    // Dropping the future kills all nodes and unmounts their disks.
     let done = tokio::select! {
-        done = carry_out(Cli::parse().command) => done,
-        signal = interrupted() => signal.and_then(|name| bail!("ended by {name} before the verdict; the nodes are stopped")),
+        done = execute(Cli::parse().command) => done,
+        signal = interrupted() => signal.and_then(|name| bail!("interrupted by {name} before the verdict; the nodes have been stopped")),
     };
     match done {
         Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(BROKEN),
+        Ok(false) => ExitCode::from(EXIT_VIOLATION),
         Err(error) => {
-            warn(&format!("error: {error:#}"));
-            ExitCode::from(FAILED)
+            print_progress(&format!("error: {error:#}"));
+            ExitCode::from(EXIT_ERROR)
         }
     }
 }
 
-async fn carry_out(command: Command) -> Result<bool> {
+async fn execute(command: Command) -> Result<bool> {
     match command {
         Command::Run(args) => run_all(&args).await,
-        Command::Check { folder } => Ok(conclude(&judge(&folder).await?)),
-        Command::Rot(series) => rot(&series).await,
-        Command::Mutants(args) => hunt(&args).await,
+        Command::Check { dir } => Ok(conclude(&recheck(&dir).await?)),
+        Command::Bitrot(series) => run_bitrot(&series).await,
+        Command::Mutants(args) => test_mutants(&args).await,
         Command::Faults => {
             for fault in Fault::ALL {
-                say(fault.name);
+                print_output(fault.name);
             }
             Ok(true)
         }
     }
 }
 
-/// Waits until somebody wants the program to end.
+/// Waits for SIGINT or SIGTERM and returns its name.
 async fn interrupted() -> Result<&'static str> {
     let listen = |kind| signal(kind).context("cannot listen for signals");
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
@@ -133,13 +133,13 @@ async fn interrupted() -> Result<&'static str> {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "this is a command's result")]
-fn say(text: &str) {
+#[expect(clippy::print_stdout, reason = "this is the command's output")]
+fn print_output(text: &str) {
     println!("{text}");
 }
 
-#[expect(clippy::print_stderr, reason = "this is what a command tells of its progress")]
-fn warn(text: &str) {
+#[expect(clippy::print_stderr, reason = "this is the command's progress output")]
+fn print_progress(text: &str) {
     eprintln!("{text}");
 }
 
@@ -147,137 +147,139 @@ async fn run_all(args: &RunArgs) -> Result<bool> {
     let mut seed = args.seed.unwrap_or_else(random_seed);
     let mut all_passed = true;
     for _ in 0..args.runs {
-        all_passed &= conclude(&one(&args.common, seed, None).await?);
-        seed = Dice::new(seed).next() % SEEDS;
+        all_passed &= conclude(&run_seed(&args.common, seed, None).await?);
+        seed = SeededRng::new(seed).next() % SEED_LIMIT;
     }
     Ok(all_passed)
 }
 
-/// Makes many short runs with flipped bits.
-async fn rot(series: &Series) -> Result<bool> {
-    let done = series.run(tell_rot).await?;
-    let broken = done.iter().filter(|passed| !**passed).count();
-    warn(&format!("{} runs, in {broken} of them a promise was broken", done.len()));
-    if broken > 0 {
-        warn(&format!("what is left of these: {}", series.folder.display()));
+/// Runs a series of short bit rot runs.
+async fn run_bitrot(series: &Series) -> Result<bool> {
+    let done = series.run(print_bitrot_result).await?;
+    let failed = done.iter().filter(|passed| !**passed).count();
+    print_progress(&format!("{} runs, {failed} of them with a violation", done.len()));
+    if failed > 0 {
+        print_progress(&format!("files of the failed runs: {}", series.dir.display()));
     }
-    Ok(broken == 0 && !done.is_empty())
+    Ok(failed == 0 && !done.is_empty())
 }
 
-/// Makes some of these runs with a planted bug.
-async fn rot_with(common: &Options, mutant: &str) -> Result<Vec<bool>> {
+/// Runs a batch of bit rot runs against a mutant.
+async fn run_bitrot_with_mutant(common: &Options, mutant: &str) -> Result<Vec<bool>> {
     let series = Series {
         binary: common.binary.clone(),
         commit: common.commit.clone(),
-        folder: common.folder.clone(),
+        dir: common.dir.clone(),
         seed: random_seed(),
-        runs: ROT_RUNS,
-        damaged: Some(1),
-        at_once: 3,
+        runs: BITROT_RUNS,
+        corrupt_nodes: Some(1),
+        concurrency: 3,
         duration: None,
         mutant: Some(mutant.to_owned()),
     };
-    series.run(tell_rot).await
+    series.run(print_bitrot_result).await
 }
 
-/// Tells how a short run ended.
-fn tell_rot(ran: &Ran) {
-    let events: Vec<_> = ran.mishaps.iter().map(|mishap| mishap.detail.as_str()).collect();
-    let verdict = if ran.verdict.problems.is_empty() { "passed" } else { "FAILED" };
-    say(&format!("seed {}: {verdict}: {}", ran.run.seed, events.join("; ")));
-    if !ran.verdict.problems.is_empty() {
-        show(ran);
+/// Prints the result of one bit rot run.
+fn print_bitrot_result(result: &RunResult) {
+    let events: Vec<_> = result.fault_records.iter().map(|record| record.detail.as_str()).collect();
+    let verdict = if result.verdict.problems.is_empty() { "passed" } else { "FAILED" };
+    print_output(&format!("seed {}: {verdict}: {}", result.run.seed, events.join("; ")));
+    if !result.verdict.problems.is_empty() {
+        print_result(result);
     }
 }
 
 /// Prints the result of a run. Returns true if it found no violation.
-fn conclude(ran: &Ran) -> bool {
-    show(ran);
-    ran.verdict.problems.is_empty()
+fn conclude(result: &RunResult) -> bool {
+    print_result(result);
+    result.verdict.problems.is_empty()
 }
 
-/// Lets each planted bug loose until it is caught.
-async fn hunt(args: &MutantArgs) -> Result<bool> {
-    let heads = ["| planted bug | caught | minutes | runs | by |", "| --- | --- | --- | --- | --- |"];
-    let mut rows: Vec<_> = heads.map(str::to_owned).into();
+/// Runs each mutant until it is detected or its time is up.
+async fn test_mutants(args: &MutantArgs) -> Result<bool> {
+    let header_rows = ["| mutant | caught | minutes | runs | by |", "| --- | --- | --- | --- | --- |"];
+    let mut rows: Vec<_> = header_rows.map(str::to_owned).into();
     let mut all_caught = true;
     for mutant in &args.only {
-        let Some((_, aimed)) = MUTANTS.iter().find(|(name, _)| name == mutant) else {
+        let Some((_, fault_list)) = MUTANTS.iter().find(|(name, _)| name == mutant) else {
             bail!(
-                "there is no planted bug {mutant:?}; there are {}",
+                "unknown mutant {mutant:?}; available mutants: {}",
                 MUTANTS.map(|(name, _)| name).join(", ")
             );
         };
         let mut common = args.common.clone();
         if common.faults.is_empty() {
-            common.faults = aimed.split(',').map(ToOwned::to_owned).collect();
+            common.faults = fault_list.split(',').map(ToOwned::to_owned).collect();
         }
-        let begun = Instant::now();
-        let (mut runs, mut by) = (0, None);
-        let is_by_rot = args.common.faults.is_empty() && *aimed == ROT;
-        while by.is_none() && begun.elapsed() < Duration::from_secs(60 * args.minutes) {
-            if is_by_rot {
-                let done = rot_with(&common, mutant).await?;
+        let started = Instant::now();
+        let (mut runs, mut detected_by) = (0, None);
+        let uses_bitrot = args.common.faults.is_empty() && *fault_list == BITROT;
+        while detected_by.is_none() && started.elapsed() < Duration::from_secs(60 * args.minutes) {
+            if uses_bitrot {
+                let done = run_bitrot_with_mutant(&common, mutant).await?;
                 runs += done.len();
-                by = done.contains(&false).then(|| ROT.to_owned());
+                detected_by = done.contains(&false).then(|| BITROT.to_owned());
                 continue;
             }
             runs += 1;
-            let ran = one(&common, random_seed(), Some(mutant)).await?;
-            by = ran.verdict.problems.first().map(|problem| problem.check.clone());
-            show(&ran);
+            let result = run_seed(&common, random_seed(), Some(mutant)).await?;
+            detected_by = result.verdict.problems.first().map(|problem| problem.check.clone());
+            print_result(&result);
         }
-        all_caught &= by.is_some();
-        let minutes = begun.elapsed().as_secs_f64() / 60.0;
-        let caught = if by.is_some() { "yes" } else { "**no**" };
-        let by = by.unwrap_or_else(|| "–".to_owned());
-        warn(&format!("{mutant}: caught: {caught}, after {minutes:.1} minutes and {runs} runs, by {by}"));
-        rows.push(format!("| {mutant} | {caught} | {minutes:.1} | {runs} | {by} |"));
+        all_caught &= detected_by.is_some();
+        let minutes = started.elapsed().as_secs_f64() / 60.0;
+        let caught = if detected_by.is_some() { "yes" } else { "**no**" };
+        let detected_by = detected_by.unwrap_or_else(|| "–".to_owned());
+        print_progress(&format!(
+            "{mutant}: caught: {caught}, after {minutes:.1} minutes and {runs} runs, by {detected_by}"
+        ));
+        rows.push(format!("| {mutant} | {caught} | {minutes:.1} | {runs} | {detected_by} |"));
     }
-    say(&rows.join("\n"));
+    print_output(&rows.join("\n"));
     Ok(all_caught)
 }
 
-async fn one(common: &Options, seed: u64, mutant: Option<&str>) -> Result<Ran> {
+async fn run_seed(common: &Options, seed: u64, mutant: Option<&str>) -> Result<RunResult> {
     let plan = common.plan(seed, mutant)?;
-    warn(&format!("seed {seed}; repeat with: {}", plan.facts.command));
+    print_progress(&format!("seed {seed}; repeat with: {}", plan.metadata.command));
     run(&plan).await
 }
 
-fn show(ran: &Ran) {
-    let Ran { verdict, run, mishaps, operations, unknown, failover, page, skipped } = ran;
+fn print_result(result: &RunResult) {
+    let RunResult { verdict, run, fault_records, operations, unknown, failover, page, skipped } = result;
     let mut faults = BTreeMap::<_, u64>::new();
-    for mishap in mishaps {
-        *faults.entry(mishap.kind).or_default() += mishap.count;
+    for record in fault_records {
+        *faults.entry(record.kind).or_default() += record.count;
     }
     let faults = faults.iter().map(|(kind, count)| format!("{kind:?} {count}"));
-    warn(&format!("faults: {}", faults.collect::<Vec<_>>().join(", ")));
+    print_progress(&format!("faults: {}", faults.collect::<Vec<_>>().join(", ")));
     if !skipped.is_empty() {
         let list = skipped.iter().map(|(fault, count)| format!("{fault} {count}"));
-        warn(&format!(
-            "skipped, since this machine does not allow them: {}",
+        print_progress(&format!(
+            "skipped as unsupported on this machine: {}",
             list.collect::<Vec<_>>().join(", ")
         ));
     }
     for check in &verdict.checks {
-        warn(&format!("{}: {} {}", check.name, check.checked, check.unit));
+        print_progress(&format!("{}: {} {}", check.name, check.checked, check.unit));
     }
     for problem in &verdict.problems {
-        warn(&format!("BROKEN {}: {}", problem.check, problem.text));
+        print_progress(&format!("BROKEN {}: {}", problem.check, problem.text));
     }
-    warn(&format!("report: {}", page.display()));
+    print_progress(&format!("report: {}", page.display()));
     let recovery = match failover.map(|times| (times.median / 1_000_000, times.largest / 1_000_000)) {
         Some((median, largest)) => {
-            format!("; recovery after a leader's kill: median {median} ms, largest {largest} ms")
+            format!("; recovery after a leader kill: median {median} ms, max {largest} ms")
         }
         None => String::new(),
     };
     let verdict = match verdict.problems.len() {
-        0 => "no promise was broken".to_owned(),
-        1 => "ONE PROMISE WAS BROKEN".to_owned(),
-        count => format!("{count} PROMISES WERE BROKEN"),
+        0 => "no violations".to_owned(),
+        1 => "1 VIOLATION".to_owned(),
+        count => format!("{count} VIOLATIONS"),
     };
-    say(&format!(
+    print_output(&format!(
         "seed {}: {operations} operations, {unknown} unknown, {} s{recovery}: {verdict}",
         run.seed,
         run.duration / 1_000_000_000

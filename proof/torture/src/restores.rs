@@ -1,9 +1,9 @@
-//! Restores out of the archive of a run, as an operator makes them: `kvorum restore` makes the folder of a
-//! new cluster as of some moment, whose node is then started and read.
+//! Point-in-time restores from a run's archive, performed as an operator would: `kvorum restore` creates the
+//! data directory of a new cluster, whose node is then started and read.
 //!
-//! Some are made while faults go on, the others after the end. The states go into the history, where the
-//! checkers hold them to what had happened. A restore that fails although the archive says that it has the
-//! moment is found here: a promise that is broken, whatever the reason.
+//! Some restores run during fault injection, the others after it. The restored states go into the history,
+//! where the checkers compare them with the event order. This module itself reports any restore that fails
+//! although the archive claims to cover its target, whatever the reason.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,297 +16,317 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use kvorum_rig::dial::Dialer;
 use kvorum_rig::http::Pool;
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 use serde::Deserialize;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, Settings, clean_command, end_of_log, read_records};
-use crate::history::{Moment, Nanos, Record, RestoredState};
+use crate::cluster::{Cluster, Settings, clean_command, log_tail, read_records};
+use crate::history::{Nanos, Record, RestoreTarget, RestoredState};
 use crate::record::Clock;
 
-/// How long a command may take, and a node until it shows what was restored.
-const LIMIT: Duration = Duration::from_secs(60);
-/// How often the node is asked.
-const LOOK: Duration = Duration::from_millis(20);
-/// How long the archive may take to have everything, once all is whole: a copy of the state that failed twice
-/// is tried again after two minutes.
-const ARCHIVE_LIMIT: Duration = Duration::from_secs(240);
-/// How often it is looked at.
-const ARCHIVE_LOOK: Duration = Duration::from_millis(200);
-/// Restores that are made at once after the end.
-const LANES: usize = 2;
-/// One in so many goes back to a time instead of a revision.
+/// Timeout of a command, and for a restored node to serve its data.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval at which a restored node is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time allowed for the archive to catch up after healing. A base backup that failed twice is retried after
+/// two minutes.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(240);
+/// Interval at which the archive is polled.
+const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Number of concurrent restores after the run.
+const CONCURRENCY: usize = 2;
+/// One in this many restores targets a time instead of a revision.
 const BY_TIME: u64 = 4;
 
-/// Restores states out of the archive of a run.
+/// Restores states from a run's archive.
 #[derive(Debug)]
 pub struct Restorer {
     binary: PathBuf,
     archive: PathBuf,
     http: Pool,
     clock: Clock,
-    lanes: [Lane; LANES],
+    slots: [Slot; CONCURRENCY],
 }
 
-/// The folder and the address that one restore at a time has for itself.
+/// The directory and address used by one restore at a time.
 #[derive(Debug)]
-struct Lane {
-    folder: PathBuf,
+struct Slot {
+    dir: PathBuf,
     /// The address of the restored node.
     address: String,
 }
 
-/// The outcome of a restore: the state; `None` if a moment was refused that the archive does not say it has;
-/// or a failure, which is a broken promise.
-pub type Attempt = Result<Option<RestoredState>>;
+/// The result of a restore: the state, `None` if the restore failed for a target that the archive does not
+/// claim to cover, or an error, which is a violation.
+pub type RestoreResult = Result<Option<RestoredState>>;
 
-/// A moment that is asked for.
+/// A restore target, as passed to `kvorum restore`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wish {
+enum Target {
     Revision(i64),
-    /// In milliseconds of Unix time.
+    /// Unix time in milliseconds.
     Time(u64),
 }
 
-/// The parts of `kvorum backup status` that are needed.
+/// The fields of `kvorum backup status` that the harness needs.
 #[derive(Debug, Deserialize)]
-struct Listing {
-    clusters: Vec<Archived>,
+struct BackupStatus {
+    clusters: Vec<ArchivedCluster>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Archived {
+struct ArchivedCluster {
     windows: Vec<Window>,
 }
 
-/// A stretch of history of which the archive has every moment.
+/// A recovery window: a range of history in which every point is restorable.
 #[derive(Debug, Clone, Copy, Deserialize)]
 struct Window {
-    from: Mark,
-    to: Mark,
+    from: WindowBound,
+    to: WindowBound,
 }
 
 #[derive(Debug, Clone, Copy, Deserialize)]
-struct Mark {
+struct WindowBound {
     revision: i64,
     time_ms: u64,
 }
 
-/// The parts of what `kvorum restore` tells that are needed.
+/// The fields of `kvorum restore`'s report that the harness needs.
 #[derive(Debug, Deserialize)]
 struct Report {
     revision: i64,
-    /// The revision at which the new cluster goes on: everything that was restored is there at it.
+    /// The revision at which the new cluster starts; all restored data is visible at it.
     bumped_revision: i64,
 }
 
 impl Restorer {
-    /// Restores out of the archive of this cluster.
+    /// Creates a restorer for the cluster's archive.
     ///
     /// # Errors
-    /// When there are no ports left.
-    pub fn of(cluster: &mut Cluster, clock: Clock) -> Result<Self> {
-        let Settings { binary, archive, folder, .. } = cluster.settings.clone();
-        let root = folder.canonicalize().with_context(|| format!("finding {}", folder.display()))?;
-        let mut lane =
-            |name| cluster.spare_address().map(|address| Lane { folder: root.join(name), address });
-        let lanes = [lane("restored-1")?, lane("restored-2")?];
+    /// An `anyhow::Error` if no port is free or the run's directory cannot be resolved.
+    pub fn new(cluster: &mut Cluster, clock: Clock) -> Result<Self> {
+        let Settings { binary, archive, dir, .. } = cluster.settings.clone();
+        let root = dir.canonicalize().with_context(|| format!("resolving {}", dir.display()))?;
+        let mut slot = |name| cluster.spare_address().map(|address| Slot { dir: root.join(name), address });
+        let slots = [slot("restored-1")?, slot("restored-2")?];
         let http = Pool::new(cluster.settings.secret(), &Dialer::default());
-        Ok(Self { binary, archive: archive.unwrap_or_default(), http, clock, lanes })
+        Ok(Self { binary, archive: archive.unwrap_or_default(), http, clock, slots })
     }
 
-    /// Restores so many random revisions, one after the other, in the given time.
-    pub async fn meanwhile(self: Arc<Self>, count: u64, time: Duration, mut dice: Dice) -> Vec<Attempt> {
-        let pause = time / u32::try_from(count).unwrap_or(u32::MAX).saturating_add(1);
+    /// Restores `count` random revisions one after the other, spread over `time`.
+    pub async fn restore_during_run(
+        self: Arc<Self>,
+        count: u64,
+        time: Duration,
+        mut rng: SeededRng,
+    ) -> Vec<RestoreResult> {
+        let interval = time / u32::try_from(count).unwrap_or(u32::MAX).saturating_add(1);
         let mut restores = Vec::new();
         for _ in 0..count {
-            sleep(pause).await;
+            sleep(interval).await;
             let windows = self.windows().await;
-            if let Some(wish) = draw(&windows, false, &mut dice) {
-                restores.push(self.restore(&self.lanes[0], wish, &windows).await);
+            if let Some(target) = random_target(&windows, false, &mut rng) {
+                restores.push(self.restore(&self.slots[0], target, &windows).await);
             }
         }
         restores
     }
 
-    /// Restores the last revision, and random moments besides; times only if they can be relied on.
-    pub async fn afterwards(&self, count: u64, last: i64, has_times: bool, dice: &mut Dice) -> Vec<Attempt> {
+    /// Restores the last revision and further random targets, which include times only if `has_times`.
+    pub async fn restore_after_run(
+        &self,
+        count: u64,
+        last: i64,
+        has_times: bool,
+        rng: &mut SeededRng,
+    ) -> Vec<RestoreResult> {
         let windows = self.windows().await;
         let by_time = |n: u64| has_times && n.is_multiple_of(BY_TIME);
-        let random = (1..count).filter_map(|n| draw(&windows, by_time(n), dice));
-        let wishes: Vec<_> = (count > 0).then_some(Wish::Revision(last)).into_iter().chain(random).collect();
-        let lanes = self.lanes.iter().enumerate().map(|(number, lane)| {
-            let wishes = stream::iter(wishes.iter().skip(number).step_by(LANES));
-            wishes.then(|wish| self.restore(lane, *wish, &windows)).collect::<Vec<_>>()
+        let random = (1..count).filter_map(|n| random_target(&windows, by_time(n), rng));
+        let targets: Vec<_> =
+            (count > 0).then_some(Target::Revision(last)).into_iter().chain(random).collect();
+        let slots = self.slots.iter().enumerate().map(|(number, slot)| {
+            let targets = stream::iter(targets.iter().skip(number).step_by(CONCURRENCY));
+            targets.then(|target| self.restore(slot, *target, &windows)).collect::<Vec<_>>()
         });
-        join_all(lanes).await.into_iter().flatten().collect()
+        join_all(slots).await.into_iter().flatten().collect()
     }
 
-    /// Waits until the archive has everything up to `revision`, and looks after the cluster meanwhile.
+    /// Supervises the cluster until the archive has reached `revision`.
     ///
     /// # Errors
-    /// When it does not get there: whatever its target did, nothing may be lost.
+    /// An `anyhow::Error` on timeout. No data may be lost, whatever faults the archive had.
     pub async fn wait_for(&self, revision: i64, cluster: &mut Cluster) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let newest = self.windows().await.last().map(|window| window.to.revision);
             if newest >= Some(revision) {
                 return Ok(());
             }
             ensure!(
-                begun.elapsed() <= ARCHIVE_LIMIT,
-                "the nodes are at revision {revision}, and {ARCHIVE_LIMIT:?} after all was whole the archive \
+                started.elapsed() <= ARCHIVE_TIMEOUT,
+                "the nodes are at revision {revision}, but {ARCHIVE_TIMEOUT:?} after healing the archive \
                  ends at {newest:?}"
             );
-            cluster.tend(ARCHIVE_LOOK).await?;
+            cluster.supervise_for(ARCHIVE_POLL_INTERVAL).await?;
         }
     }
 
-    /// The moments that the archive says it has; none while it is empty.
+    /// Returns the archive's recovery windows; none while it is empty.
     async fn windows(&self) -> Vec<Window> {
         let mut command = command(&self.binary);
         command.args(["backup", "status", "--json", "--from"]).arg(&self.archive);
-        // Its exit code tells of other things too, such as test restores of the nodes.
+        // Ignore the exit code, which also reflects other things such as the nodes' test restores.
         let Ok(output) = run(command).await else { return Vec::new() };
-        let listing = serde_json::from_slice::<Listing>(&output.stdout).ok();
+        let listing = serde_json::from_slice::<BackupStatus>(&output.stdout).ok();
         let archived = listing.and_then(|mut listing| listing.clusters.pop());
         archived.map(|archived| archived.windows).unwrap_or_default()
     }
 
-    /// Restores a file of `kvorum backup create`.
-    pub async fn file(&self, file: &Path) -> Result<RestoredState> {
-        let failed = || format!("{} was not restored", file.display());
-        let report = self.lay(&self.lanes[0], file, &[]).await.with_context(failed)?;
-        let records = self.show(&self.lanes[0], &report).await.with_context(failed)?;
-        Ok(RestoredState { wanted: Moment::Revision(report.revision), revision: report.revision, records })
+    /// Restores a file written by `kvorum backup create`.
+    pub async fn restore_file(&self, file: &Path) -> Result<RestoredState> {
+        let failed = || format!("failed to restore {}", file.display());
+        let report = self.run_restore(&self.slots[0], file, &[]).await.with_context(failed)?;
+        let records = self.start_and_read(&self.slots[0], &report).await.with_context(failed)?;
+        Ok(RestoredState {
+            wanted: RestoreTarget::Revision(report.revision),
+            revision: report.revision,
+            records,
+        })
     }
 
-    async fn restore(&self, lane: &Lane, wish: Wish, windows: &[Window]) -> Attempt {
-        let failed = || format!("the state of {wish:?} was not restored");
-        let (flag, value) = match wish {
-            Wish::Revision(revision) => ("--to-revision", revision.to_string()),
-            Wish::Time(time_ms) => ("--at", time_ms.to_string()),
+    async fn restore(&self, slot: &Slot, target: Target, windows: &[Window]) -> RestoreResult {
+        let failed = || format!("failed to restore to {target:?}");
+        let (flag, value) = match target {
+            Target::Revision(revision) => ("--to-revision", revision.to_string()),
+            Target::Time(time_ms) => ("--at", time_ms.to_string()),
         };
-        let report = match self.lay(lane, &self.archive, &[flag, &value]).await {
-            Err(_) if !is_promised(wish, windows) => return Ok(None),
-            laid => laid.with_context(failed)?,
+        let report = match self.run_restore(slot, &self.archive, &[flag, &value]).await {
+            Err(_) if !is_covered(target, windows) => return Ok(None),
+            result => result.with_context(failed)?,
         };
-        let records = self.show(lane, &report).await.with_context(failed)?;
-        Ok(Some(RestoredState { wanted: self.moment(wish), revision: report.revision, records }))
+        let records = self.start_and_read(slot, &report).await.with_context(failed)?;
+        Ok(Some(RestoredState { wanted: self.to_run_clock(target), revision: report.revision, records }))
     }
 
-    /// Makes the folder of a node, by further arguments of `kvorum restore`.
-    async fn lay(&self, lane: &Lane, from: &Path, more: &[&str]) -> Result<Report> {
-        // Of the restore before, of which nothing is needed any more.
-        let _ = tokio::fs::remove_dir_all(&lane.folder).await;
-        let made = tokio::fs::create_dir_all(&lane.folder).await;
-        made.with_context(|| format!("creating {}", lane.folder.display()))?;
+    /// Runs `kvorum restore` with extra arguments to create a node's data directory.
+    async fn run_restore(&self, slot: &Slot, from: &Path, extra_args: &[&str]) -> Result<Report> {
+        // Remove the leftovers of the previous restore.
+        let _ = tokio::fs::remove_dir_all(&slot.dir).await;
+        let created = tokio::fs::create_dir_all(&slot.dir).await;
+        created.with_context(|| format!("creating {}", slot.dir.display()))?;
         let mut command = command(&self.binary);
-        command.args(["restore", "--json"]).args(more).arg("--from").arg(from);
-        command.arg("--data-dir").arg(lane.data());
+        command.args(["restore", "--json"]).args(extra_args).arg("--from").arg(from);
+        command.arg("--data-dir").arg(slot.data());
         let output = run(command).await?;
         if output.status.success() {
             return Ok(serde_json::from_slice(&output.stdout)?);
         }
-        let said = String::from_utf8_lossy(&output.stderr);
-        bail!("`kvorum restore {}` ended with {}: {}", more.join(" "), output.status, said.trim())
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("`kvorum restore {}` exited with {}: {}", extra_args.join(" "), output.status, stderr.trim())
     }
 
-    /// Starts the node of that folder, and reads what it has.
-    async fn show(&self, lane: &Lane, report: &Report) -> Result<BTreeMap<String, Record>> {
-        let log = std::fs::File::create(lane.log());
-        let log = log.with_context(|| format!("creating {}", lane.log().display()))?;
+    /// Starts a node on the restored directory and reads all its keys.
+    async fn start_and_read(&self, slot: &Slot, report: &Report) -> Result<BTreeMap<String, Record>> {
+        let log = std::fs::File::create(slot.log());
+        let log = log.with_context(|| format!("creating {}", slot.log().display()))?;
         let mut command = command(&self.binary);
-        command.args(["serve", "--http-addr", &lane.address, "--raft-workers", "1", "--http-workers", "1"]);
-        command.args(["--disk-reserve-bytes", "0", "--data-dir"]).arg(lane.data());
+        command.args(["serve", "--http-addr", &slot.address, "--raft-workers", "1", "--http-workers", "1"]);
+        command.args(["--disk-reserve-bytes", "0", "--data-dir"]).arg(slot.data());
         command.envs(self.http.secret.iter().map(|secret| ("KVORUM_CLUSTER_SECRET", secret)));
         let node = command.stdout(Stdio::null()).stderr(log).spawn();
         let mut node = node.with_context(|| format!("starting {}", self.binary.display()))?;
-        // By which the next run finds it, should this one be killed.
+        // The pid file lets the next run find this process if the harness is killed.
         let pid = node.id().map(|id| id.to_string()).unwrap_or_default();
-        let noted = std::fs::write(lane.folder.join("pid"), pid);
-        let read = self.read(&mut node, &lane.address, report.bumped_revision).await;
-        // It may have ended by itself, which was seen then.
+        let pid_written = std::fs::write(slot.dir.join("pid"), pid);
+        let read = self.read(&mut node, &slot.address, report.bumped_revision).await;
+        // The node may have exited already, which `read` has then reported.
         let _ = node.kill().await;
-        noted.context("noting a process's id")?;
-        read.map_err(|error| anyhow!("{error:#}; {}", end_of_log(&lane.log())))
+        pid_written.context("writing the pid file")?;
+        read.map_err(|error| anyhow!("{error:#}; {}", log_tail(&slot.log())))
     }
 
     async fn read(&self, node: &mut Child, address: &str, revision: i64) -> Result<BTreeMap<String, Record>> {
-        // At exactly that revision: leases that end from now on change nothing of it.
+        // Read at exactly that revision, so that leases that expire meanwhile have no effect.
         let at = format!("&revision={revision}");
-        let end = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let seen = match read_records(&self.http, address, &at, revision).await {
+            let last_error = match read_records(&self.http, address, &at, revision).await {
                 Ok(Some(records)) => return Ok(records),
-                Ok(None) => "it did not answer".to_owned(),
+                Ok(None) => "no response".to_owned(),
                 Err(error) => format!("{error:#}"),
             };
             if let Ok(Some(status)) = node.try_wait() {
-                bail!("the restored node ended by itself with {status}");
+                bail!("the restored node exited unexpectedly with {status}");
             }
-            ensure!(Instant::now() < end, "the restored node shows nothing within {LIMIT:?}: {seen}");
-            sleep(LOOK).await;
+            ensure!(
+                Instant::now() < deadline,
+                "the restored node did not serve its data within {TIMEOUT:?}: {last_error}"
+            );
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The moment by the clock of the run.
-    fn moment(&self, wish: Wish) -> Moment {
-        match wish {
-            Wish::Revision(revision) => Moment::Revision(revision),
-            Wish::Time(time_ms) => {
+    /// Converts a target to the run's clock.
+    fn to_run_clock(&self, target: Target) -> RestoreTarget {
+        match target {
+            Target::Revision(revision) => RestoreTarget::Revision(revision),
+            Target::Time(time_ms) => {
                 let now = UNIX_EPOCH.elapsed().unwrap_or_default();
                 let ago = now.saturating_sub(Duration::from_millis(time_ms));
-                Moment::Time(self.clock.now().saturating_sub(ago.as_nanos() as Nanos))
+                RestoreTarget::Time(self.clock.now().saturating_sub(ago.as_nanos() as Nanos))
             }
         }
     }
 }
 
-impl Lane {
-    /// The data folder. A node under torture has its own at the same place in a folder, so that leftovers are
-    /// found alike.
+impl Slot {
+    /// Returns the data directory. Its path resembles that of a node under test, so that the same cleanup
+    /// finds leftover processes.
     fn data(&self) -> PathBuf {
-        self.folder.join("disk")
+        self.dir.join("disk")
     }
 
     fn log(&self) -> PathBuf {
-        self.folder.join("log.txt")
+        self.dir.join("log.txt")
     }
 }
 
-/// Draws a revision from the first one in the archive to the last, or a time in its last stretch.
-fn draw(windows: &[Window], by_time: bool, dice: &mut Dice) -> Option<Wish> {
+/// Picks a random revision between the archive's first and last, or a random time in its last window.
+fn random_target(windows: &[Window], by_time: bool, rng: &mut SeededRng) -> Option<Target> {
     let (first, last) = (windows.first()?, windows.last()?);
     if by_time {
         let span = last.to.time_ms.saturating_sub(last.from.time_ms);
-        return Some(Wish::Time(last.from.time_ms + dice.below(span as usize + 1) as u64));
+        return Some(Target::Time(last.from.time_ms + rng.below(span as usize + 1) as u64));
     }
     let span = last.to.revision.saturating_sub(first.from.revision).max(0);
-    Some(Wish::Revision(first.from.revision + dice.below(span as usize + 1) as i64))
+    Some(Target::Revision(first.from.revision + rng.below(span as usize + 1) as i64))
 }
 
-/// True if the archive says that it has the moment. A moment in a gap may be there all the same, in the
-/// history of a later copy of the state.
-fn is_promised(wish: Wish, windows: &[Window]) -> bool {
-    windows.iter().any(|Window { from, to }| match wish {
-        Wish::Revision(revision) => (from.revision..=to.revision).contains(&revision),
-        Wish::Time(time_ms) => (from.time_ms..=to.time_ms).contains(&time_ms),
+/// Returns whether a recovery window covers the target. A target in a gap may still be restorable, from the
+/// history in a later base backup.
+fn is_covered(target: Target, windows: &[Window]) -> bool {
+    windows.iter().any(|Window { from, to }| match target {
+        Target::Revision(revision) => (from.revision..=to.revision).contains(&revision),
+        Target::Time(time_ms) => (from.time_ms..=to.time_ms).contains(&time_ms),
     })
 }
 
-/// The binary, without anything that the caller's environment would tell it.
+/// Builds a command for the binary, with a clean environment.
 pub(crate) fn command(binary: &Path) -> Command {
     let mut command = Command::from(clean_command(binary));
     command.kill_on_drop(true);
     command
 }
 
-/// Runs a command to its end, which must not take for ever.
+/// Runs a command to completion, with a timeout.
 pub(crate) async fn run(mut command: Command) -> Result<Output> {
-    let Ok(output) = timeout(LIMIT, command.output()).await else { bail!("it did not end within {LIMIT:?}") };
-    output.context("running the server's binary")
+    let Ok(output) = timeout(TIMEOUT, command.output()).await else {
+        bail!("the command timed out after {TIMEOUT:?}")
+    };
+    output.context("running the server binary")
 }
 
 #[cfg(test)]
@@ -314,32 +334,35 @@ mod tests {
     use super::*;
 
     fn window(from: (i64, u64), to: (i64, u64)) -> Window {
-        let mark = |(revision, time_ms)| Mark { revision, time_ms };
-        Window { from: mark(from), to: mark(to) }
+        let bound = |(revision, time_ms)| WindowBound { revision, time_ms };
+        Window { from: bound(from), to: bound(to) }
     }
 
     #[test]
-    fn moments_are_drawn_from_all_of_the_archive_and_promised_outside_of_its_gaps() {
+    fn random_targets_span_archive_and_gaps_are_not_covered() {
         let windows = [window((3, 1_000), (7, 1_500)), window((11, 2_000), (12, 2_003))];
-        let mut dice = Dice::new(1);
-        let mut drawn: Vec<_> = (0..500).filter_map(|_| draw(&windows, false, &mut dice)).collect();
-        drawn.sort_by_key(|wish| if let Wish::Revision(revision) = wish { *revision } else { 0 });
-        drawn.dedup();
-        assert_eq!(drawn, (3..=12).map(Wish::Revision).collect::<Vec<_>>());
-        let promised = drawn.into_iter().filter(|wish| is_promised(*wish, &windows));
-        assert_eq!(promised.count(), 7, "three lie in the gap");
+        let mut rng = SeededRng::new(1);
+        let mut targets: Vec<_> = (0..500).filter_map(|_| random_target(&windows, false, &mut rng)).collect();
+        targets.sort_by_key(|target| if let Target::Revision(revision) = target { *revision } else { 0 });
+        targets.dedup();
+        assert_eq!(targets, (3..=12).map(Target::Revision).collect::<Vec<_>>());
+        let covered = targets.into_iter().filter(|target| is_covered(*target, &windows));
+        assert_eq!(covered.count(), 7, "three revisions are in the gap");
         for _ in 0..50 {
-            let wish = draw(&windows, true, &mut dice).expect("there are times");
-            assert!(is_promised(wish, &windows) && matches!(wish, Wish::Time(2_000..=2_003)), "{wish:?}");
+            let target = random_target(&windows, true, &mut rng).expect("the archive has a window");
+            assert!(
+                is_covered(target, &windows) && matches!(target, Target::Time(2_000..=2_003)),
+                "{target:?}"
+            );
         }
-        assert_eq!(draw(&[], false, &mut dice), None);
+        assert_eq!(random_target(&[], false, &mut rng), None);
     }
 
     #[test]
-    fn the_account_of_an_archive_is_read() {
+    fn backup_status_json_parses() {
         let text = r#"{"clusters":[{"cluster_id":"a","bases":1,"windows":[{"from":{"revision":2,"time_ms":3},
             "to":{"revision":4,"time_ms":5}}]}]}"#;
-        let listing: Listing = serde_json::from_str(text).expect("it is one");
+        let listing: BackupStatus = serde_json::from_str(text).expect("the listing parses");
         assert_eq!(listing.clusters[0].windows[0].to.revision, 4);
     }
 }

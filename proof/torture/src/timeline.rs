@@ -1,59 +1,58 @@
-//! The faults of the cluster, by time.
+//! The timeline of injected faults.
 
 use serde::{Deserialize, Serialize};
 
 use crate::history::{Nanos, NodeId};
 
-/// One fault, from its beginning to its end.
+/// One injected fault, from start to end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mishap {
-    /// Its name in the list of faults, such as `kill-leader`.
+pub struct FaultRecord {
+    /// The fault's name, such as `kill-leader`.
     pub fault: String,
     /// The category under which the report counts it.
-    pub kind: Kind,
-    /// The fault in detail, for people.
+    pub kind: FaultKind,
+    /// Human-readable description.
     pub detail: String,
-    /// The nodes that it struck.
+    /// The targeted nodes.
     pub nodes: Vec<NodeId>,
-    /// How many such things it was: killing all three nodes is three kills.
+    /// Number of faults that it counts as: killing all three nodes is three kills.
     pub count: u64,
-    /// When it began.
-    pub begun: Nanos,
-    /// When all was whole again; the cluster may still need time to recover.
-    pub ended: Nanos,
+    /// Start time.
+    pub start: Nanos,
+    /// When the fault was healed; the cluster may still need time to recover.
+    pub end: Nanos,
 }
 
 /// Categories of faults in the report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Kind {
+pub enum FaultKind {
     /// `kill -9`.
     Kill,
-    /// Data that was not synced is gone.
+    /// Unsynced data is lost.
     PowerLoss,
-    /// Nodes that can't reach each other, both ways, in two groups.
+    /// A symmetric partition into two groups.
     Partition,
-    /// One direction only, or a bridge: one node reaches all, the others don't reach
-    /// each other.
+    /// A one-way partition, or a bridge: one node reaches all, but the others cannot reach each other.
     PartialPartition,
     /// Links that are slow, flap, or drop connections.
     BadLink,
-    /// A process that stands still.
+    /// A paused process.
     Pause,
     /// A full, failing or slow disk.
     Disk,
-    /// A jump of the wall clock.
+    /// A wall clock jump.
     Clock,
-    /// A change of the members.
+    /// A membership change.
     Membership,
-    /// A damaged file.
+    /// A corrupt file.
     BitFlip,
-    /// A clean stop and start.
+    /// A graceful restart.
     Restart,
-    /// Leadership that is handed over.
+    /// A leadership transfer.
     Transfer,
-    /// A snapshot or compaction that is forced, or a right that is taken away.
+    /// A forced snapshot or compaction, a revoked permission, or a certificate rotation.
     Maintenance,
-    /// More connections or calls at once than usual.
+    /// Unusually many concurrent connections or requests.
     Load,
 }

@@ -1,4 +1,4 @@
-//! Limits of users, and what the access log tells of requests.
+//! Tests for per-user limits and the contents of the access log.
 
 use std::path::PathBuf;
 
@@ -9,40 +9,41 @@ use super::*;
 use crate::command::{Command, DeleteOp, Op, PutOp, Txn, Write};
 use crate::keyspace::KeyRange;
 
-const GRPC: Front = Front { name: "grpc", streams: false };
-const STREAM: Front = Front { name: "grpc", streams: true };
+const GRPC: RequestSource = RequestSource { name: "grpc", is_streaming: false };
+const STREAM: RequestSource = RequestSource { name: "grpc", is_streaming: true };
 
-fn user(name: &str) -> Author {
-    Author::User { name: name.to_owned(), at: 1 }
+fn user(name: &str) -> Principal {
+    Principal::User { name: name.to_owned(), at: 1 }
 }
 
-fn open(options: &VisitOptions<'_>) -> Visits {
-    Visits::open(options, &InflightBytes::new(1 << 20), &Refusals::new(1)).unwrap().unwrap()
+fn open(options: &TrackerOptions<'_>) -> RequestTracker {
+    RequestTracker::open(options, &MemoryBudget::new(1 << 20), &OverloadReporter::new(1)).unwrap().unwrap()
 }
 
-fn begin(visits: &Visits, front: Front) -> Arc<Visit> {
-    visits.begin(front, || "/etcdserverpb.KV/Put".into(), "10.0.0.7:50000".parse().ok())
+fn begin(tracker: &RequestTracker, source: RequestSource) -> Arc<TrackedRequest> {
+    tracker.begin(source, || "/etcdserverpb.KV/Put".into(), "10.0.0.7:50000".parse().ok())
 }
 
 struct Log {
     dir: tempfile::TempDir,
-    visits: Visits,
+    tracker: RequestTracker,
 }
 
 impl Log {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let visits = open(&VisitOptions { log: Some(&dir.path().join("log")), ..VisitOptions::default() });
-        Self { dir, visits }
+        let tracker =
+            open(&TrackerOptions { log: Some(&dir.path().join("log")), ..TrackerOptions::default() });
+        Self { dir, tracker }
     }
 
     fn path(&self) -> PathBuf {
         self.dir.path().join("log")
     }
 
-    /// All lines so far, without what differs from run to run.
+    /// Returns all lines so far, without the fields that vary between runs.
     fn lines(&self) -> Vec<Value> {
-        self.visits.flush();
+        self.tracker.flush();
         let text = std::fs::read_to_string(self.path()).unwrap();
         let line = |line| {
             let mut line: Value = serde_json::from_str(line).unwrap();
@@ -56,32 +57,34 @@ impl Log {
 }
 
 #[test]
-fn without_limits_and_log_there_are_no_visits() {
+fn tracker_is_disabled_without_limits_or_log() {
     assert!(
-        Visits::open(&VisitOptions::default(), &InflightBytes::new(1), &Refusals::new(1)).unwrap().is_none()
+        RequestTracker::open(&TrackerOptions::default(), &MemoryBudget::new(1), &OverloadReporter::new(1))
+            .unwrap()
+            .is_none()
     );
 }
 
 #[test]
-fn a_line_says_who_asked_for_which_keys_and_what_came_of_it_and_no_value() {
+fn access_log_records_user_keys_and_outcome_but_no_values() {
     let log = Log::new();
-    let visit = begin(&log.visits, GRPC);
+    let tracked = begin(&log.tracker, GRPC);
     let put = |key: &'static [u8]| {
         Op::Put(PutOp { key: key.into(), value: Some("secret".into()), lease: Some(7), want_previous: false })
     };
     let delete = Op::Delete(DeleteOp { keys: KeyRange::From("m".into()), want_previous: false });
     let txn = Txn { compares: Vec::new(), success: vec![put(b"k"), put(b"\xff")], failure: vec![delete] };
-    let command = Command::of(Write::Txn(txn));
-    // Requests may be looked at more than once.
+    let command = Command::new(Write::Txn(txn));
+    // A request may be recorded more than once.
     for _ in 0..2 {
-        visit.note(Some(&user("bob")), Request::Write(&command)).unwrap();
+        tracked.record(Some(&user("bob")), Request::Write(&command)).unwrap();
     }
-    visit.end("OK");
-    visit.end("never");
-    drop(begin(&log.visits, GRPC));
-    let login = begin(&log.visits, GRPC);
-    login.note_login("eve");
-    login.end("InvalidArgument");
+    tracked.finish("OK");
+    tracked.finish("never");
+    drop(begin(&log.tracker, GRPC));
+    let login = begin(&log.tracker, GRPC);
+    login.record_login("eve");
+    login.finish("InvalidArgument");
 
     let common = json!({ "from": "10.0.0.7:50000", "api": "grpc", "method": "/etcdserverpb.KV/Put" });
     let with = |more: Value| {
@@ -107,109 +110,114 @@ fn a_line_says_who_asked_for_which_keys_and_what_came_of_it_and_no_value() {
 }
 
 #[test]
-fn what_a_stream_asks_for_is_told_at_once() {
+fn stream_request_is_logged_immediately() {
     let log = Log::new();
-    let visit = begin(&log.visits, STREAM);
+    let tracked = begin(&log.tracker, STREAM);
     let keys = KeyRange::prefix("a");
-    visit.note_opened(Some(&user("bob")), Request::Read(&keys), "OK");
+    tracked.log_stream_request(Some(&user("bob")), Request::Read(&keys), "OK");
     let lines = log.lines();
     assert_eq!((lines.len(), &lines[0]["is_open"], &lines[0]["outcome"]), (1, &json!(true), &json!("OK")));
     assert_eq!(lines[0]["keys"], json!([{ "permission": "read", "key": "a", "range_end": "b" }]));
-    drop(visit);
+    drop(tracked);
     assert_eq!(log.lines().len(), 2);
 }
 
 #[test]
-fn an_answer_that_is_a_stream_has_a_line_when_it_begins_and_one_when_it_ends() {
+fn streaming_response_is_logged_at_start_and_end() {
     let log = Log::new();
-    let visit = begin(&log.visits, GRPC);
-    visit.note(Some(&user("bob")), Request::Read(&KeyRange::prefix("a"))).unwrap();
-    visit.go_on();
-    visit.end("200");
-    drop(visit);
+    let tracked = begin(&log.tracker, GRPC);
+    tracked.record(Some(&user("bob")), Request::Read(&KeyRange::prefix("a"))).unwrap();
+    tracked.mark_streaming();
+    tracked.finish("200");
+    drop(tracked);
     let lines = log.lines();
-    let told: Vec<_> = lines.iter().map(|line| (&line["user"], &line["outcome"], &line["is_open"])).collect();
+    let fields: Vec<_> =
+        lines.iter().map(|line| (&line["user"], &line["outcome"], &line["is_open"])).collect();
     let bob = json!("bob");
-    assert_eq!(told, [(&bob, &json!("200"), &json!(true)), (&bob, &json!("canceled"), &Value::Null)]);
+    assert_eq!(fields, [(&bob, &json!("200"), &json!(true)), (&bob, &json!("canceled"), &Value::Null)]);
 }
 
 #[test]
-fn a_file_that_was_moved_is_made_anew() {
+fn access_log_is_reopened_after_rotation() {
     let log = Log::new();
-    drop(begin(&log.visits, GRPC));
+    drop(begin(&log.tracker, GRPC));
     assert_eq!(log.lines().len(), 1);
     let moved = log.dir.path().join("log.1");
     std::fs::rename(log.path(), &moved).unwrap();
-    drop(begin(&log.visits, GRPC));
-    drop(begin(&log.visits, GRPC));
+    drop(begin(&log.tracker, GRPC));
+    drop(begin(&log.tracker, GRPC));
     assert_eq!(log.lines().len(), 2);
     assert_eq!(std::fs::read_to_string(moved).unwrap().lines().count(), 1);
 }
 
 #[test]
-fn a_log_that_cannot_be_opened_is_refused_with_its_name() {
+fn access_log_open_error_names_path() {
     let path = PathBuf::from("/nowhere/access.jsonl");
-    let options = VisitOptions { log: Some(&path), ..VisitOptions::default() };
-    let refusal = Visits::open(&options, &InflightBytes::new(1), &Refusals::new(1)).unwrap_err().to_string();
-    assert!(refusal.contains("/nowhere/access.jsonl"), "{refusal}");
+    let options = TrackerOptions { log: Some(&path), ..TrackerOptions::default() };
+    let error = RequestTracker::open(&options, &MemoryBudget::new(1), &OverloadReporter::new(1))
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("/nowhere/access.jsonl"), "{error}");
 }
 
 #[test]
-fn a_user_has_so_many_requests_in_flight_and_keeps_nobody_else_out() {
-    let (options, refusals) =
-        (VisitOptions { max_user_requests: 2, ..VisitOptions::default() }, Refusals::new(1));
-    let visits = Visits::open(&options, &InflightBytes::new(1), &refusals).unwrap().unwrap();
-    let asks = |front, author: &Author| {
-        let visit = begin(&visits, front);
-        visit.note(Some(author), Request::Look).map(|()| visit)
+fn request_limit_applies_per_user() {
+    let (options, overload) =
+        (TrackerOptions { max_user_requests: 2, ..TrackerOptions::default() }, OverloadReporter::new(1));
+    let tracker = RequestTracker::open(&options, &MemoryBudget::new(1), &overload).unwrap().unwrap();
+    let start_request = |source, principal: &Principal| {
+        let tracked = begin(&tracker, source);
+        tracked.record(Some(principal), Request::ClusterInfo).map(|()| tracked)
     };
     let bob = user("bob");
-    let first = asks(GRPC, &bob).unwrap();
-    first.note(Some(&bob), Request::Look).expect("a request takes one place");
-    let _second = asks(GRPC, &bob).unwrap();
-    assert!(matches!(asks(GRPC, &bob), Err(Error::Overloaded { reason, .. }) if reason.contains("\"bob\"")));
+    let first = start_request(GRPC, &bob).unwrap();
+    first.record(Some(&bob), Request::ClusterInfo).expect("a request needs only one permit");
+    let _second = start_request(GRPC, &bob).unwrap();
+    assert!(
+        matches!(start_request(GRPC, &bob), Err(Error::Overloaded { reason, .. }) if reason.contains("\"bob\""))
+    );
     let _others = [
-        asks(GRPC, &user("eve")).unwrap(),
-        asks(GRPC, &Author::Operator).unwrap(),
-        asks(GRPC, &Author::Anonymous).unwrap(),
-        asks(STREAM, &bob).unwrap(),
+        start_request(GRPC, &user("eve")).unwrap(),
+        start_request(GRPC, &Principal::Operator).unwrap(),
+        start_request(GRPC, &Principal::Anonymous).unwrap(),
+        start_request(STREAM, &bob).unwrap(),
     ];
     let other = {
-        first.wait();
-        asks(GRPC, &bob).expect("who waits for others does not keep them out")
+        first.mark_blocked();
+        start_request(GRPC, &bob).expect("a blocked request releases its permit")
     };
-    first.note(Some(&bob), Request::Look).expect("it goes on all the same");
+    first.record(Some(&bob), Request::ClusterInfo).expect("a blocked request continues without a permit");
     drop(other);
-    let first = asks(GRPC, &bob).unwrap();
-    // The answer is made, though somebody may still look at the request.
-    first.end("");
-    let _third = asks(GRPC, &bob).unwrap();
-    assert!(asks(GRPC, &bob).is_err());
-    let mut figures = Figures::default();
-    refusals.figures(&mut figures);
-    let text = figures.encode(crate::metrics::Form::Classic);
+    let first = start_request(GRPC, &bob).unwrap();
+    // Finishing releases the permit, even though the request is still referenced.
+    first.finish("");
+    let _third = start_request(GRPC, &bob).unwrap();
+    assert!(start_request(GRPC, &bob).is_err());
+    let mut metrics = MetricSet::default();
+    overload.collect_metrics(&mut metrics);
+    let text = metrics.encode(crate::metrics::ExpositionFormat::Classic);
     assert!(text.contains("reason=\"user_inflight\"} 2\n"), "{text}");
 }
 
 #[test]
-fn the_bytes_of_a_users_requests_and_answers_have_a_bound() {
-    let all = InflightBytes::new(1 << 20);
-    let options = VisitOptions { max_user_bytes: 100_000, ..VisitOptions::default() };
-    let visits = Visits::open(&options, &all, &Refusals::new(1)).unwrap().unwrap();
+fn user_byte_limit_covers_requests_and_responses() {
+    let global_budget = MemoryBudget::new(1 << 20);
+    let options = TrackerOptions { max_user_bytes: 100_000, ..TrackerOptions::default() };
+    let tracker = RequestTracker::open(&options, &global_budget, &OverloadReporter::new(1)).unwrap().unwrap();
     let put = |bytes: usize| Command::put("k", Bytes::from(vec![0; bytes]));
-    let (first, second) = (begin(&visits, GRPC), begin(&visits, GRPC));
+    let (first, second) = (begin(&tracker, GRPC), begin(&tracker, GRPC));
     let bob = user("bob");
-    first.note(Some(&bob), Request::Write(&put(60_000))).unwrap();
-    assert_eq!(all.held(), 0, "the front counts the request among those of all");
-    assert!(second.note(Some(&bob), Request::Write(&put(60_000))).is_err());
-    second.note(Some(&bob), Request::Look).unwrap();
-    let answers = second.inflight().unwrap();
-    assert!(answers.hold_answer(60_000).is_none());
-    let refused = |bytes| second.no_room(bytes).map(|error| error.code());
-    assert_eq!((refused(60_000), refused(100_001)), (Some("throttled"), Some("response_too_large")));
-    let answer = answers.hold_answer(30_000).unwrap();
+    first.record(Some(&bob), Request::Write(&put(60_000))).unwrap();
+    assert_eq!(global_budget.reserved(), 0, "the API server counts the request against the global budget");
+    assert!(second.record(Some(&bob), Request::Write(&put(60_000))).is_err());
+    second.record(Some(&bob), Request::ClusterInfo).unwrap();
+    let user_budget = second.user_budget().unwrap();
+    assert!(user_budget.reserve_response(60_000).is_none());
+    let error_code = |bytes| second.user_limit_error(bytes).map(|error| error.code());
+    assert_eq!((error_code(60_000), error_code(100_001)), (Some("throttled"), Some("response_too_large")));
+    let response = user_budget.reserve_response(30_000).unwrap();
     drop((first, second));
-    assert_eq!(all.held(), 30_000, "until it has left");
-    drop(answer);
-    assert_eq!(all.held(), 0);
+    assert_eq!(global_budget.reserved(), 30_000, "the response counts until it is sent");
+    drop(response);
+    assert_eq!(global_budget.reserved(), 0);
 }

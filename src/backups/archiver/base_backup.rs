@@ -1,8 +1,8 @@
-//! Copies of the state for the archive: backups of exactly one place in the log.
+//! Base backups for the archive: copies of the state at one exact log position.
 //!
-//! The files are linked, as for every backup, and go with the copy. It is given up when the disk fills up and
-//! it keeps room there, however slowly it is sent: before the reserve is touched, for then the cluster
-//! refuses writes.
+//! As in any backup, the files are hard links, removed when the backup is dropped. If the disk fills up while
+//! they pin space, the backup is aborted, however slow the upload. That happens before the disk reserve is
+//! reached, because the cluster would then reject writes.
 
 use std::io;
 use std::sync::Arc;
@@ -13,133 +13,144 @@ use kvorum_archive::{Archive, BaseWriter, Position};
 use kvorum_backup_format::Header;
 use tokio::sync::mpsc;
 
-use super::Parts;
-use super::error::Trouble;
-use crate::backups::backup::header_of;
-use crate::backups::revision_times::{Moments, unix_ms};
+use super::NodeHandles;
+use super::error::ArchiverError;
+use crate::backups::backup::backup_header;
+use crate::backups::revision_times::{RevisionTimes, unix_ms};
 use crate::error::StorageError;
 use crate::store::snapshot::StateCopy;
-use crate::store::{Level, Milestone, Space};
+use crate::store::{DiskSpace, HashPoint, Level};
 use crate::tasks;
 
-/// Pieces that may wait to be sent.
-const PIECES_AHEAD: usize = 2;
-/// A rest after a piece that took less is not worth it: most are only gathered.
-const LEAST_REST: Duration = Duration::from_millis(1);
-/// The time between two looks at the disk.
-const LOOK: Duration = Duration::from_secs(1);
+/// Maximum number of chunks queued for upload.
+const CHUNK_QUEUE_LEN: usize = 2;
+/// A chunk written faster than this is not throttled: most writes only fill a buffer.
+const MIN_THROTTLE_DELAY: Duration = Duration::from_millis(1);
+/// Interval between disk space checks.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A copy of the state.
-pub(super) struct Copied {
+/// A base backup that has been taken but not yet uploaded.
+pub(super) struct BaseBackup {
     files: Arc<StateCopy>,
     header: Header,
-    space: Arc<Space>,
-    /// Its place in the log.
-    pub(super) milestone: Milestone,
-    /// When the state was there.
+    space: Arc<DiskSpace>,
+    /// Its log position and state hash.
+    pub(super) hash_point: HashPoint,
+    /// When the node was in this state, in Unix milliseconds.
     pub(super) time_ms: u64,
 }
 
-/// A copy of which all bytes were sent.
-pub(super) enum Sent {
-    /// It is in the archive, and takes so many bytes there.
-    Whole(u64),
-    /// It is there once somebody finishes it.
-    Held(Box<BaseWriter>),
+/// A base backup whose bytes have all been uploaded.
+pub(super) enum Uploaded {
+    /// The backup is in the archive, with this size in bytes.
+    Complete(u64),
+    /// The backup becomes visible once the writer is finished.
+    Pending(Box<BaseWriter>),
 }
 
-impl Copied {
-    /// Its position, if no part of the log ends there.
+impl BaseBackup {
+    /// Returns the backup's position, for use when no segment ends there.
     pub(super) fn position(&self) -> Position {
-        let Milestone { next_index, revision, .. } = self.milestone;
+        let HashPoint { next_index, revision, .. } = self.hash_point;
         Position { index: next_index, revision, time_ms: self.time_ms }
     }
 }
 
-/// Copies the state as it is now.
-pub(super) async fn make(parts: Parts, moments: &Moments) -> Result<Copied, Trouble> {
-    let (runtime, started_ms) = (parts.runtime.clone(), unix_ms());
-    // By a thread of the node, which does not yield: others may wait for the flush.
-    let copying = runtime.spawn_blocking(move || copy(parts)).await;
-    let mut copied = copying.map_err(|_| Trouble::NotLeading)??;
-    // The flush takes its time, in which the live state goes on.
-    let noted_ms = moments.time_of(copied.milestone.revision).unwrap_or(copied.time_ms);
-    copied.time_ms = noted_ms.max(started_ms).min(copied.time_ms);
-    Ok(copied)
+/// Takes a base backup of the current state.
+pub(super) async fn create(
+    handles: NodeHandles,
+    revision_times: &RevisionTimes,
+) -> Result<BaseBackup, ArchiverError> {
+    let (runtime, started_ms) = (handles.runtime.clone(), unix_ms());
+    // Use one of the node's normal-priority threads, since other work may wait for the flush.
+    let result = runtime.spawn_blocking(move || copy(handles)).await;
+    let mut backup = result.map_err(|_| ArchiverError::NotLeader)??;
+    // The live state keeps advancing during the flush, so use the revision's own time.
+    let recorded_ms = revision_times.time_of(backup.hash_point.revision).unwrap_or(backup.time_ms);
+    backup.time_ms = recorded_ms.max(started_ms).min(backup.time_ms);
+    Ok(backup)
 }
 
-fn copy(parts: Parts) -> Result<Copied, Trouble> {
-    let Parts { node_id, cluster_id, store, space, .. } = parts;
-    if matches!(space.level(), Level::Critical | Level::Short) {
-        return Err(Trouble::Short);
+fn copy(handles: NodeHandles) -> Result<BaseBackup, ArchiverError> {
+    let NodeHandles { node_id, cluster_id, store, space, .. } = handles;
+    if matches!(space.level(), Level::Critical | Level::Low) {
+        return Err(ArchiverError::LowDisk);
     }
     let files = store.copy()?;
     let time_ms = unix_ms();
-    let state = files.files.look()?;
-    let milestone = Milestone::of(&state)?;
-    let header = header_of(&state, node_id, cluster_id.unwrap_or_default(), time_ms)?;
-    Ok(Copied { files: Arc::new(files), header, space, milestone, time_ms })
+    let state = files.files.open_read_only()?;
+    let hash_point = HashPoint::from_store(&state)?;
+    let header = backup_header(&state, node_id, cluster_id.unwrap_or_default(), time_ms)?;
+    Ok(BaseBackup { files: Arc::new(files), header, space, hash_point, time_ms })
 }
 
-/// Sends a copy into the archive, as the one that is at the position `at`; one that `is_held` is left to be
-/// finished.
-pub(super) async fn send(
-    copied: Copied,
+/// Uploads a base backup to the archive at position `at`. If `leave_pending` is set, the caller must finish
+/// the upload.
+pub(super) async fn upload(
+    backup: BaseBackup,
     archive: Archive,
     at: Position,
-    is_held: bool,
-) -> Result<Sent, Trouble> {
-    let (space, files) = (Arc::clone(&copied.space), Arc::clone(&copied.files));
+    leave_pending: bool,
+) -> Result<Uploaded, ArchiverError> {
+    let (space, files) = (Arc::clone(&backup.space), Arc::clone(&backup.files));
     let mut writer = archive.write_base(&at).await?;
     let written = tokio::select! {
-        written = write(&mut writer, copied, is_held) => written,
-        () = until_in_the_way(&space, &files) => Err(Trouble::Short),
+        written = write(&mut writer, backup, leave_pending) => written,
+        () = wait_for_disk_pressure(&space, &files) => Err(ArchiverError::LowDisk),
     };
-    // What is left to do may take long, and needs no file of it.
+    // The remaining steps may be slow and no longer need the files.
     drop(files);
-    if let Err(trouble) = written {
+    if let Err(error) = written {
         writer.abort().await;
-        return Err(trouble);
+        return Err(error);
     }
-    Ok(if is_held { Sent::Held(Box::new(writer)) } else { Sent::Whole(writer.finish().await?) })
-}
-
-/// Writes all pieces of a copy.
-async fn write(writer: &mut BaseWriter, copied: Copied, is_held: bool) -> Result<(), Trouble> {
-    let (next, mut pieces) = mpsc::channel(PIECES_AHEAD);
-    let packing = tasks::spawn_blocking(move || pack(&copied, &next));
-    while let Some(piece) = pieces.recv().await {
-        let begun = Instant::now();
-        writer.write(piece).await?;
-        // Half of the time is left to all who need the disk and the network. But in front of a new chain
-        // there is haste, for nothing else is archived until it begins.
-        let took = begun.elapsed();
-        if !is_held && took > LEAST_REST {
-            tokio::time::sleep(took).await;
-        }
-    }
-    // All was sent, or the thread has given up.
-    let packed = packing.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-    packed.map_err(|error| {
-        StorageError::Database { action: "copying the state", reason: error.to_string() }.into()
+    Ok(if leave_pending {
+        Uploaded::Pending(Box::new(writer))
+    } else {
+        Uploaded::Complete(writer.finish().await?)
     })
 }
 
-/// Waits until the cluster needs the room that a copy keeps.
-async fn until_in_the_way(space: &Space, files: &StateCopy) {
-    while !is_in_the_way(space, files) {
-        tokio::time::sleep(LOOK).await;
+/// Writes all chunks of a base backup.
+async fn write(
+    writer: &mut BaseWriter,
+    backup: BaseBackup,
+    leave_pending: bool,
+) -> Result<(), ArchiverError> {
+    let (sender, mut chunks) = mpsc::channel(CHUNK_QUEUE_LEN);
+    let reader = tasks::spawn_blocking(move || send_chunks(&backup, &sender));
+    while let Some(chunk) = chunks.recv().await {
+        let started = Instant::now();
+        writer.write(chunk).await?;
+        // Throttle to half of the time, leaving disk and network bandwidth to others. A backup that starts a
+        // chain is not throttled, because nothing else is archived until it completes.
+        let took = started.elapsed();
+        if !leave_pending && took > MIN_THROTTLE_DELAY {
+            tokio::time::sleep(took).await;
+        }
+    }
+    // Everything was sent, or the reader thread failed.
+    let result = reader.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+    result.map_err(|error| {
+        StorageError::Database { action: "reading the base backup", reason: error.to_string() }.into()
+    })
+}
+
+/// Waits until the cluster needs the disk space that the backup pins.
+async fn wait_for_disk_pressure(space: &DiskSpace, files: &StateCopy) {
+    while !pins_needed_space(space, files) {
+        tokio::time::sleep(DISK_CHECK_INTERVAL).await;
     }
 }
 
-fn is_in_the_way(space: &Space, files: &StateCopy) -> bool {
-    space.level() != Level::Ample && files.keeps_room()
+fn pins_needed_space(space: &DiskSpace, files: &StateCopy) -> bool {
+    space.level() != Level::Ample && files.pins_disk_space()
 }
 
-/// Hands on all pieces of the backup that the copy makes.
-fn pack(copied: &Copied, next: &mpsc::Sender<Bytes>) -> io::Result<()> {
-    copied.files.pack(&copied.header, |piece| {
-        next.blocking_send(piece.into()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+/// Serializes the backup and sends its chunks to `sender`.
+fn send_chunks(backup: &BaseBackup, sender: &mpsc::Sender<Bytes>) -> io::Result<()> {
+    backup.files.pack(&backup.header, |chunk| {
+        sender.blocking_send(chunk.into()).map_err(|_| io::ErrorKind::BrokenPipe.into())
     })
 }
 
@@ -150,16 +161,16 @@ mod tests {
 
     use super::*;
     use crate::node::replica::testing::{NOWHERE, Node};
-    use crate::store::disk_space::Room;
+    use crate::store::disk_space::DiskUsage;
 
     #[test]
-    fn a_copy_that_keeps_room_is_in_the_way_before_the_reserve_is_touched() {
-        let node = Node::start_alone(NOWHERE, |_| {});
+    fn pinning_backup_is_aborted_before_disk_reserve_is_reached() {
+        let node = Node::start_single_voter(NOWHERE, |_| {});
         let copy = node.replica.store.copy().unwrap();
-        let with_free = |free| Space::with(Path::new("/"), 100, Room { free, total: 1_000 });
-        // As if the state had merged it with others since.
+        let with_free = |free| DiskSpace::with(Path::new("/"), 100, DiskUsage { free, total: 1_000 });
+        // Simulate a file that the live state has since compacted away.
         fs::write(copy.files.path().join("merged.sst"), "table").unwrap();
-        assert!(is_in_the_way(&with_free(149), &copy));
-        assert!(!is_in_the_way(&with_free(150), &copy));
+        assert!(pins_needed_space(&with_free(149), &copy));
+        assert!(!pins_needed_space(&with_free(150), &copy));
     }
 }

@@ -1,149 +1,156 @@
-//! Copies of the state on their way into the archive, beside the log.
+//! Uploads base backups to the archive, concurrently with log shipping.
 //!
-//! A copy is made when the last one is old, and when the log does not continue from the archive. Then another
-//! chain begins behind it. Meanwhile another leader, which has kept more of the log, may go on with the old
-//! chain, and no copy may appear in the middle of a segment. So the first copy of a chain is sent and held,
-//! and finished only by a leader that can't go on with the old chain either.
+//! A base backup is taken when the last one is old, or when the log does not continue from the end of the
+//! archive. In the second case it starts a new chain. Meanwhile another leader that has retained more log may
+//! extend the old chain, and a base backup must never appear in the middle of a segment. So the first backup
+//! of a chain is uploaded but left pending, and is completed only by a leader that still cannot extend the
+//! old chain.
 
 use std::time::{Duration, Instant};
 
-use kvorum_archive::{Archive, End, Position, Stored};
+use kvorum_archive::{Archive, ChainEnd, Position, StoredObject};
 use tokio::task::JoinHandle;
 
-use super::Archivist;
-use super::base_backup::{self, Sent};
-use super::error::{Retry, Trouble};
-use super::log_shipping::{Chain, DAY_MS, Link};
+use super::Archiver;
+use super::base_backup::{self, Uploaded};
+use super::error::{ArchiverError, Retry};
+use super::log_shipping::{Chain, ChainTail, DAY_MS};
 use crate::backups::revision_times::unix_ms;
 use crate::deadline::millis;
 use crate::error::StorageError;
 use crate::tasks;
 
-/// The first and the longest pause before a copy that failed is tried again.
-const COPY_PAUSE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1_800));
+/// Initial and maximum backoff after a failed base backup.
+const BASE_BACKUP_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1_800));
 
-/// A copy of the state on its way into the archive.
-pub(super) struct Copying {
+/// A base backup upload in progress.
+pub(super) struct BaseUpload {
     pub(super) at: Position,
-    /// The archive into which it goes.
-    line: String,
-    /// Bytes of the log between the copy before and this one.
+    /// The timeline that it is uploaded to.
+    timeline: String,
+    /// Bytes of log between the previous base backup and this one.
     log_bytes: u64,
-    begun: Instant,
-    /// It is held if a chain is to begin behind it.
-    sending: JoinHandle<Result<Sent, Trouble>>,
+    started: Instant,
+    /// The upload task. It leaves the upload pending if the backup is to start a chain.
+    task: JoinHandle<Result<Uploaded, ArchiverError>>,
 }
 
-impl Archivist {
-    /// Whether it is time for another copy.
-    pub(super) fn is_copy_due(&self) -> bool {
-        if self.copying.is_some() || !self.copies.is_due() {
+impl Archiver {
+    /// Returns whether a base backup should start now.
+    pub(super) fn is_base_backup_due(&self) -> bool {
+        if self.base_upload.is_some() || !self.base_retry.is_due() {
             return false;
         }
         match &self.chain {
             Chain::Unknown => false,
             Chain::Broken => true,
-            Chain::Whole(link) => link.wants_copy(unix_ms()),
+            Chain::Intact(tail) => tail.needs_base_backup(unix_ms()),
         }
     }
 
-    /// Copies the state, ships the log up to exactly there, and lets the copy follow while the log goes on.
-    pub(super) async fn begin_copy(&mut self, archive: &Archive) -> Result<(), Trouble> {
-        let copied = match base_backup::make(self.parts()?, &self.desk.moments).await {
-            Ok(copied) => copied,
-            Err(trouble) => {
-                self.put_copy_off(&trouble);
+    /// Takes a base backup, ships the log up to exactly its position, and starts uploading it in the
+    /// background.
+    pub(super) async fn start_base_backup(&mut self, archive: &Archive) -> Result<(), ArchiverError> {
+        let base_backup = match base_backup::create(self.node_handles()?, &self.state.revision_times).await {
+            Ok(base_backup) => base_backup,
+            Err(error) => {
+                self.defer_base_backup(&error);
                 return Ok(());
             }
         };
-        self.ship(archive, Some(&copied)).await?;
+        self.ship(archive, Some(&base_backup)).await?;
         let (at, log_bytes, begins_chain) = match &self.chain {
-            Chain::Whole(link) => (link.end.position, link.log_bytes, false),
-            Chain::Unknown | Chain::Broken => (copied.position(), 0, true),
+            Chain::Intact(tail) => (tail.end.position, tail.log_bytes, false),
+            Chain::Unknown | Chain::Broken => (base_backup.position(), 0, true),
         };
-        if at.index != copied.milestone.next_index {
+        if at.index != base_backup.hash_point.next_index {
             return Ok(());
         }
-        let sending = tasks::spawn(base_backup::send(copied, archive.clone(), at, begins_chain));
-        let line = archive.cluster_id().to_owned();
-        self.copying = Some(Copying { at, line, log_bytes, begun: Instant::now(), sending });
+        let task = tasks::spawn(base_backup::upload(base_backup, archive.clone(), at, begins_chain));
+        let timeline = archive.cluster_id().to_owned();
+        self.base_upload = Some(BaseUpload { at, timeline, log_bytes, started: Instant::now(), task });
         Ok(())
     }
 
-    /// Takes note of a copy that has arrived, and gives up what is too old.
-    pub(super) async fn finish_copy(&mut self, archive: &Archive) {
-        let Some(copying) = self.copying.take_if(|copying| copying.sending.is_finished()) else { return };
-        let Copying { at, line, log_bytes, begun, sending } = copying;
-        let is_for_here = line == archive.cluster_id();
-        let ended = |error: tokio::task::JoinError| {
+    /// Records the result of a finished upload, and prunes objects past their retention.
+    pub(super) async fn finish_base_backup(&mut self, archive: &Archive) {
+        let Some(upload) = self.base_upload.take_if(|upload| upload.task.is_finished()) else { return };
+        let BaseUpload { at, timeline, log_bytes, started, task } = upload;
+        let is_current_timeline = timeline == archive.cluster_id();
+        let on_join_error = |error: tokio::task::JoinError| {
             let reason = error.to_string();
-            Err(StorageError::Database { action: "copying the state to the archive", reason }.into())
+            Err(StorageError::Database { action: "uploading a base backup to the archive", reason }.into())
         };
-        let (arrived, begins_chain) = match sending.await.unwrap_or_else(ended) {
-            Ok(Sent::Whole(bytes)) => (Ok(bytes), false),
-            Ok(Sent::Held(writer)) if is_for_here && matches!(self.chain, Chain::Broken) => {
-                (writer.finish().await.map_err(Trouble::from), true)
+        let (uploaded, begins_chain) = match task.await.unwrap_or_else(on_join_error) {
+            Ok(Uploaded::Complete(bytes)) => (Ok(bytes), false),
+            Ok(Uploaded::Pending(writer)) if is_current_timeline && matches!(self.chain, Chain::Broken) => {
+                (writer.finish().await.map_err(ArchiverError::from), true)
             }
-            // The old chain goes on, or another one has begun.
-            Ok(Sent::Held(writer)) => return writer.abort().await,
-            Err(trouble) => (Err(trouble), false),
+            // The old chain was extended, or another one has started.
+            Ok(Uploaded::Pending(writer)) => return writer.abort().await,
+            Err(error) => (Err(error), false),
         };
-        let bytes = match arrived {
+        let bytes = match uploaded {
             Ok(bytes) => bytes,
-            Err(trouble) => {
-                self.put_copy_off(&trouble);
+            Err(error) => {
+                self.defer_base_backup(&error);
                 return;
             }
         };
-        let took = begun.elapsed();
-        tracing::info!(revision = at.revision, bytes, ?took, "the archive has a new copy of the state");
-        // At most half of the time goes into copies, whatever happens.
-        self.copies = Retry { not_before: Some(Instant::now() + took), ..Retry::default() };
-        self.desk.progress.update(|figures| figures.bytes_total += bytes);
-        if !is_for_here {
+        let took = started.elapsed();
+        tracing::info!(revision = at.revision, bytes, ?took, "base backup archived");
+        // Never spend more than half of the time on base backups.
+        self.base_retry = Retry { not_before: Some(Instant::now() + took), ..Retry::default() };
+        self.state.progress.update(|metrics| metrics.bytes_total += bytes);
+        if !is_current_timeline {
             return;
         }
-        let base = Stored::base(at, bytes);
+        let base = StoredObject::base(at, bytes);
         match &mut self.chain {
-            // The newest one may be another leader's.
-            Chain::Whole(link) if link.base.begin < at => {
-                link.base = base;
-                link.log_bytes = link.log_bytes.saturating_sub(log_bytes);
+            // Another leader may have uploaded a newer one.
+            Chain::Intact(tail) if tail.base.begin < at => {
+                tail.base = base;
+                tail.log_bytes = tail.log_bytes.saturating_sub(log_bytes);
             }
             Chain::Broken if begins_chain => {
-                self.chain = Chain::Whole(Link::new(End { position: at, sum: String::new() }, base, 0));
+                self.chain = Chain::Intact(ChainTail::new(
+                    ChainEnd { position: at, checksum: String::new() },
+                    base,
+                    0,
+                ));
             }
-            Chain::Unknown | Chain::Broken | Chain::Whole(_) => {}
+            Chain::Unknown | Chain::Broken | Chain::Intact(_) => {}
         }
-        let keep_ms = millis(self.desk.options.keep);
-        // There is a copy a day at least. So a clock that is far ahead removes nothing that is wanted.
-        let least = usize::try_from(keep_ms / DAY_MS + 1).unwrap_or(usize::MAX);
-        match archive.prune(unix_ms().saturating_sub(keep_ms), least).await {
+        let keep_ms = millis(self.state.options.retention);
+        // Base backups are at least daily, so keeping one per day of retention stops a clock that is far
+        // ahead from pruning too much.
+        let min_bases = usize::try_from(keep_ms / DAY_MS + 1).unwrap_or(usize::MAX);
+        match archive.prune(unix_ms().saturating_sub(keep_ms), min_bases).await {
             Ok(pruned) if pruned.objects > 0 => {
                 let (objects, bytes) = (pruned.objects, pruned.bytes);
-                tracing::info!(objects, bytes, "removed what is too old from the archive");
+                tracing::info!(objects, bytes, "pruned expired objects from the archive");
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(%error, "old parts of the archive can't be removed; it is tried again after the next copy of the state");
-                self.copies.failure = Some(format!("old parts can't be removed: {error}"));
+                tracing::warn!(%error, "failed to prune the archive; retrying after the next base backup");
+                self.base_retry.failure = Some(format!("failed to prune the archive: {error}"));
             }
         }
     }
 
-    /// Gives up a copy that was to begin a chain, once it was sent: another node leads, and sees to that.
-    pub(super) async fn drop_copy(&mut self) {
-        let sent = self.copying.take_if(|copying| copying.sending.is_finished());
-        if let Some(Copying { sending, .. }) = sent
-            && let Ok(Ok(Sent::Held(writer))) = sending.await
+    /// Collects a finished upload, aborting it if it was to start a chain: that is now the new leader's job.
+    pub(super) async fn abort_base_backup(&mut self) {
+        let finished = self.base_upload.take_if(|upload| upload.task.is_finished());
+        if let Some(BaseUpload { task, .. }) = finished
+            && let Ok(Ok(Uploaded::Pending(writer))) = task.await
         {
             writer.abort().await;
         }
     }
 
-    fn put_copy_off(&mut self, trouble: &Trouble) {
-        self.copies.put_off(COPY_PAUSE, trouble.to_string());
-        tracing::warn!(error = %trouble, backoff = ?self.copies.pause, "the state can't be copied to the archive now; retrying after a pause");
-        self.desk.progress.update(|figures| figures.failures_total += 1);
+    fn defer_base_backup(&mut self, error: &ArchiverError) {
+        self.base_retry.back_off(BASE_BACKUP_BACKOFF, error.to_string());
+        tracing::warn!(error = %error, backoff = ?self.base_retry.backoff, "base backup failed; retrying after backoff");
+        self.state.progress.update(|metrics| metrics.failures_total += 1);
     }
 }

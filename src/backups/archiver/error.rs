@@ -1,4 +1,4 @@
-//! The reasons for which nothing is archived at the moment.
+//! Archiver errors and retry backoff.
 
 use std::time::{Duration, Instant};
 
@@ -6,39 +6,39 @@ use kvorum_archive::ArchiveError;
 
 use crate::error::StorageError;
 
-/// Why something was not archived.
+/// Why an archiving attempt failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Trouble {
-    /// The target did not do as it should.
+pub(super) enum ArchiverError {
+    /// An operation on the target failed.
     #[error(transparent)]
     Target(#[from] ArchiveError),
-    /// The log behind the archive's end can't be shipped any more.
-    #[error("the log does not continue from the archive: {0}")]
+    /// The log after the end of the archive can no longer be shipped.
+    #[error("the log does not continue from the end of the archive: {0}")]
     Gap(&'static str),
-    /// The folder of the target is another one, without the archive.
+    /// The target path now refers to a different directory, without the archive.
     #[error(
-        "another folder has the path of the target, and the archive of cluster {cluster} is not in it: mount the disk that has it; if a new one is to begin there, restart the nodes"
+        "the target path now refers to a different directory, which lacks the archive of cluster {cluster}: mount the disk that holds it, or restart the nodes to start a new archive there"
     )]
     Moved {
-        /// The cluster.
+        /// Cluster id.
         cluster: String,
     },
-    /// The disk has no room for what a copy of the state keeps there.
-    #[error("the state is not copied to the archive: this node's disk is nearly full; make room on it")]
-    Short,
-    /// This node can't read its own log or state.
-    #[error("this node can't read what is to be archived: {0}")]
+    /// The disk is too full for the files that a base backup pins.
+    #[error("base backup not archived: this node's disk is nearly full; free some space")]
+    LowDisk,
+    /// This node cannot read its own log or state.
+    #[error("failed to read the data to archive: {0}")]
     Node(#[from] StorageError),
-    /// This node does not lead any more, or stops.
-    #[error("this node does not lead")]
-    NotLeading,
+    /// This node lost leadership or is shutting down.
+    #[error("this node is not the leader")]
+    NotLeader,
 }
 
-/// When something may be tried next, and why it failed the last time.
+/// Backoff state of a failed operation: when to retry, and the last error.
 #[derive(Debug, Default)]
 pub(super) struct Retry {
     pub(super) not_before: Option<Instant>,
-    pub(super) pause: Duration,
+    pub(super) backoff: Duration,
     pub(super) failure: Option<String>,
 }
 
@@ -47,9 +47,9 @@ impl Retry {
         self.not_before.is_none_or(|at| at <= Instant::now())
     }
 
-    /// Doubles the pause, which stays between the first and the longest one.
-    pub(super) fn put_off(&mut self, (first, longest): (Duration, Duration), failure: String) {
-        let pause = (self.pause * 2).clamp(first, longest);
-        *self = Self { not_before: Some(Instant::now() + pause), pause, failure: Some(failure) };
+    /// Records a failure and doubles the backoff, clamped to `min..=max`.
+    pub(super) fn back_off(&mut self, (min, max): (Duration, Duration), failure: String) {
+        let backoff = (self.backoff * 2).clamp(min, max);
+        *self = Self { not_before: Some(Instant::now() + backoff), backoff, failure: Some(failure) };
     }
 }

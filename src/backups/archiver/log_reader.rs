@@ -1,69 +1,76 @@
-//! Reads the log that is to be shipped.
+//! Reads the log entries to be shipped.
 //!
-//! Mostly it comes from memory. It is read piece by piece by a thread of the node: the archivist's own yields
-//! to all others, and would keep a lock that Raft needs for as long as these have work.
+//! They usually come from the in-memory cache. They are read in chunks on one of the node's threads: the
+//! archiver's own thread has low priority, and could hold a lock that Raft needs for as long as other threads
+//! are busy.
 
-use kvorum_archive::MOST_ENTRY_BYTES;
+use kvorum_archive::MAX_ENTRY_BYTES;
 use openraft::RaftLogReader as _;
 use openraft::storage::RaftLogStorage as _;
 
-use super::Parts;
-use super::error::Trouble;
+use super::NodeHandles;
+use super::error::ArchiverError;
 use crate::Entry;
 use crate::codec::Writer as _;
 use crate::error::StorageError;
-use crate::store::Milestone;
+use crate::store::HashPoint;
 use crate::tasks;
 
-/// The bytes that a part of the log has at most, unless a single batch of entries has more.
-const USUAL_BYTES: usize = 32 << 20;
+/// Maximum segment size in bytes, unless a single batch of entries is larger.
+const TARGET_SEGMENT_BYTES: usize = 32 << 20;
 
-/// A part of the log.
+/// The contents of one segment.
 #[derive(Debug)]
-pub(super) struct Part {
-    /// Its entries, encoded one after the other.
+pub(super) struct SegmentData {
+    /// The encoded entries, concatenated.
     pub(super) entries: Vec<u8>,
-    /// The state behind it.
-    pub(super) end: Milestone,
+    /// The state after the last entry.
+    pub(super) end: HashPoint,
 }
 
-/// Reads the log from entry `begin` on, up to one of `stops`, which are in order: to the last one that is
-/// near enough, but at least to the next.
-pub(super) async fn gather(parts: &Parts, begin: u64, stops: &[Milestone]) -> Result<Part, Trouble> {
-    let last = stops.last().map_or(begin, |stop| stop.next_index);
-    let mut stops = stops.iter().filter(|stop| stop.next_index > begin).peekable();
+/// Reads the log from entry `begin` up to one of the sorted `hash_points`: the last one within the size
+/// limit, but at least the first.
+pub(super) async fn read_segment_data(
+    handles: &NodeHandles,
+    begin: u64,
+    hash_points: &[HashPoint],
+) -> Result<SegmentData, ArchiverError> {
+    let last = hash_points.last().map_or(begin, |point| point.next_index);
+    let mut hash_points = hash_points.iter().filter(|point| point.next_index > begin).peekable();
     let (mut entries, mut next, mut reached) = (Vec::new(), begin, None);
     'log: while next < last {
-        let piece = read(parts, next, last).await?;
-        if piece.first().is_none_or(|first| first.log_id.index != next) {
-            return Err(Trouble::Gap("it was purged before it could be archived"));
+        let chunk = read(handles, next, last).await?;
+        if chunk.first().is_none_or(|first| first.log_id.index != next) {
+            return Err(ArchiverError::Gap("entries were purged before they could be archived"));
         }
-        for entry in &piece {
+        for entry in &chunk {
             entries.field(entry);
-            if entries.len() > USUAL_BYTES && reached.is_some() {
+            if entries.len() > TARGET_SEGMENT_BYTES && reached.is_some() {
                 break 'log;
             }
-            if entries.len() > MOST_ENTRY_BYTES {
-                return Err(Trouble::Gap("it is long, and nobody knows the state within it after a restart"));
+            if entries.len() > MAX_ENTRY_BYTES {
+                return Err(ArchiverError::Gap(
+                    "the backlog is too large for one segment, and its intermediate state hashes were lost in a restart",
+                ));
             }
             next = entry.log_id.index + 1;
-            if let Some(stop) = stops.next_if(|stop| stop.next_index == next) {
-                reached = Some((entries.len(), *stop));
+            if let Some(point) = hash_points.next_if(|point| point.next_index == next) {
+                reached = Some((entries.len(), *point));
             }
         }
     }
     let Some((length, end)) = reached else {
-        return Err(Trouble::Gap("it ends before the state that it leads to"));
+        return Err(ArchiverError::Gap("the log ends before the applied state"));
     };
     entries.truncate(length);
-    Ok(Part { entries, end })
+    Ok(SegmentData { entries, end })
 }
 
-/// The entries from `from` to before `to`, or the first megabytes of them, without those that were purged.
-pub(super) async fn read(parts: &Parts, from: u64, to: u64) -> Result<Vec<Entry>, Trouble> {
-    let mut log = parts.log.clone();
+/// Returns the entries in `from..to`, or the first few megabytes of them. Purged entries are omitted.
+pub(super) async fn read(handles: &NodeHandles, from: u64, to: u64) -> Result<Vec<Entry>, ArchiverError> {
+    let mut log = handles.log.clone();
     let reading = async move { log.get_log_reader().await.limited_get_log_entries(from, to).await };
-    let read = tasks::spawn_waiting(&parts.runtime, reading).await.map_err(|_| Trouble::NotLeading)?;
+    let read = tasks::spawn_waiting(&handles.runtime, reading).await.map_err(|_| ArchiverError::NotLeader)?;
     read.map_err(|error| {
         StorageError::Database { action: "reading the log", reason: error.to_string() }.into()
     })

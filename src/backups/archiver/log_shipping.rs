@@ -1,106 +1,107 @@
-//! A leader's work: it lengthens the chain of log segments in the archive.
+//! Log shipping: the leader extends the chain of log segments in the archive.
 //!
-//! No two segments have one name, so that nothing is ever written over another one. Of two nodes that believe
-//! to lead each may go on from one end, with entries that both have, since they are committed. It does not
-//! matter then which of them is read.
+//! Segment names are unique, so nothing is ever overwritten. Two nodes that both believe they lead may each
+//! extend the chain from the same end. They ship only committed entries, which are identical on both, so it
+//! does not matter which segment is read.
 //!
-//! A chain begins behind a copy of the state, and only once that is in the archive. If the log does not lead
-//! on from its end, another chain begins ([`copies`](super::base_upload)).
+//! A chain starts at a base backup, and only once that backup is in the archive. If the log no longer reaches
+//! back to the chain's end, a new chain is started ([`base_upload`](super::copies)).
 //!
-//! Segments are named by what is in them, so the target need not know conditional writes. Readers follow the
-//! chain that leads further.
+//! Segments are named after their contents, so the target need not support conditional writes. Readers follow
+//! the chain that reaches furthest.
 
 use std::time::{Duration, Instant};
 
-use kvorum_archive::{Archive, End, Position, Segment, SegmentHeader, Stored};
+use kvorum_archive::{Archive, ChainEnd, Position, Segment, SegmentHeader, StoredObject};
 
-use super::base_backup::Copied;
-use super::error::Trouble;
-use super::log_reader::{Part, gather};
-use super::{Archivist, Parts};
+use super::base_backup::BaseBackup;
+use super::error::ArchiverError;
+use super::log_reader::{SegmentData, read_segment_data};
+use super::{Archiver, NodeHandles};
 use crate::backups::revision_times::unix_ms;
 use crate::mutants::Mutant;
-use crate::store::Milestone;
+use crate::store::HashPoint;
 
-/// How often the archive is told that nothing has changed.
-const QUIET: Duration = Duration::from_secs(60);
-/// A copy of the state is made after a day, or once the log behind the last one takes so many times its size,
-/// and at least so many bytes: all of that is applied again by who restores.
+/// How often an idle cluster writes a segment to record that nothing has changed.
+const IDLE_SEGMENT_INTERVAL: Duration = Duration::from_secs(60);
+/// A base backup is due after a day, or once the log since the last one exceeds both `LOG_TO_BASE_RATIO`
+/// times its size and `MIN_LOG_BYTES`, because a restore has to replay all of that log.
 pub(super) const DAY_MS: u64 = 24 * 3_600 * 1_000;
-const LOG_SHARE: u64 = 4;
-const LEAST_LOG: u64 = 1 << 30;
-/// A clock that was set back by no more than this stands still in the archive.
-const SLIGHT_MS: u64 = 60_000;
+const LOG_TO_BASE_RATIO: u64 = 4;
+const MIN_LOG_BYTES: u64 = 1 << 30;
+/// If the clock steps back by no more than this, archive time holds still instead of going back.
+const MAX_CLOCK_STEP_MS: u64 = 60_000;
 
-/// The end of the archive, as the leader knows it.
+/// The leader's knowledge of the end of the archive.
 #[derive(Debug)]
 pub(super) enum Chain {
-    /// Another leader may have gone on with it.
+    /// Another leader may have extended it.
     Unknown,
-    /// The log does not lead on from there, or there is none.
+    /// There is no chain, or the log does not continue from its end.
     Broken,
-    /// The next segment begins there.
-    Whole(Link),
+    /// The next segment starts at this tail.
+    Intact(ChainTail),
 }
 
-/// The place where a chain goes on.
+/// The point from which a chain is extended.
 #[derive(Debug)]
-pub(super) struct Link {
-    pub(super) end: End,
-    /// The hash of the state there, if this node has shipped it.
+pub(super) struct ChainTail {
+    pub(super) end: ChainEnd,
+    /// State hash at the end, if this node shipped the last segment.
     state_hash: Option<u64>,
-    /// When that was.
+    /// When the last segment was shipped.
     shipped: Instant,
-    /// The newest copy of the state.
-    pub(super) base: Stored,
-    /// Bytes of the log behind it.
+    /// The latest base backup.
+    pub(super) base: StoredObject,
+    /// Bytes of log shipped since that backup.
     pub(super) log_bytes: u64,
-    /// The end at the last look for what others have written.
+    /// The end position at the last check for objects from other writers.
     pub(super) seen: Position,
-    /// Whether the archive tells whose place the cluster has taken, if there is anything to tell.
-    pub(super) tells_former: bool,
+    /// Whether the archive records this cluster's predecessor, or there is none to record.
+    pub(super) predecessor_recorded: bool,
 }
 
-impl Link {
-    /// The beginning of a chain behind a copy of the state, or its end behind the log that followed.
-    pub(super) fn new(end: End, base: Stored, log_bytes: u64) -> Self {
+impl ChainTail {
+    /// Creates the tail of a chain that consists of `base` and `log_bytes` of subsequent log.
+    pub(super) fn new(end: ChainEnd, base: StoredObject, log_bytes: u64) -> Self {
         let (seen, shipped) = (end.position, Instant::now());
-        Self { end, state_hash: None, shipped, base, log_bytes, seen, tells_former: false }
+        Self { end, state_hash: None, shipped, base, log_bytes, seen, predecessor_recorded: false }
     }
 
-    /// The first log entry of the next part, of those before `end`.
+    /// Returns the index of the first entry of the next segment, which ends before `end`.
     fn next_entry(&self, end: u64) -> u64 {
         let next = self.end.position.index;
-        let was_anothers = self.state_hash.is_none() && !self.end.sum.is_empty();
-        let is_forgotten = Mutant::ArchiveGap.is_awake() && was_anothers && end > next + 1;
-        next + u64::from(is_forgotten)
+        let from_other_leader = self.state_hash.is_none() && !self.end.checksum.is_empty();
+        let skips_entry = Mutant::ArchiveGap.is_active() && from_other_leader && end > next + 1;
+        next + u64::from(skips_entry)
     }
 
-    pub(super) fn wants_copy(&self, now_ms: u64) -> bool {
+    pub(super) fn needs_base_backup(&self, now_ms: u64) -> bool {
         let is_old = now_ms.abs_diff(self.base.begin.time_ms) >= DAY_MS;
-        let is_far = self.log_bytes > self.base.bytes.saturating_mul(LOG_SHARE).max(LEAST_LOG);
-        self.end.position.index > self.base.begin.index && (is_old || is_far)
+        let is_log_large =
+            self.log_bytes > self.base.bytes.saturating_mul(LOG_TO_BASE_RATIO).max(MIN_LOG_BYTES);
+        self.end.position.index > self.base.begin.index && (is_old || is_log_large)
     }
 }
 
-impl Archivist {
-    /// The folder in which the archive is, if it is in one.
-    pub(super) fn place(&self) -> Option<(u64, u64)> {
-        self.reign.and_then(|(_, place)| place)
+impl Archiver {
+    /// Returns the identity of the archive's directory, if the target is a file system.
+    pub(super) fn dir_id(&self) -> Option<(u64, u64)> {
+        self.leader_term.and_then(|(_, dir_id)| dir_id)
     }
 
-    /// Ships the log up to a copy of the state, or up to the present. Answers the time up to which the
-    /// archive then has everything, if there is a chain.
+    /// Ships the log up to `base_backup`, or else up to the present. Returns the time up to which the archive
+    /// is then complete, or `None` if there is no chain to extend.
     pub(super) async fn ship(
         &mut self,
         archive: &Archive,
-        copy: Option<&Copied>,
-    ) -> Result<Option<u64>, Trouble> {
-        let shipped = self.ship_parts(archive, copy).await;
-        if let Err(Trouble::Gap(reason)) = shipped {
+        base_backup: Option<&BaseBackup>,
+    ) -> Result<Option<u64>, ArchiverError> {
+        let shipped = self.ship_segments(archive, base_backup).await;
+        if let Err(ArchiverError::Gap(reason)) = shipped {
             tracing::warn!(
                 reason,
-                "the log does not continue from the archive, which starts over with a copy of the state"
+                "log does not continue from the end of the archive; starting a new chain with a base backup"
             );
             self.chain = Chain::Broken;
             return Ok(None);
@@ -108,70 +109,76 @@ impl Archivist {
         shipped
     }
 
-    async fn ship_parts(&mut self, archive: &Archive, copy: Option<&Copied>) -> Result<Option<u64>, Trouble> {
-        let Chain::Whole(link) = &mut self.chain else { return Ok(None) };
-        let lend = || (self.desk.node)().ok_or(Trouble::NotLeading);
-        let first = link.end.position.index;
-        let (mut stops, mut now_ms) = look(lend()?, first).await?;
-        if let Some(copy) = copy {
-            stops.retain(|stop| stop.next_index < copy.milestone.next_index);
-            stops.push(copy.milestone);
-            now_ms = copy.time_ms;
+    async fn ship_segments(
+        &mut self,
+        archive: &Archive,
+        base_backup: Option<&BaseBackup>,
+    ) -> Result<Option<u64>, ArchiverError> {
+        let Chain::Intact(tail) = &mut self.chain else { return Ok(None) };
+        let node_handles = || (self.state.node)().ok_or(ArchiverError::NotLeader);
+        let first = tail.end.position.index;
+        let (mut hash_points, mut now_ms) = read_hash_points(node_handles()?, first).await?;
+        if let Some(base_backup) = base_backup {
+            hash_points.retain(|point| point.next_index < base_backup.hash_point.next_index);
+            hash_points.push(base_backup.hash_point);
+            now_ms = base_backup.time_ms;
         }
-        let Some(last) = stops.last().copied().filter(|last| last.next_index >= first) else {
-            // Right after an election, not all that is committed is applied here.
+        let Some(last) = hash_points.last().copied().filter(|last| last.next_index >= first) else {
+            // Right after an election, this node may not have applied all committed entries yet.
             return Ok(None);
         };
-        let is_quiet = link.state_hash == Some(last.state_hash) && link.shipped.elapsed() < QUIET;
-        if (copy.is_none() && is_quiet) || (copy.is_some() && last.next_index == first) {
+        let is_idle =
+            tail.state_hash == Some(last.state_hash) && tail.shipped.elapsed() < IDLE_SEGMENT_INTERVAL;
+        if (base_backup.is_none() && is_idle) || (base_backup.is_some() && last.next_index == first) {
             return Ok(Some(now_ms));
         }
         loop {
-            let begin = link.end.position;
-            let part = if last.next_index > begin.index {
-                gather(&lend()?, link.next_entry(last.next_index), &stops).await?
+            let begin = tail.end.position;
+            let batch = if last.next_index > begin.index {
+                read_segment_data(&node_handles()?, tail.next_entry(last.next_index), &hash_points).await?
             } else {
-                Part { entries: Vec::new(), end: last }
+                SegmentData { entries: Vec::new(), end: last }
             };
-            let is_last = part.end == last;
-            let noted_ms = self.desk.moments.time_of(part.end.revision).filter(|_| !is_last);
-            let time_ms = not_before(begin.time_ms, noted_ms.map_or(now_ms, |time_ms| time_ms.min(now_ms)));
-            let end = Position { index: part.end.next_index, revision: part.end.revision, time_ms };
+            let is_last = batch.end == last;
+            let recorded_ms = self.state.revision_times.time_of(batch.end.revision).filter(|_| !is_last);
+            let time_ms =
+                clamp_time(begin.time_ms, recorded_ms.map_or(now_ms, |time_ms| time_ms.min(now_ms)));
+            let end = Position { index: batch.end.next_index, revision: batch.end.revision, time_ms };
             if end <= begin {
-                // Nothing has happened, not even time.
+                // Neither the log nor the clock has advanced.
                 return Ok(Some(now_ms));
             }
-            // The history in a copy can be restored even if the log before it is lost or damaged. The first
-            // segment behind the copy tells of the history's times.
-            let copying = self.copying.as_ref().map(|copying| copying.at);
-            let is_behind_copy = begin == link.base.begin || Some(begin) == copying;
-            let marks = if is_behind_copy {
-                let oldest = lend()?.store.store().compacted_revision();
-                let mut marks = self.desk.moments.marks(0, end.revision);
+            // The MVCC history in a base backup can be restored even if the log before it is lost or corrupt,
+            // so the first segment after the backup carries the timestamps of that history.
+            let uploading = self.base_upload.as_ref().map(|uploading| uploading.at);
+            let follows_base = begin == tail.base.begin || Some(begin) == uploading;
+            let marks = if follows_base {
+                let oldest = node_handles()?.store.store().compacted_revision();
+                let mut marks = self.state.revision_times.marks(0, end.revision);
                 marks.retain(|mark| mark.revision >= oldest);
                 marks
             } else {
-                self.desk.moments.marks(begin.time_ms, end.revision)
+                self.state.revision_times.marks(begin.time_ms, end.revision)
             };
             let header = SegmentHeader {
-                node_id: self.desk.node_id,
+                node_id: self.state.node_id,
                 release: env!("CARGO_PKG_VERSION").to_owned(),
                 begin,
                 end,
-                state_hash: part.end.state_hash,
+                state_hash: batch.end.state_hash,
                 marks,
-                previous: link.end.sum.clone(),
+                previous: tail.end.checksum.clone(),
             };
-            let bytes = part.entries.len() as u64;
-            let segment = Segment { header, entries: part.entries.into() };
+            let bytes = batch.entries.len() as u64;
+            let segment = Segment { header, entries: batch.entries.into() };
             let sum = archive.append(&segment).await?;
-            link.end = End { position: end, sum };
-            (link.state_hash, link.shipped) = (Some(part.end.state_hash), Instant::now());
-            link.log_bytes += bytes;
-            self.desk.progress.update(|figures| {
-                figures.reach(end);
-                figures.segments_total += 1;
-                figures.bytes_total += bytes;
+            tail.end = ChainEnd { position: end, checksum: sum };
+            (tail.state_hash, tail.shipped) = (Some(batch.end.state_hash), Instant::now());
+            tail.log_bytes += bytes;
+            self.state.progress.update(|metrics| {
+                metrics.record_end(end);
+                metrics.segments_total += 1;
+                metrics.bytes_total += bytes;
             });
             if is_last {
                 return Ok(Some(now_ms));
@@ -180,21 +187,22 @@ impl Archivist {
     }
 }
 
-/// The places behind entry `index` up to which the log can be shipped, the present last, and its time.
-async fn look(parts: Parts, index: u64) -> Result<(Vec<Milestone>, u64), Trouble> {
-    let Parts { store, runtime, .. } = parts;
-    // By a thread of the node, as the log is read.
-    let looking = runtime.spawn_blocking(move || {
-        let milestones = store.milestones(index);
-        // The clock after the state, which had been there by then.
-        (milestones, unix_ms())
+/// Returns the hash points after entry `index` at which a segment can end, the current state last, and the
+/// current time.
+async fn read_hash_points(handles: NodeHandles, index: u64) -> Result<(Vec<HashPoint>, u64), ArchiverError> {
+    let NodeHandles { store, runtime, .. } = handles;
+    // Use the node's blocking pool, as for log reads.
+    let task = runtime.spawn_blocking(move || {
+        let hash_points = store.hash_points(index);
+        // Read the clock after the state, so that the state is no newer than the timestamp.
+        (hash_points, unix_ms())
     });
-    let (milestones, now_ms) = looking.await.map_err(|_| Trouble::NotLeading)?;
-    Ok((milestones?, now_ms))
+    let (hash_points, now_ms) = task.await.map_err(|_| ArchiverError::NotLeader)?;
+    Ok((hash_points?, now_ms))
 }
 
-/// The time of a position behind one of the time `begin`. Clocks are corrected a little all the time; one
-/// that was far ahead is not followed.
-fn not_before(begin: u64, time: u64) -> u64 {
-    if begin.saturating_sub(time) <= SLIGHT_MS { time.max(begin) } else { time }
+/// Returns the timestamp for a position that follows one at time `begin`. Small backward steps are routine
+/// clock corrections and are clamped. A large one is accepted, since the clock must have been far ahead.
+fn clamp_time(begin: u64, time: u64) -> u64 {
+    if begin.saturating_sub(time) <= MAX_CLOCK_STEP_MS { time.max(begin) } else { time }
 }

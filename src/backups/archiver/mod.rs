@@ -1,20 +1,20 @@
-//! The archivist: ships all that the cluster does to its archive, from which any moment can be restored.
+//! The archiver: continuous archiving of the Raft log, for point-in-time recovery.
 //!
-//! The leader adds the log that was applied every few seconds ([`chain`]), and a copy of the state once a day
-//! ([`copies`]). All of it comes from the log and the state of this node, so that neither compaction nor
-//! limits nor rights of users are in the way. The others look how far the archive has come, since each node
-//! keeps the log for it as long as it can afford to (`upkeep/snapshots.rs`).
+//! The leader ships the applied log every few seconds ([`chain`]) and uploads a base backup once a day
+//! ([`base_retry`]). Both are read directly from this node's log and state, so compaction, rate limits and
+//! permissions do not interfere. Followers poll the archive's progress, because every node retains unarchived
+//! log entries for as long as it can afford to (`maintenance/snapshots.rs`).
 //!
-//! It holds nothing up. It has a thread of its own, which yields to all others, and a target that fails,
-//! fills up or is slow only makes it later. Reading alone is done by threads of the node (`entries.rs`).
+//! The archiver never blocks the node. It runs on its own low-priority thread, and a failing, full or slow
+//! target only makes it lag. Only its reads run on the node's threads (`log_reader.rs`).
 //!
-//! The archive is the applied log, and no watch: committed entries are the same whoever leads, the state is a
-//! pure function of them (I3), and users, leases and idempotency keys are in them.
+//! It archives the applied log rather than a watch stream: committed entries are the same under any leader,
+//! the state is a pure function of them (I3), and they include users, leases and idempotency keys.
 //!
-//! Positions lie between two entries, and each object is named by the one at which it begins. A segment ends
-//! where the state is known, now or at a milestone (`store/state_machine/milestones.rs`), so that it tells
-//! the hash to which it leads. So a copy of the state is made first, the log shipped up to exactly there, and
-//! then the copy sent.
+//! A position lies between two entries, and each object is named after its start position. A segment records
+//! the state hash at its end, so it must end where that hash is known: at the current state or at a hash
+//! point (`store/state_machine/hash_points.rs`). A base backup is therefore taken first, then the log is
+//! shipped up to exactly that position, and then the backup is uploaded.
 
 pub(super) mod worker;
 
@@ -32,89 +32,90 @@ use std::time::{Duration, Instant};
 use kvorum_archive::Archive;
 use tokio::sync::watch;
 
-use self::base_upload::Copying;
-use self::error::{Retry, Trouble};
+use self::base_upload::BaseUpload;
+use self::error::{ArchiverError, Retry};
 use self::log_shipping::Chain;
 use self::progress::Progress;
-use super::revision_times::Moments;
+use super::revision_times::RevisionTimes;
 use crate::config::ArchiveConfig;
-use crate::consensus::raft_status::View;
+use crate::consensus::raft_status::RaftStatus;
 use crate::consensus::read_index::ReadIndex;
-use crate::store::{RocksLogStore, Space, StateMachineStore};
+use crate::store::{DiskSpace, RocksLogStore, StateMachineStore};
 use crate::tasks::Handle;
 use crate::{NodeId, Vote};
 
-/// How often a node that does not lead looks how far the archive has come.
-const LOOK: Duration = Duration::from_secs(60);
+/// How often a follower polls the archive's progress.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The parts of a node that the archivist borrows, each time for a short while.
-pub(super) struct Parts {
+/// The node components that the archiver borrows, only ever briefly.
+pub(super) struct NodeHandles {
     pub(super) node_id: NodeId,
-    /// `None` as long as the node belongs to no cluster.
+    /// `None` until the node belongs to a cluster.
     pub(super) cluster_id: Option<String>,
     pub(super) log: RocksLogStore,
     pub(super) store: StateMachineStore,
-    pub(super) space: Arc<Space>,
+    pub(super) space: Arc<DiskSpace>,
     pub(super) read_index: ReadIndex,
-    /// The node's runtime, whose threads that may block read for the archivist.
+    /// The node's runtime, whose blocking pool performs the archiver's reads.
     pub(super) runtime: Handle,
 }
 
-/// Lends the parts; `None` once the node has gone.
-pub(super) type Lender = Box<dyn Fn() -> Option<Parts> + Send>;
+/// Returns the node's components, or `None` once the node has shut down.
+pub(super) type NodeAccessor = Box<dyn Fn() -> Option<NodeHandles> + Send>;
 
-/// An archivist's own share of the node.
-pub(crate) struct Desk {
+/// The state that the archiver keeps for its whole lifetime.
+pub(crate) struct ArchiverState {
     pub(super) node_id: NodeId,
     pub(super) options: ArchiveConfig,
     pub(super) progress: Arc<Progress>,
-    pub(super) moments: Moments,
-    /// The cluster as the node sees it.
-    pub(super) view: watch::Receiver<View>,
-    pub(super) node: Lender,
+    pub(super) revision_times: RevisionTimes,
+    /// The node's Raft status.
+    pub(super) raft_status: watch::Receiver<RaftStatus>,
+    pub(super) node: NodeAccessor,
 }
 
-struct Archivist {
-    desk: Desk,
-    /// The archive of this cluster: its first one, unless another cluster with its id writes there.
-    line: Option<Archive>,
+struct Archiver {
+    state: ArchiverState,
+    /// This cluster's archive: the first timeline, unless another cluster with the same id writes to that.
+    timeline: Option<Archive>,
     chain: Chain,
-    /// The other archives with its id, if nobody has confirmed that this one is the right one.
-    rivals: Option<String>,
-    copying: Option<Copying>,
-    copies: Retry,
-    /// Of the proof that this node can write, read and remove there; `None` once that has succeeded.
-    probes: Option<Retry>,
-    /// Under which vote this node has led last, and where the archive was then.
-    reign: Option<(Vote, Option<(u64, u64)>)>,
-    /// The folder that the target was when this node started, or has last seen an archive of its cluster
+    /// Other timelines with this cluster id, if it is unconfirmed that this one is the right one.
+    other_timelines: Option<String>,
+    base_upload: Option<BaseUpload>,
+    base_retry: Retry,
+    /// Retry state of the probe that checks write, read and delete access to the target; `None` once it has
+    /// succeeded.
+    probe_retry: Option<Retry>,
+    /// The vote under which this node last led, and the target directory's identity at that time.
+    leader_term: Option<(Vote, Option<(u64, u64)>)>,
+    /// Identity of the target directory when this node started, or when it last saw its cluster's archive
     /// there.
-    home: Option<(u64, u64)>,
-    /// When a look was last taken at what there is, beside the work of a leader.
-    looked: Option<Instant>,
-    /// Whether the last turn has failed.
+    known_dir_id: Option<(u64, u64)>,
+    /// When the archive was last listed, apart from the leader's shipping.
+    last_poll: Option<Instant>,
+    /// Whether the last iteration failed.
     is_failing: bool,
 }
 
-impl Archivist {
-    fn new(desk: Desk) -> Self {
+impl Archiver {
+    fn new(state: ArchiverState) -> Self {
         Self {
-            desk,
-            line: None,
+            state,
+            timeline: None,
             chain: Chain::Unknown,
-            rivals: None,
-            copying: None,
-            copies: Retry::default(),
-            probes: Some(Retry::default()),
-            reign: None,
-            home: None,
-            looked: None,
+            other_timelines: None,
+            base_upload: None,
+            base_retry: Retry::default(),
+            probe_retry: Some(Retry::default()),
+            leader_term: None,
+            known_dir_id: None,
+            last_poll: None,
             is_failing: false,
         }
     }
 
-    fn parts(&self) -> Result<Parts, Trouble> {
-        (self.desk.node)().ok_or(Trouble::NotLeading)
+    fn node_handles(&self) -> Result<NodeHandles, ArchiverError> {
+        (self.state.node)().ok_or(ArchiverError::NotLeader)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The archivist's work, turn by turn: it leads the archive on, or looks how far another node has.
+//! The archiver's main loop: a leader extends the archive, and a follower polls its progress.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,134 +8,135 @@ use openraft::ServerState;
 use tokio::runtime::Builder;
 use tokio::sync::watch;
 
-use super::error::Trouble;
-use super::log_shipping::{Chain, Link};
-use super::progress::ArchiveFigures;
-use super::{Archivist, Desk, LOOK, Parts};
-use crate::consensus::raft_status::View;
-use crate::store::recovery::force_new_cluster::former_of;
+use super::error::ArchiverError;
+use super::log_shipping::{Chain, ChainTail};
+use super::progress::ArchiveMetrics;
+use super::{Archiver, ArchiverState, NodeHandles, POLL_INTERVAL};
+use crate::consensus::raft_status::RaftStatus;
+use crate::store::recovery::force_new_cluster::former_archive;
 
-/// Threads that read and write files for it at most.
-const MOST_THREADS: usize = 8;
-/// The longest pause before something that failed is tried again.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-/// The first and the longest pause before a target is tried out again that failed.
-const PROBE_PAUSE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3_600));
+/// Maximum number of threads for the archiver's file I/O.
+const MAX_IO_THREADS: usize = 8;
+/// Maximum backoff after a failure.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// Initial and maximum backoff after a failed probe of the target.
+const PROBE_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3_600));
 
-/// Starts the archivist on a thread of its own, which ends with Raft.
-pub(crate) fn start(desk: Desk) {
+/// Starts the archiver on its own thread, which exits when Raft shuts down.
+pub(crate) fn start(state: ArchiverState) {
     // If the thread does not start, or hangs while it opens the target, the archiver is reported as stalled.
-    desk.progress.update(|figures| figures.health.busy_since = Some(Instant::now()));
-    let (view, archivist) = (desk.view.clone(), Archivist::new(desk));
-    let spawned =
-        thread::Builder::new().name("kvorum-archive".to_owned()).spawn(move || work(archivist, view));
+    state.progress.update(|metrics| metrics.health.busy_since = Some(Instant::now()));
+    let (raft_status, archiver) = (state.raft_status.clone(), Archiver::new(state));
+    let spawned = thread::Builder::new()
+        .name("kvorum-archive".to_owned())
+        .spawn(move || run_thread(archiver, raft_status));
     if let Err(error) = spawned {
-        tracing::error!(%error, "there is no thread for the archive, and this node archives nothing");
+        tracing::error!(%error, "failed to spawn the archiver thread; this node will not archive");
     }
 }
 
-fn work(archivist: Archivist, mut view: watch::Receiver<View>) {
-    // For this thread and those that it starts, on Linux. If it is refused, they compete with the rest.
+fn run_thread(archiver: Archiver, mut raft_status: watch::Receiver<RaftStatus>) {
+    // On Linux this affects only this thread and those it spawns. If it fails, they run at normal priority.
     let _ = rustix::process::nice(10);
-    let built = Builder::new_current_thread().max_blocking_threads(MOST_THREADS).enable_all().build();
+    let built = Builder::new_current_thread().max_blocking_threads(MAX_IO_THREADS).enable_all().build();
     let runtime = match built {
         Ok(runtime) => runtime,
         Err(error) => {
-            tracing::error!(%error, "the archive can't be worked on, and this node archives nothing");
+            tracing::error!(%error, "failed to start the archiver runtime; this node will not archive");
             return;
         }
     };
     runtime.block_on(async {
         tokio::select! {
-            // The other end goes with Raft.
-            _ = view.wait_for(|_| false) => {}
-            () = archivist.run() => {}
+            // The sender is dropped when Raft shuts down.
+            _ = raft_status.wait_for(|_| false) => {}
+            () = archiver.run() => {}
         }
     });
-    // Nobody waits for a folder that hangs.
+    // Do not wait for I/O on a hung file system.
     runtime.shutdown_background();
 }
 
-impl Archivist {
+impl Archiver {
     async fn run(mut self) {
         let target = self.open().await;
         let resolved = target.directory().map(|path| path.to_string_lossy().into_owned());
-        self.desk.progress.update(|figures| figures.health.resolved_target = resolved);
-        // Of no cluster: it is the target's own folder that is looked at.
-        self.find_home(&target.archive("")).await;
-        let mut pause = self.desk.options.interval;
+        self.state.progress.update(|metrics| metrics.health.resolved_target = resolved);
+        // No cluster id is needed to identify the target's own directory.
+        self.record_dir_id(&target.archive("")).await;
+        let mut delay = self.state.options.interval;
         loop {
             self.probe(&target).await;
-            let Some(cluster) = (self.desk.node)().map(|parts| parts.cluster_id) else { return };
-            let is_leader = self.desk.view.borrow().state == ServerState::Leader;
-            let worked = match cluster.map(|cluster| target.archive(&cluster)) {
+            let Some(cluster) = (self.state.node)().map(|handles| handles.cluster_id) else { return };
+            let is_leader = self.state.raft_status.borrow().state == ServerState::Leader;
+            let result = match cluster.map(|cluster| target.archive(&cluster)) {
                 Some(archive) if is_leader => Some(self.lead(&archive).await),
                 Some(archive) => self.follow(&archive).await,
                 None => None,
             };
-            let has_failed = worked.is_some_and(|worked| self.note(&worked));
-            // Only a leader backs off: the next one is not to begin late.
-            pause = if has_failed && is_leader { pause * 2 } else { self.desk.options.interval };
-            pause = pause.min(LONGEST_PAUSE.max(self.desk.options.interval));
-            self.desk.progress.update(|figures| figures.health.busy_since = None);
-            tokio::time::sleep(pause).await;
-            self.desk.progress.update(|figures| figures.health.busy_since = Some(Instant::now()));
+            let has_failed = result.is_some_and(|result| self.record_result(&result));
+            // Only a leader backs off, so that a new leader does not start late.
+            delay = if has_failed && is_leader { delay * 2 } else { self.state.options.interval };
+            delay = delay.min(MAX_BACKOFF.max(self.state.options.interval));
+            self.state.progress.update(|metrics| metrics.health.busy_since = None);
+            tokio::time::sleep(delay).await;
+            self.state.progress.update(|metrics| metrics.health.busy_since = Some(Instant::now()));
         }
     }
 
-    /// Takes note of the folder that the target is now. If another one has its path later and is empty, no
-    /// new archive begins there, whoever leads.
-    pub(super) async fn find_home(&mut self, archive: &Archive) {
-        self.home = archive.place().await.ok().flatten();
+    /// Records the identity of the target directory. If an empty directory later appears at that path (an
+    /// unmounted disk), no leader starts a new archive in it.
+    pub(super) async fn record_dir_id(&mut self, archive: &Archive) {
+        self.known_dir_id = archive.dir_identity().await.ok().flatten();
     }
 
-    /// Opens the target, as soon as it can be.
+    /// Opens the target, retrying until it succeeds.
     pub(super) async fn open(&mut self) -> Target {
         loop {
-            let error = match Target::open(&self.desk.options.target, self.desk.options.key.clone()) {
+            let error = match Target::open(&self.state.options.target, self.state.options.key.clone()) {
                 Ok(target) => return target,
                 Err(error) => error,
             };
-            self.note(&Err(error.into()));
-            tokio::time::sleep(LONGEST_PAUSE).await;
+            self.record_result(&Err(error.into()));
+            tokio::time::sleep(MAX_BACKOFF).await;
         }
     }
 
-    /// Tries the target out until it has worked once. The archivist goes on all the same, for one thing of
-    /// several may be what fails.
+    /// Probes the target until one probe has succeeded. The archiver runs regardless, since only one of the
+    /// probed operations may be failing.
     pub(super) async fn probe(&mut self, target: &Target) {
-        let Some(retry) = self.probes.as_mut().filter(|retry| retry.is_due()) else { return };
+        let Some(retry) = self.probe_retry.as_mut().filter(|retry| retry.is_due()) else { return };
         let archive = target.location();
         if let Err(error) = target.probe().await {
-            tracing::warn!(%error, archive, "this node serves, but can't use the archive as it should");
-            retry.put_off(PROBE_PAUSE, error.to_string());
+            tracing::warn!(%error, archive, "archive probe failed; the node keeps serving");
+            retry.back_off(PROBE_BACKOFF, error.to_string());
         } else {
-            tracing::info!(archive, "this node can write to the archive");
-            self.probes = None;
+            tracing::info!(archive, "archive is writable");
+            self.probe_retry = None;
         }
-        self.show(None);
+        self.publish_errors(None);
     }
 
-    /// Looks how far the archive has come, if it is time.
-    pub(super) async fn follow(&mut self, archive: &Archive) -> Option<Result<(), Trouble>> {
+    /// Polls the archive's progress if a poll is due.
+    pub(super) async fn follow(&mut self, archive: &Archive) -> Option<Result<(), ArchiverError>> {
         self.chain = Chain::Unknown;
-        self.drop_copy().await;
-        // Copies of the state are no concern of this node any more.
-        self.copies.failure = None;
-        // A failure is reported to all members, so it is retried at each turn.
-        if !self.is_failing && self.looked.is_some_and(|at| at.elapsed() < LOOK) {
+        self.abort_base_backup().await;
+        // Base backups are no longer this node's job.
+        self.base_retry.failure = None;
+        // A failure is reported to all members, so retry on every iteration.
+        if !self.is_failing && self.last_poll.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
             return None;
         }
-        self.looked = Some(Instant::now());
-        Some(self.look(archive).await)
+        self.last_poll = Some(Instant::now());
+        Some(self.poll_progress(archive).await)
     }
 
-    async fn look(&mut self, main: &Archive) -> Result<(), Trouble> {
-        let archive = self.line_of_leader(main).await?;
-        let ArchiveFigures { archived, line, .. } = self.desk.progress.figures();
-        let known = archived.filter(|_| line.as_deref() == Some(archive.cluster_id()));
+    async fn poll_progress(&mut self, main: &Archive) -> Result<(), ArchiverError> {
+        let archive = self.find_timeline_as_follower(main).await?;
+        let ArchiveMetrics { archived, timeline, .. } = self.state.progress.metrics();
+        let known = archived.filter(|_| timeline.as_deref() == Some(archive.cluster_id()));
         let next = match known {
-            // A look at what is new there costs little, and shows all but the last segment.
+            // Listing only the new segments is cheap, and accounts for all but the last one.
             Some(known) => archive.segments(&known).await?.pop().map(|segment| segment.begin),
             None => None,
         };
@@ -144,35 +145,35 @@ impl Archivist {
             None => archive.end().await?.map(|end| end.position),
         };
         if let Some(end) = end {
-            self.home = archive.place().await?;
-            self.desk.progress.update(|figures| {
-                figures.line = Some(archive.cluster_id().to_owned());
-                figures.reach(end);
-                figures.last_shipped_ms = end.time_ms;
+            self.known_dir_id = archive.dir_identity().await?;
+            self.state.progress.update(|metrics| {
+                metrics.timeline = Some(archive.cluster_id().to_owned());
+                metrics.record_end(end);
+                metrics.last_shipped_ms = end.time_ms;
             });
         } else {
-            self.desk.progress.update(|figures| figures.health.missing = self.looked);
+            self.state.progress.update(|metrics| metrics.health.missing = self.last_poll);
         }
         Ok(())
     }
 
-    /// Takes note of how a turn went, and says so where that is new. Answers whether it has failed.
-    pub(super) fn note(&mut self, worked: &Result<(), Trouble>) -> bool {
-        let failure = match worked {
-            // A node that does not lead can say nothing of the archive.
-            Err(Trouble::NotLeading) => return false,
+    /// Records the result of an iteration and logs state changes. Returns whether it failed.
+    pub(super) fn record_result(&mut self, result: &Result<(), ArchiverError>) -> bool {
+        let failure = match result {
+            // Losing leadership says nothing about the archive.
+            Err(ArchiverError::NotLeader) => return false,
             Ok(()) => None,
-            Err(trouble) => Some(trouble.to_string()),
+            Err(error) => Some(error.to_string()),
         };
-        let (has_failed, archive) = (failure.is_some(), self.desk.options.redacted_target());
+        let (has_failed, archive) = (failure.is_some(), self.state.options.redacted_target());
         match &failure {
             Some(error) if !self.is_failing => {
-                tracing::warn!(error, archive, "nothing can be archived now; retrying until it works");
+                tracing::warn!(error, archive, "archiving failed; retrying");
             }
             None if self.is_failing => {
-                tracing::info!(archive, "the archive goes on");
-                // Other things that have failed may work again too.
-                if let Some(retry) = &mut self.probes {
+                tracing::info!(archive, "archiving resumed");
+                // A failed probe may succeed now too.
+                if let Some(retry) = &mut self.probe_retry {
                     retry.not_before = None;
                 }
             }
@@ -181,78 +182,83 @@ impl Archivist {
         self.is_failing = has_failed;
         // Without a base backup to continue from, no log is archived either.
         let lacks_base = matches!(self.chain, Chain::Broken);
-        let error = failure.clone().or_else(|| self.copies.failure.clone().filter(|_| lacks_base));
-        self.desk.progress.update(|figures| {
-            figures.failures_total += u64::from(has_failed);
-            figures.health.error = error;
+        let error = failure.clone().or_else(|| self.base_retry.failure.clone().filter(|_| lacks_base));
+        self.state.progress.update(|metrics| {
+            metrics.failures_total += u64::from(has_failed);
+            metrics.health.error = error;
         });
-        self.show(failure);
+        self.publish_errors(failure);
         has_failed
     }
 
-    /// Shows the most urgent of all troubles, and the one that stays until somebody does something.
-    pub(super) fn show(&self, failure: Option<String>) {
-        let fault = self.rivals.as_ref().or(self.probes.as_ref().and_then(|retry| retry.failure.as_ref()));
-        let failure = failure.or_else(|| self.copies.failure.as_ref().or(fault).cloned());
-        self.desk.progress.update(|figures| (figures.failure, figures.fault) = (failure, fault.cloned()));
+    /// Publishes the most urgent error, and any error that needs operator action.
+    pub(super) fn publish_errors(&self, failure: Option<String>) {
+        let blocking_error = self
+            .other_timelines
+            .as_ref()
+            .or(self.probe_retry.as_ref().and_then(|retry| retry.failure.as_ref()));
+        let failure = failure.or_else(|| self.base_retry.failure.as_ref().or(blocking_error).cloned());
+        self.state.progress.update(|metrics| {
+            (metrics.last_error, metrics.blocking_error) = (failure, blocking_error.cloned())
+        });
     }
 
-    /// A turn as the leader: ships the log that was applied since the last one, and has the state copied when
-    /// it is time. The cluster's first archive is `main`.
-    pub(super) async fn lead(&mut self, main: &Archive) -> Result<(), Trouble> {
-        let Parts { read_index, .. } = self.parts()?;
-        // A leader that was deposed knows neither what is new nor what may go.
+    /// Runs one iteration as leader: ships the newly applied log and starts a base backup if one is due.
+    /// `main` is the cluster's first timeline.
+    pub(super) async fn lead(&mut self, main: &Archive) -> Result<(), ArchiverError> {
+        let NodeHandles { read_index, .. } = self.node_handles()?;
+        // A deposed leader knows neither what is new nor what may be pruned.
         if read_index.get_as_leader().await.is_err() {
             self.chain = Chain::Unknown;
-            return Err(Trouble::NotLeading);
+            return Err(ArchiverError::NotLeader);
         }
         drop(read_index);
-        let vote = self.desk.view.borrow().vote;
-        let reign = (vote, main.place().await?);
-        if self.reign.replace(reign) != Some(reign) {
-            // Others may have led since, or another disk is mounted there.
+        let vote = self.state.raft_status.borrow().vote;
+        let leader_term = (vote, main.dir_identity().await?);
+        if self.leader_term.replace(leader_term) != Some(leader_term) {
+            // Another node may have led in between, or a different disk is mounted.
             self.chain = Chain::Unknown;
         }
         if matches!(self.chain, Chain::Unknown) {
-            self.find_line(main).await?;
-        } else if self.looked.is_none_or(|at| at.elapsed() >= LOOK) {
-            self.look_around(main).await?;
+            self.find_timeline(main).await?;
+        } else if self.last_poll.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
+            self.verify_timeline(main).await?;
         }
-        let line = self.line.clone().unwrap_or_else(|| main.clone());
-        self.go_on(&line).await
+        let timeline = self.timeline.clone().unwrap_or_else(|| main.clone());
+        self.extend_archive(&timeline).await
     }
 
-    async fn go_on(&mut self, archive: &Archive) -> Result<(), Trouble> {
-        self.finish_copy(archive).await;
+    async fn extend_archive(&mut self, archive: &Archive) -> Result<(), ArchiverError> {
+        self.finish_base_backup(archive).await;
         let seen_ms = self.ship(archive, None).await?;
-        if self.is_copy_due() {
-            self.begin_copy(archive).await?;
+        if self.is_base_backup_due() {
+            self.start_base_backup(archive).await?;
         }
-        self.tell_former(archive).await?;
-        if let Chain::Whole(Link { end, base, .. }) = &self.chain {
-            self.home = self.place();
-            self.desk.progress.update(|figures| {
-                figures.line = Some(archive.cluster_id().to_owned());
-                figures.reach(end.position);
-                figures.base_bytes = base.bytes;
+        self.record_predecessor(archive).await?;
+        if let Chain::Intact(ChainTail { end, base, .. }) = &self.chain {
+            self.known_dir_id = self.dir_id();
+            self.state.progress.update(|metrics| {
+                metrics.timeline = Some(archive.cluster_id().to_owned());
+                metrics.record_end(end.position);
+                metrics.base_bytes = base.bytes;
                 if let Some(seen_ms) = seen_ms {
-                    (figures.last_shipped_ms, figures.moved) = (seen_ms, Some(Instant::now()));
+                    (metrics.last_shipped_ms, metrics.last_advanced) = (seen_ms, Some(Instant::now()));
                 }
             });
         }
         Ok(())
     }
 
-    /// Has the archive tell whose place this cluster has taken: who restores the newest state takes this one
-    /// then, and is asked which is meant where other clusters lie beside it.
-    async fn tell_former(&mut self, archive: &Archive) -> Result<(), Trouble> {
-        let Parts { store, .. } = self.parts()?;
-        let Chain::Whole(link) = &mut self.chain else { return Ok(()) };
-        if !link.tells_former {
-            if let Some(former) = former_of(&store.store())? {
-                archive.succeed(&former).await?;
+    /// Records in the archive which cluster this one replaces. A restore of the latest state then picks this
+    /// cluster, and asks only if the target also holds unrelated clusters.
+    async fn record_predecessor(&mut self, archive: &Archive) -> Result<(), ArchiverError> {
+        let NodeHandles { store, .. } = self.node_handles()?;
+        let Chain::Intact(tail) = &mut self.chain else { return Ok(()) };
+        if !tail.predecessor_recorded {
+            if let Some(predecessor) = former_archive(&store.store())? {
+                archive.record_predecessor(&predecessor).await?;
             }
-            link.tells_former = true;
+            tail.predecessor_recorded = true;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
-//! Sorts key-values by the revision of their last write, on disk beyond a bound.
+//! External merge sort of key-values by `mod_revision`.
 //!
-//! Items are collected up to a bound, sorted, and written behind what was written before: a run.
-//! The end merges all runs, of each of which a small piece is in memory.
+//! Items are buffered up to a limit, sorted, and appended to a file as a run. At the end all runs are merged,
+//! with only a small buffer of each in memory.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,47 +13,47 @@ use bytes::Bytes;
 use crate::codec::{Encode as _, Reader};
 use crate::keyspace::{KeyValue, Record};
 
-/// Bytes of each run that are in memory while runs are merged.
-const PIECE_BYTES: usize = 32 << 10;
-/// The memory that an item takes besides its key and its value, about.
+/// Read buffer size of each run during the merge.
+const RUN_BUFFER_BYTES: usize = 32 << 10;
+/// Approximate memory overhead of an item, beyond its key and value.
 const PER_ITEM_BYTES: usize = 128;
 
-/// Takes items in any order and gives them back sorted.
+/// Accepts items in any order and yields them sorted.
 pub(super) struct Sorter {
     file: File,
     end: u64,
     runs: Vec<(u64, u64)>,
-    collected: Vec<KeyValue>,
-    collected_bytes: usize,
+    buffer: Vec<KeyValue>,
+    buffer_bytes: usize,
     max_bytes: usize,
 }
 
 impl Sorter {
-    /// Holds about `max_bytes` of items in memory, and writes the others to `file`,
-    /// which must be empty.
+    /// Creates a sorter that buffers about `max_bytes` in memory and spills the rest to `file`, which must be
+    /// empty.
     pub(super) fn new(file: File, max_bytes: usize) -> Self {
-        Self { file, end: 0, runs: Vec::new(), collected: Vec::new(), collected_bytes: 0, max_bytes }
+        Self { file, end: 0, runs: Vec::new(), buffer: Vec::new(), buffer_bytes: 0, max_bytes }
     }
 
-    /// Takes an item.
+    /// Adds an item.
     ///
     /// # Errors
-    /// When the file can't be written.
+    /// [`io::Error`] if the file cannot be written.
     pub(super) fn push(&mut self, item: KeyValue) -> io::Result<()> {
         let size = item.key.len() + item.record.value.len() + PER_ITEM_BYTES;
-        if !self.collected.is_empty() && self.collected_bytes + size > self.max_bytes {
+        if !self.buffer.is_empty() && self.buffer_bytes + size > self.max_bytes {
             self.write_run()?;
         }
-        self.collected_bytes += size;
-        self.collected.push(item);
+        self.buffer_bytes += size;
+        self.buffer.push(item);
         Ok(())
     }
 
     fn write_run(&mut self) -> io::Result<()> {
-        self.collected.sort_by(by_revision);
+        self.buffer.sort_by(by_revision);
         self.file.seek(SeekFrom::Start(self.end))?;
         let mut out = BufWriter::with_capacity(1 << 20, &self.file);
-        for item in self.collected.drain(..) {
+        for item in self.buffer.drain(..) {
             write_item(&mut out, &item)?;
         }
         out.flush()?;
@@ -61,27 +61,30 @@ impl Sorter {
         let end = self.file.stream_position()?;
         self.runs.push((self.end, end));
         self.end = end;
-        self.collected_bytes = 0;
+        self.buffer_bytes = 0;
         Ok(())
     }
 
-    /// Visits all items by revision, and by key where that is the same.
+    /// Visits all items, ordered by revision and then by key.
     ///
     /// # Errors
-    /// The errors of `visit`, and when the file can't be read.
+    /// Any error from `visit`, or an [`io::Error`] from the file.
     pub(super) fn finish<E: From<io::Error>>(
         mut self,
         mut visit: impl FnMut(KeyValue) -> Result<(), E>,
     ) -> Result<(), E> {
         if self.runs.is_empty() {
-            self.collected.sort_by(by_revision);
-            return self.collected.into_iter().try_for_each(visit);
+            self.buffer.sort_by(by_revision);
+            return self.buffer.into_iter().try_for_each(visit);
         }
         self.write_run()?;
-        self.collected = Vec::new();
+        self.buffer = Vec::new();
         let mut heads = Heads::new();
         for &(at, end) in &self.runs {
-            read_head(&mut heads, BufReader::with_capacity(PIECE_BYTES, Part { file: &self.file, at, end }))?;
+            read_head(
+                &mut heads,
+                BufReader::with_capacity(RUN_BUFFER_BYTES, FileRange { file: &self.file, at, end }),
+            )?;
         }
         while let Some(((_, key, _), (record, rest))) = heads.pop_first() {
             visit(KeyValue { key, record })?;
@@ -95,18 +98,17 @@ fn by_revision(one: &KeyValue, other: &KeyValue) -> std::cmp::Ordering {
     (one.record.mod_revision, &one.key).cmp(&(other.record.mod_revision, &other.key))
 }
 
-/// The first item of each run that was not visited yet, with the rest of its run: by revision, by key, and
-/// by where the run ends.
-type Heads<'a> = BTreeMap<(i64, Bytes, u64), (Record, BufReader<Part<'a>>)>;
+/// The next item of each run and the reader for the rest, keyed by revision, key and the run's end offset.
+type Heads<'a> = BTreeMap<(i64, Bytes, u64), (Record, BufReader<FileRange<'a>>)>;
 
-/// A part of a file, read from its beginning whatever others read.
-struct Part<'a> {
+/// A byte range of a file, read independently of the file's cursor.
+struct FileRange<'a> {
     file: &'a File,
     at: u64,
     end: u64,
 }
 
-impl Read for Part<'_> {
+impl Read for FileRange<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let left = usize::try_from(self.end - self.at).unwrap_or(usize::MAX).min(into.len());
         let (into, _) = into.split_at_mut(left);
@@ -116,26 +118,26 @@ impl Read for Part<'_> {
     }
 }
 
-/// Writes an item behind its length.
+/// Writes a length-prefixed item.
 fn write_item(out: &mut impl Write, item: &KeyValue) -> io::Result<()> {
-    let mut form = Vec::new();
-    item.encode_to(&mut form);
-    out.write_all(&form.len().to_le_bytes())?;
-    out.write_all(&form)
+    let mut encoded = Vec::new();
+    item.encode_to(&mut encoded);
+    out.write_all(&encoded.len().to_le_bytes())?;
+    out.write_all(&encoded)
 }
 
-/// Puts the next item of a run among the `heads`, unless the run has ended.
-fn read_head<'a>(heads: &mut Heads<'a>, mut run: BufReader<Part<'a>>) -> io::Result<()> {
+/// Inserts the run's next item into `heads`, unless the run is exhausted.
+fn read_head<'a>(heads: &mut Heads<'a>, mut run: BufReader<FileRange<'a>>) -> io::Result<()> {
     let end = run.get_ref().end;
     if run.buffer().is_empty() && run.get_ref().at == end {
         return Ok(());
     }
     let mut length = [0; size_of::<usize>()];
     run.read_exact(&mut length)?;
-    let mut form = vec![0; usize::from_le_bytes(length)];
-    run.read_exact(&mut form)?;
+    let mut encoded = vec![0; usize::from_le_bytes(length)];
+    run.read_exact(&mut encoded)?;
     let KeyValue { key, record } =
-        KeyValue::decode_from(&mut Reader::new(form.into())).map_err(io::Error::other)?;
+        KeyValue::decode_from(&mut Reader::new(encoded.into())).map_err(io::Error::other)?;
     heads.insert((record.mod_revision, key, end), (record, run));
     Ok(())
 }
@@ -167,7 +169,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn items_come_back_sorted_wherever_they_were_kept(
+        fn output_is_sorted_for_any_buffer_size(
             items in proptest::collection::vec((proptest::collection::vec(any::<u8>(), 1..9), 1..20_i64, 0..300_usize), 0..60),
             max_bytes in 1..4_000_usize,
         ) {
@@ -176,7 +178,7 @@ mod tests {
             let mut expected = items.clone();
             expected.sort_by(by_revision);
             let (mut out, _) = sorted(&items, max_bytes);
-            // Equal keys of one revision do not occur; here their order is open.
+            // Real data has no duplicate keys within a revision, so their order is unspecified.
             let exact = |one: &KeyValue, other: &KeyValue| {
                 by_revision(one, other).then(one.record.value.len().cmp(&other.record.value.len()))
             };
@@ -187,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_is_not_written() {
+    fn sorter_spills_only_above_memory_limit() {
         let items = [item(b"b", 2, vec![0; 10]), item(b"a", 2, Vec::new()), item(b"c", 1, vec![1])];
         let expected = [items[2].clone(), items[1].clone(), items[0].clone()];
         assert_eq!(sorted(&items, 10_000), (expected.to_vec(), 0));

@@ -1,21 +1,21 @@
-//! Snapshots of a store, read back.
+//! Exports a store as an etcd snapshot and reads it back.
 
 use bytes::Bytes;
 use kvorum_etcd_snapshot::{Event, Reader, Revision};
 
 use super::*;
-use crate::auth::{AccessChange, Grant, MONITORING, ROOT, Right, Rules};
+use crate::auth::{AuthChange, AuthStore, MONITORING, Permission, PermissionType, ROOT};
 use crate::keyspace::KeyRange;
 use crate::mvcc::{EngineOptions, Store};
 
 fn store() -> (tempfile::TempDir, Store) {
     let dir = tempfile::tempdir().unwrap();
-    let options = EngineOptions::of(1 << 20, 1 << 19);
+    let options = EngineOptions::new(1 << 20, 1 << 19);
     let store = Store::open(dir.path(), &options).unwrap();
     (dir, store)
 }
 
-/// Writes keys (or deletes them) at one revision each.
+/// Puts or deletes keys, one revision each.
 fn write_keys(store: &Store, changes: &[(&'static str, Option<&'static str>, i64)]) {
     let mut session = store.begin();
     for (key, value, lease) in changes {
@@ -29,8 +29,8 @@ fn write_keys(store: &Store, changes: &[(&'static str, Option<&'static str>, i64
     session.commit().unwrap();
 }
 
-fn exported_of(store: &Store) -> Reader {
-    let moment = store.moment().unwrap();
+fn export(store: &Store) -> Reader {
+    let dump = store.dump().unwrap();
     let member = etcd::Member {
         id: 7,
         peer_urls: vec!["http://127.0.0.1:1".to_owned()],
@@ -38,17 +38,17 @@ fn exported_of(store: &Store) -> Reader {
         name: "node-7".to_owned(),
         client_urls: Vec::new(),
     };
-    let info = snapshot_info(&moment, None, vec![member]);
+    let info = snapshot_info(&dump, None, vec![member]);
     let file = || tempfile::tempfile().unwrap();
-    let sealed = write(&moment, info, file(), file(), || Ok(())).unwrap();
-    assert_eq!(sealed.size % 512, 32);
-    Reader::open(sealed.file).unwrap()
+    let finished = write(&dump, info, file(), file(), || Ok(())).unwrap();
+    assert_eq!(finished.size % 512, 32);
+    Reader::open(finished.file).unwrap()
 }
 
-/// All events: revision, key, and the value of a put.
+/// Returns all events as (revision, key, value of a put).
 fn events(reader: &Reader) -> Vec<((i64, i64), String, Option<String>)> {
     let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
-    let shown = reader.keys().map(|event| {
+    let rendered = reader.keys().map(|event| {
         let (Revision { main, sub }, event) = event.unwrap();
         let value = match &event {
             Event::Put(put) => Some(text(&put.value)),
@@ -56,25 +56,25 @@ fn events(reader: &Reader) -> Vec<((i64, i64), String, Option<String>)> {
         };
         ((main, sub), text(event.key()), value)
     });
-    shown.collect()
+    rendered.collect()
 }
 
 #[test]
-fn all_that_can_be_read_is_in_a_snapshot_and_nothing_that_was_compacted() {
+fn export_has_full_history_since_compaction() {
     let (_dir, store) = store();
     write_keys(
         &store,
         &[("b", Some("1"), 0), ("a", Some("2"), 0), ("gone", Some("3"), 0), ("b", Some("4"), 0)],
     );
     write_keys(&store, &[("gone", None, 0), ("c", Some("7"), 0), ("c", Some("8"), 0), ("a", None, 0)]);
-    let reader = exported_of(&store);
+    let reader = export(&store);
     assert_eq!(reader.info().compact_revision, None);
     assert_eq!(events(&reader).len(), 8);
 
     let mut session = store.begin();
     session.compact(7).unwrap();
     session.commit().unwrap();
-    let reader = exported_of(&store);
+    let reader = export(&store);
     assert_eq!(reader.revision().unwrap(), store.revision());
     assert_eq!(reader.info().compact_revision, Some(7));
     let put = |revision, key: &str, value: &str| ((revision, 0), key.to_owned(), Some(value.to_owned()));
@@ -90,23 +90,23 @@ fn all_that_can_be_read_is_in_a_snapshot_and_nothing_that_was_compacted() {
 }
 
 #[test]
-fn a_store_whose_revision_was_moved_on_is_restored_there() {
+fn export_preserves_bumped_revision() {
     let (_dir, store) = store();
     write_keys(&store, &[("a", Some("1"), 0), ("b", Some("2"), 0), ("a", Some("3"), 0)]);
     let mut session = store.begin();
     session.bump_revision(1_000).unwrap();
     session.commit().unwrap();
-    let reader = exported_of(&store);
-    // etcd takes the compact revision for the store's where no event is later.
+    let reader = export(&store);
+    // etcd uses the compact revision as the current one if no event is later.
     assert_eq!((reader.revision().unwrap(), reader.info().compact_revision), (1_000, Some(1_000)));
     let put = |revision, key: &str, value: &str| ((revision, 0), key.to_owned(), Some(value.to_owned()));
     assert_eq!(events(&reader), [put(3, "b", "2"), put(4, "a", "3")]);
     write_keys(&store, &[("c", Some("4"), 0)]);
-    assert_eq!(events(&exported_of(&store))[2], put(1_001, "c", "4"));
+    assert_eq!(events(&export(&store))[2], put(1_001, "c", "4"));
 }
 
 #[test]
-fn writes_of_one_revision_keep_it_when_they_are_compacted() {
+fn compacted_writes_keep_their_shared_revision() {
     let (_dir, store) = store();
     let mut session = store.begin();
     let done: Result<(), StorageError> = session.at_one_revision(|session| {
@@ -118,13 +118,13 @@ fn writes_of_one_revision_keep_it_when_they_are_compacted() {
     let mut session = store.begin();
     session.compact(3).unwrap();
     session.commit().unwrap();
-    let positions: Vec<_> = events(&exported_of(&store)).into_iter().map(|(at, key, _)| (at, key)).collect();
+    let positions: Vec<_> = events(&export(&store)).into_iter().map(|(at, key, _)| (at, key)).collect();
     let expected = [((2, 0), "x"), ((2, 1), "z"), ((3, 0), "y")];
     assert_eq!(positions, expected.map(|(at, key)| (at, key.to_owned())));
 }
 
 #[test]
-fn leases_go_along_with_what_they_have_left() {
+fn leases_are_exported_with_remaining_ttl() {
     let (_dir, store) = store();
     let lease = |id, expires_at, ending| Lease { id, ttl: 60, expires_at, ending };
     let mut session = store.begin();
@@ -134,7 +134,7 @@ fn leases_go_along_with_what_they_have_left() {
     }
     session.commit().unwrap();
     write_keys(&store, &[("four", Some(""), 4), ("five", Some(""), 5), ("minus", Some(""), -6)]);
-    let reader = exported_of(&store);
+    let reader = export(&store);
     let leases: Vec<_> =
         reader.leases().map(Result::unwrap).map(|it| (it.id, it.ttl, it.remaining_ttl)).collect();
     assert_eq!(leases, [(4, 60, 30), (5, 60, 1)]);
@@ -146,37 +146,40 @@ fn leases_go_along_with_what_they_have_left() {
 }
 
 #[test]
-fn users_roles_and_alarms_go_along_as_etcd_keeps_them() {
+fn users_roles_and_alarms_are_exported_in_etcd_format() {
     let (_dir, store) = store();
-    assert_eq!(exported_of(&store).auth().unwrap(), etcd::Auth::default());
+    assert_eq!(export(&store).auth().unwrap(), etcd::Auth::default());
     let text = str::to_owned;
-    let grant =
-        |keys, right| AccessChange::GrantKeys { role: text("r"), grant: Grant { keys, permission: right } };
-    let grant_role = |user, role| AccessChange::GrantRole { user: text(user), role: text(role) };
+    let grant = |keys, right| AuthChange::GrantKeys {
+        role: text("r"),
+        grant: Permission { keys, permission: right },
+    };
+    let grant_role = |user, role| AuthChange::GrantRole { user: text(user), role: text(role) };
     let changes = [
-        AccessChange::AddUser { name: text(ROOT), hash: text("$2a$04$hash"), no_password: false },
-        AccessChange::AddUser { name: text("bob"), hash: String::new(), no_password: true },
-        AccessChange::AddRole { name: text("r") },
-        grant(KeyRange::One("a".into()), Right::Read),
-        grant(KeyRange::prefix("b"), Right::Write),
-        grant(KeyRange::From("c".into()), Right::ReadWrite),
+        AuthChange::AddUser { name: text(ROOT), hash: text("$2a$04$hash"), no_password: false },
+        AuthChange::AddUser { name: text("bob"), hash: String::new(), no_password: true },
+        AuthChange::AddRole { name: text("r") },
+        grant(KeyRange::One("a".into()), PermissionType::Read),
+        grant(KeyRange::prefix("b"), PermissionType::Write),
+        grant(KeyRange::From("c".into()), PermissionType::ReadWrite),
         grant_role("bob", "r"),
         grant_role("bob", MONITORING),
         grant_role(ROOT, ROOT),
-        AccessChange::Enable,
+        AuthChange::Enable,
     ];
-    let rules =
-        changes.iter().fold(Rules::default(), |rules, change| rules.changed(change).unwrap().unwrap());
+    let auth_store = changes
+        .iter()
+        .fold(AuthStore::default(), |auth_store, change| auth_store.with_change(change).unwrap().unwrap());
     let mut session = store.begin();
-    session.set_meta("access", rules.encode().unwrap());
+    session.set_meta("access", auth_store.encode().unwrap());
     for (kind, member) in [(AlarmKind::NoSpace, 7), (AlarmKind::LowDisk, 7), (AlarmKind::Corrupt, 8)] {
         session.set_alarm(Alarm { kind, member }, true);
     }
     session.commit().unwrap();
 
-    let reader = exported_of(&store);
+    let reader = export(&store);
     let auth = reader.auth().unwrap();
-    assert_eq!((auth.enabled, auth.revision), (true, rules.revision()));
+    assert_eq!((auth.enabled, auth.revision), (true, auth_store.revision()));
     let users: Vec<_> =
         auth.users.iter().map(|user| (&*user.name, &*user.password, &user.roles[..])).collect();
     let granted = [text(MONITORING), text("r")];
@@ -199,18 +202,18 @@ fn users_roles_and_alarms_go_along_as_etcd_keeps_them() {
 }
 
 #[test]
-fn nothing_more_is_written_once_nobody_waits_or_the_disk_is_full() {
+fn export_stops_on_cancel_or_full_disk() {
     let (dir, store) = store();
     write_keys(&store, &[("a", Some("1"), 0)]);
-    let moment = store.moment().unwrap();
-    let write_with = |spared, abandoned| {
+    let dump = store.dump().unwrap();
+    let write_with = |min_free, cancelled| {
         let file = || tempfile::tempfile().unwrap();
-        let info = snapshot_info(&moment, None, Vec::new());
-        write(&moment, info, file(), file(), brakes(dir.path(), spared, move || abandoned))
+        let info = snapshot_info(&dump, None, Vec::new());
+        write(&dump, info, file(), file(), abort_check(dir.path(), min_free, move || cancelled))
     };
     assert!(write_with(0, false).is_ok());
     let written = write_with(0, true);
-    assert!(matches!(written, Err(ExportError::Abandoned)), "{written:?}");
+    assert!(matches!(written, Err(ExportError::Cancelled)), "{written:?}");
     let written = write_with(u64::MAX, false);
-    assert!(matches!(written, Err(ExportError::Full { wanted: u64::MAX, .. })), "{written:?}");
+    assert!(matches!(written, Err(ExportError::Full { needed: u64::MAX, .. })), "{written:?}");
 }

@@ -1,50 +1,50 @@
-//! The layers of a state that is made of an etcd's changes: its ground, and the history above it.
+//! Loads etcd's changes into a store in two layers: a bulk-loaded base, and the history on top.
 //!
-//! Of changes up to the oldest revision that is to be read, only the last one of each key counts: they are
-//! the ground. Each later revision is made as a node would make it, and gets the number that it has in the
-//! etcd. A number for which nothing is left to be made is passed over by a leap, before which nothing can be
-//! read.
+//! Up to the oldest revision that must stay readable, only the last change of each key matters; these form
+//! the base. Each later revision is applied as a node would apply it, and keeps its etcd revision number. A
+//! revision with no changes left is skipped with a revision bump, which makes everything before it
+//! unreadable.
 
 use bytes::Bytes;
 
 use crate::error::StorageError;
-use crate::mvcc::{Foundation, Record, Store, WriteSession};
+use crate::mvcc::{BulkLoader, Record, Store, WriteSession};
 
-/// Bytes of changes that are written at once.
+/// Size of one write batch, in bytes.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// A state in the making. Nobody else writes to its store meanwhile.
-pub(super) struct Layers<'a> {
+/// Loads changes into a store, of which it must be the only writer.
+pub(super) struct HistoryLoader<'a> {
     store: &'a Store,
-    /// The oldest revision that is to be read.
+    /// The oldest revision that must stay readable.
     oldest: i64,
-    /// `None` once it is finished.
-    ground: Option<Foundation<'a>>,
-    /// `None` while all that was made is written.
+    /// `None` once the base is complete.
+    base: Option<BulkLoader<'a>>,
+    /// `None` when there are no uncommitted writes.
     session: Option<WriteSession<'a>>,
-    /// The revision whose changes are being gathered.
+    /// The revision whose changes are being buffered.
     revision: i64,
     changes: Vec<(Bytes, Option<Record>)>,
-    /// How many keys hold something.
+    /// Number of live keys.
     keys: u64,
 }
 
-impl<'a> Layers<'a> {
-    /// Begins with a store that never had any keys.
+impl<'a> HistoryLoader<'a> {
+    /// Starts loading into a store that has never held keys.
     ///
     /// # Errors
-    /// When it has, and when the storage fails.
+    /// [`StorageError`] if the store is not empty or storage fails.
     pub(super) fn begin(store: &'a Store, oldest: i64) -> Result<Self, StorageError> {
-        let ground = Some(store.lay_foundation()?);
-        Ok(Self { store, oldest, ground, session: None, revision: 0, changes: Vec::new(), keys: 0 })
+        let base = Some(store.bulk_load()?);
+        Ok(Self { store, oldest, base, session: None, revision: 0, changes: Vec::new(), keys: 0 })
     }
 
-    /// Lays down what the `sub`-th change of revision `main` has left in `key`: a record, or nothing. Changes
-    /// come in their order.
+    /// Adds the `sub`-th change of revision `main`: a record for `key`, or `None` for a delete. Changes must
+    /// arrive in order.
     ///
     /// # Errors
-    /// When the storage fails.
-    pub(super) fn lay(
+    /// [`StorageError`] if storage fails.
+    pub(super) fn add(
         &mut self,
         main: i64,
         sub: u32,
@@ -52,39 +52,38 @@ impl<'a> Layers<'a> {
         record: Option<Record>,
     ) -> Result<(), StorageError> {
         if main <= self.oldest
-            && let Some(ground) = &mut self.ground
+            && let Some(base) = &mut self.base
         {
-            return ground.lay(main, sub, &key, record.as_ref());
+            return base.load(main, sub, &key, record.as_ref());
         }
         if main != self.revision {
-            self.make()?;
+            self.apply_buffered()?;
             self.revision = main;
         }
         self.changes.push((key, record));
         Ok(())
     }
 
-    /// Completes the state at `revision`, which is that of the last change or a later one; answers how many
-    /// keys it has.
+    /// Completes the state at `revision`, which must not precede the last change. Returns the number of keys.
     ///
     /// # Errors
-    /// When the storage fails.
+    /// [`StorageError`] if storage fails.
     pub(super) fn finish(mut self, revision: i64) -> Result<u64, StorageError> {
-        self.make()?;
-        self.move_on(revision)?;
-        self.write()?;
+        self.apply_buffered()?;
+        self.advance_to(revision)?;
+        self.commit()?;
         Ok(self.keys)
     }
 
-    /// Makes the changes that were gathered, at their revision.
-    fn make(&mut self) -> Result<(), StorageError> {
-        if let Some(ground) = self.ground.take() {
-            self.keys = ground.finish(self.oldest)?;
+    /// Applies the buffered changes at their revision.
+    fn apply_buffered(&mut self) -> Result<(), StorageError> {
+        if let Some(base) = self.base.take() {
+            self.keys = base.finish(self.oldest)?;
         }
         if self.changes.is_empty() {
             return Ok(());
         }
-        self.move_on(self.revision - 1)?;
+        self.advance_to(self.revision - 1)?;
         let (store, changes, keys) = (self.store, std::mem::take(&mut self.changes), &mut self.keys);
         let session = self.session.get_or_insert_with(|| store.begin());
         session.at_one_revision(|session| {
@@ -96,22 +95,22 @@ impl<'a> Layers<'a> {
             }
             Ok(())
         })?;
-        if session.size_in_bytes() >= BATCH_BYTES { self.write() } else { Ok(()) }
+        if session.size_in_bytes() >= BATCH_BYTES { self.commit() } else { Ok(()) }
     }
 
-    /// Lets revisions go on at `revision`, if they have not come so far.
-    fn move_on(&mut self, revision: i64) -> Result<(), StorageError> {
+    /// Bumps the store's revision to `revision` if it is behind.
+    fn advance_to(&mut self, revision: i64) -> Result<(), StorageError> {
         let reached = self.session.as_ref().map_or_else(|| self.store.revision(), WriteSession::revision);
         if reached >= revision {
             return Ok(());
         }
-        self.write()?;
+        self.commit()?;
         let mut session = self.store.begin();
         session.bump_revision(revision)?;
         session.commit().map(drop)
     }
 
-    fn write(&mut self) -> Result<(), StorageError> {
+    fn commit(&mut self) -> Result<(), StorageError> {
         self.session.take().map_or(Ok(()), |session| session.commit().map(drop))
     }
 }

@@ -1,28 +1,23 @@
-//! A state out of a snapshot file of etcd: what a new cluster begins with.
+//! Imports an etcd snapshot file as the initial state of a new cluster.
 //!
-//! The file holds every change that etcd had not compacted, in the order of revisions. It is read
-//! once, and each key keeps what its last change at or before the wanted revision has left, with
-//! its create revision, mod revision, version and lease. Memory grows neither with keys nor with
-//! values; only leases, and keys that can't be taken over as they are, are known by a number each.
+//! The file holds every uncompacted change, in revision order. It is read once, and each key keeps the result
+//! of its last change at or before the target revision, including create revision, mod revision, version and
+//! lease. Memory use does not grow with keys or values; only leases, and keys that cannot be imported
+//! unchanged, take a few bytes each.
 //!
-//! - **History** is taken over only where it is asked for ([`layers`]). Else the wanted revision is the
-//!   oldest that can be read.
-//! - **Leases** begin anew with all of their time, as etcd's own restore lets them: nobody has renewed
-//!   them since. etcd keeps no history of them, so they are those of the file's end, and a key of an
-//!   earlier revision may have had one that ended since. It stays then, without a lease.
-//! - **Users, roles, and whether authentication is enabled** have no history either. They come with
-//!   a new key by which members know each other, or else everybody could pass for one.
-//! - **Alarms** are dropped: they speak of the disks and the data of members that are gone. A node finds
-//!   out about its own disk by itself.
+//! - **History** is imported only on request ([`layers`]). Otherwise the target revision is the oldest
+//!   readable one.
+//! - **Leases** restart with their full TTL, as in etcd's own restore, since no client could renew them
+//!   meanwhile. etcd keeps no lease history, so these are the leases at the end of the file. At an earlier
+//!   revision a key may have had a lease that has since expired; it is kept without a lease.
+//! - **Users, roles, and whether authentication is enabled** have no history either. They are imported with a
+//!   new peer key, without which any client could impersonate a member.
+//! - **Alarms** are dropped, because they concern the disks and data of members that no longer exist. Each
+//!   node monitors its own disk.
 //!
-//! # How to call it
+//! # Usage
 //!
-//! [`build`] makes a whole state, flushed and closed, in the folder that becomes its first
-//! generation. If it fails the folder is of no use. Before anybody is served, revisions have to go on
-//! beyond all that clients of the etcd can have seen, which is far more than [`Built::last_revision`]:
-//! open the state and call `WriteSession::bump_revision`. A cluster that follows the etcd until it takes
-//! its place has the same revisions, and needs no such leap. [`Built`] shows itself in a few words, and
-//! [`Built::remarks`] are for the operator.
+//! [`build`] writes a complete state, flushed and closed, into the directory that becomes its first generation. On failure the directory is unusable. Before any client is served, the revision must be bumped past all that etcd's clients can have seen, which is far more than [`ImportSummary::last_revision`]: open the state and call `WriteSession::bump_revision`. A cluster that mirrors etcd until cutover has the same revisions and needs no bump. [`ImportSummary`] displays as a short summary, and [`ImportSummary::warnings`] are for the operator.
 
 mod history;
 pub mod restored_dir;
@@ -36,163 +31,163 @@ use std::path::{Path, PathBuf};
 use kvorum_etcd_snapshot as etcd;
 use twox_hash::XxHash3_64;
 
-use self::history::Layers;
-use crate::auth::{MEMBERS_KEY, Rules};
+use self::history::HistoryLoader;
+use crate::auth::{AuthStore, PEER_KEY_PREFIX};
 use crate::command::MAX_BUMPED_REVISION;
-use crate::config::{MOST_KEY_BYTES, MOST_VALUE_BYTES};
+use crate::config::{KEY_BYTES_CEILING, VALUE_BYTES_CEILING};
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, OLDEST_REVISION, Record, Store};
-use crate::store::apply::{granted, store_rules};
+use crate::store::apply::{granted, save_auth_store};
 
-/// Enough for one pass over a state, beside a node or two that run on the same machine.
-pub const OPTIONS: EngineOptions = EngineOptions::of(64 << 20, 64 << 20);
+/// Engine memory sizes: enough for one pass over a state, with a node or two running on the same machine.
+pub const ENGINE_OPTIONS: EngineOptions = EngineOptions::new(64 << 20, 64 << 20);
 
-/// Bytes of leases that are written at once.
+/// Size of one write batch of leases, in bytes.
 const LEASES_BATCH_BYTES: usize = 1 << 20;
 
-/// Why no state can be made of a snapshot.
+/// Why an etcd snapshot cannot be imported.
 #[derive(Debug, thiserror::Error)]
-pub enum EtcdError {
-    /// The file can't be opened.
+pub enum EtcdImportError {
+    /// The file cannot be opened.
     #[error("cannot open {}: {source}", path.display())]
     File {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// The system's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// The file is neither a backup nor a snapshot of etcd.
+    /// The file is neither a Kvorum backup nor an etcd snapshot.
     #[error(
-        "{} is neither a backup of Kvorum nor a snapshot of etcd, or it is damaged at its start ({reason}); take another copy of it, or an earlier one", path.display()
+        "{} is neither a Kvorum backup nor an etcd snapshot, or its header is corrupt ({reason}); use another copy, or an earlier one", path.display()
     )]
-    Unknown {
-        /// The file.
+    NotSnapshot {
+        /// Path of the file.
         path: PathBuf,
-        /// Why it is no snapshot.
+        /// Why it is not a snapshot.
         reason: &'static str,
     },
-    /// The file is damaged.
+    /// The file is corrupt.
     #[error(
-        "cannot restore from {}: {source}; take another copy of it, or an earlier snapshot", path.display()
+        "cannot restore from {}: {source}; use another copy, or an earlier snapshot", path.display()
     )]
     Unreadable {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// The fault.
+        /// The read error.
         source: etcd::ReadError,
     },
-    /// Nothing tells whether the file is whole.
+    /// The file has no checksum, so its integrity cannot be verified.
     #[error(
-        "{} ends without the checksum of a snapshot, so nothing tells whether it is whole; if it is a copy of member/snap/db of a stopped etcd, or `etcdutl hashkv` has written to it, add --skip-hash-check",
+        "{} has no snapshot checksum, so its integrity cannot be verified; if it is a copy of member/snap/db of a stopped etcd, or `etcdutl hashkv` has written to it, add --skip-hash-check",
         .0.display()
     )]
     NoChecksum(PathBuf),
     /// The file has changed since it was saved.
     #[error(
-        "the SHA-256 at the end of {} is not that of its content; take another copy of it, or an earlier snapshot. `etcdutl hashkv` writes to the file that it reads: if that is why, restore it with --skip-hash-check",
+        "the SHA-256 at the end of {} does not match its content; use another copy, or an earlier snapshot. `etcdutl hashkv` modifies the file that it reads: if that is the cause, restore with --skip-hash-check",
         .0.display()
     )]
     WrongChecksum(PathBuf),
-    /// The file does not have the state of that revision.
+    /// The requested revision is not in the file.
     #[error(
-        "cannot restore revision {requested} from {}: it has the revisions from {oldest} to {last}", path.display()
+        "cannot restore revision {requested} from {}: it has revisions from {oldest} to {last}", path.display()
     )]
     Revision {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// The revision asked for.
+        /// The requested revision.
         requested: i64,
-        /// The oldest one that it has.
+        /// The oldest revision in the file.
         oldest: i64,
-        /// The last one.
+        /// The last revision in the file.
         last: i64,
     },
-    /// The file holds a change that no etcd makes.
+    /// The file contains a change that etcd cannot have written.
     #[error(
-        "cannot restore from {}: no etcd makes the change that it has at revision {revision}; take another copy of it, or an earlier snapshot", path.display()
+        "cannot restore from {}: invalid change at revision {revision}, which etcd cannot have written; use another copy, or an earlier snapshot", path.display()
     )]
-    Impossible {
-        /// The file.
+    InvalidChange {
+        /// Path of the file.
         path: PathBuf,
         /// The revision of the change.
         revision: i64,
     },
-    /// Users and roles can't be taken over.
+    /// Users and roles cannot be imported.
     #[error("cannot restore the users and roles of {}: {reason}", path.display())]
-    Access {
-        /// The file.
+    Auth {
+        /// Path of the file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         reason: String,
     },
-    /// The system gives no random number.
-    #[error("no random number for the key of the members: {0}")]
+    /// The OS random number generator failed.
+    #[error("cannot generate a random peer key: {0}")]
     Random(String),
-    /// The state can't be written.
+    /// The state cannot be written.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
-/// The demand on a snapshot's checksum.
+/// How strictly a snapshot's checksum is verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Checksum {
-    /// It must be there, and right.
-    Needed,
-    /// It must be right if it is there.
+pub enum ChecksumPolicy {
+    /// The checksum must be present and correct.
+    Required,
+    /// The checksum must be correct if present.
     Optional,
-    /// It may be missing or wrong.
+    /// The checksum may be missing or wrong.
     Skipped,
 }
 
-/// The state that was made of a snapshot.
+/// Summary of an imported snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Built {
-    /// Its revision, which is the oldest that can be read.
+pub struct ImportSummary {
+    /// The restored revision. Without history, it is also the oldest readable one.
     pub revision: i64,
-    /// The last revision in the file. Clients of the etcd have seen it, and later ones.
+    /// The last revision in the file. etcd's clients have seen it, and possibly later ones.
     pub last_revision: i64,
-    /// Its keys.
+    /// Number of keys imported.
     pub keys: u64,
-    /// Its leases.
+    /// Number of leases imported.
     pub leases: usize,
-    /// Its users.
+    /// Number of users imported.
     pub users: usize,
-    /// Keys that are left out, since no node takes keys or values of that size.
-    pub keys_left_out: usize,
-    /// Keys that have lost their lease, because that has ended since.
+    /// Keys skipped because the key or value exceeds the maximum size.
+    pub keys_skipped: usize,
+    /// Keys detached from a lease that has since expired.
     pub keys_without_lease: usize,
-    /// Leases that are left out, since no lease can have their ids.
-    pub leases_left_out: usize,
-    /// Rights of roles that are left out, since they are to no key.
-    pub rights_left_out: usize,
-    /// Alarms that were raised in the etcd, and are not here.
-    pub alarms_left_out: usize,
-    /// Whether the file was taken in spite of its checksum.
+    /// Leases skipped because their id is invalid.
+    pub leases_skipped: usize,
+    /// Permissions skipped because they are invalid or redundant.
+    pub permissions_skipped: usize,
+    /// Active etcd alarms, which are not imported.
+    pub alarms_skipped: usize,
+    /// Whether the file was accepted despite a checksum mismatch.
     pub has_wrong_checksum: bool,
 }
 
-impl Built {
-    /// Sentences for the operator: one for each way in which the state differs from the etcd's.
-    pub fn remarks(&self) -> Vec<String> {
+impl ImportSummary {
+    /// Returns a warning for each way in which the imported state differs from etcd's.
+    pub fn warnings(&self) -> Vec<String> {
         let all = [
-            (self.keys_left_out, "key", "left out, for no node takes keys or values of that size"),
-            (self.keys_without_lease, "key", "of a lease that is gone: such keys stay until deleted"),
-            (self.leases_left_out, "lease", "left out, for no lease can have such an id"),
-            (self.rights_left_out, "right", "of roles left out, for such a right is to no key"),
+            (self.keys_skipped, "key", "left out: key or value exceeds the maximum size"),
+            (self.keys_without_lease, "key", "detached from an expired lease: such keys stay until deleted"),
+            (self.leases_skipped, "lease", "left out: invalid lease id"),
+            (self.permissions_skipped, "permission", "left out: invalid or redundant"),
             (
-                self.alarms_left_out,
+                self.alarms_skipped,
                 "alarm",
-                "raised in the etcd and not here; if one was CORRUPT, check the data first",
+                "active in etcd and not imported; if one was CORRUPT, check the data first",
             ),
         ];
-        let told = all.into_iter().filter(|(count, ..)| *count > 0);
-        let told = told.map(|(count, name, fate)| format!("{} {fate}", counted(count as u64, name)));
-        let changed = "the file's checksum is wrong: damage within keys and values would go unnoticed";
-        told.chain(self.has_wrong_checksum.then(|| changed.to_owned())).collect()
+        let lines = all.into_iter().filter(|(count, ..)| *count > 0);
+        let lines = lines.map(|(count, name, outcome)| format!("{} {outcome}", counted(count as u64, name)));
+        let changed = "the file's checksum is wrong: corruption within keys and values would go unnoticed";
+        lines.chain(self.has_wrong_checksum.then(|| changed.to_owned())).collect()
     }
 }
 
-impl fmt::Display for Built {
+impl fmt::Display for ImportSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { revision, keys, leases, users, .. } = self;
         let keys = counted(*keys, "key");
@@ -201,37 +196,38 @@ impl fmt::Display for Built {
     }
 }
 
-/// Makes a state in the empty folder `into`: that of the snapshot `file` at `to_revision`, or at its
-/// end. With `keeps_history` earlier revisions can be read as far as the file has them.
+/// Imports the snapshot `file` into the empty directory `into`, at `to_revision` or else at its last
+/// revision. With `keeps_history`, earlier revisions in the file stay readable.
 ///
 /// # Errors
-/// See [`EtcdError`]. The folder is of no use then.
+/// See [`EtcdImportError`]. The directory is then unusable.
 pub fn build(
     file: &Path,
     into: &Path,
     to_revision: Option<i64>,
-    checksum: Checksum,
+    checksum: ChecksumPolicy,
     keeps_history: bool,
     options: &EngineOptions,
-) -> Result<Built, EtcdError> {
+) -> Result<ImportSummary, EtcdImportError> {
     let snapshot = Snapshot::open(file, checksum)?;
     let (revision, last_revision) = snapshot.revisions(to_revision)?;
     let has_wrong_checksum = snapshot.has_wrong_checksum;
-    let mut built = Built { revision, last_revision, has_wrong_checksum, ..Built::default() };
-    let leases = snapshot.leases(&mut built)?;
+    let mut summary =
+        ImportSummary { revision, last_revision, has_wrong_checksum, ..ImportSummary::default() };
+    let leases = snapshot.leases(&mut summary)?;
     let alarms = snapshot.reader.alarms().map_err(|error| snapshot.unreadable(error))?;
-    built.alarms_left_out = alarms.len();
+    summary.alarms_skipped = alarms.len();
     let store = Store::open(into, options)?;
-    // First of all, for it refuses a folder that holds a state already.
+    // Load keys first, because that step rejects a directory that already holds a state.
     let oldest = if keeps_history { snapshot.oldest() } else { revision };
-    snapshot.lay_keys(&store, &leases, oldest, &mut built)?;
-    lay_leases(&store, &leases)?;
-    snapshot.lay_rules(&store, &mut built)?;
+    snapshot.load_keys(&store, &leases, oldest, &mut summary)?;
+    load_leases(&store, &leases)?;
+    snapshot.load_auth(&store, &mut summary)?;
     store.close()?;
-    Ok(built)
+    Ok(summary)
 }
 
-/// The time to live of each lease, in seconds, by its id.
+/// TTL in seconds, by lease id.
 type Leases = BTreeMap<i64, i64>;
 
 /// An open snapshot file.
@@ -242,101 +238,104 @@ struct Snapshot<'a> {
 }
 
 impl<'a> Snapshot<'a> {
-    fn open(path: &'a Path, checksum: Checksum) -> Result<Self, EtcdError> {
-        let file = || File::open(path).map_err(|source| EtcdError::File { path: path.to_owned(), source });
+    fn open(path: &'a Path, checksum: ChecksumPolicy) -> Result<Self, EtcdImportError> {
+        let file =
+            || File::open(path).map_err(|source| EtcdImportError::File { path: path.to_owned(), source });
         let mut opened = etcd::Reader::open(file()?);
         let has_wrong_checksum = matches!(opened, Err(etcd::ReadError::Checksum));
-        if has_wrong_checksum && checksum == Checksum::Skipped {
+        if has_wrong_checksum && checksum == ChecksumPolicy::Skipped {
             opened = etcd::Reader::open_unchecked(file()?);
         }
         match opened {
-            Ok(reader) if reader.has_checksum() || checksum != Checksum::Needed => {
+            Ok(reader) if reader.has_checksum() || checksum != ChecksumPolicy::Required => {
                 Ok(Self { path, reader, has_wrong_checksum })
             }
-            Ok(_) => Err(EtcdError::NoChecksum(path.to_owned())),
-            Err(etcd::ReadError::Checksum) => Err(EtcdError::WrongChecksum(path.to_owned())),
+            Ok(_) => Err(EtcdImportError::NoChecksum(path.to_owned())),
+            Err(etcd::ReadError::Checksum) => Err(EtcdImportError::WrongChecksum(path.to_owned())),
             Err(etcd::ReadError::NotEtcd(reason)) => {
-                Err(EtcdError::Unknown { path: path.to_owned(), reason })
+                Err(EtcdImportError::NotSnapshot { path: path.to_owned(), reason })
             }
-            Err(source) => Err(EtcdError::Unreadable { path: path.to_owned(), source }),
+            Err(source) => Err(EtcdImportError::Unreadable { path: path.to_owned(), source }),
         }
     }
 
-    fn unreadable(&self, source: etcd::ReadError) -> EtcdError {
-        EtcdError::Unreadable { path: self.path.to_owned(), source }
+    fn unreadable(&self, source: etcd::ReadError) -> EtcdImportError {
+        EtcdImportError::Unreadable { path: self.path.to_owned(), source }
     }
 
-    fn impossible(&self, revision: i64) -> EtcdError {
-        EtcdError::Impossible { path: self.path.to_owned(), revision }
+    fn invalid_change(&self, revision: i64) -> EtcdImportError {
+        EtcdImportError::InvalidChange { path: self.path.to_owned(), revision }
     }
 
-    /// The wanted revision, which is the last one if none is asked for, and the last one.
-    fn revisions(&self, requested: Option<i64>) -> Result<(i64, i64), EtcdError> {
+    /// Returns the target revision (by default the last) and the last revision.
+    fn revisions(&self, requested: Option<i64>) -> Result<(i64, i64), EtcdImportError> {
         let last = self.reader.revision().map_err(|error| self.unreadable(error))?;
-        // There is no room behind it for the writes to come.
+        // That would leave no revisions for future writes.
         if last > MAX_BUMPED_REVISION {
-            return Err(self.impossible(last));
+            return Err(self.invalid_change(last));
         }
         let (oldest, revision) = (self.oldest(), requested.unwrap_or(last));
         if (oldest..=last).contains(&revision) {
             return Ok((revision, last));
         }
-        Err(EtcdError::Revision { path: self.path.to_owned(), requested: revision, oldest, last })
+        Err(EtcdImportError::Revision { path: self.path.to_owned(), requested: revision, oldest, last })
     }
 
-    /// The oldest revision that the file has whole.
+    /// Returns the oldest revision that is complete in the file.
     fn oldest(&self) -> i64 {
         self.reader.info().compact_revision.unwrap_or_default().max(OLDEST_REVISION)
     }
 
-    /// The leases that can be taken over.
-    fn leases(&self, built: &mut Built) -> Result<Leases, EtcdError> {
+    /// Returns the leases that can be imported.
+    fn leases(&self, summary: &mut ImportSummary) -> Result<Leases, EtcdImportError> {
         let mut leases = Leases::new();
         for lease in self.reader.leases() {
             let etcd::Lease { id, ttl, .. } = lease.map_err(|error| self.unreadable(error))?;
-            // Zero is no lease, and lists of leases begin after the least id.
+            // Zero means no lease, and lease listings start after `i64::MIN`.
             if id == 0 || id == i64::MIN {
-                built.leases_left_out += 1;
+                summary.leases_skipped += 1;
             } else {
                 leases.insert(id, ttl);
             }
         }
-        built.leases = leases.len();
+        summary.leases = leases.len();
         Ok(leases)
     }
 
-    /// Lays down the keys as they were at the revision that is built, and at all from `oldest` on.
-    fn lay_keys(
+    /// Loads the keys at the target revision, with their history from `oldest` on.
+    fn load_keys(
         &self,
         store: &Store,
         leases: &Leases,
         oldest: i64,
-        built: &mut Built,
-    ) -> Result<(), EtcdError> {
-        let mut layers = Layers::begin(store, oldest)?;
-        // Keys by their hashes: a later change may make good what an earlier one was counted for.
+        summary: &mut ImportSummary,
+    ) -> Result<(), EtcdImportError> {
+        let mut loader = HistoryLoader::begin(store, oldest)?;
+        // Sets of key hashes, not counters: a later change to a key can undo the reason for counting it.
         let (mut too_large, mut without_lease) = (HashSet::new(), HashSet::new());
         for event in self.reader.keys() {
             let (at, event) = event.map_err(|error| self.unreadable(error))?;
-            if at.main > built.revision {
+            if at.main > summary.revision {
                 break;
             }
-            let sub = u32::try_from(at.sub).ok().filter(|_| is_sound(at.main, &event));
-            let sub = sub.ok_or_else(|| self.impossible(at.main))?;
+            let sub = u32::try_from(at.sub).ok().filter(|_| is_valid_change(at.main, &event));
+            let sub = sub.ok_or_else(|| self.invalid_change(at.main))?;
             let key = event.key().clone();
-            let name = XxHash3_64::oneshot(&key);
-            too_large.remove(&name);
-            without_lease.remove(&name);
+            let key_hash = XxHash3_64::oneshot(&key);
+            too_large.remove(&key_hash);
+            without_lease.remove(&key_hash);
             let record = match event {
                 etcd::Event::Delete { .. } => None,
-                etcd::Event::Put(put) if key.len() > MOST_KEY_BYTES || put.value.len() > MOST_VALUE_BYTES => {
-                    too_large.insert(name);
+                etcd::Event::Put(put)
+                    if key.len() > KEY_BYTES_CEILING || put.value.len() > VALUE_BYTES_CEILING =>
+                {
+                    too_large.insert(key_hash);
                     None
                 }
                 etcd::Event::Put(put) => {
                     let lease = if leases.contains_key(&put.lease) { put.lease } else { 0 };
                     if lease != put.lease {
-                        without_lease.insert(name);
+                        without_lease.insert(key_hash);
                     }
                     Some(Record {
                         value: put.value,
@@ -347,34 +346,34 @@ impl<'a> Snapshot<'a> {
                     })
                 }
             };
-            layers.lay(at.main, sub, key, record)?;
+            loader.add(at.main, sub, key, record)?;
         }
-        built.keys = layers.finish(built.revision)?;
-        built.keys_left_out = too_large.len();
-        built.keys_without_lease = without_lease.len();
+        summary.keys = loader.finish(summary.revision)?;
+        summary.keys_skipped = too_large.len();
+        summary.keys_without_lease = without_lease.len();
         Ok(())
     }
 
-    /// Lays down users and roles.
-    fn lay_rules(&self, store: &Store, built: &mut Built) -> Result<(), EtcdError> {
-        let refused = |reason: String| EtcdError::Access { path: self.path.to_owned(), reason };
+    /// Loads users and roles.
+    fn load_auth(&self, store: &Store, summary: &mut ImportSummary) -> Result<(), EtcdImportError> {
+        let auth_error = |reason: String| EtcdImportError::Auth { path: self.path.to_owned(), reason };
         let auth = self.reader.auth().map_err(|error| self.unreadable(error))?;
-        let (rules, left_out) =
-            Rules::of_etcd(auth, members_key()?).map_err(|error| refused(error.to_string()))?;
-        built.users = rules.users().count();
-        built.rights_left_out = left_out;
-        // Rules that nobody has ever changed are not stored.
-        if rules.revision() > Rules::default().revision() {
+        let (auth_store, skipped) = AuthStore::from_etcd(auth, generate_peer_key()?)
+            .map_err(|error| auth_error(error.to_string()))?;
+        summary.users = auth_store.users().count();
+        summary.permissions_skipped = skipped;
+        // A default auth store is not persisted.
+        if auth_store.revision() > AuthStore::default().revision() {
             let mut session = store.begin();
-            store_rules(&mut session, &rules).map_err(|refusal| refused(refusal.to_string()))?;
+            save_auth_store(&mut session, &auth_store).map_err(|error| auth_error(error.to_string()))?;
             session.commit()?;
         }
         Ok(())
     }
 }
 
-/// Lays down leases that have just been granted, on a lease clock that stands at zero.
-fn lay_leases(store: &Store, leases: &Leases) -> Result<(), StorageError> {
+/// Loads the leases as if just granted, with the lease clock at zero.
+fn load_leases(store: &Store, leases: &Leases) -> Result<(), StorageError> {
     let mut session = store.begin();
     for (id, ttl) in leases {
         session.set_lease(granted(*id, *ttl, 0));
@@ -387,22 +386,23 @@ fn lay_leases(store: &Store, leases: &Leases) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Whether an etcd makes such a change at this revision. Without a checksum a file may say anything.
-fn is_sound(main: i64, event: &etcd::Event) -> bool {
-    let follows = match event {
+/// Returns whether etcd could have written this change at this revision. A file without a checksum can
+/// contain anything.
+fn is_valid_change(main: i64, event: &etcd::Event) -> bool {
+    let is_consistent = match event {
         etcd::Event::Put(put) => {
             put.mod_revision == main && (1..=main).contains(&put.create_revision) && put.version > 0
         }
         etcd::Event::Delete { .. } => true,
     };
-    // The first change of an etcd is at the second revision, as here.
-    main > OLDEST_REVISION && follows
+    // As in Kvorum, etcd's first change has revision 2.
+    main > OLDEST_REVISION && is_consistent
 }
 
-/// A key for the members that nobody can guess.
-fn members_key() -> Result<String, EtcdError> {
-    let number = || getrandom::u64().map_err(|error| EtcdError::Random(error.to_string()));
-    Ok(format!("{MEMBERS_KEY}{:016x}{:016x}", number()?, number()?))
+/// Generates a random peer key.
+fn generate_peer_key() -> Result<String, EtcdImportError> {
+    let number = || getrandom::u64().map_err(|error| EtcdImportError::Random(error.to_string()));
+    Ok(format!("{PEER_KEY_PREFIX}{:016x}{:016x}", number()?, number()?))
 }
 
 /// Formats a count and its noun: "1 key", "2 keys".

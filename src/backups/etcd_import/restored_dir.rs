@@ -1,59 +1,61 @@
-//! The start on a folder that `etcdutl snapshot restore` has made.
+//! Startup on a directory created by `etcdutl snapshot restore`.
 //!
-//! One member, the one with the lowest id, makes a state of the database. The others begin empty and are sent
-//! that state, so that all have the very same, with one key of the members. Their own databases only prove
-//! that they were restored alike: the digest is a part of the plan that the census compares.
+//! Only the member with the lowest id imports the database. The others start empty and receive its state, so
+//! that all have identical state, including one peer key. Their own databases only show that they were
+//! restored from the same snapshot: the digest is part of the initial cluster configuration that discovery
+//! compares.
 //!
-//! Revisions and history stay as they are, as they would under an etcd. The restored files are only read, so
-//! a start that was interrupted begins again; `force_new_cluster` in `IDENTITY` says that the state is whole.
+//! Revisions and history are preserved, as in etcd. The restored files are only read, so an interrupted start
+//! simply begins again. `force_new_cluster` in `IDENTITY` marks the state as complete.
 
 use std::error::Error;
 
 use kvorum_etcd_snapshot::Restored;
 
-use super::{Checksum, OPTIONS, build};
-use crate::config::{Config, ETCD_FILES_TAKEN};
+use super::{ChecksumPolicy, ENGINE_OPTIONS, build};
+use crate::config::{Config, ETCD_RESTORED_DIR};
 use crate::mvcc::Store;
-use crate::store::data_dir::{DataDir, create_dir, refound_at_start, sync_dir};
-use crate::store::recovery::force_new_cluster::{clear, complete_state, note_former, place_of_store};
+use crate::store::data_dir::{DataDir, create_dir, force_new_cluster_at_start, sync_dir};
+use crate::store::recovery::force_new_cluster::{
+    clear, complete_state, initial_store_dir, set_former_archive,
+};
 
-/// Makes a node's data folder of one that `etcdutl snapshot restore` has made, or goes on with that. Nothing
-/// happens to any other folder.
+/// Converts the output of `etcdutl snapshot restore` into a data directory, or resumes an interrupted
+/// conversion. Any other directory is left alone.
 ///
 /// # Errors
-/// Why not, and what to do. The restored files are unchanged then.
+/// A message with the cause and what to do. The restored files are left unchanged.
 pub fn take_over_restored(config: &Config) -> Result<(), String> {
     take_over(config).map_err(|error| error.to_string())
 }
 
 fn take_over(config: &Config) -> Result<(), Box<dyn Error>> {
-    let Some(plan) = config.restored_plan() else {
-        if !config.data_dir.join(ETCD_FILES_TAKEN).exists() {
+    let Some(initial_cluster) = config.restored_cluster() else {
+        if !config.data_dir.join(ETCD_RESTORED_DIR).exists() {
             return Ok(());
         }
         let message = format!("{} was restored by etcd's tools", config.data_dir.display());
-        return Err(
-            format!("{message}; start it by `kvorum etcd` until it is a member of its cluster").into()
-        );
+        return Err(format!("{message}; start it with `kvorum etcd` until it has joined its cluster").into());
     };
     let data = DataDir::open_restored(&config.data_dir, config.id)?;
-    let is_founder = plan.members.len() == 1 || plan.members.keys().next() == Some(&config.id);
-    let is_due = is_founder && data.belonging().is_none() && !data.refounds();
-    let Some(files) = data.restored_files().filter(|_| is_due) else { return Ok(()) };
-    let (database, place) = (Restored::database(&files), place_of_store(&data.state()));
+    let is_importer =
+        initial_cluster.members.len() == 1 || initial_cluster.members.keys().next() == Some(&config.id);
+    let needs_import = is_importer && data.cluster_state().is_none() && !data.needs_force_new_cluster();
+    let Some(files) = data.restored_files().filter(|_| needs_import) else { return Ok(()) };
+    let (database, store_dir) = (Restored::database(&files), initial_store_dir(&data.state()));
     tracing::info!(database = %database.display(), "importing the restored data");
     clear(&data.state())?;
-    create_dir(&place)?;
-    let built = build(&database, &place, None, Checksum::Optional, true, &OPTIONS)?;
-    let store = Store::open(&place, &OPTIONS)?;
-    note_former(&store, "")?;
+    create_dir(&store_dir)?;
+    let summary = build(&database, &store_dir, None, ChecksumPolicy::Optional, true, &ENGINE_OPTIONS)?;
+    let store = Store::open(&store_dir, &ENGINE_OPTIONS)?;
+    set_former_archive(&store, "")?;
     store.close()?;
     complete_state(&data.state())?;
     sync_dir(data.root())?;
-    refound_at_start(data.root(), config.id)?;
-    tracing::info!("imported {built}");
-    for remark in built.remarks() {
-        tracing::warn!("{remark}");
+    force_new_cluster_at_start(data.root(), config.id)?;
+    tracing::info!(summary = %summary, "imported the restored data");
+    for warning in summary.warnings() {
+        tracing::warn!(detail = %warning, "imported data differs from the etcd snapshot");
     }
     Ok(())
 }

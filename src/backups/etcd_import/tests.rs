@@ -1,4 +1,4 @@
-//! Snapshots as an etcd writes them, restored and held against a plain model of that etcd.
+//! Imports snapshots in etcd's format and compares the result with a simple model of etcd.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -9,19 +9,19 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::auth::{Author, MONITORING, ROOT};
+use crate::auth::{MONITORING, Principal, ROOT};
 use crate::keyspace::KeyRange;
-use crate::mvcc::{Lease, Meter, RangeQuery, ReadError};
-use crate::store::apply::stored_rules;
+use crate::mvcc::{Lease, RangeQuery, ReadError, ScanBudget};
+use crate::store::apply::load_auth_store;
 
-/// The leases in all snapshots. Keys may have others, which have ended.
+/// The leases in every snapshot. Keys may reference others, which count as expired.
 const LEASES: [i64; 2] = [1, 2];
 
 type State = BTreeMap<Bytes, Record>;
-/// The changes of one revision: a value and a lease for each key, or none if it is deleted.
+/// The changes of one revision: each key's value and lease, or `None` for a delete.
 type Changes = BTreeMap<Bytes, Option<(Bytes, i64)>>;
 
-/// An etcd that keeps everything.
+/// A model of etcd that keeps its full history.
 struct Etcd {
     events: Vec<(etcd::Revision, etcd::Event)>,
     /// The keys at each revision.
@@ -37,7 +37,7 @@ impl Etcd {
         *self.states.last_key_value().unwrap().0
     }
 
-    /// Makes `changes` at one revision, if there is anything to change.
+    /// Applies `changes` at one revision, unless they change nothing.
     fn change(&mut self, changes: Changes) {
         let main = self.revision() + 1;
         let mut state = self.states[&(main - 1)].clone();
@@ -66,7 +66,7 @@ impl Etcd {
         }
     }
 
-    /// The same for one key.
+    /// Puts one key at a new revision.
     fn set(&mut self, key: &'static str, value: impl Into<Bytes>, lease: i64) {
         self.change(Changes::from([(key.into(), Some((value.into(), lease)))]));
     }
@@ -75,7 +75,7 @@ impl Etcd {
         self.change(Changes::from([(key.into(), None)]));
     }
 
-    /// The keys at a revision, as they are restored.
+    /// Returns the keys that a restore at `revision` should produce.
     fn at(&self, revision: i64) -> State {
         let mut state = self.states[&revision].clone();
         for record in state.values_mut().filter(|record| !LEASES.contains(&record.lease)) {
@@ -84,7 +84,7 @@ impl Etcd {
         state
     }
 
-    /// Writes a snapshot into `dir`, with what is left after a compaction to `compacted`, if above zero.
+    /// Writes a snapshot into `dir`, compacted at `compacted` if that is above zero.
     fn save(&self, dir: &TempDir, compacted: i64) -> PathBuf {
         let events = self.events.iter().filter(|(revision, event)| {
             let is_left = |state: &State| match event {
@@ -104,7 +104,7 @@ fn put(key: Bytes, record: Record) -> etcd::Event {
     etcd::Event::Put(etcd::KeyValue { key, create_revision, mod_revision, version, value, lease })
 }
 
-/// Writes a snapshot of these events, and of what `add` adds.
+/// Writes a snapshot of these events, plus whatever `add` writes.
 fn save(
     dir: &TempDir,
     compacted: i64,
@@ -132,32 +132,35 @@ fn save(
     path
 }
 
-fn small() -> EngineOptions {
-    EngineOptions::of(1 << 20, 1 << 19)
+fn small_options() -> EngineOptions {
+    EngineOptions::new(1 << 20, 1 << 19)
 }
 
-/// Restores into a folder of its own, and opens what was made.
-fn restored(file: &Path, to_revision: Option<i64>) -> (TempDir, Store, Built) {
+/// Imports into a temporary directory and opens the result.
+fn restored(file: &Path, to_revision: Option<i64>) -> (TempDir, Store, ImportSummary) {
     let dir = tempfile::tempdir().unwrap();
-    let built = build(file, dir.path(), to_revision, Checksum::Needed, false, &small()).unwrap();
-    let store = Store::open(dir.path(), &small()).unwrap();
-    (dir, store, built)
+    let summary =
+        build(file, dir.path(), to_revision, ChecksumPolicy::Required, false, &small_options()).unwrap();
+    let store = Store::open(dir.path(), &small_options()).unwrap();
+    (dir, store, summary)
 }
 
-/// Why `file` is not restored.
-fn refused(file: &Path, to_revision: Option<i64>) -> String {
+/// Returns the error message from importing `file`.
+fn import_error(file: &Path, to_revision: Option<i64>) -> String {
     let dir = tempfile::tempdir().unwrap();
-    build(file, dir.path(), to_revision, Checksum::Needed, false, &small()).unwrap_err().to_string()
+    build(file, dir.path(), to_revision, ChecksumPolicy::Required, false, &small_options())
+        .unwrap_err()
+        .to_string()
 }
 
 fn state_of(store: &Store, at: Option<i64>) -> State {
     let everything = RangeQuery { at, ..RangeQuery::ALL };
-    let page = store.range(&everything, &Meter::unlimited()).unwrap();
+    let page = store.range(&everything, &ScanBudget::unlimited()).unwrap();
     page.items.into_iter().map(|item| (item.key, item.record)).collect()
 }
 
-/// Few keys, so that they are deleted and made again, some of them at one revision; values that lie apart
-/// from their records, and others.
+/// Uses few keys, so that they are deleted and recreated, sometimes several in one revision. Values are both
+/// inline and large enough to be stored separately.
 fn changes() -> impl Strategy<Value = Vec<Changes>> {
     let key = proptest::sample::select(vec!["a", "a\0", "b", "c"]).prop_map(Bytes::from);
     let value = prop_oneof![
@@ -172,7 +175,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn every_revision_is_restored_as_it_was(history in changes(), compacted in 0..6_i64) {
+    fn import_matches_model_at_every_revision(history in changes(), compacted in 0..6_i64) {
         let mut model = Etcd::new();
         for changes in history {
             model.change(changes);
@@ -181,13 +184,13 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let file = model.save(&dir, compacted);
         for revision in compacted.max(1)..=last {
-            let (_into, store, built) = restored(&file, Some(revision));
+            let (_into, store, summary) = restored(&file, Some(revision));
             let expected = model.at(revision);
-            prop_assert_eq!((built.revision, built.last_revision), (revision, last));
-            prop_assert_eq!(built.keys, expected.len() as u64);
+            prop_assert_eq!((summary.revision, summary.last_revision), (revision, last));
+            prop_assert_eq!(summary.keys, expected.len() as u64);
             let had_another = |record: &&Record| record.lease == 3;
             let without_lease = model.states[&revision].values().filter(had_another).count();
-            prop_assert_eq!(built.keys_without_lease, without_lease);
+            prop_assert_eq!(summary.keys_without_lease, without_lease);
             prop_assert_eq!(store.revision(), revision);
             for lease in LEASES {
                 let attached = expected.iter().filter(|(_, record)| record.lease == lease);
@@ -199,7 +202,7 @@ proptest! {
     }
 
     #[test]
-    fn with_its_history_a_state_can_be_read_at_every_revision_and_goes_on_with_the_next(
+    fn import_with_history_reads_old_revisions_and_accepts_writes(
         history in changes(), compacted in 0..6_i64, further in changes(),
     ) {
         let mut model = Etcd::new();
@@ -208,9 +211,9 @@ proptest! {
         }
         let (last, compacted) = (model.revision(), compacted.min(model.revision()));
         let (dir, into) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let built = build(&model.save(&dir, compacted), into.path(), None, Checksum::Needed, true, &small()).unwrap();
-        prop_assert_eq!((built.revision, built.keys), (last, model.at(last).len() as u64));
-        let store = Store::open(into.path(), &small()).unwrap();
+        let summary = build(&model.save(&dir, compacted), into.path(), None, ChecksumPolicy::Required, true, &small_options()).unwrap();
+        prop_assert_eq!((summary.revision, summary.keys), (last, model.at(last).len() as u64));
+        let store = Store::open(into.path(), &small_options()).unwrap();
         for changes in further {
             model.change(changes.clone());
             repeat(&store, changes);
@@ -220,12 +223,12 @@ proptest! {
             prop_assert_eq!(state_of(&store, Some(revision)), model.at(revision));
         }
         let before = store.get(b"a", Some(compacted - 1));
-        let is_refused = matches!(before, Err(ReadError::Compacted { .. }));
-        prop_assert!(compacted < 2 || is_refused);
+        let is_compacted = matches!(before, Err(ReadError::Compacted { .. }));
+        prop_assert!(compacted < 2 || is_compacted);
     }
 }
 
-/// Makes the same changes at one revision, as a node does for a transaction.
+/// Applies the changes at one revision, as a node does for a transaction.
 fn repeat(store: &Store, changes: Changes) {
     let mut session = store.begin();
     let made = session.at_one_revision(|session| {
@@ -245,17 +248,17 @@ fn repeat(store: &Store, changes: Changes) {
 }
 
 #[test]
-fn a_restored_state_goes_on_like_any_other() {
+fn imported_state_supports_writes_compaction_and_reopen() {
     let mut model = Etcd::new();
     model.set("a", "old", 0);
     model.set("a", vec![1; 5_000], 1);
     model.set("b", "b", 2);
     let dir = tempfile::tempdir().unwrap();
-    let (into, store, built) = restored(&model.save(&dir, 0), None);
-    assert_eq!(built.to_string(), "revision 4 with 2 keys, 2 leases and 0 users");
-    assert_eq!(built.remarks(), Vec::<String>::new());
+    let (into, store, summary) = restored(&model.save(&dir, 0), None);
+    assert_eq!(summary.to_string(), "revision 4 with 2 keys, 2 leases and 0 users");
+    assert_eq!(summary.warnings(), Vec::<String>::new());
     assert_eq!((store.revision(), store.compacted_revision(), store.feature_level()), (4, 4, 1));
-    // All of their time, and half a second for the clock that they are counted from.
+    // The full TTL, plus half a second of slack for the lease clock.
     let lease = |id, expires_at| Lease { id, ttl: 60 * id, expires_at, ending: false };
     assert_eq!(store.leases(0, 10).unwrap(), [lease(1, 60_500), lease(2, 120_500)]);
     assert_eq!(store.lease_clock().unwrap(), 0);
@@ -268,9 +271,9 @@ fn a_restored_state_goes_on_like_any_other() {
     session.commit().unwrap();
     assert_eq!(state_of(&store, Some(4)), model.at(4));
     assert_eq!(store.hash_at(4).unwrap(), hash);
-    let told = store.events(4, 10, usize::MAX).unwrap();
-    let told: Vec<_> = told.iter().map(|told| (told.revision, told.events.len())).collect();
-    assert_eq!(told, [(4, 0), (5, 1), (6, 1)]);
+    let events = store.events(4, 10, usize::MAX).unwrap();
+    let events: Vec<_> = events.iter().map(|events| (events.revision, events.events.len())).collect();
+    assert_eq!(events, [(4, 0), (5, 1), (6, 1)]);
 
     let mut session = store.begin();
     session.compact(5).unwrap();
@@ -282,14 +285,14 @@ fn a_restored_state_goes_on_like_any_other() {
     assert!(session.bump_revision(1_000).unwrap());
     session.commit().unwrap();
     drop(store);
-    let store = Store::open(into.path(), &small()).unwrap();
+    let store = Store::open(into.path(), &small_options()).unwrap();
     assert_eq!((store.revision(), store.compacted_revision()), (1_000, 1_000));
     let expected = Record { value: "new".into(), create_revision: 2, mod_revision: 5, version: 3, lease: 0 };
     assert_eq!(state_of(&store, None), State::from([("a".into(), expected)]));
 }
 
 #[test]
-fn a_key_may_be_deleted_and_made_again_at_one_revision() {
+fn key_can_be_deleted_and_recreated_in_one_revision() {
     let record = |main, byte: u8| Record {
         value: vec![byte; 2_000].into(),
         create_revision: main,
@@ -305,15 +308,15 @@ fn a_key_may_be_deleted_and_made_again_at_one_revision() {
     ];
     let events = events.map(|((main, sub), event)| (etcd::Revision { main, sub }, event));
     let dir = tempfile::tempdir().unwrap();
-    let (_into, store, built) = restored(&save(&dir, 0, events, |_| {}), None);
-    assert_eq!((built.keys, state_of(&store, None)), (1, State::from([("k".into(), record(3, 3))])));
+    let (_into, store, summary) = restored(&save(&dir, 0, events, |_| {}), None);
+    assert_eq!((summary.keys, state_of(&store, None)), (1, State::from([("k".into(), record(3, 3))])));
     assert_eq!(store.lease_keys(1, None, 10).unwrap(), ["k"]);
 }
 
 #[test]
-fn a_key_that_no_node_takes_is_left_out_and_counted_once() {
+fn oversized_key_is_skipped_and_counted_once() {
     let mut model = Etcd::new();
-    let long = |byte: u8| Bytes::from(vec![byte; MOST_KEY_BYTES + 1]);
+    let long = |byte: u8| Bytes::from(vec![byte; KEY_BYTES_CEILING + 1]);
     let change =
         |key, value: Option<&'static str>| Changes::from([(key, value.map(|value| (Bytes::from(value), 0)))]);
     for value in [Some("1"), Some("2"), None] {
@@ -324,14 +327,14 @@ fn a_key_that_no_node_takes_is_left_out_and_counted_once() {
         model.set("k", value, 0);
     }
     let dir = tempfile::tempdir().unwrap();
-    let (_into, store, built) = restored(&model.save(&dir, 0), None);
-    assert_eq!((built.keys, built.keys_left_out), (1, 1));
+    let (_into, store, summary) = restored(&model.save(&dir, 0), None);
+    assert_eq!((summary.keys, summary.keys_skipped), (1, 1));
     assert_eq!(state_of(&store, None).into_keys().collect::<Vec<_>>(), ["k"]);
-    assert!(built.remarks()[0].starts_with("1 key left out"), "{:?}", built.remarks());
+    assert!(summary.warnings()[0].starts_with("1 key left out"), "{:?}", summary.warnings());
 }
 
 #[test]
-fn users_come_along_and_nobody_passes_for_a_member() {
+fn users_are_imported_with_fresh_peer_key() {
     let user = |name: &'static str, role: &str| etcd::User {
         name: name.into(),
         password: "hash".into(),
@@ -352,22 +355,26 @@ fn users_come_along_and_nobody_passes_for_a_member() {
         writer.auth(auth).unwrap();
         writer.alarms(vec![etcd::Alarm { member_id: 7, kind: etcd::Alarm::NOSPACE }]);
     });
-    let (_into, store, built) = restored(&file, None);
-    assert_eq!((built.users, built.rights_left_out, built.alarms_left_out), (2, 1, 1));
-    assert_eq!((built.remarks().len(), store.alarms().len()), (2, 0));
-    let rules = stored_rules(&store).unwrap();
-    assert!(rules.is_enabled() && rules.user("bob").unwrap().has_password());
-    let bob = Author::User { name: "bob".to_owned(), at: rules.revision() };
-    assert_eq!(rules.judge_reading(&bob, &KeyRange::One("a".into())), None);
-    assert!(rules.judge_reading(&bob, &KeyRange::One("b".into())).is_some());
-    let key = rules.members_key().unwrap().to_owned();
-    assert!(key.starts_with(MEMBERS_KEY) && key.len() > MEMBERS_KEY.len() + 20);
+    let (_into, store, summary) = restored(&file, None);
+    assert_eq!((summary.users, summary.permissions_skipped, summary.alarms_skipped), (2, 1, 1));
+    assert_eq!((summary.warnings().len(), store.alarms().len()), (2, 0));
+    let auth_store = load_auth_store(&store).unwrap();
+    assert!(auth_store.is_enabled() && auth_store.user("bob").unwrap().has_password());
+    let bob = Principal::User { name: "bob".to_owned(), at: auth_store.revision() };
+    assert_eq!(auth_store.authorize_read(&bob, &KeyRange::One("a".into())), None);
+    assert!(auth_store.authorize_read(&bob, &KeyRange::One("b".into())).is_some());
+    let key = auth_store.peer_key().unwrap().to_owned();
+    assert!(key.starts_with(PEER_KEY_PREFIX) && key.len() > PEER_KEY_PREFIX.len() + 20);
     let (_into, store, _) = restored(&file, None);
-    assert_ne!(stored_rules(&store).unwrap().members_key(), Some(key.as_str()), "it is drawn anew");
+    assert_ne!(
+        load_auth_store(&store).unwrap().peer_key(),
+        Some(key.as_str()),
+        "each import generates a new key"
+    );
 }
 
 #[test]
-fn revisions_that_the_file_does_not_have_are_refused_by_its_ends() {
+fn out_of_range_revision_error_names_available_range() {
     let mut model = Etcd::new();
     for value in ["1", "2", "3", "4"] {
         model.set("k", value, 0);
@@ -376,17 +383,20 @@ fn revisions_that_the_file_does_not_have_are_refused_by_its_ends() {
     let dir = tempfile::tempdir().unwrap();
     let file = model.save(&dir, 3);
     for revision in [i64::MIN, 0, 2, 7, i64::MAX] {
-        let said = refused(&file, Some(revision));
-        assert!(said.contains(&format!("revision {revision} ")) && said.contains("from 3 to 6"), "{said}");
+        let message = import_error(&file, Some(revision));
+        assert!(
+            message.contains(&format!("revision {revision} ")) && message.contains("from 3 to 6"),
+            "{message}"
+        );
     }
     for (revision, keys) in [(Some(3), 1), (None, 0)] {
-        let (_into, _store, built) = restored(&file, revision);
-        assert_eq!(built.keys, keys);
+        let (_into, _store, summary) = restored(&file, revision);
+        assert_eq!(summary.keys, keys);
     }
 }
 
 #[test]
-fn a_file_without_a_right_checksum_is_taken_only_on_demand() {
+fn missing_or_wrong_checksum_requires_opt_in() {
     let mut model = Etcd::new();
     model.set("k", "v", 0);
     let dir = tempfile::tempdir().unwrap();
@@ -394,28 +404,34 @@ fn a_file_without_a_right_checksum_is_taken_only_on_demand() {
     let mut bytes = fs::read(&file).unwrap();
     let database = bytes.len() - 32;
     fs::write(&file, &bytes[..database]).unwrap();
-    let said = refused(&file, None);
-    assert!(said.contains("--skip-hash-check") && said.contains("snapshot.db"), "{said}");
+    let message = import_error(&file, None);
+    assert!(message.contains("--skip-hash-check") && message.contains("snapshot.db"), "{message}");
     let into = tempfile::tempdir().unwrap();
-    assert_eq!(build(&file, into.path(), None, Checksum::Optional, false, &small()).unwrap().keys, 1);
-    // A second state in the same place would be a mixture.
-    let mixed = build(&file, into.path(), None, Checksum::Optional, false, &small()).unwrap_err().to_string();
-    assert!(mixed.contains("choose an empty folder"), "{mixed}");
+    assert_eq!(
+        build(&file, into.path(), None, ChecksumPolicy::Optional, false, &small_options()).unwrap().keys,
+        1
+    );
+    // A second import into the same directory would mix two states.
+    let mixed = build(&file, into.path(), None, ChecksumPolicy::Optional, false, &small_options())
+        .unwrap_err()
+        .to_string();
+    assert!(mixed.contains("choose an empty directory"), "{mixed}");
 
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(&file, bytes).unwrap();
     let into = tempfile::tempdir().unwrap();
-    for checksum in [Checksum::Needed, Checksum::Optional] {
-        let said = build(&file, into.path(), None, checksum, false, &small()).unwrap_err().to_string();
-        assert!(said.contains("`etcdutl hashkv`") && said.contains("--skip-hash-check"), "{said}");
+    for checksum in [ChecksumPolicy::Required, ChecksumPolicy::Optional] {
+        let message =
+            build(&file, into.path(), None, checksum, false, &small_options()).unwrap_err().to_string();
+        assert!(message.contains("`etcdutl hashkv`") && message.contains("--skip-hash-check"), "{message}");
     }
-    let built = build(&file, into.path(), None, Checksum::Skipped, false, &small()).unwrap();
-    assert!(built.keys == 1 && built.remarks()[0].contains("checksum is wrong"), "{built:?}");
-    assert!(refused(&dir.path().join("nowhere.db"), None).contains("nowhere.db"));
+    let summary = build(&file, into.path(), None, ChecksumPolicy::Skipped, false, &small_options()).unwrap();
+    assert!(summary.keys == 1 && summary.warnings()[0].contains("checksum is wrong"), "{summary:?}");
+    assert!(import_error(&dir.path().join("nowhere.db"), None).contains("nowhere.db"));
 }
 
 #[test]
-fn what_no_etcd_writes_is_refused() {
+fn invalid_change_is_rejected() {
     let record = |main| Record {
         value: Bytes::new(),
         create_revision: main,
@@ -425,13 +441,13 @@ fn what_no_etcd_writes_is_refused() {
     };
     let at = |main, sub| etcd::Revision { main, sub };
     let dir = tempfile::tempdir().unwrap();
-    for (place, named) in [
+    for (revision, expected) in [
         (at(1, 0), "at revision 1"),
         (at(2, i64::MAX), "at revision 2"),
         (at(MAX_BUMPED_REVISION + 1, 0), "at revision 4503599627370497"),
     ] {
-        let event = put("k".into(), record(place.main));
-        let said = refused(&save(&dir, 0, [(place, event)], |_| {}), None);
-        assert!(said.contains(named) && said.contains("no etcd makes"), "{said}");
+        let event = put("k".into(), record(revision.main));
+        let message = import_error(&save(&dir, 0, [(revision, event)], |_| {}), None);
+        assert!(message.contains(expected) && message.contains("invalid change"), "{message}");
     }
 }

@@ -1,8 +1,8 @@
-//! One test restore, on a thread that yields to all others.
+//! Runs one test restore on a low-priority thread.
 //!
-//! The thread has a runtime and connections of its own, so that nobody waits for a slow one. It works a
-//! third of the time, with small caches, and gives up when the disk runs short or the node stops. Its folder
-//! goes in any case; one that a crash has left goes at the next start.
+//! The thread has its own runtime and connections, so that its slowness delays nothing else. It runs a third
+//! of the time, with small caches, and aborts if disk space runs low or the node stops. Its directory is
+//! always removed; after a crash, at the next start.
 
 use std::fmt::Display;
 use std::future::poll_fn;
@@ -17,138 +17,138 @@ use kvorum_archive::{Archive, ArchiveError};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 
-use crate::backups::catalog_cache::Site;
+use crate::backups::catalog_cache::ArchiveLocation;
 use crate::backups::revision_times::unix_ms;
 use crate::deadline::millis;
 use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, Meter, Store};
-use crate::store::apply::{stored_rules, with_rules};
-use crate::store::data_dir::{create_dir, forget_test_restore, test_restore};
-use crate::store::recovery::force_new_cluster::{count_keys, place_of_store};
+use crate::mvcc::{EngineOptions, ScanBudget, Store};
+use crate::store::apply::{load_auth_store, with_auth_hash};
+use crate::store::data_dir::{create_dir, remove_test_restore, test_restore_dir};
+use crate::store::recovery::force_new_cluster::{count_keys, initial_store_dir};
 use crate::store::replay::{ReplayError, Replayed, Until, replay};
-use crate::store::{Level, Space};
+use crate::store::{DiskSpace, Level};
 
-/// Small beside those of the node itself.
-const OPTIONS: EngineOptions = EngineOptions::of(16 << 20, 16 << 20);
-/// The lowest priority that there is.
+/// Engine memory sizes, small compared with the node's own.
+const OPTIONS: EngineOptions = EngineOptions::new(16 << 20, 16 << 20);
+/// The lowest scheduling priority.
 const NICENESS: i32 = 19;
-/// How long it works at a time.
-const SPELL: Duration = Duration::from_millis(100);
-/// How many times as long it then rests.
-const REST: u32 = 2;
-/// The longest rest, during which connections last.
-const LONGEST_REST: Duration = Duration::from_secs(5);
-/// The rest between two pieces of a count, which take a few milliseconds each.
-const COUNT_REST: Duration = Duration::from_millis(5);
-/// How often it is begun where the target does not answer, which says nothing of what is there.
-const ATTEMPTS: u32 = 3;
-/// The pause before the next attempt.
-const RETRY: Duration = Duration::from_secs(60);
-/// The time between two looks at the disk.
-const LOOK: Duration = Duration::from_secs(1);
+/// How long the restore runs between sleeps.
+const WORK_SLICE: Duration = Duration::from_millis(100);
+/// Ratio of sleep time to work time.
+const SLEEP_RATIO: u32 = 2;
+/// Maximum sleep, short enough for connections to stay open.
+const MAX_SLEEP: Duration = Duration::from_secs(5);
+/// Sleep between two steps of the verification scan, which take a few milliseconds each.
+const SCAN_SLEEP: Duration = Duration::from_millis(5);
+/// Maximum attempts if the target is unavailable, which says nothing about the archive's integrity.
+const MAX_ATTEMPTS: u32 = 3;
+/// Backoff between attempts.
+const RETRY_BACKOFF: Duration = Duration::from_secs(60);
+/// Interval between disk space checks.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A restore that is to be made.
+/// A test restore to be run.
 #[derive(Clone)]
-pub(super) struct Trial {
-    pub(super) site: Site,
-    /// The data folder, on whose disk it is made.
-    pub(super) folder: PathBuf,
-    pub(super) space: Arc<Space>,
+pub(super) struct RestoreJob {
+    pub(super) source: ArchiveLocation,
+    /// The data directory, on whose disk the restore runs.
+    pub(super) data_dir: PathBuf,
+    pub(super) space: Arc<DiskSpace>,
 }
 
-/// A state that was restored and read.
+/// A state that was restored and verified.
 #[derive(Debug)]
-pub(super) struct Proven {
+pub(super) struct Verified {
     pub(super) replayed: Replayed,
     pub(super) keys: u64,
 }
 
-type Outcome = Result<Proven, String>;
+type Outcome = Result<Verified, String>;
 
-impl Trial {
-    /// Makes it, and removes it again.
+impl RestoreJob {
+    /// Runs the restore and removes the result.
     ///
     /// # Errors
-    /// Why it can't be restored, with the object that is to blame.
+    /// A message that says why the restore failed, naming the offending object.
     ///
     /// # Cancel safety
-    /// When dropped, the thread ends soon and removes what it has made.
-    pub(super) async fn carry_out(self) -> Outcome {
-        let (answer, outcome) = oneshot::channel();
+    /// If the future is dropped, the thread exits promptly and removes its files.
+    pub(super) async fn execute(self) -> Outcome {
+        let (result_tx, outcome) = oneshot::channel();
         let thread = thread::Builder::new().name("kvorum-check".to_owned());
         thread
-            .spawn(move || self.run(answer))
-            .map_err(|error| format!("the system gives no thread for it: {error}"))?;
-        let panicked = |_| Err("its thread has panicked; the log of the node says why".to_owned());
+            .spawn(move || self.run(result_tx))
+            .map_err(|error| format!("failed to spawn the test restore thread: {error}"))?;
+        let panicked = |_| Err("the test restore thread panicked; see the node's log".to_owned());
         outcome.await.unwrap_or_else(panicked)
     }
 
-    fn run(self, mut answer: oneshot::Sender<Outcome>) {
-        // For this thread and those that it starts, on Linux. RocksDB's own began with the node's databases.
-        // If it is refused, the rests alone spare the others.
+    fn run(self, mut result_tx: oneshot::Sender<Outcome>) {
+        // On Linux this affects only this thread and those it spawns; RocksDB's threads started with the
+        // node's databases. If it fails, only the sleeps limit the impact.
         let _ = rustix::process::nice(NICENESS);
-        let outcome = self.prove(&mut answer);
-        // Nobody hears it when the node stops.
-        let _ = answer.send(outcome);
+        let outcome = self.restore_and_verify(&mut result_tx);
+        // The send fails only if the node is stopping.
+        let _ = result_tx.send(outcome);
     }
 
-    fn prove(&self, answer: &mut oneshot::Sender<Outcome>) -> Outcome {
-        let scratch = Scratch(&self.folder);
-        let store = scratch.make().map_err(text)?;
+    fn restore_and_verify(&self, result_tx: &mut oneshot::Sender<Outcome>) -> Outcome {
+        let scratch = Scratch(&self.data_dir);
+        let store = scratch.recreate().map_err(text)?;
         let runtime = Builder::new_current_thread().enable_all().build().map_err(text)?;
         let replayed = runtime.block_on(async {
             tokio::select! {
-                replayed = rested(self.replay(&scratch, &store)) => replayed,
-                () = self.runs_short() => Err("the disk is nearly full; make room there".to_owned()),
-                () = answer.closed() => Err("the node stops".to_owned()),
+                replayed = throttled(self.replay(&scratch, &store)) => replayed,
+                () = self.wait_for_low_disk() => Err("the disk is nearly full; free some space".to_owned()),
+                () = result_tx.closed() => Err("the node is shutting down".to_owned()),
             }
         })?;
-        // It waits for what still works in the folder.
+        // Dropping the runtime waits for tasks that still use the directory.
         drop(runtime);
-        let may_go_on = || {
-            thread::sleep(COUNT_REST);
-            !answer.is_closed()
+        let should_continue = || {
+            thread::sleep(SCAN_SLEEP);
+            !result_tx.is_closed()
         };
-        let keys = count(&store, &replayed, &may_go_on)?;
-        Ok(Proven { replayed, keys })
+        let keys = verify_and_count(&store, &replayed, &should_continue)?;
+        Ok(Verified { replayed, keys })
     }
 
     async fn replay(&self, scratch: &Scratch<'_>, store: &Path) -> Result<Replayed, String> {
         let mut attempt = 1;
         loop {
-            let archive = self.site.open().await.map_err(text)?;
-            let outcome = match self.trace(&archive).await {
+            let archive = self.source.open().await.map_err(text)?;
+            let outcome = match self.check_for_gaps(&archive).await {
                 Ok(()) => replay(&archive, Until::Newest, store, &OPTIONS).await,
                 Err(error) => Err(error.into()),
             };
             match outcome {
-                Err(ReplayError::Archive(error @ ArchiveError::Store { .. })) if attempt < ATTEMPTS => {
-                    tracing::info!(%error, "a test restore starts over");
+                Err(ReplayError::Archive(error @ ArchiveError::Store { .. })) if attempt < MAX_ATTEMPTS => {
+                    tracing::info!(%error, "archive unavailable; restarting the test restore");
                 }
                 outcome => return outcome.map_err(text),
             }
             attempt += 1;
-            tokio::time::sleep(RETRY).await;
-            scratch.make().map_err(text)?;
+            tokio::time::sleep(RETRY_BACKOFF).await;
+            scratch.recreate().map_err(text)?;
         }
     }
 
-    /// Looks whether the log has a hole. The restore needs what is behind the last copy of the state, and an
-    /// operator may want what is before: all that has come since the last test is looked at.
-    async fn trace(&self, archive: &Archive) -> Result<(), ArchiveError> {
-        let since = unix_ms().saturating_sub(millis(self.site.config.check_interval).saturating_mul(2));
-        let bases = archive.own_bases().await?;
+    /// Checks the archived log for gaps. The restore needs only the log after the latest base backup, but an
+    /// operator may want earlier points, so this covers everything since the previous test.
+    async fn check_for_gaps(&self, archive: &Archive) -> Result<(), ArchiveError> {
+        let since = unix_ms().saturating_sub(millis(self.source.config.check_interval).saturating_mul(2));
+        let bases = archive.authenticated_bases().await?;
         let from = bases.iter().rfind(|base| base.begin.time_ms <= since).or(bases.first());
         match from {
-            Some(from) => archive.trace(&from.begin).await,
+            Some(from) => archive.verify_chain(&from.begin).await,
             None => Ok(()),
         }
     }
 
-    /// Waits until the disk has no room to spare.
-    async fn runs_short(&self) {
+    /// Waits until disk space is low.
+    async fn wait_for_low_disk(&self) {
         while self.space.level() == Level::Ample {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(DISK_CHECK_INTERVAL).await;
         }
     }
 }
@@ -157,49 +157,53 @@ fn text(error: impl Display) -> String {
     error.to_string()
 }
 
-/// Does `work` a part of the time. Pieces that are under way on other threads end meanwhile, and no new ones
-/// begin.
-async fn rested<T>(work: impl Future<Output = T>) -> T {
+/// Runs `work` on a duty cycle. While it sleeps, steps in progress on other threads finish, but no new ones
+/// start.
+async fn throttled<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {
-        let begun = Instant::now();
-        let spell = poll_fn(|cx| match work.as_mut().poll(cx) {
+        let started = Instant::now();
+        let slice = poll_fn(|cx| match work.as_mut().poll(cx) {
             Poll::Ready(done) => Poll::Ready(Some(done)),
-            Poll::Pending if begun.elapsed() >= SPELL => Poll::Ready(None),
+            Poll::Pending if started.elapsed() >= WORK_SLICE => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         });
-        if let Some(done) = spell.await {
+        if let Some(done) = slice.await {
             return done;
         }
-        tokio::time::sleep((REST * begun.elapsed()).min(LONGEST_REST)).await;
+        tokio::time::sleep((SLEEP_RATIO * started.elapsed()).min(MAX_SLEEP)).await;
     }
 }
 
-/// Opens the restored state as a node would, and compares its hash once more. Then it reads everything,
-/// computes the hash of each change anew, and counts the keys.
-fn count(place: &Path, replayed: &Replayed, may_go_on: &dyn Fn() -> bool) -> Result<u64, String> {
-    let store = Store::open_read_only(place, &OPTIONS).map_err(text)?;
-    let rules = stored_rules(&store).map_err(text)?;
-    let (revision, hash) = with_rules(store.state_hash(), rules.hash());
-    let Replayed { revision: wanted, state_hash, .. } = replayed;
-    if (revision, hash) != (*wanted, *state_hash) {
+/// Opens the restored state as a node would and checks its hash again. Then reads everything, recomputes the
+/// hash of each change, and counts the keys.
+fn verify_and_count(
+    dir: &Path,
+    replayed: &Replayed,
+    should_continue: &dyn Fn() -> bool,
+) -> Result<u64, String> {
+    let store = Store::open_read_only(dir, &OPTIONS).map_err(text)?;
+    let auth_store = load_auth_store(&store).map_err(text)?;
+    let (revision, hash) = with_auth_hash(store.state_hash(), auth_store.hash());
+    let Replayed { revision: expected, state_hash, .. } = replayed;
+    if (revision, hash) != (*expected, *state_hash) {
         return Err(format!(
-            "the restored state on disk, of revision {revision}, is not the one of revision {wanted} that \
-             was written; check the disk of this node"
+            "the restored state on disk (revision {revision}) differs from the one that was written \
+             (revision {expected}); check this node's disk"
         ));
     }
-    store.prove_within(&Meter::asking(may_go_on)).map_err(text)?;
-    count_keys(&store, &Meter::asking(may_go_on)).map_err(text)
+    store.verify_hash_chain_within(&ScanBudget::polled(should_continue)).map_err(text)?;
+    count_keys(&store, &ScanBudget::polled(should_continue)).map_err(text)
 }
 
-/// The folder of a test restore in a data folder, which goes when this is dropped.
+/// The test restore's directory within a data directory, removed on drop.
 struct Scratch<'a>(&'a Path);
 
 impl Scratch<'_> {
-    /// Makes it anew; answers the empty folder of the store to be.
-    fn make(&self) -> Result<PathBuf, StorageError> {
-        forget_test_restore(self.0)?;
-        let store = place_of_store(&test_restore(self.0));
+    /// Recreates the directory and returns the empty path for the store.
+    fn recreate(&self) -> Result<PathBuf, StorageError> {
+        remove_test_restore(self.0)?;
+        let store = initial_store_dir(&test_restore_dir(self.0));
         create_dir(&store)?;
         Ok(store)
     }
@@ -207,8 +211,8 @@ impl Scratch<'_> {
 
 impl Drop for Scratch<'_> {
     fn drop(&mut self) {
-        if let Err(error) = forget_test_restore(self.0) {
-            tracing::warn!(%error, "a test restore is not removed; it is retried before the next one");
+        if let Err(error) = remove_test_restore(self.0) {
+            tracing::warn!(%error, "failed to remove a test restore; retrying before the next one");
         }
     }
 }

@@ -1,9 +1,9 @@
-//! How fast writes are answered, and so how long another one would wait.
+//! Estimates write latency from the backlog length and recent throughput.
 //!
-//! Only a pace under load tells what a node can do: few writes take as long as many do, for those that
-//! gather share a batch. So a pace is known once writes have waited all the time for two periods, and it
-//! counts for no more than twice as many as those. A node that was idle, or has just started, knows none; and
-//! after a change of the leader all begins anew.
+//! Only throughput under load shows a node's capacity: a few writes take as long as many, because queued
+//! writes share a batch. So there is an estimate only after the queue has persisted for two periods, and only
+//! for queues up to twice as long. An idle or newly started node has no estimate, and a leader change resets
+//! it.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -11,94 +11,94 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// With fewer writes before it, a write waits for a batch or two, whatever the pace.
-const FEW: usize = 64;
-/// A pace is measured over this time, and the faster of two such periods counts: a disk may stand still for a
-/// moment.
+/// With fewer writes ahead, a write waits for one or two batches regardless of throughput.
+const MIN_QUEUE_LEN: usize = 64;
+/// Length of a measurement period. The faster of two periods is used, because a disk may stall briefly.
 const PERIOD_MS: u64 = 1_000;
 
-/// The pace of this node.
-pub(crate) struct Pace {
+/// Estimates this node's write latency.
+pub(crate) struct LatencyEstimator {
     since: Instant,
-    /// Writes that were answered so far.
-    answered: AtomicU64,
-    /// The fewest that waited in this period, and when it ends.
-    fewest: AtomicUsize,
+    /// Total writes completed.
+    completed: AtomicU64,
+    /// The shortest queue seen in this period, and when the period ends.
+    min_queue: AtomicUsize,
     ends_ms: AtomicU64,
-    /// The time from one answer to the next in microseconds, if it is known and not zero; and the fewest
-    /// writes that waited when it was measured.
-    each_us: AtomicU64,
-    load: AtomicUsize,
+    /// Microseconds per completed write (zero if unknown), and the shortest queue during that measurement.
+    us_per_write: AtomicU64,
+    measured_queue: AtomicUsize,
     last: Mutex<Period>,
 }
 
-/// The last period that has ended, as seen from its end.
+/// Measurements at the end of the last period.
 #[derive(Default)]
 struct Period {
     finished_ms: u64,
-    answered: u64,
-    leaders: u64,
-    fewest: usize,
-    /// Zero if it tells nothing.
-    each_us: u64,
+    completed: u64,
+    leader_changes: u64,
+    min_queue: usize,
+    /// Zero if the period gives no estimate.
+    us_per_write: u64,
 }
 
-impl Pace {
-    /// Nothing is known yet.
+impl LatencyEstimator {
+    /// Creates an estimator with no measurements.
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             since: now,
-            answered: AtomicU64::new(0),
-            fewest: AtomicUsize::new(0),
+            completed: AtomicU64::new(0),
+            min_queue: AtomicUsize::new(0),
             ends_ms: AtomicU64::new(PERIOD_MS),
-            each_us: AtomicU64::new(0),
-            load: AtomicUsize::new(0),
+            us_per_write: AtomicU64::new(0),
+            measured_queue: AtomicUsize::new(0),
             last: Mutex::default(),
         }
     }
 
-    /// Counts writes that were answered.
-    pub(crate) fn count(&self, answered: usize) {
-        self.answered.fetch_add(answered as u64, Ordering::Relaxed);
+    /// Records completed writes.
+    pub(crate) fn record_completed(&self, completed: usize) {
+        self.completed.fetch_add(completed as u64, Ordering::Relaxed);
     }
 
-    /// How long a write waits that comes now, with `ahead` others before it; `None` if nobody can tell.
-    /// `leaders` is how many leaders there have been.
-    pub(crate) fn expected(&self, ahead: usize, leaders: u64, now: Instant) -> Option<Duration> {
-        if ahead < self.fewest.load(Ordering::Relaxed) {
-            self.fewest.store(ahead, Ordering::Relaxed);
+    /// Estimates how long a write with `ahead` others before it would wait; `None` if unknown.
+    /// `leader_changes` is the number of leader changes so far.
+    pub(crate) fn estimate(&self, ahead: usize, leader_changes: u64, now: Instant) -> Option<Duration> {
+        if ahead < self.min_queue.load(Ordering::Relaxed) {
+            self.min_queue.store(ahead, Ordering::Relaxed);
         }
         let now_ms = now.duration_since(self.since).as_millis() as u64;
         if now_ms >= self.ends_ms.load(Ordering::Relaxed)
             && let Some(mut last) = self.last.try_lock()
         {
-            self.end_period(&mut last, ahead, leaders, now_ms);
+            self.end_period(&mut last, ahead, leader_changes, now_ms);
         }
-        let each_us = self.each_us.load(Ordering::Relaxed);
-        let is_known = each_us > 0 && ahead >= FEW && ahead / 2 <= self.load.load(Ordering::Relaxed);
-        is_known.then(|| Duration::from_micros(each_us.saturating_mul(ahead as u64)))
+        let us_per_write = self.us_per_write.load(Ordering::Relaxed);
+        let is_known = us_per_write > 0
+            && ahead >= MIN_QUEUE_LEN
+            && ahead / 2 <= self.measured_queue.load(Ordering::Relaxed);
+        is_known.then(|| Duration::from_micros(us_per_write.saturating_mul(ahead as u64)))
     }
 
-    fn end_period(&self, last: &mut Period, ahead: usize, leaders: u64, now_ms: u64) {
+    fn end_period(&self, last: &mut Period, ahead: usize, leader_changes: u64, now_ms: u64) {
         if now_ms < self.ends_ms.load(Ordering::Relaxed) {
-            // Another write has just done it.
+            // Another write has just ended the period.
             return;
         }
-        let answered = self.answered.load(Ordering::Relaxed);
-        let fewest = self.fewest.swap(ahead, Ordering::Relaxed).min(ahead);
+        let completed = self.completed.load(Ordering::Relaxed);
+        let min_queue = self.min_queue.swap(ahead, Ordering::Relaxed).min(ahead);
         let took_us = (now_ms - last.finished_ms) * 1_000;
-        let each_us = took_us.checked_div(answered - last.answered).unwrap_or(0);
+        let us_per_write = took_us.checked_div(completed - last.completed).unwrap_or(0);
         let now = Period {
             finished_ms: now_ms,
-            answered,
-            leaders,
-            fewest,
-            each_us: if leaders == last.leaders { each_us } else { 0 },
+            completed,
+            leader_changes,
+            min_queue,
+            us_per_write: if leader_changes == last.leader_changes { us_per_write } else { 0 },
         };
-        // The faster one of two, if both tell something.
-        let both = if last.each_us == 0 { 0 } else { now.each_us.min(last.each_us) };
-        self.each_us.store(both, Ordering::Relaxed);
-        self.load.store(now.fewest.min(last.fewest), Ordering::Relaxed);
+        // Use the faster of the two periods, if both have an estimate.
+        let fastest = if last.us_per_write == 0 { 0 } else { now.us_per_write.min(last.us_per_write) };
+        self.us_per_write.store(fastest, Ordering::Relaxed);
+        self.measured_queue.store(now.min_queue.min(last.min_queue), Ordering::Relaxed);
         *last = now;
         self.ends_ms.store(now_ms + PERIOD_MS, Ordering::Relaxed);
     }
@@ -108,50 +108,50 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// A node on which writes arrive every ten milliseconds.
+    /// A simulated node that receives writes every ten milliseconds.
     struct Node {
-        pace: Pace,
+        estimator: LatencyEstimator,
         now: Instant,
-        leaders: u64,
+        leader_changes: u64,
     }
 
     impl Node {
         fn new() -> Self {
             let now = Instant::now();
-            Self { pace: Pace::new(now), now, leaders: 1 }
+            Self { estimator: LatencyEstimator::new(now), now, leader_changes: 1 }
         }
 
-        /// Lets `millis` pass, with `ahead` writes that wait and so many answers in a second; tells what the
-        /// last write expects.
+        /// Simulates `millis` with `ahead` queued writes and `per_second` completions, and returns the last
+        /// estimate.
         fn run(&mut self, millis: u64, ahead: usize, per_second: usize) -> Option<Duration> {
             let mut expected = None;
             for _ in 0..millis / 10 {
                 self.now += Duration::from_millis(10);
-                self.pace.count(per_second / 100);
-                expected = self.pace.expected(ahead, self.leaders, self.now);
+                self.estimator.record_completed(per_second / 100);
+                expected = self.estimator.estimate(ahead, self.leader_changes, self.now);
             }
             expected
         }
     }
 
     #[test]
-    fn a_write_expects_the_pace_of_those_before_it_once_a_queue_has_lasted() {
+    fn estimate_appears_after_sustained_queue() {
         let mut node = Node::new();
         assert_eq!(node.run(500, 1_000, 100), None, "it has just started");
         assert_eq!(node.run(1_500, 1_000, 100), None, "one period is not enough");
         let expected = node.run(1_500, 1_000, 100).unwrap();
         assert!((9_900..=10_100).contains(&expected.as_millis()), "{expected:?}");
-        assert!(node.run(10, 2_000, 100).unwrap() > expected, "more wait longer");
-        assert_eq!(node.run(10, 2_100, 100), None, "nobody knows how a node bears more than twice as many");
-        assert_eq!(node.run(10, FEW - 1, 100), None);
+        assert!(node.run(10, 2_000, 100).unwrap() > expected, "a longer queue waits longer");
+        assert_eq!(node.run(10, 2_100, 100), None, "no estimate beyond twice the measured queue");
+        assert_eq!(node.run(10, MIN_QUEUE_LEN - 1, 100), None);
     }
 
     #[test]
-    fn an_idle_node_expects_nothing_of_a_burst() {
+    fn burst_on_idle_node_has_no_estimate() {
         let mut node = Node::new();
         node.run(10_000, 0, 100);
         assert_eq!(node.run(1_900, 10_000, 100), None);
-        // Nor after a pause in which nothing was asked for.
+        // The same holds after an idle gap.
         node.run(5_000, 10_000, 10_000);
         node.now += Duration::from_secs(3_600);
         assert_eq!(node.run(10, 1, 100), None);
@@ -159,15 +159,15 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_stands_still_for_a_moment_or_a_new_leader_refuses_nobody() {
+    fn brief_stall_or_leader_change_does_not_inflate_estimate() {
         let mut node = Node::new();
         let before = node.run(5_000, 1_000, 10_000).unwrap();
         assert!(before < Duration::from_millis(110), "{before:?}");
-        // It stands still for less than a period.
+        // Stall for less than a period.
         node.run(900, 1_000, 0);
         assert!(node.run(1_000, 1_000, 10_000).is_none_or(|expected| expected < before * 2));
         node.run(3_000, 1_000, 100).unwrap();
-        node.leaders += 1;
+        node.leader_changes += 1;
         assert_eq!(node.run(1_000, 1_000, 100), None);
         assert!(node.run(2_000, 1_000, 100).is_some());
     }

@@ -1,55 +1,55 @@
-//! The places of writes that wait for their outcome: so many, and none once the node stops.
+//! Permits for pending writes: a fixed number, and none once the node is stopping.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Why a write can't wait here.
+/// Why no permit was granted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NoPlace {
-    /// Others have taken all places.
-    Taken,
-    /// The node stops.
+pub(super) enum AcquireError {
+    /// Too few permits are free.
+    Full,
+    /// The node is stopping.
     Stopping,
 }
 
-/// The places.
+/// A semaphore for pending writes that can be drained at shutdown.
 #[derive(Debug)]
-pub(super) struct WritePlaces {
-    places: Semaphore,
-    all: u32,
+pub(super) struct WritePermits {
+    permits: Semaphore,
+    max: u32,
     is_stopping: AtomicBool,
 }
 
-impl WritePlaces {
-    /// As many places as `max`.
+impl WritePermits {
+    /// Creates `max` permits.
     pub(super) fn new(max: usize) -> Self {
-        let all = u32::try_from(max).unwrap_or(u32::MAX);
-        Self { places: Semaphore::new(all as usize), all, is_stopping: AtomicBool::new(false) }
+        let max = u32::try_from(max).unwrap_or(u32::MAX);
+        Self { permits: Semaphore::new(max as usize), max, is_stopping: AtomicBool::new(false) }
     }
 
-    /// Takes places for `writes`, until what this gives is dropped.
-    pub(super) fn take(&self, writes: u32) -> Result<SemaphorePermit<'_>, NoPlace> {
-        // While the last writes are waited for, their places seem to be taken.
+    /// Acquires a permit for each of `writes` writes, without waiting.
+    pub(super) fn try_acquire(&self, writes: u32) -> Result<SemaphorePermit<'_>, AcquireError> {
+        // Check this first: while draining, all permits appear to be in use.
         if self.is_stopping.load(Ordering::Acquire) {
-            return Err(NoPlace::Stopping);
+            return Err(AcquireError::Stopping);
         }
-        self.places.try_acquire_many(writes).map_err(|_| {
-            if self.is_stopping.load(Ordering::Acquire) { NoPlace::Stopping } else { NoPlace::Taken }
+        self.permits.try_acquire_many(writes).map_err(|_| {
+            if self.is_stopping.load(Ordering::Acquire) { AcquireError::Stopping } else { AcquireError::Full }
         })
     }
 
-    /// Places that are taken.
-    pub(super) fn taken(&self) -> usize {
-        (self.all as usize).saturating_sub(self.places.available_permits())
+    /// Returns the number of permits in use.
+    pub(super) fn in_use(&self) -> usize {
+        (self.max as usize).saturating_sub(self.permits.available_permits())
     }
 
-    /// Waits until all places are free, but no longer than `patience`. None is given from now on.
-    pub(super) async fn finish(&self, patience: Duration) {
+    /// Stops granting permits, and waits up to `timeout` for all to be released.
+    pub(super) async fn drain(&self, timeout: Duration) {
         self.is_stopping.store(true, Ordering::Release);
-        // The last one who holds a place is the last one to be answered.
-        let _ = tokio::time::timeout(patience, self.places.acquire_many(self.all)).await;
+        // All permits are free once the last write has completed.
+        let _ = tokio::time::timeout(timeout, self.permits.acquire_many(self.max)).await;
     }
 }
 
@@ -58,16 +58,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_node_that_stops_says_so_while_its_last_writes_are_waited_for() {
-        let places = WritePlaces::new(2);
-        let last = places.take(1).unwrap();
-        assert_eq!(places.take(2).unwrap_err(), NoPlace::Taken);
-        let finishing = places.finish(Duration::from_secs(60));
+    async fn acquire_reports_stopping_while_draining() {
+        let permits = WritePermits::new(2);
+        let last = permits.try_acquire(1).unwrap();
+        assert_eq!(permits.try_acquire(2).unwrap_err(), AcquireError::Full);
+        let draining = permits.drain(Duration::from_secs(60));
         let meanwhile = async {
-            assert_eq!(places.take(1).unwrap_err(), NoPlace::Stopping);
+            assert_eq!(permits.try_acquire(1).unwrap_err(), AcquireError::Stopping);
             drop(last);
         };
-        tokio::join!(finishing, meanwhile);
-        assert_eq!(places.take(1).unwrap_err(), NoPlace::Stopping);
+        tokio::join!(draining, meanwhile);
+        assert_eq!(permits.try_acquire(1).unwrap_err(), AcquireError::Stopping);
     }
 }

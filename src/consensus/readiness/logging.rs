@@ -1,113 +1,124 @@
-//! The cluster in the node's log: who leads since when, when nobody does, and each change of the
-//! members.
+//! Logs leader changes, leader loss and membership changes.
 //!
-//! Only what was confirmed is told, and each thing once, so that the last line about something
-//! stays true for as long as no other follows.
+//! Only confirmed facts are logged, and each only once, so the latest line on a subject stays true until
+//! another replaces it.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::state::Standing;
-use crate::consensus::raft_status::View;
+use super::state::ReadinessState;
+use crate::consensus::raft_status::RaftStatus;
 use crate::{LogId, NodeId, StoredMembership};
 
-/// How long a node may be without a leader before that is told; most elections are shorter.
-const WORTH_TELLING: Duration = Duration::from_millis(1_500);
+/// How long a node may be leaderless before a warning is logged. Most elections take less than this.
+const LEADERLESS_WARNING_DELAY: Duration = Duration::from_millis(1_500);
 
-/// The last that was told.
+/// Remembers what was last logged, so that only changes are.
 #[derive(Debug)]
-pub(super) struct Chronicle {
+pub(super) struct LeaderChangeLogger {
     node: NodeId,
-    /// The address at which this node was started to be called.
+    /// The address that this node was started to advertise.
     advertised: String,
-    /// The address at which the members call it, since that was compared last.
+    /// This node's address in the membership, as of the last comparison.
     known: Option<String>,
-    /// The leader and its term, until it is told that there is none.
+    /// The current leader and its term. Cleared when leader loss is logged.
     leader: Option<(NodeId, u64)>,
-    /// The last leader, also when there is none any more.
+    /// The most recent leader, kept after leader loss.
     previous: Option<NodeId>,
-    trouble: Option<Standing>,
+    logged_not_ready: Option<ReadinessState>,
     members: Option<LogId>,
 }
 
-impl Chronicle {
+impl LeaderChangeLogger {
     pub(super) fn new(node: NodeId, advertised: String) -> Self {
-        Self { node, advertised, known: None, leader: None, previous: None, trouble: None, members: None }
+        Self {
+            node,
+            advertised,
+            known: None,
+            leader: None,
+            previous: None,
+            logged_not_ready: None,
+            members: None,
+        }
     }
 
-    /// Tells of a leader that is confirmed, or that there has been none for `without`.
-    pub(super) fn tell_standing(&mut self, standing: &Standing, view: &View, without: Duration) {
-        if standing.has_leader() {
+    /// Logs a newly confirmed leader, or that there has been none for `leaderless_for`.
+    pub(super) fn log_readiness(
+        &mut self,
+        state: &ReadinessState,
+        view: &RaftStatus,
+        leaderless_for: Duration,
+    ) {
+        if state.has_leader() {
             let leader = view.leader.map(|leader| (leader, view.vote.leader_id.term));
             if self.leader != leader
                 && let Some((id, term)) = leader
             {
                 let previous = self.previous.filter(|previous| *previous != id);
-                let who = if id == self.node { "this node leads" } else { "there is a leader" };
-                tracing::info!(leader = id, term, previous, "{who}");
+                if id == self.node {
+                    tracing::info!(leader = id, term, previous, "became leader");
+                } else {
+                    tracing::info!(leader = id, term, previous, "following leader");
+                }
                 (self.leader, self.previous) = (leader, Some(id));
             }
-            self.trouble = None;
+            self.logged_not_ready = None;
             return;
         }
-        let is_told = self.trouble.as_ref().is_some_and(|told| told.is_like(standing));
-        // A node that belongs to no cluster misses nothing.
-        if is_told || without < WORTH_TELLING || view.membership.nodes().next().is_none() {
+        let is_logged = self.logged_not_ready.as_ref().is_some_and(|logged| logged.is_same_kind(state));
+        // A node that is not in a cluster yet is not expected to have a leader.
+        if is_logged || leaderless_for < LEADERLESS_WARNING_DELAY || view.membership.nodes().next().is_none()
+        {
             return;
         }
-        let reason = standing.trouble(self.node).unwrap_or_default();
-        let seconds = without.as_secs();
-        tracing::warn!(
-            previous = self.previous,
-            seconds,
-            reason,
-            "this node has had no leader for some time"
-        );
-        (self.leader, self.trouble) = (None, Some(standing.clone()));
+        let reason = state.not_ready_reason(self.node).unwrap_or_default();
+        let seconds = leaderless_for.as_secs();
+        tracing::warn!(previous = self.previous, seconds, reason, "no confirmed leader");
+        (self.leader, self.logged_not_ready) = (None, Some(state.clone()));
     }
 
-    /// Tells who the members are, if that has changed.
-    pub(super) fn tell_members(&mut self, membership: &StoredMembership) {
-        // Both sets of voters decide for a moment while one follows the other.
+    /// Logs the membership if it has changed.
+    pub(super) fn log_membership(&mut self, membership: &StoredMembership) {
+        // Skip the short-lived joint configuration.
         let is_changing = membership.membership().get_joint_config().len() > 1;
         if is_changing || self.members == *membership.log_id() {
             return;
         }
         self.members = *membership.log_id();
-        let (voters, learners) = listed(membership);
-        tracing::info!(voters, learners, "the members of the cluster");
+        let (voters, learners) = format_members(membership);
+        tracing::info!(voters, learners, "cluster membership");
         let known = membership.get_node(&self.node).map(|member| member.addr.clone());
         if self.known != known {
             self.known = known;
-            if let Some(advice) = misplaced(membership, self.node, &self.advertised) {
-                tracing::warn!("{advice}");
+            if let Some(advice) = address_mismatch_advice(membership, self.node, &self.advertised) {
+                tracing::warn!(%advice, "advertised address differs from the membership");
             }
         }
     }
 }
 
-/// The words to a node that the members call at another address than the one it was started with. Both may
-/// lead to it, as a name and a number do; nothing here can tell.
-fn misplaced(membership: &StoredMembership, node: NodeId, advertised: &str) -> Option<String> {
+/// Returns advice for a node whose address in the membership differs from its advertised address. Both may
+/// reach it (a host name and an IP address, say), which cannot be determined here.
+fn address_mismatch_advice(membership: &StoredMembership, node: NodeId, advertised: &str) -> Option<String> {
     let known = &membership.get_node(&node)?.addr;
     if known == advertised {
         return None;
     }
     Some(format!(
-        "the cluster calls this node at {known}, and it was started at {advertised}; unless the first leads \
-         here too, no other node reaches this one: start it at {known}, or move it with `kvorum member update \
-         {node} {advertised}` or `etcdctl member update {node:x} --peer-urls=http://{advertised}`, unless \
-         that is done already"
+        "the membership lists this node at {known}, but it advertises {advertised}; unless both addresses \
+         lead here, no peer can reach it: start it at {known}, or update the address with `kvorum member \
+         update {node} {advertised}` or `etcdctl member update {node:x} --peer-urls=http://{advertised}` \
+         if you have not already"
     ))
 }
 
-/// Voters and learners, each with its address.
-fn listed(membership: &StoredMembership) -> (String, String) {
+/// Formats the voters and the learners, each with its address.
+fn format_members(membership: &StoredMembership) -> (String, String) {
     let (mut voters, mut learners) = (String::new(), String::new());
     for (id, member) in membership.nodes() {
         let list = if membership.voter_ids().any(|voter| voter == *id) { &mut voters } else { &mut learners };
         let comma = if list.is_empty() { "" } else { ", " };
-        write!(list, "{comma}{id} at {}", member.addr).expect("strings take whatever is written");
+        write!(list, "{comma}{id} at {}", member.addr).expect("writing to a String cannot fail");
     }
     (voters, learners)
 }
@@ -127,19 +138,19 @@ mod tests {
     }
 
     #[test]
-    fn members_are_listed_by_role_with_their_addresses() {
-        let (voters, learners) = listed(&members(1..=3));
+    fn members_are_formatted_by_role_with_addresses() {
+        let (voters, learners) = format_members(&members(1..=3));
         assert_eq!(voters, "1 at 10.0.0.1:21001, 3 at 10.0.0.3:21001");
         assert_eq!(learners, "2 at 10.0.0.2:21001");
     }
 
     #[test]
-    fn a_node_that_its_cluster_looks_for_elsewhere_is_told_so_with_the_way_out() {
+    fn address_mismatch_advice_names_both_remedies() {
         let members = members(1..=3);
-        assert_eq!(misplaced(&members, 1, "10.0.0.1:21001"), None);
-        let advice = misplaced(&members, 1, "10.0.0.9:21001").unwrap();
+        assert_eq!(address_mismatch_advice(&members, 1, "10.0.0.1:21001"), None);
+        let advice = address_mismatch_advice(&members, 1, "10.0.0.9:21001").unwrap();
         assert!(advice.contains("start it at 10.0.0.1:21001"), "{advice}");
         assert!(advice.contains("`kvorum member update 1 10.0.0.9:21001`"), "{advice}");
-        assert_eq!(misplaced(&members, 4, "10.0.0.4:21001"), None, "it is no member");
+        assert_eq!(address_mismatch_advice(&members, 4, "10.0.0.4:21001"), None, "node 4 is not a member");
     }
 }

@@ -1,50 +1,50 @@
-//! How a node stands to its cluster at one moment, and in words.
+//! The readiness states of a node, and the reason reported for each.
 
 use crate::NodeId;
 
-/// The finding of a look.
+/// The result of a readiness probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Standing {
-    /// A linearizable read is answered here.
+pub(crate) enum ReadinessState {
+    /// The node can serve linearizable reads.
     Ready,
-    /// There is a leader, and this node has still to apply what is committed.
+    /// There is a leader, but this node has not yet applied all committed entries.
     Behind {
         applied: u64,
-        /// Unknown while the node learns who the members are.
+        /// `None` while the node is still learning the membership.
         committed: Option<u64>,
     },
-    /// No leader confirms with a majority that it leads.
+    /// No leader can confirm its leadership with a quorum.
     NoLeader(String),
-    /// The leader leads, and nothing of it arrives here.
-    Unreached(NodeId),
-    /// The leader does not count this node among the members.
+    /// There is a leader, but its messages do not reach this node.
+    Isolated(NodeId),
+    /// This node is not in the leader's membership.
     Removed,
 }
 
-impl Standing {
+impl ReadinessState {
     pub(super) fn has_leader(&self) -> bool {
         matches!(self, Self::Ready | Self::Behind { .. })
     }
 
-    /// True if it is the same, whatever the details.
-    pub(super) fn is_like(&self, other: &Self) -> bool {
+    /// Returns whether both are the same variant, ignoring their fields.
+    pub(super) fn is_same_kind(&self, other: &Self) -> bool {
         std::mem::discriminant(self) == std::mem::discriminant(other)
     }
 
-    /// Why the node is not ready; `None` if it is.
-    pub(crate) fn trouble(&self, node: NodeId) -> Option<String> {
+    /// Returns why the node is not ready, or `None` if it is.
+    pub(crate) fn not_ready_reason(&self, node: NodeId) -> Option<String> {
         Some(match self {
             Self::Ready => return None,
             Self::Behind { applied, committed } => {
                 let committed = committed.map_or_else(|| "more".to_owned(), |index| index.to_string());
                 format!("node {node} is catching up: it has applied log index {applied} of {committed}")
             }
-            Self::NoLeader(reason) => format!("no leader confirms that it leads: {reason}"),
-            Self::Unreached(leader) => format!(
-                "node {leader} is the leader, but its messages don't reach node {node}; check the address at which node {node} is a member, and the network"
+            Self::NoLeader(reason) => format!("no confirmed leader: {reason}"),
+            Self::Isolated(leader) => format!(
+                "node {leader} is the leader, but its messages don't reach node {node}; check the address of node {node} in the membership, and the network"
             ),
             Self::Removed => format!(
-                "node {node} was removed from the cluster; stop it, or add it again with its data folder"
+                "node {node} was removed from the cluster; stop it, or add it again with its data directory"
             ),
         })
     }

@@ -1,9 +1,9 @@
-//! A connection as its calls share it: a way to cut it off, a bound on how many of them last,
-//! and whether its client takes what it has asked for.
+//! Per-connection state shared by its requests: a close signal, a limit on long-running requests, and
+//! slow-client detection.
 //!
-//! HTTP/2 bounds all that a connection does at once, and clients wait silently when they meet
-//! that bound. Calls that last for as long as their client likes therefore have a lower bound of
-//! their own, which is told, so that there is always room for the others.
+//! HTTP/2 limits the concurrent streams of a connection, and clients block silently at that limit. Requests
+//! that last as long as the client likes therefore have their own lower limit, which returns an error and
+//! always leaves capacity for other requests.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,103 +12,109 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tonic::Status;
 
-use crate::admission::overload::Refusals;
-use crate::admission::semaphore::{Permit, Pool};
-use crate::admission::slow_client::{Progress, STALL, StallGuard};
-use crate::grpc_status::refused_by;
-use crate::limit::Bound;
+use crate::admission::overload::OverloadReporter;
+use crate::admission::semaphore::{Permit, TrySemaphore};
+use crate::admission::slow_client::{ClientProgress, STALL_TIMEOUT, StallGuard};
+use crate::grpc_status::with_limit;
+use crate::limit::LimitKind;
 
-/// The most that a connection may do at once. Each stream may have sent one small frame that was
-/// not read yet, for which the server's window for a connection has room.
+/// Maximum concurrent streams per connection. The connection window has space for one small unread frame on
+/// each.
 pub(in crate::etcd_api) const MAX_STREAMS: u32 = 16_384;
 
-/// How many of them may be streams of requests or answers, or wait for locks. Programs that give
-/// each watch a stream of its own have some thousand.
-pub(in crate::etcd_api) const MAX_LASTING: usize = 12_288;
+/// How many of those may be streaming RPCs or wait for locks. Programs that open one stream per watch use a
+/// few thousand.
+pub(in crate::etcd_api) const MAX_LONG_RUNNING: usize = 12_288;
 
-/// A client's connection; an extension of each of its requests. Clones are the same connection.
+/// A client connection, attached to each of its requests. Clones refer to the same connection.
 #[derive(Debug, Clone, Default)]
 pub(in crate::etcd_api) struct Connection(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    cut: Notify,
-    lasting: Arc<Pool>,
-    /// The answers of simple calls that are made and have not left.
-    answers: Progress,
+    close: Notify,
+    long_running: Arc<TrySemaphore>,
+    /// Unary responses that are ready but not yet sent.
+    responses: ClientProgress,
 }
 
 impl Default for Shared {
     fn default() -> Self {
-        Self { cut: Notify::new(), lasting: Pool::new(MAX_LASTING), answers: Progress::default() }
+        Self {
+            close: Notify::new(),
+            long_running: TrySemaphore::new(MAX_LONG_RUNNING),
+            responses: ClientProgress::default(),
+        }
     }
 }
 
 impl Connection {
-    /// Cuts it off if its client takes no slice of an answer, until what this gives is dropped.
-    pub(in crate::etcd_api) fn guard(&self) -> StallGuard {
+    /// Returns a guard that closes the connection if the client stops reading a response.
+    pub(in crate::etcd_api) fn stall_guard(&self) -> StallGuard {
         let shared = Arc::clone(&self.0);
-        let (guard, watch) = StallGuard::new(STALL, move || shared.cut.notify_one());
+        let (stall_guard, watch) = StallGuard::new(STALL_TIMEOUT, move || shared.close.notify_one());
         tokio::spawn(watch);
-        guard
+        stall_guard
     }
 
-    /// Waits until it is to be cut off.
-    pub(in crate::etcd_api) async fn is_cut(&self) {
-        self.0.cut.notified().await;
+    /// Waits until the connection should be closed.
+    pub(in crate::etcd_api) async fn closed(&self) {
+        self.0.close.notified().await;
     }
 
-    /// A place among the calls that last, until it is dropped.
+    /// Acquires a permit for a long-running request.
     ///
     /// # Errors
-    /// When there are too many.
-    pub(in crate::etcd_api) fn last(&self, refusals: &Refusals) -> Result<Permit, Status> {
-        self.0.lasting.take().ok_or_else(|| {
-            refusals.count(Bound::Streams, None);
+    /// `ResourceExhausted` if the connection has too many.
+    pub(in crate::etcd_api) fn acquire_long_running(
+        &self,
+        overload: &OverloadReporter,
+    ) -> Result<Permit, Status> {
+        self.0.long_running.try_acquire().ok_or_else(|| {
+            overload.record(LimitKind::Streams, None);
             let status = Status::resource_exhausted(format!(
-                "etcdserver: the connection has {MAX_LASTING} streams and waiting calls already; put several watches \
-                 on one stream, or open another connection"
+                "etcdserver: the connection already has {MAX_LONG_RUNNING} streams and blocked requests; \
+                 multiplex watches on one stream, or open another connection"
             ));
-            refused_by(Bound::Streams, status)
+            with_limit(LimitKind::Streams, status)
         })
     }
 
-    /// Notes an answer that is made, until it has left.
-    pub(in crate::etcd_api) fn answer(&self) -> Answering {
-        self.0.answers.waiting.fetch_add(1, Ordering::Relaxed);
-        Answering { connection: self.clone(), was_asked_for: false }
+    /// Tracks a response from when it is ready until it is sent.
+    pub(in crate::etcd_api) fn track_response(&self) -> PendingResponse {
+        self.0.responses.pending.fetch_add(1, Ordering::Relaxed);
+        PendingResponse { connection: self.clone(), was_polled: false }
     }
 
-    /// Waits until there were answers for all of `patience`, and the client took nothing of them. Each
-    /// holds a place among the calls in flight, and a client that reads nothing would keep all others
-    /// out.
-    pub(in crate::etcd_api) async fn is_stuck(&self, patience: Duration) {
-        self.0.answers.stalled(patience).await;
+    /// Waits until responses have been pending for a full `timeout` without the client reading any. Each
+    /// holds an in-flight permit, so a client that never reads would lock out all others.
+    pub(in crate::etcd_api) async fn stalled(&self, timeout: Duration) {
+        self.0.responses.stalled(timeout).await;
     }
 }
 
-/// An answer on its way to the client.
+/// A response that is being sent to the client.
 #[derive(Debug)]
-pub(in crate::etcd_api) struct Answering {
+pub(in crate::etcd_api) struct PendingResponse {
     connection: Connection,
-    was_asked_for: bool,
+    was_polled: bool,
 }
 
-impl Answering {
-    /// Notes that more of it is asked for. The first time says nothing of the client, the others
-    /// that it has taken what came before.
+impl PendingResponse {
+    /// Records that the response body was polled. The first poll says nothing about the client; each later
+    /// one means that it has read the previous chunk.
     pub(in crate::etcd_api) fn progress(&mut self) {
-        if self.was_asked_for {
-            self.connection.0.answers.steps.fetch_add(1, Ordering::Relaxed);
+        if self.was_polled {
+            self.connection.0.responses.steps.fetch_add(1, Ordering::Relaxed);
         }
-        self.was_asked_for = true;
+        self.was_polled = true;
     }
 }
 
-impl Drop for Answering {
+impl Drop for PendingResponse {
     fn drop(&mut self) {
-        self.connection.0.answers.steps.fetch_add(1, Ordering::Relaxed);
-        self.connection.0.answers.waiting.fetch_sub(1, Ordering::Relaxed);
+        self.connection.0.responses.steps.fetch_add(1, Ordering::Relaxed);
+        self.connection.0.responses.pending.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -119,38 +125,39 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_client_is_stuck_once_it_takes_nothing_of_what_it_asked_for() {
-        const PATIENCE: Duration = Duration::from_millis(20);
-        let (idle, busy, stuck) = (Connection::default(), Connection::default(), Connection::default());
-        let _long = busy.answer();
+    async fn client_is_stalled_only_if_it_reads_nothing() {
+        const TIMEOUT: Duration = Duration::from_millis(20);
+        let (idle, busy, slow) = (Connection::default(), Connection::default(), Connection::default());
+        let _long = busy.track_response();
         let serve = async {
-            let mut asked = Vec::new();
+            let mut pending = Vec::new();
             loop {
-                drop(busy.answer());
-                // One that reads nothing may go on to ask.
-                let mut answer = stuck.answer();
-                answer.progress();
-                asked.push(answer);
+                drop(busy.track_response());
+                // A client that reads nothing may still keep sending requests.
+                let mut response = slow.track_response();
+                response.progress();
+                pending.push(response);
                 tokio::task::yield_now().await;
             }
         };
         tokio::select! {
             biased;
-            () = idle.is_stuck(PATIENCE) => panic!("it asked for nothing"),
-            () = busy.is_stuck(PATIENCE) => panic!("it has got answers"),
-            () = stuck.is_stuck(PATIENCE) => {}
+            () = idle.stalled(TIMEOUT) => panic!("the idle client sent no request"),
+            () = busy.stalled(TIMEOUT) => panic!("the busy client is reading its responses"),
+            () = slow.stalled(TIMEOUT) => {}
             () = serve => {}
         }
     }
 
     #[test]
-    fn what_lasts_leaves_room_for_other_calls_and_gives_its_place_back() {
-        assert!(MAX_LASTING < MAX_STREAMS as usize);
-        let (connection, refusals) = (Connection::default(), Refusals::new(1));
-        let mut lasting: Vec<_> = (0..MAX_LASTING).map(|_| connection.last(&refusals).unwrap()).collect();
-        assert_eq!(connection.last(&refusals).unwrap_err().code(), Code::ResourceExhausted);
-        Connection::default().last(&refusals).unwrap();
-        lasting.pop();
-        connection.last(&refusals).unwrap();
+    fn long_running_limit_is_per_connection_and_released() {
+        assert!(MAX_LONG_RUNNING < MAX_STREAMS as usize);
+        let (connection, overload) = (Connection::default(), OverloadReporter::new(1));
+        let mut long_running: Vec<_> =
+            (0..MAX_LONG_RUNNING).map(|_| connection.acquire_long_running(&overload).unwrap()).collect();
+        assert_eq!(connection.acquire_long_running(&overload).unwrap_err().code(), Code::ResourceExhausted);
+        Connection::default().acquire_long_running(&overload).unwrap();
+        long_running.pop();
+        connection.acquire_long_running(&overload).unwrap();
     }
 }

@@ -1,8 +1,8 @@
-//! Finds the service that carries a call out, by the first part of the call's path.
+//! Routes a request to its gRPC service by the first segment of its path.
 //!
-//! `Range`, `Put`, `Txn` and `DeleteRange` skip tonic's machinery, which is made for streams both ways:
-//! `crates/etcd-proto/src/unary.rs` reads the one request and writes the one answer. That takes 5 % less of
-//! the servers' time per read, and answers have exactly the bytes that they need.
+//! `Range`, `Put`, `Txn` and `DeleteRange` bypass tonic's machinery, which is built for bidirectional
+//! streams: `crates/etcd-proto/src/unary.rs` decodes the one request and encodes the one response. This saves
+//! 5% of the server's time per read, and allocates exactly the bytes that a response needs.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -16,17 +16,17 @@ use tonic::server::NamedService;
 
 use crate::etcd_api::ResponseFuture;
 
-type CarryOut = Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>;
+type Handler = Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>;
 
-/// All services. They are looked at in the order in which they were added, so the busiest comes
-/// first. Cheap to clone.
+/// The service router. Services are matched in the order they were added, so add the busiest first. Cheap to
+/// clone.
 #[derive(Clone, Default)]
 pub struct Dispatch {
-    services: Arc<Vec<(&'static str, CarryOut)>>,
+    services: Arc<Vec<(&'static str, Handler)>>,
 }
 
 impl Dispatch {
-    /// The same with one more service, which must always be ready, as generated ones are.
+    /// Adds a service, which must always be ready, as generated services are.
     pub(in crate::etcd_api) fn with<S>(self, service: S) -> Self
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture>,
@@ -35,22 +35,23 @@ impl Dispatch {
         self.with_named(S::NAME, move |call| service.clone().call(call))
     }
 
-    /// The same with a function that is given the calls of the service `name`.
+    /// Adds a handler for the requests to the service `name`.
     pub(in crate::etcd_api) fn with_named(
         mut self,
         name: &'static str,
-        carry_out: impl Fn(Request<Body>) -> ResponseFuture + Send + Sync + 'static,
+        handler: impl Fn(Request<Body>) -> ResponseFuture + Send + Sync + 'static,
     ) -> Self {
-        Arc::make_mut(&mut self.services).push((name, Arc::new(carry_out)));
+        Arc::make_mut(&mut self.services).push((name, Arc::new(handler)));
         self
     }
 
-    /// Hands `request` to its service.
+    /// Routes `request` to its service.
     pub(in crate::etcd_api) fn call(&self, request: Request<Body>) -> ResponseFuture {
         let parts = request.uri().path().strip_prefix('/').and_then(|path| path.split_once('/'));
-        let found = parts.and_then(|(asked, _)| self.services.iter().find(|(name, _)| *name == asked));
+        let found =
+            parts.and_then(|(requested, _)| self.services.iter().find(|(name, _)| *name == requested));
         match found {
-            Some((_, carry_out)) => carry_out(request),
+            Some((_, handler)) => handler(request),
             None => Box::pin(ready(Ok(Status::unimplemented("").into_http()))),
         }
     }
@@ -63,12 +64,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_call_reaches_the_service_that_its_path_names_or_none() {
-        let says =
+    async fn request_is_routed_by_service_name() {
+        let responds_with =
             |code| move |_| -> ResponseFuture { Box::pin(ready(Ok(Status::new(code, "").into_http()))) };
         let dispatch = Dispatch::default()
-            .with_named("some.Busy", says(Code::DataLoss))
-            .with_named("some.Idle", says(Code::Aborted));
+            .with_named("some.Busy", responds_with(Code::DataLoss))
+            .with_named("some.Idle", responds_with(Code::Aborted));
         for (path, code) in [
             ("/some.Busy/Call", Code::DataLoss),
             ("/some.Busy/Another", Code::DataLoss),
@@ -79,8 +80,8 @@ mod tests {
             ("/", Code::Unimplemented),
         ] {
             let request = Request::builder().uri(path).body(Body::empty()).unwrap();
-            let Ok(answer) = dispatch.call(request).await;
-            assert_eq!(Status::from_header_map(answer.headers()).unwrap().code(), code, "{path}");
+            let Ok(response) = dispatch.call(request).await;
+            assert_eq!(Status::from_header_map(response.headers()).unwrap().code(), code, "{path}");
         }
     }
 }

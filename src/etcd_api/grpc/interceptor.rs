@@ -1,9 +1,9 @@
-//! The interceptor that every call of etcd's API passes, over gRPC and in JSON alike.
+//! The interceptor that every etcd API request passes through, over gRPC or JSON.
 //!
-//! It knows the table of methods and hardly anything of what they do: it counts calls by method and outcome,
-//! asks the node's [`Gate`] for their places, refuses those that demand a leader while there is none, keeps
-//! deadlines, and ends streams when the node stops. Who asks is the services' business: etcd tells of some
-//! mistakes in a request first.
+//! It knows the method table, but almost nothing about what the methods do. It counts requests by method and
+//! outcome, acquires their permits from the [`AdmissionController`], rejects those that require a leader while there is
+//! none, enforces deadlines, and ends streams on shutdown. Authentication is left to the services, because
+//! etcd reports some validation errors first.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -17,7 +17,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::header::HeaderName;
 use hyper::{HeaderMap, Request, Response};
-use kvorum_etcd_proto::gateway::{PromptBody, Refusal};
+use kvorum_etcd_proto::gateway::{BodyRejection, TimeoutBody};
 use kvorum_etcd_proto::{Method, inflated, method, take_gzip};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -25,234 +25,281 @@ use tonic::body::Body;
 use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status};
 
-use super::connection::{Answering, Connection};
-use super::long_running::{Standing, Waiting};
+use super::connection::{Connection, PendingResponse};
+use super::long_running::{WaitHandle, WaitState};
 use super::metered_body::Metered;
-use super::metrics::{MAY_WAIT, OTHER, Traffic, name_of};
-use super::request_body::{Arriving, CallBytes, Streamed, Upload, Weighed, examined};
-use super::request_context::Envelope;
-use super::response_body::{Leaving, Remade, trailers};
-use crate::admission::connections::Pass;
-use crate::admission::controller::{Api, Gate};
-use crate::admission::request_metrics::Passage;
-use crate::admission::request_tracker::{Front, Visit};
+use super::metrics::{BLOCKING_METHODS, GrpcMetrics, OTHER, code_name};
+use super::request_body::{
+    RequestBytes, RequestMeter, StreamMeter, TxnMeter, UploadMeter, authenticate_body,
+};
+use super::request_context::RequestContext;
+use super::response_body::{JsonStreamMeter, MeteredResponse, trailers};
+use crate::admission::connections::PreAuthPermit;
+use crate::admission::controller::{AdmissionController, Api};
+use crate::admission::request_metrics::RequestTimer;
+use crate::admission::request_tracker::{RequestSource, TrackedRequest};
 use crate::admission::semaphore::Permit;
 use crate::etcd_api::{Dispatch, MAX_STREAMED_BYTES, ResponseFuture};
-use crate::grpc_status::{no_leader, stopped, too_many};
-use crate::limit::Bound;
-use crate::memory_budget::AnswerBytes;
+use crate::grpc_status::{no_leader, stopped, too_many_requests};
+use crate::limit::LimitKind;
+use crate::memory_budget::ResponseReservation;
 
-/// The call whose request may become much larger than it is.
+/// The method whose request can grow much larger when decoded.
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
-/// The header by which a call demands a leader.
+/// The header with which a request requires a leader.
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
-/// A call that has come in: counted when this is dropped, and in flight until then.
+/// A request in flight, recorded in the metrics when dropped.
 #[derive(Debug)]
-struct Ongoing {
-    passage: Passage,
+struct InFlightRequest {
+    timer: RequestTimer,
     name: &'static str,
-    /// The place of a simple call among those in flight, or of a stream among those of its connection.
-    place: Option<Permit>,
-    /// The place of a call that may wait, instead.
-    standing: Option<Arc<Mutex<Standing>>>,
+    /// The in-flight permit of a unary request, or the per-connection permit of a stream.
+    permit: Option<Permit>,
+    /// Holds the permit instead, for a request that may block.
+    wait_state: Option<Arc<Mutex<WaitState>>>,
     code: Option<Code>,
-    visit: Option<Arc<Visit>>,
+    tracked: Option<Arc<TrackedRequest>>,
 }
 
-impl Ongoing {
-    /// Notes the outcome that headers or trailers tell, if they do.
-    fn note(&mut self, headers: &HeaderMap) {
+impl InFlightRequest {
+    /// Records the gRPC status from `headers` or trailers, if present.
+    fn record_status(&mut self, headers: &HeaderMap) {
         if let Some(status) = headers.get(Status::GRPC_STATUS) {
             self.code = Some(Code::from_bytes(status.as_bytes()));
         }
     }
 }
 
-impl Drop for Ongoing {
+impl Drop for InFlightRequest {
     fn drop(&mut self) {
-        // Without an outcome, the caller has gone before there was one.
+        // No status means that the client disconnected first.
         if let Some(code) = self.code {
-            self.passage.outcome = name_of(code);
+            self.timer.outcome = code_name(code);
         }
-        if let Some(visit) = &self.visit {
-            visit.end(self.passage.outcome);
+        if let Some(tracked) = &self.tracked {
+            tracked.finish(self.timer.outcome);
         }
     }
 }
 
-/// Lets calls through to the services. Clones share what they count.
+/// Admits requests and passes them to the services. Clones share their counters.
 #[derive(Clone)]
 pub(in crate::etcd_api) struct Interceptor {
     shared: Arc<Shared>,
-    /// True if its answers are made into others, and do not leave as they are.
-    is_inner: bool,
+    /// Whether responses go to the JSON gateway for re-encoding instead of directly to the client.
+    is_gateway: bool,
 }
 
 struct Shared {
     services: Dispatch,
-    gate: Arc<Gate>,
-    traffic: Arc<Traffic>,
-    /// The largest message of a call.
+    admission: Arc<AdmissionController>,
+    metrics: Arc<GrpcMetrics>,
+    /// Maximum size of a request message.
     max_message_bytes: usize,
-    /// The time that each 64 KiB of a simple call's body may take.
-    body_patience: Duration,
-    /// Tells whether a leader is confirmed, without asking anybody.
+    /// Timeout for receiving each 64 KiB of a unary request body.
+    body_timeout: Duration,
+    /// Returns whether a leader is confirmed, without contacting other nodes.
     has_leader: Box<dyn Fn() -> bool + Send + Sync>,
     closed: watch::Sender<bool>,
 }
 
 impl Interceptor {
-    /// An interceptor before `services`.
+    /// Creates an interceptor in front of `services`.
     pub(in crate::etcd_api) fn new(
         services: Dispatch,
-        gate: Arc<Gate>,
-        traffic: Traffic,
+        admission: Arc<AdmissionController>,
+        metrics: GrpcMetrics,
         max_message_bytes: usize,
-        body_patience: Duration,
+        body_timeout: Duration,
         has_leader: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {
-        let (traffic, has_leader) = (Arc::new(traffic), Box::new(has_leader));
+        let (metrics, has_leader) = (Arc::new(metrics), Box::new(has_leader));
         let closed = watch::Sender::new(false);
-        let shared = Shared { services, gate, traffic, max_message_bytes, body_patience, has_leader, closed };
-        Self { shared: Arc::new(shared), is_inner: false }
+        let shared =
+            Shared { services, admission, metrics, max_message_bytes, body_timeout, has_leader, closed };
+        Self { shared: Arc::new(shared), is_gateway: false }
     }
 
-    /// The same for a caller that makes other answers of those that it gives.
+    /// Returns a clone for use by the JSON gateway, which re-encodes the responses.
     #[must_use]
-    pub(in crate::etcd_api) fn inner(&self) -> Self {
-        Self { is_inner: true, ..self.clone() }
+    pub(in crate::etcd_api) fn for_gateway(&self) -> Self {
+        Self { is_gateway: true, ..self.clone() }
     }
 
-    /// The bounds of the node.
-    pub(in crate::etcd_api) fn gate(&self) -> &Arc<Gate> {
-        &self.shared.gate
+    /// Returns the node's admission controller.
+    pub(in crate::etcd_api) fn admission(&self) -> &Arc<AdmissionController> {
+        &self.shared.admission
     }
 
-    /// Counts all that comes through.
-    pub(in crate::etcd_api) fn traffic(&self) -> &Arc<Traffic> {
-        &self.shared.traffic
+    /// Returns the request metrics.
+    pub(in crate::etcd_api) fn metrics(&self) -> &Arc<GrpcMetrics> {
+        &self.shared.metrics
     }
 
-    /// Ends all streams and refuses new ones; simple calls go on.
+    /// Ends all streams and rejects new ones. Unary requests continue.
     pub(in crate::etcd_api) fn close(&self) {
         self.shared.closed.send_replace(true);
     }
 
-    /// The body of a call's only request, counted.
-    fn arriving<B>(&self, name: &str, body: Metered<B, Upload>, is_gzip: bool, bytes: &CallBytes) -> Body
+    /// Meters the body of a request that consists of a single message.
+    fn meter_request<B>(
+        &self,
+        name: &str,
+        body: Metered<B, UploadMeter>,
+        is_gzip: bool,
+        bytes: &RequestBytes,
+    ) -> Body
     where
         B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {
-        let pass = body.meter.pass().filter(|_| is_gzip).cloned();
-        let body = self.prompt(body, bytes);
+        let preauth_permit = body.meter.preauth_permit().filter(|_| is_gzip).cloned();
+        let body = self.meter_with_timeout(body, bytes);
         if !is_gzip {
-            return self.weighed(name, body, bytes);
+            return self.meter_txn(name, body, bytes);
         }
-        // The message counts besides as it was before it was compressed. A refusal stays what it is.
-        let body = among_strangers(inflated(body, self.shared.max_message_bytes), pass).map_err(Refusal);
-        self.weighed(name, self.prompt(body, bytes), bytes)
+        // Also charge for the decompressed message. A rejection keeps its original status.
+        let body = charge_preauth(inflated(body, self.shared.max_message_bytes), preauth_permit)
+            .map_err(BodyRejection);
+        self.meter_txn(name, self.meter_with_timeout(body, bytes), bytes)
     }
 
-    /// The requests of a stream, counted.
-    fn streamed(&self, body: Body) -> Body {
-        Body::new(Streamed::new(body, CallBytes::of(&self.gate().streamed, &self.gate().refusals)))
+    /// Meters the messages of a request stream.
+    fn meter_stream(&self, body: Body) -> Body {
+        Body::new(StreamMeter::new(
+            body,
+            RequestBytes::new(&self.admission().streamed, &self.admission().overload),
+        ))
     }
 
-    /// Counts `body` as it arrives, and gives it up if it stalls: a call that never ends to arrive
-    /// would hold its place for good.
-    fn prompt<B>(&self, body: B, bytes: &CallBytes) -> PromptBody<Metered<B, Arriving>> {
-        PromptBody::new(Arriving::protobuf(body, bytes.clone()), self.shared.body_patience)
+    /// Meters `body` and times it out if it stalls. A body that never completes would hold its permit
+    /// forever.
+    fn meter_with_timeout<B>(&self, body: B, bytes: &RequestBytes) -> TimeoutBody<Metered<B, RequestMeter>> {
+        TimeoutBody::new(RequestMeter::protobuf(body, bytes.clone()), self.shared.body_timeout)
     }
 
-    /// Counts the operations too, if the call may have many.
-    fn weighed<B>(&self, name: &str, body: B, bytes: &CallBytes) -> Body
+    /// Also charges for the operations if the request is a transaction.
+    fn meter_txn<B>(&self, name: &str, body: B, bytes: &RequestBytes) -> Body
     where
         B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
     {
         if name == TXN {
-            Body::new(Weighed::new(body, bytes.clone(), self.shared.max_message_bytes))
+            Body::new(TxnMeter::new(body, bytes.clone(), self.shared.max_message_bytes))
         } else {
             Body::new(body)
         }
     }
 
-    /// Refuses a simple call that demands a leader while there is none. Streams outlast an
-    /// election, and their services end them.
-    fn check_leader(&self, streams: bool, headers: &HeaderMap) -> Result<(), Status> {
-        if !streams && demands_leader(headers) && !(self.shared.has_leader)() {
+    /// Rejects a unary request that requires a leader while there is none. Streams survive an election, and
+    /// are ended by their services.
+    fn check_leader(&self, is_streaming: bool, headers: &HeaderMap) -> Result<(), Status> {
+        if !is_streaming && requires_leader(headers) && !(self.shared.has_leader)() {
             Err(no_leader())
         } else {
             Ok(())
         }
     }
 
-    /// Counts a call that begins, and takes note of it where that is done.
-    fn begin(&self, name: &'static str, streams: bool, envelope: &mut Envelope) -> Ongoing {
-        self.visit(name, streams, envelope);
-        let visit = envelope.visit.clone();
-        Ongoing { passage: self.traffic().begin(name), name, place: None, standing: None, code: None, visit }
-    }
-
-    /// Begins the visit of a call, unless it has one.
-    fn visit(&self, name: &'static str, streams: bool, envelope: &mut Envelope) {
-        if let (Some(visits), None) = (&self.gate().visits, &envelope.visit) {
-            let front = Front { name: if self.is_inner { "json" } else { "grpc" }, streams };
-            envelope.visit = Some(visits.begin(front, || name.into(), envelope.client.addr));
+    /// Starts the metrics for a request, and its tracking if enabled.
+    fn begin(
+        &self,
+        name: &'static str,
+        is_streaming: bool,
+        request_context: &mut RequestContext,
+    ) -> InFlightRequest {
+        self.track(name, is_streaming, request_context);
+        let tracked = request_context.tracked.clone();
+        InFlightRequest {
+            timer: self.metrics().begin(name),
+            name,
+            permit: None,
+            wait_state: None,
+            code: None,
+            tracked,
         }
     }
 
-    /// The place of a simple call among those in flight. Strangers have their own, and leave these to others.
-    fn place(&self, name: &str, envelope: &Envelope) -> Result<Option<Permit>, Status> {
-        let place = envelope.pass().is_none().then(|| self.gate().admit(Api::Etcd, "POST", name));
-        place.transpose().map_err(|_| too_many(Bound::Requests))
+    /// Starts tracking a request, unless it is already tracked.
+    fn track(&self, name: &'static str, is_streaming: bool, request_context: &mut RequestContext) {
+        if let (Some(tracker), None) = (&self.admission().tracker, &request_context.tracked) {
+            let source = RequestSource { name: if self.is_gateway { "json" } else { "grpc" }, is_streaming };
+            request_context.tracked =
+                Some(tracker.begin(source, || name.into(), request_context.client.addr));
+        }
     }
 
-    /// Lets a call in JSON send its body, which is read before the call comes here.
+    /// Acquires the in-flight permit for a unary request. Unauthenticated requests use the pre-auth pool
+    /// instead, leaving these permits to others.
+    fn acquire_permit(&self, name: &str, request_context: &RequestContext) -> Result<Option<Permit>, Status> {
+        let permit = request_context
+            .preauth_permit()
+            .is_none()
+            .then(|| self.admission().admit_headers(Api::Etcd, "POST", name));
+        permit.transpose().map_err(|_| too_many_requests(LimitKind::InflightRequests))
+    }
+
+    /// Admits the body of a JSON request, which is read before the request reaches the interceptor.
     ///
     /// # Errors
-    /// When there is no place for it, or its user has too much in flight; the call is counted then.
-    pub(in crate::etcd_api) fn expect(
+    /// An overload status if no permit is available or the user exceeds its in-flight limits. The request is
+    /// then counted as rejected.
+    pub(in crate::etcd_api) fn admit_json_body(
         &self,
         method: &Method,
-        envelope: &mut Envelope,
-    ) -> Result<Upload, Status> {
-        let (json, streams) = (self.inner(), method.client_streaming || method.server_streaming);
-        if !streams {
-            json.visit(method.path, streams, envelope);
+        request_context: &mut RequestContext,
+    ) -> Result<UploadMeter, Status> {
+        let (json, is_streaming) = (self.for_gateway(), method.client_streaming || method.server_streaming);
+        if !is_streaming {
+            json.track(method.path, is_streaming, request_context);
         }
-        let expected = Upload::of(envelope).and_then(|upload| {
+        let admitted = UploadMeter::from_context(request_context).and_then(|upload| {
             let mut upload = upload.unwrap_or_default();
-            upload.place = if method.client_streaming { None } else { self.place(method.path, envelope)? };
+            upload.permit = if method.client_streaming {
+                None
+            } else {
+                self.acquire_permit(method.path, request_context)?
+            };
             Ok(upload)
         });
-        expected.inspect_err(|status| json.begin(method.path, streams, envelope).code = Some(status.code()))
+        admitted.inspect_err(|status| {
+            json.begin(method.path, is_streaming, request_context).code = Some(status.code())
+        })
     }
 
-    /// Gives the call its place: a simple one at the gate, a stream in its connection if that has a bound.
-    fn admit(&self, call: &mut Ongoing, streams: bool, envelope: &mut Envelope) -> Result<(), Status> {
-        let (gate, closed) = (self.gate(), &self.shared.closed);
-        if streams {
+    /// Acquires the request's permit: from the admission controller for a unary request, or from its
+    /// connection, if that has a limit, for a stream.
+    fn admit(
+        &self,
+        in_flight: &mut InFlightRequest,
+        is_streaming: bool,
+        request_context: &mut RequestContext,
+    ) -> Result<(), Status> {
+        let (admission, closed) = (self.admission(), &self.shared.closed);
+        if is_streaming {
             if *closed.borrow() {
                 return Err(stopped());
             }
-            call.place =
-                envelope.connection.as_ref().map(|connection| connection.last(&gate.refusals)).transpose()?;
+            in_flight.permit = request_context
+                .connection
+                .as_ref()
+                .map(|connection| connection.acquire_long_running(&admission.overload))
+                .transpose()?;
             return Ok(());
         }
-        let place = self.place(call.name, envelope)?;
-        if !MAY_WAIT.contains(&call.name) {
-            call.place = place;
+        let permit = self.acquire_permit(in_flight.name, request_context)?;
+        if !BLOCKING_METHODS.contains(&in_flight.name) {
+            in_flight.permit = permit;
             return Ok(());
         }
-        let standing = call.standing.insert(Arc::new(Mutex::new(Standing::InFlight { _place: place })));
-        envelope.waiting = Some(Waiting {
-            standing: Arc::downgrade(standing),
-            gate: Arc::clone(gate),
-            connection: envelope.connection.clone(),
+        let wait_state =
+            in_flight.wait_state.insert(Arc::new(Mutex::new(WaitState::InFlight { _permit: permit })));
+        request_context.waiting = Some(WaitHandle {
+            state: Arc::downgrade(wait_state),
+            admission: Arc::clone(admission),
+            connection: request_context.connection.clone(),
             closed: closed.subscribe(),
-            visit: call.visit.clone(),
+            tracked: in_flight.tracked.clone(),
         });
         Ok(())
     }
@@ -269,107 +316,120 @@ impl Service<Request<Body>> for Interceptor {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let method = method(request.uri().path());
-        // Methods that are not etcd's may stream (reflection does), and are cheap.
-        let streams = method.is_none_or(|method| method.client_streaming || method.server_streaming);
-        let head_bytes =
+        // Non-etcd methods may stream (reflection does), and are cheap.
+        let is_streaming = method.is_none_or(|method| method.client_streaming || method.server_streaming);
+        let header_bytes =
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-        self.traffic().note_client(streams, request.headers());
-        let leader = self.check_leader(streams, request.headers());
-        let envelope: &mut Envelope = request.extensions_mut().get_mut().expect("each call has an envelope");
-        let connection = envelope.connection.clone();
-        let (inflight, refusals) = (self.gate().memory_of(envelope.client.holder()), &self.gate().refusals);
-        let mut call = self.begin(method.map_or(OTHER, |method| method.path), streams, envelope);
-        let admitted = self.admit(&mut call, streams, envelope).and(leader);
-        let no_room = || CallBytes::of(inflight, refusals).refuse(0);
+        self.metrics().record_client_version(is_streaming, request.headers());
+        let leader = self.check_leader(is_streaming, request.headers());
+        let request_context: &mut RequestContext =
+            request.extensions_mut().get_mut().expect("every request has a context");
+        let connection = request_context.connection.clone();
+        let (budget, overload) =
+            (self.admission().memory_of(request_context.client.flow_key()), &self.admission().overload);
+        let mut in_flight =
+            self.begin(method.map_or(OTHER, |method| method.path), is_streaming, request_context);
+        let admitted = self.admit(&mut in_flight, is_streaming, request_context).and(leader);
+        let over_budget = || RequestBytes::new(budget, overload).reject(0);
         let admitted = admitted.and_then(|()| {
-            envelope.head = inflight.hold_answer(head_bytes).ok_or_else(no_room)?;
-            // A body in JSON is counted as it was sent.
-            if self.is_inner { Ok(None) } else { Upload::of(envelope) }
+            request_context.header_bytes = budget.reserve_response(header_bytes).ok_or_else(over_budget)?;
+            // A JSON body has already been charged in its original encoding.
+            if self.is_gateway { Ok(None) } else { UploadMeter::from_context(request_context) }
         });
         let upload = match admitted {
             Ok(upload) => upload,
             Err(status) => {
-                call.code = Some(status.code());
+                in_flight.code = Some(status.code());
                 return Box::pin(async move { Ok(status.into_http()) });
             }
         };
-        let pass = envelope.pass().cloned();
+        let preauth_permit = request_context.preauth_permit().cloned();
         let deadline = deadline(request.headers());
-        let ending = streams.then(|| ending(self.shared.closed.subscribe(), deadline, pass.clone()));
+        let termination = is_streaming
+            .then(|| termination(self.shared.closed.subscribe(), deadline, preauth_permit.clone()));
         let has_one_request = method.is_some_and(|method| !method.client_streaming);
-        let bytes = has_one_request.then(|| CallBytes::of(inflight, refusals));
-        let remade = (self.is_inner && streams).then(|| (inflight.hold(), refusals.clone()));
-        let (name, is_inner) = (call.name, self.is_inner);
-        let traffic = streams.then(|| Arc::clone(self.traffic()));
+        let bytes = has_one_request.then(|| RequestBytes::new(budget, overload));
+        let json_meter = (self.is_gateway && is_streaming).then(|| (budget.reserve(), overload.clone()));
+        let (name, is_gateway) = (in_flight.name, self.is_gateway);
+        let metrics = is_streaming.then(|| Arc::clone(self.metrics()));
         let is_gzip = take_gzip(request.headers_mut());
-        let is_examined = pass.is_some() && has_one_request && !is_inner;
-        let examination = is_examined.then(|| Envelope::examination(&request)).flatten();
-        let mut answer = self.shared.services.call(request.map(|body| {
+        let needs_auth = preauth_permit.is_some() && has_one_request && !is_gateway;
+        let auth = needs_auth.then(|| RequestContext::auth_future(&request)).flatten();
+        let mut future = self.shared.services.call(request.map(|body| {
             let Some(bytes) = &bytes else {
                 let body = if let Some(meter) = upload { Body::new(Metered { body, meter }) } else { body };
-                let body = self.streamed(self.traffic().receiving(name, body));
+                let body = self.meter_stream(self.metrics().count_received(name, body));
                 if !is_gzip {
                     return body;
                 }
-                return self.streamed(among_strangers(inflated(body, MAX_STREAMED_BYTES), pass.clone()));
+                return self.meter_stream(charge_preauth(
+                    inflated(body, MAX_STREAMED_BYTES),
+                    preauth_permit.clone(),
+                ));
             };
-            let body = examined(body, examination);
-            self.arriving(name, Metered { body, meter: upload.unwrap_or_default() }, is_gzip, bytes)
+            let body = authenticate_body(body, auth);
+            self.meter_request(name, Metered { body, meter: upload.unwrap_or_default() }, is_gzip, bytes)
         }));
-        if pass.is_some() {
-            answer = Box::pin(async move {
+        if preauth_permit.is_some() {
+            future = Box::pin(async move {
                 tokio::select! {
                     biased;
-                    status = displaced(pass) => Ok(status.into_http()),
-                    response = answer => response,
+                    status = evicted(preauth_permit) => Ok(status.into_http()),
+                    response = future => response,
                 }
             });
         }
         Box::pin(async move {
             let response = match deadline {
-                None => answer.await,
-                Some(deadline) => tokio::time::timeout(deadline, answer)
+                None => future.await,
+                Some(deadline) => tokio::time::timeout(deadline, future)
                     .await
-                    .unwrap_or_else(|_| Ok(time_is_up().into_http())),
+                    .unwrap_or_else(|_| Ok(deadline_exceeded().into_http())),
             };
             let Ok(mut response) = response;
-            if !streams {
-                call.passage.answered();
+            if !is_streaming {
+                in_flight.timer.stop();
             }
-            let counted = response.extensions_mut().remove::<AnswerBytes>().unwrap_or_default();
-            call.note(response.headers());
+            let counted = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
+            in_flight.record_status(response.headers());
             Ok(response.map(|body| {
-                if call.code.is_some() {
+                if in_flight.code.is_some() {
                     return body;
                 }
-                let body = if let Some(traffic) = traffic { traffic.sending(name, body) } else { body };
-                let body = match remade {
-                    Some((held, refusals)) => Body::new(Remade::new(body, held, refusals)),
+                let body = if let Some(metrics) = metrics { metrics.count_sent(name, body) } else { body };
+                let body = match json_meter {
+                    Some((held, overload)) => Body::new(JsonStreamMeter::new(body, held, overload)),
                     None => body,
                 };
-                let answering = connection.as_ref().filter(|_| !streams).map(Connection::answer);
-                let body = Leaving::new(body, name, bytes.filter(|_| !streams), counted, connection);
-                let body = if is_inner { body.in_one_piece() } else { body };
-                Body::new(Passing { body, call, ending, answering })
+                let pending_response =
+                    connection.as_ref().filter(|_| !is_streaming).map(Connection::track_response);
+                let body =
+                    MeteredResponse::new(body, name, bytes.filter(|_| !is_streaming), counted, connection);
+                let body = if is_gateway { body.unchunked() } else { body };
+                Body::new(ObservedBody { body, in_flight, termination, pending_response })
             }))
         })
     }
 }
 
-/// Counts `body` with the call of `pass`, if that is a stranger's.
-fn among_strangers(body: Body, pass: Option<Arc<Pass>>) -> Body {
-    let Some(pass) = pass else { return body };
+/// Charges `body` to the pre-auth pool if the request is unauthenticated.
+fn charge_preauth(body: Body, preauth_permit: Option<Arc<PreAuthPermit>>) -> Body {
+    let Some(preauth_permit) = preauth_permit else { return body };
     Body::new(body.map_frame(move |frame| {
-        pass.grow(frame.data_ref().map_or(0, Bytes::len));
+        preauth_permit.grow(frame.data_ref().map_or(0, Bytes::len));
         frame
     }))
 }
 
-/// Ends a stream before its time, with the reason, as soon as it has to.
-type Ending = Pin<Box<dyn Future<Output = Status> + Send>>;
+/// Resolves with the status at which a stream must be ended early.
+type Termination = Pin<Box<dyn Future<Output = Status> + Send>>;
 
-/// When the node stops, after the time that the caller allows, or when a stranger has to make room.
-fn ending(mut closed: watch::Receiver<bool>, deadline: Option<Duration>, pass: Option<Arc<Pass>>) -> Ending {
+/// Ends a stream on shutdown, at the client's deadline, or on eviction from the pre-auth pool.
+fn termination(
+    mut closed: watch::Receiver<bool>,
+    deadline: Option<Duration>,
+    preauth_permit: Option<Arc<PreAuthPermit>>,
+) -> Termination {
     let deadline = deadline.map(tokio::time::sleep);
     Box::pin(async move {
         let expired = async {
@@ -379,38 +439,38 @@ fn ending(mut closed: watch::Receiver<bool>, deadline: Option<Duration>, pass: O
             }
         };
         tokio::select! {
-            // The sender lives as long as the interceptor; one that is gone has closed too.
+            // The sender lives as long as the interceptor, so a dropped sender also means closed.
             _ = closed.wait_for(|closed| *closed) => stopped(),
-            () = expired => time_is_up(),
-            status = displaced(pass) => status,
+            () = expired => deadline_exceeded(),
+            status = evicted(preauth_permit) => status,
         }
     })
 }
 
-/// Waits until the call of `pass` has to make room; for ever if it is no stranger's.
-async fn displaced(pass: Option<Arc<Pass>>) -> Status {
-    match pass {
-        Some(pass) => pass.displaced().await,
+/// Waits until the request is evicted from the pre-auth pool. Never completes for an authenticated request.
+async fn evicted(preauth_permit: Option<Arc<PreAuthPermit>>) -> Status {
+    match preauth_permit {
+        Some(preauth_permit) => preauth_permit.evicted().await,
         None => std::future::pending().await,
     }
-    too_many(Bound::Strangers)
+    too_many_requests(LimitKind::Unauthenticated)
 }
 
-fn time_is_up() -> Status {
+fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// The body of an answer, watched for its outcome.
-struct Passing {
-    body: Leaving<Body>,
-    call: Ongoing,
-    /// Only streams end before their time.
-    ending: Option<Ending>,
-    /// Only simple calls are to leave at once.
-    answering: Option<Answering>,
+/// A response body that records the request's outcome.
+struct ObservedBody {
+    body: MeteredResponse<Body>,
+    in_flight: InFlightRequest,
+    /// Set only for streams, which can be ended early.
+    termination: Option<Termination>,
+    /// Set only for unary responses, which the client is expected to read promptly.
+    pending_response: Option<PendingResponse>,
 }
 
-impl HttpBody for Passing {
+impl HttpBody for ObservedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -418,16 +478,16 @@ impl HttpBody for Passing {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.call.code.is_some() {
+        if self.in_flight.code.is_some() {
             return Poll::Ready(None);
         }
-        if let Some(answering) = &mut self.answering {
-            answering.progress();
+        if let Some(pending_response) = &mut self.pending_response {
+            pending_response.progress();
         }
-        if let Some(ending) = &mut self.ending
-            && let Poll::Ready(status) = ending.as_mut().poll(context)
+        if let Some(termination) = &mut self.termination
+            && let Poll::Ready(status) = termination.as_mut().poll(context)
         {
-            self.call.code = Some(status.code());
+            self.in_flight.code = Some(status.code());
             // Cannot fail: the message is plain text, and there is no metadata.
             return Poll::Ready(Some(trailers(&status)));
         }
@@ -435,18 +495,18 @@ impl HttpBody for Passing {
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(trailers) = frame.trailers_ref() {
-                    self.call.note(trailers);
+                    self.in_flight.record_status(trailers);
                 }
             }
-            Some(Err(status)) => self.call.code = Some(status.code()),
-            None => self.call.code = Some(Code::Ok),
+            Some(Err(status)) => self.in_flight.code = Some(status.code()),
+            None => self.in_flight.code = Some(Code::Ok),
         }
         Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
-        // Only having read to the end tells the outcome.
-        self.call.code.is_some()
+        // The outcome is known only once the body has been read to its end.
+        self.in_flight.code.is_some()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -454,14 +514,14 @@ impl HttpBody for Passing {
     }
 }
 
-/// Tells whether the call with these `headers` demands that there is a leader.
-pub(in crate::etcd_api) fn demands_leader(headers: &HeaderMap) -> bool {
+/// Returns whether a request with these `headers` requires a leader.
+pub(in crate::etcd_api) fn requires_leader(headers: &HeaderMap) -> bool {
     headers.get(HAS_LEADER).is_some_and(|value| value == "true")
 }
 
-/// The time that the caller allows, as the protocol writes it: up to eight digits and a unit.
+/// Parses the client's `grpc-timeout`: up to eight digits and a unit.
 ///
-/// Any other text is no deadline here; the caller keeps its own in any case.
+/// A malformed value means no deadline here. The client still enforces its own.
 pub(in crate::etcd_api) fn deadline(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -484,17 +544,22 @@ pub(in crate::etcd_api) fn deadline(headers: &HeaderMap) -> Option<Duration> {
 mod tests {
     use http_body_util::Full;
 
-    use super::super::metrics::tests::CallCount;
+    use super::super::metrics::tests::RequestCount;
     use super::*;
-    use crate::admission::controller::LIVED_BY;
-    use crate::memory_budget::InflightBytes;
+    use crate::admission::controller::EXEMPT_ROUTES;
+    use crate::memory_budget::MemoryBudget;
 
     fn interceptor(has_leader: bool) -> Interceptor {
-        let gate = crate::etcd_api::tests::gate(2, &InflightBytes::new(1 << 20));
-        let traffic = Traffic::new(&gate, false);
-        Interceptor::new(Dispatch::default(), gate, traffic, 1 << 10, Duration::from_secs(1), move || {
-            has_leader
-        })
+        let admission = crate::etcd_api::tests::admission(2, &MemoryBudget::new(1 << 20));
+        let metrics = GrpcMetrics::new(&admission, false);
+        Interceptor::new(
+            Dispatch::default(),
+            admission,
+            metrics,
+            1 << 10,
+            Duration::from_secs(1),
+            move || has_leader,
+        )
     }
 
     fn headers(name: &'static str, value: &str) -> HeaderMap {
@@ -502,73 +567,74 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_are_read_in_all_units_and_nothing_else_is() {
-        let written = |text| deadline(&headers("grpc-timeout", text));
-        assert_eq!(written("2H"), Some(Duration::from_secs(7_200)));
-        assert_eq!(written("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
-        assert_eq!(written("3M"), Some(Duration::from_secs(180)));
-        assert_eq!(written("4S"), Some(Duration::from_secs(4)));
-        assert_eq!(written("5m"), Some(Duration::from_millis(5)));
-        assert_eq!(written("6u"), Some(Duration::from_micros(6)));
-        assert_eq!(written("7n"), Some(Duration::from_nanos(7)));
+    fn grpc_timeout_parses_all_units_and_ignores_malformed() {
+        let parse = |text| deadline(&headers("grpc-timeout", text));
+        assert_eq!(parse("2H"), Some(Duration::from_secs(7_200)));
+        assert_eq!(parse("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
+        assert_eq!(parse("3M"), Some(Duration::from_secs(180)));
+        assert_eq!(parse("4S"), Some(Duration::from_secs(4)));
+        assert_eq!(parse("5m"), Some(Duration::from_millis(5)));
+        assert_eq!(parse("6u"), Some(Duration::from_micros(6)));
+        assert_eq!(parse("7n"), Some(Duration::from_nanos(7)));
         for text in ["", "S", "5", "5s", "-5S", "+5S", "123456789S", "5 S", "ü"] {
-            assert_eq!(written(text), None, "{text:?}");
+            assert_eq!(parse(text), None, "{text:?}");
         }
         assert_eq!(deadline(&HeaderMap::new()), None);
     }
 
     #[test]
-    fn simple_calls_that_demand_a_leader_are_refused_without_one() {
-        let demanding = headers("hasleader", "true");
-        let refusal = interceptor(false).check_leader(false, &demanding).unwrap_err();
-        assert_eq!((refusal.code(), refusal.message()), (Code::Unavailable, "etcdserver: no leader"));
-        interceptor(true).check_leader(false, &demanding).unwrap();
-        interceptor(false).check_leader(true, &demanding).unwrap();
+    fn require_leader_rejects_unary_request_without_leader() {
+        let require_leader = headers("hasleader", "true");
+        let error = interceptor(false).check_leader(false, &require_leader).unwrap_err();
+        assert_eq!((error.code(), error.message()), (Code::Unavailable, "etcdserver: no leader"));
+        interceptor(true).check_leader(false, &require_leader).unwrap();
+        interceptor(false).check_leader(true, &require_leader).unwrap();
         interceptor(false).check_leader(false, &headers("hasleader", "false")).unwrap();
         interceptor(false).check_leader(false, &HeaderMap::new()).unwrap();
     }
 
     #[test]
-    fn calls_that_are_told_apart_by_name_exist() {
-        assert!(MAY_WAIT.iter().chain([&TXN]).all(|path| method(path).is_some()));
-        for (begin, end) in LIVED_BY.iter().filter(|(begin, _)| begin.contains('.')) {
-            let meant = kvorum_etcd_proto::METHODS
+    fn special_cased_methods_exist() {
+        assert!(BLOCKING_METHODS.iter().chain([&TXN]).all(|path| method(path).is_some()));
+        for (begin, end) in EXEMPT_ROUTES.iter().filter(|(begin, _)| begin.contains('.')) {
+            let matching = kvorum_etcd_proto::METHODS
                 .iter()
                 .filter(|it| it.path.starts_with(begin) && it.path.ends_with(end));
-            assert_eq!(meant.count(), 1, "{begin}{end}");
+            assert_eq!(matching.count(), 1, "{begin}{end}");
         }
     }
 
     #[test]
-    fn places_are_given_back_and_outcomes_counted_once() {
+    fn permits_are_released_and_outcomes_counted_once() {
         let interceptor = interceptor(true);
         let path = "/etcdserverpb.KV/Put";
-        let admit = |name, streams| {
-            let envelope = &mut Envelope::new(crate::admission::client_info::Client::default(), None, None);
-            let mut call = interceptor.begin(name, streams, envelope);
+        let admit = |name, is_streaming| {
+            let request_context =
+                &mut RequestContext::new(crate::admission::client_info::Client::default(), None, None);
+            let mut call = interceptor.begin(name, is_streaming, request_context);
             interceptor
-                .admit(&mut call, streams, envelope)
+                .admit(&mut call, is_streaming, request_context)
                 .inspect_err(|status| call.code = Some(status.code()))?;
             Ok::<_, Status>(call)
         };
         let one = admit(path, false).unwrap();
         let mut two = admit(path, false).unwrap();
-        let refusal = admit(path, false).unwrap_err();
+        let error = admit(path, false).unwrap_err();
         assert_eq!(
-            (refusal.code(), refusal.message()),
+            (error.code(), error.message()),
             (Code::ResourceExhausted, "etcdserver: too many requests")
         );
-        assert_eq!(refusal.metadata().get("kvorum-limit").unwrap(), "inflight_requests");
+        assert_eq!(error.metadata().get("kvorum-limit").unwrap(), "inflight_requests");
         let revoke = "/etcdserverpb.Lease/LeaseRevoke";
-        drop(admit(revoke, false).expect("others live by it"));
+        drop(admit(revoke, false).expect("lease revocation is exempt"));
         admit(OTHER, true).unwrap().code = Some(Code::Ok);
-        assert_eq!(interceptor.traffic().inflight(), 2);
+        assert_eq!(interceptor.metrics().inflight(), 2);
         two.code = Some(Code::Ok);
         drop((one, two));
-        assert_eq!(interceptor.traffic().inflight(), 0);
-        let count = |method, code| CallCount { method, code, count: 1 };
+        assert_eq!(interceptor.metrics().inflight(), 0);
+        let count = |method, code| RequestCount { method, code, count: 1 };
         assert_eq!(
-            interceptor.traffic().counts(),
+            interceptor.metrics().counts(),
             [
                 count(path, Code::Ok),
                 count(path, Code::Cancelled),
@@ -580,19 +646,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_refusal_of_a_compressed_request_says_what_is_wrong() {
+    async fn compressed_request_error_names_cause() {
         let interceptor = interceptor(true);
-        // Longer than it may be, and no gzip.
+        // An oversized message, and one that is not gzip.
         for (sent, code, message) in [
             (&b"\x01\0\0\x04\x01"[..], Code::ResourceExhausted, "received message larger than max"),
             (b"\x01\0\0\0\x04\0\0\0\0", Code::Internal, "failed to decompress"),
         ] {
             for name in ["/etcdserverpb.KV/Put", TXN] {
-                let bytes = CallBytes::of(interceptor.gate().memory(), &interceptor.gate().refusals);
-                let body = Metered { body: Body::new(Full::from(sent)), meter: Upload::default() };
-                let arriving = interceptor.arriving(name, body, true, &bytes);
-                let refusal = arriving.collect().await.unwrap_err();
-                assert!(refusal.code() == code && refusal.message().contains(message), "{refusal:?}");
+                let bytes =
+                    RequestBytes::new(interceptor.admission().memory(), &interceptor.admission().overload);
+                let body = Metered { body: Body::new(Full::from(sent)), meter: UploadMeter::default() };
+                let metered = interceptor.meter_request(name, body, true, &bytes);
+                let error = metered.collect().await.unwrap_err();
+                assert!(error.code() == code && error.message().contains(message), "{error:?}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The doors by which clients of etcd come: ports, and sockets of this machine.
+//! Listeners for etcd clients: TCP ports and Unix sockets.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -8,72 +8,72 @@ use kvorum_tls::Stream;
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::either::Either;
 
-use crate::memory_budget::Holder;
+use crate::memory_budget::FlowKey;
 
 /// A bound listener.
 #[derive(Debug)]
-pub enum Door {
-    /// A port, with TLS or without.
-    Port(TcpListener),
-    /// A Unix socket. What passes there never leaves the machine, and is plain text.
-    Socket(UnixListener),
+pub enum Listener {
+    /// A TCP port, with or without TLS.
+    Tcp(TcpListener),
+    /// A Unix socket. Its traffic never leaves the machine and is not encrypted.
+    Unix(UnixListener),
 }
 
-impl From<TcpListener> for Door {
+impl From<TcpListener> for Listener {
     fn from(listener: TcpListener) -> Self {
-        Self::Port(listener)
+        Self::Tcp(listener)
     }
 }
 
-/// A door that is open.
+/// A listener registered with the async runtime.
 #[derive(Debug)]
-pub(in crate::etcd_api) enum OpenDoor {
-    Port(tokio::net::TcpListener),
-    Socket(tokio::net::UnixListener),
+pub(in crate::etcd_api) enum AsyncListener {
+    Tcp(tokio::net::TcpListener),
+    Unix(tokio::net::UnixListener),
 }
 
-/// Somebody who has connected, before the handshake.
-pub(in crate::etcd_api) type Arrival = Either<TcpStream, UnixStream>;
+/// An accepted connection, before its handshake.
+pub(in crate::etcd_api) type Accepted = Either<TcpStream, UnixStream>;
 
 /// A connection after its handshake.
 pub(in crate::etcd_api) type Socket = Either<Stream<TcpStream>, UnixStream>;
 
-impl Door {
-    /// Opens it on the runtime that the caller has entered.
-    pub(in crate::etcd_api) fn open(self) -> io::Result<OpenDoor> {
+impl Listener {
+    /// Registers the listener with the current runtime.
+    pub(in crate::etcd_api) fn into_async(self) -> io::Result<AsyncListener> {
         match self {
-            Self::Port(listener) => {
+            Self::Tcp(listener) => {
                 listener.set_nonblocking(true)?;
-                tokio::net::TcpListener::from_std(listener).map(OpenDoor::Port)
+                tokio::net::TcpListener::from_std(listener).map(AsyncListener::Tcp)
             }
-            Self::Socket(listener) => {
+            Self::Unix(listener) => {
                 listener.set_nonblocking(true)?;
-                tokio::net::UnixListener::from_std(listener).map(OpenDoor::Socket)
+                tokio::net::UnixListener::from_std(listener).map(AsyncListener::Unix)
             }
         }
     }
 
-    /// The address of a port.
+    /// Returns the bound address, or `None` for a Unix socket.
     pub(in crate::etcd_api) fn addr(&self) -> io::Result<Option<SocketAddr>> {
         match self {
-            Self::Port(listener) => listener.local_addr().map(Some),
-            Self::Socket(_) => Ok(None),
+            Self::Tcp(listener) => listener.local_addr().map(Some),
+            Self::Unix(_) => Ok(None),
         }
     }
 }
 
-impl OpenDoor {
-    /// Waits for the next one, and tells its address.
+impl AsyncListener {
+    /// Accepts the next connection, and returns it with the flow key of its source address.
     ///
     /// # Cancel safety
-    /// When dropped, nobody was let in.
-    pub(in crate::etcd_api) async fn accept(&self) -> io::Result<(Arrival, Holder)> {
+    /// Cancel safe: if the future is dropped, no connection was accepted.
+    pub(in crate::etcd_api) async fn accept(&self) -> io::Result<(Accepted, FlowKey)> {
         match self {
-            Self::Port(listener) => {
+            Self::Tcp(listener) => {
                 let (stream, addr) = listener.accept().await?;
-                Ok((Either::Left(stream), Holder::at(addr.ip())))
+                Ok((Either::Left(stream), FlowKey::from_addr(addr.ip())))
             }
-            Self::Socket(listener) => Ok((Either::Right(listener.accept().await?.0), Holder::default())),
+            Self::Unix(listener) => Ok((Either::Right(listener.accept().await?.0), FlowKey::default())),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Simple calls that may wait for hours for what others do: for a lock, or for leadership.
+//! Long-running unary requests, which may wait for hours for a lock or an election.
 //!
-//! Such a call is told how to say so ([`Waiting`]). From then on it takes no place from those that are only
-//! being carried out; as many may wait besides.
+//! Such a request gets a [`WaitHandle`] with which it declares that it is blocked. It then releases its
+//! in-flight permit and takes one from a separate pool of the same size.
 
 use std::sync::{Arc, Weak};
 
@@ -10,63 +10,67 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::connection::Connection;
-use crate::admission::controller::Gate;
-use crate::admission::request_tracker::Visit;
+use crate::admission::controller::AdmissionController;
+use crate::admission::request_tracker::TrackedRequest;
 use crate::admission::semaphore::Permit;
-use crate::grpc_status::{stopped, too_many};
-use crate::limit::Bound;
+use crate::grpc_status::{stopped, too_many_requests};
+use crate::limit::LimitKind;
 
-/// The place of a call that may wait.
+/// The permits held by a request that may block.
 #[derive(Debug)]
-pub(in crate::etcd_api) enum Standing {
-    /// A stranger's has none.
-    InFlight { _place: Option<Permit> },
-    /// The call also has a place among those of its connection, if that has a bound.
-    Waiting { _place: Permit, _lasting: Option<Permit> },
+pub(in crate::etcd_api) enum WaitState {
+    /// Executing. An unauthenticated request has no permit.
+    InFlight { _permit: Option<Permit> },
+    /// Blocked. It also holds a per-connection permit, if its connection has a limit.
+    Blocked { _permit: Permit, _connection_permit: Option<Permit> },
 }
 
-/// The means by which a call that may wait says that it does.
+/// The handle with which a request declares that it is blocked.
 #[derive(Clone)]
-pub(in crate::etcd_api) struct Waiting {
-    /// Gone once the call has ended.
-    pub(in crate::etcd_api) standing: Weak<Mutex<Standing>>,
-    pub(in crate::etcd_api) gate: Arc<Gate>,
+pub(in crate::etcd_api) struct WaitHandle {
+    /// Dropped when the request ends.
+    pub(in crate::etcd_api) state: Weak<Mutex<WaitState>>,
+    pub(in crate::etcd_api) admission: Arc<AdmissionController>,
     pub(in crate::etcd_api) connection: Option<Connection>,
-    /// Turns true when the node stops.
+    /// Becomes `true` when the node stops.
     pub(in crate::etcd_api) closed: watch::Receiver<bool>,
-    /// The user's place, if users have bounds.
-    pub(in crate::etcd_api) visit: Option<Arc<Visit>>,
+    /// Holds the per-user permit, if per-user limits are set.
+    pub(in crate::etcd_api) tracked: Option<Arc<TrackedRequest>>,
 }
 
-impl Waiting {
-    /// Gives the call's place to others, for one among those that wait.
+impl WaitHandle {
+    /// Exchanges the request's in-flight permit for a waiting permit.
     ///
     /// # Errors
-    /// When too many wait, or the node stops.
+    /// `ResourceExhausted` if too many requests are waiting, `Unavailable` if the node is stopping.
     pub(in crate::etcd_api) fn begin(&self) -> Result<(), Status> {
         if *self.closed.borrow() {
             return Err(stopped());
         }
-        if let Some(standing) = self.standing.upgrade()
-            && let standing @ Standing::InFlight { .. } = &mut *standing.lock()
+        if let Some(state) = self.state.upgrade()
+            && let state @ WaitState::InFlight { .. } = &mut *state.lock()
         {
-            let Gate { waiting, refusals, .. } = &*self.gate;
-            let lasting = self.connection.as_ref().map(|connection| connection.last(refusals)).transpose()?;
-            let Some(place) = waiting.take() else {
-                refusals.count(Bound::Waiting, None);
-                return Err(too_many(Bound::Waiting));
+            let AdmissionController { waiting, overload, .. } = &*self.admission;
+            let connection_permit = self
+                .connection
+                .as_ref()
+                .map(|connection| connection.acquire_long_running(overload))
+                .transpose()?;
+            let Some(permit) = waiting.try_acquire() else {
+                overload.record(LimitKind::LockWaiters, None);
+                return Err(too_many_requests(LimitKind::LockWaiters));
             };
-            *standing = Standing::Waiting { _place: place, _lasting: lasting };
+            *state = WaitState::Blocked { _permit: permit, _connection_permit: connection_permit };
         }
-        if let Some(visit) = &self.visit {
-            visit.wait();
+        if let Some(tracked) = &self.tracked {
+            tracked.mark_blocked();
         }
         Ok(())
     }
 
-    /// Waits until the node stops, which calls that wait must not hold up.
+    /// Waits until the node stops. Blocked requests must not delay shutdown.
     pub(in crate::etcd_api) async fn closed(mut self) {
-        // The sender lives as long as the interceptor; one that is gone has closed too.
+        // The sender lives as long as the interceptor, so a dropped sender also means closed.
         let _ = self.closed.wait_for(|closed| *closed).await;
     }
 }
@@ -75,40 +79,40 @@ impl Waiting {
 mod tests {
     use super::*;
     use crate::admission::controller::Api;
-    use crate::memory_budget::InflightBytes;
+    use crate::memory_budget::MemoryBudget;
 
     #[test]
-    fn who_waits_takes_no_place_in_flight_and_there_is_a_bound_for_both() {
-        let (gate, closed) =
-            (crate::etcd_api::tests::gate(2, &InflightBytes::new(1)), watch::Sender::new(false));
-        let call = || {
-            let place = gate.admit(Api::Etcd, "POST", "/v3lockpb.Lock/Lock").ok()?;
-            let standing = Arc::new(Mutex::new(Standing::InFlight { _place: Some(place) }));
-            let waiting = Waiting {
-                standing: Arc::downgrade(&standing),
-                gate: Arc::clone(&gate),
+    fn blocked_request_swaps_inflight_permit_for_waiting_permit() {
+        let (admission, closed) =
+            (crate::etcd_api::tests::admission(2, &MemoryBudget::new(1)), watch::Sender::new(false));
+        let start_request = || {
+            let permit = admission.admit_headers(Api::Etcd, "POST", "/v3lockpb.Lock/Lock").ok()?;
+            let state = Arc::new(Mutex::new(WaitState::InFlight { _permit: Some(permit) }));
+            let waiting = WaitHandle {
+                state: Arc::downgrade(&state),
+                admission: Arc::clone(&admission),
                 connection: Some(Connection::default()),
                 closed: closed.subscribe(),
-                visit: None,
+                tracked: None,
             };
-            Some((standing, waiting))
+            Some((state, waiting))
         };
-        let taken = || (gate.requests(Api::Etcd).taken(), gate.waiting.taken());
-        let waiters = [call().unwrap(), call().unwrap()];
-        assert!(call().is_none());
+        let in_use = || (admission.requests(Api::Etcd).in_use(), admission.waiting.in_use());
+        let waiters = [start_request().unwrap(), start_request().unwrap()];
+        assert!(start_request().is_none());
         for (_, waiter) in &waiters {
             waiter.begin().unwrap();
             waiter.begin().unwrap();
         }
-        assert_eq!(taken(), (0, 2));
-        let (standing, third) = call().unwrap();
+        assert_eq!(in_use(), (0, 2));
+        let (state, third) = start_request().unwrap();
         assert_eq!(third.begin().unwrap_err().metadata().get("kvorum-limit").unwrap(), "lock_waiters");
-        assert_eq!(taken(), (1, 2));
-        drop((waiters, standing));
-        assert_eq!(taken(), (0, 0));
-        // The call may end before it says that it waits.
+        assert_eq!(in_use(), (1, 2));
+        drop((waiters, state));
+        assert_eq!(in_use(), (0, 0));
+        // The request may end before it declares that it is blocked.
         third.begin().unwrap();
-        assert_eq!(taken(), (0, 0));
+        assert_eq!(in_use(), (0, 0));
         closed.send_replace(true);
         assert_eq!(third.begin().unwrap_err().message(), "etcdserver: server stopped");
     }

@@ -1,4 +1,4 @@
-//! A body whose bytes are counted as they pass, by a rule that may refuse them.
+//! An HTTP body whose bytes pass through a meter, which may reject them.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -6,22 +6,22 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
-/// A rule by which the bytes of a body count among those in flight.
+/// Charges the bytes of a body to a limit.
 pub(in crate::etcd_api) trait Meter: Unpin {
-    /// The failure of the body.
+    /// The error with which the body fails.
     type Error;
 
-    /// Notes that the next part is asked for, so that the one before it was taken.
-    fn asked(&mut self) {}
+    /// Called when the next chunk is polled, which means that the previous one was consumed.
+    fn on_poll(&mut self) {}
 
-    /// Counts the next part.
+    /// Charges the next chunk.
     ///
     /// # Errors
-    /// When it does not fit; the body fails with that.
+    /// `Self::Error` if the chunk does not fit. The body then fails with it.
     fn count(&mut self, data: &[u8]) -> Result<(), Self::Error>;
 }
 
-/// A `body` that passes its `meter`.
+/// A `body` whose data passes through `meter`.
 #[derive(Debug)]
 pub(in crate::etcd_api) struct Metered<B, M> {
     pub(in crate::etcd_api) body: B,
@@ -39,7 +39,7 @@ where
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, M::Error>>> {
-        self.meter.asked();
+        self.meter.on_poll();
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context).map_err(Into::into)?).map(|frame| {
             frame.data_ref().map_or(Ok(()), |data| self.meter.count(data))?;
             Ok(frame)

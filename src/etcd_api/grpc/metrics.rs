@@ -1,4 +1,4 @@
-//! The count of calls by method and outcome, of their messages, and of the bytes of the port.
+//! gRPC metrics: requests by method and outcome, messages, and bytes transferred.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::metered_body::{Meter, Metered};
-use crate::admission::controller::{Api, Gate};
-use crate::admission::request_metrics::{Passage, Tally, TallyNames};
-use crate::admission::semaphore::Pool;
-use crate::metrics::{Counter, Figures, Form, Labels};
+use crate::admission::controller::{AdmissionController, Api};
+use crate::admission::request_metrics::{RequestMetricNames, RequestMetrics, RequestTimer};
+use crate::admission::semaphore::TrySemaphore;
+use crate::metrics::{Counter, ExpositionFormat, Labels, MetricSet};
 
-/// The names of gRPC's codes 0 to 16 as Go's programs write them, by which alerts select.
+/// Go's names for the gRPC codes 0 to 16, which alerts match on.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -37,82 +37,86 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// The name of all methods that are not etcd's: health, reflection, unknown ones.
+/// The label for all non-etcd methods: health, reflection and unknown ones.
 pub(in crate::etcd_api) const OTHER: &str = "other";
 
-const OUR_NAMES: TallyNames = TallyNames {
-    counts: ("etcd_requests", "Calls of etcd's API that have ended, streams included"),
+const NATIVE_NAMES: RequestMetricNames = RequestMetricNames {
+    counts: ("etcd_requests", "Completed etcd API requests, including streams"),
     outcome: "code",
-    times: (
+    latency: (
         "etcd_request_duration_seconds",
-        "Calls of etcd's API until the answer was made, streams until their end",
+        "Latency of etcd API requests until the response is ready; for streams, until they end",
     ),
 };
 
-/// The simple calls that may wait for what others do.
-pub(in crate::etcd_api) const MAY_WAIT: [&str; 2] =
+/// The unary methods that may block on other clients.
+pub(in crate::etcd_api) const BLOCKING_METHODS: [&str; 2] =
     ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
-/// The header in which etcd's own client names its version.
+/// The header in which etcd's client sends its version.
 const CLIENT_VERSION: HeaderName = HeaderName::from_static("client-api-version");
-/// The versions that are counted apart. Any other counts as the first, so that clients can't make up labels.
+/// The client versions that get their own label. Any other counts as the first, so clients cannot inflate
+/// label cardinality.
 const VERSIONS: [&str; 9] = ["unknown", "3.2", "3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.9"];
 
-/// Calls so far, and those in flight.
+/// Metrics for completed and in-flight etcd API requests.
 #[derive(Debug)]
-pub struct Traffic {
-    methods: HashMap<&'static str, Calls>,
-    /// Simple calls and streams, by the version of their client.
+pub struct GrpcMetrics {
+    methods: HashMap<&'static str, MethodMetrics>,
+    /// Unary requests and streams, by client version.
     clients: [[Counter; VERSIONS.len()]; 2],
-    /// Bytes that the port's connections carried, heads and all.
+    /// Bytes transferred on the port's connections, including headers.
     pub(in crate::etcd_api) received: Counter,
     pub(in crate::etcd_api) sent: Counter,
-    /// The answers of `/health`.
+    /// Results of `/health`.
     pub(in crate::etcd_api) healthy: Counter,
     pub(in crate::etcd_api) unhealthy: Counter,
-    requests: Arc<Pool>,
-    waiting: Arc<Pool>,
-    /// Whether etcd's figures have the times of calls.
+    requests: Arc<TrySemaphore>,
+    waiting: Arc<TrySemaphore>,
+    /// Whether the etcd-named metrics include latency histograms.
     is_extensive: bool,
 }
 
-/// The calls of one method.
+/// The metrics of one method.
 #[derive(Debug)]
-struct Calls {
-    tally: Arc<Tally>,
-    /// The messages of its streams. Single messages are as many as the calls, and need no count.
+struct MethodMetrics {
+    requests: Arc<RequestMetrics>,
+    /// Stream messages. Unary messages need no counter, since there is one per request.
     received: Arc<Counter>,
     sent: Arc<Counter>,
 }
 
-/// Counts the messages of a stream as their bytes pass.
-struct Messages {
+/// Counts the messages of a stream as its bytes pass through.
+struct MessageCounter {
     count: Arc<Counter>,
-    /// The part that has passed of the bytes before the next message.
+    /// The bytes seen so far of the next message's length prefix.
     prefix: Vec<u8>,
-    /// Bytes that are still to come of the current one.
-    left: usize,
+    /// Remaining bytes of the current message.
+    remaining: usize,
 }
 
-impl Messages {
-    fn of(body: Body, count: &Arc<Counter>) -> Body {
-        Body::new(Metered { body, meter: Self { count: Arc::clone(count), prefix: Vec::new(), left: 0 } })
+impl MessageCounter {
+    fn wrap(body: Body, count: &Arc<Counter>) -> Body {
+        Body::new(Metered {
+            body,
+            meter: Self { count: Arc::clone(count), prefix: Vec::new(), remaining: 0 },
+        })
     }
 }
 
-impl Meter for Messages {
+impl Meter for MessageCounter {
     type Error = Status;
 
     fn count(&mut self, mut data: &[u8]) -> Result<(), Status> {
         while !data.is_empty() {
-            let (skipped, rest) = data.split_at(self.left.min(data.len()));
+            let (skipped, rest) = data.split_at(self.remaining.min(data.len()));
             let (part, rest) = rest.split_at((PREFIX_BYTES - self.prefix.len()).min(rest.len()));
-            (self.left, data) = (self.left - skipped.len(), rest);
+            (self.remaining, data) = (self.remaining - skipped.len(), rest);
             self.prefix.extend_from_slice(part);
-            if let Some(Prefix { length, .. }) = Prefix::of(&self.prefix) {
+            if let Some(Prefix { length, .. }) = Prefix::parse(&self.prefix) {
                 self.prefix.clear();
-                self.left = length;
+                self.remaining = length;
                 self.count.increment();
             }
         }
@@ -120,110 +124,126 @@ impl Meter for Messages {
     }
 }
 
-impl Traffic {
-    /// No calls yet; those in flight have places of `gate`.
-    pub(in crate::etcd_api) fn new(gate: &Gate, is_extensive: bool) -> Self {
+impl GrpcMetrics {
+    /// Creates empty metrics. The in-flight gauges read the permits of `admission`.
+    pub(in crate::etcd_api) fn new(admission: &AdmissionController, is_extensive: bool) -> Self {
         let names = METHODS.iter().map(|method| method.path).chain([OTHER]);
-        let calls = || Calls { tally: Tally::new(&CODES), received: Arc::default(), sent: Arc::default() };
+        let stats = || MethodMetrics {
+            requests: RequestMetrics::new(&CODES),
+            received: Arc::default(),
+            sent: Arc::default(),
+        };
         Self {
-            methods: names.map(|name| (name, calls())).collect(),
+            methods: names.map(|name| (name, stats())).collect(),
             clients: Default::default(),
             received: Counter::default(),
             sent: Counter::default(),
             healthy: Counter::default(),
             unhealthy: Counter::default(),
-            requests: Arc::clone(gate.requests(Api::Etcd)),
-            waiting: Arc::clone(&gate.waiting),
+            requests: Arc::clone(admission.requests(Api::Etcd)),
+            waiting: Arc::clone(&admission.waiting),
             is_extensive,
         }
     }
 
-    /// The calls of the method called `name`, which is one of the table or [`OTHER`].
-    fn of(&self, name: &str) -> &Calls {
-        self.methods.get(name).expect("every method of the table has its tally")
+    /// Returns the metrics of the method `name`, which must be in the method table or be [`OTHER`].
+    fn method_metrics(&self, name: &str) -> &MethodMetrics {
+        self.methods.get(name).expect("every method in the table has metrics")
     }
 
-    /// A call of the method called `name` begins.
-    pub(in crate::etcd_api) fn begin(&self, name: &str) -> Passage {
-        self.of(name).tally.begin(name_of(Code::Cancelled))
+    /// Starts timing a request to the method `name`.
+    pub(in crate::etcd_api) fn begin(&self, name: &str) -> RequestTimer {
+        self.method_metrics(name).requests.begin(code_name(Code::Cancelled))
     }
 
-    /// Counts a call by the version that its client names in `headers`.
-    pub(in crate::etcd_api) fn note_client(&self, streams: bool, headers: &HeaderMap) {
-        let named = headers.get(CLIENT_VERSION);
-        let at = named.and_then(|named| VERSIONS.iter().position(|version| named == version)).unwrap_or(0);
-        if let Some(count) = self.clients.get(usize::from(streams)).and_then(|counts| counts.get(at)) {
+    /// Counts a request under the client version in `headers`.
+    pub(in crate::etcd_api) fn record_client_version(&self, is_streaming: bool, headers: &HeaderMap) {
+        let version_header = headers.get(CLIENT_VERSION);
+        let at = version_header
+            .and_then(|version_header| VERSIONS.iter().position(|version| version_header == version))
+            .unwrap_or(0);
+        if let Some(count) = self.clients.get(usize::from(is_streaming)).and_then(|counts| counts.get(at)) {
             count.increment();
         }
     }
 
-    /// A stream of requests to the method `name`, whose messages are counted.
-    pub(in crate::etcd_api) fn receiving(&self, name: &str, body: Body) -> Body {
-        Messages::of(body, &self.of(name).received)
+    /// Wraps a request stream of the method `name` to count its messages.
+    pub(in crate::etcd_api) fn count_received(&self, name: &str, body: Body) -> Body {
+        MessageCounter::wrap(body, &self.method_metrics(name).received)
     }
 
-    /// The same for a stream of answers.
-    pub(in crate::etcd_api) fn sending(&self, name: &str, body: Body) -> Body {
-        Messages::of(body, &self.of(name).sent)
+    /// Wraps a response stream of the method `name` to count its messages.
+    pub(in crate::etcd_api) fn count_sent(&self, name: &str, body: Body) -> Body {
+        MessageCounter::wrap(body, &self.method_metrics(name).sent)
     }
 
-    /// Simple calls in flight that do not wait.
+    /// Returns the number of unary requests in flight, excluding blocked ones.
     pub fn inflight(&self) -> usize {
-        self.requests.taken()
+        self.requests.in_use()
     }
 
-    /// Adds the counts to the node's figures.
-    pub fn figures(&self, out: &mut Figures) {
-        out.gauge(
-            "etcd_requests_in_flight",
-            "Simple calls of etcd's API that are being answered",
-            self.inflight(),
-        );
-        let waiting = "Calls for locks and leadership that wait for others";
-        out.gauge("etcd_requests_waiting", waiting, self.waiting.taken());
+    /// Adds these metrics to `out` under Kvorum's names.
+    pub fn collect_metrics(&self, out: &mut MetricSet) {
+        out.gauge("etcd_requests_in_flight", "Unary etcd API requests in flight", self.inflight());
+        let waiting = "Requests waiting for a lock or an election";
+        out.gauge("etcd_requests_waiting", waiting, self.waiting.in_use());
         let sorted: BTreeMap<_, _> = self.methods.iter().collect();
         let labeled =
-            sorted.into_iter().map(|(path, calls)| (vec![("method", (*path).to_owned())], &*calls.tally));
-        OUR_NAMES.figures(&labeled.collect::<Vec<_>>(), out);
-        let received = "Bytes received on the port for etcd's clients";
+            sorted.into_iter().map(|(path, stats)| (vec![("method", (*path).to_owned())], &*stats.requests));
+        NATIVE_NAMES.collect_metrics(&labeled.collect::<Vec<_>>(), out);
+        let received = "Bytes received on the etcd client port";
         out.counter("etcd_received_bytes", received, self.received.get());
-        out.counter("etcd_sent_bytes", "Bytes sent on the port for etcd's clients", self.sent.get());
+        out.counter("etcd_sent_bytes", "Bytes sent on the etcd client port", self.sent.get());
     }
 
-    /// The text of `/metrics` on etcd's port: the node's figures in `out`, and the counts under etcd's names.
-    pub(in crate::etcd_api) fn etcd_text(&self, mut out: Figures) -> String {
-        let methods: Vec<_> =
-            METHODS.iter().map(|method| (method, labels_of(method), self.of(method.path))).collect();
-        let counts = |count: fn(&Method, &Calls) -> u64| {
-            methods.iter().map(move |(method, labels, calls)| (labels.clone(), count(method, calls)))
+    /// Renders `/metrics` for the etcd port: the node's metrics in `out`, plus these under etcd's names.
+    pub(in crate::etcd_api) fn etcd_text(&self, mut out: MetricSet) -> String {
+        let methods: Vec<_> = METHODS
+            .iter()
+            .map(|method| (method, method_labels(method), self.method_metrics(method.path)))
+            .collect();
+        let counts = |count: fn(&Method, &MethodMetrics) -> u64| {
+            methods.iter().map(move |(method, labels, stats)| (labels.clone(), count(method, stats)))
         };
-        out.counters("grpc_server_started", "Calls that began", counts(|_, calls| calls.tally.begun.get()));
-        // Each method is there before its first call, for its streams are told by a difference.
-        let outcomes = methods.iter().flat_map(|(_, labels, calls)| {
+        out.counters(
+            "grpc_server_started",
+            "Total number of RPCs started",
+            counts(|_, stats| stats.requests.started.get()),
+        );
+        // Export every method before its first request, because active streams are computed as started minus
+        // handled.
+        let outcomes = methods.iter().flat_map(|(_, labels, stats)| {
             let labeled = |code: &str| [&labels[..], &[("grpc_code", code.to_owned())]].concat();
-            let shown = calls.tally.ended().filter(|(code, count)| *count > 0 || *code == name_of(Code::Ok));
-            shown.map(move |(code, count)| (labeled(code), count))
+            let exported =
+                stats.requests.completed().filter(|(code, count)| *count > 0 || *code == code_name(Code::Ok));
+            exported.map(move |(code, count)| (labeled(code), count))
         });
-        out.counters("grpc_server_handled", "Calls that ended, by their outcome", outcomes);
+        out.counters("grpc_server_handled", "Total number of RPCs completed, by status code", outcomes);
         let received =
             counts(
-                |method, calls| {
-                    if method.client_streaming { calls.received.get() } else { calls.tally.begun.get() }
+                |method, stats| {
+                    if method.client_streaming { stats.received.get() } else { stats.requests.started.get() }
                 },
             );
-        out.counters("grpc_server_msg_received", "Messages from clients", received);
-        let sent = counts(|method, calls| {
-            let answered = calls.tally.ended().next().map_or(0, |(_, count)| count);
-            if method.server_streaming { calls.sent.get() } else { answered }
+        out.counters("grpc_server_msg_received", "Total number of messages received from clients", received);
+        let sent = counts(|method, stats| {
+            let succeeded = stats.requests.completed().next().map_or(0, |(_, count)| count);
+            if method.server_streaming { stats.sent.get() } else { succeeded }
         });
-        out.counters("grpc_server_msg_sent", "Messages to clients", sent);
-        // The wait for a lock says nothing of the node, and would set off etcd's alert on slow calls.
-        let shown =
-            methods.iter().filter(|(method, ..)| self.is_extensive && !MAY_WAIT.contains(&method.path));
-        let times = shown.map(|(_, labels, calls)| (labels.clone(), calls.tally.times()));
-        out.times_by("grpc_server_handling_seconds", "Calls until the answer was made", times);
-        let snapshots = "Snapshots for clients, until they were sent";
-        out.times("etcd_disk_backend_snapshot_duration_seconds", snapshots, self.of(SNAPSHOT).tally.times());
+        out.counters("grpc_server_msg_sent", "Total number of messages sent to clients", sent);
+        // Time spent waiting for a lock says nothing about the node, and would trigger etcd's slow-request
+        // alert.
+        let exported = methods
+            .iter()
+            .filter(|(method, ..)| self.is_extensive && !BLOCKING_METHODS.contains(&method.path));
+        let times = exported.map(|(_, labels, stats)| (labels.clone(), stats.requests.latency()));
+        out.histograms("grpc_server_handling_seconds", "RPC latency until the response is ready", times);
+        let snapshots = "Time to build and send a snapshot to a client";
+        out.histogram(
+            "etcd_disk_backend_snapshot_duration_seconds",
+            snapshots,
+            self.method_metrics(SNAPSHOT).requests.latency(),
+        );
 
         let clients = ["unary", "stream"].into_iter().zip(&self.clients).flat_map(|(kind, counts)| {
             let counts = VERSIONS.into_iter().zip(counts.iter().map(Counter::get));
@@ -233,19 +253,27 @@ impl Traffic {
                 },
             )
         });
-        out.counters("etcd_server_client_requests", "Calls by the version of their client", clients);
-        out.counter("etcd_server_health_success", "Answers of /health that were good", self.healthy.get());
-        out.counter("etcd_server_health_failures", "Answers of /health that were bad", self.unhealthy.get());
+        out.counters("etcd_server_client_requests", "Total number of requests, by client version", clients);
+        out.counter(
+            "etcd_server_health_success",
+            "Total number of successful /health checks",
+            self.healthy.get(),
+        );
+        out.counter(
+            "etcd_server_health_failures",
+            "Total number of failed /health checks",
+            self.unhealthy.get(),
+        );
         out.process();
         out.sort_labels();
-        // These two counters lack the usual ending in etcd.
-        let text = out.encode(Form::Classic).replace("_health_success_total", "_health_success");
+        // In etcd, these two counters lack the `_total` suffix.
+        let text = out.encode(ExpositionFormat::Classic).replace("_health_success_total", "_health_success");
         text.replace("_health_failures_total", "_health_failures")
     }
 }
 
-/// The labels by which etcd's figures tell a method.
-fn labels_of(method: &Method) -> Labels {
+/// Returns the labels that identify a method in etcd's metrics.
+fn method_labels(method: &Method) -> Labels {
     let kind = match (method.client_streaming, method.server_streaming) {
         (false, false) => "unary",
         (true, false) => "client_stream",
@@ -257,68 +285,68 @@ fn labels_of(method: &Method) -> Labels {
     labels.map(|(label, value)| (label, value.to_owned())).to_vec()
 }
 
-/// The name of a code in figures and in the access log.
-pub(in crate::etcd_api) fn name_of(code: Code) -> &'static str {
+/// Returns the name of a code, as used in metrics and the access log.
+pub(in crate::etcd_api) fn code_name(code: Code) -> &'static str {
     CODES.get(code as usize).unwrap_or(&"Unknown")
 }
 
 #[cfg(test)]
 pub(in crate::etcd_api) mod tests {
     use super::*;
-    use crate::memory_budget::InflightBytes;
+    use crate::memory_budget::MemoryBudget;
 
-    /// A method, an outcome, and how often the one had the other.
+    /// The number of times that a method ended with a code.
     #[derive(Debug, Clone, PartialEq, Eq)]
-    pub(in crate::etcd_api) struct CallCount {
+    pub(in crate::etcd_api) struct RequestCount {
         pub(in crate::etcd_api) method: &'static str,
         pub(in crate::etcd_api) code: Code,
         pub(in crate::etcd_api) count: u64,
     }
 
-    impl Traffic {
-        /// Every outcome that there has been, in the order of methods and codes.
-        pub(in crate::etcd_api) fn counts(&self) -> Vec<CallCount> {
+    impl GrpcMetrics {
+        /// Returns every outcome seen so far, ordered by method and code.
+        pub(in crate::etcd_api) fn counts(&self) -> Vec<RequestCount> {
             let sorted: BTreeMap<_, _> = self.methods.iter().collect();
-            let counts = sorted.into_iter().flat_map(|(method, calls)| {
-                (0..).zip(calls.tally.ended()).map(|(code, (_, count))| CallCount {
+            let counts = sorted.into_iter().flat_map(|(method, stats)| {
+                (0..).zip(stats.requests.completed()).map(|(code, (_, count))| RequestCount {
                     method,
                     code: Code::from(code),
                     count,
                 })
             });
-            counts.filter(|of| of.count > 0).collect()
+            counts.filter(|entry| entry.count > 0).collect()
         }
     }
 
     #[test]
-    fn codes_have_the_names_that_go_gives_them() {
+    fn code_names_match_go() {
         for code in (0..17).map(Code::from) {
-            let rusts = format!("{code:?}").replace("Ok", "OK").replace("Cancelled", "Canceled");
-            assert_eq!(name_of(code), rusts);
+            let rust_name = format!("{code:?}").replace("Ok", "OK").replace("Cancelled", "Canceled");
+            assert_eq!(code_name(code), rust_name);
         }
     }
 
     #[test]
-    fn messages_are_counted_however_their_bytes_are_cut() {
+    fn messages_are_counted_for_any_chunking() {
         let sent = [&b"abc"[..], b"", &[0; 20]].map(crate::etcd_api::tests::framed).concat();
         for size in 1..=sent.len() {
-            let mut messages = Messages { count: Arc::default(), prefix: Vec::new(), left: 0 };
+            let mut messages = MessageCounter { count: Arc::default(), prefix: Vec::new(), remaining: 0 };
             sent.chunks(size).try_for_each(|part| messages.count(part)).unwrap();
-            assert_eq!((messages.count.get(), messages.left), (3, 0), "{size}");
+            assert_eq!((messages.count.get(), messages.remaining), (3, 0), "{size}");
         }
     }
 
     #[test]
-    fn calls_are_told_by_method_and_outcome_and_to_etcds_dashboards_before_the_first() {
-        let traffic = Traffic::new(&crate::etcd_api::tests::gate(1, &InflightBytes::new(1)), true);
+    fn requests_are_counted_by_method_and_code_and_preinitialized() {
+        let metrics = GrpcMetrics::new(&crate::etcd_api::tests::admission(1, &MemoryBudget::new(1)), true);
         let put = "/etcdserverpb.KV/Put";
         for (name, code) in
             [(put, Code::Ok), (put, Code::Cancelled), (put, Code::ResourceExhausted), (OTHER, Code::Ok)]
         {
-            traffic.begin(name).end(name_of(code));
+            metrics.begin(name).finish(code_name(code));
         }
-        let text = traffic.etcd_text(Figures::plain());
-        assert!(!text.contains("_seconds_count{grpc_method=\"Lock\""), "it waits on purpose");
+        let text = metrics.etcd_text(MetricSet::unprefixed());
+        assert!(!text.contains("_seconds_count{grpc_method=\"Lock\""), "lock requests block by design");
         let labels = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
         let watch = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
         for line in [
@@ -334,9 +362,9 @@ pub(in crate::etcd_api) mod tests {
             assert!(text.lines().any(|written| written == line), "{line}\n{text}");
         }
 
-        let count = |method, code| CallCount { method, code, count: 1 };
+        let count = |method, code| RequestCount { method, code, count: 1 };
         assert_eq!(
-            traffic.counts(),
+            metrics.counts(),
             [
                 count(put, Code::Ok),
                 count(put, Code::Cancelled),

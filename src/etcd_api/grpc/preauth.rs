@@ -1,7 +1,7 @@
-//! Strangers' calls over HTTP/2, which make room without their connection (`edge/connections.rs`).
+//! Eviction of unauthenticated HTTP/2 requests without closing their connection (`admission/connections.rs`).
 //!
-//! The interceptor ends such a call with a status. That needs a client who reads, so the call's task is ended
-//! too, which resets the stream and frees all that it holds.
+//! The interceptor ends an evicted request with a status, but that requires a client that reads. The
+//! request's task is therefore cancelled as well, which resets the stream and frees everything it holds.
 
 use std::sync::Arc;
 
@@ -13,77 +13,81 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::body::Body;
 
-use crate::admission::connections::{Link, Pass};
+use crate::admission::connections::{ConnectionState, PreAuthPermit};
 use crate::etcd_api::ResponseFuture;
 
-/// Starts the tasks of one connection's streams. The library does that for each call right after it has asked
-/// for the answer, and before it looks at the next one.
+/// Executor for the stream tasks of one connection. The HTTP library spawns each request's task right after
+/// calling the service for it, and before it handles the next request.
 #[derive(Clone)]
-pub(in crate::etcd_api) struct Streams {
-    link: Arc<Link>,
-    next: Arc<Mutex<Option<Watched>>>,
+pub(in crate::etcd_api) struct StreamExecutor {
+    conn_state: Arc<ConnectionState>,
+    next: Arc<Mutex<Option<PreAuthRequest>>>,
 }
 
-/// A stranger's call.
-struct Watched {
-    pass: Arc<Pass>,
-    /// Each piece of its answer has a receiver, until the library has sent it.
-    pieces: watch::Sender<()>,
+/// An unauthenticated request.
+struct PreAuthRequest {
+    permit: Arc<PreAuthPermit>,
+    /// Every response chunk holds a receiver until the library has sent it.
+    chunks: watch::Sender<()>,
 }
 
-/// A piece of an answer.
-struct Piece {
+/// A chunk of a response.
+struct Chunk {
     data: Bytes,
     _unsent: watch::Receiver<()>,
 }
 
-impl AsRef<[u8]> for Piece {
+impl AsRef<[u8]> for Chunk {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
 
-impl Streams {
-    pub(in crate::etcd_api) fn new(link: &Arc<Link>) -> Self {
-        Self { link: Arc::clone(link), next: Arc::default() }
+impl StreamExecutor {
+    pub(in crate::etcd_api) fn new(conn_state: &Arc<ConnectionState>) -> Self {
+        Self { conn_state: Arc::clone(conn_state), next: Arc::default() }
     }
 
-    /// Has the task that is started next end when `pass` makes room, and counts its `answer`.
-    pub(in crate::etcd_api) fn watch(&self, pass: &Arc<Pass>, answer: ResponseFuture) -> ResponseFuture {
-        let (pass, (pieces, unsent)) = (Arc::clone(pass), watch::channel(()));
-        *self.next.lock() = Some(Watched { pass: Arc::clone(&pass), pieces });
-        let piece = move |data: Bytes| {
-            pass.grow(data.len());
-            Bytes::from_owner(Piece { data, _unsent: unsent.clone() })
+    /// Makes the next spawned task stop when `permit` is evicted, and charges the response to it.
+    pub(in crate::etcd_api) fn track(
+        &self,
+        permit: &Arc<PreAuthPermit>,
+        future: ResponseFuture,
+    ) -> ResponseFuture {
+        let (permit, (chunks, unsent)) = (Arc::clone(permit), watch::channel(()));
+        *self.next.lock() = Some(PreAuthRequest { permit: Arc::clone(&permit), chunks });
+        let track_chunk = move |data: Bytes| {
+            permit.grow(data.len());
+            Bytes::from_owner(Chunk { data, _unsent: unsent.clone() })
         };
         Box::pin(async move {
-            let response: Response<Body> = answer.await?;
-            Ok(response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&piece)))))
+            let response: Response<Body> = future.await?;
+            Ok(response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&track_chunk)))))
         })
     }
 }
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
     fn execute(&self, stream: F) {
-        let Some(Watched { pass, pieces }) = self.next.lock().take() else {
+        let Some(PreAuthRequest { permit, chunks }) = self.next.lock().take() else {
             tokio::spawn(stream);
             return;
         };
-        let (link, stream) = (Arc::clone(&self.link), Box::pin(stream));
+        let (conn_state, stream) = (Arc::clone(&self.conn_state), Box::pin(stream));
         tokio::spawn(async move {
             tokio::select! {
                 biased;
                 () = stream => {}
-                () = pass.displaced() => return,
+                () = permit.evicted() => return,
             }
-            // The library keeps the end of an answer for a client that does not take it, and only the end of
-            // the connection takes that back. A proven one may be a proxy's, which takes what it has asked
-            // for.
+            // The library buffers the tail of a response for a client that does not read, and only closing
+            // the connection frees it. An authenticated connection is left open: it may belong to a proxy,
+            // which reads its responses.
             tokio::select! {
                 biased;
-                () = pieces.closed() => {}
-                () = pass.displaced() => if !link.is_proven() {
-                    link.cut();
+                () = chunks.closed() => {}
+                () = permit.evicted() => if !conn_state.is_authenticated() {
+                    conn_state.close();
                 },
             }
         });

@@ -1,7 +1,7 @@
-//! The envelope of a call: all that travels with it from its connection to its service.
+//! The request context: everything that accompanies a request from its connection to its service.
 //!
-//! tonic carries nothing to a service but headers and a bag of extensions. The envelope is the only one that
-//! Kvorum puts in, so that the compiler sees to it that no part is forgotten.
+//! tonic passes a service only headers and an untyped map of extensions. This is the only extension that
+//! Kvorum inserts, so the compiler ensures that no field is forgotten.
 
 use std::sync::Arc;
 
@@ -10,52 +10,63 @@ use hyper::header::HeaderValue;
 use hyper::http::Extensions;
 
 use super::connection::Connection;
-use super::long_running::Waiting;
+use super::long_running::WaitHandle;
 use crate::admission::client_info::Client;
-use crate::admission::connections::{Examination, Pass, Standing};
-use crate::admission::request_tracker::Visit;
-use crate::memory_budget::AnswerBytes;
+use crate::admission::connections::{AuthFuture, AuthState, PreAuthPermit};
+use crate::admission::request_tracker::TrackedRequest;
+use crate::memory_budget::ResponseReservation;
 
-/// The server fills in the first three fields, the interceptor the others.
+/// Per-request state. The server sets the first three fields, and the interceptor the rest.
 #[derive(Clone)]
-pub(in crate::etcd_api) struct Envelope {
+pub(in crate::etcd_api) struct RequestContext {
     pub(in crate::etcd_api) client: Client,
-    /// `None` if the HTTP front carries the call, which bounds its connections itself.
+    /// `None` if the request is carried by the HTTP server, which limits its own connections.
     pub(in crate::etcd_api) connection: Option<Connection>,
-    /// The caller, as far as the head tells; `None` if nobody has looked.
-    pub(in crate::etcd_api) standing: Option<Standing>,
-    /// Takes note of the call, where users have limits or an access log is kept.
-    pub(in crate::etcd_api) visit: Option<Arc<Visit>>,
-    /// `None` unless the call may wait for others.
-    pub(in crate::etcd_api) waiting: Option<Waiting>,
-    /// Counts the head for as long as it exists, if it is long.
-    pub(in crate::etcd_api) head: AnswerBytes,
+    /// The authentication state according to the headers, or `None` if they were not checked.
+    pub(in crate::etcd_api) auth_state: Option<AuthState>,
+    /// Tracks the request if per-user limits or the access log are enabled.
+    pub(in crate::etcd_api) tracked: Option<Arc<TrackedRequest>>,
+    /// `None` unless the request may block on other clients.
+    pub(in crate::etcd_api) waiting: Option<WaitHandle>,
+    /// Memory reserved for the headers, if they are large.
+    pub(in crate::etcd_api) header_bytes: ResponseReservation,
 }
 
-impl Envelope {
-    /// The envelope of a call that has just come.
+impl RequestContext {
+    /// Creates the context of a new request.
     pub(in crate::etcd_api) fn new(
         client: Client,
         connection: Option<Connection>,
-        standing: Option<Standing>,
+        auth_state: Option<AuthState>,
     ) -> Self {
-        Self { client, connection, standing, visit: None, waiting: None, head: AnswerBytes::default() }
+        Self {
+            client,
+            connection,
+            auth_state,
+            tracked: None,
+            waiting: None,
+            header_bytes: ResponseReservation::default(),
+        }
     }
 
-    /// The place of the call among those of strangers, if it is one.
-    pub(in crate::etcd_api) fn pass(&self) -> Option<&Arc<Pass>> {
-        self.standing.as_ref()?.pass()
+    /// Returns the request's pre-auth permit, if it is unauthenticated.
+    pub(in crate::etcd_api) fn preauth_permit(&self) -> Option<&Arc<PreAuthPermit>> {
+        self.auth_state.as_ref()?.permit()
     }
 
-    /// The check of the credentials of `request`, if it is a stranger's so far and shows some.
-    pub(in crate::etcd_api) fn examination<B>(request: &Request<B>) -> Option<Examination> {
-        let envelope = Self::of(request.extensions());
+    /// Returns the credential check for `request`, if it is not yet authenticated and presents credentials.
+    pub(in crate::etcd_api) fn auth_future<B>(request: &Request<B>) -> Option<AuthFuture> {
+        let request_context = Self::from_extensions(request.extensions());
         let header = |name| request.headers().get(name).map(HeaderValue::as_bytes);
-        envelope.pass()?.examination(&envelope.client, header, envelope.visit.clone())
+        request_context.preauth_permit()?.auth_future(
+            &request_context.client,
+            header,
+            request_context.tracked.clone(),
+        )
     }
 
-    /// The envelope among the `extensions` of a call.
-    pub(in crate::etcd_api) fn of(extensions: &Extensions) -> &Self {
-        extensions.get().expect("each way into the API gives a call its envelope")
+    /// Returns the context stored in a request's `extensions`.
+    pub(in crate::etcd_api) fn from_extensions(extensions: &Extensions) -> &Self {
+        extensions.get().expect("every entry point attaches a request context")
     }
 }

@@ -1,7 +1,7 @@
-//! Answers on their way out, counted against the bound on bytes in flight until they have left.
+//! Response bodies, charged to the memory budget until they have been sent.
 //!
-//! Small ones are not counted, for counting them would cost more than it tells. Neither are the
-//! messages of streams in protobuf: a long one is encoded as its client takes it.
+//! Small responses are not counted, since the overhead would outweigh the benefit. Neither are the messages
+//! of protobuf streams, because a large one is encoded only as the client reads it.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -14,106 +14,107 @@ use tonic::Status;
 
 use super::connection::Connection;
 use super::metered_body::{Meter, Metered};
-use super::request_body::CallBytes;
-use crate::admission::overload::Refusals;
-use crate::admission::slow_client::{SLICE, StallGuard};
-use crate::grpc_status::too_many;
-use crate::limit::Bound;
-use crate::memory_budget::{AnswerBytes, Held, UNCOUNTED_ANSWER_BYTES};
+use super::request_body::RequestBytes;
+use crate::admission::overload::OverloadReporter;
+use crate::admission::slow_client::{CHUNK_BYTES, StallGuard};
+use crate::grpc_status::too_many_requests;
+use crate::limit::LimitKind;
+use crate::memory_budget::{Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 
-/// The calls that change nothing and may have long answers.
-const READS: [&str; 3] =
+/// Read-only methods that can have large responses.
+const READ_METHODS: [&str; 3] =
     ["/etcdserverpb.KV/Range", "/etcdserverpb.Lease/LeaseTimeToLive", "/etcdserverpb.Lease/LeaseLeases"];
 
-/// The end of a call of `method` whose answer does not fit. Nobody may take a write that was
-/// carried out for refused.
-pub(in crate::etcd_api) fn unanswered(method: &str, bytes: &CallBytes) -> Status {
-    if READS.contains(&method) {
-        bytes.refuse(0)
+/// Returns the status for a response to `method` that does not fit in the budget. A write that was executed
+/// must not appear to have been rejected.
+pub(in crate::etcd_api) fn over_budget_status(method: &str, bytes: &RequestBytes) -> Status {
+    if READ_METHODS.contains(&method) {
+        bytes.reject(0)
     } else {
         Status::data_loss(
-            "the call was carried out, but its answer is not available: too much is in flight to hold it",
+            "the request was executed, but its response is unavailable: it does not fit in the memory budget",
         )
     }
 }
 
-/// The end of an answer that failed.
+/// Returns the trailers that end a response with `status`.
 pub(in crate::etcd_api) fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
     let mut trailers = HeaderMap::new();
     status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
 }
 
-/// Tells whether an answer of `size` is counted.
+/// Returns whether a response of `size` counts against the budget.
 pub(in crate::etcd_api) fn is_counted(size: u64) -> bool {
-    size > UNCOUNTED_ANSWER_BYTES as u64
+    size > UNCOUNTED_RESPONSE_BYTES as u64
 }
 
-/// An answer on its way out, in slices.
-pub(in crate::etcd_api) struct Leaving<B> {
+/// A response body that is metered and sent in chunks.
+pub(in crate::etcd_api) struct MeteredResponse<B> {
     body: B,
     method: &'static str,
     /// `None` for streams, whose messages are not counted here.
-    bytes: Option<CallBytes>,
-    /// The bytes that it counts since it was made.
-    counted: AnswerBytes,
+    bytes: Option<RequestBytes>,
+    /// The memory reserved when the response was built.
+    reserved: ResponseReservation,
     connection: Option<Connection>,
     rest: Bytes,
-    slice: usize,
+    chunk_bytes: usize,
     is_counted: bool,
     guard: Option<StallGuard>,
 }
 
-impl<B> Leaving<B> {
-    /// An answer to a call of `method` that has `bytes`, and whose `connection` is cut off if its
-    /// client takes nothing. The parts that it was made of are `counted`.
+impl<B> MeteredResponse<B> {
+    /// Wraps the response to a `method` request that is charged to `bytes`. `connection` is closed if the
+    /// client stops reading. `reserved` covers the data from which the response was built.
     pub(in crate::etcd_api) fn new(
         body: B,
         method: &'static str,
-        bytes: Option<CallBytes>,
-        counted: AnswerBytes,
+        bytes: Option<RequestBytes>,
+        reserved: ResponseReservation,
         connection: Option<Connection>,
     ) -> Self {
-        // From the start: a client may leave no room for the first byte.
-        let guard = connection.as_ref().filter(|_| counted.count() > 0).map(Connection::guard);
+        // Watch for a stall from the start, because the client's flow-control window may not admit even the
+        // first byte.
+        let guard = connection.as_ref().filter(|_| reserved.count() > 0).map(Connection::stall_guard);
         Self {
             body,
             method,
             bytes,
-            counted,
+            reserved,
             connection,
             rest: Bytes::new(),
-            slice: SLICE,
+            chunk_bytes: CHUNK_BYTES,
             is_counted: false,
             guard,
         }
     }
 
-    /// The same, where `bytes` count all of it already.
-    pub(in crate::etcd_api) fn counted(
+    /// Wraps a response that is already fully charged to `bytes`.
+    pub(in crate::etcd_api) fn precharged(
         body: B,
         method: &'static str,
-        bytes: CallBytes,
+        bytes: RequestBytes,
         connection: Option<Connection>,
     ) -> Self {
-        let guard = connection.as_ref().map(Connection::guard);
+        let guard = connection.as_ref().map(Connection::stall_guard);
         Self {
             guard,
             is_counted: true,
-            ..Self::new(body, method, Some(bytes), AnswerBytes::default(), connection)
+            ..Self::new(body, method, Some(bytes), ResponseReservation::default(), connection)
         }
     }
 
-    /// The same as one piece, for a caller that makes another answer of it.
-    pub(in crate::etcd_api) fn in_one_piece(self) -> Self {
-        Self { slice: usize::MAX, ..self }
+    /// Disables chunking, for a caller that re-encodes the response.
+    pub(in crate::etcd_api) fn unchunked(self) -> Self {
+        Self { chunk_bytes: usize::MAX, ..self }
     }
 
-    fn slice(&mut self) -> Frame<Bytes> {
-        Frame::data(self.rest.split_to(self.rest.len().min(self.slice)))
+    fn next_chunk(&mut self) -> Frame<Bytes> {
+        Frame::data(self.rest.split_to(self.rest.len().min(self.chunk_bytes)))
     }
 }
 
-impl<B> HttpBody for Leaving<B>
+impl<B> HttpBody for MeteredResponse<B>
 where
     B: HttpBody<Data = Bytes, Error = Status> + Unpin,
 {
@@ -124,18 +125,18 @@ where
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        // The client has taken what came before.
+        // Being polled means that the client has read the previous chunk.
         if let Some(guard) = &self.guard {
             guard.step();
         }
         if !self.rest.is_empty() {
-            return Poll::Ready(Some(Ok(self.slice())));
+            return Poll::Ready(Some(Ok(self.next_chunk())));
         }
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        let is_long =
+        let is_large =
             |frame: &Frame<Bytes>| frame.data_ref().is_some_and(|data| is_counted(data.len() as u64));
         let data = match frame {
-            Some(Ok(frame)) if is_long(&frame) && self.bytes.is_some() => {
+            Some(Ok(frame)) if is_large(&frame) && self.bytes.is_some() => {
                 frame.into_data().unwrap_or_default()
             }
             frame => return Poll::Ready(frame),
@@ -143,16 +144,16 @@ where
         if !self.is_counted
             && let Some(bytes) = &self.bytes
         {
-            if !bytes.grow(data.len().saturating_sub(self.counted.count())) {
-                return Poll::Ready(Some(trailers(&unanswered(self.method, bytes))));
+            if !bytes.grow(data.len().saturating_sub(self.reserved.count())) {
+                return Poll::Ready(Some(trailers(&over_budget_status(self.method, bytes))));
             }
             self.is_counted = true;
             if self.guard.is_none() {
-                self.guard = self.connection.as_ref().map(Connection::guard);
+                self.guard = self.connection.as_ref().map(Connection::stall_guard);
             }
         }
         self.rest = data;
-        Poll::Ready(Some(Ok(self.slice())))
+        Poll::Ready(Some(Ok(self.next_chunk())))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -170,54 +171,58 @@ where
     }
 }
 
-/// A stream whose messages are made into JSON. Each long one is in memory as a whole for that, and
-/// its client takes as long as it likes, so it counts until the next one is asked for.
-pub(in crate::etcd_api) struct Remade {
-    held: Held,
-    refusals: Refusals,
-    /// Bytes of the message under way that are still to come.
-    left: usize,
-    is_long: bool,
+/// Meters a stream whose messages are converted to JSON. That needs each large message in memory as a whole,
+/// for as long as the client takes to read it, so it is charged until the next one is polled.
+pub(in crate::etcd_api) struct JsonStreamMeter {
+    reservation: Reservation,
+    overload: OverloadReporter,
+    /// Remaining bytes of the current message.
+    remaining: usize,
+    is_large: bool,
 }
 
-impl Remade {
-    /// The stream `body`, which counts as `held`.
-    pub(in crate::etcd_api) fn new<B>(body: B, held: Held, refusals: Refusals) -> Metered<B, Self> {
-        Metered { body, meter: Self { held, refusals, left: 0, is_long: false } }
+impl JsonStreamMeter {
+    /// Meters the stream `body` against `reservation`.
+    pub(in crate::etcd_api) fn new<B>(
+        body: B,
+        reservation: Reservation,
+        overload: OverloadReporter,
+    ) -> Metered<B, Self> {
+        Metered { body, meter: Self { reservation, overload, remaining: 0, is_large: false } }
     }
 }
 
-impl Meter for Remade {
+impl Meter for JsonStreamMeter {
     type Error = Status;
 
-    fn asked(&mut self) {
-        if self.left == 0 && self.held.bytes() > 0 {
-            self.held.shrink_to(0);
+    fn on_poll(&mut self) {
+        if self.remaining == 0 && self.reservation.bytes() > 0 {
+            self.reservation.shrink_to(0);
         }
     }
 
-    /// Follows the messages through `data`, and counts the bytes of long ones.
+    /// Tracks message boundaries in `data`, and charges for the bytes of large messages.
     fn count(&mut self, mut data: &[u8]) -> Result<(), Status> {
-        let mut long = 0;
+        let mut large_bytes = 0;
         while !data.is_empty() {
-            if self.left == 0 {
-                // Our own services give each prefix in one piece.
-                let Some(Prefix { length, .. }) = Prefix::of(data) else { break };
-                self.left = PREFIX_BYTES + length;
-                self.is_long = is_counted(length as u64);
+            if self.remaining == 0 {
+                // Our services never split a length prefix across chunks.
+                let Some(Prefix { length, .. }) = Prefix::parse(data) else { break };
+                self.remaining = PREFIX_BYTES + length;
+                self.is_large = is_counted(length as u64);
             }
-            let (now, rest) = data.split_at(self.left.min(data.len()));
-            if self.is_long {
-                long += now.len();
+            let (now, rest) = data.split_at(self.remaining.min(data.len()));
+            if self.is_large {
+                large_bytes += now.len();
             }
-            self.left -= now.len();
+            self.remaining -= now.len();
             data = rest;
         }
-        if long == 0 || self.held.grow(long) {
+        if large_bytes == 0 || self.reservation.grow(large_bytes) {
             return Ok(());
         }
-        self.refusals.count(Bound::Memory, None);
-        Err(too_many(Bound::Memory))
+        self.overload.record(LimitKind::InflightBytes, None);
+        Err(too_many_requests(LimitKind::InflightBytes))
     }
 }
 
@@ -229,106 +234,121 @@ mod tests {
 
     use super::*;
     use crate::etcd_api::tests::{framed, parts};
-    use crate::memory_budget::InflightBytes;
+    use crate::memory_budget::MemoryBudget;
 
     #[tokio::test]
-    async fn a_long_answer_leaves_in_slices_and_counts_until_the_last_is_taken() {
-        let inflight = InflightBytes::new(1 << 20);
-        let answer =
-            || Body::new(Full::new(Bytes::from(vec![7; 3 * SLICE + 1])).map_err(|never| match never {}));
-        let mut leaving = Leaving::new(
-            answer(),
-            READS[0],
-            Some(CallBytes::of(&inflight, &Refusals::new(1))),
-            AnswerBytes::default(),
+    async fn large_response_is_chunked_and_charged_until_sent() {
+        let budget = MemoryBudget::new(1 << 20);
+        let body = || {
+            Body::new(Full::new(Bytes::from(vec![7; 3 * CHUNK_BYTES + 1])).map_err(|never| match never {}))
+        };
+        let mut response = MeteredResponse::new(
+            body(),
+            READ_METHODS[0],
+            Some(RequestBytes::new(&budget, &OverloadReporter::new(1))),
+            ResponseReservation::default(),
             None,
         );
         let mut sizes = Vec::new();
-        while let Some(frame) = leaving.frame().await {
+        while let Some(frame) = response.frame().await {
             sizes.push(frame.unwrap().into_data().unwrap().len());
-            // But for the first few kilobytes.
-            assert!(inflight.held() > 2 * SLICE);
+            // The first few kilobytes are not counted.
+            assert!(budget.reserved() > 2 * CHUNK_BYTES);
         }
-        assert_eq!(sizes, [SLICE, SLICE, SLICE, 1]);
-        drop(leaving);
-        assert_eq!(inflight.held(), 0);
+        assert_eq!(sizes, [CHUNK_BYTES, CHUNK_BYTES, CHUNK_BYTES, 1]);
+        drop(response);
+        assert_eq!(budget.reserved(), 0);
 
-        let mut short = Leaving::new(
-            parts(vec![vec![0; UNCOUNTED_ANSWER_BYTES]]),
-            READS[0],
-            Some(CallBytes::of(&inflight, &Refusals::new(1))),
-            AnswerBytes::default(),
+        let mut short = MeteredResponse::new(
+            parts(vec![vec![0; UNCOUNTED_RESPONSE_BYTES]]),
+            READ_METHODS[0],
+            Some(RequestBytes::new(&budget, &OverloadReporter::new(1))),
+            ResponseReservation::default(),
             None,
         );
         short.frame().await.unwrap().unwrap();
-        assert_eq!(inflight.held(), 0);
-        let mut stream = Leaving::new(answer(), "", None, AnswerBytes::default(), None);
-        assert_eq!(stream.frame().await.unwrap().unwrap().into_data().unwrap().len(), 3 * SLICE + 1);
+        assert_eq!(budget.reserved(), 0);
+        let mut stream = MeteredResponse::new(body(), "", None, ResponseReservation::default(), None);
+        assert_eq!(stream.frame().await.unwrap().unwrap().into_data().unwrap().len(), 3 * CHUNK_BYTES + 1);
     }
 
     #[tokio::test]
-    async fn what_an_answer_was_made_of_goes_on_counting_for_it_and_not_twice() {
-        let inflight = InflightBytes::new(4 * SLICE);
-        let counted = inflight.hold_answer(3 * SLICE).unwrap();
-        let bytes = Some(CallBytes::of(&inflight, &Refusals::new(1)));
-        let body = parts(vec![vec![0; 3 * SLICE + 100]]);
-        let mut leaving = Leaving::new(body, READS[0], bytes, counted, None);
-        assert_eq!(inflight.held(), 3 * SLICE);
+    async fn reserved_response_is_not_charged_twice() {
+        let budget = MemoryBudget::new(4 * CHUNK_BYTES);
+        let reserved = budget.reserve_response(3 * CHUNK_BYTES).unwrap();
+        let bytes = Some(RequestBytes::new(&budget, &OverloadReporter::new(1)));
+        let body = parts(vec![vec![0; 3 * CHUNK_BYTES + 100]]);
+        let mut response = MeteredResponse::new(body, READ_METHODS[0], bytes, reserved, None);
+        assert_eq!(budget.reserved(), 3 * CHUNK_BYTES);
         let mut left = 0;
-        while let Some(frame) = leaving.frame().await {
+        while let Some(frame) = response.frame().await {
             left += frame.unwrap().into_data().unwrap().len();
-            assert!((3 * SLICE..4 * SLICE).contains(&inflight.held()));
+            assert!((3 * CHUNK_BYTES..4 * CHUNK_BYTES).contains(&budget.reserved()));
         }
-        assert_eq!(left, 3 * SLICE + 100);
-        drop(leaving);
-        assert_eq!(inflight.held(), 0);
+        assert_eq!(left, 3 * CHUNK_BYTES + 100);
+        drop(response);
+        assert_eq!(budget.reserved(), 0);
     }
 
     #[tokio::test]
-    async fn a_long_message_that_becomes_json_counts_until_the_next_is_asked_for() {
-        let inflight = InflightBytes::new(4 * SLICE);
-        let (long, short) = (framed(&vec![7; 2 * SLICE]), framed(b"short"));
-        let sent = vec![long[..SLICE].to_vec(), [&long[SLICE..], &short].concat(), short, long];
+    async fn json_stream_message_is_charged_until_next_poll() {
+        let budget = MemoryBudget::new(4 * CHUNK_BYTES);
+        let (long, short) = (framed(&vec![7; 2 * CHUNK_BYTES]), framed(b"short"));
+        let sent = vec![long[..CHUNK_BYTES].to_vec(), [&long[CHUNK_BYTES..], &short].concat(), short, long];
         let sizes: Vec<_> = sent.iter().map(Vec::len).collect();
-        let mut remade = Remade::new(parts(sent), inflight.hold(), Refusals::new(1));
+        let mut stream = JsonStreamMeter::new(parts(sent), budget.reserve(), OverloadReporter::new(1));
         let mut held = Vec::new();
-        while let Some(frame) = remade.frame().await {
-            held.push((frame.unwrap().into_data().unwrap().len(), inflight.held()));
+        while let Some(frame) = stream.frame().await {
+            held.push((frame.unwrap().into_data().unwrap().len(), budget.reserved()));
         }
-        let whole = 2 * SLICE + PREFIX_BYTES;
-        assert_eq!(held, [(sizes[0], SLICE), (sizes[1], whole), (sizes[2], 0), (sizes[3], whole)]);
-        assert_eq!(inflight.held(), 0);
+        let whole = 2 * CHUNK_BYTES + PREFIX_BYTES;
+        assert_eq!(held, [(sizes[0], CHUNK_BYTES), (sizes[1], whole), (sizes[2], 0), (sizes[3], whole)]);
+        assert_eq!(budget.reserved(), 0);
 
-        let mut remade =
-            Remade::new(parts(vec![framed(&vec![7; 4 * SLICE])]), inflight.hold(), Refusals::new(1));
-        assert_eq!(remade.frame().await.unwrap().unwrap_err().code(), Code::ResourceExhausted);
-        assert_eq!(inflight.held(), 0);
+        let mut stream = JsonStreamMeter::new(
+            parts(vec![framed(&vec![7; 4 * CHUNK_BYTES])]),
+            budget.reserve(),
+            OverloadReporter::new(1),
+        );
+        assert_eq!(stream.frame().await.unwrap().unwrap_err().code(), Code::ResourceExhausted);
+        assert_eq!(budget.reserved(), 0);
     }
 
     #[tokio::test]
-    async fn a_client_is_watched_from_the_start_if_what_it_asked_for_counts() {
-        let inflight = InflightBytes::new(4 * SLICE);
-        for (size, is_watched) in [(2 * SLICE, true), (1, false)] {
-            let counted = inflight.hold_answer(size).unwrap();
-            // Also if it is a stream, of messages that are not counted.
-            let leaving =
-                Leaving::new(parts(vec![vec![0; 9]]), "", None, counted, Some(Connection::default()));
-            assert_eq!(leaving.guard.is_some(), is_watched, "{size}");
+    async fn stall_guard_starts_immediately_for_charged_response() {
+        let budget = MemoryBudget::new(4 * CHUNK_BYTES);
+        for (size, is_guarded) in [(2 * CHUNK_BYTES, true), (1, false)] {
+            let reserved = budget.reserve_response(size).unwrap();
+            // This also applies to a stream, whose messages are not charged.
+            let response = MeteredResponse::new(
+                parts(vec![vec![0; 9]]),
+                "",
+                None,
+                reserved,
+                Some(Connection::default()),
+            );
+            assert_eq!(response.guard.is_some(), is_guarded, "{size}");
         }
     }
 
     #[tokio::test]
-    async fn an_answer_that_does_not_fit_is_a_refusal_of_a_read_and_a_loss_after_a_write() {
-        let inflight = InflightBytes::new(SLICE);
-        for (method, code) in [(READS[0], Code::ResourceExhausted), ("/etcdserverpb.KV/Put", Code::DataLoss)]
+    async fn oversized_response_rejects_read_but_is_data_loss_for_write() {
+        let budget = MemoryBudget::new(CHUNK_BYTES);
+        for (method, code) in
+            [(READ_METHODS[0], Code::ResourceExhausted), ("/etcdserverpb.KV/Put", Code::DataLoss)]
         {
-            let bytes = Some(CallBytes::of(&inflight, &Refusals::new(1)));
-            let mut leaving =
-                Leaving::new(parts(vec![vec![0; 2 * SLICE]]), method, bytes, AnswerBytes::default(), None);
-            let frame = leaving.frame().await.unwrap().unwrap();
+            let bytes = Some(RequestBytes::new(&budget, &OverloadReporter::new(1)));
+            let mut response = MeteredResponse::new(
+                parts(vec![vec![0; 2 * CHUNK_BYTES]]),
+                method,
+                bytes,
+                ResponseReservation::default(),
+                None,
+            );
+            let frame = response.frame().await.unwrap().unwrap();
             let status = Status::from_header_map(frame.trailers_ref().unwrap()).unwrap();
             assert_eq!(status.code(), code, "{method}");
-            assert_eq!(inflight.held(), 0);
+            assert_eq!(budget.reserved(), 0);
         }
     }
 }

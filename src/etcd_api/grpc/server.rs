@@ -1,4 +1,4 @@
-//! The server for clients of etcd: HTTP/2 and HTTP/1.1, gRPC and JSON, on one port.
+//! The server for etcd clients: gRPC and JSON, over HTTP/2 and HTTP/1.1, on one port.
 
 use std::future::{pending, poll_fn};
 use std::io;
@@ -18,7 +18,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use kvorum_tls::{Acceptor, PortInfo};
-use kvorum_write_coalescing::Gathering;
+use kvorum_write_coalescing::CoalescingStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -26,82 +26,80 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::either::Either;
 
 use super::connection::{Connection, MAX_STREAMS};
-use super::h2_authority_fix::Lenient;
-use super::listener::{Arrival, Door, OpenDoor, Socket};
-use super::metrics::Traffic;
-use super::preauth::Streams;
-use super::request_body::ReadOn;
-use super::request_context::Envelope;
+use super::h2_authority_fix::AuthorityRewriter;
+use super::listener::{Accepted, AsyncListener, Listener, Socket};
+use super::metrics::GrpcMetrics;
+use super::preauth::StreamExecutor;
+use super::request_body::DrainOnDrop;
+use super::request_context::RequestContext;
 use crate::admission::client_info::Client;
-use crate::admission::connections::{Connections, Link};
-use crate::admission::slow_client::STALL;
+use crate::admission::connections::{ConnectionState, Connections};
+use crate::admission::slow_client::STALL_TIMEOUT;
 use crate::admission::sockets;
 use crate::etcd_api::websocket::Upgrade;
 use crate::etcd_api::{EtcdApi, UnknownPath};
-use crate::fd_limit::Shares;
+use crate::fd_limit::FdBudget;
 
-/// The bytes that open every HTTP/2 connection.
+/// Length of the HTTP/2 connection preface.
 const PREFACE_BYTES: usize = 24;
 
-/// How long the head of a request over HTTP/1.1 may take, waiting for it included. Longer than
-/// the minute that proxies and client pools usually wait, so that they close first.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
+/// Timeout for reading HTTP/1.1 request headers, including idle time before them. It exceeds the minute for
+/// which proxies and client pools usually keep idle connections, so that they close first.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
 
-/// The bytes that a client may send ahead on a stream. Clients that renew leases or watch need no more
-/// than a few small messages at a time, and a large request takes many ways there and back if it is far
-/// less.
+/// Flow-control window of each stream. Lease renewals and watches need only a few small messages at a time,
+/// but a much smaller window would cost a large request many round trips.
 const STREAM_WINDOW: u32 = 128 << 10;
 
-/// The bytes that a client may send ahead on all streams together.
+/// Flow-control window of the whole connection.
 ///
-/// It also says how many small frames may wait, for which the library allows half of it at 256
-/// bytes each, and ends the connection of a client that sends more: a message of a stream is such
-/// a frame, and so is the request of each call whose end comes in a frame of its own. There is
-/// room for one on each of [`MAX_STREAMS`] streams, or for a window of one stream that is full of
-/// the shortest messages, of seven bytes. The window must not adapt to the client's speed, for
-/// then it begins with room for some hundred.
+/// It also limits the number of queued small frames: the library allows half the window, at 256 bytes each,
+/// and closes the connection of a client that sends more. Every streamed message is such a frame, and so is
+/// every request whose end-of-stream comes in a separate frame. This value allows one on each of
+/// [`MAX_STREAMS`] streams, or one stream window full of minimal seven-byte messages. The window must not be
+/// adaptive, because it would then start with space for only a few hundred.
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// The longest head of a request over HTTP/1.1; tokens may have some thousand bytes.
-const MAX_HEAD_BYTES: usize = 32 << 10;
+/// Maximum size of HTTP/1.1 request headers. Tokens can be several kilobytes.
+const MAX_HEADER_BYTES: usize = 32 << 10;
 
-/// The longest head of a call over gRPC. Proxies and tracing add to the metadata of programs that
-/// know no bound; long heads count among the bytes in flight.
+/// Maximum size of gRPC request metadata. Proxies and tracing add to it, and clients assume no limit. Large
+/// headers count against the memory budget.
 const MAX_METADATA_BYTES: u32 = 128 << 10;
 
-/// The bytes of an answer that are made ahead of a client that does not read, for each stream.
+/// Send buffer per stream: how much of a response is produced ahead of a client that is not reading.
 const MAX_UNSENT_BYTES: usize = 128 << 10;
 
-/// The calls that a proven connection may begin before others have their turn; a stranger's begins one. So
-/// calls that have made room are gone before many more come.
-const HEADS_AT_A_TIME: usize = 64;
+/// Number of requests that an authenticated connection may start before yielding. An unauthenticated one
+/// starts only one, so that evicted requests are gone before many more arrive.
+const MAX_REQUESTS_PER_POLL: usize = 64;
 
-/// How long nothing is accepted after the system had no descriptor left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Backoff after `accept` fails, such as when file descriptors are exhausted.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How connections are served.
+/// Connection settings of the server.
 #[derive(Debug, Clone)]
 pub struct ServerOptions {
-    /// The places for connections; those that find none are closed at once.
+    /// The connection limiter. Connections that it rejects are closed immediately.
     pub connections: Arc<Connections>,
-    /// Meets those who connect, with TLS or without.
+    /// Performs the handshake, with or without TLS.
     pub acceptor: Arc<Acceptor>,
-    /// Whether it answers probes alone, which need no rights.
+    /// Whether to serve only probes, which need no permissions.
     pub only_probes: bool,
-    /// How long a connection may take to show what it speaks.
+    /// How long a new connection may take to reveal its protocol.
     pub handshake_timeout: Duration,
-    /// How long an HTTP/2 connection may be silent before it is asked for a sign of life.
+    /// Idle time after which an HTTP/2 connection is pinged.
     pub keep_alive_interval: Duration,
-    /// How long the sign of life may take.
+    /// How long to wait for the ping to be acknowledged.
     pub keep_alive_timeout: Duration,
-    /// How long calls in flight may take to end when the server stops.
+    /// How long requests in flight may take to finish on shutdown.
     pub shutdown_timeout: Duration,
 }
 
 impl Default for ServerOptions {
     fn default() -> Self {
         Self {
-            connections: Connections::new(Shares::now()),
+            connections: Connections::new(FdBudget::current()),
             acceptor: Arc::default(),
             only_probes: false,
             handshake_timeout: Duration::from_secs(10),
@@ -116,137 +114,141 @@ impl Default for ServerOptions {
 enum Phase {
     Serving,
     Draining,
-    Cut,
+    Closed,
 }
 
-/// A running server. Dropping it stops it at once; [`Self::stop`] can wait.
+/// A running server. Dropping it stops it immediately; [`Self::stop`] can shut it down gracefully.
 #[derive(Debug)]
 pub struct GrpcServer {
     addr: Option<SocketAddr>,
     phase: watch::Sender<Phase>,
-    /// `None` once it has ended.
-    accepting: Option<JoinHandle<()>>,
+    /// `None` once the task has exited.
+    accept_task: Option<JoinHandle<()>>,
 }
 
 impl GrpcServer {
-    /// Serves `api` at `door` with the threads of `runtime`.
+    /// Serves `api` on `listener`, using `runtime`.
     ///
     /// # Errors
-    /// If the listener can't be used.
+    /// [`io::Error`] if the listener cannot be queried or registered with the runtime.
     pub fn start(
-        door: impl Into<Door>,
+        listener: impl Into<Listener>,
         api: EtcdApi,
         options: ServerOptions,
         runtime: &Handle,
     ) -> io::Result<Self> {
-        let door = door.into();
-        let addr = door.addr()?;
-        let door = {
+        let listener = listener.into();
+        let addr = listener.addr()?;
+        let listener = {
             let _entered = runtime.enter();
-            door.open()?
+            listener.into_async()?
         };
         let phase = watch::Sender::new(Phase::Serving);
-        let accepting = runtime.spawn(serve(door, api, options, phase.subscribe()));
-        Ok(Self { addr, phase, accepting: Some(accepting) })
+        let accept_task = runtime.spawn(serve(listener, api, options, phase.subscribe()));
+        Ok(Self { addr, phase, accept_task: Some(accept_task) })
     }
 
-    /// The bound address, with the port that was chosen if port 0 was asked for; `None` for a socket of this
-    /// machine.
+    /// Returns the bound address, with the actual port if port 0 was requested, or `None` for a Unix socket.
     pub fn addr(&self) -> Option<SocketAddr> {
         self.addr
     }
 
-    /// Waits until the server has ended by itself, which it does only if it fails.
+    /// Waits until the server exits on its own, which happens only on failure.
     ///
     /// # Cancel safety
-    /// May be dropped and called again until it has answered.
-    pub async fn ended(&mut self) -> io::Result<()> {
-        let Some(accepting) = &mut self.accepting else { return Ok(()) };
-        let ended = accepting.await;
-        self.accepting = None;
-        ended.map_err(io::Error::other)
+    /// Cancel safe: it may be dropped and called again until it completes.
+    pub async fn exited(&mut self) -> io::Result<()> {
+        let Some(accept_task) = &mut self.accept_task else { return Ok(()) };
+        let result = accept_task.await;
+        self.accept_task = None;
+        result.map_err(io::Error::other)
     }
 
-    /// Stops accepting and ends the connections.
+    /// Stops accepting and closes all connections.
     ///
-    /// If `graceful`, streams are ended with a status that sends clients elsewhere, and simple
-    /// calls have [`ServerOptions::shutdown_timeout`]. The rest is cut.
+    /// If `graceful`, streams end with a status that makes clients fail over, and unary requests get
+    /// [`ServerOptions::shutdown_timeout`] to finish. Remaining connections are then closed.
     ///
     /// # Errors
-    /// If the server had failed before, unless [`Self::ended`] has told so.
+    /// [`io::Error`] if the server had already failed, unless [`Self::exited`] has reported it.
     pub async fn stop(mut self, graceful: bool) -> io::Result<()> {
-        self.phase.send_replace(if graceful { Phase::Draining } else { Phase::Cut });
-        self.ended().await
+        self.phase.send_replace(if graceful { Phase::Draining } else { Phase::Closed });
+        self.exited().await
     }
 }
 
 impl Drop for GrpcServer {
     fn drop(&mut self) {
-        // The connections are tasks of this one, and go with it.
-        if let Some(accepting) = &self.accepting {
-            accepting.abort();
+        // The connection tasks are owned by this task and are aborted with it.
+        if let Some(accept_task) = &self.accept_task {
+            accept_task.abort();
         }
     }
 }
 
-/// Accepts until told to stop, then ends what was accepted.
-async fn serve(door: OpenDoor, api: EtcdApi, options: ServerOptions, mut phase: watch::Receiver<Phase>) {
+/// Accepts connections until shutdown, then closes them.
+async fn serve(
+    listener: AsyncListener,
+    api: EtcdApi,
+    options: ServerOptions,
+    mut phase: watch::Receiver<Phase>,
+) {
     let (port, options) = (sockets::port(&options.acceptor, true), Arc::new(options));
     let mut connections = JoinSet::new();
     while *phase.borrow_and_update() == Phase::Serving {
         tokio::select! {
-            // The sender is dropped only after this task was aborted.
+            // The sender is dropped only after this task has been aborted.
             _ = phase.changed() => {}
             Some(_) = connections.join_next() => {}
-            accepted = door.accept() => match accepted {
-                Ok((arrival, address)) => {
-                    let place = options.connections.admit(address, port).await;
-                    let Some(place) = place else { continue };
+            accepted = listener.accept() => match accepted {
+                Ok((stream, address)) => {
+                    let permit = options.connections.admit(address, port).await;
+                    let Some(permit) = permit else { continue };
                     let (api, options, phase) = (api.clone(), Arc::clone(&options), phase.clone());
                     connections.spawn(async move {
                         let served = pin!(async {
-                            if let Some(met) = meet(arrival, &place, &options.acceptor, phase.clone()).await {
-                                connection(met, &place, api, &options, phase).await;
+                            if let Some(established) = handshake(stream, &permit, &options.acceptor, phase.clone()).await {
+                                serve_connection(established, &permit, api, &options, phase).await;
                             }
                         });
-                        place.until_cut(served).await;
+                        permit.until_closed(served).await;
                     });
                 }
-                Err(error) if is_of_one_connection(&error) => {}
+                Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "can't accept connections for a moment");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tracing::warn!(%error, "failed to accept a connection; backing off");
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             },
         }
     }
-    drop(door);
+    drop(listener);
     if *phase.borrow() == Phase::Draining {
         api.close();
         let drained = async { while connections.join_next().await.is_some() {} };
         if tokio::time::timeout(options.shutdown_timeout, drained).await.is_err() {
-            tracing::info!(remaining = connections.len(), "cutting connections that did not end in time");
+            tracing::info!(remaining = connections.len(), "closing connections after the shutdown timeout");
         }
     }
     connections.shutdown().await;
 }
 
-fn builder(options: &ServerOptions, streams: Streams) -> Builder<Streams> {
+fn builder(options: &ServerOptions, streams: StreamExecutor) -> Builder<StreamExecutor> {
     let mut builder = Builder::new(streams);
     builder
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
-        .max_buf_size(2 * MAX_HEAD_BYTES);
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(2 * MAX_HEADER_BYTES);
     builder
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(options.keep_alive_interval)
         .keep_alive_timeout(options.keep_alive_timeout)
         .max_concurrent_streams(MAX_STREAMS)
-        // Clients that give up may do so for all that they have asked for.
+        // A client may cancel all of its requests at once.
         .max_pending_accept_reset_streams(MAX_STREAMS as usize)
-        // Frames that come late for calls that were refused count here, for as long as a connection lasts.
+        // Late frames for rejected requests count against this limit for the lifetime of the connection.
         .max_local_error_reset_streams(4 * MAX_STREAMS as usize)
         .max_header_list_size(MAX_METADATA_BYTES)
         .max_send_buf_size(MAX_UNSENT_BYTES)
@@ -255,203 +257,226 @@ fn builder(options: &ServerOptions, streams: Streams) -> Builder<Streams> {
     builder
 }
 
-/// Tells whether accepting failed because of the connection, and not for want of anything here.
-fn is_of_one_connection(error: &io::Error) -> bool {
+/// Returns whether `accept` failed because of that one connection rather than a lack of resources.
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::Interrupted
     )
 }
 
-/// Shakes hands with a client, if TLS is spoken; `None` if nothing comes of it before the server stops, or
-/// there is no place for it.
-async fn meet(
-    arrival: Arrival,
-    link: &Arc<Link>,
+/// Performs the TLS handshake, if any. Returns `None` if it fails, the server stops first, or no client slot
+/// is available.
+async fn handshake(
+    stream: Accepted,
+    conn_state: &Arc<ConnectionState>,
     acceptor: &Acceptor,
     mut phase: watch::Receiver<Phase>,
 ) -> Option<(Socket, Client)> {
-    let (stream, client, is_proven) = match arrival {
+    let (stream, client, has_certificate) = match stream {
         Either::Right(stream) => (Either::Right(stream), Client::default(), false),
         Either::Left(stream) => tokio::select! {
             biased;
-            met = sockets::meet(stream, acceptor) => {
-                let (accepted, client) = met?;
-                (Either::Left(accepted.stream), client, accepted.is_proven)
+            established = sockets::handshake(stream, acceptor) => {
+                let (accepted, client) = established?;
+                (Either::Left(accepted.stream), client, accepted.is_authenticated)
             }
-            // Nobody waits for handshakes then; nor is the sender dropped before this task was aborted.
+            // Shutdown does not wait for handshakes. The sender is dropped only after this task has been
+            // aborted.
             _ = phase.wait_for(|phase| *phase != Phase::Serving) => return None,
         },
     };
-    if !link.settle(is_proven, true).await {
-        link.refuse();
+    if !conn_state.finish_handshake(has_certificate, true).await {
+        conn_state.record_rejection();
         return None;
     }
     Some((stream, client))
 }
 
-/// Tells the caller of an unknown path which port it has reached: it may be a node, or a client of the HTTP API.
-fn name_port<B>(mut response: hyper::Response<B>, port_info: Option<PortInfo>) -> hyper::Response<B> {
+/// Adds to the response for an unknown path which port was reached. The caller may be a peer or an HTTP API
+/// client.
+fn add_port_info<B>(mut response: hyper::Response<B>, port_info: Option<PortInfo>) -> hyper::Response<B> {
     if let Some(info) = port_info.filter(|_| response.extensions().get::<UnknownPath>().is_some()) {
-        let info = HeaderValue::try_from(info.to_string()).expect("words and numbers are ASCII");
+        let info = HeaderValue::try_from(info.to_string()).expect("port info is ASCII");
         response.headers_mut().insert(PortInfo::HEADER, info);
     }
     response
 }
 
-async fn connection(
+async fn serve_connection(
     (stream, client): (Socket, Client),
-    link: &Arc<Link>,
+    conn_state: &Arc<ConnectionState>,
     api: EtcdApi,
     options: &ServerOptions,
     mut phase: watch::Receiver<Phase>,
 ) {
     let remote = client.addr;
-    let (shared, streams) = (Connection::default(), Streams::new(link));
-    let (received, heads) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let counts = Arc::new(Counts { received, heads });
-    let (traffic, lenient) = (Arc::clone(api.traffic()), Lenient::default());
-    let stream = Counted { stream, lenient, link: Arc::clone(link), counts: Arc::clone(&counts), traffic };
-    let (upgrade, own, port_info) = (Upgrade::default(), api.clone(), options.acceptor.port_info());
+    let (shared, streams) = (Connection::default(), StreamExecutor::new(conn_state));
+    let (received, headers_budget) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let counts = Arc::new(Counts { received, headers_budget });
+    let (metrics, rewriter) = (Arc::clone(api.metrics()), AuthorityRewriter::default());
+    let stream = CountingSocket {
+        stream,
+        rewriter,
+        conn_state: Arc::clone(conn_state),
+        counts: Arc::clone(&counts),
+        metrics,
+    };
+    let (upgrade, session_api, port_info) = (Upgrade::default(), api.clone(), options.acceptor.port_info());
     let service = service_fn(|mut request: hyper::Request<Incoming>| {
-        // No preface is needed any more.
+        // A request has arrived, so the preface check is satisfied.
         counts.received.fetch_max(PREFACE_BYTES, Ordering::Relaxed);
-        let (headers, is_alone) = (request.headers(), request.version() != Version::HTTP_2);
+        let (headers, is_exclusive) = (request.headers(), request.version() != Version::HTTP_2);
         let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
-        let standing =
-            link.receive(&client, |name| headers.get(name).map(HeaderValue::as_bytes), sizes, is_alone);
-        let envelope = Envelope::new(client.clone(), Some(shared.clone()), standing.clone());
-        let (pass, mut open) = (envelope.pass().cloned(), link.open());
-        request.extensions_mut().insert(envelope);
-        let mut answer = if standing.is_none() {
-            link.refuse();
-            link.cut();
+        let auth_state = conn_state.receive(
+            &client,
+            |name| headers.get(name).map(HeaderValue::as_bytes),
+            sizes,
+            is_exclusive,
+        );
+        let request_context = RequestContext::new(client.clone(), Some(shared.clone()), auth_state.clone());
+        let (preauth_permit, mut open) = (request_context.preauth_permit().cloned(), conn_state.open());
+        request.extensions_mut().insert(request_context);
+        let mut future = if auth_state.is_none() {
+            conn_state.record_rejection();
+            conn_state.close();
             Box::pin(pending())
         } else if options.only_probes {
             api.probe(&request)
-        } else if let Some(response) = upgrade.answer(&mut request, &api.origins) {
+        } else if let Some(response) = upgrade.handshake(&mut request, &api.origins) {
             Box::pin(std::future::ready(Ok(response)))
-        } else if is_alone {
-            api.answer(request)
+        } else if is_exclusive {
+            api.handle(request)
         } else {
-            api.answer(request.map(|body| ReadOn::new(body, pass.clone().map(|pass| (pass, open.take())))))
+            api.handle(request.map(|body| {
+                DrainOnDrop::new(
+                    body,
+                    preauth_permit.clone().map(|preauth_permit| (preauth_permit, open.take())),
+                )
+            }))
         };
-        if let Some(pass) = pass.filter(|_| !is_alone) {
-            answer = streams.watch(&pass, answer);
+        if let Some(preauth_permit) = preauth_permit.filter(|_| !is_exclusive) {
+            future = streams.track(&preauth_permit, future);
         }
-        // The call lasts until its answer has left.
-        let keeping = move |status| {
-            let _kept = (&standing, &open);
+        // The request's guards must live until its response has been sent.
+        let hold_guards = move |status| {
+            let _guards = (&auth_state, &open);
             status
         };
-        answer.map_ok(move |response| name_port(response, port_info).map(|body| body.map_err(keeping)))
+        future
+            .map_ok(move |response| add_port_info(response, port_info).map(|body| body.map_err(hold_guards)))
     });
     let builder = builder(options, streams.clone());
     let mut serving =
-        pin!(builder.serve_connection_with_upgrades(TokioIo::new(Gathering::new(stream)), service));
-    let mut silence = pin!(tokio::time::sleep(options.handshake_timeout));
-    let mut stuck = pin!(shared.is_stuck(STALL));
-    let mut watching_silence = true;
+        pin!(builder.serve_connection_with_upgrades(TokioIo::new(CoalescingStream::new(stream)), service));
+    let mut handshake_timer = pin!(tokio::time::sleep(options.handshake_timeout));
+    let mut stalled = pin!(shared.stalled(STALL_TIMEOUT));
+    let mut awaiting_preface = true;
     loop {
-        let in_turns = poll_fn(|context| {
-            counts.heads.store(if link.is_proven() { HEADS_AT_A_TIME } else { 1 }, Ordering::Relaxed);
+        let poll_with_budget = poll_fn(|context| {
+            counts.headers_budget.store(
+                if conn_state.is_authenticated() { MAX_REQUESTS_PER_POLL } else { 1 },
+                Ordering::Relaxed,
+            );
             serving.as_mut().poll(context)
         });
         tokio::select! {
-            ended = in_turns => {
-                if let Err(error) = ended {
-                    tracing::debug!(?remote, error, "a connection broke off");
+            result = poll_with_budget => {
+                if let Err(error) = result {
+                    tracing::debug!(?remote, error, "connection failed");
                     return;
                 }
                 break;
             }
-            () = silence.as_mut(), if watching_silence => {
+            () = handshake_timer.as_mut(), if awaiting_preface => {
                 if counts.received.load(Ordering::Relaxed) < PREFACE_BYTES {
-                    tracing::debug!(?remote, "closed a connection that asked for nothing");
+                    tracing::debug!(?remote, "closed connection: no request within the handshake timeout");
                     return;
                 }
-                watching_silence = false;
+                awaiting_preface = false;
             }
-            () = stuck.as_mut() => {
-                tracing::debug!(?remote, "closed a connection whose client takes no answers");
+            () = stalled.as_mut() => {
+                tracing::debug!(?remote, "closed connection: client is not reading responses");
                 return;
             }
-            () = shared.is_cut() => {
-                tracing::debug!(?remote, "closed a connection whose client did not take its answer");
+            () = shared.closed() => {
+                tracing::debug!(?remote, "closed connection: client stalled while reading a response");
                 return;
             }
             changed = phase.changed() => {
-                if changed.is_err() || *phase.borrow() == Phase::Cut {
+                if changed.is_err() || *phase.borrow() == Phase::Closed {
                     return;
                 }
                 serving.as_mut().graceful_shutdown();
             }
         }
     }
-    let Some(session) = upgrade.session(own) else { return };
+    let Some(session) = upgrade.session(session_api) else { return };
     tokio::select! {
         () = session => {}
-        // The sender is dropped only after this task was aborted.
-        _ = phase.wait_for(|phase| *phase == Phase::Cut) => {}
-        () = shared.is_cut() => {}
+        // The sender is dropped only after this task has been aborted.
+        _ = phase.wait_for(|phase| *phase == Phase::Closed) => {}
+        () = shared.closed() => {}
     }
 }
 
-/// The counts that a connection shares with its socket.
+/// Counters shared between a connection and its socket.
 struct Counts {
-    /// The bytes that have come, up to those of the preface.
+    /// Bytes received, counted only until the preface is complete.
     received: AtomicUsize,
-    /// The heads of calls that may still be read in this turn.
-    heads: AtomicUsize,
+    /// Number of `HEADERS` frames that may still be read in this poll.
+    headers_budget: AtomicUsize,
 }
 
-/// A socket that counts what it carries.
-struct Counted {
+/// A socket that counts the bytes it transfers.
+struct CountingSocket {
     stream: Socket,
-    lenient: Lenient,
-    link: Arc<Link>,
+    rewriter: AuthorityRewriter,
+    conn_state: Arc<ConnectionState>,
     counts: Arc<Counts>,
-    traffic: Arc<Traffic>,
+    metrics: Arc<GrpcMetrics>,
 }
 
-impl Counted {
+impl CountingSocket {
     fn count_sent(&self, written: &Poll<io::Result<usize>>, context: &Context<'_>) {
         if let Poll::Ready(Ok(bytes)) = written {
-            self.traffic.sent.add(*bytes);
+            self.metrics.sent.add(*bytes);
         }
         self.set_blocked(written.is_pending(), context);
     }
 
     fn set_blocked(&self, is_blocked: bool, context: &Context<'_>) {
-        if self.link.is_blocked() && !is_blocked {
-            // It may be read again.
+        if self.conn_state.is_blocked() && !is_blocked {
+            // Reading may resume.
             context.waker().wake_by_ref();
         }
-        self.link.set_blocked(is_blocked);
+        self.conn_state.set_blocked(is_blocked);
     }
 }
 
-impl AsyncRead for Counted {
+impl AsyncRead for CountingSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, lenient, link, counts, traffic } = &mut *self;
-        // Answers would pile up for a stranger who goes on asking and takes none.
-        if link.is_blocked() && !link.is_proven() {
+        let Self { stream, rewriter, conn_state, counts, metrics } = &mut *self;
+        // Backpressure: responses would pile up for an unauthenticated client that keeps sending requests
+        // without reading.
+        if conn_state.is_blocked() && !conn_state.is_authenticated() {
             return Poll::Pending;
         }
-        let (before, mut heads) = (buffer.filled().len(), counts.heads.load(Ordering::Relaxed));
-        let read = lenient.poll_read(stream, context, buffer, &mut heads);
-        counts.heads.store(heads, Ordering::Relaxed);
+        let (before, mut headers_budget) =
+            (buffer.filled().len(), counts.headers_budget.load(Ordering::Relaxed));
+        let read = rewriter.poll_read(stream, context, buffer, &mut headers_budget);
+        counts.headers_budget.store(headers_budget, Ordering::Relaxed);
         let bytes = buffer.filled().len() - before;
-        traffic.received.add(bytes);
-        if !link.is_proven() {
-            let weight = lenient.take_weight();
-            link.note_read(weight.unwrap_or(bytes), weight.is_none());
+        metrics.received.add(bytes);
+        if !conn_state.is_authenticated() {
+            let memory = rewriter.take_memory_estimate();
+            conn_state.record_read(memory.unwrap_or(bytes), memory.is_none());
         }
-        // Once the preface is there, nobody asks any more.
+        // The count is not needed once the preface has arrived.
         if counts.received.load(Ordering::Relaxed) < PREFACE_BYTES {
             counts.received.fetch_add(bytes, Ordering::Relaxed);
         }
@@ -459,7 +484,7 @@ impl AsyncRead for Counted {
     }
 }
 
-impl AsyncWrite for Counted {
+impl AsyncWrite for CountingSocket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -472,7 +497,7 @@ impl AsyncWrite for Counted {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(context);
-        // TLS takes some bytes before the system does.
+        // TLS buffers some bytes before the kernel accepts them.
         self.set_blocked(flushed.is_pending(), context);
         flushed
     }

@@ -1,8 +1,8 @@
-//! The cluster service: members as etcd shows them, and changes of them.
+//! The Cluster service: lists and changes members in etcd's terms.
 //!
-//! A member is told by its card, or else by one address for peers and one for clients, both as URLs. One
-//! that is added runs already, or is awaited: its card says so until the leader finds it. Changes need the
-//! cluster's secret, if there is one, as they do everywhere else.
+//! A member is described by its attributes, or otherwise by one peer URL and one client URL. An added member
+//! is either already running or unstarted; its attributes mark it as unstarted until the leader reaches it.
+//! As everywhere else, changes require the cluster secret if there is one.
 
 use std::time::Duration;
 
@@ -14,35 +14,35 @@ use tonic::{Request, Response, Status};
 use super::Context;
 use super::context::{Reply, Services};
 use crate::NodeId;
-use crate::command::MemberCard;
+use crate::command::MemberAttributes;
 use crate::error::Error;
 use crate::grpc_status;
 use crate::service::{Caller, ClusterMember, Consistency};
 
-/// How long the list after a change waits for the leader.
-const LIST_PATIENCE: Duration = Duration::from_secs(2);
+/// How long the member listing after a change waits for the leader.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The header of all answers here: etcd's have no revision.
+/// Returns the response header for this service. As in etcd, it has no revision.
 fn header(context: &Context) -> pb::ResponseHeader {
     context.header(0)
 }
 
-/// Has the cluster await the member of `request`, which does not run yet.
-async fn await_member(
+/// Registers the member in `request`, which is not running yet.
+async fn add_unstarted_member(
     context: &Context,
     caller: &Caller,
     request: &pb::MemberAddRequest,
     addr: String,
 ) -> Reply<pb::MemberAddResponse> {
     let (is_learner, url) = (request.is_learner, request.peer_ur_ls.first().map_or("", |url| url.trim()));
-    let (id, card) = caller.await_member(url, !is_learner).await.map_err(|error| {
+    let (id, attributes) = caller.add_unstarted_member(url, !is_learner).await.map_err(|error| {
         // The reason is passed on, because etcd has no equivalent message.
         if let Error::Unavailable { reason, .. } = error {
             return Status::unavailable(format!("etcdserver: {reason}"));
         }
-        refused(&error, || grpc_status::of(&error))
+        membership_status(&error, || grpc_status::from_error(&error))
     })?;
-    let added = ClusterMember { id, addr, client_addr: None, is_learner, card: Some(card) };
+    let added = ClusterMember { id, addr, client_addr: None, is_learner, attributes: Some(attributes) };
     Ok(Response::new(pb::MemberAddResponse {
         header: Some(header(context)),
         member: Some(member(caller, added.clone())),
@@ -50,26 +50,26 @@ async fn await_member(
     }))
 }
 
-/// The members after `change`, which is done whether or not they can be listed.
+/// Returns the members after `change`. Never fails, because the change is already committed.
 async fn members_after(caller: &Caller, change: Change) -> Vec<pb::Member> {
-    // A node that has removed itself may hear of nothing any more.
+    // A node that has removed itself may receive no further updates.
     let listed = if change.removes(caller.node_id()) {
         None
     } else {
         let listing = caller.member_list(Consistency::Linearizable);
-        tokio::time::timeout(LIST_PATIENCE, listing).await.ok().and_then(Result::ok)
+        tokio::time::timeout(LIST_TIMEOUT, listing).await.ok().and_then(Result::ok)
     };
     let members = if let Some(members) = listed {
         members
     } else {
         let mut known = caller.member_list(Consistency::Local).await.unwrap_or_default();
-        change.make_known(&mut known);
+        change.apply_to(&mut known);
         known
     };
     members.into_iter().map(|it| member(caller, it)).collect()
 }
 
-/// A change of the members that is committed.
+/// A committed membership change.
 enum Change {
     Added(ClusterMember),
     Promoted(NodeId),
@@ -81,8 +81,8 @@ impl Change {
         matches!(self, Self::Removed(id) if *id == node)
     }
 
-    /// Makes the change to what a node knows that may not have heard of it.
-    fn make_known(self, members: &mut Vec<ClusterMember>) {
+    /// Applies the change to a member list that may not reflect it yet.
+    fn apply_to(self, members: &mut Vec<ClusterMember>) {
         match self {
             Self::Added(added) => {
                 if let Some(known) = members.iter_mut().find(|member| member.id == added.id) {
@@ -103,8 +103,8 @@ impl Change {
 }
 
 fn member(caller: &Caller, member: ClusterMember) -> pb::Member {
-    let ClusterMember { id, addr, client_addr, is_learner, card } = member;
-    if let Some(MemberCard { name, peer_urls, client_urls, will_vote: _ }) = card {
+    let ClusterMember { id, addr, client_addr, is_learner, attributes } = member;
+    if let Some(MemberAttributes { name, peer_urls, client_urls, will_vote: _ }) = attributes {
         return pb::Member { id, name, peer_ur_ls: peer_urls, client_ur_ls: client_urls, is_learner };
     }
     pb::Member {
@@ -132,23 +132,26 @@ fn not_enough_started() -> Status {
     Status::failed_precondition("etcdserver: re-configuration failed due to not enough started members")
 }
 
-/// The address that the URLs of a member name.
+/// Returns the single address that a member's peer URLs refer to.
 ///
 /// # Errors
-/// When they are none, or more than a member of ours can have.
+/// `InvalidArgument` if there is no URL, one is malformed, or they name more than one address.
 fn peer_addr(urls: &[String]) -> Result<String, Status> {
-    let mut addrs =
-        urls.iter().map(|url| addr_of(url.trim()).ok_or_else(bad_urls)).collect::<Result<Vec<_>, _>>()?;
+    let mut addrs = urls
+        .iter()
+        .map(|url| parse_peer_url(url.trim()).ok_or_else(bad_urls))
+        .collect::<Result<Vec<_>, _>>()?;
     addrs.dedup();
     match <[String; 1]>::try_from(addrs) {
         Ok([addr]) => Ok(addr),
         Err(none) if none.is_empty() => Err(bad_urls()),
-        Err(_) => Err(Status::invalid_argument("etcdserver: a member has one peer URL only")),
+        Err(_) => Err(Status::invalid_argument("etcdserver: a member can have only one peer URL")),
     }
 }
 
-/// The `host:port` of a URL that is nothing else. Whether members speak TLS is not said by addresses.
-fn addr_of(url: &str) -> Option<String> {
+/// Returns the `host:port` of a URL with no other components. The scheme does not determine whether peers use
+/// TLS.
+fn parse_peer_url(url: &str) -> Option<String> {
     let authority: Authority =
         url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"))?.parse().ok()?;
     let is_plain = !authority.as_str().contains('@')
@@ -157,8 +160,9 @@ fn addr_of(url: &str) -> Option<String> {
     is_plain.then(|| authority.as_str().to_owned())
 }
 
-/// A change's failure in etcd's words; `invalid` stands for what can't be asked of the member.
-fn refused(error: &Error, invalid: impl FnOnce() -> Status) -> Status {
+/// Converts a failed membership change to etcd's status. `invalid` provides the status for
+/// [`Error::Invalid`].
+fn membership_status(error: &Error, invalid: impl FnOnce() -> Status) -> Status {
     if let Error::NotFound(_) = error {
         member_not_found()
     } else if let Error::Invalid(_) = error {
@@ -166,7 +170,7 @@ fn refused(error: &Error, invalid: impl FnOnce() -> Status) -> Status {
     } else if let Error::Conflict { code: "no_quorum", .. } = error {
         not_enough_started()
     } else {
-        grpc_status::of(error)
+        grpc_status::from_error(error)
     }
 }
 
@@ -190,32 +194,32 @@ impl Cluster for Services {
         if members.iter().any(|member| member.addr == addr) {
             return Err(peer_url_exists());
         }
-        let own_words = |error: Error| refused(&error, || grpc_status::of(&error));
+        let to_status = |error: Error| membership_status(&error, || grpc_status::from_error(&error));
         let id = match caller.identify(&addr).await {
-            Ok(introduction) => introduction.node_id,
-            // Nobody answers there.
+            Ok(handshake) => handshake.node_id,
+            // No node is running at that address.
             Err(Error::Unavailable { .. }) => {
-                return await_member(&self.context, &caller, &request, addr).await;
+                return add_unstarted_member(&self.context, &caller, &request, addr).await;
             }
-            Err(error) => return Err(own_words(error)),
+            Err(error) => return Err(to_status(error)),
         };
         if members.iter().any(|member| member.id == id) {
             return Err(Status::failed_precondition("etcdserver: member ID already exist"));
         }
         match caller.add_learner(id, addr.clone()).await {
-            // It is added; only a learner need not have caught up.
+            // The member was added, and a learner does not have to be caught up.
             Err(Error::CatchUp { .. }) if request.is_learner => {}
             Err(Error::CatchUp { message, .. }) => return Err(still_behind(&message)),
-            other => other.map_err(own_words)?,
+            other => other.map_err(to_status)?,
         }
         if !request.is_learner {
             match caller.promote(id).await {
                 Err(Error::CatchUp { message, .. }) => return Err(still_behind(&message)),
-                other => other.map_err(own_words)?,
+                other => other.map_err(to_status)?,
             }
         }
         let is_learner = request.is_learner;
-        let added = ClusterMember { id, addr, client_addr: None, is_learner, card: None };
+        let added = ClusterMember { id, addr, client_addr: None, is_learner, attributes: None };
         Ok(Response::new(pb::MemberAddResponse {
             header: Some(header(&self.context)),
             member: Some(member(&caller, added.clone())),
@@ -230,12 +234,12 @@ impl Cluster for Services {
         let caller = self.context.caller(&request);
         caller.may_manage().await?;
         let id = request.into_inner().id;
-        let removed = match caller.give_up_awaiting(id).await {
+        let removed = match caller.remove_unstarted_member(id).await {
             Err(Error::NotFound(_)) => caller.remove_member(id, false).await,
-            given_up => given_up,
+            result => result,
         };
-        // Only the last voter can't be removed at all.
-        removed.map_err(|error| refused(&error, not_enough_started))?;
+        // The only invalid removal is that of the last voter.
+        removed.map_err(|error| membership_status(&error, not_enough_started))?;
         let members = members_after(&caller, Change::Removed(id)).await;
         Ok(Response::new(pb::MemberRemoveResponse { header: Some(header(&self.context)), members }))
     }
@@ -253,12 +257,12 @@ impl Cluster for Services {
         if members.iter().any(|member| member.id != id && member.addr == addr) {
             return Err(peer_url_exists());
         }
-        let updated = if known.is_awaited() {
-            caller.await_elsewhere(id, peer_ur_ls.first().map_or("", |url| url.trim())).await
+        let updated = if known.is_pending() {
+            caller.update_unstarted_member(id, peer_ur_ls.first().map_or("", |url| url.trim())).await
         } else {
             caller.update_member(id, addr).await.map(drop)
         };
-        updated.map_err(|error| refused(&error, bad_urls))?;
+        updated.map_err(|error| membership_status(&error, bad_urls))?;
         let members = caller.member_list(Consistency::Linearizable).await?;
         let members = members.into_iter().map(|it| member(&caller, it)).collect();
         Ok(Response::new(pb::MemberUpdateResponse { header: Some(header(&self.context)), members }))
@@ -272,12 +276,12 @@ impl Cluster for Services {
         caller.may_manage().await?;
         let id = request.into_inner().id;
         let known = caller.member_list(Consistency::Local).await?;
-        if let Some(awaited) = known.iter().find(|member| member.id == id && member.is_awaited()) {
-            return Err(if awaited.is_learner { not_in_sync() } else { not_a_learner() });
+        if let Some(unstarted) = known.iter().find(|member| member.id == id && member.is_pending()) {
+            return Err(if unstarted.is_learner { not_in_sync() } else { not_a_learner() });
         }
         match caller.promote(id).await {
             Err(Error::CatchUp { .. }) => return Err(not_in_sync()),
-            promoted => promoted.map_err(|error| refused(&error, not_a_learner))?,
+            promoted => promoted.map_err(|error| membership_status(&error, not_a_learner))?,
         }
         let members = members_after(&caller, Change::Promoted(id)).await;
         Ok(Response::new(pb::MemberPromoteResponse { header: Some(header(&self.context)), members }))
@@ -292,7 +296,7 @@ fn not_a_learner() -> Status {
     Status::failed_precondition("etcdserver: can only promote a learner member")
 }
 
-/// A new voter that is a learner so far.
+/// Returns the status for a new voter that is still a learner because it has not caught up.
 fn still_behind(message: &str) -> Status {
     Status::deadline_exceeded(format!("etcdserver: {message}"))
 }
@@ -302,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_address_is_taken_from_urls_and_nothing_else() {
+    fn peer_addr_accepts_exactly_one_plain_url() {
         let addr = |urls: &[&str]| {
             peer_addr(&urls.iter().map(|url| (*url).to_owned()).collect::<Vec<_>>())
                 .map_err(|status| status.message().to_owned())
@@ -332,19 +336,19 @@ mod tests {
         assert_eq!(addr(&[]).as_deref().map_err(String::as_str), bad);
         assert_eq!(
             addr(&["http://a:1", "http://b:1"]).as_deref().map_err(String::as_str),
-            Err("etcdserver: a member has one peer URL only")
+            Err("etcdserver: a member can have only one peer URL")
         );
     }
 
     #[test]
-    fn a_change_is_made_to_what_a_node_knows() {
+    fn change_is_applied_to_stale_member_list() {
         let member = |id, is_learner| {
             let addr = format!("10.0.0.{id}:2380");
-            ClusterMember { id, addr, client_addr: None, is_learner, card: None }
+            ClusterMember { id, addr, client_addr: None, is_learner, attributes: None }
         };
         let after = |change: Change| {
             let mut members = vec![member(1, false), member(3, true)];
-            change.make_known(&mut members);
+            change.apply_to(&mut members);
             members.iter().map(|member| (member.id, member.is_learner)).collect::<Vec<_>>()
         };
         assert_eq!(after(Change::Added(member(2, true))), [(1, false), (2, true), (3, true)]);
@@ -355,28 +359,28 @@ mod tests {
     }
 
     #[test]
-    fn failures_of_changes_are_told_in_etcds_words() {
-        let told = |error: Error| {
-            let status = refused(&error, not_a_learner);
+    fn membership_errors_map_to_etcd_statuses() {
+        let convert = |error: Error| {
+            let status = membership_status(&error, not_a_learner);
             (status.code(), status.message().to_owned())
         };
         assert_eq!(
-            told(Error::NotFound("node 7 is not a member".to_owned())),
+            convert(Error::NotFound("node 7 is not a member".to_owned())),
             (tonic::Code::NotFound, "etcdserver: member not found".to_owned())
         );
         assert_eq!(
-            told(Error::Invalid("node 7 is a voter already".to_owned())),
+            convert(Error::Invalid("node 7 is already a voter".to_owned())),
             (tonic::Code::FailedPrecondition, "etcdserver: can only promote a learner member".to_owned())
         );
-        let lost = Error::Conflict { code: "no_quorum", message: "start them".to_owned() };
+        let no_quorum = Error::Conflict { code: "no_quorum", message: "start them".to_owned() };
         assert_eq!(
-            told(lost),
+            convert(no_quorum),
             (
                 tonic::Code::FailedPrecondition,
                 "etcdserver: re-configuration failed due to not enough started members".to_owned()
             )
         );
         let other = Error::Conflict { code: "wrong_node", message: "it is another".to_owned() };
-        assert_eq!(told(other).0, tonic::Code::FailedPrecondition);
+        assert_eq!(convert(other).0, tonic::Code::FailedPrecondition);
     }
 }

@@ -1,4 +1,4 @@
-//! The needs of all services: the layer below, and the header of every answer.
+//! State shared by all services: the service layer, and the response header.
 
 use std::sync::Arc;
 
@@ -8,45 +8,51 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 use crate::etcd_api::grpc::interceptor::deadline;
-use crate::etcd_api::grpc::request_context::Envelope;
+use crate::etcd_api::grpc::request_context::RequestContext;
 use crate::service::stamps::{KEY_HEADER, STAMP_HEADER};
 use crate::service::{Caller, Credentials, Service};
 
-/// The service layer, with what answers to etcd's clients carry besides.
+/// The service layer, with helpers for building etcd responses.
 pub struct Context {
     service: Arc<Service>,
     runtime: Handle,
 }
 
 impl Context {
-    /// Answers by `service`; what outlives a call runs on `runtime`.
+    /// Creates a context for `service`. Tasks that outlive a request run on `runtime`.
     pub fn new(service: Arc<Service>, runtime: Handle) -> Self {
         Self { service, runtime }
     }
 
-    /// The caller of a request, which all that it asks for goes through. etcd's clients send the
-    /// token of their login as `token`, those in JSON as `authorization`.
+    /// Returns the caller of `request`, through which all its operations go. gRPC clients send their auth
+    /// token as `token`, and JSON clients as `authorization`.
     pub(super) fn caller<T>(&self, request: &Request<T>) -> Caller {
-        // One that can't be read is a wrong one, and not none.
-        let given = |name: &str| request.metadata().get(name).map(|value| value.to_str().unwrap_or_default());
-        let shown = given("authorization").or_else(|| given("token")).map(Credentials::of_authorization);
-        let envelope @ Envelope { client, visit, .. } = Envelope::of(request.extensions());
-        let credentials = Credentials { client: client.clone(), ..shown.unwrap_or_default() };
-        let caller =
-            self.service.caller(credentials).during(visit.clone()).with_pass(envelope.pass().cloned());
-        caller.staying(deadline(request.metadata().as_ref()))
+        // An unreadable token counts as invalid, not as absent.
+        let metadata =
+            |name: &str| request.metadata().get(name).map(|value| value.to_str().unwrap_or_default());
+        let presented =
+            metadata("authorization").or_else(|| metadata("token")).map(Credentials::from_authorization);
+        let request_context @ RequestContext { client, tracked, .. } =
+            RequestContext::from_extensions(request.extensions());
+        let credentials = Credentials { client: client.clone(), ..presented.unwrap_or_default() };
+        let caller = self
+            .service
+            .caller(credentials)
+            .with_tracker(tracked.clone())
+            .with_preauth(request_context.preauth_permit().cloned());
+        caller.with_client_deadline(deadline(request.metadata().as_ref()))
     }
 
-    /// Returns [`Self::caller`] for a write that may carry an idempotency key with a stamp, as those of
-    /// Kvorum's own client do. A key without a stamp is ignored, as etcd ignores it.
+    /// Returns [`Self::caller`] for a write that may carry a stamped idempotency key, as writes from Kvorum's
+    /// own client do. A key without a stamp is ignored, as it is by etcd.
     ///
     /// # Errors
-    /// As [`Caller::stamped_idempotency`].
-    pub(super) fn caller_once<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
+    /// As for [`Caller::stamped_idempotency`].
+    pub(super) fn idempotent_caller<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let caller = self.caller(request);
-        let given = |name: &'static str| request.metadata().get(name).map(MetadataValue::as_encoded_bytes);
-        let Some(stamp) = given(STAMP_HEADER) else { return Ok(caller) };
-        Ok(caller.once(caller.stamped_idempotency(given(KEY_HEADER), Some(stamp))?))
+        let metadata = |name: &'static str| request.metadata().get(name).map(MetadataValue::as_encoded_bytes);
+        let Some(stamp) = metadata(STAMP_HEADER) else { return Ok(caller) };
+        Ok(caller.with_idempotency(caller.stamped_idempotency(metadata(KEY_HEADER), Some(stamp))?))
     }
 
     /// Adds a stamp to the metadata of `response`, if the cluster issues stamps.
@@ -57,23 +63,23 @@ impl Context {
         response
     }
 
-    /// The layer that carries requests out, for what is no caller's.
+    /// Returns the service layer, for operations that have no caller.
     pub(super) fn service(&self) -> &Arc<Service> {
         &self.service
     }
 
-    /// The runtime that lives as long as the node, for tasks that no server may end. It is not
-    /// the one on which Raft runs.
+    /// Returns the runtime for tasks that must outlive any server. It lives as long as the node, and is
+    /// separate from Raft's.
     pub(super) fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
-    /// The largest request.
+    /// Returns the maximum request size.
     pub(super) fn max_request_bytes(&self) -> usize {
         self.service.limits().max_request_bytes
     }
 
-    /// The header of an answer that reflects `revision`.
+    /// Returns the header for a response at `revision`.
     pub(super) fn header(&self, revision: i64) -> ResponseHeader {
         let identity = self.service.identity();
         ResponseHeader {
@@ -84,16 +90,16 @@ impl Context {
         }
     }
 
-    /// The header of an answer that speaks of no state: with the revision of this node.
-    pub(super) fn header_now(&self) -> ResponseHeader {
+    /// Returns a header with this node's current revision, for a response that is not tied to a revision.
+    pub(super) fn current_header(&self) -> ResponseHeader {
         self.header(self.service.revision())
     }
 }
 
-/// The answer of a call.
+/// The result of an RPC.
 pub(super) type Reply<T> = Result<Response<T>, Status>;
 
-/// All of etcd's services. Each file of this folder implements one.
+/// Implements all of etcd's services, one per file in this directory.
 pub(super) struct Services {
     pub(super) context: Arc<Context>,
 }

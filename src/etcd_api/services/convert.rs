@@ -1,7 +1,7 @@
-//! Messages of the key-value service to requests of ours, and outcomes back.
+//! Converts KV service messages to Kvorum's requests, and outcomes back to messages.
 //!
-//! The checks are etcd's own, in etcd's order, so that of two mistakes in a request the same
-//! one is told. All else is checked where the request is carried out.
+//! The validations are etcd's, in etcd's order, so that a request with two mistakes gets the same error.
+//! Everything else is validated where the request is executed.
 
 use bytes::Bytes;
 use kvorum_etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -15,15 +15,15 @@ use crate::command::{Compare, DeleteOp, Op, OpOutcome, PutOp, Relation, Target, 
 use crate::grpc_status;
 use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RangeResult, RevisionBounds, Sort, SortBy};
 
-/// The keys that `key` and `range_end` name.
+/// Returns the key range given by `key` and `range_end`.
 ///
 /// # Errors
-/// When the key is empty.
+/// `InvalidArgument` if the key is empty.
 pub(super) fn keys(key: Bytes, range_end: Bytes) -> Result<KeyRange, Status> {
     if key.is_empty() {
         return Err(grpc_status::empty_key());
     }
-    Ok(KeyRange::named(key, range_end))
+    Ok(KeyRange::from_etcd(key, range_end))
 }
 
 pub(super) fn range(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
@@ -44,10 +44,10 @@ pub(super) fn range(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
         max_create: request.max_create_revision,
     };
     let sort = match (order, by) {
-        // That is the order of keys anyway.
+        // Keys are already in this order.
         (SortOrder::None | SortOrder::Ascend, SortBy::Key) => None,
-        // etcd takes as many keys as the limit says first, and sorts these; what it has to look
-        // at all keys for, it sorts all of.
+        // etcd applies the limit first and sorts only those keys, unless a revision filter makes it read all
+        // keys, in which case it sorts them all.
         (SortOrder::None, by) => Some(Sort { by, descending: false, first_only: !revisions.any() }),
         (SortOrder::Ascend, by) => Some(Sort::ascending(by)),
         (SortOrder::Descend, by) => Some(Sort::descending(by)),
@@ -85,15 +85,15 @@ pub(super) fn delete(request: pb::DeleteRangeRequest) -> Result<DeleteOp, Status
     Ok(DeleteOp { keys: keys(request.key, request.range_end)?, want_previous: request.prev_kv })
 }
 
-/// A transaction of at most `max_operations`, each list of it counted alone; what is nested in
-/// it gets what is left.
+/// Converts a transaction whose lists each have at most `max_operations`. Nested transactions get what the
+/// longest list leaves.
 pub(super) fn txn(request: pb::TxnRequest, max_operations: usize) -> Result<Txn, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
-    let Some(left) = max_operations.checked_sub(longest) else {
+    let Some(remaining) = max_operations.checked_sub(longest) else {
         return Err(grpc_status::too_many_operations());
     };
     let operations = |list: Vec<pb::RequestOp>| -> Result<Vec<Op>, Status> {
-        list.into_iter().map(|op| operation(op, left)).collect()
+        list.into_iter().map(|op| operation(op, remaining)).collect()
     };
     Ok(Txn {
         compares: request.compare.into_iter().map(compare).collect::<Result<_, _>>()?,
@@ -105,14 +105,14 @@ pub(super) fn txn(request: pb::TxnRequest, max_operations: usize) -> Result<Txn,
 fn operation(op: pb::RequestOp, max_operations: usize) -> Result<Op, Status> {
     Ok(match op.request {
         Some(Request::RequestRange(request)) => {
-            // Only here a revision below zero is one, and long compacted.
+            // Only inside a transaction is a negative revision taken literally, and reported as compacted.
             let at = Some(request.revision).filter(|revision| *revision != 0);
             Op::Range(RangeRequest { at, ..range(request)? })
         }
         Some(Request::RequestPut(request)) => Op::Put(put(request)?),
         Some(Request::RequestDeleteRange(request)) => Op::Delete(delete(request)?),
         Some(Request::RequestTxn(request)) => Op::Txn(txn(request, max_operations)?),
-        // etcd says so of an operation that is none.
+        // This is etcd's error for an empty operation.
         None => return Err(Status::invalid_argument("etcdserver: key not found")),
     })
 }
@@ -120,7 +120,7 @@ fn operation(op: pb::RequestOp, max_operations: usize) -> Result<Op, Status> {
 fn compare(compare: pb::Compare) -> Result<Compare, Status> {
     let keys = keys(compare.key, compare.range_end)?;
     let unknown = |what: &str, number: i32| {
-        Status::invalid_argument(format!("etcdserver: the {what} {number} of a compare is not known"))
+        Status::invalid_argument(format!("etcdserver: unknown compare {what} {number}"))
     };
     let relation = match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => Relation::Equal,
@@ -130,8 +130,8 @@ fn compare(compare: pb::Compare) -> Result<Compare, Status> {
         Err(_) => return Err(unknown("result", compare.result)),
     };
     let target = CompareTarget::try_from(compare.target).map_err(|_| unknown("target", compare.target))?;
-    // An operand of another kind than the target counts as not given: a number is zero then, and a
-    // value is empty.
+    // An operand whose type does not match the target is treated as missing: zero for a number, empty for a
+    // value.
     let target = match (target, compare.target_union) {
         (CompareTarget::Version, Some(TargetUnion::Version(version))) => Target::Version(version),
         (CompareTarget::Version, _) => Target::Version(0),
@@ -170,15 +170,16 @@ pub(super) fn range_response(header: pb::ResponseHeader, found: RangeResult) -> 
     }
 }
 
-pub(super) fn txn_response(header: pb::ResponseHeader, done: TxnOutcome) -> pb::TxnResponse {
+pub(super) fn txn_response(header: pb::ResponseHeader, outcome: TxnOutcome) -> pb::TxnResponse {
     pb::TxnResponse {
         header: Some(header),
-        succeeded: done.succeeded,
-        responses: done.responses.into_iter().map(response_op).collect(),
+        succeeded: outcome.succeeded,
+        responses: outcome.responses.into_iter().map(response_op).collect(),
     }
 }
 
-/// Headers inside carry the revision alone, and those of nested transactions nothing.
+/// Converts the outcome of one operation. Inner headers carry only the revision, and those of nested
+/// transactions are empty.
 fn response_op(outcome: OpOutcome) -> pb::ResponseOp {
     let header = |revision| pb::ResponseHeader { revision, ..pb::ResponseHeader::default() };
     let response = match outcome {
@@ -209,8 +210,8 @@ pub(super) fn delete_response(
     }
 }
 
-/// Tells whether a transaction only reads, and says of each read that it may be behind.
-pub(super) fn may_be_behind(request: &pb::TxnRequest) -> bool {
+/// Returns whether a transaction consists only of serializable reads.
+pub(super) fn is_serializable(request: &pb::TxnRequest) -> bool {
     let mut reads = request.success.iter().chain(&request.failure).peekable();
     reads.peek().is_some()
         && reads.all(|op| matches!(&op.request, Some(Request::RequestRange(read)) if read.serializable))

@@ -1,17 +1,17 @@
-//! The node's figures under the names that etcd has for them, so that dashboards, alerts and agents
-//! that are made for etcd tell the truth of Kvorum.
+//! The node's metrics under etcd's names, so that dashboards, alerts and agents built for etcd report
+//! correctly on Kvorum.
 //!
-//! Most are figures of Kvorum's own under another name. A figure that the caller may not see is missing here
-//! too.
+//! Most are Kvorum's own metrics renamed. A metric that the caller may not see is omitted here too.
 
-use super::super::ETCD_LEVEL;
-use crate::config::MINOR_LEVEL;
-use crate::metrics::Recast::{Gauge, Peer, Same};
-use crate::metrics::{Figures, Recast};
-use crate::service::{Service, Sight};
+use super::super::ETCD_VERSION;
+use crate::config::ETCD_CLUSTER_VERSION;
+use crate::metrics::Conversion::{Gauge, Peer, Same};
+use crate::metrics::{Conversion, MetricSet};
+use crate::service::{MetricsVisibility, Service};
 
-/// Kvorum's name of a figure, etcd's, and how the two differ. Counters get `_total` appended, on either side.
-const NAMES: &[(&str, &str, Recast)] = &[
+/// Kvorum's name of a metric, etcd's name, and the conversion between them. Counters get a `_total` suffix on
+/// both sides.
+const NAMES: &[(&str, &str, Conversion)] = &[
     ("raft_has_leader", "etcd_server_has_leader", Same),
     ("raft_is_leader", "etcd_server_is_leader", Same),
     ("raft_leader_changes", "etcd_server_leader_changes_seen", Same),
@@ -29,7 +29,7 @@ const NAMES: &[(&str, &str, Recast)] = &[
     ("store_deletes", "etcd_mvcc_delete", Same),
     ("store_ranges", "etcd_mvcc_range", Same),
     ("store_txns", "etcd_mvcc_txn", Same),
-    // The names of etcd 3.3, which many dashboards still have.
+    // The etcd 3.3 names, which many dashboards still use.
     ("store_puts", "etcd_debugging_mvcc_put", Same),
     ("store_deletes", "etcd_debugging_mvcc_delete", Same),
     ("store_ranges", "etcd_debugging_mvcc_range", Same),
@@ -56,39 +56,43 @@ const NAMES: &[(&str, &str, Recast)] = &[
     ("process_max_fds", "process_max_fds", Same),
 ];
 
-/// Adds the figures of `service` that a caller with `sight` gets.
-pub(super) async fn add(service: &Service, sight: &Sight, out: &mut Figures) {
-    if let Some(keys) = service.count_keys(sight).await {
-        out.gauge("etcd_debugging_mvcc_keys_total", "Keys that exist", keys);
+/// Adds the metrics of `service` that `visibility` permits.
+pub(super) async fn collect_metrics(service: &Service, visibility: &MetricsVisibility, out: &mut MetricSet) {
+    if let Some(keys) = service.count_keys(visibility).await {
+        out.gauge("etcd_debugging_mvcc_keys_total", "Total number of keys", keys);
     }
-    let own = service.figures(sight);
-    for &(ours, etcds, recast) in NAMES {
-        out.copy(&own, ours, etcds, recast);
+    let native = service.metrics(visibility);
+    for &(native_name, etcd_name, recast) in NAMES {
+        out.copy(&native, native_name, etcd_name, recast);
     }
 
-    let vitals = service.vitals();
+    let etcd_metrics = service.etcd_metrics();
     let label = |name, value: &str| vec![(name, value.to_owned())];
-    let version = "The version of etcd whose interface is served";
-    out.gauges("etcd_server_version", version, [(label("server_version", ETCD_LEVEL), 1)]);
-    out.gauges("etcd_cluster_version", version, [(label("cluster_version", MINOR_LEVEL), 1)]);
+    let version = "The etcd version whose API is served";
+    out.gauges("etcd_server_version", version, [(label("server_version", ETCD_VERSION), 1)]);
+    out.gauges("etcd_cluster_version", version, [(label("cluster_version", ETCD_CLUSTER_VERSION), 1)]);
     let id = format!("{:x}", service.node_id());
-    out.gauges("etcd_server_id", "The member's id in hexadecimal form", [(label("server_id", &id), 1)]);
-    out.gauge("etcd_server_is_learner", "Whether it has no vote (0 or 1)", vitals.is_learner);
-    out.gauge("etcd_server_proposals_pending", "Writes that wait for their outcome", vitals.waiting_writes);
-    let failed = "Valid writes that were not carried out, or whose outcome is unknown";
-    out.counter("etcd_server_proposals_failed", failed, vitals.failed_writes);
+    out.gauges("etcd_server_id", "Member id in hexadecimal", [(label("server_id", &id), 1)]);
+    out.gauge("etcd_server_is_learner", "Whether this member is a learner (0 or 1)", etcd_metrics.is_learner);
+    out.gauge("etcd_server_proposals_pending", "Number of pending proposals", etcd_metrics.pending_writes);
+    let failed = "Valid writes that were not executed or whose outcome is unknown";
+    out.counter("etcd_server_proposals_failed", failed, etcd_metrics.failed_writes);
     for name in [
         "etcd_mvcc_db_total_size_in_bytes",
         "etcd_mvcc_db_total_size_in_use_in_bytes",
         "etcd_debugging_mvcc_db_total_size_in_bytes",
     ] {
-        out.gauge(name, "Bytes of the data, of which none wait for a defragmentation", vitals.used_bytes);
+        out.gauge(
+            name,
+            "Size of the data in bytes; defragmentation is never needed",
+            etcd_metrics.used_bytes,
+        );
     }
-    let quota = "Bytes that the data may grow to before writes are refused, by the quota and on this disk";
-    out.gauge("etcd_server_quota_backend_bytes", quota, vitals.most_bytes);
+    let quota = "Size in bytes at which writes are rejected, given the quota and the disk";
+    out.gauge("etcd_server_quota_backend_bytes", quota, etcd_metrics.max_bytes);
 
-    let none = "Always 0, because there is no store of version 2";
-    out.counter("etcd_debugging_store_expires", none, 0);
-    out.counters("etcd_debugging_store_reads", none, [(label("action", "get"), 0)]);
-    out.counters("etcd_debugging_store_writes", none, [(label("action", "set"), 0)]);
+    let always_zero = "Always 0, because there is no v2 store";
+    out.counter("etcd_debugging_store_expires", always_zero, 0);
+    out.counters("etcd_debugging_store_reads", always_zero, [(label("action", "get"), 0)]);
+    out.counters("etcd_debugging_store_writes", always_zero, [(label("action", "set"), 0)]);
 }

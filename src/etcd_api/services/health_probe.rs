@@ -1,32 +1,33 @@
-//! A node as its probes see it: they are told what a client would find out if it called. They show no
-//! credentials, and so get no reasons where authentication is enabled. A scraper may show some.
+//! Health probes backed by the service layer, which report what a client would experience. Probes present no
+//! credentials, so they get no failure details if authentication is enabled. A metrics scraper may present
+//! credentials.
 
 use std::sync::Arc;
 
 use super::etcd_metrics;
-use crate::admission::connections::Pass;
+use crate::admission::connections::PreAuthPermit;
 use crate::command::Alarm;
 use crate::error::Error;
-use crate::etcd_api::Condition;
-use crate::metrics::Figures;
+use crate::etcd_api::HealthSource;
+use crate::metrics::MetricSet;
 use crate::service::probes::no_leader;
 use crate::service::{Credentials, Service};
 
 #[tonic::async_trait]
-impl Condition for Service {
-    async fn confirmed(&self) -> Result<(), String> {
-        self.ready().await.map_err(|error| if self.asks_callers() { no_leader() } else { error }.to_string())
+impl HealthSource for Service {
+    async fn check_linearizable(&self) -> Result<(), String> {
+        self.ready().await.map_err(|error| if self.auth_enabled() { no_leader() } else { error }.to_string())
     }
 
-    async fn readable(&self) -> Result<(), String> {
-        let told = |error: Error| {
-            if self.asks_callers() {
-                "the data can't be read; see the node's log".to_owned()
+    async fn check_serializable(&self) -> Result<(), String> {
+        let describe = |error: Error| {
+            if self.auth_enabled() {
+                "the data is unreadable; see the node's log".to_owned()
             } else {
                 error.to_string()
             }
         };
-        self.can_read().map_err(told)
+        self.can_read().map_err(describe)
     }
 
     fn has_leader(&self) -> bool {
@@ -41,7 +42,17 @@ impl Condition for Service {
         self.known_alarms()
     }
 
-    async fn scrape(self: Arc<Self>, shown: Credentials, pass: Option<Arc<Pass>>, out: &mut Figures) {
-        etcd_metrics::add(&self, &self.caller(shown).with_pass(pass).sight().await, out).await;
+    async fn scrape(
+        self: Arc<Self>,
+        credentials: Credentials,
+        preauth_permit: Option<Arc<PreAuthPermit>>,
+        out: &mut MetricSet,
+    ) {
+        etcd_metrics::collect_metrics(
+            &self,
+            &self.caller(credentials).with_preauth(preauth_permit).metrics_visibility().await,
+            out,
+        )
+        .await;
     }
 }

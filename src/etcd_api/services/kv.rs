@@ -1,47 +1,47 @@
-//! The key-value service.
+//! The KV service.
 
 use std::sync::Arc;
 
 use kvorum_etcd_proto::etcdserverpb::kv_server::Kv;
-use kvorum_etcd_proto::{aside, etcdserverpb as pb};
+use kvorum_etcd_proto::{etcdserverpb as pb, offload};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::context::{Reply, Services};
 use super::range_stream;
-use super::{convert, counted};
+use super::{convert, with_reservation};
 use crate::command::{Command, DeleteOp, Op, OpOutcome, OutcomeResult, PutOp, Txn, Write};
 use crate::error::Error;
 use crate::grpc_status;
 use crate::keyspace::KeyRange;
-use crate::memory_budget::AnswerBytes;
+use crate::memory_budget::ResponseReservation;
 use crate::service::{Caller, Consistency};
 
-/// The status of a put that failed. A put alone that names a lease and a key that both do
-/// not exist is told of the lease, unlike one in a transaction.
+/// Returns the status for a failed put. If neither its lease nor its key exists, a standalone put reports the
+/// missing lease, unlike a put in a transaction.
 async fn put_status(caller: &Caller, error: Error, lease: i64) -> Status {
     if matches!(error, Error::KeyNotFound) && lease != 0 {
-        let known = caller.lease_time_to_live(lease, false, Consistency::Linearizable).await;
-        if known.is_ok_and(|lease| lease.ttl < 0) {
-            return grpc_status::of(&Error::LeaseNotFound { id: lease });
+        let lease_info = caller.lease_time_to_live(lease, false, Consistency::Linearizable).await;
+        if lease_info.is_ok_and(|lease| lease.ttl < 0) {
+            return grpc_status::from_error(&Error::LeaseNotFound { id: lease });
         }
     }
-    grpc_status::of(&error)
+    grpc_status::from_error(&error)
 }
 
-/// Carries `op` out alone; answers the revision and what happened, with what that counts.
-async fn alone(caller: &Caller, op: Op) -> Result<(i64, Option<OpOutcome>, AnswerBytes), Error> {
-    let (revision, done) = caller.txn(Txn::of(op), None, Consistency::Linearizable).await?;
-    Ok((revision, done.responses.into_iter().next(), done.counted))
+/// Executes `op` as a transaction of its own. Returns the revision, the outcome and its memory reservation.
+async fn execute_op(caller: &Caller, op: Op) -> Result<(i64, Option<OpOutcome>, ResponseReservation), Error> {
+    let (revision, outcome) = caller.txn(Txn::from_op(op), None, Consistency::Linearizable).await?;
+    Ok((revision, outcome.responses.into_iter().next(), outcome.counted))
 }
 
-/// The consistency that a read asks for by its `serializable`.
-pub(super) fn consistency(may_be_behind: bool) -> Consistency {
-    if may_be_behind { Consistency::Local } else { Consistency::Linearizable }
+/// Maps a read's `serializable` flag to a consistency level.
+pub(super) fn consistency(serializable: bool) -> Consistency {
+    if serializable { Consistency::Local } else { Consistency::Linearizable }
 }
 
-fn mismatch() -> Status {
-    Status::internal("etcdserver: the outcome is of another kind than the request")
+fn outcome_mismatch() -> Status {
+    Status::internal("etcdserver: the outcome does not match the request type")
 }
 
 #[tonic::async_trait]
@@ -54,8 +54,8 @@ impl Kv for Services {
         let (revision, mut found) = caller.read(request, consistency).await?;
         let bytes = std::mem::take(&mut found.counted);
         let header = self.context.header(revision);
-        let response = aside(bytes.count(), move || convert::range_response(header, found)).await?;
-        Ok(counted(response, bytes))
+        let response = offload(bytes.count(), move || convert::range_response(header, found)).await?;
+        Ok(with_reservation(response, bytes))
     }
 
     type RangeStreamStream = BoxStream<pb::RangeStreamResponse>;
@@ -73,21 +73,21 @@ impl Kv for Services {
         let put = convert::put(request.into_inner())?;
         let (revision, prev_kv, bytes) = match (put.value, put.lease) {
             (Some(value), Some(lease)) if !put.want_previous => {
-                // The shorter form of the same, which also carries the shorter answer.
-                let command = Command::of(Write::Put { key: put.key, value, lease });
+                // Fast path: the equivalent plain put has a smaller command and a smaller outcome.
+                let command = Command::new(Write::Put { key: put.key, value, lease });
                 let written = caller.write(command).await;
-                (written?.revision, None, AnswerBytes::default())
+                (written?.revision, None, ResponseReservation::default())
             }
-            (value, lease) => match alone(&caller, Op::Put(PutOp { value, lease, ..put })).await {
+            (value, lease) => match execute_op(&caller, Op::Put(PutOp { value, lease, ..put })).await {
                 Ok((revision, Some(OpOutcome::Put { revision: _, previous }), bytes)) => {
                     (revision, previous, bytes)
                 }
-                Ok(_) => return Err(mismatch()),
+                Ok(_) => return Err(outcome_mismatch()),
                 Err(error) => return Err(put_status(&caller, error, lease.unwrap_or_default()).await),
             },
         };
         let header = Some(self.context.header(revision));
-        Ok(counted(pb::PutResponse { header, prev_kv: prev_kv.map(convert::key_value) }, bytes))
+        Ok(with_reservation(pb::PutResponse { header, prev_kv: prev_kv.map(convert::key_value) }, bytes))
     }
 
     async fn delete_range(&self, request: Request<pb::DeleteRangeRequest>) -> Reply<pb::DeleteRangeResponse> {
@@ -95,35 +95,35 @@ impl Kv for Services {
         let delete = convert::delete(request.into_inner())?;
         let (revision, count, previous, bytes) = match delete.keys {
             KeyRange::One(key) if !delete.want_previous => {
-                let outcome = caller.write(Command::of(Write::Delete { key })).await?;
-                let OutcomeResult::Deleted { count } = outcome.result else { return Err(mismatch()) };
-                (outcome.revision, count, Vec::new(), AnswerBytes::default())
+                let outcome = caller.write(Command::new(Write::Delete { key })).await?;
+                let OutcomeResult::Deleted { count } = outcome.result else { return Err(outcome_mismatch()) };
+                (outcome.revision, count, Vec::new(), ResponseReservation::default())
             }
             keys @ (KeyRange::One(_) | KeyRange::From(_) | KeyRange::Between { .. }) => {
                 let delete = DeleteOp { keys, want_previous: delete.want_previous };
-                match alone(&caller, Op::Delete(delete)).await? {
+                match execute_op(&caller, Op::Delete(delete)).await? {
                     (revision, Some(OpOutcome::Deleted { revision: _, count, previous }), bytes) => {
                         (revision, count, previous, bytes)
                     }
-                    _ => return Err(mismatch()),
+                    _ => return Err(outcome_mismatch()),
                 }
             }
         };
         let header = self.context.header(revision);
-        let response = aside(bytes.count(), move || convert::delete_response(header, count, previous));
-        Ok(counted(response.await?, bytes))
+        let response = offload(bytes.count(), move || convert::delete_response(header, count, previous));
+        Ok(with_reservation(response.await?, bytes))
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Reply<pb::TxnResponse> {
-        let caller = self.context.caller_once(&request)?;
+        let caller = self.context.idempotent_caller(&request)?;
         let request = request.into_inner();
-        let consistency = consistency(convert::may_be_behind(&request));
+        let consistency = consistency(convert::is_serializable(&request));
         let txn = convert::txn(request, caller.limits().max_txn_ops)?;
-        let (revision, mut done) = caller.txn(txn, None, consistency).await?;
-        let bytes = std::mem::take(&mut done.counted);
+        let (revision, mut outcome) = caller.txn(txn, None, consistency).await?;
+        let bytes = std::mem::take(&mut outcome.counted);
         let header = self.context.header(revision);
-        let response = aside(bytes.count(), move || convert::txn_response(header, done)).await?;
-        Ok(counted(response, bytes))
+        let response = offload(bytes.count(), move || convert::txn_response(header, outcome)).await?;
+        Ok(with_reservation(response, bytes))
     }
 
     async fn compact(&self, request: Request<pb::CompactionRequest>) -> Reply<pb::CompactionResponse> {

@@ -1,8 +1,8 @@
-//! The lease service.
+//! The Lease service.
 //!
-//! Keep-alives of one stream are answered in the order of their requests, but those that have
-//! arrived do not wait for the first: they become one command together, so that a stream may keep
-//! ten thousand leases alive. A client that reads no answers is asked for no further requests.
+//! Keep-alives on one stream are responded to in request order, but those that have already arrived are
+//! batched into one command, so that a single stream can keep ten thousand leases alive. If the client stops
+//! reading responses, no further requests are read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,25 +14,25 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::context::{Reply, Services};
-use super::{Context, counted, require_leader};
+use super::{Context, require_leader, with_reservation};
 use crate::error::Error;
-use crate::etcd_api::grpc::interceptor::demands_leader;
+use crate::etcd_api::grpc::interceptor::requires_leader;
 use crate::service::{Caller, Consistency, LeaseRenewed};
 
-/// Keep-alives of one stream that are carried out together at most.
-const RENEWALS_TOGETHER: usize = 1_024;
-/// How often that may be under way: the next ones are read while the log takes the first.
-const RENEWALS_AHEAD: usize = 2;
-/// How long `LeaseLeases` waits for a quorum: well below the 5 s after which `etcdctl` gives up.
+/// Maximum number of keep-alives from one stream in a batch.
+const MAX_RENEWAL_BATCH: usize = 1_024;
+/// Maximum batches in flight per stream: the next one is read while the first is being committed.
+const MAX_INFLIGHT_BATCHES: usize = 2;
+/// How long `LeaseLeases` waits for a quorum: well below `etcdctl`'s timeout of 5 s.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[tonic::async_trait]
 impl Lease for Services {
     async fn lease_grant(&self, request: Request<pb::LeaseGrantRequest>) -> Reply<pb::LeaseGrantResponse> {
         let pb::LeaseGrantRequest { id, ttl } = *request.get_ref();
-        // Without an id, each attempt draws its own and so proposes another command.
+        // Without an id, each attempt generates a new one and so proposes a different command.
         let caller =
-            if id == 0 { self.context.caller(&request) } else { self.context.caller_once(&request)? };
+            if id == 0 { self.context.caller(&request) } else { self.context.idempotent_caller(&request)? };
         let granted = caller.lease_grant(id, ttl).await?;
         Ok(Response::new(pb::LeaseGrantResponse {
             header: Some(self.context.header(granted.revision)),
@@ -54,14 +54,14 @@ impl Lease for Services {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Reply<Self::LeaseKeepAliveStream> {
-        let needs_leader = demands_leader(request.metadata().as_ref());
+        let needs_leader = requires_leader(request.metadata().as_ref());
         let (context, caller) = (Arc::clone(&self.context), self.context.caller(&request));
-        // Only requests that have arrived already, so that a single one does not wait.
-        let requests = request.into_inner().ready_chunks(RENEWALS_TOGETHER);
+        // Batch only requests that have already arrived, so that a lone request is not delayed.
+        let requests = request.into_inner().ready_chunks(MAX_RENEWAL_BATCH);
         let renewals = requests.map(move |requests| renewals(&context, &caller, requests));
-        // Its first failure is the last that a client hears of a stream.
-        let responses = renewals.buffered(RENEWALS_AHEAD).flat_map(stream::iter);
-        Ok(Response::new(require_leader::while_served(&self.context, needs_leader, responses)))
+        // The first error ends the stream for the client.
+        let responses = renewals.buffered(MAX_INFLIGHT_BATCHES).flat_map(stream::iter);
+        Ok(Response::new(require_leader::while_connected(&self.context, needs_leader, responses)))
     }
 
     async fn lease_time_to_live(
@@ -70,22 +70,22 @@ impl Lease for Services {
     ) -> Reply<pb::LeaseTimeToLiveResponse> {
         let caller = self.context.caller(&request);
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let known = caller.lease_time_to_live(id, keys, Consistency::Linearizable).await?;
-        let answer = pb::LeaseTimeToLiveResponse {
-            header: Some(self.context.header(known.revision)),
+        let info = caller.lease_time_to_live(id, keys, Consistency::Linearizable).await?;
+        let response = pb::LeaseTimeToLiveResponse {
+            header: Some(self.context.header(info.revision)),
             id,
-            ttl: known.ttl,
-            granted_ttl: known.granted_ttl,
-            keys: known.keys,
+            ttl: info.ttl,
+            granted_ttl: info.granted_ttl,
+            keys: info.keys,
         };
-        Ok(counted(answer, known.counted))
+        Ok(with_reservation(response, info.reservation))
     }
 
     async fn lease_leases(&self, request: Request<pb::LeaseLeasesRequest>) -> Reply<pb::LeaseLeasesResponse> {
         let caller = self.context.caller(&request);
         // etcd lists the leases of the member's own state, which needs no quorum. With a quorum the
         // list is also up to date.
-        let confirmed = caller.clone().within(LIST_TIMEOUT).leases(Consistency::Linearizable).await;
+        let confirmed = caller.clone().with_timeout(LIST_TIMEOUT).leases(Consistency::Linearizable).await;
         let (revision, ids) = match confirmed {
             Err(Error::NotLeader { .. } | Error::Unavailable { .. } | Error::ReadTimeout(_)) => {
                 caller.leases(Consistency::Local).await?
@@ -99,31 +99,31 @@ impl Lease for Services {
     }
 }
 
-/// Renews the leases of `requests`, as soon as this is polled; the header is made at once.
+/// Returns a future that renews the leases in `requests`. The response header is built immediately.
 ///
-/// A header made after the renewal could name the revision at which a lease has ended since,
-/// and a client would take it for alive then.
+/// A header built after the renewal could carry a revision at which a lease has since expired, and the client
+/// would believe it alive at that revision.
 fn renewals(
     context: &Context,
     caller: &Caller,
     requests: Vec<Result<pb::LeaseKeepAliveRequest, Status>>,
 ) -> impl Future<Output = Vec<Result<pb::LeaseKeepAliveResponse, Status>>> + Send + use<> {
-    let header = context.header_now();
+    let header = context.current_header();
     let caller = caller.clone();
     async move {
         let mut ids = Vec::with_capacity(requests.len());
-        let mut broken = None;
+        let mut stream_error = None;
         for request in requests {
             match request {
                 Ok(request) => ids.push(request.id),
-                Err(status) => broken = Some(Err(status)),
+                Err(status) => stream_error = Some(Err(status)),
             }
         }
-        let renewed = caller.lease_keep_all_alive(&ids).await;
+        let renewed = caller.lease_keep_alive_batch(&ids).await;
         let responses = ids.into_iter().zip(renewed).map(|(id, renewed)| {
             let LeaseRenewed { revision: _, ttl } = renewed?;
             Ok(pb::LeaseKeepAliveResponse { header: Some(header), id, ttl })
         });
-        responses.chain(broken).collect()
+        responses.chain(stream_error).collect()
     }
 }

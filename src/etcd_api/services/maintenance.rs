@@ -1,8 +1,8 @@
-//! The maintenance service: state, hashes, leadership and snapshots of the node that is asked.
+//! The Maintenance service: status, hashes, leadership transfer and snapshots of the receiving node.
 //!
-//! Alarms are of the whole cluster: any node raises, disarms and lists them. There is
-//! nothing to defragment: space that is no longer needed is given back by itself. Hashes are of
-//! the history of changes, and comparable between nodes alone.
+//! Alarms are cluster-wide: any node can raise, disarm and list them. Defragmentation is a no-op, because
+//! unused space is reclaimed automatically. Hashes cover the history of changes and are comparable only
+//! between Kvorum nodes.
 
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -15,39 +15,39 @@ use super::context::{Reply, Services};
 use super::snapshot;
 use crate::command::{Alarm, AlarmKind};
 use crate::error::Error;
-use crate::etcd_api::ETCD_LEVEL;
+use crate::etcd_api::ETCD_VERSION;
 use crate::grpc_status;
 use crate::service::Caller;
 
-/// The compacted revision where there was no compaction.
+/// The compact revision reported if the store has never been compacted.
 const NEVER_COMPACTED: i64 = -1;
 
-/// The revision, and the raised alarms of `kind`, or all of them.
+/// Returns the revision and the active alarms, filtered by `kind` if given.
 async fn alarms(caller: &Caller, kind: Option<AlarmKind>) -> Result<(i64, Vec<Alarm>), Status> {
     let (revision, mut alarms) = caller.alarms().await?;
     alarms.retain(|alarm| kind.is_none_or(|kind| alarm.kind == kind));
     Ok((revision, alarms))
 }
 
-/// Raises or disarms `alarm`. Answers the revision, and the alarm if it is or was raised.
+/// Raises or disarms `alarm`. Returns the revision, and the alarm if it is or was active.
 async fn set_alarm(caller: &Caller, alarm: Alarm, action: AlarmAction) -> Result<(i64, Vec<Alarm>), Status> {
     let raised = action == AlarmAction::Activate;
     let (revision, was_raised) = caller.set_alarm(alarm, raised).await?;
     Ok((revision, if raised || was_raised { vec![alarm] } else { Vec::new() }))
 }
 
-/// Checks a downgrade to `version`; answers the version that the cluster has.
-fn downgrade_to(version: &str) -> Result<String, Status> {
+/// Validates a downgrade to `version`, and returns the current cluster version.
+fn validate_downgrade(version: &str) -> Result<String, Status> {
     let target = minor_version(version)
         .ok_or_else(|| Status::invalid_argument("etcdserver: wrong downgrade target version format"))?;
-    let (major, minor) = minor_version(ETCD_LEVEL).expect("the level that is served is a version");
+    let (major, minor) = minor_version(ETCD_VERSION).expect("the served etcd version is valid");
     if minor.checked_sub(1).map(|below| (major, below)) != Some(target) {
         return Err(Status::invalid_argument("etcdserver: invalid downgrade target version"));
     }
     Ok(format!("{major}.{minor}"))
 }
 
-/// The kind that a client names; none is any or no alarm.
+/// Parses the alarm type of a request. `None` means any alarm or no alarm, depending on the action.
 fn alarm_kind(alarm: i32) -> Result<Option<AlarmKind>, Status> {
     match pb::AlarmType::try_from(alarm) {
         Ok(pb::AlarmType::None) => Ok(None),
@@ -65,12 +65,12 @@ fn alarm_member(Alarm { kind, member }: Alarm) -> pb::AlarmMember {
     pb::AlarmMember { member_id: member, alarm: alarm.into() }
 }
 
-/// An alarm among the errors of a status: the message's text form, which leaves a zero out.
+/// Formats an alarm for a status's `errors`, in protobuf text format, which omits zero values.
 fn alarm_text(Alarm { kind, member }: Alarm) -> String {
     if member == 0 { format!("alarm:{kind}") } else { format!("memberID:{member} alarm:{kind}") }
 }
 
-/// Major and minor of a version of two or three numbers, the last perhaps with more behind it.
+/// Parses the major and minor of a version with two or three components. A third may have a suffix.
 fn minor_version(version: &str) -> Option<(u64, u64)> {
     let number = |text: &str| -> Option<u64> {
         text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
@@ -85,21 +85,21 @@ fn minor_version(version: &str) -> Option<(u64, u64)> {
     Some((number(major)?, number(minor)?))
 }
 
-/// Bytes as etcd's answers tell them.
+/// Converts a byte count to etcd's signed type, saturating.
 fn size(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// The 32 bits that etcd's answers have room for. They are never zero, as those of an empty store would be,
-/// because JSON leaves a zero out.
-fn fold(hash: u64) -> u32 {
+/// Folds a hash into the 32 bits that etcd's responses hold. Never returns zero, as an empty store otherwise
+/// would, because JSON omits zero values.
+fn fold_hash(hash: u64) -> u32 {
     ((hash ^ (hash >> 32)) as u32).max(1)
 }
 
 #[tonic::async_trait]
 impl Maintenance for Services {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Reply<pb::AlarmResponse> {
-        let caller = self.context.caller_once(&request)?;
+        let caller = self.context.idempotent_caller(&request)?;
         let pb::AlarmRequest { action, member_id: member, alarm } = *request.get_ref();
         let action =
             AlarmAction::try_from(action).map_err(|_| Status::unknown("etcdserver: unknown method"))?;
@@ -110,36 +110,36 @@ impl Maintenance for Services {
                 caller.may_manage().await?;
                 match kind {
                     Some(kind) => set_alarm(&caller, Alarm { kind, member }, action).await?,
-                    // No alarm is none to be raised or disarmed.
+                    // The alarm type `NONE` has nothing to raise or disarm.
                     None => (self.context.service().revision(), Vec::new()),
                 }
             }
         };
         let header = Some(self.context.header(revision));
         let alarms = alarms.into_iter().map(alarm_member).collect();
-        // `kvorum migrate` speaks only this API, and gets its stamps here.
+        // `kvorum migrate` uses only this API, and gets its stamps here.
         Ok(self.context.stamped(Response::new(pb::AlarmResponse { header, alarms })))
     }
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> Reply<pb::StatusResponse> {
-        let mine = self.context.caller(&request).status().await?;
-        let no_leader = mine.leader_id.is_none().then(|| "etcdserver: no leader".to_owned());
+        let node_status = self.context.caller(&request).status().await?;
+        let no_leader = node_status.leader_id.is_none().then(|| "etcdserver: no leader".to_owned());
         let alarms = self.context.service().known_alarms();
-        let vitals = self.context.service().vitals();
-        let (db_size, db_size_quota) = (size(vitals.used_bytes), size(vitals.most_bytes));
+        let etcd_metrics = self.context.service().etcd_metrics();
+        let (db_size, db_size_quota) = (size(etcd_metrics.used_bytes), size(etcd_metrics.max_bytes));
         Ok(Response::new(pb::StatusResponse {
-            header: Some(self.context.header_now()),
-            version: ETCD_LEVEL.to_owned(),
+            header: Some(self.context.current_header()),
+            version: ETCD_VERSION.to_owned(),
             db_size,
-            leader: mine.leader_id.unwrap_or(0),
-            raft_index: mine.committed_index.unwrap_or(0),
-            raft_term: mine.term,
-            raft_applied_index: mine.applied_index.unwrap_or(0),
+            leader: node_status.leader_id.unwrap_or(0),
+            raft_index: node_status.committed_index.unwrap_or(0),
+            raft_term: node_status.term,
+            raft_applied_index: node_status.applied_index.unwrap_or(0),
             errors: no_leader.into_iter().chain(alarms.into_iter().map(alarm_text)).collect(),
-            // Nothing of it waits for a defragmentation.
+            // No space is waiting to be defragmented.
             db_size_in_use: db_size,
-            is_learner: mine.role == "learner",
-            storage_version: ETCD_LEVEL.to_owned(),
+            is_learner: node_status.role == "learner",
+            storage_version: ETCD_VERSION.to_owned(),
             db_size_quota,
             downgrade_info: Some(pb::DowngradeInfo::default()),
         }))
@@ -147,28 +147,28 @@ impl Maintenance for Services {
 
     async fn defragment(&self, request: Request<pb::DefragmentRequest>) -> Reply<pb::DefragmentResponse> {
         self.context.caller(&request).may_operate().await?;
-        // etcd answers without a header too.
+        // etcd's response has no header either.
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Reply<pb::HashResponse> {
         let hashed = self.context.caller(&request).hash_at(0).await?;
         let header = Some(self.context.header(hashed.revision));
-        Ok(Response::new(pb::HashResponse { header, hash: fold(hashed.hash) }))
+        Ok(Response::new(pb::HashResponse { header, hash: fold_hash(hashed.hash) }))
     }
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Reply<pb::HashKvResponse> {
         let caller = self.context.caller(&request);
-        let asked = request.into_inner().revision;
-        let hashed = caller.hash_at(asked).await?;
-        let header = match asked {
-            // Both of the same moment.
+        let requested = request.into_inner().revision;
+        let hashed = caller.hash_at(requested).await?;
+        let header = match requested {
+            // The header must have the revision that was hashed.
             0 => self.context.header(hashed.revision),
-            _ => self.context.header_now(),
+            _ => self.context.current_header(),
         };
         Ok(Response::new(pb::HashKvResponse {
             header: Some(header),
-            hash: fold(hashed.hash),
+            hash: fold_hash(hashed.hash),
             compact_revision: if hashed.compacted > 0 { hashed.compacted } else { NEVER_COMPACTED },
             hash_revision: hashed.revision,
         }))
@@ -179,7 +179,7 @@ impl Maintenance for Services {
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Reply<Self::SnapshotStream> {
         let caller = self.context.caller(&request);
         let export = caller.etcd_export().await?;
-        Ok(Response::new(snapshot::stream(export, caller.lasting())))
+        Ok(Response::new(snapshot::stream(export, caller.for_stream())))
     }
 
     async fn move_leader(&self, request: Request<pb::MoveLeaderRequest>) -> Reply<pb::MoveLeaderResponse> {
@@ -189,7 +189,7 @@ impl Maintenance for Services {
             return Err(Status::failed_precondition("etcdserver: not leader"));
         }
         match caller.transfer_leader(Some(request.into_inner().target_id)).await {
-            // etcd answers without a header too.
+            // etcd's response has no header either.
             Ok(_) => Ok(Response::new(pb::MoveLeaderResponse { header: None })),
             Err(Error::Conflict { code: "not_a_voter", .. }) => {
                 Err(Status::failed_precondition("etcdserver: bad leader transferee"))
@@ -199,7 +199,7 @@ impl Maintenance for Services {
                 | Error::CatchUp { .. }
                 | Error::Conflict { code: "unreachable_successor", .. },
             ) => Err(Status::unknown("etcdserver: request timed out, leader transfer took too long")),
-            Err(error) => Err(grpc_status::of(&error)),
+            Err(error) => Err(grpc_status::from_error(&error)),
         }
     }
 
@@ -207,11 +207,11 @@ impl Maintenance for Services {
         self.context.caller(&request).may_manage().await?;
         let request = request.into_inner();
         let version = match DowngradeAction::try_from(request.action) {
-            Ok(DowngradeAction::Validate) => downgrade_to(&request.version)?,
+            Ok(DowngradeAction::Validate) => validate_downgrade(&request.version)?,
             Ok(DowngradeAction::Enable) => {
-                downgrade_to(&request.version)?;
+                validate_downgrade(&request.version)?;
                 return Err(Status::unimplemented(
-                    "etcdserver: no etcd can read what a Kvorum node stores; move the data with a snapshot",
+                    "etcdserver: etcd cannot read Kvorum's storage format; migrate the data with a snapshot",
                 ));
             }
             Ok(DowngradeAction::Cancel) => {
@@ -219,7 +219,7 @@ impl Maintenance for Services {
             }
             Err(_) => return Err(Status::unknown("etcdserver: unknown method")),
         };
-        let header = Some(self.context.header_now());
+        let header = Some(self.context.current_header());
         Ok(Response::new(pb::DowngradeResponse { header, version }))
     }
 }
@@ -229,24 +229,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_minor_version_below_can_be_gone_back_to() {
-        let refusal = |version: &str| downgrade_to(version).unwrap_err();
+    fn downgrade_accepts_only_previous_minor_version() {
+        let error = |version: &str| validate_downgrade(version).unwrap_err();
         for version in ["3.6", "3.6.0", "3.6.12", "3.6.0-rc.1", "3.6.1+meta"] {
-            assert_eq!(downgrade_to(version).unwrap(), "3.7", "{version:?}");
+            assert_eq!(validate_downgrade(version).unwrap(), "3.7", "{version:?}");
         }
         for version in ["3.7", "3.7.0", "3.5.0", "3.8.0", "2.6.0", "4.6"] {
-            let refusal = refusal(version);
-            assert_eq!(refusal.message(), "etcdserver: invalid downgrade target version", "{version:?}");
+            let error = error(version);
+            assert_eq!(error.message(), "etcdserver: invalid downgrade target version", "{version:?}");
         }
         for version in ["", "3", "3.", "x.y.z", "3.6.0.0", "v3.6.0", "3.-6", "3.6-rc", "3..6"] {
-            let refusal = refusal(version);
-            assert_eq!(refusal.message(), "etcdserver: wrong downgrade target version format", "{version:?}");
-            assert_eq!(refusal.code(), tonic::Code::InvalidArgument);
+            let error = error(version);
+            assert_eq!(error.message(), "etcdserver: wrong downgrade target version format", "{version:?}");
+            assert_eq!(error.code(), tonic::Code::InvalidArgument);
         }
     }
 
     #[test]
-    fn alarms_are_told_among_errors_as_messages_are_printed() {
+    fn alarms_are_formatted_as_protobuf_text() {
         let text = |kind, member| alarm_text(Alarm { kind, member });
         assert_eq!(text(AlarmKind::NoSpace, 7), "memberID:7 alarm:NOSPACE");
         assert_eq!(text(AlarmKind::Corrupt, 0), "alarm:CORRUPT");
@@ -254,10 +254,10 @@ mod tests {
     }
 
     #[test]
-    fn both_halves_of_a_hash_count_and_it_is_never_zero() {
-        assert_eq!(fold(0x0000_0002_0000_0000), 2);
-        assert_eq!(fold(0x0000_0000_0000_0002), 2);
-        assert_eq!(fold(0), 1);
-        assert_eq!(fold(0xffff_ffff_0000_0000), u32::MAX);
+    fn folded_hash_uses_both_halves_and_is_nonzero() {
+        assert_eq!(fold_hash(0x0000_0002_0000_0000), 2);
+        assert_eq!(fold_hash(0x0000_0000_0000_0002), 2);
+        assert_eq!(fold_hash(0), 1);
+        assert_eq!(fold_hash(0xffff_ffff_0000_0000), u32::MAX);
     }
 }

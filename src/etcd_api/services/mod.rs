@@ -1,8 +1,8 @@
-//! etcd's services: what each call means in terms of the service layer.
+//! etcd's gRPC services, implemented on top of the service layer.
 //!
-//! A service here translates: a message into a request of ours, the outcome into a message,
-//! and a failure into etcd's code and words. Only locks and elections decide something here:
-//! `turn` says who holds one, by the keys that contenders have put. None touches Raft or the disk.
+//! A service only translates: a message into one of our requests, the outcome into a message, and a failure
+//! into etcd's status code and text. Only locks and elections have logic of their own: `wait_queue`
+//! determines the owner from the keys that the waiters have put. No service touches Raft or the disk.
 
 mod auth;
 mod cluster;
@@ -40,11 +40,11 @@ use tonic::server::NamedService as _;
 
 use self::context::Services;
 use super::{Dispatch, MAX_STREAMED_BYTES, max_message_bytes};
-use crate::memory_budget::AnswerBytes;
+use crate::memory_budget::ResponseReservation;
 
-/// The answer `message`, which goes on counting the `bytes` that it was made of: the interceptor takes
-/// them over until it has left.
-fn counted<T>(message: T, bytes: AnswerBytes) -> Response<T> {
+/// Returns a response that carries the reservation `bytes` for its data. The interceptor holds it until the
+/// response is sent.
+fn with_reservation<T>(message: T, bytes: ResponseReservation) -> Response<T> {
     let mut response = Response::new(message);
     if bytes.count() >= LARGE_BYTES {
         response.extensions_mut().insert(Large);
@@ -55,12 +55,14 @@ fn counted<T>(message: T, bytes: AnswerBytes) -> Response<T> {
     response
 }
 
-/// All services over `context`.
+/// Returns the router for all services.
 pub fn all(context: &Arc<Context>) -> Dispatch {
     let limit = max_message_bytes(context.max_request_bytes());
     let all = || Services { context: Arc::clone(context) };
-    keys(Arc::new(all()), limit)
-        .with(watch::InParts(WatchServer::new(all()).max_decoding_message_size(MAX_STREAMED_BYTES)))
+    kv_service(Arc::new(all()), limit)
+        .with(watch::ChunkedWatchServer(
+            WatchServer::new(all()).max_decoding_message_size(MAX_STREAMED_BYTES),
+        ))
         .with(LeaseServer::new(all()).max_decoding_message_size(MAX_STREAMED_BYTES))
         .with(LockServer::new(all()).max_decoding_message_size(limit))
         .with(ElectionServer::new(all()).max_decoding_message_size(limit))
@@ -69,26 +71,26 @@ pub fn all(context: &Arc<Context>) -> Dispatch {
         .with(AuthServer::new(all()).max_decoding_message_size(limit))
 }
 
-/// The service of keys, whose short calls are carried out the short way.
-fn keys(service: Arc<Services>, limit: usize) -> Dispatch {
+/// Returns the KV service, with a fast path for its unary methods.
+fn kv_service(service: Arc<Services>, limit: usize) -> Dispatch {
     let general = KvServer::from_arc(Arc::clone(&service)).max_decoding_message_size(limit);
     Dispatch::default().with_named(KvServer::<Services>::NAME, move |call| {
-        if !unary::is_plain(call.headers()) {
+        if !unary::is_uncompressed(call.headers()) {
             return general.clone().call(call);
         }
         let service = Arc::clone(&service);
         match call.uri().path() {
             "/etcdserverpb.KV/Range" => Box::pin(async move {
-                Ok(unary::answer(call, limit, async |request| service.range(request).await).await)
+                Ok(unary::serve(call, limit, async |request| service.range(request).await).await)
             }),
             "/etcdserverpb.KV/Put" => Box::pin(async move {
-                Ok(unary::answer(call, limit, async |request| service.put(request).await).await)
+                Ok(unary::serve(call, limit, async |request| service.put(request).await).await)
             }),
             "/etcdserverpb.KV/Txn" => Box::pin(async move {
-                Ok(unary::answer(call, limit, async |request| service.txn(request).await).await)
+                Ok(unary::serve(call, limit, async |request| service.txn(request).await).await)
             }),
             "/etcdserverpb.KV/DeleteRange" => Box::pin(async move {
-                Ok(unary::answer(call, limit, async |request| service.delete_range(request).await).await)
+                Ok(unary::serve(call, limit, async |request| service.delete_range(request).await).await)
             }),
             _ => general.clone().call(call),
         }

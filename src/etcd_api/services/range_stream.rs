@@ -1,8 +1,8 @@
-//! A range as a stream of parts: of any size, in memory for one part at a time.
+//! Streams a range of any size in pages, holding one page in memory at a time.
 //!
-//! All parts are of one revision, the one of the first. The last part alone has the header,
-//! whether there is more, and the count, so that all of them merged are what `Range` would have
-//! answered. A compaction that overtakes the stream ends it with an error.
+//! All pages are read at the revision of the first. Only the last page has the header, `more` and the count,
+//! so merging them gives exactly the `Range` response. A compaction past that revision ends the stream with
+//! an error.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,34 +12,34 @@ use kvorum_etcd_proto::etcdserverpb as pb;
 use tonic::codegen::BoxStream;
 use tonic::{Response, Status};
 
-use super::{Context, convert, counted};
+use super::{Context, convert, with_reservation};
 use crate::keyspace::{KeyValue, RangeRequest};
 use crate::mvcc::RangeQuery;
 use crate::service::{Caller, Consistency};
 
-/// Bytes of keys and values in a part.
-const PART_BYTES: usize = 256 << 10;
-/// Items in a part.
-const PART_ITEMS: usize = 4_096;
+/// Maximum bytes of keys and values per page.
+const PAGE_BYTES: usize = 256 << 10;
+/// Maximum number of keys per page.
+const PAGE_ITEMS: usize = 4_096;
 
-/// Reads the first part, so that what is wrong with the request is its answer, and streams on.
+/// Starts the stream. The first page is read up front, so that an invalid request fails the RPC itself.
 pub(super) async fn start(
     context: Arc<Context>,
     caller: Caller,
     request: RangeRequest,
     consistency: Consistency,
 ) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
-    // Only keys in their order can be read part by part.
+    // Only an unfiltered scan in key order can be paginated.
     if request.sort.is_some() || request.revisions.any() || request.count_only {
-        return whole(&context, &caller, request, consistency).await;
+        return stream_buffered(&context, &caller, request, consistency).await;
     }
     let limit = request.limit.unwrap_or(u64::MAX);
     let mut pages = Pages { context, caller, request, limit, sent: 0, more: true, revision: 0 };
     let first = pages.next(consistency).await?;
-    // One part is held while the client takes the one before it.
-    let held = if pages.more { 2 * PART_BYTES } else { 0 };
-    let held = pages.caller.hold_answer(held)?;
-    pages.caller = pages.caller.lasting();
+    // One page is held while the client reads the previous one.
+    let reservation = if pages.more { 2 * PAGE_BYTES } else { 0 };
+    let reservation = pages.caller.reserve_response(reservation)?;
+    pages.caller = pages.caller.for_stream();
     let parts = stream::try_unfold((Some(first), pages), async |(first, mut pages)| {
         let part = match first {
             Some(first) => first,
@@ -49,32 +49,32 @@ pub(super) async fn start(
         Ok(Some((part, (None, pages))))
     });
     let parts: BoxStream<_> = Box::pin(parts);
-    Ok(counted(parts, held))
+    Ok(with_reservation(parts, reservation))
 }
 
 struct Pages {
     context: Arc<Context>,
-    /// Each part is asked for by its right.
+    /// Each page is authorized as this caller.
     caller: Caller,
-    /// The range that is left to be read.
+    /// The range that remains to be read.
     request: RangeRequest,
     limit: u64,
     sent: u64,
-    /// True if there is another part to send.
+    /// Whether there is another page to send.
     more: bool,
-    /// The store's revision when the stream began.
+    /// The store's revision when the stream started.
     revision: i64,
 }
 
 impl Pages {
     async fn next(&mut self, consistency: Consistency) -> Result<pb::RangeStreamResponse, Status> {
-        let left = usize::try_from(self.limit - self.sent).unwrap_or(usize::MAX);
+        let remaining = usize::try_from(self.limit - self.sent).unwrap_or(usize::MAX);
         let query = RangeQuery {
             start: self.request.keys.start().clone(),
             end: self.request.keys.end(),
             at: self.request.at,
-            limit: left.min(PART_ITEMS),
-            max_bytes: PART_BYTES,
+            limit: remaining.min(PAGE_ITEMS),
+            max_bytes: PAGE_BYTES,
             keys_only: self.request.keys_only,
             count_only: false,
         };
@@ -85,45 +85,45 @@ impl Pages {
         }
         self.sent += page.items.len() as u64;
         self.more = page.more && self.sent < self.limit;
-        let mut answer = pb::RangeResponse::default();
+        let mut response = pb::RangeResponse::default();
         if self.more {
             let last = page.items.last().map(|item| item.key.clone());
-            let last = last.ok_or_else(|| Status::internal("etcdserver: a part without keys has more"))?;
+            let last = last.ok_or_else(|| Status::internal("etcdserver: an empty page reports more keys"))?;
             self.request.keys = self.request.keys.after(&last);
         } else {
-            answer.header = Some(self.context.header(self.revision));
-            answer.more = page.more;
+            response.header = Some(self.context.header(self.revision));
+            response.more = page.more;
             let rest = if page.more { self.count_rest(page.items.last()).await? } else { 0 };
-            answer.count = i64::try_from(self.sent.saturating_add(rest)).unwrap_or(i64::MAX);
+            response.count = i64::try_from(self.sent.saturating_add(rest)).unwrap_or(i64::MAX);
         }
-        answer.kvs = page.items.into_iter().map(convert::key_value).collect();
-        Ok(pb::RangeStreamResponse { range_response: Some(answer) })
+        response.kvs = page.items.into_iter().map(convert::key_value).collect();
+        Ok(pb::RangeStreamResponse { range_response: Some(response) })
     }
 
-    /// How many keys lie behind the last one that the limit let through.
+    /// Counts the keys after `last`, which the limit excluded.
     async fn count_rest(&self, last: Option<&KeyValue>) -> Result<u64, Status> {
         let keys = last.map_or_else(|| self.request.keys.clone(), |item| self.request.keys.after(&item.key));
-        let request = RangeRequest { at: self.request.at, count_only: true, ..RangeRequest::of(keys) };
+        let request = RangeRequest { at: self.request.at, count_only: true, ..RangeRequest::new(keys) };
         let counted = self.caller.read(request, Consistency::Local).await;
         Ok(counted?.1.count)
     }
 }
 
-/// A range that has to be read as a whole before its first item is known.
-async fn whole(
+/// Streams a range that must be read completely before its first item is known.
+async fn stream_buffered(
     context: &Context,
     caller: &Caller,
     request: RangeRequest,
     consistency: Consistency,
 ) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
     let (revision, mut found) = caller.read(request, consistency).await?;
-    let all = std::mem::take(&mut found.counted);
+    let reservation = std::mem::take(&mut found.counted);
     let mut parts = VecDeque::new();
     let mut part = Vec::new();
     let mut bytes = 0;
     for item in std::mem::take(&mut found.items) {
         let size = item.key.len() + item.record.value.len();
-        if !part.is_empty() && (part.len() == PART_ITEMS || bytes + size > PART_BYTES) {
+        if !part.is_empty() && (part.len() == PAGE_ITEMS || bytes + size > PAGE_BYTES) {
             parts.push_back(std::mem::take(&mut part));
             bytes = 0;
         }
@@ -132,14 +132,14 @@ async fn whole(
     }
     found.items = part;
     let mut last = Some(convert::range_response(context.header(revision), found));
-    let answers = std::iter::from_fn(move || match parts.pop_front() {
+    let responses = std::iter::from_fn(move || match parts.pop_front() {
         Some(part) => {
             let kvs = part.into_iter().map(convert::key_value).collect();
             Some(pb::RangeResponse { kvs, ..pb::RangeResponse::default() })
         }
         None => last.take(),
     });
-    let answers = answers.map(|answer| Ok(pb::RangeStreamResponse { range_response: Some(answer) }));
-    let answers: BoxStream<_> = Box::pin(stream::iter(answers));
-    Ok(counted(answers, all))
+    let responses = responses.map(|response| Ok(pb::RangeStreamResponse { range_response: Some(response) }));
+    let responses: BoxStream<_> = Box::pin(stream::iter(responses));
+    Ok(with_reservation(responses, reservation))
 }

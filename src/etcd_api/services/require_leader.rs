@@ -1,9 +1,9 @@
-//! Streams that tell of changes must not outlive what they tell of.
+//! Ends event streams when the node can no longer deliver events.
 //!
-//! A node that is cut off would keep them open and silent. A client that demands a leader, by
-//! `hasleader` in the call's metadata, is told after some time without one, as by etcd. Any
-//! other one is told only when the cluster goes on without this node: then it is served
-//! elsewhere, and if there is no leader anywhere it may as well wait here.
+//! A partitioned node would otherwise keep them open and silent. As in etcd, a client that requires a leader
+//! (`hasleader` in the metadata) gets an error after some time without one. Other clients get an error only
+//! when the cluster is making progress without this node, because they can then be served elsewhere. If there
+//! is no leader at all, they may as well wait here.
 
 use futures_util::{Stream, StreamExt as _, stream};
 use tonic::Status;
@@ -11,19 +11,19 @@ use tonic::codegen::BoxStream;
 
 use super::Context;
 use crate::grpc_status;
-use crate::service::Contact;
+use crate::service::Connectivity;
 
-/// `responses` for as long as this node has news to tell, and then etcd's error.
-pub(super) fn while_served<T: Send + 'static>(
+/// Forwards `responses` until this node loses connectivity, then ends with etcd's error.
+pub(super) fn while_connected<T: Send + 'static>(
     context: &Context,
     needs_leader: bool,
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> BoxStream<T> {
-    let limit = if needs_leader { Contact::Leaderless } else { Contact::LeftOut };
+    let limit = if needs_leader { Connectivity::Leaderless } else { Connectivity::Isolated };
     let error = if needs_leader { grpc_status::no_leader() } else { grpc_status::stopped() };
-    let served = Some((Box::pin(responses), Box::pin(context.service().lost(limit)), error));
-    Box::pin(stream::unfold(served, async |served| {
-        let (mut responses, mut lost, error) = served?;
+    let state = Some((Box::pin(responses), Box::pin(context.service().wait_disconnected(limit)), error));
+    Box::pin(stream::unfold(state, async |state| {
+        let (mut responses, mut lost, error) = state?;
         tokio::select! {
             biased;
             response = responses.next() => Some((response?, Some((responses, lost, error)))),

@@ -1,7 +1,7 @@
-//! A snapshot file as a stream of pieces, the checksum last and alone, as etcd sends it.
+//! Streams a snapshot file in chunks. As in etcd, the checksum is the last chunk, by itself.
 //!
-//! A task of its own makes it, and reads it as the client takes it. When the client goes away
-//! or takes nothing for [`PATIENCE`], so does the file.
+//! A separate task builds the file and reads it as the client consumes it. The file is deleted when the
+//! client disconnects or reads nothing for [`SEND_TIMEOUT`].
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -17,93 +17,99 @@ use tonic::codegen::BoxStream;
 use crate::grpc_status;
 use crate::service::{Caller, EtcdExport, EtcdSnapshot};
 
-/// Bytes of a piece.
-const PIECE_BYTES: u64 = 64 << 10;
-/// Bytes of the checksum at the end of the file.
+/// Size of a chunk.
+const CHUNK_BYTES: u64 = 64 << 10;
+/// Size of the checksum at the end of the file.
 const CHECKSUM_BYTES: u64 = 32;
-/// The version of etcd in whose form the file is, and from which on etcd restores it.
+/// The etcd version whose format the file has, and the oldest that can restore it.
 const STORAGE_VERSION: &str = "3.5.0";
 
-/// How long the client may take for a piece.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Pieces that may wait for the client.
-const PIECES_AHEAD: usize = 1;
+/// How long the client may take to read a chunk.
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of chunks buffered for the client.
+const BUFFERED_CHUNKS: usize = 1;
 
-/// A piece, or the end of the snapshot.
-type Next = Result<Option<pb::SnapshotResponse>, Status>;
+/// A chunk, or `None` for the end of the snapshot.
+type ChunkResult = Result<Option<pb::SnapshotResponse>, Status>;
 
-/// Makes the snapshot and streams it, if `caller` may still have it then.
+/// Builds the snapshot and streams it, if `caller` is still authorized once it is built.
 pub(super) fn stream(export: EtcdExport, caller: Caller) -> BoxStream<pb::SnapshotResponse> {
-    let (next, receiver) = mpsc::channel(PIECES_AHEAD);
+    let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     tokio::spawn(async move {
-        let made = tokio::select! {
-            made = export.make() => made,
-            () = next.closed() => return,
+        let snapshot = tokio::select! {
+            snapshot = export.create() => snapshot,
+            () = sender.closed() => return,
         };
-        let made = match caller.may_export().await.and(made) {
-            Ok(made) => made,
-            // Nobody receives it if the client is gone.
-            Err(error) => return drop(next.send(Err(grpc_status::of(&error))).await),
+        let snapshot = match caller.may_export().await.and(snapshot) {
+            Ok(snapshot) => snapshot,
+            // The send fails only if the client has disconnected.
+            Err(error) => return drop(sender.send(Err(grpc_status::from_error(&error))).await),
         };
-        // Its place is given back at the end of this task.
-        let EtcdSnapshot { file, size, .. } = made;
-        hand_over(file, size, next, PATIENCE).await;
+        // The export permit is released when this task ends.
+        let EtcdSnapshot { file, size, .. } = snapshot;
+        send_chunks(file, size, sender, SEND_TIMEOUT).await;
     });
-    Box::pin(pieces(receiver))
+    Box::pin(chunks(receiver))
 }
 
-/// Hands over all pieces and the end, unless the client is gone or lets one wait for `patience`.
-async fn hand_over(file: File, size: u64, next: mpsc::Sender<Next>, patience: Duration) {
+/// Sends all chunks and the end marker, unless the client disconnects or stalls for `timeout`.
+async fn send_chunks(file: File, size: u64, sender: mpsc::Sender<ChunkResult>, timeout: Duration) {
     let file = Arc::new(file);
-    let mut at = 0;
+    let mut offset = 0;
     loop {
-        let (end, left) = piece_end(at, size);
-        let piece = if end == at { Ok(None) } else { piece(&file, at, end, left).await.map(Some) };
-        let is_last = !matches!(piece, Ok(Some(_)));
-        if next.send_timeout(piece, patience).await.is_err() || is_last {
+        let (end, remaining) = chunk_end(offset, size);
+        let chunk =
+            if end == offset { Ok(None) } else { chunk(&file, offset, end, remaining).await.map(Some) };
+        let is_last = !matches!(chunk, Ok(Some(_)));
+        if sender.send_timeout(chunk, timeout).await.is_err() || is_last {
             return;
         }
-        at = end;
+        offset = end;
     }
 }
 
-/// The pieces as they are handed over. Without the end, the client has let one wait too long.
-fn pieces(receiver: mpsc::Receiver<Next>) -> impl Stream<Item = Result<pb::SnapshotResponse, Status>> {
+/// Streams the received chunks. A channel that closes without the end marker means that the client timed out.
+fn chunks(receiver: mpsc::Receiver<ChunkResult>) -> impl Stream<Item = Result<pb::SnapshotResponse, Status>> {
     stream::try_unfold(receiver, async |mut receiver| match receiver.recv().await {
-        Some(Ok(piece)) => Ok(piece.map(|piece| (piece, receiver))),
+        Some(Ok(chunk)) => Ok(chunk.map(|chunk| (chunk, receiver))),
         Some(Err(status)) => Err(status),
         None => Err(Status::deadline_exceeded("etcdserver: the snapshot was not read in time")),
     })
 }
 
-async fn piece(file: &Arc<File>, at: u64, end: u64, left: u64) -> Result<pb::SnapshotResponse, Status> {
+async fn chunk(
+    file: &Arc<File>,
+    offset: u64,
+    end: u64,
+    remaining: u64,
+) -> Result<pb::SnapshotResponse, Status> {
     let file = Arc::clone(file);
-    let blob = tokio::task::spawn_blocking(move || read(&file, at, end)).await;
+    let blob = tokio::task::spawn_blocking(move || read(&file, offset, end)).await;
     let blob = blob.map_err(std::io::Error::other).and_then(|read| read);
     let blob =
-        blob.map_err(|error| Status::internal(format!("etcdserver: the snapshot can't be read: {error}")))?;
+        blob.map_err(|error| Status::internal(format!("etcdserver: failed to read the snapshot: {error}")))?;
     Ok(pb::SnapshotResponse {
         header: None,
-        remaining_bytes: left,
+        remaining_bytes: remaining,
         blob: blob.into(),
         version: STORAGE_VERSION.to_owned(),
     })
 }
 
-/// The end of the piece from `at` on in a file of `size` bytes, and the bytes of the database that then
-/// remain before the checksum.
-fn piece_end(at: u64, size: u64) -> (u64, u64) {
+/// Returns the end offset of the chunk that starts at `offset` in a file of `size` bytes, and the database
+/// bytes that remain after it, excluding the checksum.
+fn chunk_end(offset: u64, size: u64) -> (u64, u64) {
     let database = size.saturating_sub(CHECKSUM_BYTES);
-    if at >= database {
+    if offset >= database {
         return (size, 0);
     }
-    let end = at.saturating_add(PIECE_BYTES).min(database);
+    let end = offset.saturating_add(CHUNK_BYTES).min(database);
     (end, database - end)
 }
 
-fn read(file: &File, at: u64, end: u64) -> std::io::Result<Vec<u8>> {
-    let mut blob = vec![0; usize::try_from(end - at).map_err(std::io::Error::other)?];
-    file.read_exact_at(&mut blob, at)?;
+fn read(file: &File, offset: u64, end: u64) -> std::io::Result<Vec<u8>> {
+    let mut blob = vec![0; usize::try_from(end - offset).map_err(std::io::Error::other)?];
+    file.read_exact_at(&mut blob, offset)?;
     Ok(blob)
 }
 
@@ -114,46 +120,46 @@ mod tests {
 
     use super::*;
 
-    fn file_of(pieces: u64) -> (File, u64) {
+    fn file_of(chunks: u64) -> (File, u64) {
         let file = tempfile::tempfile().unwrap();
-        let size = pieces * PIECE_BYTES + CHECKSUM_BYTES;
+        let size = chunks * CHUNK_BYTES + CHECKSUM_BYTES;
         file.set_len(size).unwrap();
         (file, size)
     }
 
     #[tokio::test]
-    async fn a_snapshot_that_is_read_comes_to_its_end() {
+    async fn snapshot_streams_to_completion() {
         let (file, size) = file_of(3);
-        let (next, receiver) = mpsc::channel(PIECES_AHEAD);
-        let taking = pieces(receiver).map(|piece| piece.unwrap().blob.len() as u64).collect::<Vec<_>>();
-        let ((), taken) = tokio::join!(hand_over(file, size, next, PATIENCE), taking);
-        assert_eq!(taken, [PIECE_BYTES, PIECE_BYTES, PIECE_BYTES, CHECKSUM_BYTES]);
+        let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
+        let receiving = chunks(receiver).map(|chunk| chunk.unwrap().blob.len() as u64).collect::<Vec<_>>();
+        let ((), received) = tokio::join!(send_chunks(file, size, sender, SEND_TIMEOUT), receiving);
+        assert_eq!(received, [CHUNK_BYTES, CHUNK_BYTES, CHUNK_BYTES, CHECKSUM_BYTES]);
     }
 
     #[tokio::test]
-    async fn a_client_that_takes_nothing_loses_its_snapshot() {
+    async fn snapshot_stream_times_out_for_stalled_client() {
         let (file, size) = file_of(3);
-        let (next, receiver) = mpsc::channel(PIECES_AHEAD);
-        hand_over(file, size, next, Duration::from_millis(20)).await;
-        let taken: Vec<_> = pieces(receiver).collect().await;
-        assert_eq!(taken.len(), PIECES_AHEAD + 1);
-        assert_eq!(taken.last().unwrap().as_ref().unwrap_err().code(), Code::DeadlineExceeded);
+        let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
+        send_chunks(file, size, sender, Duration::from_millis(20)).await;
+        let received: Vec<_> = chunks(receiver).collect().await;
+        assert_eq!(received.len(), BUFFERED_CHUNKS + 1);
+        assert_eq!(received.last().unwrap().as_ref().unwrap_err().code(), Code::DeadlineExceeded);
     }
 
     #[test]
-    fn the_checksum_comes_last_and_alone() {
-        let size = 2 * PIECE_BYTES + 100 + CHECKSUM_BYTES;
-        let mut pieces = Vec::new();
-        let mut at = 0;
+    fn checksum_is_last_chunk() {
+        let size = 2 * CHUNK_BYTES + 100 + CHECKSUM_BYTES;
+        let mut chunks = Vec::new();
+        let mut offset = 0;
         loop {
-            let (end, left) = piece_end(at, size);
-            if end == at {
+            let (end, remaining) = chunk_end(offset, size);
+            if end == offset {
                 break;
             }
-            pieces.push((end - at, left));
-            at = end;
+            chunks.push((end - offset, remaining));
+            offset = end;
         }
-        let expected = [(PIECE_BYTES, PIECE_BYTES + 100), (PIECE_BYTES, 100), (100, 0), (CHECKSUM_BYTES, 0)];
-        assert_eq!(pieces, expected);
+        let expected = [(CHUNK_BYTES, CHUNK_BYTES + 100), (CHUNK_BYTES, 100), (100, 0), (CHECKSUM_BYTES, 0)];
+        assert_eq!(chunks, expected);
     }
 }

@@ -1,18 +1,19 @@
-//! Turns: whose key under a prefix is the oldest has the turn, and the others wait.
+//! The wait queue behind locks and elections: the oldest key under a prefix is the owner, and the others
+//! wait.
 //!
-//! Locks and elections are both this. A contender's key is named by its lease and lives by it,
-//! so a contender that is gone gives its place up. Each waits for the one just before it alone,
-//! so that a turn that is handed on wakes one call and not all.
+//! A waiter's key is named after its lease and attached to it, so a waiter that disappears leaves the queue.
+//! Each waiter watches only its immediate predecessor, so a release wakes one request rather than all (no
+//! thundering herd).
 //!
-//! Three things hold whatever happens to calls, nodes and leases:
+//! Three invariants hold, whatever happens to requests, nodes and leases:
 //!
-//! 1. A turn is told only after a read that includes the call's write has found the contender's key,
-//!    and no older one. Ages are revisions of creation, so no key can come in before another.
-//! 2. A call whose client is gone deletes its key only while an older key exists. Several calls may
-//!    contend with one lease, and once the key is the oldest, any of them may have reported the turn.
-//!    A call that joins a waiting key rewrites it, so that the earlier calls leave it alone.
-//! 3. A call is carried out by a task of its own, which outlives the client's interest: what is
-//!    on its way into the log can't be called back, only taken away afterwards.
+//! 1. Ownership is reported only after a read that includes the request's write has found the waiter's key
+//!    and no older one. Keys are ordered by create revision, so no key can jump the queue.
+//! 2. A request whose client has disconnected deletes its key only while an older key exists. Several
+//!    requests may wait with the same lease, and once the key is the oldest, any of them may have reported
+//!    ownership. A request that joins a waiting key rewrites it, so that the earlier requests leave it alone.
+//! 3. Each request runs in its own task, which survives cancellation by the client: a write on its way into
+//!    the log cannot be recalled, only undone afterwards.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -26,179 +27,179 @@ use crate::command::{
     Compare, DeleteOp, Idempotency, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome,
 };
 use crate::error::Error;
-use crate::etcd_api::grpc::long_running::Waiting;
+use crate::etcd_api::grpc::long_running::WaitHandle;
 use crate::grpc_status;
-use crate::grpc_status::refused_by;
+use crate::grpc_status::with_limit;
 use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RevisionBounds, Sort, SortBy};
-use crate::limit::Bound;
-use crate::service::{Caller, Consistency, NotWatched};
+use crate::limit::LimitKind;
+use crate::service::{Caller, Consistency, WatchCallError};
 use crate::watch::{WatchMessage, WatchRequest};
 
-/// Time to live of a lease that is granted to a contender without one, in seconds.
-const LENT_TTL: i64 = 60;
-/// How often such a lease is renewed while its contender waits.
-const RENEWAL: Duration = Duration::from_secs(LENT_TTL as u64 / 3);
-/// How long to wait after something did not work.
-pub(super) const RETRY: Duration = Duration::from_millis(500);
-/// How often the key of a client that is gone is tried to be taken away; then its lease does it.
-const LEAVING: usize = 5;
-/// How often a key is tried to be written when it is not known whether it was.
-const WRITING: usize = 5;
-/// How long the cluster remembers that a key was written, in milliseconds: longer than all that.
-const REMEMBERED_MS: u64 = 120_000;
+/// TTL in seconds of the lease granted to a waiter that brings none.
+const IMPLICIT_LEASE_TTL: i64 = 60;
+/// Interval at which such a lease is renewed while its waiter waits.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(IMPLICIT_LEASE_TTL as u64 / 3);
+/// Backoff after a failed attempt.
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(500);
+/// Maximum attempts to delete the key of a disconnected client. After that, lease expiry removes it.
+const MAX_LEAVE_ATTEMPTS: usize = 5;
+/// Maximum attempts to write a key while the outcome is unknown.
+const MAX_WRITE_ATTEMPTS: usize = 5;
+/// Lifetime of a write's idempotency key, in milliseconds. It outlasts all of those attempts.
+const IDEMPOTENCY_TTL_MS: u64 = 120_000;
 
-/// A caller that wants the turn.
-pub(super) struct Contender {
-    /// The name of what there are turns of.
+/// A request to acquire a lock or win an election.
+pub(super) struct LockWaiter {
+    /// The name of the lock or election.
     pub(super) name: Bytes,
-    /// The lease to live by; zero is one that is granted for this.
+    /// The lease to attach the key to, or zero to have one granted.
     pub(super) lease: i64,
     /// The value of the key. `None` keeps the value of an existing key; a new key is empty.
     pub(super) value: Option<Bytes>,
-    /// The error of a contender whose key is gone before its turn.
-    pub(super) lost: &'static str,
+    /// The error message if the key is deleted before it becomes the owner.
+    pub(super) lost_message: &'static str,
 }
 
-/// The turn that a contender has.
-pub(super) struct Turn {
-    /// The contender's key.
+/// The result of acquiring a lock or winning an election.
+pub(super) struct Ownership {
+    /// The owner's key.
     pub(super) key: Bytes,
     /// The revision that created the key.
     pub(super) created: i64,
-    /// The lease that the key lives by.
+    /// The lease that the key is attached to.
     pub(super) lease: i64,
-    /// The store's revision when this call created or found the key.
+    /// The store's revision when this request created or found the key.
     pub(super) enqueued: i64,
-    /// The revision at which the key had the turn.
+    /// The revision at which the key was found to be the owner.
     pub(super) revision: i64,
 }
 
-/// The keys of all who contend for `name`.
-pub(super) fn contenders(name: &[u8]) -> KeyRange {
+/// Returns the key range of all waiters for `name`.
+pub(super) fn waiter_keys(name: &[u8]) -> KeyRange {
     KeyRange::prefix([name, b"/"].concat())
 }
 
-/// Reads the contender who has the turn, if there is one.
-pub(super) fn first(name: &[u8]) -> RangeRequest {
+/// Returns the request that reads the current owner, if any.
+pub(super) fn owner_request(name: &[u8]) -> RangeRequest {
     let sort = Some(Sort::ascending(SortBy::CreateRevision));
-    RangeRequest { sort, limit: Some(1), ..RangeRequest::of(contenders(name)) }
+    RangeRequest { sort, limit: Some(1), ..RangeRequest::new(waiter_keys(name)) }
 }
 
-/// Waits for the turn of `contender`.
+/// Waits until `waiter` is the owner.
 ///
 /// # Errors
-/// When the lease or the key is gone, too many wait, or the node stops.
+/// A [`Status`] if the lease or the key is gone, too many requests are waiting, or the node stops.
 ///
 /// # Cancel safety
-/// A call that is dropped gives its place up, soon after.
-pub(super) async fn take(
+/// Cancel safe: a dropped request leaves the queue shortly afterwards.
+pub(super) async fn acquire(
     context: &Context,
     caller: Caller,
-    waiting: Option<Waiting>,
-    contender: Contender,
-) -> Result<Turn, Status> {
-    let (answer, turn) = oneshot::channel();
-    context.runtime().spawn(Box::pin(contend(caller, waiting, contender, answer)));
-    turn.await.unwrap_or_else(|_| Err(grpc_status::stopped()))
+    waiting: Option<WaitHandle>,
+    waiter: LockWaiter,
+) -> Result<Ownership, Status> {
+    let (responder, ownership) = oneshot::channel();
+    context.runtime().spawn(Box::pin(run_waiter(caller, waiting, waiter, responder)));
+    ownership.await.unwrap_or_else(|_| Err(grpc_status::stopped()))
 }
 
-async fn contend(
+async fn run_waiter(
     caller: Caller,
-    waiting: Option<Waiting>,
-    contender: Contender,
-    mut answer: oneshot::Sender<Result<Turn, Status>>,
+    waiting: Option<WaitHandle>,
+    waiter: LockWaiter,
+    mut responder: oneshot::Sender<Result<Ownership, Status>>,
 ) {
-    let taken = QueuePosition::take(&caller, contender).await;
-    // A token that is used elsewhere meanwhile, or not at all, ends before a long wait does.
-    let caller = caller.lasting();
-    let place = match taken {
-        Ok(place) => place,
-        Err(error) => return drop(answer.send(Err(grpc_status::of_turn(&error)))),
+    let enqueued = QueuePosition::enqueue(&caller, waiter).await;
+    // The auth token may expire during a long wait, whether or not it is used elsewhere meanwhile.
+    let caller = caller.for_stream();
+    let position = match enqueued {
+        Ok(position) => position,
+        Err(error) => return drop(responder.send(Err(grpc_status::from_lock_error(&error)))),
     };
     let result = tokio::select! {
-        turn = place.turn(&caller, waiting.as_ref()) => Some(turn),
-        () = answer.closed() => None,
-        () = place.keep_alive(&caller) => None,
+        ownership = position.wait_for_ownership(&caller, waiting.as_ref()) => Some(ownership),
+        () = responder.closed() => None,
+        () = position.keep_alive(&caller) => None,
         () = closed(waiting.clone()) => Some(Err(grpc_status::stopped())),
     };
-    let told = match result {
-        Some(Ok(turn)) => answer.send(Ok(turn)).is_ok(),
+    let delivered = match result {
+        Some(Ok(ownership)) => responder.send(Ok(ownership)).is_ok(),
         Some(Err(status)) => {
-            // A client that does not listen any more needs no reason.
-            let _ = answer.send(Err(status));
+            // The send fails only if the client has disconnected.
+            let _ = responder.send(Err(status));
             false
         }
         None => false,
     };
-    if !told {
-        place.leave(&caller).await;
+    if !delivered {
+        position.leave(&caller).await;
     }
 }
 
-async fn closed(waiting: Option<Waiting>) {
+async fn closed(waiting: Option<WaitHandle>) {
     match waiting {
         Some(waiting) => waiting.closed().await,
         None => std::future::pending().await,
     }
 }
 
-/// A contender's key.
+/// A waiter's key in the queue.
 struct QueuePosition {
     name: Bytes,
     key: Bytes,
     lease: i64,
-    /// True if the lease was granted for this place alone.
-    is_lent: bool,
+    /// Whether the lease was granted for this request alone.
+    is_implicit_lease: bool,
     /// The revision that created the key.
     created: i64,
-    /// The store's revision when this call created or found the key.
+    /// The store's revision when this request created or found the key.
     enqueued: i64,
-    /// The store's revision after this call's last write. A later change is another call's.
+    /// The store's revision after this request's last write. Any later change is another request's.
     written: i64,
-    lost: &'static str,
+    lost_message: &'static str,
 }
 
 impl QueuePosition {
-    async fn take(caller: &Caller, contender: Contender) -> Result<Self, Error> {
-        let Contender { name, lease, value, lost } = contender;
-        // A caller who may not see the others gets no place among them.
-        caller.may_write(&Txn::of(Op::Range(first(&name)))).await?;
+    async fn enqueue(caller: &Caller, waiter: LockWaiter) -> Result<Self, Error> {
+        let LockWaiter { name, lease, value, lost_message } = waiter;
+        // A caller that may not read the queue may not join it.
+        caller.may_write(&Txn::from_op(Op::Range(owner_request(&name)))).await?;
         if lease != 0 {
-            return Self::write(caller, name, lease, false, value, lost).await;
+            return Self::write(caller, name, lease, false, value, lost_message).await;
         }
-        // The grant goes first and the key right behind it, mostly in the same log entry.
-        let lease = caller.draw_lease_id()?;
-        let write = || Self::write(caller, name.clone(), lease, true, value.clone(), lost);
+        // Pipeline the grant and the key, which usually end up in the same log entry.
+        let lease = caller.generate_lease_id()?;
+        let write = || Self::write(caller, name.clone(), lease, true, value.clone(), lost_message);
         let is_in_doubt = AtomicBool::new(false);
         let grant = || async {
-            let granted = caller.lease_grant(lease, LENT_TTL).await;
+            let granted = caller.lease_grant(lease, IMPLICIT_LEASE_TTL).await;
             is_in_doubt.fetch_or(matches!(granted, Err(Error::Unknown { .. })), Ordering::Relaxed);
             granted
         };
-        let taken = match tokio::join!(biased; until_known(grant), write()) {
-            (_, Ok(place)) => Ok(place),
-            // A lease that exists is that of an earlier attempt.
+        let enqueued = match tokio::join!(biased; until_known(grant), write()) {
+            (_, Ok(position)) => Ok(position),
+            // If the lease already exists, an earlier attempt granted it.
             (Ok(_) | Err(Error::LeaseExists { .. }), Err(Error::LeaseNotFound { .. })) => write().await,
             (Ok(_) | Err(Error::LeaseExists { .. }), Err(error)) => Err(error),
             (Err(error), Err(_)) if is_in_doubt.load(Ordering::Relaxed) => Err(error),
-            // There is no lease, and so no key.
+            // No lease was granted, so no key was written.
             (Err(error), Err(_)) => return Err(error),
         };
-        if taken.is_err() {
-            // The key can't outlive its lease, in case it was written.
+        if enqueued.is_err() {
+            // Revoking the lease also deletes the key, in case it was written.
             let _ = caller.lease_revoke(lease).await;
         }
-        taken
+        enqueued
     }
 
-    /// Creates the key, or joins the one that an earlier call with the same lease created.
+    /// Creates the key, or joins the one that an earlier request with the same lease created.
     async fn write(
         caller: &Caller,
         name: Bytes,
         lease: i64,
-        is_lent: bool,
+        is_implicit_lease: bool,
         value: Option<Bytes>,
-        lost: &'static str,
+        lost_message: &'static str,
     ) -> Result<Self, Error> {
         let key = key(&name, lease);
         let put =
@@ -206,50 +207,73 @@ impl QueuePosition {
         let create = Txn {
             compares: vec![created_at(&key, 0)],
             success: vec![put(Some(value.clone().unwrap_or_default()))],
-            failure: vec![Op::Range(RangeRequest::of(KeyRange::One(key.clone())))],
+            failure: vec![Op::Range(RangeRequest::new(KeyRange::One(key.clone())))],
         };
-        for _ in 0..WRITING {
-            let (enqueued, done) = write_once(caller, create.clone()).await?;
-            let Some(KeyValue { record, .. }) = done.responses.into_iter().find_map(first_item) else {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
+            let (enqueued, outcome) = write_once(caller, create.clone()).await?;
+            let Some(KeyValue { record, .. }) = outcome.responses.into_iter().find_map(first_item) else {
                 let (created, written) = (enqueued, enqueued);
-                return Ok(Self { name, key, lease, is_lent, created, enqueued, written, lost });
+                return Ok(Self {
+                    name,
+                    key,
+                    lease,
+                    is_implicit_lease,
+                    created,
+                    enqueued,
+                    written,
+                    lost_message,
+                });
             };
             let created = record.create_revision;
             let is_same = record.lease == lease && value.as_ref().is_none_or(|value| *value == record.value);
             let rewrite = put(value.clone());
             let rewrite = if is_same { while_waiting(&name, created, rewrite) } else { rewrite };
-            let join = Txn { compares: vec![created_at(&key, created)], ..Txn::of(rewrite) };
+            let join = Txn { compares: vec![created_at(&key, created)], ..Txn::from_op(rewrite) };
             let (written, joined) = write_once(caller, join).await?;
             if joined.succeeded {
-                return Ok(Self { name, key, lease, is_lent, created, enqueued, written, lost });
+                return Ok(Self {
+                    name,
+                    key,
+                    lease,
+                    is_implicit_lease,
+                    created,
+                    enqueued,
+                    written,
+                    lost_message,
+                });
             }
-            // The earlier call was canceled and has just deleted the key.
+            // The earlier request was canceled and has just deleted the key.
         }
-        Err(Error::unavailable("other calls with the same lease keep deleting its key; retry".to_owned()))
+        Err(Error::unavailable("other requests with the same lease keep deleting its key; retry".to_owned()))
     }
 
-    /// Waits for the turn.
-    async fn turn(&self, caller: &Caller, waiting: Option<&Waiting>) -> Result<Turn, Status> {
-        // This node has applied the write, so its own state is one that was the newest during this call.
+    /// Waits until this key is the owner.
+    async fn wait_for_ownership(
+        &self,
+        caller: &Caller,
+        waiting: Option<&WaitHandle>,
+    ) -> Result<Ownership, Status> {
+        // This node has applied the write, so its local state was current at some point during this request.
         let mut consistency = Consistency::Local;
         loop {
-            match self.look(caller, consistency).await {
-                Ok(Standing::First { revision }) => return Ok(self.at(revision)),
-                Ok(Standing::Behind { revision, before }) => {
-                    // Only here, or a free lock would be refused for those who wait for others.
-                    waiting.map_or(Ok(()), Waiting::begin)?;
+            match self.check_position(caller, consistency).await {
+                Ok(QueueState::Owner { revision }) => return Ok(self.ownership_at(revision)),
+                Ok(QueueState::Blocked { revision, predecessor }) => {
+                    // Take a waiting permit only now, or a free lock could be rejected because other requests
+                    // are waiting.
+                    waiting.map_or(Ok(()), WaitHandle::begin)?;
                     consistency = Consistency::Linearizable;
-                    self.change(caller, revision, before).await?;
+                    self.wait_for_delete(caller, revision, predecessor).await?;
                 }
-                Ok(Standing::Lost) => return Err(Status::unknown(self.lost)),
-                Err(error) if is_passing(&error) => tokio::time::sleep(RETRY).await,
-                Err(error) => return Err(grpc_status::of_turn(&error)),
+                Ok(QueueState::Lost) => return Err(Status::unknown(self.lost_message)),
+                Err(error) if is_transient(&error) => tokio::time::sleep(RETRY_BACKOFF).await,
+                Err(error) => return Err(grpc_status::from_lock_error(&error)),
             }
         }
     }
 
-    fn at(&self, revision: i64) -> Turn {
-        Turn {
+    fn ownership_at(&self, revision: i64) -> Ownership {
+        Ownership {
             key: self.key.clone(),
             created: self.created,
             lease: self.lease,
@@ -258,39 +282,44 @@ impl QueuePosition {
         }
     }
 
-    /// Looks who is before this place.
-    async fn look(&self, caller: &Caller, consistency: Consistency) -> Result<Standing, Error> {
-        let just_before = RangeRequest {
+    /// Reads this key and its predecessor in the queue.
+    async fn check_position(&self, caller: &Caller, consistency: Consistency) -> Result<QueueState, Error> {
+        let predecessor_request = RangeRequest {
             sort: Some(Sort::descending(SortBy::CreateRevision)),
             limit: Some(1),
             keys_only: true,
             revisions: RevisionBounds { max_create: self.created - 1, ..RevisionBounds::default() },
-            ..RangeRequest::of(contenders(&self.name))
+            ..RangeRequest::new(waiter_keys(&self.name))
         };
-        let own = RangeRequest { keys_only: true, ..RangeRequest::of(KeyRange::One(self.key.clone())) };
-        let success = vec![Op::Range(just_before), Op::Range(own)];
+        let own = RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::One(self.key.clone())) };
+        let success = vec![Op::Range(predecessor_request), Op::Range(own)];
         let txn = Txn { success, ..Txn::default() };
-        let (revision, done) = caller.txn(txn, None, consistency).await?;
-        let mut found = done.responses.into_iter().map(first_item);
-        let (before, own) = (found.next().flatten(), found.next().flatten());
-        Ok(match (own, before) {
-            (Some(own), _) if own.record.create_revision != self.created => Standing::Lost,
-            (None, _) => Standing::Lost,
-            (Some(_), None) => Standing::First { revision },
-            (Some(_), Some(before)) => Standing::Behind { revision, before: before.key },
+        let (revision, outcome) = caller.txn(txn, None, consistency).await?;
+        let mut found = outcome.responses.into_iter().map(first_item);
+        let (predecessor, own) = (found.next().flatten(), found.next().flatten());
+        Ok(match (own, predecessor) {
+            (Some(own), _) if own.record.create_revision != self.created => QueueState::Lost,
+            (None, _) => QueueState::Lost,
+            (Some(_), None) => QueueState::Owner { revision },
+            (Some(_), Some(predecessor)) => QueueState::Blocked { revision, predecessor: predecessor.key },
         })
     }
 
-    /// Waits until this key or the one before it may be gone after `revision`.
-    async fn change(&self, caller: &Caller, revision: i64, before: Bytes) -> Result<(), Status> {
+    /// Waits until this key or its predecessor may have been deleted after `revision`.
+    async fn wait_for_delete(
+        &self,
+        caller: &Caller,
+        revision: i64,
+        predecessor: Bytes,
+    ) -> Result<(), Status> {
         let mut session = caller.watches();
-        for key in [before, self.key.clone()] {
+        for key in [predecessor, self.key.clone()] {
             let request = WatchRequest {
                 from: Some(revision + 1),
                 no_put: true,
-                ..WatchRequest::of(KeyRange::One(key))
+                ..WatchRequest::new(KeyRange::One(key))
             };
-            session.create(request).await.map_err(|error| refused(&error))?;
+            session.create(request).await.map_err(|error| watch_error_status(&error))?;
         }
         loop {
             match session.next().await {
@@ -301,44 +330,44 @@ impl QueuePosition {
         }
     }
 
-    /// Keeps a lease alive that nobody else knows; never ends.
+    /// Keeps the lease alive if it was granted here, since no client knows of it. Never returns.
     async fn keep_alive(&self, caller: &Caller) {
-        if !self.is_lent {
+        if !self.is_implicit_lease {
             return std::future::pending().await;
         }
         loop {
-            tokio::time::sleep(RENEWAL).await;
-            // If that fails until the lease has ended, the key is seen to be gone.
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            // If renewals fail until the lease expires, the deletion of the key is noticed.
             let _ = caller.lease_keep_alive(self.lease).await;
         }
     }
 
-    /// Takes the key away, for nobody waits for it any more.
+    /// Removes the key from the queue, because no client is waiting for it any more.
     async fn leave(&self, caller: &Caller) {
-        for _ in 0..LEAVING {
-            let left = if self.is_lent {
+        for _ in 0..MAX_LEAVE_ATTEMPTS {
+            let result = if self.is_implicit_lease {
                 caller.lease_revoke(self.lease).await.map(drop)
             } else {
-                caller.txn(self.leaving(), None, Consistency::Linearizable).await.map(drop)
+                caller.txn(self.leave_txn(), None, Consistency::Linearizable).await.map(drop)
             };
-            match left {
+            match result {
                 Ok(()) | Err(Error::LeaseNotFound { .. }) => return,
                 Err(error) => {
-                    tracing::debug!(%error, "a place that was given up is still taken; retrying");
-                    tokio::time::sleep(RETRY).await;
+                    tracing::debug!(%error, "failed to remove an abandoned waiter; retrying");
+                    tokio::time::sleep(RETRY_BACKOFF).await;
                 }
             }
         }
     }
 
-    /// Builds the transaction that deletes the key if it still waits and no later call has joined it.
-    fn leaving(&self) -> Txn {
+    /// Builds the transaction that deletes the key if it is still waiting and no later request has joined it.
+    fn leave_txn(&self) -> Txn {
         let own = KeyRange::One(self.key.clone());
         let delete = Op::Delete(DeleteOp { keys: own.clone(), want_previous: false });
         let untouched =
             Compare { keys: own, target: Target::ModRevision(self.written + 1), relation: Relation::Less };
         let compares = vec![created_at(&self.key, self.created), untouched];
-        Txn { compares, ..Txn::of(while_waiting(&self.name, self.created, delete)) }
+        Txn { compares, ..Txn::from_op(while_waiting(&self.name, self.created, delete)) }
     }
 }
 
@@ -348,10 +377,10 @@ fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare { keys, target: Target::CreateRevision(revision), relation: Relation::Equal }
 }
 
-/// Wraps `op` so that it runs only if a contender for `name` is older than revision `created`.
+/// Wraps `op` so that it runs only if some waiter for `name` is older than revision `created`.
 fn while_waiting(name: &[u8], created: i64, op: Op) -> Op {
     let none_is_older = Compare {
-        keys: contenders(name),
+        keys: waiter_keys(name),
         target: Target::CreateRevision(created - 1),
         relation: Relation::Greater,
     };
@@ -366,29 +395,29 @@ fn first_item(response: OpOutcome) -> Option<KeyValue> {
     }
 }
 
-enum Standing {
-    First {
+enum QueueState {
+    Owner {
         revision: i64,
     },
-    /// The key just before this one.
-    Behind {
+    /// The key is waiting behind `predecessor`.
+    Blocked {
         revision: i64,
-        before: Bytes,
+        predecessor: Bytes,
     },
-    /// The key is gone.
+    /// The key was deleted.
     Lost,
 }
 
-/// Carries a transaction out once, although the leader may be lost between its commit and the
-/// answer: an idempotency key lets it be repeated until its outcome is known.
+/// Executes a transaction exactly once, even if the leader fails between commit and response: an idempotency
+/// key allows retrying until the outcome is known.
 async fn write_once(caller: &Caller, txn: Txn) -> Result<(i64, TxnOutcome), Error> {
-    let mut token = [0; 16];
-    getrandom::fill(&mut token).map_err(|error| Error::Internal {
+    let mut random_key = [0; 16];
+    getrandom::fill(&mut random_key).map_err(|error| Error::Internal {
         node: caller.node_id(),
-        reason: format!("no random number for an idempotency key: {error}"),
+        reason: format!("failed to generate an idempotency key: {error}"),
     })?;
-    let mut idempotency = caller.idempotency(Bytes::copy_from_slice(&token))?;
-    idempotency.expires_at_ms = REMEMBERED_MS;
+    let mut idempotency = caller.idempotency(Bytes::copy_from_slice(&random_key))?;
+    idempotency.expires_at_ms = IDEMPOTENCY_TTL_MS;
     let is_retry = AtomicBool::new(false);
     let attempt = |idempotency: Idempotency| {
         let (txn, is_retry) = (txn.clone(), &is_retry);
@@ -404,48 +433,46 @@ async fn write_once(caller: &Caller, txn: Txn) -> Result<(i64, TxnOutcome), Erro
         idempotency.stamp = Some(caller.stamp_index());
         match until_known(|| attempt(idempotency.clone())).await {
             Err(Error::StaleStamp) if is_retry.load(Ordering::Relaxed) => {
-                return Err(Error::Unknown {
-                    reason: "its idempotency key may have been forgotten".to_owned(),
-                });
+                return Err(Error::Unknown { reason: "its idempotency key may have expired".to_owned() });
             }
             Err(Error::StaleStamp) => {}
-            known => return known,
+            result => return result,
         }
     }
     Err(Error::unavailable("this node is too far behind the leader"))
 }
 
-/// Repeats a write that may be repeated, until its outcome is known.
+/// Retries an idempotent write until its outcome is known, up to a fixed number of attempts.
 async fn until_known<T, F: Future<Output = Result<T, Error>>>(write: impl Fn() -> F) -> Result<T, Error> {
-    for _ in 1..WRITING {
+    for _ in 1..MAX_WRITE_ATTEMPTS {
         match write().await {
             Err(Error::Unknown { reason }) => {
-                tracing::debug!(reason, "a place may be taken or not; it is asked for again");
-                tokio::time::sleep(RETRY).await;
+                tracing::debug!(reason, "outcome of a wait queue write is unknown; retrying");
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
-            known => return known,
+            result => return result,
         }
     }
     write().await
 }
 
-/// The key by which `lease` contends for `name`: its number in hexadecimal digits.
+/// Returns the key with which `lease` waits for `name`. It ends in the lease id in hexadecimal.
 fn key(name: &[u8], lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     [name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
 }
 
-pub(super) fn refused(error: &NotWatched) -> Status {
+pub(super) fn watch_error_status(error: &WatchCallError) -> Status {
     match error {
-        NotWatched::Refused(refusal) => {
-            refused_by(Bound::Streams, Status::resource_exhausted(format!("etcdserver: {refusal}")))
+        WatchCallError::Rejected(rejection) => {
+            with_limit(LimitKind::Streams, Status::resource_exhausted(format!("etcdserver: {rejection}")))
         }
-        NotWatched::Failed(error) => grpc_status::of_turn(error),
+        WatchCallError::Failed(error) => grpc_status::from_lock_error(error),
     }
 }
 
-/// Tells whether the same read may well succeed later, so that whoever waits may go on waiting.
-pub(super) fn is_passing(error: &Error) -> bool {
+/// Returns whether the same read may succeed later, so that a waiter can keep waiting.
+pub(super) fn is_transient(error: &Error) -> bool {
     matches!(
         error,
         Error::NotLeader { .. }
@@ -468,75 +495,75 @@ mod tests {
 
     use super::*;
     use crate::etcd_api::grpc::long_running;
-    use crate::memory_budget::Holder;
+    use crate::memory_budget::FlowKey;
     use crate::node::replica::testing::{NOWHERE, Node};
 
     #[test]
-    fn a_free_lock_is_not_refused_while_scans_and_waiting_calls_fill_their_places() {
-        let node = Node::start_alone(NOWHERE, |config| config.limits.max_inflight_requests = 4);
-        let (service, caller) = (&node.replica.service, node.anyone());
-        let contender = Contender { name: "n".into(), lease: 0, value: None, lost: "" };
-        let place = node.run(QueuePosition::take(&caller, contender)).unwrap();
+    fn free_lock_is_acquired_while_scan_and_wait_permits_are_exhausted() {
+        let node = Node::start_single_voter(NOWHERE, |config| config.limits.max_inflight_requests = 4);
+        let (service, caller) = (&node.replica.service, node.anonymous());
+        let waiter = LockWaiter { name: "n".into(), lease: 0, value: None, lost_message: "" };
+        let position = node.run(QueuePosition::enqueue(&caller, waiter)).unwrap();
 
-        let _others: Vec<_> = std::iter::from_fn(|| service.gate.waiting.take()).collect();
-        let standing = Arc::new(Mutex::new(long_running::Standing::InFlight { _place: None }));
+        let _others: Vec<_> = std::iter::from_fn(|| service.admission.waiting.try_acquire()).collect();
+        let wait_state = Arc::new(Mutex::new(long_running::WaitState::InFlight { _permit: None }));
         let (_open, closed) = watch::channel(false);
-        let (gate, standing) = (Arc::clone(&service.gate), Arc::downgrade(&standing));
-        let waiting = Waiting { standing, gate, connection: None, closed, visit: None };
+        let (admission, wait_state) = (Arc::clone(&service.admission), Arc::downgrade(&wait_state));
+        let waiting = WaitHandle { state: wait_state, admission, connection: None, closed, tracked: None };
 
         let disk = Arc::new(RwLock::new(()));
         let stall = disk.write();
         let scan = |_| {
             let disk = Arc::clone(&disk);
-            service.node.scan(Holder::default(), service.node.deadline(), move |_, _| {
+            service.node.scan(FlowKey::default(), service.node.deadline(), move |_, _| {
                 drop(disk.read());
                 Ok(())
             })
         };
-        let caller = caller.within(RETRY / 10);
+        let caller = caller.with_timeout(RETRY_BACKOFF / 10);
         node.run(async {
-            // Scans that have begun keep their places until the disk goes on.
+            // Scans that have started hold their permits until the disk resumes.
             assert!(join_all((0..100).map(scan)).now_or_never().is_none());
-            let mut turn = pin!(place.turn(&caller, Some(&waiting)));
-            let early = tokio::time::timeout(RETRY, &mut turn).await;
+            let mut ownership = pin!(position.wait_for_ownership(&caller, Some(&waiting)));
+            let early = tokio::time::timeout(RETRY_BACKOFF, &mut ownership).await;
             assert!(early.is_err(), "{:?}", early.map(Result::err));
             drop(stall);
-            assert_eq!(turn.await.unwrap().key, place.key);
+            assert_eq!(ownership.await.unwrap().key, position.key);
         });
     }
 
     #[test]
-    fn a_key_carries_its_lease_in_hexadecimal_digits() {
+    fn key_ends_in_hex_lease_id() {
         assert_eq!(key(b"name", 0x7b_2a), "name/7b2a");
         assert_eq!(key(b"", -9), "/-9");
         assert_eq!(key(b"a/b", i64::MIN), "a/b/-8000000000000000");
-        assert!(contenders(b"a").contains(b"a/7"));
-        assert!(!contenders(b"a").contains(b"a0") && !contenders(b"a").contains(b"a"));
+        assert!(waiter_keys(b"a").contains(b"a/7"));
+        assert!(!waiter_keys(b"a").contains(b"a0") && !waiter_keys(b"a").contains(b"a"));
     }
 
-    /// A node on which the leases 1 and 2 exist.
+    /// Returns a node on which leases 1 and 2 exist.
     fn node_with_leases() -> Node {
-        let node = Node::start_alone(NOWHERE, |_| {});
+        let node = Node::start_single_voter(NOWHERE, |_| {});
         for lease in [1, 2] {
-            node.run(node.anyone().lease_grant(lease, 600)).unwrap();
+            node.run(node.anonymous().lease_grant(lease, 600)).unwrap();
         }
         node
     }
 
     fn enqueue(node: &Node, lease: i64, value: Option<&'static str>) -> QueuePosition {
-        let contender = Contender { name: "n".into(), lease, value: value.map(Bytes::from), lost: "" };
-        node.run(QueuePosition::take(&node.anyone(), contender)).unwrap()
+        let waiter = LockWaiter { name: "n".into(), lease, value: value.map(Bytes::from), lost_message: "" };
+        node.run(QueuePosition::enqueue(&node.anonymous(), waiter)).unwrap()
     }
 
-    /// The version and the value of the key of `place`, if it exists.
-    fn stored(node: &Node, place: &QueuePosition) -> Option<(i64, Bytes)> {
-        let own = RangeRequest::of(KeyRange::One(place.key.clone()));
-        let (_, found) = node.run(node.anyone().read(own, Consistency::Linearizable)).unwrap();
+    /// Returns the version and value of the key of `position`, if it exists.
+    fn stored(node: &Node, position: &QueuePosition) -> Option<(i64, Bytes)> {
+        let own = RangeRequest::new(KeyRange::One(position.key.clone()));
+        let (_, found) = node.run(node.anonymous().read(own, Consistency::Linearizable)).unwrap();
         found.items.into_iter().next().map(|item| (item.record.version, item.record.value))
     }
 
     #[test]
-    fn repeated_call_of_the_holder_writes_only_a_new_value() {
+    fn repeated_request_by_owner_writes_only_new_value() {
         let node = node_with_leases();
         let held = enqueue(&node, 1, Some("a"));
         for value in [Some("a"), None] {
@@ -548,25 +575,25 @@ mod tests {
     }
 
     #[test]
-    fn canceled_call_keeps_a_key_that_its_retry_waits_with() {
+    fn canceled_request_keeps_key_that_its_retry_waits_with() {
         let node = node_with_leases();
         enqueue(&node, 1, None);
         let (canceled, retry) = (enqueue(&node, 2, Some("a")), enqueue(&node, 2, None));
-        node.run(canceled.leave(&node.anyone()));
+        node.run(canceled.leave(&node.anonymous()));
         assert_eq!(stored(&node, &retry), Some((2, "a".into())));
-        node.run(retry.leave(&node.anyone()));
+        node.run(retry.leave(&node.anonymous()));
         assert_eq!(stored(&node, &retry), None);
     }
 
     #[test]
-    fn canceled_call_does_not_release_a_lock_that_its_retry_holds() {
+    fn canceled_request_does_not_release_lock_held_by_its_retry() {
         let node = node_with_leases();
-        let caller = node.anyone();
+        let caller = node.anonymous();
         enqueue(&node, 1, None);
         let canceled = enqueue(&node, 2, None);
         node.run(caller.lease_revoke(1)).unwrap();
         let retry = enqueue(&node, 2, None);
-        node.run(retry.turn(&caller, None)).unwrap();
+        node.run(retry.wait_for_ownership(&caller, None)).unwrap();
         node.run(canceled.leave(&caller));
         assert_eq!(stored(&node, &retry), Some((1, Bytes::new())));
     }

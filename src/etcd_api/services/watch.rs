@@ -1,9 +1,8 @@
-//! The watch service: one session of the hub for each stream.
+//! The Watch service: one watch hub session per stream.
 //!
-//! A stream lives until its client ends it or goes away; that requests have ended is no end,
-//! because clients without HTTP/2 send one request and then only read. Nothing is read from the
-//! hub before the client has room for it, so a client that does not read costs what the hub
-//! bounds.
+//! A stream lives until its client cancels it or disconnects. The end of the request stream does not end it,
+//! because clients without HTTP/2 send one request and then only read. Nothing is read from the hub until the
+//! client can accept it, so a client that does not read costs no more than the hub's own limits.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use kvorum_etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use kvorum_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use kvorum_etcd_proto::etcdserverpb::watch_server::{Watch, WatchServer};
 use kvorum_etcd_proto::mvccpb::event::EventType;
-use kvorum_etcd_proto::watch_encoding::{Aside, Changes};
+use kvorum_etcd_proto::watch_encoding::{LazyWatchResponse, SideChannel};
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, BoxStream, Service as TowerService, http};
@@ -24,29 +23,29 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::context::{Reply, Services};
 use super::{Context, convert, require_leader};
-use crate::etcd_api::grpc::interceptor::demands_leader;
+use crate::etcd_api::grpc::interceptor::requires_leader;
 use crate::grpc_status;
 use crate::keyspace::{KeyRange, KeyValue, Record};
 use crate::mvcc::ChangeKind;
-use crate::service::{NotWatched, Watches};
-use crate::watch::{CancelReason, WatchEvent, WatchMessage, WatchRefusal, WatchRequest};
+use crate::service::{WatchCallError, Watches};
+use crate::watch::{CancelReason, CreateWatchError, WatchEvent, WatchMessage, WatchRequest};
 
-/// The id in answers about a watcher that was not created.
+/// The watch id in responses about a watcher that was not created.
 const NO_WATCHER: i64 = -1;
-/// Bytes of changes from which on a message is encoded in parts.
+/// Total event size from which a response is encoded incrementally.
 const LARGE_BYTES: usize = 64 << 10;
-/// Or changes.
+/// Number of events from which a response is encoded incrementally.
 const LARGE_EVENTS: usize = 1_000;
 
-/// The service behind `server`, whose large messages are encoded as their clients take them.
+/// Wraps the Watch server so that large responses are encoded as the client reads them.
 #[derive(Clone)]
-pub(super) struct InParts(pub(super) WatchServer<Services>);
+pub(super) struct ChunkedWatchServer(pub(super) WatchServer<Services>);
 
-impl NamedService for InParts {
+impl NamedService for ChunkedWatchServer {
     const NAME: &'static str = <WatchServer<Services> as NamedService>::NAME;
 }
 
-impl TowerService<http::Request<Body>> for InParts {
+impl TowerService<http::Request<Body>> for ChunkedWatchServer {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<http::Response<Body>, Infallible>;
@@ -56,12 +55,12 @@ impl TowerService<http::Request<Body>> for InParts {
     }
 
     fn call(&mut self, call: http::Request<Body>) -> Self::Future {
-        let answer = self.0.call(call);
+        let response = self.0.call(call);
         Box::pin(async move {
-            let mut answer = answer.await?;
-            Ok(match answer.extensions_mut().remove::<Aside>() {
-                Some(aside) => answer.map(|body| aside.merged_into(body)),
-                None => answer,
+            let mut response = response.await?;
+            Ok(match response.extensions_mut().remove::<SideChannel>() {
+                Some(aside) => response.map(|body| aside.merged_into(body)),
+                None => response,
             })
         })
     }
@@ -72,39 +71,40 @@ impl Watch for Services {
     type WatchStream = BoxStream<pb::WatchResponse>;
 
     async fn watch(&self, request: Request<Streaming<pb::WatchRequest>>) -> Reply<Self::WatchStream> {
-        let needs_leader = demands_leader(request.metadata().as_ref());
-        let aside = Aside::default();
-        let watching = Watching {
+        let needs_leader = requires_leader(request.metadata().as_ref());
+        let aside = SideChannel::default();
+        let state = WatchStreamState {
             aside: aside.clone(),
             session: self.context.caller(&request).watches(),
             context: Arc::clone(&self.context),
             requests: Some(request.into_inner()),
         };
-        let responses = stream::try_unfold(watching, async |mut watching| {
-            let response = watching.next().await?;
-            Ok(Some((response, watching)))
+        let responses = stream::try_unfold(state, async |mut state| {
+            let response = state.next().await?;
+            Ok(Some((response, state)))
         });
-        let mut answer = Response::new(require_leader::while_served(&self.context, needs_leader, responses));
-        answer.extensions_mut().insert(aside);
-        Ok(answer)
+        let mut response =
+            Response::new(require_leader::while_connected(&self.context, needs_leader, responses));
+        response.extensions_mut().insert(aside);
+        Ok(response)
     }
 }
 
-/// A stream of watchers, as its client sees it.
-struct Watching {
+/// The state of one watch stream.
+struct WatchStreamState {
     context: Arc<Context>,
     session: Watches,
-    /// `None` once they have ended.
+    /// `None` once the client has closed its side.
     requests: Option<Streaming<pb::WatchRequest>>,
-    /// The way out for large messages.
-    aside: Aside,
+    /// Side channel for large responses.
+    aside: SideChannel,
 }
 
-impl Watching {
-    /// The next response, when there is one.
+impl WatchStreamState {
+    /// Waits for the next response.
     ///
     /// # Errors
-    /// When the node stops or is being refilled, or the requests broke off.
+    /// A [`Status`] if the node stops or is catching up, or the request stream fails.
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         loop {
             let message = match &mut self.requests {
@@ -114,7 +114,7 @@ impl Watching {
                     request = requests.message() => {
                         match request? {
                             Some(request) => {
-                                if let Some(response) = self.answer(request).await? {
+                                if let Some(response) = self.handle_request(request).await? {
                                     return Ok(response);
                                 }
                             }
@@ -126,9 +126,9 @@ impl Watching {
             };
             match message {
                 WatchMessage::Events { id, revision, events, more } if is_large(&events) => {
-                    let response = pb::WatchResponse { fragment: more, ..self.about(id, revision) };
-                    let changes = Changes::new(response, events, event);
-                    self.aside.leave(changes.ok_or_else(too_long)?).await;
+                    let response = pb::WatchResponse { fragment: more, ..self.empty_response(id, revision) };
+                    let changes = LazyWatchResponse::new(response, events, event);
+                    self.aside.send(changes.ok_or_else(revision_too_large)?).await;
                 }
                 message @ (WatchMessage::Created { .. }
                 | WatchMessage::Events { .. }
@@ -139,24 +139,29 @@ impl Watching {
         }
     }
 
-    /// Carries a request out; answers what the hub will not tell.
+    /// Handles a request. Returns a response only if the hub will not send one.
     ///
     /// # Errors
-    /// When the node is empty or being refilled.
-    async fn answer(&mut self, request: pb::WatchRequest) -> Result<Option<pb::WatchResponse>, Status> {
+    /// `Unavailable` if the node is empty or catching up.
+    async fn handle_request(
+        &mut self,
+        request: pb::WatchRequest,
+    ) -> Result<Option<pb::WatchResponse>, Status> {
         let Some(request) = request.request_union else { return Ok(None) };
         Ok(match request {
             RequestUnion::CreateRequest(request) => {
-                // etcd's Go client gives up on a canceled watcher and on "no leader". After any other
-                // `Unavailable` it opens a new stream, on another node.
+                // etcd's Go client treats a canceled watcher and "no leader" as final. After any other
+                // `Unavailable` it opens a new stream on another node.
                 let unavailable = |error| Status::unavailable(format!("etcdserver: {error}"));
                 self.session.ensure_caught_up().await.map_err(unavailable)?;
-                let created = match wish(request) {
-                    Ok(wish) => self.session.create(wish).await.map_err(|error| why_not(&error)),
+                let created = match watch_request(request) {
+                    Ok(watch_request) => {
+                        self.session.create(watch_request).await.map_err(|error| cancel_reason(&error))
+                    }
                     Err(reason) => Err(reason),
                 };
                 created.err().map(|cancel_reason| pb::WatchResponse {
-                    header: Some(self.context.header_now()),
+                    header: Some(self.context.current_header()),
                     watch_id: NO_WATCHER,
                     created: true,
                     canceled: true,
@@ -165,7 +170,7 @@ impl Watching {
                 })
             }
             RequestUnion::CancelRequest(request) => {
-                // Nothing is said of a watcher that there is not.
+                // Canceling an unknown watcher gets no response.
                 self.session.cancel(request.watch_id);
                 None
             }
@@ -176,23 +181,25 @@ impl Watching {
         })
     }
 
-    /// A response about a watcher, which says nothing yet.
-    fn about(&self, watch_id: i64, revision: i64) -> pb::WatchResponse {
+    /// Returns an otherwise empty response for a watcher.
+    fn empty_response(&self, watch_id: i64, revision: i64) -> pb::WatchResponse {
         let header = Some(self.context.header(revision));
         pb::WatchResponse { header, watch_id, ..pb::WatchResponse::default() }
     }
 
     fn response(&self, message: WatchMessage) -> Result<pb::WatchResponse, Status> {
-        let of = |id, revision| self.about(id, revision);
+        let base = |id, revision| self.empty_response(id, revision);
         Ok(match message {
-            WatchMessage::Created { id, revision } => pb::WatchResponse { created: true, ..of(id, revision) },
+            WatchMessage::Created { id, revision } => {
+                pb::WatchResponse { created: true, ..base(id, revision) }
+            }
             WatchMessage::Events { id, revision, events, more } => pb::WatchResponse {
                 fragment: more,
                 events: events.iter().map(event).collect(),
-                ..of(id, revision)
+                ..base(id, revision)
             },
-            // Its number for all watchers is etcd's too.
-            WatchMessage::Progress { id, revision } => of(id, revision),
+            // The hub uses the same id as etcd for "all watchers".
+            WatchMessage::Progress { id, revision } => base(id, revision),
             WatchMessage::Canceled { id, revision, reason } => pb::WatchResponse {
                 canceled: true,
                 compact_revision: match reason {
@@ -201,55 +208,55 @@ impl Watching {
                 },
                 cancel_reason: match reason {
                     CancelReason::ByClient | CancelReason::Compacted { .. } => String::new(),
-                    CancelReason::Forbidden(refusal) => in_go(&grpc_status::of(&refusal.into())),
+                    CancelReason::Forbidden(error) => go_error_text(&grpc_status::from_error(&error.into())),
                 },
-                ..of(id, revision)
+                ..base(id, revision)
             },
             WatchMessage::Closed => return Err(grpc_status::stopped()),
         })
     }
 }
 
-/// Why a watcher was not created, in etcd's words.
-fn why_not(error: &NotWatched) -> String {
+/// Returns etcd's cancel reason for a watcher that was not created.
+fn cancel_reason(error: &WatchCallError) -> String {
     match error {
-        NotWatched::Refused(WatchRefusal::DuplicateId) => {
+        WatchCallError::Rejected(CreateWatchError::DuplicateId) => {
             "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
         }
-        NotWatched::Refused(refusal @ WatchRefusal::TooMany { .. }) => format!("etcdserver: {refusal}"),
-        NotWatched::Failed(error) => in_go(&grpc_status::of(error)),
+        WatchCallError::Rejected(error @ CreateWatchError::TooMany { .. }) => format!("etcdserver: {error}"),
+        WatchCallError::Failed(error) => go_error_text(&grpc_status::from_error(error)),
     }
 }
 
-/// A status as the text that etcd's clients look for in the reason of a watcher's end.
-fn in_go(status: &Status) -> String {
+/// Formats a status as Go's gRPC does, which is what etcd's clients match in a cancel reason.
+fn go_error_text(status: &Status) -> String {
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 
 fn is_large(events: &[WatchEvent]) -> bool {
-    // No further than needed: there may be a million.
+    // Stop summing early: there may be a million events.
     let sum = |sum: usize, event: &WatchEvent| Some(sum + event.bytes()).filter(|sum| *sum < LARGE_BYTES);
     events.len() >= LARGE_EVENTS || events.iter().try_fold(0, sum).is_none()
 }
 
-fn too_long() -> Status {
+fn revision_too_large() -> Status {
     Status::resource_exhausted(
-        "etcdserver: one revision is larger than a message can be; watch it in fragments",
+        "etcdserver: a revision exceeds the maximum message size; enable fragments on the watch",
     )
 }
 
-/// The wish of a client, as the hub takes it.
+/// Converts a create request to the hub's format.
 ///
 /// # Errors
-/// Why that can't be, in etcd's words.
-fn wish(request: pb::WatchCreateRequest) -> Result<WatchRequest, String> {
+/// etcd's cancel reason, if the start revision is negative or the range is empty.
+fn watch_request(request: pb::WatchCreateRequest) -> Result<WatchRequest, String> {
     if request.start_revision < 0 {
         return Err("etcdserver: mvcc: required revision has been compacted".to_owned());
     }
-    // An empty key alone stands for the least that there can be.
-    let is_nameless = request.key.is_empty() && request.range_end.is_empty();
-    let key = if is_nameless { Bytes::from_static(b"\0") } else { request.key };
-    let keys = KeyRange::named(key, request.range_end);
+    // An empty key without a range end stands for the smallest possible key.
+    let is_empty_key = request.key.is_empty() && request.range_end.is_empty();
+    let key = if is_empty_key { Bytes::from_static(b"\0") } else { request.key };
+    let keys = KeyRange::from_etcd(key, request.range_end);
     if let KeyRange::Between { start, end } = &keys
         && start >= end
     {
@@ -271,15 +278,15 @@ fn wish(request: pb::WatchCreateRequest) -> Result<WatchRequest, String> {
 fn event(event: &WatchEvent) -> mvccpb::Event {
     let item =
         |record: &Record| convert::key_value(KeyValue { key: event.key().clone(), record: record.clone() });
-    let (kind, now) = match event.kind() {
+    let (kind, kv) = match event.kind() {
         ChangeKind::Put => (EventType::Put, event.record().map(item)),
         ChangeKind::Delete => {
             let key = event.key().clone();
-            let gone = mvccpb::KeyValue { key, mod_revision: event.revision(), ..Default::default() };
-            (EventType::Delete, Some(gone))
+            let tombstone = mvccpb::KeyValue { key, mod_revision: event.revision(), ..Default::default() };
+            (EventType::Delete, Some(tombstone))
         }
     };
-    mvccpb::Event { r#type: kind.into(), kv: now, prev_kv: event.previous().map(item) }
+    mvccpb::Event { r#type: kind.into(), kv, prev_kv: event.previous().map(item) }
 }
 
 #[cfg(test)]

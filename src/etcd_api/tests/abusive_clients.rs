@@ -1,5 +1,4 @@
-//! Clients that mean no good, or have lost their minds. Every test ends with the server still
-//! serving others.
+//! Malicious and misbehaving clients. Every test ends with the server still serving others.
 
 use std::io::Write as _;
 
@@ -13,11 +12,11 @@ use tonic::Code;
 use super::lifecycle::websocket;
 use super::*;
 use crate::admission::connections::Connections;
-use crate::fd_limit::Shares;
+use crate::fd_limit::FdBudget;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-fn impatient() -> ServerOptions {
+fn short_timeouts() -> ServerOptions {
     ServerOptions {
         handshake_timeout: Duration::from_millis(100),
         keep_alive_interval: Duration::from_millis(100),
@@ -27,8 +26,8 @@ fn impatient() -> ServerOptions {
 }
 
 #[tokio::test]
-async fn garbage_is_hung_up_on() {
-    let fixture = Fixture::with(limits(), impatient());
+async fn garbage_closes_connection() {
+    let fixture = Fixture::with(limits(), short_timeouts());
     let tls_hello = b"\x16\x03\x01\x02\0\x01\0\x01\xfc\x03\x03".repeat(10);
     let broken_frames = [PREFACE, &[0xff; 200]].concat();
     for garbage in [tls_hello.as_slice(), &broken_frames, b"GET\r\n\r\n", &vec![b'A'; 200_000], &[0; 30]] {
@@ -40,10 +39,10 @@ async fn garbage_is_hung_up_on() {
 }
 
 #[tokio::test]
-async fn connections_that_ask_for_nothing_are_dropped() {
-    let fixture = Fixture::with(limits(), impatient());
-    // Nothing at all, part of a preface, part of a head that is shorter than a preface, and a
-    // handshake whose client has vanished: signs of life are not answered.
+async fn silent_connections_are_dropped() {
+    let fixture = Fixture::with(limits(), short_timeouts());
+    // Nothing at all, a partial preface, partial headers shorter than a preface, and a completed handshake
+    // whose client no longer acknowledges pings.
     for start in
         [b"".as_slice(), &PREFACE[..10], b"GET /version", &[PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat()]
     {
@@ -55,16 +54,16 @@ async fn connections_that_ask_for_nothing_are_dropped() {
 }
 
 #[tokio::test]
-async fn an_idle_client_that_answers_keeps_its_connection() {
-    let fixture = Fixture::with(limits(), impatient());
+async fn idle_client_that_acks_pings_stays_connected() {
+    let fixture = Fixture::with(limits(), short_timeouts());
     let channel = fixture.channel().await;
-    let mut answers =
+    let mut responses =
         WatchClient::new(channel).watch(futures_util::stream::pending()).await.unwrap().into_inner();
-    timeout(Duration::from_secs(1), answers.message()).await.expect_err("the stream stays open");
+    timeout(Duration::from_secs(1), responses.message()).await.expect_err("the stream stays open");
 }
 
 #[tokio::test]
-async fn heads_are_bounded() {
+async fn header_size_is_limited() {
     let fixture = Fixture::new();
     let long = format!("X: {}\r\n", "a".repeat(100_000));
     assert_eq!(fixture.call_with("GET", "/version", &long, "").await.status, 431);
@@ -72,99 +71,108 @@ async fn heads_are_bounded() {
 }
 
 #[tokio::test]
-async fn large_requests_are_refused() {
+async fn oversized_requests_are_rejected() {
     let fixture = Fixture::new();
     let max = max_message_bytes(MAX_REQUEST_BYTES);
     let mut locks = LockClient::new(fixture.channel().await);
     let fits = LockRequest { name: vec![b'a'; max - 100].into(), lease: 0 };
     assert_eq!(locks.lock(fits).await.unwrap().into_inner().key.len(), max - 100);
-    let refusal = locks.lock(LockRequest { name: vec![b'a'; max + 1].into(), lease: 0 }).await.unwrap_err();
-    assert_eq!(refusal.code(), Code::OutOfRange, "{refusal}");
+    let rejection = locks.lock(LockRequest { name: vec![b'a'; max + 1].into(), lease: 0 }).await.unwrap_err();
+    assert_eq!(rejection.code(), Code::OutOfRange, "{rejection}");
 
     let body = format!(r#"{{"name":"{}"}}"#, "A".repeat(2 * max));
-    let refusal = fixture.call("POST", "/v3/lock/lock", &body).await;
+    let rejection = fixture.call("POST", "/v3/lock/lock", &body).await;
     assert_eq!(
-        (refusal.status, &refusal.json()["message"]),
+        (rejection.status, &rejection.json()["message"]),
         (400, &json!("etcdserver: request is too large"))
     );
     fixture.assert_serves().await;
 }
 
 #[tokio::test]
-async fn simple_calls_are_bounded_and_streams_are_not_among_them() {
+async fn inflight_limit_applies_to_unary_requests_only() {
     let fixture = Fixture::with(
-        EtcdOptions { gate: super::gate(1, &crate::memory_budget::InflightBytes::new(8 << 20)), ..limits() },
+        EtcdOptions {
+            admission: super::admission(1, &crate::memory_budget::MemoryBudget::new(8 << 20)),
+            ..limits()
+        },
         ServerOptions::default(),
     );
     let channel = fixture.channel().await;
-    let mut answers = WatchClient::new(channel.clone()).watch(futures_util::stream::pending()).await.unwrap();
+    let mut responses =
+        WatchClient::new(channel.clone()).watch(futures_util::stream::pending()).await.unwrap();
     let mut locks = LockClient::new(channel.clone());
     let hanging =
         tokio::spawn(async move { locks.lock(LockRequest { name: "hang".into(), lease: 0 }).await });
-    while fixture.api.traffic().inflight() == 0 {
+    while fixture.api.metrics().inflight() == 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let refusal = LockClient::new(channel).lock(LockRequest::default()).await.unwrap_err();
+    let rejection = LockClient::new(channel).lock(LockRequest::default()).await.unwrap_err();
     assert_eq!(
-        (refusal.code(), refusal.message()),
+        (rejection.code(), rejection.message()),
         (Code::ResourceExhausted, "etcdserver: too many requests")
     );
-    let refusal = fixture.call("POST", "/v3/lock/lock", "{}").await;
-    assert_eq!((refusal.status, &refusal.json()["code"]), (429, &json!(8)));
-    timeout(Duration::from_millis(50), answers.get_mut().message()).await.expect_err("the stream goes on");
+    let rejection = fixture.call("POST", "/v3/lock/lock", "{}").await;
+    assert_eq!((rejection.status, &rejection.json()["code"]), (429, &json!(8)));
+    timeout(Duration::from_millis(50), responses.get_mut().message())
+        .await
+        .expect_err("the stream stays open");
 
     hanging.abort();
-    while fixture.api.traffic().inflight() > 0 {
+    while fixture.api.metrics().inflight() > 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     fixture.assert_serves().await;
 }
 
 #[tokio::test]
-async fn bytes_in_flight_are_bounded_whatever_carries_them() {
-    let inflight = InflightBytes::new(200 << 10);
-    let options = EtcdOptions { gate: super::gate(64, &inflight), ..limits() };
+async fn memory_budget_applies_to_grpc_and_json() {
+    let inflight = MemoryBudget::new(200 << 10);
+    let options = EtcdOptions { admission: super::admission(64, &inflight), ..limits() };
     let fixture = Fixture::with(options, ServerOptions::default());
     let mut channel = fixture.channel().await;
-    let begun = Bytes::from([&[0, 0, 8, 0, 0][..], &vec![0; 150 << 10]].concat());
-    let begun = futures_util::stream::iter([Ok::<_, std::io::Error>(hyper::body::Frame::data(begun))]);
-    let never_ends = http_body_util::StreamBody::new(begun.chain(futures_util::stream::pending()));
+    let partial = Bytes::from([&[0, 0, 8, 0, 0][..], &vec![0; 150 << 10]].concat());
+    let partial = futures_util::stream::iter([Ok::<_, std::io::Error>(hyper::body::Frame::data(partial))]);
+    let never_ends = http_body_util::StreamBody::new(partial.chain(futures_util::stream::pending()));
     let request = Request::post(format!("http://{}/v3lockpb.Lock/Lock", fixture.addr()))
         .header("content-type", "application/grpc")
         .body(Body::new(never_ends))
         .unwrap();
     std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
-    let arriving = tokio::spawn(channel.call(request));
-    while inflight.held() < 140 << 10 {
+    let stalled = tokio::spawn(channel.call(request));
+    while inflight.reserved() < 140 << 10 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
     let name = || LockRequest { name: vec![b'a'; 100 << 10].into(), lease: 0 };
     let mut locks = LockClient::new(fixture.channel().await);
-    let refusal = locks.lock(name()).await.unwrap_err();
+    let rejection = locks.lock(name()).await.unwrap_err();
     assert_eq!(
-        (refusal.code(), refusal.message()),
+        (rejection.code(), rejection.message()),
         (Code::ResourceExhausted, "etcdserver: too many requests")
     );
     let document = format!(r#"{{"name":"{}"}}"#, "A".repeat(100 << 10));
-    let refusal = fixture.call("POST", "/v3/lock/lock", &document).await;
-    assert_eq!((refusal.status, &refusal.json()["message"]), (429, &json!("etcdserver: too many requests")));
-    // Empty operations by the thousand: short to send, long to hold.
+    let rejection = fixture.call("POST", "/v3/lock/lock", &document).await;
+    assert_eq!(
+        (rejection.status, &rejection.json()["message"]),
+        (429, &json!("etcdserver: too many requests"))
+    );
+    // Thousands of empty operations: small on the wire, large in memory.
     let document = format!(r#"{{"success":[{}]}}"#, vec!["{}"; 2_000].join(","));
     assert_eq!(fixture.call("POST", "/v3/kv/txn", &document).await.status, 429);
     fixture.assert_serves().await;
 
-    arriving.abort();
-    while inflight.held() > 0 {
+    stalled.abort();
+    while inflight.reserved() > 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(locks.lock(name()).await.unwrap().into_inner().key.len(), 100 << 10);
 }
 
 #[tokio::test]
-async fn a_call_that_never_arrives_gives_its_place_back() {
+async fn stalled_body_times_out_and_releases_permit() {
     let fixture = Fixture::with(
-        EtcdOptions { body_patience: Duration::from_millis(100), ..limits() },
+        EtcdOptions { body_timeout: Duration::from_millis(100), ..limits() },
         ServerOptions::default(),
     );
     let mut channel = fixture.channel().await;
@@ -176,32 +184,32 @@ async fn a_call_that_never_arrives_gives_its_place_back() {
         .body(Body::new(never))
         .unwrap();
     std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
-    let response = timeout(PATIENCE, channel.call(request)).await.unwrap().unwrap();
+    let response = timeout(TIMEOUT, channel.call(request)).await.unwrap().unwrap();
     let status = tonic::Status::from_header_map(response.headers()).unwrap();
     assert_eq!(status.code(), Code::DeadlineExceeded);
-    assert_eq!(fixture.api.traffic().inflight(), 0);
+    assert_eq!(fixture.api.metrics().inflight(), 0);
     fixture.assert_serves().await;
 }
 
 #[tokio::test]
-async fn a_call_in_json_has_its_place_while_its_body_stalls() {
+async fn json_request_holds_permit_while_body_stalls() {
     let fixture =
-        Fixture::with(EtcdOptions { body_patience: 2 * PATIENCE, ..limits() }, ServerOptions::default());
-    let in_flight = async |calls| {
-        while fixture.api.traffic().inflight() != calls {
+        Fixture::with(EtcdOptions { body_timeout: 2 * TIMEOUT, ..limits() }, ServerOptions::default());
+    let in_flight = async |requests| {
+        while fixture.api.metrics().inflight() != requests {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     let mut stream = TcpStream::connect(fixture.addr()).await.unwrap();
     stream.write_all(b"POST /v3/lock/lock HTTP/1.1\r\nHost: h\r\nContent-Length: 9\r\n\r\n{").await.unwrap();
-    timeout(PATIENCE, in_flight(1)).await.unwrap();
+    timeout(TIMEOUT, in_flight(1)).await.unwrap();
     drop(stream);
-    timeout(PATIENCE, in_flight(0)).await.unwrap();
+    timeout(TIMEOUT, in_flight(0)).await.unwrap();
 }
 
 #[tokio::test]
-async fn connections_are_bounded() {
-    let connections = Connections::new(Shares { state: 0, log: 0, clients: 2, spare: 1 });
+async fn connections_are_limited() {
+    let connections = Connections::new(FdBudget { state: 0, log: 0, clients: 2, spare: 1 });
     let fixture = Fixture::with(limits(), ServerOptions { connections, ..ServerOptions::default() });
     let mut kept = Vec::new();
     for _ in 0..2 {
@@ -212,7 +220,7 @@ async fn connections_are_bounded() {
     let mut third = TcpStream::connect(fixture.addr()).await.unwrap();
     assert_eq!(read_to_end(&mut third).await, b"");
     drop(kept);
-    // The places are free as soon as the server has seen the others go.
+    // The slots are free once the server has seen the other connections close.
     let served = async {
         loop {
             let mut stream = TcpStream::connect(fixture.addr()).await.unwrap();
@@ -222,29 +230,29 @@ async fn connections_are_bounded() {
             }
         }
     };
-    timeout(PATIENCE, served).await.unwrap();
+    timeout(TIMEOUT, served).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_client_that_only_asks_for_signs_of_life_is_read_no_further() {
+async fn ping_flood_gets_backpressure() {
     let fixture = Fixture::new();
     let addr = fixture.addr();
-    let asking = tokio::task::spawn_blocking(move || {
+    let flood = tokio::task::spawn_blocking(move || {
         let mut socket = websocket(addr, "/v3/watch", None).unwrap();
         let stream = socket.get_mut();
         stream.set_write_timeout(Some(Duration::from_secs(1))).unwrap();
-        // The longest ping, masked with zeros.
+        // The largest ping, masked with zeros.
         let ping = [&[0x89, 0xfd, 0, 0, 0, 0][..], &[b'x'; 0x7d]].concat();
         let pings = ping.repeat(8_000);
-        // No buffers of the system hold so many.
+        // Far more than the kernel's socket buffers hold.
         (0..128).any(|_| stream.write_all(&pings).is_err())
     });
-    assert!(asking.await.unwrap(), "the answers to all of them are in memory");
+    assert!(flood.await.unwrap(), "the server buffered a pong for every ping");
     fixture.assert_serves().await;
 }
 
 #[tokio::test]
-async fn foreign_pages_call_nothing() {
+async fn cross_origin_requests_are_rejected() {
     let fixture = Fixture::new();
     let body = r#"{"name":"YQ=="}"#;
     for headers in [
@@ -253,9 +261,9 @@ async fn foreign_pages_call_nothing() {
         "Origin: http://evil.example\r\nContent-Type: application/grpc-web+proto\r\n",
         "Origin: http://evil.example\r\nContent-Type: application/grpc\r\n",
     ] {
-        let answer = fixture.call_with("POST", "/v3/lock/lock", headers, body).await;
-        assert_eq!(answer.status, 403, "{headers}");
-        assert!(answer.body.contains("allowed_origins"), "{}", answer.body);
+        let response = fixture.call_with("POST", "/v3/lock/lock", headers, body).await;
+        assert_eq!(response.status, 403, "{headers}");
+        assert!(response.body.contains("allowed_origins"), "{}", response.body);
     }
     fixture.assert_serves().await;
 }

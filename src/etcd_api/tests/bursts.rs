@@ -1,5 +1,5 @@
-//! Clients that have very much to say at once on their only connection. Each message is a frame
-//! of its own, as most libraries send it.
+//! Clients that send large bursts on a single connection. Each message is its own frame, as most libraries
+//! send it.
 
 use futures_util::future::join_all;
 use futures_util::stream;
@@ -12,28 +12,31 @@ use kvorum_etcd_proto::v3lockpb::{LockRequest, LockResponse};
 use tokio::sync::Mutex;
 use tonic::{Code, Status};
 
-use super::super::grpc::connection::MAX_LASTING;
+use super::super::grpc::connection::MAX_LONG_RUNNING;
 use super::*;
 
 const MANY: usize = 10_000;
 
-/// Each of these tests keeps a small machine busy, and some would take too long beside others.
-static TURN: Mutex<()> = Mutex::const_new(());
+/// Serializes these tests: each keeps a small machine busy, and some would time out if run concurrently.
+static SERIAL: Mutex<()> = Mutex::const_new(());
 
 impl Fixture {
-    /// One that carries out as many calls at a time.
-    fn roomy(max_inflight_requests: usize) -> Self {
-        // A busy machine may take long for so many.
-        let body_patience = 4 * PATIENCE;
+    /// Returns a server that admits this many concurrent requests.
+    fn with_max_inflight(max_inflight_requests: usize) -> Self {
+        // A busy machine may need a long time for this many.
+        let body_timeout = 4 * TIMEOUT;
         let options = EtcdOptions {
-            gate: super::gate(max_inflight_requests, &crate::memory_budget::InflightBytes::new(8 << 20)),
-            body_patience,
+            admission: super::admission(
+                max_inflight_requests,
+                &crate::memory_budget::MemoryBudget::new(8 << 20),
+            ),
+            body_timeout,
             ..limits()
         };
         Self::with(options, ServerOptions::default())
     }
 
-    /// A connection whose client can take the answers to a burst.
+    /// Returns a channel whose flow-control window fits the responses to a burst.
     async fn wide_channel(&self) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.addr())).unwrap();
         endpoint.initial_connection_window_size(64 << 20).connect().await.unwrap()
@@ -41,33 +44,33 @@ impl Fixture {
 }
 
 async fn lock_all(channel: &Channel, count: usize) -> Vec<Result<LockResponse, Status>> {
-    let calls = (0..count).map(|number| {
+    let requests = (0..count).map(|number| {
         let mut locks = LockClient::new(channel.clone());
         async move {
             let request = LockRequest { name: number.to_string().into(), lease: 0 };
             locks.lock(request).await.map(tonic::Response::into_inner)
         }
     });
-    timeout(4 * PATIENCE, join_all(calls)).await.expect("all are answered")
+    timeout(4 * TIMEOUT, join_all(requests)).await.expect("all requests get a response")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_calls_at_once_are_answered() {
-    let _turn = TURN.lock().await;
-    let fixture = Fixture::roomy(MANY);
+async fn ten_thousand_concurrent_requests_succeed() {
+    let _serial = SERIAL.lock().await;
+    let fixture = Fixture::with_max_inflight(MANY);
     let channel = fixture.wide_channel().await;
-    for (number, answer) in lock_all(&channel, MANY).await.into_iter().enumerate() {
-        assert_eq!(answer.unwrap().key, number.to_string());
+    for (number, response) in lock_all(&channel, MANY).await.into_iter().enumerate() {
+        assert_eq!(response.unwrap().key, number.to_string());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_that_are_too_many_are_refused_and_keep_their_connection() {
-    let _turn = TURN.lock().await;
-    let fixture = Fixture::roomy(0);
+async fn rejected_burst_keeps_connection_open() {
+    let _serial = SERIAL.lock().await;
+    let fixture = Fixture::with_max_inflight(0);
     let channel = fixture.wide_channel().await;
-    for answer in lock_all(&channel, MANY).await {
-        let status = answer.unwrap_err();
+    for response in lock_all(&channel, MANY).await {
+        let status = response.unwrap_err();
         assert_eq!(
             (status.code(), status.message()),
             (Code::ResourceExhausted, "etcdserver: too many requests")
@@ -76,10 +79,10 @@ async fn calls_that_are_too_many_are_refused_and_keep_their_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_that_are_given_up_at_once_keep_their_connection() {
-    let _turn = TURN.lock().await;
-    // The last call may arrive before the node has heard that the others were given up.
-    let fixture = Fixture::roomy(2 * MANY);
+async fn cancelled_burst_keeps_connection_open() {
+    let _serial = SERIAL.lock().await;
+    // The last request may arrive before the server has seen the other cancellations.
+    let fixture = Fixture::with_max_inflight(2 * MANY);
     let channel = fixture.wide_channel().await;
     let hanging: Vec<_> = (0..MANY)
         .map(|_| {
@@ -87,7 +90,7 @@ async fn calls_that_are_given_up_at_once_keep_their_connection() {
             tokio::spawn(async move { locks.lock(LockRequest { name: "hang".into(), lease: 0 }).await })
         })
         .collect();
-    while fixture.api.traffic().inflight() < MANY / 2 {
+    while fixture.api.metrics().inflight() < MANY / 2 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     for call in &hanging {
@@ -100,23 +103,24 @@ async fn calls_that_are_given_up_at_once_keep_their_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_messages_at_once_on_a_stream_are_answered() {
-    let _turn = TURN.lock().await;
+async fn ten_thousand_stream_messages_get_responses() {
+    let _serial = SERIAL.lock().await;
     let fixture = Fixture::new();
     let mut channel = fixture.wide_channel().await;
-    // As short as they come: with nothing but a prefix.
+    // The shortest possible messages: only a length prefix.
     let messages = (0..MANY).map(|_| Ok::<_, Status>(Frame::data(Bytes::from_static(&[0; 5]))));
     let request = Request::post(format!("http://{}/etcdserverpb.Watch/Watch", fixture.addr()))
         .header("content-type", "application/grpc")
         .body(Body::new(StreamBody::new(stream::iter(messages))))
         .unwrap();
     std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
-    let mut answers = channel.call(request).await.unwrap().into_body();
+    let mut responses = channel.call(request).await.unwrap().into_body();
     let mut messages = 0;
     let mut received = bytes::BytesMut::new();
     while messages < MANY {
-        let part = timeout(PATIENCE, answers.frame()).await.unwrap().expect("the stream goes on").unwrap();
-        received.extend_from_slice(part.data_ref().expect("no end"));
+        let part =
+            timeout(TIMEOUT, responses.frame()).await.unwrap().expect("the stream stays open").unwrap();
+        received.extend_from_slice(part.data_ref().expect("a data frame, not trailers"));
         while let Some(&[_, _, _, _, length]) = received.first_chunk()
             && received.len() >= 5 + usize::from(length)
         {
@@ -127,27 +131,27 @@ async fn ten_thousand_messages_at_once_on_a_stream_are_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn streams_leave_room_for_calls_and_those_that_are_too_many_are_told() {
-    let _turn = TURN.lock().await;
+async fn stream_limit_rejects_streams_but_not_unary_requests() {
+    let _serial = SERIAL.lock().await;
     let fixture = Fixture::new();
     let channel = fixture.wide_channel().await;
     let watch = || {
         let mut client = WatchClient::new(channel.clone());
         async move {
             let requests = stream::iter([WatchRequest::default()]);
-            let mut answers = client.watch(requests).await?.into_inner();
-            answers.message().await.map(|_| answers)
+            let mut responses = client.watch(requests).await?.into_inner();
+            responses.message().await.map(|_| responses)
         }
     };
-    let mut streams = timeout(4 * PATIENCE, join_all((0..MAX_LASTING).map(|_| watch()))).await.unwrap();
+    let mut streams = timeout(4 * TIMEOUT, join_all((0..MAX_LONG_RUNNING).map(|_| watch()))).await.unwrap();
     assert!(streams.iter().all(Result::is_ok));
-    let refusal = timeout(PATIENCE, watch()).await.unwrap().unwrap_err();
+    let error = timeout(TIMEOUT, watch()).await.unwrap().unwrap_err();
     assert!(
-        refusal.code() == Code::ResourceExhausted && refusal.message().contains("open another connection"),
-        "{refusal:?}"
+        error.code() == Code::ResourceExhausted && error.message().contains("open another connection"),
+        "{error:?}"
     );
     lock_all(&channel, 1).await.remove(0).unwrap();
-    assert_eq!(fixture.api.traffic().inflight(), 0, "streams are no simple calls");
+    assert_eq!(fixture.api.metrics().inflight(), 0, "streams do not count as in flight");
     streams.pop();
-    while timeout(PATIENCE, watch()).await.unwrap().is_err() {}
+    while timeout(TIMEOUT, watch()).await.unwrap().is_err() {}
 }

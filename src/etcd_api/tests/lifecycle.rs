@@ -1,4 +1,4 @@
-//! The services, the probes, and how a server ends.
+//! Tests for services, probes and server shutdown.
 
 use futures_util::{StreamExt as _, stream};
 use http_body_util::Full;
@@ -20,8 +20,8 @@ use super::*;
 use crate::admission::connections::Connections;
 use crate::command::AlarmKind;
 use crate::config::ConsoleMode;
-use crate::fd_limit::Shares;
-use crate::memory_budget::InflightBytes;
+use crate::fd_limit::FdBudget;
+use crate::memory_budget::MemoryBudget;
 use crate::network::{HttpOptions, etcd_gateway, start_peer};
 
 fn lock(name: &'static str) -> LockRequest {
@@ -34,17 +34,17 @@ async fn grpc_and_json_share_a_port() {
     let mut locks = LockClient::new(fixture.channel().await);
     assert_eq!(locks.lock(lock("a")).await.unwrap().into_inner().key, "a");
     assert_eq!(locks.lock(lock("who")).await.unwrap().into_inner().key, "127.0.0.1");
-    let refusal = locks.unlock(UnlockRequest::default()).await.unwrap_err();
+    let rejection = locks.unlock(UnlockRequest::default()).await.unwrap_err();
     assert_eq!(
-        (refusal.code(), refusal.message()),
+        (rejection.code(), rejection.message()),
         (Code::InvalidArgument, "etcdserver: key is not provided")
     );
 
     fixture.assert_serves().await;
     let who = fixture.call("POST", "/v3/lock/lock", r#"{"name":"d2hv"}"#).await;
-    assert_eq!(who.json(), json!({"key": "MTI3LjAuMC4x"}), "the caller's address is known to JSON calls too");
-    let refusal = fixture.call("POST", "/v3/lock/unlock", "").await;
-    assert_eq!((refusal.status, &refusal.json()["code"]), (400, &json!(3)));
+    assert_eq!(who.json(), json!({"key": "MTI3LjAuMC4x"}), "JSON requests carry the client address too");
+    let rejection = fixture.call("POST", "/v3/lock/unlock", "").await;
+    assert_eq!((rejection.status, &rejection.json()["code"]), (400, &json!(3)));
     let version_2 = fixture.call("GET", "/v2/keys/a", "").await;
     assert_eq!((version_2.status, version_2.body.as_str()), (404, "404 page not found\n"));
     let unknown = fixture.call("GET", "/v3/keys", "").await;
@@ -68,29 +68,33 @@ async fn json_is_served_over_http_2_as_well() {
 }
 
 #[tokio::test]
-async fn probes_tell_health_and_version() {
+async fn probes_report_health_and_version() {
     let fixture = Fixture::new();
     let version = fixture.call("GET", "/version", "").await;
     assert_eq!(version.body, r#"{"etcdserver":"3.7.0","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
-    assert!(version.head.contains("content-type: application/json"), "{}", version.head);
+    assert!(version.headers.contains("content-type: application/json"), "{}", version.headers);
     let health = fixture.call("GET", "/health", "").await;
     assert_eq!((health.status, health.body.as_str()), (200, r#"{"health":"true","reason":""}"#));
     assert_eq!(fixture.call("HEAD", "/health", "").await.body, "");
     for path in ["/health", "/readyz", "/livez/serializable_read"] {
-        let refusal = fixture.call("POST", path, "").await;
-        assert!(refusal.status == 405 && refusal.head.contains("allow: get, head"), "{}", refusal.head);
+        let rejection = fixture.call("POST", path, "").await;
+        assert!(
+            rejection.status == 405 && rejection.headers.contains("allow: get, head"),
+            "{}",
+            rejection.headers
+        );
     }
 }
 
 #[tokio::test]
-async fn scrapers_find_the_figures_under_the_names_of_etcd() {
+async fn metrics_use_etcd_names() {
     let fixture = Fixture::new();
     let lock = fixture.call("POST", "/v3/lock/lock", r#"{"name":"YQ=="}"#).await;
     assert_eq!(lock.status, 200, "{}", lock.body);
     assert_eq!(fixture.probe("/health").await.0, 200);
     let accept = "Accept: application/openmetrics-text;version=1.0.0,text/plain;q=0.5\r\n";
     let classic = fixture.call_with("GET", "/metrics", accept, "").await;
-    assert!(classic.head.contains("content-type: text/plain; version=0.0.4"), "{}", classic.head);
+    assert!(classic.headers.contains("content-type: text/plain; version=0.0.4"), "{}", classic.headers);
     for line in [
         "# TYPE etcd_server_has_leader gauge",
         "etcd_server_has_leader 1",
@@ -104,15 +108,15 @@ async fn scrapers_find_the_figures_under_the_names_of_etcd() {
     ] {
         assert!(classic.body.lines().any(|written| written == line), "{line}\n{}", classic.body);
     }
-    assert!(!classic.body.contains("grpc_server_handling_seconds"), "only if they are asked for");
+    assert!(!classic.body.contains("grpc_server_handling_seconds"), "latency histograms are opt-in");
     assert_eq!(fixture.call("POST", "/metrics", "").await.status, 405);
 }
 
 impl Fixture {
-    /// The status and the body of the answer to a probe.
+    /// Returns the status and body of a probe's response.
     async fn probe(&self, path: &str) -> (u16, String) {
-        let answer = self.call("GET", path, "").await;
-        (answer.status, answer.body)
+        let response = self.call("GET", path, "").await;
+        (response.status, response.body)
     }
 }
 
@@ -121,12 +125,12 @@ fn ok() -> (u16, String) {
 }
 
 #[tokio::test]
-async fn readiness_is_told_check_by_check() {
+async fn readyz_reports_each_check() {
     let fixture = Fixture::new();
     assert_eq!(fixture.probe("/readyz").await, ok());
-    let told =
+    let expected =
         "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
-    assert_eq!(fixture.probe("/readyz?verbose").await, (200, told.to_owned()));
+    assert_eq!(fixture.probe("/readyz?verbose").await, (200, expected.to_owned()));
     assert_eq!(fixture.probe("/livez?verbose").await, (200, "[+]serializable_read ok\nok\n".to_owned()));
     assert_eq!(fixture.probe("/readyz/unknown").await.0, 404);
     assert_eq!(fixture.probe("/livez/linearizable_read").await.0, 404);
@@ -135,19 +139,19 @@ async fn readiness_is_told_check_by_check() {
     fixture.node.has_leader.store(false, Ordering::Relaxed);
     fixture.node.is_learner.store(true, Ordering::Relaxed);
     *fixture.node.alarms.lock() = vec![Alarm { kind: AlarmKind::Corrupt, member: 7 }];
-    let told = "[-]data_corruption failed: alarm activated: CORRUPT\n[+]serializable_read ok\n\
+    let expected = "[-]data_corruption failed: alarm activated: CORRUPT\n[+]serializable_read ok\n\
                 [-]linearizable_read failed: no leader\n[-]non_learner failed: not supported for learner\n";
-    assert_eq!(fixture.probe("/readyz").await, (503, told.to_owned()));
-    let but_one = "/readyz?exclude=data_corruption&exclude=non_learner&exclude=of_another_version";
-    let told = "[+]serializable_read ok\n[-]linearizable_read failed: no leader\n";
-    assert_eq!(fixture.probe(but_one).await, (503, told.to_owned()));
-    assert_eq!(fixture.probe(&format!("{but_one}&exclude=linearizable_read")).await, ok());
+    assert_eq!(fixture.probe("/readyz").await, (503, expected.to_owned()));
+    let excluding = "/readyz?exclude=data_corruption&exclude=non_learner&exclude=of_another_version";
+    let expected = "[+]serializable_read ok\n[-]linearizable_read failed: no leader\n";
+    assert_eq!(fixture.probe(excluding).await, (503, expected.to_owned()));
+    assert_eq!(fixture.probe(&format!("{excluding}&exclude=linearizable_read")).await, ok());
     assert_eq!(fixture.probe("/readyz/serializable_read").await, ok());
     assert_eq!(fixture.probe("/readyz/non_learner").await.0, 503);
 }
 
 #[tokio::test]
-async fn a_node_without_a_leader_is_alive() {
+async fn leaderless_node_is_live() {
     let fixture = Fixture::new();
     fixture.node.has_leader.store(false, Ordering::Relaxed);
     let unhealthy = (503, r#"{"health":"false","reason":"RAFT NO LEADER"}"#.to_owned());
@@ -159,13 +163,13 @@ async fn a_node_without_a_leader_is_alive() {
     assert_eq!(fixture.probe("/livez").await, ok());
 
     fixture.node.is_readable.store(false, Ordering::Relaxed);
-    let unread = (503, r#"{"health":"false","reason":"RANGE ERROR:broken"}"#.to_owned());
-    assert_eq!(fixture.probe("/health?serializable=true").await, unread);
+    let unreadable = (503, r#"{"health":"false","reason":"RANGE ERROR:broken"}"#.to_owned());
+    assert_eq!(fixture.probe("/health?serializable=true").await, unreadable);
     assert_eq!(fixture.probe("/livez").await, (503, "[-]serializable_read failed: broken\n".to_owned()));
 }
 
 #[tokio::test]
-async fn raised_alarms_are_unhealthy_unless_they_are_excluded() {
+async fn active_alarms_fail_health_unless_excluded() {
     let fixture = Fixture::new();
     *fixture.node.alarms.lock() = vec![Alarm { kind: AlarmKind::NoSpace, member: 7 }];
     let unhealthy = (503, r#"{"health":"false","reason":"ALARM NOSPACE"}"#.to_owned());
@@ -173,7 +177,7 @@ async fn raised_alarms_are_unhealthy_unless_they_are_excluded() {
     assert_eq!(fixture.probe("/health?serializable=true").await, unhealthy);
     assert_eq!(fixture.probe("/health?exclude=CORRUPT").await, unhealthy);
     assert_eq!(fixture.probe("/health?exclude=NOSPACE").await.0, 200);
-    // Nodes that can't take more are ready for what they can.
+    // A node that is out of space is still ready for other requests.
     assert_eq!(fixture.probe("/readyz").await, ok());
     assert_eq!(fixture.probe("/livez").await, ok());
 }
@@ -182,43 +186,47 @@ async fn raised_alarms_are_unhealthy_unless_they_are_excluded() {
 async fn grpc_health_follows_readiness() {
     let fixture = Fixture::new();
     let mut health = HealthClient::new(fixture.channel().await);
-    let ask = |service: &str| HealthCheckRequest { service: service.to_owned() };
+    let request = |service: &str| HealthCheckRequest { service: service.to_owned() };
     let status =
         |response: tonic::Response<tonic_health::pb::HealthCheckResponse>| response.into_inner().status();
     for service in ["", "etcdserverpb.KV", "v3electionpb.Election"] {
-        assert_eq!(status(health.check(ask(service)).await.unwrap()), ServingStatus::Serving, "{service}");
+        assert_eq!(
+            status(health.check(request(service)).await.unwrap()),
+            ServingStatus::Serving,
+            "{service}"
+        );
     }
-    assert_eq!(health.check(ask("etcdserverpb")).await.unwrap_err().code(), Code::NotFound);
+    assert_eq!(health.check(request("etcdserverpb")).await.unwrap_err().code(), Code::NotFound);
 
-    let mut changes = health.watch(ask("")).await.unwrap().into_inner();
+    let mut changes = health.watch(request("")).await.unwrap().into_inner();
     assert_eq!(changes.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
     fixture.node.has_leader.store(false, Ordering::Relaxed);
-    assert_eq!(status(health.check(ask("")).await.unwrap()), ServingStatus::NotServing);
-    let next = timeout(PATIENCE, changes.message()).await.unwrap();
+    assert_eq!(status(health.check(request("")).await.unwrap()), ServingStatus::NotServing);
+    let next = timeout(TIMEOUT, changes.message()).await.unwrap();
     assert_eq!(next.unwrap().unwrap().status(), ServingStatus::NotServing);
-    let mut unknown = health.watch(ask("unknown")).await.unwrap().into_inner();
+    let mut unknown = health.watch(request("unknown")).await.unwrap().into_inner();
     assert_eq!(unknown.message().await.unwrap().unwrap().status(), ServingStatus::ServiceUnknown);
 }
 
 #[tokio::test]
-async fn reflection_shows_the_services_and_their_definitions() {
+async fn reflection_lists_services_and_descriptors() {
     let fixture = Fixture::new();
     let mut reflection = ServerReflectionClient::new(fixture.channel().await);
-    let ask = |request| ServerReflectionRequest { host: String::new(), message_request: Some(request) };
-    let questions = stream::iter([
-        ask(MessageRequest::ListServices(String::new())),
-        ask(MessageRequest::FileContainingSymbol("etcdserverpb.KV".to_owned())),
-        ask(MessageRequest::FileByFilename("kv.proto".to_owned())),
+    let wrap = |request| ServerReflectionRequest { host: String::new(), message_request: Some(request) };
+    let requests = stream::iter([
+        wrap(MessageRequest::ListServices(String::new())),
+        wrap(MessageRequest::FileContainingSymbol("etcdserverpb.KV".to_owned())),
+        wrap(MessageRequest::FileByFilename("kv.proto".to_owned())),
     ]);
-    let answers: Vec<ServerReflectionResponse> = reflection
-        .server_reflection_info(questions)
+    let responses: Vec<ServerReflectionResponse> = reflection
+        .server_reflection_info(requests)
         .await
         .unwrap()
         .into_inner()
-        .map(|answer| answer.unwrap())
+        .map(|response| response.unwrap())
         .collect()
         .await;
-    let Some(MessageResponse::ListServicesResponse(services)) = &answers[0].message_response else {
+    let Some(MessageResponse::ListServicesResponse(services)) = &responses[0].message_response else {
         panic!()
     };
     let names: Vec<_> = services.service.iter().map(|service| service.name.as_str()).collect();
@@ -233,19 +241,21 @@ async fn reflection_shows_the_services_and_their_definitions() {
         "v3electionpb.Election",
         "grpc.health.v1.Health",
     ] {
-        assert!(names.contains(&name), "{name} is missing in {names:?}");
+        assert!(names.contains(&name), "{name} is missing from {names:?}");
     }
-    for (answer, text) in
-        [(&answers[1], "rpc.proto"), (&answers[1], "/v3/kv/range"), (&answers[2], "KeyValue")]
+    for (response, text) in
+        [(&responses[1], "rpc.proto"), (&responses[1], "/v3/kv/range"), (&responses[2], "KeyValue")]
     {
-        let Some(MessageResponse::FileDescriptorResponse(files)) = &answer.message_response else { panic!() };
+        let Some(MessageResponse::FileDescriptorResponse(files)) = &response.message_response else {
+            panic!()
+        };
         let found = files.file_descriptor_proto[0].windows(text.len()).any(|part| part == text.as_bytes());
         assert!(found, "{text}");
     }
 }
 
 #[tokio::test]
-async fn a_json_stream_flows_both_ways_on_one_connection() {
+async fn json_stream_is_bidirectional_on_one_connection() {
     let fixture = Fixture::new();
     let mut stream = TcpStream::connect(fixture.addr()).await.unwrap();
     let head = "POST /v3/watch HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n";
@@ -260,74 +270,75 @@ async fn a_json_stream_flows_both_ways_on_one_connection() {
         };
         while !received.contains(&line) {
             let mut part = [0; 1024];
-            let length = timeout(PATIENCE, stream.read(&mut part)).await.unwrap().unwrap();
+            let length = timeout(TIMEOUT, stream.read(&mut part)).await.unwrap().unwrap();
             assert_ne!(length, 0, "the stream ended after {received:?}");
             received.push_str(std::str::from_utf8(&part[..length]).unwrap());
         }
     }
 }
 
-/// A WebSocket that a page of `origin` has opened, if it is one.
+/// Opens a WebSocket, optionally as a page from `origin`.
 pub(super) fn websocket(
     addr: SocketAddr,
     path: &str,
     origin: Option<&str>,
 ) -> Result<tungstenite::WebSocket<std::net::TcpStream>, String> {
     let stream = std::net::TcpStream::connect(addr).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut request = format!("ws://{addr}{path}").into_client_request().unwrap();
     request.headers_mut().extend(origin.map(|origin| (hyper::header::ORIGIN, origin.parse().unwrap())));
     tungstenite::client(request, stream).map(|(socket, _)| socket).map_err(|error| error.to_string())
 }
 
 #[tokio::test]
-async fn a_json_stream_flows_over_a_websocket() {
+async fn json_stream_works_over_websocket() {
     let fixture = Fixture::new();
     let addr = fixture.addr();
-    let asking = tokio::task::spawn_blocking(move || {
+    let client = tokio::task::spawn_blocking(move || {
         let mut socket = websocket(addr, "/v3/watch", None).unwrap();
-        // Some before the first answer is read.
+        // Send several requests before reading the first response.
         for _ in 0..3 {
             socket.send(r#"{"create_request":{}}"#.into()).unwrap();
         }
         for number in 0..3 {
-            let answer: Value = serde_json::from_str(socket.read().unwrap().to_text().unwrap()).unwrap();
+            let response: Value = serde_json::from_str(socket.read().unwrap().to_text().unwrap()).unwrap();
             let expected = (number > 0).then(|| number.to_string());
-            assert_eq!(answer["result"]["watch_id"].as_str(), expected.as_deref(), "{answer}");
+            assert_eq!(response["result"]["watch_id"].as_str(), expected.as_deref(), "{response}");
         }
-        websocket(addr, "/v3/kv/range", None).expect_err("it is no stream");
-        websocket(addr, "/v3/watch", Some("http://elsewhere.example")).expect_err("anybody's page");
-        // One that its client ends.
+        websocket(addr, "/v3/kv/range", None).expect_err("not a streaming method");
+        websocket(addr, "/v3/watch", Some("http://elsewhere.example"))
+            .expect_err("the origin is not allowed");
+        // A WebSocket that the client closes.
         let mut other = websocket(addr, "/v3/watch", Some(&format!("http://{addr}"))).unwrap();
         other.close(None).unwrap();
         while other.read().is_ok() {}
         socket
     });
-    let mut socket = asking.await.unwrap();
+    let mut socket = client.await.unwrap();
     let ending = tokio::task::spawn_blocking(move || {
         let last = socket.read().unwrap();
         assert!(last.to_text().unwrap().contains("etcdserver: server stopped"), "{last}");
         assert!(socket.read().unwrap().is_close());
     });
-    timeout(PATIENCE, fixture.server.stop(true)).await.unwrap().unwrap();
+    timeout(TIMEOUT, fixture.server.stop(true)).await.unwrap().unwrap();
     ending.await.unwrap();
 }
 
 #[tokio::test]
-async fn the_http_front_carries_the_same_calls() {
+async fn http_server_serves_json_gateway() {
     let fixture = Fixture::new();
     let options = HttpOptions {
         workers: 1,
-        traffic: Arc::default(),
-        connections: Connections::new(Shares::now()),
+        metrics: Arc::default(),
+        connections: Connections::new(FdBudget::current()),
         origins: Arc::default(),
         console: ConsoleMode::default(),
         acceptor: Arc::default(),
-        request_timeout: PATIENCE,
-        shutdown_timeout: PATIENCE,
+        request_timeout: TIMEOUT,
+        shutdown_timeout: TIMEOUT,
     };
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let http = start_peer(listener, &options, etcd_gateway::routes(fixture.api.json_calls())).unwrap();
+    let http = start_peer(listener, &options, etcd_gateway::routes(fixture.api.json_handler())).unwrap();
 
     let mut simple = TcpStream::connect(http.addr()).await.unwrap();
     let body = r#"{"name":"d2hv"}"#;
@@ -336,8 +347,8 @@ async fn the_http_front_carries_the_same_calls() {
         "POST /v3/lock/lock HTTP/1.1\r\nHost: h\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
     );
     simple.write_all(request.as_bytes()).await.unwrap();
-    let answer = Answer::parse(&read_to_end(&mut simple).await);
-    assert_eq!((answer.status, answer.json()), (200, json!({"key": "MTI3LjAuMC4x"})));
+    let response = HttpResponse::parse(&read_to_end(&mut simple).await);
+    assert_eq!((response.status, response.json()), (200, json!({"key": "MTI3LjAuMC4x"})));
 
     let mut watch = TcpStream::connect(http.addr()).await.unwrap();
     let request = "POST /v3/watch HTTP/1.1\r\nHost: h\r\nContent-Length: 21\r\n\r\n{\"create_request\":{}}";
@@ -345,29 +356,29 @@ async fn the_http_front_carries_the_same_calls() {
     let mut received = String::new();
     while !received.contains(r#"{"result":{"created":true}}"#) {
         let mut part = [0; 1024];
-        let length = timeout(PATIENCE, watch.read(&mut part)).await.unwrap().unwrap();
+        let length = timeout(TIMEOUT, watch.read(&mut part)).await.unwrap().unwrap();
         assert_ne!(length, 0, "the stream ended after {received:?}");
         received.push_str(std::str::from_utf8(&part[..length]).unwrap());
     }
-    // The gate is the same one, so closing it ends the streams of both fronts.
+    // Both servers share the interceptor, so closing it ends the streams of both.
     fixture.api.close();
     while !received.ends_with("0\r\n\r\n") {
         let mut part = [0; 1024];
-        let length = timeout(PATIENCE, watch.read(&mut part)).await.unwrap().unwrap();
-        assert_ne!(length, 0, "the stream broke off after {received:?}");
+        let length = timeout(TIMEOUT, watch.read(&mut part)).await.unwrap().unwrap();
+        assert_ne!(length, 0, "the stream was cut off after {received:?}");
         received.push_str(std::str::from_utf8(&part[..length]).unwrap());
     }
     assert!(received.contains("etcdserver: server stopped"), "{received}");
-    assert_eq!(fixture.api.traffic().counts().len(), 2);
+    assert_eq!(fixture.api.metrics().counts().len(), 2);
     http.stop(true).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_graceful_stop_answers_calls_and_ends_streams() {
+async fn graceful_stop_completes_requests_and_ends_streams() {
     let fixture = Fixture::new();
     let channel = fixture.channel().await;
     let mut watches = WatchClient::new(channel.clone());
-    let mut answers = watches.watch(stream::pending()).await.unwrap().into_inner();
+    let mut responses = watches.watch(stream::pending()).await.unwrap().into_inner();
     let json = tokio::spawn({
         let addr = fixture.addr();
         async move {
@@ -385,27 +396,27 @@ async fn a_graceful_stop_answers_calls_and_ends_streams() {
     fixture.server.stop(true).await.unwrap();
     assert!(started.elapsed() < Duration::from_secs(3), "took {:?}", started.elapsed());
     assert_eq!(slow.await.unwrap().unwrap().into_inner().key, "slow");
-    let end = answers.message().await.unwrap_err();
+    let end = responses.message().await.unwrap_err();
     assert_eq!((end.code(), end.message()), (Code::Unavailable, "etcdserver: server stopped"));
     let json = json.await.unwrap();
     assert!(json.contains(r#""message":"etcdserver: server stopped""#), "{json}");
 }
 
 #[tokio::test]
-async fn what_does_not_end_is_cut_at_the_deadline() {
+async fn hanging_request_is_aborted_at_shutdown_deadline() {
     let options = ServerOptions { shutdown_timeout: Duration::from_millis(200), ..ServerOptions::default() };
     for graceful in [true, false] {
         let fixture = Fixture::with(limits(), options.clone());
         let mut locks = LockClient::new(fixture.channel().await);
         let hanging = tokio::spawn(async move { locks.lock(lock("hang")).await });
         tokio::time::sleep(Duration::from_millis(100)).await;
-        timeout(PATIENCE, fixture.server.stop(graceful)).await.unwrap().unwrap();
+        timeout(TIMEOUT, fixture.server.stop(graceful)).await.unwrap().unwrap();
         hanging.await.unwrap().unwrap_err();
     }
 }
 
 #[tokio::test]
-async fn a_dropped_server_is_gone() {
+async fn dropped_server_closes_listener_and_connections() {
     let Fixture { server, .. } = Fixture::new();
     let addr = server.addr().unwrap();
     let mut idle = TcpStream::connect(addr).await.unwrap();
@@ -418,20 +429,20 @@ async fn a_dropped_server_is_gone() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn clients_that_vanish_are_noticed() {
+async fn accepted_connections_have_tcp_keepalive() {
     let fixture = Fixture::new();
     let client = TcpStream::connect(fixture.addr()).await.unwrap();
     let addr = client.local_addr().unwrap();
-    let noticing = async {
+    let wait = async {
         while !crate::admission::sockets::is_kept_alive(fixture.addr(), addr) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(PATIENCE, noticing).await.unwrap();
+    timeout(TIMEOUT, wait).await.unwrap();
 }
 
 #[tokio::test]
-async fn deadlines_of_callers_are_kept_and_outcomes_counted() {
+async fn client_deadlines_are_enforced_and_outcomes_counted() {
     let fixture = Fixture::new();
     let late =
         fixture.call_with("POST", "/v3/lock/lock", "Grpc-Timeout: 50m\r\n", r#"{"name":"aGFuZw=="}"#).await;
@@ -440,14 +451,14 @@ async fn deadlines_of_callers_are_kept_and_outcomes_counted() {
     fixture.call("POST", "/v3/lock/unlock", "{}").await;
     let mut locks = LockClient::new(fixture.channel().await);
     locks.lock(lock("a")).await.unwrap();
-    let gone = tokio::spawn(async move { locks.lock(lock("hang")).await });
+    let cancelled = tokio::spawn(async move { locks.lock(lock("hang")).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(fixture.api.traffic().inflight(), 1);
-    gone.abort();
-    while fixture.api.traffic().inflight() > 0 {
+    assert_eq!(fixture.api.metrics().inflight(), 1);
+    cancelled.abort();
+    while fixture.api.metrics().inflight() > 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let counts = fixture.api.traffic().counts();
+    let counts = fixture.api.metrics().counts();
     let found: Vec<_> = counts.iter().map(|count| (count.method, count.code, count.count)).collect();
     assert_eq!(
         found,
@@ -461,42 +472,42 @@ async fn deadlines_of_callers_are_kept_and_outcomes_counted() {
 }
 
 #[tokio::test]
-async fn simple_calls_that_demand_a_leader_are_refused_without_one() {
+async fn require_leader_rejects_unary_request_without_leader() {
     let fixture = Fixture::new();
     let mut locks = LockClient::new(fixture.channel().await);
-    let mut demanding = async || {
+    let mut require_leader = async || {
         let mut request = tonic::Request::new(lock("a"));
         request.metadata_mut().insert("hasleader", "true".parse().unwrap());
         locks.lock(request).await
     };
-    demanding().await.unwrap();
+    require_leader().await.unwrap();
     fixture.node.has_leader.store(false, Ordering::Relaxed);
-    let refusal = demanding().await.unwrap_err();
-    assert_eq!((refusal.code(), refusal.message()), (Code::Unavailable, "etcdserver: no leader"));
+    let rejection = require_leader().await.unwrap_err();
+    assert_eq!((rejection.code(), rejection.message()), (Code::Unavailable, "etcdserver: no leader"));
     let header = "Grpc-Metadata-Hasleader: true\r\n";
-    let refusal = fixture.call_with("POST", "/v3/lock/lock", header, "{}").await;
-    assert_eq!((refusal.status, &refusal.json()["message"]), (503, &json!("etcdserver: no leader")));
-    // Others wait for one, as their services see fit.
+    let rejection = fixture.call_with("POST", "/v3/lock/lock", header, "{}").await;
+    assert_eq!((rejection.status, &rejection.json()["message"]), (503, &json!("etcdserver: no leader")));
+    // Other requests are passed on, and their services decide whether to wait.
     fixture.assert_serves().await;
 }
 
 #[tokio::test]
-async fn streams_end_when_their_callers_time_is_up() {
+async fn stream_ends_at_client_deadline() {
     let fixture = Fixture::new();
     let mut request = tonic::Request::new(stream::pending());
     request.metadata_mut().insert("grpc-timeout", "50m".parse().unwrap());
     let mut watches = WatchClient::new(fixture.channel().await);
-    let mut answers = watches.watch(request).await.unwrap().into_inner();
-    let end = timeout(PATIENCE, answers.message()).await.unwrap().unwrap_err();
+    let mut responses = watches.watch(request).await.unwrap().into_inner();
+    let end = timeout(TIMEOUT, responses.message()).await.unwrap().unwrap_err();
     assert_eq!((end.code(), end.message()), (Code::DeadlineExceeded, "context deadline exceeded"));
-    let counts = fixture.api.traffic().counts();
+    let counts = fixture.api.metrics().counts();
     assert_eq!((counts.len(), counts[0].code), (1, Code::DeadlineExceeded));
 }
 
 #[tokio::test]
-async fn calls_may_carry_long_metadata_which_count() {
-    let inflight = InflightBytes::new(200_000);
-    let options = EtcdOptions { gate: super::gate(64, &inflight), ..limits() };
+async fn large_metadata_is_accepted_and_charged() {
+    let inflight = MemoryBudget::new(200_000);
+    let options = EtcdOptions { admission: super::admission(64, &inflight), ..limits() };
     let fixture = Fixture::with(options, ServerOptions::default());
     let mut locks = LockClient::new(fixture.channel().await);
     let mut with_metadata = async |name, size| {
@@ -507,8 +518,8 @@ async fn calls_may_carry_long_metadata_which_count() {
     for size in [12_000, 40_000, 100_000] {
         with_metadata("a", size).await.unwrap();
     }
-    assert_eq!(inflight.held(), 0);
-    let _others = inflight.hold_answer(150_000).unwrap();
+    assert_eq!(inflight.reserved(), 0);
+    let _others = inflight.reserve_response(150_000).unwrap();
     assert_eq!(with_metadata("a", 100_000).await.unwrap_err().code(), Code::ResourceExhausted);
 }
 
@@ -516,7 +527,7 @@ async fn calls_may_carry_long_metadata_which_count() {
 async fn requests_may_be_compressed() {
     let fixture = Fixture::new();
     let mut channel = fixture.channel().await;
-    // `LockRequest { name: "a" }` after its prefix, as gzip writes it.
+    // `LockRequest { name: "a" }`, gzipped, after its length prefix.
     let gzipped: &[u8] =
         &[1, 0, 0, 0, 23, 31, 139, 8, 0, 0, 0, 0, 0, 2, 3, 227, 98, 76, 4, 0, 75, 60, 120, 209, 3, 0, 0, 0];
     let request = Request::post(format!("http://{}/v3lockpb.Lock/Lock", fixture.addr()))
@@ -525,13 +536,13 @@ async fn requests_may_be_compressed() {
         .body(Body::new(Full::new(Bytes::from_static(gzipped))))
         .unwrap();
     std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
-    let answer = channel.call(request).await.unwrap().into_body().collect().await.unwrap();
-    assert_eq!(answer.trailers().unwrap()["grpc-status"], "0");
-    assert!(answer.to_bytes().ends_with(b"a"));
+    let response = channel.call(request).await.unwrap().into_body().collect().await.unwrap();
+    assert_eq!(response.trailers().unwrap()["grpc-status"], "0");
+    assert!(response.to_bytes().ends_with(b"a"));
 }
 
 #[tokio::test]
-async fn an_authority_that_names_no_host_is_no_obstacle() {
+async fn invalid_authority_is_tolerated() {
     let fixture = Fixture::new();
     let field = |name: u8, value: &str| [&[name, value.len() as u8], value.as_bytes()].concat();
     for authority in ["#initially=[http://127.0.0.1:2379]", "", "/tmp/etcd.sock", "h"] {
@@ -542,20 +553,20 @@ async fn an_authority_that_names_no_host_is_no_obstacle() {
             field(0x5f, "application/grpc"),
         ];
         let head = head.concat();
-        // Settings, and a request that ends with its head.
+        // A `SETTINGS` frame, and a request that consists only of headers.
         let frames = [&[0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, head.len() as u8, 1, 5, 0, 0, 0, 1], &*head];
         let mut stream = TcpStream::connect(fixture.addr()).await.unwrap();
         stream.write_all(&[b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &*frames.concat()].concat()).await.unwrap();
         let (kind, stream_id) = loop {
             let mut head = [0; 9];
-            timeout(PATIENCE, stream.read_exact(&mut head)).await.unwrap().unwrap();
+            timeout(TIMEOUT, stream.read_exact(&mut head)).await.unwrap().unwrap();
             let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
             stream.read_exact(&mut vec![0; length as usize]).await.unwrap();
             if head[8] != 0 {
                 break (head[3], head[8]);
             }
         };
-        assert_eq!((kind, stream_id), (1, 1), "{authority:?} is answered");
+        assert_eq!((kind, stream_id), (1, 1), "{authority:?} gets a response");
     }
 }
 
@@ -571,12 +582,12 @@ async fn unknown_methods_are_unimplemented_and_counted_together() {
         let response = channel.call(request).await.unwrap();
         assert_eq!(Status::from_header_map(response.headers()).unwrap().code(), Code::Unimplemented);
     }
-    let counts = fixture.api.traffic().counts();
+    let counts = fixture.api.metrics().counts();
     assert_eq!((counts.len(), counts[0].method, counts[0].count), (1, "other", 2));
 }
 
 #[tokio::test]
-async fn a_socket_of_the_machine_serves_everything_and_a_place_for_probes_nothing_else() {
+async fn unix_socket_serves_everything_unless_probes_only() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("etcd.sock");
     let Fixture { server: _others, api, .. } = Fixture::new();
@@ -584,9 +595,9 @@ async fn a_socket_of_the_machine_serves_everything_and_a_place_for_probes_nothin
         let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
         let options = ServerOptions { only_probes, ..ServerOptions::default() };
         let server =
-            GrpcServer::start(Door::Socket(listener), api.clone(), options, &Handle::current()).unwrap();
+            GrpcServer::start(Listener::Unix(listener), api.clone(), options, &Handle::current()).unwrap();
         assert_eq!(server.addr(), None);
-        let ask = async |line: &str, body: &str| {
+        let send = async |line: &str, body: &str| {
             let mut stream = tokio::net::UnixStream::connect(&path).await.unwrap();
             let length = body.len();
             let request = format!(
@@ -594,11 +605,11 @@ async fn a_socket_of_the_machine_serves_everything_and_a_place_for_probes_nothin
             );
             stream.write_all(request.as_bytes()).await.unwrap();
             let mut received = Vec::new();
-            timeout(PATIENCE, stream.read_to_end(&mut received)).await.unwrap().unwrap();
-            Answer::parse(&received).status
+            timeout(TIMEOUT, stream.read_to_end(&mut received)).await.unwrap().unwrap();
+            HttpResponse::parse(&received).status
         };
-        assert_eq!(ask("GET /health", "").await, 200);
-        let locked = ask("POST /v3/lock/lock", r#"{"name":"YQ=="}"#).await;
+        assert_eq!(send("GET /health", "").await, 200);
+        let locked = send("POST /v3/lock/lock", r#"{"name":"YQ=="}"#).await;
         assert_eq!(locked, if only_probes { 404 } else { 200 });
         std::fs::remove_file(&path).unwrap();
         server.stop(false).await.unwrap();

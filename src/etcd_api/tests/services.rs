@@ -1,4 +1,4 @@
-//! The services behind the front: what they do depends on the names that they are called with.
+//! Stub services whose behavior depends on the names in the request.
 
 use std::time::Duration;
 
@@ -10,14 +10,17 @@ use kvorum_etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, Unlo
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Gives each name as its key; `hang` never, `slow` after a moment, and `who` the address of
-/// the caller.
+/// Returns each lock name as its key. `hang` never responds, `slow` responds after a delay, and `who` returns
+/// the client's address.
 pub(super) struct Locks;
 
 #[tonic::async_trait]
 impl Lock for Locks {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let remote = crate::etcd_api::grpc::request_context::Envelope::of(request.extensions()).client.addr;
+        let remote =
+            crate::etcd_api::grpc::request_context::RequestContext::from_extensions(request.extensions())
+                .client
+                .addr;
         let name = request.into_inner().name;
         let key = match &*name {
             b"hang" => std::future::pending().await,
@@ -36,7 +39,7 @@ impl Lock for Locks {
     }
 }
 
-/// Answers each request with its number, and stays open when there are no more, as etcd does.
+/// Responds to each request with its sequence number and, like etcd, stays open after the last one.
 pub(super) struct Watches;
 
 #[tonic::async_trait]

@@ -1,10 +1,10 @@
-//! The front over TLS.
+//! Tests the etcd API server over TLS.
 
 use std::task::{Context, Poll};
 
 use hyper::Uri;
 use hyper_util::rt::TokioIo;
-use kvorum_certs::{Authority, Role, Subject};
+use kvorum_certs::{CertificateAuthority, Role, Subject};
 use kvorum_etcd_proto::v3lockpb::LockRequest;
 use kvorum_etcd_proto::v3lockpb::lock_client::LockClient;
 use kvorum_tls::{Acceptor, Files, HTTP_1, HTTP_2, Policy, Settings, Tls};
@@ -16,7 +16,7 @@ use tokio_rustls::client::TlsStream;
 
 use super::*;
 
-/// Connects with TLS.
+/// A TLS connector.
 #[derive(Clone)]
 struct Dialer {
     addr: SocketAddr,
@@ -29,7 +29,7 @@ impl Dialer {
         TlsConnector::from(self.config).connect(host, TcpStream::connect(self.addr).await?).await
     }
 
-    fn speaking(&self, protocols: &[&[u8]]) -> Self {
+    fn with_alpn(&self, protocols: &[&[u8]]) -> Self {
         let mut config = ClientConfig::clone(&self.config);
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Self { config: Arc::new(config), ..self.clone() }
@@ -51,32 +51,33 @@ impl tonic::codegen::Service<Uri> for Dialer {
     }
 }
 
-/// A server with a certificate, and somebody who believes it.
+/// Returns a server with a certificate, and a client that trusts it.
 fn secure() -> (Fixture, Dialer) {
-    // Nothing ends by itself in time.
-    secure_with(ServerOptions { shutdown_timeout: 4 * PATIENCE, ..ServerOptions::default() })
+    // The shutdown timeout must not expire during a test.
+    secure_with(ServerOptions { shutdown_timeout: 4 * TIMEOUT, ..ServerOptions::default() })
 }
 
-/// The same, where connections are served by these options.
+/// Like [`secure`], with the given server options.
 fn secure_with(options: ServerOptions) -> (Fixture, Dialer) {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::new("a cluster", 30).unwrap();
+    let ca = CertificateAuthority::new("a cluster", 30).unwrap();
     let hosts = ["127.0.0.1".to_owned()];
     let subject = Subject { name: "kv1", hosts: &hosts, days: 30, ..Subject::default() };
-    let own = authority.issue(&subject, Role::Member).unwrap();
+    let own = ca.issue(&subject, Role::Member).unwrap();
     let (certificate, key) = (dir.path().join("certificate.pem"), dir.path().join("key.pem"));
     std::fs::write(&certificate, own.certificate).unwrap();
     std::fs::write(&key, own.key).unwrap();
-    let files = Files { certificate, key, authorities: None, revoked: None };
-    let tls = Tls::load(Settings { party: "clients", files, ..Settings::default() }).unwrap();
+    let files = Files { certificate, key, trusted_ca: None, crl: None };
+    let tls = Tls::load(Settings { label: "clients", files, ..Settings::default() }).unwrap();
     let clients = Some(Policy { tls: Some(tls), allows_plain_text: false });
     let acceptor = Acceptor::new("grpc", &[HTTP_2, HTTP_1], clients, None, Arc::default());
-    // No handshake ends by itself in time.
-    let options = ServerOptions { acceptor: Arc::new(acceptor.with_patience(4 * PATIENCE)), ..options };
+    // The handshake timeout must not expire during a test.
+    let options =
+        ServerOptions { acceptor: Arc::new(acceptor.with_handshake_timeout(4 * TIMEOUT)), ..options };
     let fixture = Fixture::with(limits(), options);
 
     let mut roots = RootCertStore::empty();
-    let certificate = authority.certified().certificate;
+    let certificate = ca.cert_and_key().certificate;
     roots.add(CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(kvorum_tls::provider())
         .with_safe_default_protocol_versions()
@@ -91,40 +92,40 @@ fn secure_with(options: ServerOptions) -> (Fixture, Dialer) {
 async fn grpc_and_json_are_served_with_tls() {
     let (fixture, dialer) = secure();
     let endpoint = Endpoint::from_shared(format!("http://{}", fixture.addr())).unwrap();
-    let channel = endpoint.connect_with_connector(dialer.speaking(&[HTTP_2])).await.unwrap();
+    let channel = endpoint.connect_with_connector(dialer.with_alpn(&[HTTP_2])).await.unwrap();
     let who = LockRequest { name: "who".into(), lease: 0 };
-    let answer = LockClient::new(channel).lock(who).await.unwrap();
-    assert_eq!(answer.into_inner().key, "127.0.0.1");
+    let response = LockClient::new(channel).lock(who).await.unwrap();
+    assert_eq!(response.into_inner().key, "127.0.0.1");
 
     for (protocols, chosen) in
         [(&[HTTP_1][..], Some(HTTP_1)), (&[][..], None), (&[HTTP_1, HTTP_2][..], Some(HTTP_2))]
     {
-        let mut stream = dialer.speaking(protocols).connect().await.unwrap();
+        let mut stream = dialer.with_alpn(protocols).connect().await.unwrap();
         assert_eq!(stream.get_ref().1.alpn_protocol(), chosen);
         if chosen == Some(HTTP_2) {
             continue;
         }
         stream.write_all(b"GET /version HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").await.unwrap();
-        let mut answer = Vec::new();
-        timeout(PATIENCE, stream.read_to_end(&mut answer)).await.unwrap().unwrap();
-        assert_eq!(Answer::parse(&answer).status, 200);
+        let mut response = Vec::new();
+        timeout(TIMEOUT, stream.read_to_end(&mut response)).await.unwrap().unwrap();
+        assert_eq!(HttpResponse::parse(&response).status, 200);
     }
-    assert_eq!(fixture.call("GET", "/version", "").await.status, 400, "plain text is refused");
+    assert_eq!(fixture.call("GET", "/version", "").await.status, 400, "plaintext is rejected");
 }
 
 #[tokio::test]
-async fn a_server_stops_without_waiting_for_handshakes() {
+async fn server_stops_without_waiting_for_handshakes() {
     let (fixture, _) = secure();
     let mut silent = TcpStream::connect(fixture.addr()).await.unwrap();
     silent.write_all(&[0x16]).await.unwrap();
-    // This one comes later, and so is accepted later.
+    // This connection is accepted after the silent one.
     assert_eq!(fixture.call("GET", "/version", "").await.status, 400);
-    timeout(PATIENCE, fixture.server.stop(true)).await.unwrap().unwrap();
+    timeout(TIMEOUT, fixture.server.stop(true)).await.unwrap().unwrap();
     assert!(matches!(silent.read(&mut [0]).await, Ok(0) | Err(_)));
 }
 
 #[tokio::test]
-async fn a_client_that_stalls_after_the_handshake_is_hung_up_on() {
+async fn client_stalling_after_handshake_is_disconnected() {
     const SHORT: Duration = Duration::from_millis(100);
     let (fixture, dialer) = secure_with(ServerOptions {
         handshake_timeout: SHORT,
@@ -132,8 +133,8 @@ async fn a_client_that_stalls_after_the_handshake_is_hung_up_on() {
         keep_alive_timeout: SHORT,
         ..ServerOptions::default()
     });
-    // Nothing at all, part of what opens HTTP/2, part of a head, and all that opens HTTP/2 by a client
-    // that answers no sign of life.
+    // Nothing at all, a partial HTTP/2 preface, partial headers, and a complete preface from a client that
+    // does not acknowledge pings.
     let starts: [(&[u8], &[u8]); 4] = [
         (HTTP_2, b""),
         (HTTP_2, b"PRI * HTTP/2.0"),
@@ -141,11 +142,14 @@ async fn a_client_that_stalls_after_the_handshake_is_hung_up_on() {
         (HTTP_2, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"),
     ];
     for (protocol, start) in starts {
-        let mut stream = dialer.speaking(&[protocol]).connect().await.unwrap();
-        // On a busy machine it is hung up on before, and it may be without a farewell.
+        let mut stream = dialer.with_alpn(&[protocol]).connect().await.unwrap();
+        // On a busy machine the server may already have closed the connection, possibly without
+        // `close_notify`.
         let _ = stream.write_all(start).await;
         let _ = stream.flush().await;
-        let _ = timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await.expect("the server hangs up");
+        let _ = timeout(TIMEOUT, stream.read_to_end(&mut Vec::new()))
+            .await
+            .expect("the server closes the connection");
     }
-    assert_eq!(fixture.call("GET", "/version", "").await.status, 400, "others are answered");
+    assert_eq!(fixture.call("GET", "/version", "").await.status, 400, "other clients still get a response");
 }

@@ -1,5 +1,5 @@
-//! The lessor against a node that it takes for real: a table of leases, and a log
-//! whose term, failures and majority the test decides on.
+//! Tests the lessor against a fake node: a lease table, and a log whose term, failures and quorum the test
+//! controls.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -12,34 +12,34 @@ use crate::store::lease_table::SLACK_MS;
 use crate::{StoredMembership, Vote};
 
 #[derive(Default)]
-struct World {
+struct FakeNode {
     leases: LeaseTable,
-    /// The term of the entries that the log takes.
+    /// The term in which the log appends entries.
     log_term: AtomicU64,
-    has_majority: AtomicBool,
+    has_quorum: AtomicBool,
     confirmed: AtomicUsize,
-    /// How many leases each tick named, in order.
+    /// The number of leases in each tick, in order.
     ticks: Mutex<Vec<usize>>,
-    /// The fate of the next ticks; they take effect when there is none.
+    /// Failures to inject into the next ticks. Ticks succeed once it is empty.
     failures: Mutex<VecDeque<Failure>>,
     expired: AtomicUsize,
 }
 
 enum Failure {
-    /// It takes effect, and nobody learns it.
-    Unheard,
-    /// It never does.
-    Lost,
+    /// The tick is applied, but its response is lost.
+    ResponseLost,
+    /// The tick is never applied.
+    RequestLost,
 }
 
-impl World {
+impl FakeNode {
     fn new(term: u64, leases: impl IntoIterator<Item = (i64, u64)>) -> Arc<Self> {
-        let world = Self::default();
-        world.log_term.store(term, Ordering::SeqCst);
-        world.has_majority.store(true, Ordering::SeqCst);
+        let node = Self::default();
+        node.log_term.store(term, Ordering::SeqCst);
+        node.has_quorum.store(true, Ordering::SeqCst);
         let lease = |(id, expires_at)| LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending: false });
-        world.leases.apply(&leases.into_iter().map(lease).collect::<Vec<_>>());
-        Arc::new(world)
+        node.leases.apply(&leases.into_iter().map(lease).collect::<Vec<_>>());
+        Arc::new(node)
     }
 
     fn apply(&self, term: u64, clock: u64, expired: &[i64]) {
@@ -54,27 +54,27 @@ impl World {
         self.leases.apply(&changes);
     }
 
-    fn ended(&self) -> bool {
+    fn has_no_leases(&self) -> bool {
         self.leases.upcoming().is_empty()
     }
 }
 
-impl Leader for Arc<World> {
+impl Leader for Arc<FakeNode> {
     fn leases(&self) -> &LeaseTable {
         &self.leases
     }
 
     async fn confirm(&self) -> Result<(), ForwardError> {
-        if self.has_majority.load(Ordering::SeqCst) {
+        if self.has_quorum.load(Ordering::SeqCst) {
             self.confirmed.fetch_add(1, Ordering::SeqCst);
             return Ok(());
         }
-        Err(ForwardError::Unavailable("no majority".to_owned()))
+        Err(ForwardError::Unavailable("no quorum".to_owned()))
     }
 
     async fn tick(&self, term: u64, clock: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
         let failure = self.failures.lock().pop_front();
-        if !matches!(failure, Some(Failure::Lost)) {
+        if !matches!(failure, Some(Failure::RequestLost)) {
             self.apply(term, clock, &expired);
         }
         match failure {
@@ -88,28 +88,28 @@ impl Leader for Arc<World> {
     }
 }
 
-fn view(state: ServerState, term: u64) -> View {
+fn raft_status(state: ServerState, term: u64) -> RaftStatus {
     let membership = Arc::new(StoredMembership::default());
-    View { state, vote: Vote::new(term, 1), leader: None, membership }
+    RaftStatus { state, vote: Vote::new(term, 1), leader: None, membership }
 }
 
-/// A lessor at work, and the view that it follows.
-struct AtWork {
-    view: watch::Sender<View>,
+/// A running lessor and the Raft status that it watches.
+struct RunningLessor {
+    raft_status: watch::Sender<RaftStatus>,
     task: tokio::task::JoinHandle<()>,
 }
 
-fn start(world: &Arc<World>, state: ServerState, term: u64) -> AtWork {
-    let (sender, receiver) = watch::channel(view(state, term));
-    let weak = Arc::downgrade(world);
-    let task = tokio::spawn(run(move || weak.upgrade(), receiver, world.leases.work()));
-    AtWork { view: sender, task }
+fn start(node: &Arc<FakeNode>, state: ServerState, term: u64) -> RunningLessor {
+    let (sender, receiver) = watch::channel(raft_status(state, term));
+    let weak = Arc::downgrade(node);
+    let task = tokio::spawn(run(move || weak.upgrade(), receiver, node.leases.work()));
+    RunningLessor { raft_status: sender, task }
 }
 
 async fn until(condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while !condition() {
-        assert!(Instant::now() < deadline, "it did not happen in time");
+        assert!(Instant::now() < deadline, "timed out waiting for the condition");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -119,122 +119,125 @@ fn run_test(test: impl Future<Output = ()>) {
 }
 
 #[test]
-fn many_leases_that_are_due_end_in_small_commands_each_confirmed() {
+fn due_leases_expire_in_small_batches_after_quorum_checks() {
     run_test(async {
-        let world = World::new(3, (1..=2_200).map(|id| (id, 0)));
-        let at_work = start(&world, ServerState::Leader, 3);
-        until(|| world.ended()).await;
-        let ticks = world.ticks.lock().clone();
+        let node = FakeNode::new(3, (1..=2_200).map(|id| (id, 0)));
+        let lessor = start(&node, ServerState::Leader, 3);
+        until(|| node.has_no_leases()).await;
+        let ticks = node.ticks.lock().clone();
         assert_eq!(ticks.iter().sum::<usize>(), 2_200);
-        assert!(ticks[0] == LEAST_NAMED && ticks.iter().all(|named| *named <= MAX_LEASES_ENDED), "{ticks:?}");
-        // Once more when the reign began.
-        assert_eq!(world.confirmed.load(Ordering::SeqCst), ticks.len() + 1);
-        until(|| world.expired.load(Ordering::SeqCst) == 2_200).await;
-        at_work.task.abort();
+        assert!(
+            ticks[0] == MIN_EXPIRY_BATCH && ticks.iter().all(|count| *count <= MAX_LEASES_EXPIRED),
+            "{ticks:?}"
+        );
+        // One extra confirmation at the start of the term.
+        assert_eq!(node.confirmed.load(Ordering::SeqCst), ticks.len() + 1);
+        until(|| node.expired.load(Ordering::SeqCst) == 2_200).await;
+        lessor.task.abort();
     });
 }
 
 #[test]
-fn a_lease_ends_when_its_time_is_up_and_no_sooner() {
+fn lease_expires_after_its_ttl_and_not_before() {
     run_test(async {
-        let world = World::new(1, []);
-        let at_work = start(&world, ServerState::Leader, 1);
+        let node = FakeNode::new(1, []);
+        let lessor = start(&node, ServerState::Leader, 1);
         tokio::time::sleep(Duration::from_millis(300)).await;
-        // The wait before it counts nothing.
-        let began = Instant::now();
+        // The idle time before the grant does not count.
+        let started = Instant::now();
         let expires_at = 1_000 + SLACK_MS;
-        world.leases.apply(&[LeaseChange::Set(Lease { id: 7, ttl: 1, expires_at, ending: false })]);
-        until(|| world.ended()).await;
-        assert!(began.elapsed() >= Duration::from_millis(expires_at), "took {:?}", began.elapsed());
-        assert!(world.leases.clock() >= expires_at);
-        assert_eq!(world.expired.load(Ordering::SeqCst), 1);
-        // Two ticks on the way, the last of all names the lease.
-        assert_eq!(world.ticks.lock().last(), Some(&1));
-        assert!(world.ticks.lock().iter().rev().skip(1).all(|named| *named == 0));
-        at_work.task.abort();
+        node.leases.apply(&[LeaseChange::Set(Lease { id: 7, ttl: 1, expires_at, ending: false })]);
+        until(|| node.has_no_leases()).await;
+        assert!(started.elapsed() >= Duration::from_millis(expires_at), "took {:?}", started.elapsed());
+        assert!(node.leases.clock() >= expires_at);
+        assert_eq!(node.expired.load(Ordering::SeqCst), 1);
+        // Only the last tick names the lease. The earlier ones just advance the clock.
+        assert_eq!(node.ticks.lock().last(), Some(&1));
+        assert!(node.ticks.lock().iter().rev().skip(1).all(|count| *count == 0));
+        lessor.task.abort();
     });
 }
 
 #[test]
-fn who_does_not_lead_ends_nothing_and_a_new_reign_goes_on() {
+fn only_current_leader_expires_leases() {
     run_test(async {
-        let world = World::new(4, [(1, 0)]);
-        let at_work = start(&world, ServerState::Follower, 3);
+        let node = FakeNode::new(4, [(1, 0)]);
+        let lessor = start(&node, ServerState::Follower, 3);
         tokio::time::sleep(Duration::from_millis(100)).await;
-        assert!(world.ticks.lock().is_empty());
-        // It was deposed already, and will learn it later.
-        at_work.view.send_replace(view(ServerState::Leader, 3));
-        until(|| !world.ticks.lock().is_empty()).await;
-        assert!(!world.ended());
-        at_work.view.send_replace(view(ServerState::Follower, 4));
-        tokio::time::sleep(RETRY + Duration::from_millis(50)).await;
-        let before = world.ticks.lock().len();
-        tokio::time::sleep(2 * RETRY).await;
-        assert_eq!(world.ticks.lock().len(), before);
-        at_work.view.send_replace(view(ServerState::Leader, 4));
-        until(|| world.ended()).await;
-        assert_eq!(world.expired.load(Ordering::SeqCst), 1);
-        at_work.task.abort();
+        assert!(node.ticks.lock().is_empty());
+        // The node is already deposed, but does not know it yet.
+        lessor.raft_status.send_replace(raft_status(ServerState::Leader, 3));
+        until(|| !node.ticks.lock().is_empty()).await;
+        assert!(!node.has_no_leases());
+        lessor.raft_status.send_replace(raft_status(ServerState::Follower, 4));
+        tokio::time::sleep(RETRY_BACKOFF + Duration::from_millis(50)).await;
+        let before = node.ticks.lock().len();
+        tokio::time::sleep(2 * RETRY_BACKOFF).await;
+        assert_eq!(node.ticks.lock().len(), before);
+        lessor.raft_status.send_replace(raft_status(ServerState::Leader, 4));
+        until(|| node.has_no_leases()).await;
+        assert_eq!(node.expired.load(Ordering::SeqCst), 1);
+        lessor.task.abort();
     });
 }
 
 #[test]
-fn without_a_majority_nothing_is_ended() {
+fn no_lease_expires_without_quorum() {
     run_test(async {
-        let world = World::new(1, [(1, 0)]);
-        world.has_majority.store(false, Ordering::SeqCst);
-        let at_work = start(&world, ServerState::Leader, 1);
-        tokio::time::sleep(3 * RETRY).await;
-        assert!(world.ticks.lock().is_empty());
-        world.has_majority.store(true, Ordering::SeqCst);
-        until(|| world.ended()).await;
-        at_work.task.abort();
+        let node = FakeNode::new(1, [(1, 0)]);
+        node.has_quorum.store(false, Ordering::SeqCst);
+        let lessor = start(&node, ServerState::Leader, 1);
+        tokio::time::sleep(3 * RETRY_BACKOFF).await;
+        assert!(node.ticks.lock().is_empty());
+        node.has_quorum.store(true, Ordering::SeqCst);
+        until(|| node.has_no_leases()).await;
+        lessor.task.abort();
     });
 }
 
 #[test]
-fn a_tick_whose_fate_is_unknown_is_followed_by_another() {
+fn tick_with_unknown_outcome_is_retried() {
     run_test(async {
-        for failure in [Failure::Unheard, Failure::Lost] {
-            let world = World::new(1, [(1, 0), (2, 300)]);
-            world.failures.lock().push_back(failure);
-            let at_work = start(&world, ServerState::Leader, 1);
-            until(|| world.ended()).await;
-            at_work.task.abort();
+        for failure in [Failure::ResponseLost, Failure::RequestLost] {
+            let node = FakeNode::new(1, [(1, 0), (2, 300)]);
+            node.failures.lock().push_back(failure);
+            let lessor = start(&node, ServerState::Leader, 1);
+            until(|| node.has_no_leases()).await;
+            lessor.task.abort();
         }
     });
 }
 
 #[test]
-fn leases_that_are_ending_are_named_until_they_are_gone() {
+fn revoked_lease_is_included_in_ticks_until_removed() {
     run_test(async {
-        let world = World::new(1, [(1, 60_000)]);
-        let at_work = start(&world, ServerState::Leader, 1);
+        let node = FakeNode::new(1, [(1, 60_000)]);
+        let lessor = start(&node, ServerState::Leader, 1);
         tokio::time::sleep(Duration::from_millis(50)).await;
         let ending = Lease { id: 2, ttl: 2, expires_at: 90_000, ending: true };
-        world.leases.apply(&[LeaseChange::Set(ending)]);
-        until(|| world.leases.get(2).is_none()).await;
-        assert_eq!(world.leases.len(), 1);
-        // Its end is not its time's doing.
-        assert_eq!(world.expired.load(Ordering::SeqCst), 0);
-        at_work.task.abort();
+        node.leases.apply(&[LeaseChange::Set(ending)]);
+        until(|| node.leases.get(2).is_none()).await;
+        assert_eq!(node.leases.len(), 1);
+        // The lease was revoked, so it does not count as expired.
+        assert_eq!(node.expired.load(Ordering::SeqCst), 0);
+        lessor.task.abort();
     });
 }
 
 #[test]
-fn it_stops_with_the_node_and_with_raft() {
+fn lessor_stops_with_node_and_with_raft() {
     run_test(async {
-        let world = World::new(1, [(1, 60_000)]);
-        let at_work = start(&world, ServerState::Leader, 1);
+        let node = FakeNode::new(1, [(1, 60_000)]);
+        let lessor = start(&node, ServerState::Leader, 1);
         tokio::time::sleep(Duration::from_millis(20)).await;
-        drop(at_work.view);
-        tokio::time::timeout(Duration::from_secs(5), at_work.task).await.unwrap().unwrap();
+        drop(lessor.raft_status);
+        tokio::time::timeout(Duration::from_secs(5), lessor.task).await.unwrap().unwrap();
 
-        let at_work = start(&world, ServerState::Leader, 1);
+        let lessor = start(&node, ServerState::Leader, 1);
         tokio::time::sleep(Duration::from_millis(20)).await;
-        // It must not keep alive what it serves.
-        assert_eq!(Arc::strong_count(&world), 1);
-        drop(world);
-        tokio::time::timeout(Duration::from_secs(5), at_work.task).await.unwrap().unwrap();
+        // The lessor must not keep the node alive.
+        assert_eq!(Arc::strong_count(&node), 1);
+        drop(node);
+        tokio::time::timeout(Duration::from_secs(5), lessor.task).await.unwrap().unwrap();
     });
 }

@@ -1,8 +1,8 @@
-//! How a node that belongs to no cluster asks for one, and how members answer.
+//! Join requests: how a node without a cluster asks to be added, and how members handle that.
 //!
-//! It asks whichever members it was told of; they carry that to their leader, who takes it in as it
-//! does a node that an operator adds (`learners.rs`). It is never sent the cluster's secret: the
-//! operator has given it that.
+//! The node contacts the members in its `--join` list. They forward the request to the leader, which adds the
+//! node as it does on an operator's request (`learners.rs`). The cluster secret is never sent to the node:
+//! the operator configures it.
 
 use std::time::Duration;
 
@@ -12,93 +12,94 @@ use serde::{Deserialize, Serialize};
 use crate::NodeId;
 use crate::members::Members;
 use crate::openraft_network::forward::{ManageError, ManageRequest, ManageResponse};
-use crate::openraft_network::transport::{ANY_NODE, CallError, JOIN, Purpose};
+use crate::openraft_network::transport::{ANY_NODE, JOIN_PATH, PeerError, Purpose};
 
-/// How long the cluster may take to make the node a member.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long the cluster may take to add the node.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The message of a node that wants to be a member.
+/// A node's request to become a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Application {
-    /// The node.
+pub struct JoinRequest {
+    /// The node's id.
     pub id: NodeId,
-    /// The address at which peers reach it.
+    /// The node's peer address.
     pub addr: String,
-    /// Whether it is to vote once it has everything.
+    /// Whether to promote it once it has caught up.
     pub votes: bool,
 }
 
-/// Why a node was not taken in. Each message says what to do.
+/// The reason that a join request failed. Each message includes the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotTakenIn {
-    /// The cluster requires a login, and a new node has nothing to show.
+pub enum JoinRejected {
+    /// The cluster has authentication enabled, and the new node has no credentials.
     #[error(
-        "the cluster of node {id} at {addr} asks its callers who they are, and has no secret by which a new node is known: start all nodes with the same --cluster-secret-file, or add this one as a user with the role root, by `kvorum member add {mine} {my_addr} --promote`"
+        "the cluster of node {id} at {addr} requires authentication and has no cluster secret to authenticate a new node: start all nodes with the same --cluster-secret-file, or add this node as a user with the root role, with `kvorum member add {own_id} {own_addr} --promote`"
     )]
-    Unproven {
-        /// The node that was asked.
+    Unauthenticated {
+        /// The id of the contacted node.
         id: NodeId,
         /// Its address.
         addr: String,
-        /// The node that asked.
-        mine: NodeId,
-        /// The address at which peers reach that one.
-        my_addr: String,
+        /// The id of the joining node.
+        own_id: NodeId,
+        /// The peer address of the joining node.
+        own_addr: String,
     },
-    /// Nobody answers, or the answer was no.
-    #[error("the node at {addr} can't be joined: {reason}")]
-    Refused {
-        /// The address that was asked.
+    /// The contacted node was unreachable or rejected the request.
+    #[error("cannot join through the node at {addr}: {reason}")]
+    Failed {
+        /// The contacted address.
         addr: String,
-        /// Why, and what to do.
+        /// The cause and its remedy.
         reason: String,
     },
 }
 
 impl Members {
-    /// Asks the node at `addr` to have this one taken into its cluster, as a learner, and as a voter
-    /// later if it is to vote.
+    /// Asks the node at `addr` to add this node to its cluster as a learner, to be promoted later if `votes`
+    /// is set.
     ///
     /// # Errors
-    /// See [`NotTakenIn`]. It may be a member all the same, if the answer was lost.
-    pub async fn apply_at(&self, addr: &str, votes: bool) -> Result<(), NotTakenIn> {
-        let refused = |reason: String| NotTakenIn::Refused { addr: addr.to_owned(), reason };
-        let known = self.probe(ANY_NODE, addr).await.map_err(|error| refused(words_of(&error)))?;
-        let id = known.node_id;
-        let (mine, my_addr) = (self.node.id(), self.node.addrs.advertise.clone());
-        let application = Application { id: mine, addr: my_addr.clone(), votes };
-        let asking = self.node.transport.ask(Purpose::Forward, id, addr, JOIN, &application, PATIENCE);
-        let answer = match asking.await {
-            Ok(answer) => answer,
-            // The greeting has shown that it is not for want of a secret that there is.
-            Err(CallError::Refused { status: StatusCode::UNAUTHORIZED, .. }) => {
-                return Err(NotTakenIn::Unproven { id, addr: addr.to_owned(), mine, my_addr });
+    /// See [`JoinRejected`]. If only the response was lost, the node may have been added anyway.
+    pub async fn request_join(&self, addr: &str, votes: bool) -> Result<(), JoinRejected> {
+        let failed = |reason: String| JoinRejected::Failed { addr: addr.to_owned(), reason };
+        let peer = self.probe(ANY_NODE, addr).await.map_err(|error| failed(describe(&error)))?;
+        let id = peer.node_id;
+        let (own_id, own_addr) = (self.node.id(), self.node.addrs.advertise.clone());
+        let request = JoinRequest { id: own_id, addr: own_addr.clone(), votes };
+        let rpc =
+            self.node.transport.call_json(Purpose::Forward, id, addr, JOIN_PATH, &request, JOIN_TIMEOUT);
+        let body = match rpc.await {
+            Ok(body) => body,
+            // The handshake succeeded, so the cause is not a wrong cluster secret.
+            Err(PeerError::Rejected { status: StatusCode::UNAUTHORIZED, .. }) => {
+                return Err(JoinRejected::Unauthenticated { id, addr: addr.to_owned(), own_id, own_addr });
             }
-            Err(error) => return Err(refused(words_of(&error))),
+            Err(error) => return Err(failed(describe(&error))),
         };
-        match serde_json::from_slice(&answer) {
+        match serde_json::from_slice(&body) {
             Ok(ManageResponse::Done) => Ok(()),
-            Ok(ManageResponse::Failed(error)) => Err(refused(error.into_error().to_string())),
-            Ok(other) => Err(refused(format!("it gave an answer to something else: {other:?}"))),
-            Err(error) => Err(refused(format!("its answer can't be understood: {error}"))),
+            Ok(ManageResponse::Failed(error)) => Err(failed(error.into_error().to_string())),
+            Ok(other) => Err(failed(format!("unexpected response: {other:?}"))),
+            Err(error) => Err(failed(format!("invalid response: {error}"))),
         }
     }
 
-    /// Has the leader take a node in that asks for it, and does not wait for it to catch up.
-    pub async fn take_in(&self, application: Application) -> ManageResponse {
-        let Application { id, addr, votes } = application;
-        match self.manage(ManageRequest::Admit { id, addr, votes }, self.node.patience()).await {
+    /// Handles a join request by having the leader admit the node. Does not wait for it to catch up.
+    pub async fn handle_join(&self, request: JoinRequest) -> ManageResponse {
+        let JoinRequest { id, addr, votes } = request;
+        match self.manage(ManageRequest::Admit { id, addr, votes }, self.node.request_timeout()).await {
             Ok(response) => response,
             Err(error) => ManageResponse::Failed(ManageError::from_error(self.node.id(), error)),
         }
     }
 }
 
-/// The part of a failure that does not name the node, which is known by its address alone.
-fn words_of(error: &CallError) -> String {
+/// Describes `error` without the node's id, because only its address is known.
+fn describe(error: &PeerError) -> String {
     let reason = error.reason();
-    let is_away = matches!(error, CallError::Unreachable { .. });
-    if is_away { format!("{reason}; start it, or correct --join") } else { reason }
+    let is_unreachable = matches!(error, PeerError::Unreachable { .. });
+    if is_unreachable { format!("{reason}; start it, or correct --join") } else { reason }
 }
 
 #[cfg(test)]
@@ -106,11 +107,11 @@ mod tests {
     use crate::node::replica::testing::{NOWHERE, Node};
 
     #[test]
-    fn a_node_that_nobody_answers_is_told_where_it_asked_and_what_to_do() {
+    fn unreachable_join_address_is_reported_with_remedy() {
         let node = Node::start(NOWHERE, |_| {});
         let members = &node.replica.members;
-        let refused = node.run(members.apply_at(&NOWHERE.to_string(), true)).unwrap_err().to_string();
-        assert!(refused.contains(&NOWHERE.to_string()) && refused.contains("--join"), "{refused}");
+        let failed = node.run(members.request_join(&NOWHERE.to_string(), true)).unwrap_err().to_string();
+        assert!(failed.contains(&NOWHERE.to_string()) && failed.contains("--join"), "{failed}");
         assert!(!members.node.is_member());
     }
 }

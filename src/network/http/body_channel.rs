@@ -1,7 +1,7 @@
-//! The pieces of a request's body, on their way to another thread.
+//! Forwards the chunks of a request body to another thread.
 //!
-//! Actix's bodies belong to the worker thread that reads them. A bounded channel carries the pieces
-//! out of it, no faster than they are taken.
+//! An Actix body is bound to the worker thread that reads it. A bounded channel moves the chunks off that
+//! thread and provides backpressure.
 
 use std::time::Duration;
 
@@ -10,28 +10,28 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 
-/// Carries the pieces of `body` as `made` makes them, until it makes none. `ahead` of them may wait to be
-/// taken.
+/// Forwards the chunks of `body` through `map` into a channel that buffers `capacity` of them. Stops when
+/// `map` returns `None`.
 ///
-/// A body that is silent for longer than `patience` has ended. Once nobody takes the pieces any more,
-/// the body is let go, and Actix sees to the rest of it.
-pub(in crate::network) fn carry<E: 'static, T: 'static>(
+/// The channel closes if no chunk arrives within `idle_timeout`. When the receiver is dropped, the body is
+/// dropped too, and Actix disposes of the remainder.
+pub(in crate::network) fn forward<E: 'static, T: 'static>(
     mut body: impl Stream<Item = Result<Bytes, E>> + Unpin + 'static,
-    ahead: usize,
-    patience: Duration,
-    mut made: impl FnMut(Result<Bytes, E>) -> Option<T> + 'static,
+    capacity: usize,
+    idle_timeout: Duration,
+    mut map: impl FnMut(Result<Bytes, E>) -> Option<T> + 'static,
 ) -> mpsc::Receiver<T> {
-    let (sender, receiver) = mpsc::channel(ahead);
+    let (sender, receiver) = mpsc::channel(capacity);
     rt::spawn(async move {
         loop {
-            // The client may say nothing for very long.
-            let piece = tokio::select! {
-                piece = tokio::time::timeout(patience, body.next()) => piece,
+            // The client may be idle for a long time, so also watch for a dropped receiver.
+            let chunk = tokio::select! {
+                chunk = tokio::time::timeout(idle_timeout, body.next()) => chunk,
                 () = sender.closed() => return,
             };
-            let Ok(Some(piece)) = piece else { return };
-            let Some(piece) = made(piece) else { return };
-            if sender.send(piece).await.is_err() {
+            let Ok(Some(chunk)) = chunk else { return };
+            let Some(chunk) = map(chunk) else { return };
+            if sender.send(chunk).await.is_err() {
                 return;
             }
         }
@@ -49,24 +49,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silent_body_is_let_go_once_nobody_takes_its_pieces() {
+    fn idle_body_is_dropped_with_receiver() {
         let held = Rc::new(());
         let holder = Rc::clone(&held);
-        let pieces = stream::iter([Bytes::from_static(b"one")]).chain(stream::pending());
-        let body = pieces.map(move |piece| {
+        let chunks = stream::iter([Bytes::from_static(b"one")]).chain(stream::pending());
+        let body = chunks.map(move |chunk| {
             let _ = &holder;
-            Ok::<_, Infallible>(piece)
+            Ok::<_, Infallible>(chunk)
         });
         rt::System::new().block_on(async {
-            let mut pieces = carry(body, 1, Duration::MAX, Result::ok);
-            assert_eq!(pieces.recv().await.unwrap(), "one");
-            drop(pieces);
-            let letting_go = async {
+            let mut chunks = forward(body, 1, Duration::MAX, Result::ok);
+            assert_eq!(chunks.recv().await.unwrap(), "one");
+            drop(chunks);
+            let dropped = async {
                 while Rc::strong_count(&held) > 1 {
                     tokio::task::yield_now().await;
                 }
             };
-            tokio::time::timeout(Duration::from_secs(30), letting_go).await.unwrap();
+            tokio::time::timeout(Duration::from_secs(30), dropped).await.unwrap();
         });
     }
 }

@@ -1,9 +1,9 @@
-//! Connections: the place that each takes, what it is doing, and how it is cut off.
+//! HTTP connection tracking: admission, per-connection state, and header and idle timeouts.
 //!
-//! Actix reads and writes through a [`Socket`], of which handlers and guards have the
-//! [`Connection`]. So nobody needs a second descriptor to end one, and the edge knows which ones are idle. A
-//! worker looks at its connections once a second, which ends heads that take too long; Actix bounds only the
-//! first.
+//! Actix does its I/O through a [`Socket`], which shares a [`Connection`] with handlers and guards. A
+//! connection can therefore be closed without a second file descriptor, and admission control knows which
+//! connections are idle. Each worker sweeps its connections once a second to enforce the header timeout,
+//! which Actix applies only to a connection's first request.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -22,92 +22,93 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::admission::client_info::Client;
-use crate::admission::connections::{ConnectionPermit, Connections, Link, Open, Standing};
+use crate::admission::connections::{AuthState, ConnectionPermit, ConnectionState, Connections, OpenRequest};
 use crate::admission::sockets;
-use crate::memory_budget::Holder;
+use crate::memory_budget::FlowKey;
 
-/// How often a worker looks at its connections.
-const TURN: Duration = Duration::from_secs(1);
+/// How often a worker checks its connections for timeouts.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a connection may be idle. Actix closes idle ones before, but waits for ever for a
-/// client that owes it the rest of a body that nobody wants.
-const LONGEST_IDLE: Duration = Duration::from_secs(90);
+/// Backstop for idle connections. Actix normally closes them sooner, but waits forever for the rest of a
+/// request body that no handler reads.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The activity of a connection.
+/// What a connection is currently doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Nothing of a request has come.
+    /// No bytes of the next request have arrived.
     Idle,
-    /// A part of a request's head has come.
-    Head,
-    /// A request is being answered.
+    /// The request headers have partly arrived.
+    Headers,
+    /// A request is being served.
     Busy,
 }
 
-/// A client's or a peer's connection, as long as anybody knows of it.
+/// Shared state of a client or peer connection. It may outlive the socket.
 #[derive(Debug)]
 pub(in crate::network) struct Connection {
-    /// Its place, by which it is cut off. A request of which it had read nothing is not carried out then.
-    pub(in crate::network) link: Arc<Link>,
+    /// Admission state, also used to close the connection. A request of which nothing was read by then is not
+    /// executed.
+    pub(in crate::network) state: Arc<ConnectionState>,
     client: Client,
-    /// Whether the request that is being answered is of a page that may only read.
-    pub(in crate::network) reads_only: Cell<bool>,
+    /// Whether the current request comes from a read-only web page.
+    pub(in crate::network) read_only: Cell<bool>,
     is_for_clients: bool,
     is_for_peers: bool,
-    /// Whether its handshake has proven the cluster's secret.
-    pub(in crate::network) knows_secret: bool,
-    /// The caller of the request that is being answered, if its head was looked at for that.
-    pub(in crate::network) standing: RefCell<Option<Standing>>,
+    /// Whether the TLS handshake authenticated the peer with the cluster secret.
+    pub(in crate::network) has_cluster_secret: bool,
+    /// Authentication state of the current request, if its headers were checked.
+    pub(in crate::network) auth_state: RefCell<Option<AuthState>>,
     phase: Cell<Phase>,
-    /// When the phase began, as of the worker's last turn.
+    /// When the current phase began, by the worker's coarse clock.
     since: Cell<Instant>,
     worker: Rc<Worker>,
 }
 
 impl Connection {
-    /// The connection by which `request` came.
-    pub(in crate::network) fn of(request: &HttpRequest) -> &Rc<Self> {
-        request.conn_data().expect("the entrance lets no request in that has no connection")
+    /// Returns the connection on which `request` arrived.
+    pub(in crate::network) fn from_request(request: &HttpRequest) -> &Rc<Self> {
+        request.conn_data().expect("the middleware admits only requests that have a connection")
     }
 
-    /// The client of the request that is being answered.
+    /// Returns the client of the current request.
     pub(in crate::network) fn client(&self) -> Client {
-        Client { reads_only: self.reads_only.get(), ..self.client.clone() }
+        Client { is_read_only: self.read_only.get(), ..self.client.clone() }
     }
 
-    /// Whether clients may send their requests on it.
+    /// Returns whether client requests are allowed on this connection.
     pub(in crate::network) fn is_for_clients(&self) -> bool {
         self.is_for_clients
     }
 
-    /// Whether members may send theirs.
+    /// Returns whether peer requests are allowed on this connection.
     pub(in crate::network) fn is_for_peers(&self) -> bool {
         self.is_for_peers
     }
 
-    /// Notes that a request is being answered, until its [`ResponseBody`] is dropped.
-    pub(in crate::network) fn begin(&self) {
-        self.enter(Phase::Busy);
+    /// Marks the connection busy until the request's [`ResponseBody`] is dropped.
+    pub(in crate::network) fn begin_request(&self) {
+        self.set_phase(Phase::Busy);
     }
 
-    fn enter(&self, phase: Phase) {
+    fn set_phase(&self, phase: Phase) {
         self.phase.set(phase);
         self.since.set(self.worker.now.get());
     }
 }
 
-/// Actix's end of a connection, which lasts as long as this.
+/// The stream that Actix reads and writes. Dropping it closes the connection.
 pub(in crate::network) struct Socket {
     stream: Stream<TcpStream>,
-    /// The connection, for those who answer its requests.
+    /// State shared with request handlers.
     pub(in crate::network) connection: Rc<Connection>,
-    _place: ConnectionPermit,
+    _permit: ConnectionPermit,
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // Actix keeps requests, and so their connections, to use their memory again.
-        drop(self.connection.standing.take());
+        // Actix pools request objects for reuse, which keeps their `Connection` alive.
+        drop(self.connection.auth_state.take());
     }
 }
 
@@ -119,9 +120,9 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        self.connection.link.note_read(buffer.filled().len() - before, true);
+        self.connection.state.record_read(buffer.filled().len() - before, true);
         if buffer.filled().len() > before && self.connection.phase.get() == Phase::Idle {
-            self.connection.enter(Phase::Head);
+            self.connection.set_phase(Phase::Headers);
         }
         read
     }
@@ -134,14 +135,14 @@ impl AsyncWrite for Socket {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.connection.link.set_blocked(written.is_pending());
+        self.connection.state.set_blocked(written.is_pending());
         written
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(context);
-        // TLS takes some bytes before the system does.
-        self.connection.link.set_blocked(flushed.is_pending());
+        // TLS buffers bytes before the kernel accepts them, so a flush can block too.
+        self.connection.state.set_blocked(flushed.is_pending());
         flushed
     }
 
@@ -150,17 +151,17 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// The body of an answer, with which its connection's request ends.
+/// A response body that marks its connection idle when dropped.
 pub(in crate::network) struct ResponseBody {
     body: BoxBody,
     connection: Rc<Connection>,
-    _request: Option<Open>,
+    _request: Option<OpenRequest>,
 }
 
 impl ResponseBody {
-    /// An answer on `connection`.
+    /// Wraps the body of a response sent on `connection`.
     pub(in crate::network) fn new(body: BoxBody, connection: Rc<Connection>) -> Self {
-        Self { body, _request: connection.link.open(), connection }
+        Self { body, _request: connection.state.open(), connection }
     }
 }
 
@@ -181,92 +182,95 @@ impl MessageBody for ResponseBody {
 
 impl Drop for ResponseBody {
     fn drop(&mut self) {
-        drop(self.connection.standing.take());
-        self.connection.enter(Phase::Idle);
+        drop(self.connection.auth_state.take());
+        self.connection.set_phase(Phase::Idle);
     }
 }
 
-/// The connections of one of a server's threads.
+/// Tracks the connections of one server thread.
 #[derive(Debug)]
 pub(in crate::network) struct Worker {
-    /// Those that are gone go with the next turn.
+    /// Closed connections are pruned by the next sweep.
     connections: RefCell<Vec<Weak<Connection>>>,
-    /// The time of the last turn: a look at the clock for each request would cost more.
+    /// Coarse clock: the time of the last sweep. Cheaper than reading the clock for each request.
     now: Cell<Instant>,
-    places: Arc<Connections>,
+    limiter: Arc<Connections>,
     acceptor: Arc<Acceptor>,
-    /// How long a head may take.
-    patience: Duration,
+    /// Time allowed for receiving a request's headers.
+    header_timeout: Duration,
 }
 
 impl Worker {
-    /// A worker whose connections take places of `places` and are met by `acceptor`.
-    /// It must be started on the thread that serves them.
+    /// Starts a worker that takes connection permits from `limiter` and handshakes through `acceptor`. Must
+    /// be called on the thread that serves the connections.
     pub(in crate::network) fn start(
-        places: Arc<Connections>,
+        limiter: Arc<Connections>,
         acceptor: Arc<Acceptor>,
-        patience: Duration,
+        header_timeout: Duration,
     ) -> Rc<Self> {
         let (connections, now) = (RefCell::default(), Cell::new(Instant::now()));
-        let worker = Rc::new(Self { connections, now, places, acceptor, patience });
-        let (watched, turn) = (Rc::downgrade(&worker), TURN.min(patience / 4));
+        let worker = Rc::new(Self { connections, now, limiter, acceptor, header_timeout });
+        let (weak, interval) = (Rc::downgrade(&worker), SWEEP_INTERVAL.min(header_timeout / 4));
         rt::spawn(async move {
             loop {
-                tokio::time::sleep(turn).await;
-                let Some(worker) = watched.upgrade() else { return };
-                worker.look_around();
+                tokio::time::sleep(interval).await;
+                let Some(worker) = weak.upgrade() else { return };
+                worker.sweep();
             }
         });
         worker
     }
 
-    /// Takes a connection in, after its handshake if it has one; refuses it if there is no place for it.
+    /// Admits a connection and performs its TLS handshake, if any. Returns `None` if there is no permit for
+    /// it or the handshake fails.
     pub(in crate::network) async fn admit(
         self: Rc<Self>,
         stream: TcpStream,
     ) -> Option<(Socket, Option<SocketAddr>)> {
-        // Actix would go on accepting, and members may stand in its queue.
+        // Do not wait for a permit: Actix would keep accepting, and peers may be queued behind this
+        // connection.
         let port = sockets::port(&self.acceptor, false);
-        let place = self.places.admit(Holder::at(stream.peer_addr().ok()?.ip()), port).await?;
-        let meeting = async {
-            let (accepted, client) = sockets::meet(stream, &self.acceptor).await?;
-            // Without a place it is told so, unless it turns out to be a member's.
-            place.settle(accepted.is_proven, accepted.is_for_clients).await;
+        let permit = self.limiter.admit(FlowKey::from_addr(stream.peer_addr().ok()?.ip()), port).await?;
+        let handshake = async {
+            let (accepted, client) = sockets::handshake(stream, &self.acceptor).await?;
+            // A connection over the limit gets an error response, unless it turns out to be a peer's.
+            permit.finish_handshake(accepted.is_authenticated, accepted.is_for_clients).await;
             Some((accepted, client))
         };
-        let (accepted, client) = place.until_cut(meeting).await??;
-        let (Accepted { stream, is_for_clients, is_for_peers, knows_secret, .. }, addr) =
+        let (accepted, client) = permit.until_closed(handshake).await??;
+        let (Accepted { stream, is_for_clients, is_for_peers, knows_secret: has_cluster_secret, .. }, addr) =
             (accepted, client.addr);
         let connection = Rc::new(Connection {
             client,
-            reads_only: Cell::new(false),
-            link: Arc::clone(&place),
+            read_only: Cell::new(false),
+            state: Arc::clone(&permit),
             is_for_clients,
             is_for_peers,
-            knows_secret,
-            standing: RefCell::new(None),
+            has_cluster_secret,
+            auth_state: RefCell::new(None),
             phase: Cell::new(Phase::Idle),
             since: Cell::new(self.now.get()),
             worker: Rc::clone(&self),
         });
         self.connections.borrow_mut().push(Rc::downgrade(&connection));
-        Some((Socket { stream, connection, _place: place }, addr))
+        Some((Socket { stream, connection, _permit: permit }, addr))
     }
 
-    fn look_around(&self) {
+    fn sweep(&self) {
         self.now.set(Instant::now());
         self.connections.borrow_mut().retain(|connection| {
             let Some(connection) = connection.upgrade() else { return false };
             let age = connection.since.get().elapsed();
-            let is_over = match connection.phase.get() {
-                // Somewhat more than Actix gives the first head, which it also answers.
-                Phase::Head => age > self.patience + self.patience / 4,
-                Phase::Idle => age > LONGEST_IDLE,
+            let timed_out = match connection.phase.get() {
+                // Slightly longer than Actix's timeout for the first request, so that Actix can send its own
+                // response.
+                Phase::Headers => age > self.header_timeout + self.header_timeout / 4,
+                Phase::Idle => age > IDLE_TIMEOUT,
                 Phase::Busy => false,
             };
-            if is_over {
-                tracing::debug!("closed a connection whose client took too long for a request");
-                connection.link.cut();
+            if timed_out {
+                tracing::debug!("closed connection: timed out waiting for a request");
+                connection.state.close();
             }
             true
         });

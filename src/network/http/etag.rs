@@ -1,34 +1,34 @@
-//! Entity tags: a key's modification revision in double quotes.
+//! ETags and conditional requests. A key's ETag is its modification revision in double quotes.
 //!
-//! Parsing follows RFC 9110 §8.8.3 and §13.1. A write's condition becomes part
-//! of the replicated command and is judged when that is applied, so it must be
-//! one that a command can carry; a read's conditions are judged here.
+//! Parsing follows RFC 9110 §8.8.3 and §13.1. A write's precondition becomes part of the replicated command
+//! and is evaluated at apply time, so it is limited to what a command can express. A read's preconditions are
+//! evaluated here.
 
 use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use crate::command::Condition;
 use crate::error::Error;
 
-/// Goes with a tag on a read: a client that keeps the answer asks before it uses it again. Without
-/// this a proxy may serve a read from its memory.
+/// Sent with the ETag of a read, so that caches revalidate before reusing the response. Without it, a proxy
+/// could serve stale reads.
 pub(in crate::network) const NO_CACHE: (HeaderName, HeaderValue) =
     (header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
 
-/// The tag of a modification revision.
+/// Formats a modification revision as an ETag.
 pub(in crate::network) fn format(mod_revision: i64) -> HeaderValue {
     HeaderValue::from_str(&format!("\"{mod_revision}\"")).expect("digits and quotes are a valid header value")
 }
 
-/// The tags that a precondition header lists.
+/// The entity tags listed in a precondition header.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::network) enum Tags {
-    /// `*`: any, as long as there is one.
+    /// `*`: matches any existing key.
     Any,
     /// The tags, in order.
     List(Vec<Tag>),
 }
 
-/// One tag. A tag that is no revision is well-formed but is no key's.
+/// One entity tag. A tag that is not a revision is well-formed, but matches no key.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::network) struct Tag {
     weak: bool,
@@ -36,7 +36,7 @@ pub(in crate::network) struct Tag {
 }
 
 impl Tags {
-    /// Tells whether a tag is `mod_revision` and strong: what `If-Match` compares.
+    /// Returns whether a tag matches `mod_revision` by strong comparison, as `If-Match` requires.
     fn contains_strong(&self, mod_revision: i64) -> bool {
         match self {
             Self::Any => true,
@@ -44,7 +44,7 @@ impl Tags {
         }
     }
 
-    /// Tells whether a tag is `mod_revision`, weak or not: what `If-None-Match` compares.
+    /// Returns whether a tag matches `mod_revision` by weak comparison, as `If-None-Match` requires.
     fn contains(&self, mod_revision: i64) -> bool {
         match self {
             Self::Any => true,
@@ -53,11 +53,11 @@ impl Tags {
     }
 }
 
-/// The condition that a write's headers state.
+/// Parses the precondition of a write from its headers.
 ///
 /// # Errors
-/// `Invalid` for what a single write can't be conditional on: weak tags, lists,
-/// tags that are no revision, both headers at once.
+/// [`Error::Invalid`] for preconditions that a write does not support: weak tags, lists, tags that are not
+/// revisions, or both headers at once.
 pub(in crate::network) fn write_condition(headers: &HeaderMap) -> Result<Option<Condition>, Error> {
     let if_match = header_tags(headers, &header::IF_MATCH)?;
     let if_none_match = header_tags(headers, &header::IF_NONE_MATCH)?;
@@ -77,48 +77,48 @@ pub(in crate::network) fn write_condition(headers: &HeaderMap) -> Result<Option<
     }
 }
 
-/// The conditions that a read's headers state.
+/// The preconditions of a read.
 #[derive(Debug)]
 pub(in crate::network) struct ReadConditions {
     if_match: Option<Tags>,
     if_none_match: Option<Tags>,
 }
 
-/// The judgement of a read's conditions on a key.
+/// Result of evaluating a read's preconditions against a key.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::network) enum Verdict {
-    /// Answer it.
+pub(in crate::network) enum Precondition {
+    /// Serve the read.
     Proceed,
-    /// The client has it already.
+    /// `If-None-Match` matched: the client's copy is current.
     NotModified,
-    /// The client wanted another one.
+    /// `If-Match` did not match.
     Failed,
 }
 
 impl ReadConditions {
-    /// Reads them.
-    pub(in crate::network) fn of(headers: &HeaderMap) -> Result<Self, Error> {
+    /// Parses the preconditions from the request headers.
+    pub(in crate::network) fn from_headers(headers: &HeaderMap) -> Result<Self, Error> {
         Ok(Self {
             if_match: header_tags(headers, &header::IF_MATCH)?,
             if_none_match: header_tags(headers, &header::IF_NONE_MATCH)?,
         })
     }
 
-    /// Judges a key; `None` is a key that does not exist.
-    pub(in crate::network) fn judge(&self, mod_revision: Option<i64>) -> Verdict {
+    /// Evaluates the preconditions. `mod_revision` is `None` if the key does not exist.
+    pub(in crate::network) fn evaluate(&self, mod_revision: Option<i64>) -> Precondition {
         let wanted = |tags: &Tags| mod_revision.is_some_and(|revision| tags.contains_strong(revision));
         let known = |tags: &Tags| mod_revision.is_some_and(|revision| tags.contains(revision));
         if self.if_match.as_ref().is_some_and(|tags| !wanted(tags)) {
-            Verdict::Failed
+            Precondition::Failed
         } else if self.if_none_match.as_ref().is_some_and(known) {
-            Verdict::NotModified
+            Precondition::NotModified
         } else {
-            Verdict::Proceed
+            Precondition::Proceed
         }
     }
 }
 
-/// All lines of a header, read as one list.
+/// Parses all lines of a header as one list of tags.
 fn header_tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Error> {
     let mut lines = headers.get_all(name);
     let Some(first) = lines.next() else { return Ok(None) };
@@ -134,7 +134,7 @@ fn header_tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, E
     if tags.is_empty() { Err(malformed()) } else { Ok(Some(Tags::List(tags))) }
 }
 
-/// Appends the comma-separated tags of one line; `None` if it is malformed.
+/// Appends the comma-separated tags of one line to `tags`. Returns `None` if the line is malformed.
 fn parse_list(line: &[u8], tags: &mut Vec<Tag>) -> Option<()> {
     let mut rest = line.trim_ascii();
     while !rest.is_empty() {
@@ -162,7 +162,7 @@ fn parse_list(line: &[u8], tags: &mut Vec<Tag>) -> Option<()> {
     Some(())
 }
 
-/// A revision of at least 1 in its only decimal form.
+/// Parses a revision of at least 1 in canonical decimal form.
 fn revision(opaque: &[u8]) -> Option<i64> {
     if !opaque.iter().all(u8::is_ascii_digit) || opaque.starts_with(b"0") {
         return None;
@@ -184,54 +184,54 @@ mod tests {
     }
 
     #[test]
-    fn writes_take_one_strong_revision_or_a_star() {
+    fn write_accepts_one_strong_tag_or_wildcard() {
         let condition = |pairs: &[(&'static str, &str)]| write_condition(&headers(pairs));
         assert_eq!(condition(&[]).unwrap(), None);
         assert_eq!(condition(&[("if-match", "\"7\"")]).unwrap(), Some(Condition::ModRevision(7)));
         assert_eq!(condition(&[("if-match", " \"7\" , ")]).unwrap(), Some(Condition::ModRevision(7)));
         assert_eq!(condition(&[("if-match", "*")]).unwrap(), Some(Condition::Exists));
         assert_eq!(condition(&[("if-none-match", "*")]).unwrap(), Some(Condition::Absent));
-        for refused in
+        for invalid in
             ["W/\"7\"", "\"7\", \"8\"", "7", "\"0\"", "\"07\"", "\"x\"", "\"-1\"", "\"7", "", "*, *", "**"]
         {
-            let answer = condition(&[("if-match", refused)]);
-            assert!(matches!(answer, Err(Error::Invalid(_))), "{refused}: {answer:?}");
+            let result = condition(&[("if-match", invalid)]);
+            assert!(matches!(result, Err(Error::Invalid(_))), "{invalid}: {result:?}");
         }
-        for refused in ["\"7\"", "W/\"7\""] {
-            assert!(condition(&[("if-none-match", refused)]).is_err(), "{refused}");
+        for invalid in ["\"7\"", "W/\"7\""] {
+            assert!(condition(&[("if-none-match", invalid)]).is_err(), "{invalid}");
         }
         assert!(condition(&[("if-match", "\"7\""), ("if-none-match", "*")]).is_err());
         assert!(condition(&[("if-match", "\"7\""), ("if-match", "\"8\"")]).is_err());
     }
 
     #[test]
-    fn reads_compare_lists_weakly_for_if_none_match_and_strongly_for_if_match() {
-        let judge = |pairs: &[(&'static str, &str)], revision| {
-            ReadConditions::of(&headers(pairs)).unwrap().judge(revision)
+    fn read_compares_weakly_for_if_none_match_and_strongly_for_if_match() {
+        let evaluate = |pairs: &[(&'static str, &str)], revision| {
+            ReadConditions::from_headers(&headers(pairs)).unwrap().evaluate(revision)
         };
-        assert_eq!(judge(&[], Some(7)), Verdict::Proceed);
-        assert_eq!(judge(&[("if-none-match", "\"a,b\", W/\"7\"")], Some(7)), Verdict::NotModified);
-        assert_eq!(judge(&[("if-none-match", "\"6\"")], Some(7)), Verdict::Proceed);
+        assert_eq!(evaluate(&[], Some(7)), Precondition::Proceed);
+        assert_eq!(evaluate(&[("if-none-match", "\"a,b\", W/\"7\"")], Some(7)), Precondition::NotModified);
+        assert_eq!(evaluate(&[("if-none-match", "\"6\"")], Some(7)), Precondition::Proceed);
         assert_eq!(
-            judge(&[("if-none-match", "\"6\""), ("if-none-match", "\"7\"")], Some(7)),
-            Verdict::NotModified
+            evaluate(&[("if-none-match", "\"6\""), ("if-none-match", "\"7\"")], Some(7)),
+            Precondition::NotModified
         );
-        assert_eq!(judge(&[("if-none-match", "*")], Some(7)), Verdict::NotModified);
-        assert_eq!(judge(&[("if-none-match", "*")], None), Verdict::Proceed);
-        assert_eq!(judge(&[("if-match", "\"6\",\"7\"")], Some(7)), Verdict::Proceed);
-        assert_eq!(judge(&[("if-match", "W/\"7\"")], Some(7)), Verdict::Failed);
-        assert_eq!(judge(&[("if-match", "*")], None), Verdict::Failed);
-        assert!(ReadConditions::of(&headers(&[("if-none-match", "\"7\" \"8\"")])).is_err());
+        assert_eq!(evaluate(&[("if-none-match", "*")], Some(7)), Precondition::NotModified);
+        assert_eq!(evaluate(&[("if-none-match", "*")], None), Precondition::Proceed);
+        assert_eq!(evaluate(&[("if-match", "\"6\",\"7\"")], Some(7)), Precondition::Proceed);
+        assert_eq!(evaluate(&[("if-match", "W/\"7\"")], Some(7)), Precondition::Failed);
+        assert_eq!(evaluate(&[("if-match", "*")], None), Precondition::Failed);
+        assert!(ReadConditions::from_headers(&headers(&[("if-none-match", "\"7\" \"8\"")])).is_err());
     }
 
     proptest! {
         #[test]
-        fn any_line_is_parsed_or_refused(line in any::<Vec<u8>>()) {
+        fn parse_list_never_panics(line in any::<Vec<u8>>()) {
             let _ = parse_list(&line, &mut Vec::new());
         }
 
         #[test]
-        fn what_is_formatted_is_parsed(revision in 1..i64::MAX) {
+        fn etag_round_trips(revision in 1..i64::MAX) {
             let mut tags = Vec::new();
             prop_assert_eq!(parse_list(format(revision).as_bytes(), &mut tags), Some(()));
             prop_assert_eq!(tags, vec![Tag { weak: false, revision: Some(revision) }]);

@@ -1,8 +1,8 @@
-//! `Expect: 100-continue`: a body is asked for when it is wanted, and not before.
+//! `Expect: 100-continue` handling: requests the body only once the handler needs it.
 //!
-//! Actix asks for it before it routes the request, and so invites bodies that are then refused.
-//! Here the request goes to its handler at once. The client is told to go on when the handler first
-//! reads the body; an answer that comes before that is sent instead.
+//! By default Actix sends `100 Continue` before routing, which invites bodies that are then rejected. Here
+//! the handler starts immediately, and `100 Continue` is sent when it first reads the body. If the handler
+//! responds before that, its response is sent instead.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -17,61 +17,62 @@ use tokio::sync::oneshot;
 
 use super::connection::ResponseBody;
 
-type Answering = LocalBoxFuture<'static, Result<Response<ResponseBody>, actix_web::Error>>;
+type ResponseFuture = LocalBoxFuture<'static, Result<Response<ResponseBody>, actix_web::Error>>;
 
-/// Stands in for a request whose handler is at work already and waits for the body.
-struct Begun(Answering);
+/// Request extension that holds a handler that has started and is waiting for the body.
+struct StartedHandler(ResponseFuture);
 
-/// Hands a request that waits for a sign to `answer`. Gives what stands for it once the client is to be told
-/// to go on: a request without a connection, for [`resume`].
+/// Runs `handler` on a request that expects `100 Continue`, until it first reads the body. Returns a
+/// placeholder request without a connection, to be passed to [`resume`].
 ///
 /// # Errors
-/// The answer, if it comes without the body.
+/// The final response, if the handler finishes without reading the body.
 pub(in crate::network) async fn expect<F>(
     mut request: Request,
-    answer: impl FnOnce(Request) -> F,
+    handler: impl FnOnce(Request) -> F,
 ) -> Result<Request, Response<BoxBody>>
 where
     F: Future<Output = Result<Response<ResponseBody>, actix_web::Error>> + 'static,
 {
-    let (wanted, asked) = oneshot::channel();
-    let body = Awaited { body: request.take_payload(), wanted: Some(wanted) };
+    let (first_read, body_requested) = oneshot::channel();
+    let body = NotifyOnRead { body: request.take_payload(), first_read: Some(first_read) };
     let body: BoxedPayloadStream = Box::pin(body);
     let (request, _) = request.replace_payload(Payload::Stream { payload: body });
-    let mut answer: Answering = Box::pin(answer(request));
+    let mut response: ResponseFuture = Box::pin(handler(request));
     tokio::select! {
         biased;
-        answer = &mut answer => Err(match answer {
-            Ok(answer) => answer.map_into_boxed_body(),
+        response = &mut response => Err(match response {
+            Ok(response) => response.map_into_boxed_body(),
             Err(error) => error.into(),
         }),
-        Ok(()) = asked => {
-            let begun = Request::new();
-            begun.extensions_mut().insert(Begun(answer));
-            Ok(begun)
+        Ok(()) = body_requested => {
+            let placeholder = Request::new();
+            placeholder.extensions_mut().insert(StartedHandler(response));
+            Ok(placeholder)
         }
     }
 }
 
-/// Goes on with the request that [`expect`] has begun, and for which `begun` stands.
-pub(in crate::network) fn resume(begun: &Request) -> Answering {
-    let Begun(answer) = begun.extensions_mut().remove().expect("all other requests have a connection");
-    answer
+/// Returns the handler that [`expect`] started and stored in `placeholder`.
+pub(in crate::network) fn resume(placeholder: &Request) -> ResponseFuture {
+    let StartedHandler(response) =
+        placeholder.extensions_mut().remove().expect("only placeholder requests lack a connection");
+    response
 }
 
-/// A body that says when it is first read.
-struct Awaited {
+/// A request body that signals when it is first polled.
+struct NotifyOnRead {
     body: Payload,
-    wanted: Option<oneshot::Sender<()>>,
+    first_read: Option<oneshot::Sender<()>>,
 }
 
-impl Stream for Awaited {
+impl Stream for NotifyOnRead {
     type Item = Result<Bytes, PayloadError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if let Some(wanted) = self.wanted.take() {
-            // Nobody asks any more if the client is gone.
-            let _ = wanted.send(());
+        if let Some(first_read) = self.first_read.take() {
+            // The receiver is gone if the client has disconnected.
+            let _ = first_read.send(());
         }
         Pin::new(&mut self.body).poll_next(context)
     }

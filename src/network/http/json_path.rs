@@ -1,46 +1,45 @@
-//! The place of a mistake in a client's JSON: `then[3].put.key`.
+//! JSON paths that locate an error in a request body, such as `then[3].put.key`.
 //!
-//! For a refusal of Serde's, [`locate`] reads the text again and notes the way. A part that is refused later, for
-//! its meaning, is reached by a [`JsonPath`]. Neither costs anything while nothing is wrong.
+//! After a deserialization error, [`locate`] parses the text again and tracks the path. Later semantic
+//! validation tracks it with a [`JsonPath`]. Neither costs anything for valid input.
 
 use std::fmt;
 
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 
-use crate::network::error::Failure;
+use crate::network::error::HttpError;
 
-/// Longer places are cut, and the end is what is kept.
-const MAX_PLACE_CHARS: usize = 160;
-/// Longer names of fields are cut: a client may send any.
+/// Longer paths are truncated at the front.
+const MAX_PATH_CHARS: usize = 160;
+/// Longer field names are truncated, because they come from the client.
 const MAX_NAME_CHARS: usize = 32;
 
-/// The way to a part of a JSON document, made of borrowed steps so that it costs
-/// nothing as long as nothing is wrong.
+/// A path into a JSON document. It is a linked list of borrowed segments, so building it does not allocate.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::network) enum JsonPath<'a> {
     /// The whole document.
     Root,
     /// A field of an object.
     Field(&'a JsonPath<'a>, &'static str),
-    /// An item of a list.
+    /// An element of an array.
     Item(&'a JsonPath<'a>, usize),
 }
 
 impl JsonPath<'_> {
-    /// The field `name` of what is here.
+    /// Returns the path of the field `name` below this one.
     pub(in crate::network) fn field(&self, name: &'static str) -> JsonPath<'_> {
         JsonPath::Field(self, name)
     }
 
-    /// The item of what is here at `index`.
+    /// Returns the path of the array element at `index` below this one.
     pub(in crate::network) fn item(&self, index: usize) -> JsonPath<'_> {
         JsonPath::Item(self, index)
     }
 
-    /// Says what is wrong here: `then[3].put.value_base64` and then `what`.
-    pub(in crate::network) fn refuse(&self, what: impl fmt::Display) -> Failure {
-        Failure::invalid(format!("{} {what}", shortened(self.to_string())))
+    /// Returns an invalid-request error whose message is this path followed by `what`.
+    pub(in crate::network) fn invalid(&self, what: impl fmt::Display) -> HttpError {
+        HttpError::invalid(format!("{} {what}", truncate_front(self.to_string())))
     }
 }
 
@@ -56,8 +55,8 @@ impl fmt::Display for JsonPath<'_> {
     }
 }
 
-/// The place in `json` of an `error` about its content as a `T`; `None` for the whole document and for text
-/// that is no JSON at all.
+/// Returns the path at which deserializing `json` as a `T` failed with `error`. Returns `None` for an error
+/// at the root and for a syntax error.
 pub(in crate::network) fn locate<T: DeserializeOwned>(
     json: &[u8],
     error: &serde_json::Error,
@@ -65,46 +64,46 @@ pub(in crate::network) fn locate<T: DeserializeOwned>(
     if !error.is_data() {
         return None;
     }
-    let again = serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(json));
-    // The way to a field that is there twice ends at its object.
+    let reparsed = serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(json));
+    // For a duplicate field, the tracked path ends at the enclosing object.
     let message = error.to_string();
-    let twice = message.strip_prefix("duplicate field `").and_then(|rest| rest.split('`').next());
-    let twice = twice.map(|name| Segment::Map { key: name.to_owned() });
-    let mut place = String::new();
-    for step in again.err()?.path().iter().chain(&twice) {
-        match step {
+    let duplicate = message.strip_prefix("duplicate field `").and_then(|rest| rest.split('`').next());
+    let duplicate = duplicate.map(|name| Segment::Map { key: name.to_owned() });
+    let mut path = String::new();
+    for segment in reparsed.err()?.path().iter().chain(&duplicate) {
+        match segment {
             Segment::Map { key: name } | Segment::Enum { variant: name } => {
-                place.extend((!place.is_empty()).then_some('.'));
-                place.extend(name.chars().take(MAX_NAME_CHARS));
+                path.extend((!path.is_empty()).then_some('.'));
+                path.extend(name.chars().take(MAX_NAME_CHARS));
             }
-            Segment::Seq { index } => place.extend(["[", &index.to_string(), "]"]),
+            Segment::Seq { index } => path.extend(["[", &index.to_string(), "]"]),
             Segment::Unknown => {}
         }
     }
-    (!place.is_empty()).then(|| shortened(place))
+    (!path.is_empty()).then(|| truncate_front(path))
 }
 
-/// How many objects and lists a JSON text has, which bounds how many values it is read into:
-/// what has fields is read from a list of their values as well. The text need not be well-formed.
+/// Counts the objects and arrays in `json`, which need not be well-formed. The count bounds the number of
+/// values that it deserializes into; arrays count because serde also accepts them for structs.
 pub(in crate::network) fn count_objects(json: &[u8]) -> usize {
-    let (mut count, mut is_text, mut bytes) = (0, false, json.iter());
+    let (mut count, mut in_string, mut bytes) = (0, false, json.iter());
     while let Some(byte) = bytes.next() {
         match byte {
-            b'"' => is_text = !is_text,
-            b'\\' if is_text => _ = bytes.next(),
-            b'{' | b'[' if !is_text => count += 1,
+            b'"' => in_string = !in_string,
+            b'\\' if in_string => _ = bytes.next(),
+            b'{' | b'[' if !in_string => count += 1,
             _ => {}
         }
     }
     count
 }
 
-fn shortened(place: String) -> String {
-    let too_many = place.chars().count().saturating_sub(MAX_PLACE_CHARS);
-    if too_many == 0 {
-        return place;
+fn truncate_front(path: String) -> String {
+    let excess = path.chars().count().saturating_sub(MAX_PATH_CHARS);
+    if excess == 0 {
+        return path;
     }
-    let kept: String = place.chars().skip(too_many).collect();
+    let kept: String = path.chars().skip(excess).collect();
     format!("…{kept}")
 }
 
@@ -126,14 +125,14 @@ mod tests {
         n: i64,
     }
 
-    fn place_of(json: &str) -> Option<String> {
+    fn error_path(json: &str) -> Option<String> {
         let error = serde_json::from_str::<Tree>(json).unwrap_err();
         locate::<Tree>(json.as_bytes(), &error)
     }
 
     #[test]
-    fn an_error_is_located_by_fields_and_indexes() {
-        for (json, place) in [
+    fn error_is_located_by_fields_and_indexes() {
+        for (json, path) in [
             (r#"{"n":"x"}"#, "n"),
             (r#"{"n":1.5,"a":[]}"#, "n"),
             (r#"{"a":[{"n":1},{"n":1},{"n":null}]}"#, "a[2].n"),
@@ -144,41 +143,41 @@ mod tests {
             ("{\"a\":[\n{\"n\":1},\n\n {\"n\" :\n [] } ]}", "a[1].n"),
             (r#"{"b\"{[,":{"n":true}}"#, r#"b"{[,.n"#),
         ] {
-            assert_eq!(place_of(json).as_deref(), Some(place), "{json}");
+            assert_eq!(error_path(json).as_deref(), Some(path), "{json}");
         }
         for root in ["1", "{", r#"{"a":[{]}"#, ""] {
-            assert_eq!(place_of(root), None, "{root}");
+            assert_eq!(error_path(root), None, "{root}");
         }
     }
 
     #[test]
-    fn deep_and_long_places_are_cut_at_their_begin() {
+    fn long_paths_are_truncated_at_the_front() {
         let deep = format!("{}{}{}", r#"{"a":[{},"#.repeat(40), r#"{"n":"x"}"#, "]}".repeat(40));
-        let place = place_of(&deep).unwrap();
-        assert!(place.starts_with('…') && place.ends_with("a[1].a[1].n"), "{place}");
-        assert_eq!(place.chars().count(), MAX_PLACE_CHARS + 1);
+        let path = error_path(&deep).unwrap();
+        assert!(path.starts_with('…') && path.ends_with("a[1].a[1].n"), "{path}");
+        assert_eq!(path.chars().count(), MAX_PATH_CHARS + 1);
         let long = format!(r#"{{"{}":1}}"#, "x".repeat(100_000));
-        assert_eq!(place_of(&long), Some("x".repeat(MAX_NAME_CHARS)));
+        assert_eq!(error_path(&long), Some("x".repeat(MAX_NAME_CHARS)));
     }
 
     #[test]
-    fn a_place_is_told_by_its_steps() {
+    fn json_path_displays_its_segments() {
         let (root, list, item) = (JsonPath::Root, JsonPath::Root.field("then"), JsonPath::Root.item(4));
         let inner = list.item(3);
         assert_eq!(inner.field("put").to_string(), "then[3].put");
         assert_eq!(item.to_string(), "[4]");
-        assert_eq!(root.refuse("is wrong").to_string(), "the body is wrong");
+        assert_eq!(root.invalid("is wrong").to_string(), "the body is wrong");
     }
 
     #[test]
-    fn objects_and_lists_are_counted_outside_of_strings() {
+    fn count_objects_ignores_string_contents() {
         assert_eq!(count_objects(br#"{"a{":["{\"{[",{},{"b":{}}]}"#), 5);
         assert_eq!(count_objects(b"[null,[],[[]]]"), 4);
     }
 
     proptest! {
         #[test]
-        fn any_text_is_searched_without_trouble(json in any::<Vec<u8>>()) {
+        fn arbitrary_input_never_panics(json in any::<Vec<u8>>()) {
             count_objects(&json);
             if let Err(error) = serde_json::from_slice::<Tree>(&json) {
                 locate::<Tree>(&json, &error);

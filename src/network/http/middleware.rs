@@ -1,10 +1,10 @@
-//! The checks that each request passes before it is routed: its connection must have a place, and the
-//! web page that sent it, if one did, must be allowed to call. Here pages are also told from programs, for
-//! those of nodes may only read unless the operator lets them write.
+//! Middleware that runs before routing: enforces the connection limit and the origin policy (CORS). It also
+//! distinguishes web pages from other clients, because pages served by a node are read-only unless the
+//! operator allows writes.
 //!
-//! The mark of a page goes with its credentials, also through etcd's calls in JSON, and `Caller` refuses by
-//! it each request that may change something. So one place decides, by whichever call a page asks. On a port
-//! with TLS, members and clients are each kept to their own paths here.
+//! The read-only flag travels with the request's credentials, also through the etcd JSON gateway, and
+//! `Caller` rejects every mutating request that carries it, so the rule is enforced in one place for all
+//! APIs. On a TLS port, the middleware also restricts peers and clients to their own routes.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -18,61 +18,61 @@ use actix_web::http::header::{self, HeaderName, HeaderValue};
 use kvorum_tls::{PortInfo, PortKind};
 
 use super::connection::Connection;
-use crate::admission::connections::Standing;
-use crate::admission::cors::{Allowed, CONSOLE, Header, Origin, Origins, refuse_pages};
-use crate::auth::Author;
+use crate::admission::connections::AuthState;
+use crate::admission::cors::{CONSOLE_HEADER, CorsRequest, Header, Origin, OriginPolicy, reject_browsers};
+use crate::auth::Principal;
 use crate::config::ConsoleMode;
 use crate::error::Error;
-use crate::network::error::Failure;
+use crate::network::error::HttpError;
 use crate::service::peers::PATHS;
 
-/// The header by which the console says that a request is its own.
-const REQUESTED_WITH: HeaderName = HeaderName::from_static(CONSOLE.0);
+/// Header with which the console marks its requests.
+const REQUESTED_WITH: HeaderName = HeaderName::from_static(CONSOLE_HEADER.0);
 
-/// The callers that a listener is for.
+/// Which kind of traffic a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::network) enum Party {
-    /// Clients, and other nodes unless they have a listener of their own.
+pub(in crate::network) enum ListenerRole {
+    /// Clients, and also peers unless they have a separate listener.
     Client,
-    /// Other nodes.
+    /// Peers only.
     Peer,
 }
 
-/// The door of a listener.
+/// Pre-routing checks for one listener.
 #[derive(Debug, Clone)]
-pub(in crate::network) struct Entrance {
-    /// The party that is served.
-    pub(in crate::network) party: Party,
+pub(in crate::network) struct Middleware {
+    /// The kind of traffic served.
+    pub(in crate::network) role: ListenerRole,
     /// Describes the listener, if clients and peers have separate ones.
     pub(in crate::network) port_info: Option<PortInfo>,
-    /// The web pages that may call.
-    pub(in crate::network) origins: Arc<Origins>,
-    /// The rights of pages that nodes serve.
+    /// The origins allowed to send requests.
+    pub(in crate::network) origins: Arc<OriginPolicy>,
+    /// What pages served by a node may do.
     pub(in crate::network) console: ConsoleMode,
 }
 
-/// The headers that the answer to a request needs besides.
+/// Headers that the middleware adds to a response.
 #[derive(Debug, Default)]
-pub(in crate::network) struct Extras {
+pub(in crate::network) struct ExtraHeaders {
     headers: Vec<Header>,
-    /// True if the connection ends with it.
-    is_last: bool,
-    /// True if the console asks, which has its own form for names and passwords.
-    is_the_consoles: bool,
+    /// Whether to close the connection after the response.
+    close_connection: bool,
+    /// Whether the request comes from the console, which has its own login form.
+    from_console: bool,
 }
 
-impl Extras {
-    /// Adds them to the head of the answer.
-    pub(in crate::network) fn complete<B>(self, response: &mut Response<B>) {
-        if self.is_last {
+impl ExtraHeaders {
+    /// Adds the headers to `response`.
+    pub(in crate::network) fn apply<B>(self, response: &mut Response<B>) {
+        if self.close_connection {
             response.head_mut().set_connection_type(ConnectionType::Close);
         }
-        if self.is_the_consoles && response.status() == StatusCode::UNAUTHORIZED {
-            // Browsers ask for a name and a password themselves when they read of `Basic`.
+        if self.from_console && response.status() == StatusCode::UNAUTHORIZED {
+            // A `Basic` challenge would make the browser show its own login dialog.
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         for (name, value) in self.headers {
-            // Browsers send what they ask for in this form, or it would not have been read.
+            // Values echoed from the request were parsed as header values, so they are valid.
             if let Ok(value) = HeaderValue::from_str(&value) {
                 response.headers_mut().append(HeaderName::from_static(name), value);
             }
@@ -80,55 +80,56 @@ impl Extras {
     }
 }
 
-impl Entrance {
-    /// Lets a request in.
+impl Middleware {
+    /// Checks a request before it is routed.
     ///
     /// # Errors
-    /// The answer, if there is to be no other.
+    /// The final response, if the request is rejected or is a CORS preflight.
     pub(in crate::network) fn admit(
         &self,
         request: &Request,
         connection: &Connection,
-    ) -> Result<Extras, Response<BoxBody>> {
+    ) -> Result<ExtraHeaders, Response<BoxBody>> {
         let path = routed_path(request);
         self.check_port(&path)?;
-        let is_for_peers = self.party == Party::Peer || PATHS.contains(&&*path);
+        let is_for_peers = self.role == ListenerRole::Peer || PATHS.contains(&&*path);
         check_handshake(connection, is_for_peers)?;
         let headers = request.head().headers();
         let header = |name: &'static str| headers.get(name).map(HeaderValue::as_bytes);
-        let link = &connection.link;
-        // Only etcd's calls are read before their credentials are looked at.
-        let standing = if is_for_peers || (link.is_proven() && !path.starts_with("/v3")) {
-            Some(Standing::Known { author: Author::Anonymous, _busy: link.busy() })
+        let state = &connection.state;
+        // Only etcd gateway requests have their body read before their credentials are checked.
+        let auth_state = if is_for_peers || (state.is_authenticated() && !path.starts_with("/v3")) {
+            Some(AuthState::Authenticated { principal: Principal::Anonymous, _busy: state.busy() })
         } else {
             let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
-            link.receive(&connection.client(), header, sizes, true)
+            state.receive(&connection.client(), header, sizes, true)
         };
-        let is_last = standing.is_none();
-        connection.standing.replace(standing);
-        // A node that is full is alive, and must not be restarted for it.
-        if is_last && path != "/health" {
-            return Err(refuse_connection(connection));
+        let close_connection = auth_state.is_none();
+        connection.auth_state.replace(auth_state);
+        // A node at its connection limit is alive; a liveness probe must not restart it.
+        if close_connection && path != "/health" {
+            return Err(reject_connection(connection));
         }
-        let judged = if is_for_peers {
-            refuse_pages(header).map(|()| Origin::Program)
+        let origin = if is_for_peers {
+            reject_browsers(header).map(|()| Origin::Direct)
         } else {
-            self.origins.judge(request.method().as_str(), &path, header)
+            self.origins.check(request.method().as_str(), &path, header)
         };
-        let said = headers.get(REQUESTED_WITH);
-        let is_the_consoles = said.is_some_and(|said| said.as_bytes() == CONSOLE.1.as_bytes());
-        match judged {
-            Ok(Origin::Foreign(allowed)) if allowed.is_question => Err(answer(allowed)),
+        let requested_with = headers.get(REQUESTED_WITH);
+        let from_console = requested_with
+            .is_some_and(|requested_with| requested_with.as_bytes() == CONSOLE_HEADER.1.as_bytes());
+        match origin {
+            Ok(Origin::CrossOrigin(allowed)) if allowed.is_preflight => Err(preflight_response(allowed)),
             Ok(origin) => {
-                let is_a_page = is_the_consoles || origin.is_a_nodes();
-                connection.reads_only.set(is_a_page && self.console != ConsoleMode::Full);
+                let from_node_page = from_console || origin.is_cluster_page();
+                connection.read_only.set(from_node_page && self.console != ConsoleMode::Full);
                 let headers = match origin {
-                    Origin::Program | Origin::Own => Vec::new(),
-                    Origin::Foreign(allowed) => allowed.headers(),
+                    Origin::Direct | Origin::SameOrigin => Vec::new(),
+                    Origin::CrossOrigin(allowed) => allowed.headers(),
                 };
-                Ok(Extras { headers, is_last, is_the_consoles })
+                Ok(ExtraHeaders { headers, close_connection, from_console })
             }
-            Err(refusal) => Err(Failure::from(refusal).error_response().into()),
+            Err(rejection) => Err(HttpError::from(rejection).error_response().into()),
         }
     }
 
@@ -137,11 +138,11 @@ impl Entrance {
         let Some(info) = self.port_info.filter(|_| path != "/health") else { return Ok(()) };
         let wanted = if PATHS.contains(&path) { PortKind::Peer } else { PortKind::Client };
         info.mismatch(wanted)
-            .map_or(Ok(()), |wrong| Err(Failure::WrongPort { wrong, info }.error_response().into()))
+            .map_or(Ok(()), |wrong| Err(HttpError::WrongPort { wrong, info }.error_response().into()))
     }
 }
 
-/// The path by which a request finds its route, where `/%76ote` is `/vote`.
+/// Returns the path as the router decodes it, so that `/%76ote` is `/vote`.
 fn routed_path(request: &Request) -> Cow<'_, str> {
     let path = request.path();
     if path.contains('%') {
@@ -151,35 +152,35 @@ fn routed_path(request: &Request) -> Cow<'_, str> {
     }
 }
 
-/// Refuses what may not be asked for on this connection.
+/// Rejects a peer route on a client connection, and vice versa.
 fn check_handshake(connection: &Connection, is_for_peers: bool) -> Result<(), Response<BoxBody>> {
-    let refusal = if is_for_peers && !connection.is_for_peers() {
-        let reason = "only members may call this, who prove that in a handshake of their own";
-        Failure::Service(Error::Unauthorized(reason.to_owned()))
+    let rejection = if is_for_peers && !connection.is_for_peers() {
+        let reason = "only members may call this route; they authenticate in the peer TLS handshake";
+        HttpError::Service(Error::Unauthorized(reason.to_owned()))
     } else if !is_for_peers && !connection.is_for_clients() {
-        Failure::invalid(if connection.client().speaks_tls {
-            "members may not call this on a connection of theirs; make one as clients do, with a handshake \
-             that does not name kvorum-peer"
+        HttpError::invalid(if connection.client().uses_tls {
+            "client routes are not served on a peer connection; connect as a client, with a TLS handshake \
+             that does not offer kvorum-peer"
         } else {
-            "this port speaks TLS with clients: use https:// instead of http://"
+            "this port requires TLS for clients: use https:// instead of http://"
         })
     } else {
         return Ok(());
     };
-    Err(refusal.error_response().into())
+    Err(rejection.error_response().into())
 }
 
-fn answer(allowed: Allowed) -> Response<BoxBody> {
+fn preflight_response(allowed: CorsRequest) -> Response<BoxBody> {
     let mut response = Response::with_body(StatusCode::NO_CONTENT, BoxBody::new(()));
-    Extras { headers: allowed.headers(), ..Extras::default() }.complete(&mut response);
+    ExtraHeaders { headers: allowed.headers(), ..ExtraHeaders::default() }.apply(&mut response);
     response
 }
 
-fn refuse_connection(connection: &Connection) -> Response<BoxBody> {
-    connection.link.refuse();
-    let reason = "this node has as many connections as it may open; nothing was done".to_owned();
-    let refusal = Failure::Service(Error::unavailable(reason));
-    let mut response = Response::from(refusal.error_response());
+fn reject_connection(connection: &Connection) -> Response<BoxBody> {
+    connection.state.record_rejection();
+    let reason = "this node has reached its connection limit; the request was not executed".to_owned();
+    let rejection = HttpError::Service(Error::unavailable(reason));
+    let mut response = Response::from(rejection.error_response());
     response.head_mut().set_connection_type(ConnectionType::Close);
     response
 }

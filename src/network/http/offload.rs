@@ -1,25 +1,25 @@
-//! Long work for one request, off the thread that serves others.
+//! Offloads CPU-heavy request processing to the blocking thread pool.
 //!
-//! A worker is one thread for many connections, those of peers among them, whose writes and
-//! heartbeats must not wait until megabytes of JSON are read or written.
+//! One worker thread serves many connections, including those of peers, whose writes and heartbeats must not
+//! wait while megabytes of JSON are parsed or serialized.
 
 use actix_web::rt::task::spawn_blocking;
 
-/// From so many bytes on, work takes longer than another thread takes to begin it.
-const LONG_BYTES: usize = 128 << 10;
+/// Input size from which the work takes longer than handing it to another thread.
+const OFFLOAD_THRESHOLD_BYTES: usize = 128 << 10;
 
-/// Does `work`, which is about `bytes` long: here, or on the worker's thread for what blocks.
+/// Runs `work`, which processes about `bytes` bytes: inline if that is small, otherwise on a blocking thread.
 pub(in crate::network) async fn offload<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    if bytes < LONG_BYTES {
+    if bytes < OFFLOAD_THRESHOLD_BYTES {
         return work();
     }
     match spawn_blocking(work).await {
         Ok(done) => done,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The worker ends, and its requests with it.
+        // Cancelled: the worker is shutting down and will drop this request.
         Err(_) => std::future::pending().await,
     }
 }
@@ -31,9 +31,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn short_work_stays_and_long_work_goes() {
+    async fn only_large_work_is_offloaded() {
         let here = thread::current().id();
-        assert_eq!(offload(LONG_BYTES - 1, || thread::current().id()).await, here);
-        assert_ne!(offload(LONG_BYTES, || thread::current().id()).await, here);
+        assert_eq!(offload(OFFLOAD_THRESHOLD_BYTES - 1, || thread::current().id()).await, here);
+        assert_ne!(offload(OFFLOAD_THRESHOLD_BYTES, || thread::current().id()).await, here);
     }
 }

@@ -1,18 +1,17 @@
 //! Query strings and percent-encoded keys.
 //!
-//! A query is parsed against the list of parameters that its route takes.
-//! Any other parameter is refused by name, as is one that comes
-//! twice. Values are bytes: keys need not be UTF-8.
+//! A query is parsed against the parameters that its route accepts. Unknown and repeated parameters are
+//! rejected by name. Values are bytes, because keys need not be UTF-8.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 
 use crate::error::Error;
-use crate::network::error::Failure;
+use crate::network::error::HttpError;
 use crate::service::Consistency;
 
-/// The parameter that chooses how fresh a read must be.
+/// Name of the parameter that selects the read consistency.
 pub(in crate::network) const CONSISTENCY: &str = "consistency";
 
 /// The decoded parameters of a query string.
@@ -22,37 +21,37 @@ pub(in crate::network) struct Query {
 }
 
 impl Query {
-    /// Parses `raw`, which may hold the parameters in `allowed`.
+    /// Parses `raw`, accepting only the parameters in `allowed`.
     ///
     /// # Errors
-    /// `Invalid` for unknown or repeated parameters and broken percent-encoding.
-    pub(in crate::network) fn parse(raw: &str, allowed: &[&'static str]) -> Result<Self, Failure> {
+    /// [`Error::Invalid`] for unknown or repeated parameters and malformed percent-encoding.
+    pub(in crate::network) fn parse(raw: &str, allowed: &[&'static str]) -> Result<Self, HttpError> {
         let mut query = Self::default();
         for pair in raw.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = decode(name, Plus::IsSpace)?;
             let Some(known) = allowed.iter().find(|known| known.as_bytes() == name) else {
-                return Err(unknown(&name, allowed));
+                return Err(unknown_parameter(&name, allowed));
             };
             if query.bytes(known).is_some() {
-                return Err(Failure::invalid(format!("the query parameter {known} comes twice")));
+                return Err(HttpError::invalid(format!("query parameter {known} is repeated")));
             }
             query.pairs.push((known, decode(value, Plus::IsSpace)?));
         }
         Ok(query)
     }
 
-    /// A parameter's bytes.
+    /// Returns the value of a parameter.
     pub(in crate::network) fn bytes(&self, name: &str) -> Option<&Bytes> {
         self.pairs.iter().find(|(known, _)| *known == name).map(|(_, value)| value)
     }
 
-    /// Tells whether a parameter is there at all.
+    /// Returns whether a parameter is present.
     pub(in crate::network) fn has(&self, name: &str) -> bool {
         self.bytes(name).is_some()
     }
 
-    /// A whole number of at least `min`.
+    /// Parses a parameter as an integer of at least `min`.
     pub(in crate::network) fn number(&self, name: &str, min: i64) -> Result<Option<i64>, Error> {
         let Some(value) = self.bytes(name) else { return Ok(None) };
         std::str::from_utf8(value)
@@ -66,7 +65,7 @@ impl Query {
             })
     }
 
-    /// `true`, `false`, or the bare name, which means true.
+    /// Parses a boolean parameter. A name without a value means `true`.
     pub(in crate::network) fn flag(&self, name: &str) -> Result<bool, Error> {
         match self.bytes(name).map(AsRef::as_ref) {
             None | Some(b"false") => Ok(false),
@@ -75,7 +74,7 @@ impl Query {
         }
     }
 
-    /// How fresh the read must be.
+    /// Parses the read consistency.
     pub(in crate::network) fn consistency(&self, default: Consistency) -> Result<Consistency, Error> {
         match self.bytes(CONSISTENCY).map(AsRef::as_ref) {
             None => Ok(default),
@@ -87,28 +86,28 @@ impl Query {
     }
 }
 
-fn unknown(name: &[u8], allowed: &[&'static str]) -> Failure {
-    let shown: String = String::from_utf8_lossy(name).chars().take(64).collect();
-    let takes = if allowed.is_empty() {
+fn unknown_parameter(name: &[u8], allowed: &[&'static str]) -> HttpError {
+    let excerpt: String = String::from_utf8_lossy(name).chars().take(64).collect();
+    let hint = if allowed.is_empty() {
         "this path takes none".into()
     } else {
         Cow::from(format!("this path takes {}", allowed.join(", ")))
     };
-    Failure::invalid(format!("unknown query parameter {shown:?}; {takes}"))
-        .with_detail("unknown_parameter", shown)
+    HttpError::invalid(format!("unknown query parameter {excerpt:?}; {hint}"))
+        .with_detail("unknown_parameter", excerpt)
 }
 
-/// The meaning of `+`: a space in queries (as HTML forms have it), itself in paths.
+/// How to decode `+`: as a space in queries (as in HTML forms), literally in paths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Plus {
     IsSpace,
     IsPlus,
 }
 
-/// The bytes that a key in a path stands for.
+/// Percent-decodes a key from a URL path.
 ///
 /// # Errors
-/// `Invalid` if a `%` is not followed by two hexadecimal digits.
+/// [`Error::Invalid`] if a `%` is not followed by two hexadecimal digits.
 pub(in crate::network) fn decode_path_key(raw: &str) -> Result<Bytes, Error> {
     decode(raw, Plus::IsPlus)
 }
@@ -160,17 +159,17 @@ mod tests {
     }
 
     #[test]
-    fn unknown_repeated_and_broken_parameters_are_refused_by_name() {
-        let refused = |raw: &str| Query::parse(raw, &["prefix", "limit"]).unwrap_err().to_string();
-        assert!(refused("prefx=a").contains("\"prefx\"; this path takes prefix, limit"));
-        assert!(refused("limit=1&limit=2").contains("limit comes twice"));
-        assert!(refused("prefix=%4").contains('%'));
-        assert!(refused("prefix=%zz").contains('%'));
-        assert!(refused("prefix=%+1").contains('%'));
+    fn unknown_repeated_and_malformed_parameters_are_rejected() {
+        let error_for = |raw: &str| Query::parse(raw, &["prefix", "limit"]).unwrap_err().to_string();
+        assert!(error_for("prefx=a").contains("\"prefx\"; this path takes prefix, limit"));
+        assert!(error_for("limit=1&limit=2").contains("limit is repeated"));
+        assert!(error_for("prefix=%4").contains('%'));
+        assert!(error_for("prefix=%zz").contains('%'));
+        assert!(error_for("prefix=%+1").contains('%'));
     }
 
     #[test]
-    fn numbers_have_one_form_and_a_least_value() {
+    fn number_must_be_decimal_and_at_least_min() {
         for bad in ["", "-1", "+1", "0", "1.0", "99999999999999999999", "x", "%ff"] {
             let query = Query::parse(&format!("limit={bad}"), &["limit"]).unwrap();
             assert!(query.number("limit", 1).is_err(), "{bad}");
@@ -179,7 +178,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_query_is_parsed_or_refused(raw in ".*") {
+        fn parse_never_panics(raw in ".*") {
             let _ = Query::parse(&raw, &["prefix", "limit"]);
         }
 

@@ -1,8 +1,8 @@
-//! One request on its way to a handler: credentials, admission, body, query.
+//! The per-request context of HTTP handlers: credentials, admission, body and query.
 //!
-//! Handlers take a [`Call`] instead of Actix's extractors, so that every limit
-//! is enforced in one place, in the right order (route, credentials, admission,
-//! body), and every refusal has the documented form.
+//! Handlers take an [`HttpRequestContext`] instead of Actix's extractors. Every limit is then enforced in one
+//! place and in the right order (route, credentials, admission, body), and every rejection has the documented
+//! format.
 
 use std::future::{Future as _, poll_fn};
 use std::pin::{Pin, pin};
@@ -23,209 +23,219 @@ use super::connection::Connection;
 use super::json_path;
 use super::offload::offload;
 use super::query::{self, Query};
-use crate::admission::connections::Standing;
+use crate::admission::connections::AuthState;
 use crate::admission::controller::Api;
-use crate::admission::request_tracker::Visit;
+use crate::admission::request_tracker::TrackedRequest;
 use crate::admission::semaphore::Permit;
 use crate::command::Idempotency;
 use crate::config::ConsoleMode;
 use crate::error::Error;
-use crate::memory_budget::Held;
-use crate::network::error::Failure;
+use crate::memory_budget::Reservation;
+use crate::network::error::HttpError;
 use crate::service::stamps::{KEY_HEADER, STAMP_HEADER};
-use crate::service::{Caller, Contact, Credentials, Service, Sight};
+use crate::service::{Caller, Connectivity, Credentials, MetricsVisibility, Service};
 
-/// A body is given its time again for each further piece of this size.
+/// The body timeout restarts after every this many bytes.
 const BODY_PROGRESS_BYTES: usize = 64 << 10;
 
-/// The header by which a client says how many milliseconds it waits.
-const TIMEOUT: &str = "x-kvorum-timeout-ms";
+/// The header in which a client sends its timeout, in milliseconds.
+const TIMEOUT_HEADER: &str = "x-kvorum-timeout-ms";
 
-/// The header by which a client says which cluster it means.
-const CLUSTER: &str = "x-kvorum-cluster";
+/// The header in which a client names the cluster that it expects.
+const CLUSTER_HEADER: &str = "x-kvorum-cluster";
 
-/// The service and the options of a worker, which all its calls share.
+/// The service and options shared by all requests of a worker.
 pub(in crate::network) struct Shared {
-    /// The layer below. Handlers leave it alone: they have their caller to ask.
+    /// The service layer. Handlers use their [`Caller`] instead.
     pub(in crate::network) service: Arc<Service>,
-    /// How long a body may take for each [`BODY_PROGRESS_BYTES`].
-    pub(in crate::network) body_patience: Duration,
-    /// How long a client may take for one slice of a large answer.
-    pub(in crate::network) stall: Duration,
-    /// The rights of pages that nodes serve.
+    /// Timeout for receiving each [`BODY_PROGRESS_BYTES`] of a body.
+    pub(in crate::network) body_timeout: Duration,
+    /// Timeout for the client to read one chunk of a large response.
+    pub(in crate::network) stall_timeout: Duration,
+    /// What the web console is allowed to do.
     pub(in crate::network) console: ConsoleMode,
 }
 
-/// A request's place and the bytes that it holds, given back when dropped.
+/// A request's in-flight slot and memory reservation, released on drop.
 #[derive(Debug)]
 pub(in crate::network) struct RequestPermit {
-    _place: Permit,
-    pub(in crate::network) held: Held,
+    _slot: Permit,
+    pub(in crate::network) reservation: Reservation,
 }
 
-/// The largest body that a call takes, with the names for its error.
+/// The size limit of a request body, with the names for its error message.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::network) struct BodyLimit {
-    /// A name for the body.
+    /// What the error calls the body.
     pub(in crate::network) what: &'static str,
-    /// Its largest size.
+    /// The maximum size.
     pub(in crate::network) bytes: usize,
-    /// The option that sets it.
+    /// The option that sets the limit.
     pub(in crate::network) option: &'static str,
 }
 
-/// A request that reached its handler.
-pub(in crate::network) struct Call {
-    /// The request's head.
+/// The context that a handler receives.
+pub(in crate::network) struct HttpRequestContext {
+    /// The request line and headers.
     pub(in crate::network) request: HttpRequest,
-    /// Shared with all calls of the worker.
+    /// Shared by all requests of the worker.
     pub(in crate::network) shared: Rc<Shared>,
-    /// Who asks, and through whom all goes that is asked for.
+    /// The client's identity, through which every service call goes.
     caller: Caller,
-    /// Takes note of the request, if anybody does.
-    visit: Option<Arc<Visit>>,
+    /// Tracks the request, if tracking is enabled.
+    tracked: Option<Arc<TrackedRequest>>,
     payload: Payload,
 }
 
-/// A request that anybody may make, for what the node tells of itself. Only the routes that need no
-/// right take it.
-pub(in crate::network) struct OpenCall(Call);
+/// The context of a request that needs no credentials. Only public routes, which report on the node itself,
+/// take it.
+pub(in crate::network) struct PublicRequest(HttpRequestContext);
 
-impl From<Call> for OpenCall {
-    fn from(call: Call) -> Self {
-        Self(call)
+impl From<HttpRequestContext> for PublicRequest {
+    fn from(ctx: HttpRequestContext) -> Self {
+        Self(ctx)
     }
 }
 
-impl OpenCall {
-    /// The request's head.
+impl PublicRequest {
+    /// Returns the request line and headers.
     pub(in crate::network) fn request(&self) -> &HttpRequest {
         &self.0.request
     }
 
-    /// The node, which is asked for nobody in particular.
-    pub(in crate::network) fn node(&self) -> &Arc<Service> {
+    /// Returns the service, for calls that need no authorization.
+    pub(in crate::network) fn service(&self) -> &Arc<Service> {
         &self.0.shared.service
     }
 
-    /// The rights of pages that nodes serve.
+    /// Returns what the web console is allowed to do.
     pub(in crate::network) fn console(&self) -> ConsoleMode {
         self.0.shared.console
     }
 
-    /// The part of the cluster's state that the caller may look at. It is found out soon or not at all, as
-    /// the answer must not wait for other nodes.
-    pub(in crate::network) async fn sight(&self) -> Sight {
-        self.0.caller.sight().await
+    /// Returns how much of the cluster's state the caller may see. The check gives up quickly, because the
+    /// response must not wait for other nodes.
+    pub(in crate::network) async fn metrics_visibility(&self) -> MetricsVisibility {
+        self.0.caller.metrics_visibility().await
     }
 
-    /// As [`Caller::stamp`].
+    /// See [`Caller::stamp`].
     pub(in crate::network) async fn stamp(&self) -> Result<String, Error> {
         self.0.caller.stamp().await
     }
 
-    /// As [`Call::query`].
-    pub(in crate::network) fn query(&self, allowed: &[&'static str]) -> Result<Query, Failure> {
+    /// See [`HttpRequestContext::query`].
+    pub(in crate::network) fn query(&self, allowed: &[&'static str]) -> Result<Query, HttpError> {
         self.0.query(allowed)
     }
 }
 
-impl Call {
-    /// Finds out who asks, and for how long.
+impl HttpRequestContext {
+    /// Builds the context from the request's credentials and timeout header.
     ///
     /// # Errors
-    /// When the call is meant for another cluster, or its time can't be read.
-    pub(in crate::network) fn open(
+    /// `wrong_cluster` if the request names another cluster, or an invalid-request error if its timeout
+    /// header is malformed.
+    pub(in crate::network) fn new(
         request: HttpRequest,
         payload: Payload,
-        visit: Option<Arc<Visit>>,
-    ) -> Result<Self, Failure> {
+        tracked: Option<Arc<TrackedRequest>>,
+    ) -> Result<Self, HttpError> {
         let shared: &Rc<Shared> =
-            request.app_data().expect("the server gives every app the state of its worker");
+            request.app_data().expect("the server registers the worker's state with every app");
         let (shared, headers) = (Rc::clone(shared), request.headers());
-        let is_meant = headers.get(CLUSTER).map_or(Ok(()), |cluster| check_cluster(&shared.service, cluster));
-        let patience =
-            is_meant.and(headers.get(TIMEOUT).map(patience).transpose()).inspect_err(|failure| {
-                if let Some(visit) = &visit {
-                    visit.end(failure.code());
+        let cluster_check =
+            headers.get(CLUSTER_HEADER).map_or(Ok(()), |cluster| check_cluster(&shared.service, cluster));
+        let timeout = cluster_check
+            .and(headers.get(TIMEOUT_HEADER).map(parse_timeout).transpose())
+            .inspect_err(|failure| {
+                if let Some(tracked) = &tracked {
+                    tracked.finish(failure.code());
                 }
             })?;
-        let shown = headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
-        let shown = shown.map(Credentials::of_authorization).unwrap_or_default();
-        let connection = Connection::of(&request);
-        let credentials = Credentials { client: connection.client(), ..shown };
-        let pass = connection.standing.borrow().as_ref().and_then(Standing::pass).cloned();
+        let presented = headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
+        let presented = presented.map(Credentials::from_authorization).unwrap_or_default();
+        let connection = Connection::from_request(&request);
+        let credentials = Credentials { client: connection.client(), ..presented };
+        let preauth_permit = connection.auth_state.borrow().as_ref().and_then(AuthState::permit).cloned();
         let caller = shared
             .service
             .caller(credentials)
-            .during(visit.clone())
-            .with_pass(pass)
-            .within(patience.unwrap_or(Duration::MAX))
-            .staying(patience);
-        Ok(Self { request, shared, caller, visit, payload })
+            .with_tracker(tracked.clone())
+            .with_preauth(preauth_permit)
+            .with_timeout(timeout.unwrap_or(Duration::MAX))
+            .with_client_deadline(timeout);
+        Ok(Self { request, shared, caller, tracked, payload })
     }
 
-    /// The note that is taken of a request whose answer is a stream. The stream keeps it until it ends.
-    pub(in crate::network) fn lasting_visit(&self) -> Option<Arc<Visit>> {
-        self.visit.clone().inspect(|visit| visit.go_on())
+    /// Marks the tracked request as streaming and returns it. The stream holds it until it closes.
+    pub(in crate::network) fn track_stream(&self) -> Option<Arc<TrackedRequest>> {
+        self.tracked.clone().inspect(|tracked| tracked.mark_streaming())
     }
 
-    /// Who asks.
+    /// Returns the caller.
     pub(in crate::network) fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// Waits until this node's contact to its cluster has been as bad as `limit` for some time.
-    pub(in crate::network) fn lost(&self, limit: Contact) -> impl Future<Output = ()> + Send + use<> {
-        self.shared.service.lost(limit)
+    /// Waits until this node's connectivity to its cluster has been as bad as `limit` for some time.
+    pub(in crate::network) fn connectivity_lost(
+        &self,
+        limit: Connectivity,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        self.shared.service.wait_disconnected(limit)
     }
 
-    /// Takes a place among the requests in flight, for somebody who may have one: a stranger's body
-    /// is not even read.
-    pub(in crate::network) async fn admit(&self) -> Result<RequestPermit, Failure> {
-        self.caller.refuse_strangers().await?;
-        let gate = &self.shared.service.gate;
-        let place = gate.admit(Api::Http, self.request.method().as_str(), self.request.path())?;
-        Ok(RequestPermit { _place: place, held: gate.memory_of(self.caller.holder()).hold() })
+    /// Admits the request and returns its permit. Unauthenticated clients are rejected first, so their bodies
+    /// are never read.
+    pub(in crate::network) async fn admit(&self) -> Result<RequestPermit, HttpError> {
+        self.caller.ensure_authenticated().await?;
+        let admission = &self.shared.service.admission;
+        let slot = admission.admit_headers(Api::Http, self.request.method().as_str(), self.request.path())?;
+        Ok(RequestPermit { _slot: slot, reservation: admission.memory_of(self.caller.flow_key()).reserve() })
     }
 
-    /// Counts `bytes` as held by the request of `permit`.
-    pub(in crate::network) fn hold(&self, permit: &mut RequestPermit, bytes: usize) -> Result<(), Failure> {
-        if permit.held.grow(bytes) { Ok(()) } else { Err(self.caller.no_memory().into()) }
+    /// Adds `bytes` to the memory reservation of `permit`.
+    pub(in crate::network) fn reserve(
+        &self,
+        permit: &mut RequestPermit,
+        bytes: usize,
+    ) -> Result<(), HttpError> {
+        if permit.reservation.grow(bytes) { Ok(()) } else { Err(self.caller.memory_error().into()) }
     }
 
-    /// The query's parameters, of which the route takes `allowed`.
-    pub(in crate::network) fn query(&self, allowed: &[&'static str]) -> Result<Query, Failure> {
+    /// Parses the query string, accepting only the parameters in `allowed`.
+    pub(in crate::network) fn query(&self, allowed: &[&'static str]) -> Result<Query, HttpError> {
         match self.request.uri().query() {
             None => Ok(Query::default()),
             Some(raw) => Query::parse(raw, allowed),
         }
     }
 
-    /// The key that the path names after `prefix`: raw bytes, slashes and dots as they are.
-    pub(in crate::network) fn path_key(&self, prefix: &str) -> Result<Bytes, Failure> {
-        // The router has matched a decoded path; a key is read from the raw one,
-        // where an encoded slash is no separator and nothing was normalised.
-        let raw = self.request.uri().path().strip_prefix(prefix).ok_or(Failure::UnknownPath)?;
+    /// Returns the key in the path after `prefix`, as raw bytes with slashes and dots preserved.
+    pub(in crate::network) fn path_key(&self, prefix: &str) -> Result<Bytes, HttpError> {
+        // The router matched the decoded path. Read the key from the raw one, where an encoded slash is not a
+        // separator and nothing is normalised.
+        let raw = self.request.uri().path().strip_prefix(prefix).ok_or(HttpError::UnknownPath)?;
         let key = query::decode_path_key(raw)?;
         self.check_key("key", &key)?;
         Ok(key)
     }
 
-    /// A segment of the path that the router has named.
-    pub(in crate::network) fn path_number<T: FromStr>(&self, name: &str) -> Result<T, Failure> {
+    /// Parses the path segment `name` as a number.
+    pub(in crate::network) fn path_number<T: FromStr>(&self, name: &str) -> Result<T, HttpError> {
         self.request
             .match_info()
             .get(name)
             .and_then(|text| text.parse().ok())
-            .ok_or_else(|| Failure::invalid(format!("the path's {name} must be a whole number")))
+            .ok_or_else(|| HttpError::invalid(format!("the path's {name} must be a whole number")))
     }
 
     /// Checks a key's length.
-    pub(in crate::network) fn check_key(&self, what: &'static str, key: &[u8]) -> Result<(), Failure> {
+    pub(in crate::network) fn check_key(&self, what: &'static str, key: &[u8]) -> Result<(), HttpError> {
         let limit = self.caller.limits().max_key_bytes;
         if key.is_empty() {
-            Err(Failure::invalid(format!("the {what} is empty; keys have 1 to {limit} bytes")))
+            Err(HttpError::invalid(format!("the {what} is empty; keys have 1 to {limit} bytes")))
         } else if key.len() > limit {
             Err(Error::TooLarge { what, size: key.len(), limit, option: "max_key_bytes" }.into())
         } else {
@@ -233,25 +243,25 @@ impl Call {
         }
     }
 
-    /// Checks the lengths of the parameters that name keys or begins of keys. Empty ones pass:
-    /// what they stand for is the route's to say.
+    /// Checks the lengths of the key and prefix parameters in `names`. Empty values pass, because their
+    /// meaning depends on the route.
     pub(in crate::network) fn check_query_keys(
         &self,
         query: &Query,
         names: &[&'static str],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), HttpError> {
         let given = names.iter().filter_map(|name| Some((*name, query.bytes(name)?)));
         let mut keys = given.filter(|(_, key)| !key.is_empty());
         keys.try_for_each(|(name, key)| self.check_key(name, key))
     }
 
     /// Returns the idempotency key and stamp that make the write apply at most once.
-    pub(in crate::network) fn idempotency(&self) -> Result<Option<Idempotency>, Failure> {
-        let only = |name: &'static str, shown: &str| {
+    pub(in crate::network) fn idempotency(&self) -> Result<Option<Idempotency>, HttpError> {
+        let only = |name: &'static str, display_name: &str| {
             let mut values = self.request.headers().get_all(name);
             match (values.next(), values.next()) {
                 (value, None) => Ok(value.map(header::HeaderValue::as_bytes)),
-                (_, Some(_)) => Err(Failure::invalid(format!("there is more than one {shown}"))),
+                (_, Some(_)) => Err(HttpError::invalid(format!("there is more than one {display_name}"))),
             }
         };
         let (key, stamp) = (only(KEY_HEADER, "Idempotency-Key")?, only(STAMP_HEADER, "X-Kvorum-Stamp")?);
@@ -259,36 +269,36 @@ impl Call {
     }
 
     /// Returns the caller, whose write carries [`Self::idempotency`].
-    pub(in crate::network) fn caller_once(&self) -> Result<Caller, Failure> {
-        Ok(self.caller.once(self.idempotency()?))
+    pub(in crate::network) fn idempotent_caller(&self) -> Result<Caller, HttpError> {
+        Ok(self.caller.with_idempotency(self.idempotency()?))
     }
 
-    /// The body of a call that carries JSON, read as `T`.
+    /// Reads the body and parses it as JSON.
     ///
-    /// The content type is not looked at: the calls are to work with a bare `curl -d`.
+    /// The content type is ignored, so that a bare `curl -d` works.
     pub(in crate::network) async fn json<T: DeserializeOwned + Send + 'static>(
         &mut self,
         permit: &mut RequestPermit,
         expected: &'static str,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, HttpError> {
         let body = self.json_body(permit).await?;
         offload(body.len(), move || read_json(&body, expected)).await
     }
 
-    /// [`Self::json`] for a body of many small objects, each of which takes up to
-    /// `object_bytes` once it is read: many times the two bytes of its braces.
+    /// Like [`Self::json`], for a body of many small objects. Reserves `object_bytes` for each, because a
+    /// parsed object is many times larger than its two braces.
     pub(in crate::network) async fn json_of_objects<T: DeserializeOwned + Send + 'static>(
         &mut self,
         permit: &mut RequestPermit,
         expected: &'static str,
         object_bytes: usize,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, HttpError> {
         let body = self.json_body(permit).await?;
-        self.hold(permit, json_path::count_objects(&body).saturating_mul(object_bytes))?;
+        self.reserve(permit, json_path::count_objects(&body).saturating_mul(object_bytes))?;
         offload(body.len(), move || read_json(&body, expected)).await
     }
 
-    async fn json_body(&mut self, permit: &mut RequestPermit) -> Result<Bytes, Failure> {
+    async fn json_body(&mut self, permit: &mut RequestPermit) -> Result<Bytes, HttpError> {
         let limit = BodyLimit {
             what: "request body",
             bytes: self.caller.limits().max_request_bytes,
@@ -297,48 +307,49 @@ impl Call {
         self.body(permit, limit).await
     }
 
-    /// The body's bytes, counted as held by `permit`.
+    /// Reads the body, and adds its size to the reservation of `permit`.
     ///
     /// # Errors
-    /// `TooLarge` as soon as it is known, without keeping more than the limit;
-    /// `Overloaded` before anything is read, if the length was announced.
+    /// [`Error::TooLarge`] as soon as the body is known to exceed the limit, without buffering more than
+    /// that. [`Error::Overloaded`] if the memory budget is exhausted; with a `Content-Length`, before
+    /// anything is read.
     pub(in crate::network) async fn body(
         &mut self,
         permit: &mut RequestPermit,
         limit: BodyLimit,
-    ) -> Result<Bytes, Failure> {
+    ) -> Result<Bytes, HttpError> {
         let too_large = |size| {
-            Failure::from(Error::TooLarge {
+            HttpError::from(Error::TooLarge {
                 what: limit.what,
                 size,
                 limit: limit.bytes,
                 option: limit.option,
             })
         };
-        // Actix has refused a malformed Content-Length already.
-        let announced: Option<usize> = self
+        // Actix has already rejected a malformed Content-Length.
+        let content_length: Option<usize> = self
             .request
             .headers()
             .get(header::CONTENT_LENGTH)
             .and_then(|value| value.to_str().ok())
             .and_then(|value| value.trim().parse().ok());
-        if let Some(size) = announced.filter(|size| *size > limit.bytes) {
+        if let Some(size) = content_length.filter(|size| *size > limit.bytes) {
             return Err(too_large(size));
         }
-        self.hold(permit, announced.unwrap_or(0))?;
-        self.caller.note_upload(announced.unwrap_or(0))?;
+        self.reserve(permit, content_length.unwrap_or(0))?;
+        self.caller.record_upload(content_length.unwrap_or(0))?;
 
-        let patience = self.shared.body_patience;
-        let mut deadline = pin!(tokio::time::sleep(patience));
-        let Some(first) = next_chunk(&mut self.payload, deadline.as_mut(), patience).await? else {
+        let timeout = self.shared.body_timeout;
+        let mut deadline = pin!(tokio::time::sleep(timeout));
+        let Some(first) = next_chunk(&mut self.payload, deadline.as_mut(), timeout).await? else {
             return Ok(Bytes::new());
         };
-        if announced == Some(first.len()) {
+        if content_length == Some(first.len()) {
             return Ok(first);
         }
-        // Memory follows what arrived, not what was announced.
+        // Allocate as data arrives, not by the announced length.
         let mut body =
-            BytesMut::with_capacity(first.len().max(BODY_PROGRESS_BYTES.min(announced.unwrap_or(0))));
+            BytesMut::with_capacity(first.len().max(BODY_PROGRESS_BYTES.min(content_length.unwrap_or(0))));
         let mut progress = 0;
         let mut chunk = first;
         loop {
@@ -346,17 +357,17 @@ impl Call {
             if size > limit.bytes {
                 return Err(too_large(size));
             }
-            if announced.is_none() {
-                self.hold(permit, chunk.len())?;
-                self.caller.note_upload(chunk.len())?;
+            if content_length.is_none() {
+                self.reserve(permit, chunk.len())?;
+                self.caller.record_upload(chunk.len())?;
             }
             body.extend_from_slice(&chunk);
             progress += chunk.len();
             if progress >= BODY_PROGRESS_BYTES {
                 progress = 0;
-                deadline.as_mut().reset(tokio::time::Instant::now() + patience);
+                deadline.as_mut().reset(tokio::time::Instant::now() + timeout);
             }
-            match next_chunk(&mut self.payload, deadline.as_mut(), patience).await? {
+            match next_chunk(&mut self.payload, deadline.as_mut(), timeout).await? {
                 Some(next) => chunk = next,
                 None => return Ok(body.freeze()),
             }
@@ -364,47 +375,47 @@ impl Call {
     }
 }
 
-/// Refuses a call that is meant for another cluster: the client knows addresses of both.
-fn check_cluster(service: &Service, meant: &header::HeaderValue) -> Result<(), Failure> {
-    let meant = meant.to_str().unwrap_or_default();
+/// Rejects a request intended for another cluster, which happens when a client's endpoints span two clusters.
+fn check_cluster(service: &Service, expected: &header::HeaderValue) -> Result<(), HttpError> {
+    let expected = expected.to_str().unwrap_or_default();
     match service.cluster_id() {
-        Some(cluster) if cluster != meant => {
+        Some(cluster) if cluster != expected => {
             let node = service.node_id();
-            let message = format!("node {node} belongs to cluster {cluster}, and the call is for {meant}");
+            let message =
+                format!("node {node} belongs to cluster {cluster}, but the request is for {expected}");
             Err(Error::Conflict { code: "wrong_cluster", message }.into())
         }
         Some(_) | None => Ok(()),
     }
 }
 
-/// How long a client waits for its answer.
-fn patience(given: &header::HeaderValue) -> Result<Duration, Failure> {
+/// Parses the client's timeout header.
+fn parse_timeout(given: &header::HeaderValue) -> Result<Duration, HttpError> {
     let millis = given.to_str().ok().and_then(|text| text.parse().ok()).filter(|millis| *millis > 0);
-    let refusal =
-        || Failure::invalid(format!("{TIMEOUT} must be a whole number of milliseconds, at least 1"));
-    millis.map(Duration::from_millis).ok_or_else(refusal)
+    let invalid =
+        || HttpError::invalid(format!("{TIMEOUT_HEADER} must be a whole number of milliseconds, at least 1"));
+    millis.map(Duration::from_millis).ok_or_else(invalid)
 }
 
-fn read_json<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, Failure> {
+fn read_json<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, HttpError> {
     serde_json::from_slice(body).map_err(|error| {
-        let place =
-            json_path::locate::<T>(body, &error).map(|place| format!("{place}: ")).unwrap_or_default();
+        let path = json_path::locate::<T>(body, &error).map(|path| format!("{path}: ")).unwrap_or_default();
         let error: String = error.to_string().chars().take(256).collect();
-        Failure::invalid(format!("the body must be JSON such as {expected}: {place}{error}"))
+        HttpError::invalid(format!("the body must be JSON such as {expected}: {path}{error}"))
     })
 }
 
-/// The body's next bytes; `None` at its end.
+/// Returns the body's next chunk, or `None` at its end.
 async fn next_chunk(
     payload: &mut Payload,
     mut deadline: Pin<&mut tokio::time::Sleep>,
-    patience: Duration,
-) -> Result<Option<Bytes>, Failure> {
+    timeout: Duration,
+) -> Result<Option<Bytes>, HttpError> {
     poll_fn(|cx| match Pin::new(&mut *payload).poll_next(cx) {
         Poll::Ready(Some(Ok(chunk))) => Poll::Ready(Ok(Some(chunk))),
-        Poll::Ready(Some(Err(error))) => Poll::Ready(Err(Failure::BodyBroken(error.to_string()))),
+        Poll::Ready(Some(Err(error))) => Poll::Ready(Err(HttpError::BodyUnreadable(error.to_string()))),
         Poll::Ready(None) => Poll::Ready(Ok(None)),
-        Poll::Pending => deadline.as_mut().poll(cx).map(|()| Err(Failure::BodyStalled(patience))),
+        Poll::Pending => deadline.as_mut().poll(cx).map(|()| Err(HttpError::BodyStalled(timeout))),
     })
     .await
 }

@@ -1,10 +1,11 @@
-//! The listener, its workers and their end.
+//! The HTTP server: listener, worker threads and shutdown.
 //!
-//! Actix runs on threads of its own (one current-thread runtime per worker), so
-//! that neither Raft nor a slow client ever waits for the other's runtime.
+//! Actix runs on its own threads, with one current-thread runtime per worker, so that Raft and slow clients
+//! never hold up each other's runtime.
 //!
-//! The server is composed here, because `actix_web::HttpServer` hands out no connection: one has to be cut
-//! off, counted and told from an idle one without a second descriptor (`connection.rs`).
+//! The server is assembled from Actix's parts because `actix_web::HttpServer` does not expose its
+//! connections. They must be counted, checked for idleness and closed without a second file descriptor (see
+//! `connection.rs`).
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -30,99 +31,101 @@ use tokio::sync::oneshot;
 
 use super::connection::{Connection, ResponseBody, Socket, Worker};
 use super::expect_continue;
-use super::metrics::HttpTraffic;
-use super::middleware::{Entrance, Party};
+use super::metrics::HttpMetrics;
+use super::middleware::{ListenerRole, Middleware};
 use super::request::Shared;
 use crate::admission::connections::Connections;
-use crate::admission::cors::Origins;
-use crate::admission::slow_client::STALL;
+use crate::admission::cors::OriginPolicy;
+use crate::admission::slow_client::STALL_TIMEOUT;
 use crate::config::ConsoleMode;
-use crate::network::routes::Table;
+use crate::network::routes::RouteTable;
 use crate::service::Service;
 
-/// How long an idle connection is kept. Longer than the minute that proxies and
-/// client pools usually wait, so that they close first and no request gets lost.
+/// Keep-alive timeout for idle connections. It exceeds the 60 s typical of proxies and client pools, so that
+/// they close first and no request is lost.
 const KEEP_ALIVE: Duration = Duration::from_secs(75);
 
-/// Connections that wait to be accepted.
+/// Length of the listen backlog.
 const BACKLOG: u32 = 1024;
 
-/// Connections that are accepted beyond the places. Without them nobody would come for whom a stranger makes
-/// room.
-const ARRIVING: usize = 16;
+/// Connections accepted beyond the connection limit. Without this headroom, a new connection could never
+/// arrive to evict an unauthenticated one.
+const ACCEPT_HEADROOM: usize = 16;
 
-/// How long the other side may take to close a connection whose end it was told.
-const GOODBYE: Duration = Duration::from_secs(1);
+/// How long the remote side may take to close a connection after the server shuts it down.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long clients may take.
+/// Timeouts for slow clients.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::network) struct Patience {
-    /// For one slice of a large answer.
+pub(in crate::network) struct Timeouts {
+    /// Time allowed for reading one slice of a large response.
     pub(in crate::network) stall: Duration,
-    /// For the head of a request.
-    pub(in crate::network) head: Duration,
+    /// Time allowed for sending a request's headers.
+    pub(in crate::network) headers: Duration,
 }
 
-impl Default for Patience {
+impl Default for Timeouts {
     fn default() -> Self {
-        Self { stall: STALL, head: Duration::from_secs(10) }
+        Self { stall: STALL_TIMEOUT, headers: Duration::from_secs(10) }
     }
 }
 
-/// How a listener is served.
+/// Configuration of an HTTP listener.
 #[derive(Debug, Clone)]
 pub struct HttpOptions {
-    /// Worker threads, at least one.
+    /// Number of worker threads, at least one.
     pub workers: usize,
-    /// Counts the requests.
-    pub traffic: Arc<HttpTraffic>,
-    /// The places for connections.
+    /// Request metrics.
+    pub metrics: Arc<HttpMetrics>,
+    /// The connection limiter.
     pub connections: Arc<Connections>,
-    /// The web pages that may call.
-    pub origins: Arc<Origins>,
-    /// The rights of pages that nodes serve.
+    /// The origins allowed to send requests.
+    pub origins: Arc<OriginPolicy>,
+    /// What pages served by a node may do.
     pub console: ConsoleMode,
-    /// Meets those who connect, with TLS or without.
+    /// Accepts connections, with or without TLS.
     pub acceptor: Arc<Acceptor>,
-    /// How long 64 KiB of a body may take to arrive. The rest of a call is timed by
-    /// the layer below.
+    /// Time allowed for each 64 KiB of a request body to arrive. The service layer times the rest of the
+    /// request.
     pub request_timeout: Duration,
-    /// How long requests in flight may take to end when the server stops.
+    /// Grace period for in-flight requests at shutdown.
     pub shutdown_timeout: Duration,
 }
 
-/// A running server. Dropping it stops it at once; [`Self::stop`] can wait.
+/// A running server. Dropping it stops it immediately; [`Self::stop`] can shut it down gracefully.
 #[derive(Debug)]
 pub struct HttpServer {
     addr: SocketAddr,
     handle: ServerHandle,
-    ended: oneshot::Receiver<io::Result<()>>,
+    exited: oneshot::Receiver<io::Result<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl HttpServer {
-    /// The bound address, with the port that was chosen if port 0 was asked for.
+    /// Returns the bound address, including the actual port if port 0 was requested.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Waits until the server has ended by itself, which it does only if it fails.
+    /// Waits for the server to exit, which it does by itself only on failure.
     ///
     /// # Cancel safety
-    /// May be dropped and called again until it has answered.
-    pub async fn ended(&mut self) -> io::Result<()> {
-        (&mut self.ended).await.unwrap_or_else(|_| Err(io::Error::other("the HTTP server's thread panicked")))
+    /// Cancel safe. Must not be called again once it has returned.
+    pub async fn exited(&mut self) -> io::Result<()> {
+        (&mut self.exited)
+            .await
+            .unwrap_or_else(|_| Err(io::Error::other("the HTTP server's thread panicked")))
     }
 
-    /// Stops accepting, ends the requests in flight and then the threads.
+    /// Stops accepting connections, ends in-flight requests and joins the threads.
     ///
-    /// If `graceful`, requests in flight have [`HttpOptions::shutdown_timeout`];
-    /// idle connections are closed at once in either case.
+    /// If `graceful`, in-flight requests get [`HttpOptions::shutdown_timeout`] to finish. Idle connections
+    /// are closed immediately in either case.
     pub async fn stop(mut self, graceful: bool) -> io::Result<()> {
         self.handle.stop(graceful).await;
-        let result = self.ended().await;
+        let result = self.exited().await;
         if let Some(thread) = self.thread.take() {
-            // It has sent its result as its last act.
+            // Sending the result was the thread's last action, so this does not block for long.
             let _ = thread.join();
         }
         result
@@ -131,20 +134,20 @@ impl HttpServer {
 
 impl Drop for HttpServer {
     fn drop(&mut self) {
-        // The command is sent by the call; its future only waits. If the server
-        // has ended, nobody listens, which is fine.
+        // `stop` sends the command eagerly; its future only waits for completion. It is harmless if the
+        // server has already exited.
         drop(self.handle.stop(false));
     }
 }
 
-/// Binds a listener whose queue of connections not yet accepted holds 1024.
+/// Binds a listener with a backlog of 1024.
 ///
-/// The standard library's listeners hold 128, which a burst of clients fills.
+/// The standard library's backlog of 128 overflows under a burst of clients.
 ///
 /// # Errors
-/// If the address can't be bound.
+/// An [`io::Error`] if the address cannot be bound.
 pub fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
-    // Tokio's sockets know their runtime; this one is only needed to make one.
+    // A Tokio socket needs a runtime; this one exists only to create the socket.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let listener = {
         let _entered = runtime.enter();
@@ -156,98 +159,99 @@ pub fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
         socket.bind(addr)?;
         socket.listen(BACKLOG)?.into_std()
     };
-    // An ordinary drop would panic inside another runtime.
+    // Dropping a runtime from within another runtime would panic.
     runtime.shutdown_background();
     listener
 }
 
-/// Serves the whole API on `listener`, and with it the peers' routes.
+/// Serves the client API and the peer routes on `listener`.
 ///
-/// `raft_routes` is called once per worker and comes first, so that nothing
-/// shadows it; it brings its own limits and checks credentials itself.
+/// `raft_routes` is called once per worker and is registered first, so that nothing shadows it. It applies
+/// its own limits and checks credentials itself.
 ///
 /// # Errors
-/// If the listener can't be used or threads can't be started.
+/// An [`io::Error`] if the listener cannot be used or the threads cannot be spawned.
 pub fn start(
     listener: TcpListener,
     service: Arc<Service>,
     options: &HttpOptions,
     raft_routes: impl Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
 ) -> io::Result<HttpServer> {
-    start_with(listener, service, options, Patience::default(), raft_routes)
+    start_with_timeouts(listener, service, options, Timeouts::default(), raft_routes)
 }
 
-/// [`start`], with the time that clients may take.
-pub(in crate::network) fn start_with(
+/// Like [`start`], with custom client timeouts.
+pub(in crate::network) fn start_with_timeouts(
     listener: TcpListener,
     service: Arc<Service>,
     options: &HttpOptions,
-    patience: Patience,
+    timeouts: Timeouts,
     raft_routes: impl Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
 ) -> io::Result<HttpServer> {
-    let body_patience = options.request_timeout;
+    let body_timeout = options.request_timeout;
     let console = options.console;
-    let traffic = Arc::clone(&options.traffic);
-    run("http", Party::Client, listener, options, patience, move |config| {
-        let shared = Shared { service: service.clone(), body_patience, stall: patience.stall, console };
+    let metrics = Arc::clone(&options.metrics);
+    run("http", ListenerRole::Client, listener, options, timeouts, move |config| {
+        let shared =
+            Shared { service: service.clone(), body_timeout, stall_timeout: timeouts.stall, console };
         config.app_data(Rc::new(shared));
         raft_routes(config);
-        Table::new(&traffic, service.gate.visits.clone()).configure(config);
+        RouteTable::new(&metrics, service.admission.tracker.clone()).configure(config);
     })
 }
 
-/// Serves only the peers' routes and `/health` on `listener`.
+/// Serves only the peer routes and `/health` on `listener`.
 ///
 /// # Errors
-/// As [`start`].
+/// An [`io::Error`], as for [`start`].
 pub fn start_peer(
     listener: TcpListener,
     options: &HttpOptions,
     raft_routes: impl Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
 ) -> io::Result<HttpServer> {
-    let traffic = Arc::clone(&options.traffic);
-    run("peer-http", Party::Peer, listener, options, Patience::default(), move |config| {
+    let metrics = Arc::clone(&options.metrics);
+    run("peer-http", ListenerRole::Peer, listener, options, Timeouts::default(), move |config| {
         raft_routes(config);
-        Table::for_peers(&traffic).configure(config);
+        RouteTable::for_peers(&metrics).configure(config);
     })
 }
 
-/// Runs a server on a thread of its own until it is told to stop.
+/// Runs a server on a dedicated thread until it is stopped.
 fn run(
     name: &'static str,
-    party: Party,
+    role: ListenerRole,
     listener: TcpListener,
     options: &HttpOptions,
-    patience: Patience,
+    timeouts: Timeouts,
     routes: impl Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
 ) -> io::Result<HttpServer> {
     let addr = listener.local_addr()?;
     let workers = options.workers.max(1);
-    let places = Arc::clone(&options.connections);
+    let limiter = Arc::clone(&options.connections);
     let acceptor = Arc::clone(&options.acceptor);
-    let entrance = Entrance {
-        party,
+    let middleware = Middleware {
+        role,
         port_info: acceptor.port_info(),
         origins: Arc::clone(&options.origins),
         console: options.console,
     };
     let shutdown_seconds = options.shutdown_timeout.as_millis().div_ceil(1000) as u64;
     let (started, handle) = std::sync::mpsc::sync_channel(1);
-    let (ending, ended) = oneshot::channel();
+    let (exit_tx, exited) = oneshot::channel();
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         let result = rt::System::new().block_on(async move {
             let builder = Server::build()
                 .workers(workers)
-                // For long JSON. Nothing else blocks here, and more would only hold threads.
+                // Used for large JSON. Nothing else blocks here, so more threads would be wasted.
                 .worker_max_blocking_threads(1)
-                // Connections that a busy thread has not looked at take descriptors too.
-                .max_concurrent_connections((places.most() + ARRIVING).div_ceil(workers))
+                // Connections queued for a busy worker use file descriptors too.
+                .max_concurrent_connections((limiter.max_connections() + ACCEPT_HEADROOM).div_ceil(workers))
                 .shutdown_timeout(shutdown_seconds)
                 .disable_signals();
             let stopping = builder.graceful_shutdown_signal();
             let bound = builder.listen(name, listener, move || {
-                let worker = Worker::start(Arc::clone(&places), Arc::clone(&acceptor), patience.head);
-                serve(worker, entrance.clone(), &routes, patience, stopping.clone())
+                let worker = Worker::start(Arc::clone(&limiter), Arc::clone(&acceptor), timeouts.headers);
+                serve(worker, middleware.clone(), &routes, timeouts, stopping.clone())
             });
             match bound {
                 Ok(server) => {
@@ -261,51 +265,51 @@ fn run(
                 }
             }
         });
-        // Nobody waits for the result if the handle was dropped.
-        let _ = ending.send(result);
+        // The receiver is gone if the server handle was dropped.
+        let _ = exit_tx.send(result);
     })?;
     let handle =
-        handle.recv().map_err(|_| io::Error::other("the HTTP server's thread ended before it served"))??;
-    Ok(HttpServer { addr, handle, ended, thread: Some(thread) })
+        handle.recv().map_err(|_| io::Error::other("the HTTP server's thread exited during startup"))??;
+    Ok(HttpServer { addr, handle, exited, thread: Some(thread) })
 }
 
-/// Serves the connections of `worker`.
+/// Builds the service that serves the connections of `worker`.
 fn serve<R: Fn(&mut web::ServiceConfig)>(
     worker: Rc<Worker>,
-    entrance: Entrance,
+    middleware: Middleware,
     routes: &R,
-    patience: Patience,
+    timeouts: Timeouts,
     stopping: GracefulShutdownSignal,
 ) -> impl ServiceFactory<TcpStream, Config = (), Response = (), Error = DispatchError, InitError = ()> + use<R>
 {
-    // For answers that may take longer than the server waits for.
+    // Lets responses that could outlast the shutdown timeout observe the shutdown.
     let app = App::new().app_data(stopping.clone()).configure(routes);
     let app = map_config(app, |()| AppConfig::default());
     let app = apply_fn_factory(app, move |request: Request, app: &_| {
         let Some(connection) = request.conn_data::<Rc<Connection>>().cloned() else {
             return Either::Right(expect_continue::resume(&request));
         };
-        connection.begin();
-        let admitted = entrance.admit(&request, &connection);
-        let answer = admitted.map(|extras| (extras, app.call(request)));
+        connection.begin_request();
+        let admitted = middleware.admit(&request, &connection);
+        let pending = admitted.map(|extra_headers| (extra_headers, app.call(request)));
         Either::Left(async move {
-            let response = match answer {
-                Ok((extras, answer)) => {
-                    let mut response = Response::from(answer.await?);
-                    extras.complete(&mut response);
+            let response = match pending {
+                Ok((extra_headers, pending)) => {
+                    let mut response = Response::from(pending.await?);
+                    extra_headers.apply(&mut response);
                     response
                 }
-                Err(refusal) => refusal,
+                Err(rejection) => rejection,
             };
             Ok(response.map_body(|_, body| ResponseBody::new(body, connection)))
         })
     });
-    // Both who answers and who sees to expectations has it.
+    // The request service and the `Expect` service share one app instance.
     let app = app.new_service(()).map_ok(Rc::new).boxed_local().shared();
-    let also = app.clone();
-    let answers = fn_factory(move || app.clone());
-    let expectations = fn_factory(move || {
-        also.clone().map_ok(|app| {
+    let expect_app = app.clone();
+    let request_service = fn_factory(move || app.clone());
+    let expect_service = fn_factory(move || {
+        expect_app.clone().map_ok(|app| {
             let expect = move |request| {
                 let app = Rc::clone(&app);
                 expect_continue::expect(request, move |request| app.call(request))
@@ -313,12 +317,12 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
             expect.into_service()
         })
     });
-    let stops = stopping.clone();
+    let shutdown = stopping.clone();
     let http = HttpService::build()
         .keep_alive(KEEP_ALIVE)
-        .client_request_timeout(patience.head)
-        .client_disconnect_timeout(GOODBYE)
-        // A client that closes its connection is gone, and so is what it asked for.
+        .client_request_timeout(timeouts.headers)
+        .client_disconnect_timeout(DISCONNECT_TIMEOUT)
+        // Treat a half-closed connection as a disconnect, and cancel its request.
         .h1_allow_half_closed(false)
         .graceful_shutdown_signal(move || {
             let stopping = stopping.clone();
@@ -327,23 +331,23 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
         .on_connect_ext(|socket: &Socket, data| {
             data.insert(Rc::clone(&socket.connection));
         })
-        .expect(expectations)
-        .h1(answers);
+        .expect(expect_service)
+        .h1(request_service);
     let http = apply_fn_factory(http, |(socket, addr): (Socket, Option<SocketAddr>), http: &_| {
-        let link = Arc::clone(&socket.connection.link);
+        let state = Arc::clone(&socket.connection.state);
         let mut served = Box::pin(http.call((socket, addr)));
-        async move { link.until_cut(&mut served).await.unwrap_or(Ok(())) }
+        async move { state.until_closed(&mut served).await.unwrap_or(Ok(())) }
     });
     let admit = move |stream: TcpStream| {
-        let (worker, stops) = (Rc::clone(&worker), stops.clone());
+        let (worker, shutdown) = (Rc::clone(&worker), shutdown.clone());
         async move {
             let admitted = tokio::select! {
                 biased;
                 admitted = worker.admit(stream) => admitted,
-                // Nobody waits for handshakes then.
-                () = stops.notified() => None,
+                // Abandon pending handshakes at shutdown.
+                () = shutdown.notified() => None,
             };
-            // A connection that is refused is closed by being dropped.
+            // A rejected connection is closed by dropping it.
             admitted.ok_or(DispatchError::DisconnectTimeout)
         }
     };

@@ -1,10 +1,9 @@
-//! Large answers, at the pace of the client that reads them.
+//! Streams large responses with backpressure.
 //!
-//! An answer of some size leaves in slices, so that Actix copies no more than a
-//! slice ahead of the socket, and keeps its request's permit until it is out:
-//! slow readers use up the bound on what is in flight, never the memory. A
-//! reader that takes no slice for [`STALL`] although there is one loses its
-//! connection, because otherwise a few such readers would hold all permits for good.
+//! A large response is sent in slices, so Actix buffers at most one slice ahead of the socket. It holds its
+//! request's permit until it is fully sent, so slow readers exhaust the in-flight limit rather than memory. A
+//! client that leaves an available slice unread for [`STALL`] is disconnected; otherwise a few such clients
+//! could hold all permits forever.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -23,95 +22,96 @@ use serde::Serialize;
 
 use super::connection::Connection;
 use super::offload::offload;
-use super::request::{Call, RequestPermit};
-use crate::admission::slow_client::{SLICE, StallGuard};
-use crate::memory_budget::UNCOUNTED_ANSWER_BYTES;
-use crate::network::error::Failure;
+use super::request::{HttpRequestContext, RequestPermit};
+use crate::admission::slow_client::{CHUNK_BYTES, StallGuard};
+use crate::memory_budget::UNCOUNTED_RESPONSE_BYTES;
+use crate::network::error::HttpError;
 
 /// Finishes `response` with `bytes` as its body.
 ///
 /// # Errors
-/// `Overloaded` if so many bytes are in flight that these don't fit.
-pub(in crate::network) fn answer(
-    call: &Call,
+/// `Error::Overloaded` if the body does not fit in the memory budget.
+pub(in crate::network) fn respond(
+    ctx: &HttpRequestContext,
     permit: RequestPermit,
     response: &mut HttpResponseBuilder,
     bytes: Bytes,
-) -> Result<HttpResponse, Failure> {
-    let counted = call.caller().hold_answer(bytes.len())?;
-    Ok(held(&call.request, call.shared.stall, response, bytes, (permit, counted)))
+) -> Result<HttpResponse, HttpError> {
+    let reserved = ctx.caller().reserve_response(bytes.len())?;
+    Ok(respond_reserved(&ctx.request, ctx.shared.stall_timeout, response, bytes, (permit, reserved)))
 }
 
-/// [`answer`] with the JSON that `write` writes, which is counted meanwhile. It is made from a `source`
-/// whose bytes the permit may count until then.
-pub(in crate::network) async fn json_answer(
-    call: &Call,
+/// Finishes `response` with the JSON produced by `write`, charging it to the memory budget as it grows. The
+/// reservation for `source` is released once the JSON is written.
+pub(in crate::network) async fn respond_json(
+    ctx: &HttpRequestContext,
     permit: RequestPermit,
     response: &mut HttpResponseBuilder,
-    source: Source,
-    write: impl FnOnce(&mut CountedJson) -> serde_json::Result<()> + Send + 'static,
-) -> Result<HttpResponse, Failure> {
-    try_json_answer(call, permit, response, source, write)
+    source: SourceSize,
+    write: impl FnOnce(&mut MeteredJson) -> serde_json::Result<()> + Send + 'static,
+) -> Result<HttpResponse, HttpError> {
+    try_respond_json(ctx, permit, response, source, write)
         .await
-        .ok_or_else(|| call.caller().no_memory().into())
+        .ok_or_else(|| ctx.caller().memory_error().into())
 }
 
-/// The same for a call that can't be refused any more; `None` if the answer does not fit.
-pub(in crate::network) async fn try_json_answer(
-    call: &Call,
+/// Like [`respond_json`], but returns `None` if the response does not fit. For requests that have already
+/// been executed and can no longer be rejected.
+pub(in crate::network) async fn try_respond_json(
+    ctx: &HttpRequestContext,
     permit: RequestPermit,
     response: &mut HttpResponseBuilder,
-    Source { bytes, counted }: Source,
-    write: impl FnOnce(&mut CountedJson) -> serde_json::Result<()> + Send + 'static,
+    SourceSize { bytes, reserved }: SourceSize,
+    write: impl FnOnce(&mut MeteredJson) -> serde_json::Result<()> + Send + 'static,
 ) -> Option<HttpResponse> {
-    let mut json = CountedJson { bytes: Vec::new(), counted: 0, permit };
+    let mut json = MeteredJson { bytes: Vec::new(), reserved: 0, permit };
     let written = offload(bytes, move || write(&mut json).map(|()| json)).await;
-    // All that is answered has a JSON form, so that only counting can fail.
-    let CountedJson { bytes, mut permit, .. } = written.ok()?;
-    permit.held.shrink(counted);
+    // Every response type serializes, so the only possible error is an exhausted memory budget.
+    let MeteredJson { bytes, mut permit, .. } = written.ok()?;
+    permit.reservation.shrink(reserved);
     let response = response.content_type(ContentType::json());
-    Some(held(&call.request, call.shared.stall, response, bytes.into(), permit))
+    Some(respond_reserved(&ctx.request, ctx.shared.stall_timeout, response, bytes.into(), permit))
 }
 
-/// The size of the parts that an answer in JSON is made of.
+/// Size of the data from which a JSON response is serialized.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::network) struct Source {
-    /// Their bytes, about.
+pub(in crate::network) struct SourceSize {
+    /// Approximate size in bytes.
     pub(in crate::network) bytes: usize,
-    /// The bytes that the request's permit counts for them.
-    pub(in crate::network) counted: usize,
+    /// Bytes that the request's permit has reserved for the data.
+    pub(in crate::network) reserved: usize,
 }
 
-/// JSON in the making. Text may take six times the bytes that it was, so that its length is
-/// only known once it is written.
-pub(in crate::network) struct CountedJson {
+/// A JSON buffer that is charged to the memory budget as it grows. Escaping can expand text sixfold, so the
+/// size is not known in advance.
+pub(in crate::network) struct MeteredJson {
     bytes: Vec<u8>,
-    counted: usize,
+    reserved: usize,
     permit: RequestPermit,
 }
 
-impl CountedJson {
-    /// Writes all of it.
+impl MeteredJson {
+    /// Serializes `value` into the buffer.
     ///
     /// # Errors
-    /// When so much is in flight that it does not fit.
-    pub(in crate::network) fn write_all_of(&mut self, answer: &impl Serialize) -> serde_json::Result<()> {
-        serde_json::to_writer(self, answer)
+    /// An I/O [`serde_json::Error`] if the memory budget is exhausted.
+    pub(in crate::network) fn serialize(&mut self, value: &impl Serialize) -> serde_json::Result<()> {
+        serde_json::to_writer(self, value)
     }
 }
 
-impl io::Write for CountedJson {
-    fn write(&mut self, part: &[u8]) -> io::Result<usize> {
-        let length = self.bytes.len() + part.len();
-        if length > UNCOUNTED_ANSWER_BYTES.max(self.counted) {
-            let more = (length - self.counted).next_multiple_of(UNCOUNTED_ANSWER_BYTES);
-            if !self.permit.held.grow(more) {
+impl io::Write for MeteredJson {
+    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+        let length = self.bytes.len() + buf.len();
+        if length > UNCOUNTED_RESPONSE_BYTES.max(self.reserved) {
+            let more = (length - self.reserved).next_multiple_of(UNCOUNTED_RESPONSE_BYTES);
+            if !self.permit.reservation.grow(more) {
                 return Err(io::ErrorKind::QuotaExceeded.into());
             }
-            self.counted += more;
+            self.reserved += more;
         }
-        self.bytes.extend_from_slice(part);
-        Ok(part.len())
+        self.bytes.extend_from_slice(buf);
+        Ok(buf.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -119,39 +119,40 @@ impl io::Write for CountedJson {
     }
 }
 
-/// Finishes `response` with `bytes`, which `held` counts until they are out.
-pub(in crate::network) fn held(
+/// Finishes `response` with `bytes`, keeping `reservation` alive until they are sent.
+pub(in crate::network) fn respond_reserved(
     request: &HttpRequest,
     stall: Duration,
     response: &mut HttpResponseBuilder,
     bytes: Bytes,
-    held: impl Unpin + 'static,
+    reservation: impl Unpin + 'static,
 ) -> HttpResponse {
-    if bytes.len() <= UNCOUNTED_ANSWER_BYTES {
+    if bytes.len() <= UNCOUNTED_RESPONSE_BYTES {
         return response.body(bytes);
     }
     let guard = guard(request, stall);
-    response.body(BoxBody::new(Paced::whole(bytes, guard, held)))
+    response.body(BoxBody::new(StreamingBody::from_bytes(bytes, guard, reservation)))
 }
 
-/// Finishes `response` with a body that is `first` and then all of `more`, which is dropped once
-/// the client has taken it: a permit that it holds counts the answer until then.
+/// Finishes `response` with a body of `first` followed by `more`. The stream is dropped once the client has
+/// read it, so a permit that it owns covers the whole response.
 ///
-/// An error of `more` aborts the connection: the client must not take a part for the whole.
+/// An error from `more` aborts the connection, so the client cannot mistake a partial body for a complete
+/// one.
 pub(in crate::network) fn stream(
-    call: &Call,
+    ctx: &HttpRequestContext,
     response: &mut HttpResponseBuilder,
     first: Bytes,
-    more: impl Stream<Item = Result<Bytes, Failure>> + 'static,
+    more: impl Stream<Item = Result<Bytes, HttpError>> + 'static,
 ) -> HttpResponse {
-    let guard = guard(&call.request, call.shared.stall);
+    let guard = guard(&ctx.request, ctx.shared.stall_timeout);
     let (size, more) = (BodySize::Stream, Box::pin(more));
-    response.body(BoxBody::new(Paced { size, rest: first, more, guard, _held: () }))
+    response.body(BoxBody::new(StreamingBody { size, rest: first, more, guard, _reservation: () }))
 }
 
-/// Finishes `response` with the answer of another front: `more`, of `length` bytes if that is known.
-/// Its limits are that front's, and it counts as nothing here.
-pub(in crate::network) fn carried<S, E>(
+/// Finishes `response` with a body relayed from the etcd API server: `more`, of `length` bytes if known. That
+/// server applies its own limits, so nothing is reserved here.
+pub(in crate::network) fn relay<S, E>(
     request: &HttpRequest,
     response: &mut HttpResponseBuilder,
     stall: Duration,
@@ -163,26 +164,26 @@ where
     E: Display + Into<Box<dyn Error>> + 'static,
 {
     let (size, guard) = (length.map_or(BodySize::Stream, BodySize::Sized), guard(request, stall));
-    response.body(BoxBody::new(Paced { size, rest: Bytes::new(), more, guard, _held: () }))
+    response.body(BoxBody::new(StreamingBody { size, rest: Bytes::new(), more, guard, _reservation: () }))
 }
 
-struct Paced<S, H> {
+struct StreamingBody<S, H> {
     size: BodySize,
     rest: Bytes,
     more: S,
     guard: StallGuard,
-    /// Counts the answer, until it is out.
-    _held: H,
+    /// Holds the response's memory reservation until it is sent.
+    _reservation: H,
 }
 
-impl<H> Paced<stream::Empty<Result<Bytes, Failure>>, H> {
-    fn whole(bytes: Bytes, guard: StallGuard, held: H) -> Self {
+impl<H> StreamingBody<stream::Empty<Result<Bytes, HttpError>>, H> {
+    fn from_bytes(bytes: Bytes, guard: StallGuard, reservation: H) -> Self {
         let size = BodySize::Sized(bytes.len() as u64);
-        Self { size, rest: bytes, more: stream::empty(), guard, _held: held }
+        Self { size, rest: bytes, more: stream::empty(), guard, _reservation: reservation }
     }
 }
 
-impl<S, E, H> MessageBody for Paced<S, H>
+impl<S, E, H> MessageBody for StreamingBody<S, H>
 where
     H: Unpin,
     S: Stream<Item = Result<Bytes, E>> + Unpin,
@@ -203,25 +204,25 @@ where
             };
             match next {
                 Some(Ok(chunk)) => self.rest = chunk,
-                Some(Err(failure)) => {
-                    tracing::warn!(error = %failure, "an answer broke off; its connection is aborted");
-                    return Poll::Ready(Some(Err(failure)));
+                Some(Err(error)) => {
+                    tracing::warn!(%error, "response stream failed; aborting the connection");
+                    return Poll::Ready(Some(Err(error)));
                 }
                 None => return Poll::Ready(None),
             }
         }
-        let length = self.rest.len().min(SLICE);
+        let length = self.rest.len().min(CHUNK_BYTES);
         Poll::Ready(Some(Ok(self.rest.split_to(length))))
     }
 }
 
-/// Cuts the connection of `request` off if its client takes nothing although there is something.
+/// Returns a guard that closes the connection of `request` if the client stops reading available data.
 fn guard(request: &HttpRequest, stall: Duration) -> StallGuard {
-    let connection = Rc::clone(Connection::of(request));
-    let (guard, watch) = StallGuard::new(stall, move || {
-        tracing::debug!("a client stopped reading its answer; its connection is aborted");
-        connection.link.cut();
+    let connection = Rc::clone(Connection::from_request(request));
+    let (guard, watchdog) = StallGuard::new(stall, move || {
+        tracing::debug!("client stopped reading the response; aborting the connection");
+        connection.state.close();
     });
-    actix_web::rt::spawn(watch);
+    actix_web::rt::spawn(watchdog);
     guard
 }

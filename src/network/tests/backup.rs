@@ -1,4 +1,4 @@
-//! Backups over HTTP, for clients that read them and for those that don't.
+//! Backup downloads over HTTP, including clients that stop reading.
 
 use std::io::Read as _;
 use std::time::{Duration, Instant};
@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use kvorum_backup_format::Verified;
 
 use super::{Client, Fixture, Setup, eventually};
-use crate::network::http::server::Patience;
+use crate::network::http::server::Timeouts;
 
-/// How many copies of the state lie there for backups.
-fn copies(t: &Fixture) -> usize {
-    let entries = std::fs::read_dir(t.node.replica.store.snapshots().folder()).unwrap();
+/// Counts the temporary checkpoints held for backups.
+fn checkpoint_count(t: &Fixture) -> usize {
+    let entries = std::fs::read_dir(t.node.replica.store.snapshots().dir()).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.starts_with("unfinished-")).count()
 }
 
-/// Sets 40 MB of values that nothing makes smaller, more than any socket holds.
+/// Writes 40 MB of incompressible values, more than any socket buffer holds.
 fn fill(t: &Fixture) {
     let mut noise = 1_u32;
     let value: Vec<_> = (0..100_000)
@@ -27,8 +27,8 @@ fn fill(t: &Fixture) {
     t.fill((0..400).map(|n| format!("{n:04}")), &value);
 }
 
-/// A client that has read the first byte of a backup, and no more.
-fn begin(t: &Fixture) -> Client {
+/// Starts a backup download and reads only its first byte.
+fn start_download(t: &Fixture) -> Client {
     let client = t.client();
     client.send(b"GET /v1/backup HTTP/1.1\r\nHost: x\r\n\r\n");
     client.stream().read_exact(&mut [0; 1]).unwrap();
@@ -36,51 +36,51 @@ fn begin(t: &Fixture) -> Client {
 }
 
 #[test]
-fn a_backup_is_a_file_whose_revision_is_told() {
+fn backup_is_valid_and_reports_its_revision() {
     let t = Fixture::new();
     t.put(b"k", b"v");
-    let answer = t.call("GET", "/v1/backup", "");
-    assert_eq!((answer.status, answer.header("content-type")), (200, Some("application/octet-stream")));
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("b.backup");
-    std::fs::write(&path, &answer.body).unwrap();
+    let response = t.request("GET", "/v1/backup", "");
+    assert_eq!((response.status, response.header("content-type")), (200, Some("application/octet-stream")));
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("b.backup");
+    std::fs::write(&path, &response.body).unwrap();
     let Verified { header, .. } = kvorum_backup_format::verify(&path).unwrap();
     assert_eq!(header.revision, t.revision());
-    assert_eq!(answer.header("x-kvorum-revision"), Some(header.revision.to_string().as_str()));
+    assert_eq!(response.header("x-kvorum-revision"), Some(header.revision.to_string().as_str()));
 
-    let head = t.call("HEAD", "/v1/backup", "");
+    let head = t.request("HEAD", "/v1/backup", "");
     assert_eq!((head.status, head.body.len()), (200, 0));
-    t.call("GET", "/v1/backup?revision=1", "").error(400, "invalid_request");
+    t.request("GET", "/v1/backup?revision=1", "").error(400, "invalid_request");
 }
 
 #[test]
-fn a_client_that_hangs_up_leaves_no_copy_behind() {
+fn backup_checkpoint_is_removed_on_disconnect() {
     let t = Fixture::new();
     fill(&t);
-    let client = begin(&t);
-    assert_eq!(copies(&t), 1);
+    let client = start_download(&t);
+    assert_eq!(checkpoint_count(&t), 1);
     drop(client);
-    eventually(|| copies(&t) == 0);
+    eventually(|| checkpoint_count(&t) == 0);
     t.assert_serves();
 }
 
 #[test]
-fn a_server_that_stops_does_not_wait_for_a_client_that_takes_its_time() {
+fn shutdown_does_not_wait_for_slow_backup_client() {
     let t = Fixture::new();
     fill(&t);
-    let mut slow = begin(&t);
-    let begun = Instant::now();
+    let mut slow = start_download(&t);
+    let started = Instant::now();
     t.node.run(t.server.stop(true)).unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(9), "it waited for the time limit");
-    assert!(slow.answer_is_cut(), "what it has is no whole answer");
+    assert!(started.elapsed() < Duration::from_secs(9), "shutdown waited for its timeout");
+    assert!(slow.response_is_truncated(), "the response must be truncated");
 }
 
 #[test]
-fn a_client_that_takes_no_more_of_a_backup_is_cut_off() {
-    let patience = Patience { stall: Duration::from_millis(100), ..Patience::default() };
-    let t = Setup { patience, ..Setup::default() }.start();
+fn stalled_backup_client_is_disconnected() {
+    let timeouts = Timeouts { stall: Duration::from_millis(100), ..Timeouts::default() };
+    let t = Setup { timeouts, ..Setup::default() }.start();
     fill(&t);
-    let mut stuck = begin(&t);
-    eventually(|| copies(&t) == 0);
-    assert!(stuck.answer_is_cut(), "what it has is no whole answer");
+    let mut stuck = start_download(&t);
+    eventually(|| checkpoint_count(&t) == 0);
+    assert!(stuck.response_is_truncated(), "the response must be truncated");
 }

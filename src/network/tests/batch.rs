@@ -1,4 +1,4 @@
-//! `/v1/batch`: many writes in order, and how far a failed one came.
+//! `/v1/batch`: ordered bulk writes, and progress reporting on failure.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -23,11 +23,11 @@ fn batch(operations: &Value) -> String {
 }
 
 #[test]
-fn a_batch_is_carried_out_in_as_few_transactions_as_the_limit_permits() {
+fn batch_uses_fewest_transactions_within_limit() {
     let t = Fixture::new();
-    let answer = t.call("POST", "/v1/batch", &puts(300));
+    let response = t.request("POST", "/v1/batch", &puts(300));
     assert_eq!(
-        (answer.status, answer.json()),
+        (response.status, response.json()),
         (200, json!({"revision": 4, "operations": 300, "transactions": 3}))
     );
     for n in 0..300 {
@@ -36,9 +36,9 @@ fn a_batch_is_carried_out_in_as_few_transactions_as_the_limit_permits() {
 }
 
 #[test]
-fn the_last_write_of_a_key_wins() {
+fn batch_last_write_of_key_wins() {
     let t = Fixture::new();
-    let answer = t.call(
+    let response = t.request(
         "POST",
         "/v1/batch",
         &batch(&json!([
@@ -52,22 +52,22 @@ fn the_last_write_of_a_key_wins() {
             {"delete": {"key": "a"}},
         ])),
     );
-    assert_eq!(answer.json(), json!({"revision": 4, "operations": 8, "transactions": 3}));
+    assert_eq!(response.json(), json!({"revision": 4, "operations": 8, "transactions": 3}));
     assert_eq!(t.value(b"a"), None);
     assert_eq!(t.value(b"b").unwrap(), "3");
     assert_eq!(t.value(b"c").unwrap(), &b"\xff"[..]);
 }
 
 #[test]
-fn an_empty_batch_answers_the_revision() {
+fn empty_batch_returns_revision() {
     let t = Fixture::new();
     t.put(b"k", b"v");
-    let answer = t.call("POST", "/v1/batch", r#"{"operations":[]}"#);
-    assert_eq!(answer.json(), json!({"revision": 2, "operations": 0, "transactions": 0}));
+    let response = t.request("POST", "/v1/batch", r#"{"operations":[]}"#);
+    assert_eq!(response.json(), json!({"revision": 2, "operations": 0, "transactions": 0}));
 }
 
 #[test]
-fn a_mistake_anywhere_changes_nothing() {
+fn invalid_batch_changes_nothing() {
     let t = Fixture::new();
     let good = || json!({"put": {"key": "k", "value": "v"}});
     for (bad, expected) in [
@@ -75,19 +75,19 @@ fn a_mistake_anywhere_changes_nothing() {
         (json!({"put": {"key": "k"}}), "operations[1].put needs value"),
         (json!({"put": {"key": "k", "value_base64": "*"}}), "operations[1].put.value_base64 is not base64"),
         (json!({"put": {"key": "", "value": ""}}), "operations[1].put.key is empty"),
-        (json!({"delete": {"key": "k", "prefix": "k"}}), "operations[1].delete must name its keys"),
+        (json!({"delete": {"key": "k", "prefix": "k"}}), "operations[1].delete must specify exactly one of"),
         (
             json!({"put": {"key": "k", "value": "", "previous": true}}),
-            "operations[1].put.previous is not answered by a batch",
+            "operations[1].put.previous is not supported in a batch",
         ),
         (
             json!({"delete": {"key": "k", "previous": true}}),
-            "operations[1].delete.previous is not answered by a batch",
+            "operations[1].delete.previous is not supported in a batch",
         ),
     ] {
-        let answer = t.call("POST", "/v1/batch", &batch(&json!([good(), bad])));
-        assert_eq!(answer.error(400, "invalid_request"), json!({"operation": 1}));
-        assert!(answer.message().starts_with(expected), "{}", answer.message());
+        let response = t.request("POST", "/v1/batch", &batch(&json!([good(), bad])));
+        assert_eq!(response.error(400, "invalid_request"), json!({"operation": 1}));
+        assert!(response.message().starts_with(expected), "{}", response.message());
     }
     for (bad, details) in [
         (
@@ -103,9 +103,9 @@ fn a_mistake_anywhere_changes_nothing() {
             json!({"operation": 1, "what": "the value", "size": 262_145, "limit": 262_144, "option": "max_value_bytes"}),
         ),
     ] {
-        let answer = t.call("POST", "/v1/batch", &batch(&json!([good(), bad])));
-        assert_eq!(answer.error(413, "too_large"), details);
-        assert!(answer.message().starts_with("operations[1]."), "{}", answer.message());
+        let response = t.request("POST", "/v1/batch", &batch(&json!([good(), bad])));
+        assert_eq!(response.error(413, "too_large"), details);
+        assert!(response.message().starts_with("operations[1]."), "{}", response.message());
     }
     for (body, expected) in [
         ("{}", "missing field `operations`"),
@@ -114,54 +114,58 @@ fn a_mistake_anywhere_changes_nothing() {
         (r#"{"operations":[],"x":1}"#, "x: unknown field `x`"),
         (r#"{"operations":[{"put":{"key":"k","value":"v"}}"#, "EOF while parsing a list"),
     ] {
-        let answer = t.call("POST", "/v1/batch", body);
-        answer.error(400, "invalid_request");
-        assert!(answer.message().contains(expected), "{}", answer.message());
+        let response = t.request("POST", "/v1/batch", body);
+        response.error(400, "invalid_request");
+        assert!(response.message().contains(expected), "{}", response.message());
     }
-    let token = [("Idempotency-Key", "t")];
-    t.call_with("POST", "/v1/batch", &token, &puts(1)).error(400, "invalid_request");
-    t.call("POST", "/v1/batch?x=1", &puts(1)).error(400, "invalid_request");
+    let idempotency_key = [("Idempotency-Key", "t")];
+    t.request_with("POST", "/v1/batch", &idempotency_key, &puts(1)).error(400, "invalid_request");
+    t.request("POST", "/v1/batch?x=1", &puts(1)).error(400, "invalid_request");
     assert_eq!(t.revision(), 1);
 }
 
 #[test]
-fn a_failure_midway_says_how_many_operations_were_carried_out() {
+fn batch_failure_reports_completed_operations() {
     let t = Fixture::new();
     let mut operations: Vec<_> =
         (0..200).map(|n| json!({"put": {"key": format!("{n}"), "value": ""}})).collect();
     operations[150]["put"]["lease"] = json!(9);
-    let answer = t.call("POST", "/v1/batch", &batch(&json!(operations)));
-    assert_eq!(answer.error(404, "lease_not_found"), json!({"completed": 128, "lease": 9}));
-    assert_eq!(answer.message(), "128 of 200 operations were carried out, and then: lease 9 does not exist");
+    let response = t.request("POST", "/v1/batch", &batch(&json!(operations)));
+    assert_eq!(response.error(404, "lease_not_found"), json!({"completed": 128, "lease": 9}));
+    assert_eq!(
+        response.message(),
+        "128 of 200 operations were executed before this error: lease 9 does not exist"
+    );
     assert!(t.value(b"127").is_some());
     assert!(t.value(b"128").is_none());
 }
 
 #[test]
-fn a_node_that_stops_says_how_many_operations_it_carried_out() {
-    // Each takes a transaction, so that the batch lasts.
-    let t = Fixture::limited(Limits { max_txn_ops: 1, ..limits() });
+fn batch_interrupted_by_shutdown_reports_completed_operations() {
+    // One transaction per operation keeps the batch running long enough.
+    let t = Fixture::with_limits(Limits { max_txn_ops: 1, ..limits() });
     let mut client = t.client();
     client.send(&request("POST", "/v1/batch", &[], puts(10_000).as_bytes()));
     eventually(|| t.revision() > 1);
-    t.node.run(t.node.replica.consensus.finish_writes(Duration::from_secs(60)));
-    let answer = client.answer(false).unwrap();
+    t.node.run(t.node.replica.consensus.drain_writes(Duration::from_secs(60)));
+    let response = client.read_response(false).unwrap();
     let completed = t.revision() - 1;
-    assert_eq!(answer.error(503, "unavailable"), json!({"completed": completed}));
-    let expected = format!("{completed} of 10000 operations were carried out, and then: node 1 is stopping");
-    assert_eq!((answer.message(), answer.header("retry-after")), (expected, Some("1")));
+    assert_eq!(response.error(503, "unavailable"), json!({"completed": completed}));
+    let expected =
+        format!("{completed} of 10000 operations were executed before this error: node 1 is stopping");
+    assert_eq!((response.message(), response.header("retry-after")), (expected, Some("1")));
 }
 
 #[test]
-fn the_objects_that_a_body_is_read_into_count_as_in_flight() {
-    let t = Fixture::limited(Limits { max_inflight_bytes: 512 << 10, ..limits() });
+fn parsed_objects_count_against_memory_budget() {
+    let t = Fixture::with_limits(Limits { max_inflight_bytes: 512 << 10, ..limits() });
     let small = format!(r#"{{"then":[{}{{}}]}}"#, r#"{"txn":{}},"#.repeat(20_000));
-    t.call("POST", "/v1/txn", &small).error(429, "overloaded");
+    t.request("POST", "/v1/txn", &small).error(429, "overloaded");
     let lists = format!(r#"{{"then":[{}{{}}]}}"#, "[null,null,null,[]],".repeat(20_000));
-    t.call("POST", "/v1/txn", &lists).error(429, "overloaded");
-    t.call("POST", "/v1/batch", &puts(10_000)).error(429, "overloaded");
-    assert_eq!(t.call("POST", "/v1/batch", &puts(500)).status, 200);
+    t.request("POST", "/v1/txn", &lists).error(429, "overloaded");
+    t.request("POST", "/v1/batch", &puts(10_000)).error(429, "overloaded");
+    assert_eq!(t.request("POST", "/v1/batch", &puts(500)).status, 200);
     let braces = "{[".repeat(50_000);
     let body = batch(&json!([{"put": {"key": "k", "value": braces}}]));
-    assert_eq!(t.call("POST", "/v1/batch", &body).status, 200, "those of a value are no objects");
+    assert_eq!(t.request("POST", "/v1/batch", &body).status, 200, "braces inside a value are not objects");
 }

@@ -1,67 +1,67 @@
-//! Places for connections, and heads that take too long.
+//! The connection limit and the header timeout.
 
 use std::time::Duration;
 
 use super::raw_client::{Client, request};
 use super::{Fixture, Setup, eventually};
-use crate::fd_limit::Shares;
-use crate::network::http::server::Patience;
+use crate::fd_limit::FdBudget;
+use crate::network::http::server::Timeouts;
 
-/// A server with few places, on which heads may take a tenth of a second.
-fn small(clients: usize) -> Fixture {
-    let shares = Shares { state: 0, log: 0, clients, spare: 2 };
-    let patience = Patience { head: Duration::from_millis(100), ..Patience::default() };
-    Setup { shares, patience, ..Setup::default() }.start()
+/// Starts a server with a limit of `clients` connections and a 100 ms header timeout.
+fn start_with_limit(clients: usize) -> Fixture {
+    let fd_budget = FdBudget { state: 0, log: 0, clients, spare: 2 };
+    let timeouts = Timeouts { headers: Duration::from_millis(100), ..Timeouts::default() };
+    Setup { fd_budget, timeouts, ..Setup::default() }.start()
 }
 
 #[test]
-fn the_longest_idle_connection_makes_room_for_another() {
-    let t = small(2);
-    let answered = || {
+fn longest_idle_connection_is_evicted_at_limit() {
+    let t = start_with_limit(2);
+    let connect = || {
         let mut client = t.client();
         client.send(&request("GET", "/v1/kv/k", &[], b""));
-        client.answer(false).filter(|answer| answer.status == 404).map(|_| client)
+        client.read_response(false).filter(|response| response.status == 404).map(|_| client)
     };
-    let mut first = answered().unwrap();
-    let _second = answered().unwrap();
-    let _third = answered().unwrap();
+    let mut first = connect().unwrap();
+    let _second = connect().unwrap();
+    let _third = connect().unwrap();
     assert!(first.is_closed());
 }
 
 #[test]
-fn without_a_place_a_client_is_told_so_and_a_peer_is_served() {
-    let t = small(1);
-    let held = t.hold_writes();
+fn connection_limit_rejects_clients_but_serves_peers() {
+    let t = start_with_limit(1);
+    let held = t.pause_writes();
     let mut busy = t.client();
     busy.send(&request("PUT", "/v1/kv/k", &[], b"v"));
-    eventually(|| t.waiting_writes() == 1);
-    let mut refused = t.client();
-    refused.call("PUT", "/v1/kv/other", &[], b"v").error(503, "unavailable");
-    assert!(refused.is_closed());
-    // A node that is full is alive, and says so once.
+    eventually(|| t.pending_writes() == 1);
+    let mut rejected = t.client();
+    rejected.request("PUT", "/v1/kv/other", &[], b"v").error(503, "unavailable");
+    assert!(rejected.is_closed());
+    // A node at its limit still responds to one liveness probe per connection.
     eventually(|| {
         let mut probe = t.client();
         probe.send(&request("GET", "/health", &[], b""));
-        probe.answer(false).is_some_and(|answer| answer.status == 200) && probe.is_closed()
+        probe.read_response(false).is_some_and(|response| response.status == 200) && probe.is_closed()
     });
-    // The place is free once the server has seen the client go.
+    // The permit is released once the server notices the disconnect.
     eventually(|| {
         let mut peer = t.client();
         peer.send(&request("POST", "/peer-status", &[], b""));
-        peer.answer(false).is_some_and(|answer| answer.json()["node_id"] == 1)
+        peer.read_response(false).is_some_and(|response| response.json()["node_id"] == 1)
     });
     drop(held);
-    assert_eq!(busy.answer(false).unwrap().status, 201);
+    assert_eq!(busy.read_response(false).unwrap().status, 201);
     assert_eq!(t.value(b"other"), None);
 }
 
 #[test]
-fn no_head_may_take_for_ever() {
-    let t = small(8);
+fn header_timeout_applies_to_later_requests() {
+    let t = start_with_limit(8);
     let mut slow = t.client();
-    assert_eq!(slow.call("GET", "/health", &[], b"").status, 200);
+    assert_eq!(slow.request("GET", "/health", &[], b"").status, 200);
     slow.send(b"GET /health HTTP/1.1\r\nHost: x\r\n");
-    // Each line comes in time, and the head never ends.
+    // Each line arrives promptly, but the headers never end.
     eventually(|| {
         slow.send(b"X-More: x\r\n");
         std::thread::sleep(Duration::from_millis(5));
@@ -70,10 +70,10 @@ fn no_head_may_take_for_ever() {
     assert!(slow.is_closed());
 }
 
-/// Tells whether the server has ended the connection, without waiting for it.
+/// Returns whether the server has closed the connection, without blocking.
 fn server_closed(client: &Client) -> bool {
     client.stream().set_nonblocking(true).unwrap();
-    let looked = client.stream().peek(&mut [0]);
+    let peeked = client.stream().peek(&mut [0]);
     client.stream().set_nonblocking(false).unwrap();
-    !looked.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
+    !peeked.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
 }

@@ -1,16 +1,16 @@
-//! Requests of web pages.
+//! Requests from web pages: origin checks, CORS and read-only mode.
 
 use super::{Fixture, Setup};
-use crate::admission::cors::{CONSOLE, Origins};
+use crate::admission::cors::{CONSOLE_HEADER, OriginPolicy};
 use crate::config::ConsoleMode;
 
 const FORM: (&str, &str) = ("Content-Type", "text/plain");
-/// A page of the node, and one of another member.
-const OWN: (&str, &str) = ("Origin", "http://x");
-const MEMBERS: (&str, &str) = ("Origin", "http://10.0.0.2:21001");
+/// Origins of a page served by this node, and by another member.
+const OWN_ORIGIN: (&str, &str) = ("Origin", "http://x");
+const MEMBER_ORIGIN: (&str, &str) = ("Origin", "http://10.0.0.2:21001");
 
 #[test]
-fn foreign_pages_and_unknown_hosts_change_nothing() {
+fn disallowed_origin_or_host_changes_nothing() {
     let t = Fixture::new();
     for (method, path, body) in [
         ("POST", "/write", r#"{"Put":{"key":"k","value":"v"}}"#),
@@ -22,58 +22,58 @@ fn foreign_pages_and_unknown_hosts_change_nothing() {
         ("GET", "/no/such/path", ""),
     ] {
         for foreign in [("Origin", "http://evil.example"), ("Sec-Fetch-Site", "cross-site")] {
-            let answer = t.call_with(method, path, &[FORM, foreign], body);
-            answer.error(403, "origin_not_allowed");
+            let response = t.request_with(method, path, &[FORM, foreign], body);
+            response.error(403, "origin_not_allowed");
         }
         if path != "/append" {
-            // The last of two hosts would count, so the request is written by hand.
+            // The helper would add a second `Host` header, so write the request by hand.
             let length = body.len();
             let mut client = t.client();
             client.send(
                 format!("{method} {path} HTTP/1.1\r\nHost: evil.example:21001\r\nContent-Length: {length}\r\n\r\n{body}")
                     .as_bytes(),
             );
-            let answer = client.answer(false).unwrap();
-            answer.error(403, "unknown_host");
-            assert!(answer.message().contains("allowed_hosts"));
+            let response = client.read_response(false).unwrap();
+            response.error(403, "unknown_host");
+            assert!(response.message().contains("allowed_hosts"));
         }
     }
-    assert_eq!((t.revision(), t.figure("kvorum_reads_local_total")), (1, 0));
-    assert_eq!(t.call("POST", "/write", r#"{"Put":{"key":"k","value":"v"}}"#).status, 200);
+    assert_eq!((t.revision(), t.metric("kvorum_reads_local_total")), (1, 0));
+    assert_eq!(t.request("POST", "/write", r#"{"Put":{"key":"k","value":"v"}}"#).status, 200);
 }
 
 #[test]
-fn pages_that_may_call_are_told_so() {
-    let origins = Origins::new([], &[], &["https://app.example.com".to_owned()]);
+fn allowed_origin_gets_cors_headers() {
+    let origins = OriginPolicy::new([], &[], &["https://app.example.com".to_owned()]);
     let t = Setup { origins, ..Setup::default() }.start();
     let page = ("Origin", "https://app.example.com");
-    let asked =
+    let preflight =
         [page, ("Access-Control-Request-Method", "PUT"), ("Access-Control-Request-Headers", "if-match")];
-    let answer = t.call_with("OPTIONS", "/v1/kv/k", &asked, "");
-    assert_eq!(answer.status, 204);
-    assert_eq!(answer.header("access-control-allow-origin"), Some(page.1));
-    assert_eq!(answer.header("access-control-allow-headers"), Some("if-match"));
-    assert!(answer.header("access-control-allow-methods").unwrap().contains("PUT"));
-    let answer = t.call_with("PUT", "/v1/kv/k", &[page, ("Sec-Fetch-Site", "cross-site")], "v");
-    assert_eq!((answer.status, answer.header("access-control-allow-origin")), (201, Some(page.1)));
-    assert!(answer.header("access-control-expose-headers").unwrap().contains("ETag"));
-    t.call_with("PUT", "/v1/kv/k", &[("Origin", "https://other.example.com")], "v")
+    let response = t.request_with("OPTIONS", "/v1/kv/k", &preflight, "");
+    assert_eq!(response.status, 204);
+    assert_eq!(response.header("access-control-allow-origin"), Some(page.1));
+    assert_eq!(response.header("access-control-allow-headers"), Some("if-match"));
+    assert!(response.header("access-control-allow-methods").unwrap().contains("PUT"));
+    let response = t.request_with("PUT", "/v1/kv/k", &[page, ("Sec-Fetch-Site", "cross-site")], "v");
+    assert_eq!((response.status, response.header("access-control-allow-origin")), (201, Some(page.1)));
+    assert!(response.header("access-control-expose-headers").unwrap().contains("ETag"));
+    t.request_with("PUT", "/v1/kv/k", &[("Origin", "https://other.example.com")], "v")
         .error(403, "origin_not_allowed");
-    // None may speak as a node, however it writes the path.
+    // No web page may use a peer route, however the path is encoded.
     for path in ["/append", "/%61ppend"] {
-        t.call_with("POST", path, &[page], "{}").error(403, "origin_not_allowed");
+        t.request_with("POST", path, &[page], "{}").error(403, "origin_not_allowed");
     }
 }
 
 #[test]
-fn pages_of_nodes_only_read_unless_they_may_write() {
-    let with_members = || Origins::default().with_members(|| vec![MEMBERS.1.to_owned()]);
+fn node_pages_are_read_only_unless_console_is_full() {
+    let with_members = || OriginPolicy::default().with_members(|| vec![MEMBER_ORIGIN.1.to_owned()]);
     for console in [ConsoleMode::Off, ConsoleMode::ReadOnly] {
         let t = Setup { console, origins: with_members(), ..Setup::default() }.start();
         t.grant(7);
         t.put(b"k", b"v");
         let revision = t.revision();
-        for page in [OWN, MEMBERS, CONSOLE] {
+        for page in [OWN_ORIGIN, MEMBER_ORIGIN, CONSOLE_HEADER] {
             for (method, path, body) in [
                 ("PUT", "/v1/kv/k", "other"),
                 ("DELETE", "/v1/kv/k", ""),
@@ -85,17 +85,24 @@ fn pages_of_nodes_only_read_unless_they_may_write() {
                 ("DELETE", "/v1/leases/7", ""),
                 ("DELETE", "/v1/members/9", ""),
             ] {
-                t.call_with(method, path, &[page], body).error(403, "read_only");
+                t.request_with(method, path, &[page], body).error(403, "read_only");
             }
             for (path, body) in [("/read", r#""k""#), ("/v1/txn", r#"{"then":[{"get":{"key":"k"}}]}"#)] {
-                assert_eq!(t.call_with("POST", path, &[page], body).status, 200, "{path} for {page:?}");
+                assert_eq!(t.request_with("POST", path, &[page], body).status, 200, "{path} for {page:?}");
             }
         }
         assert_eq!(t.revision(), revision);
-        assert_eq!(t.call("PUT", "/v1/kv/k", "other").status, 200, "programs write as before");
+        assert_eq!(
+            t.request("PUT", "/v1/kv/k", "other").status,
+            200,
+            "clients other than browsers can still write"
+        );
     }
     let t = Setup { console: ConsoleMode::Full, origins: with_members(), ..Setup::default() }.start();
-    let answer = t.call_with("PUT", "/v1/kv/k", &[MEMBERS, CONSOLE], "v");
-    assert_eq!((answer.status, answer.header("access-control-allow-origin")), (201, Some(MEMBERS.1)));
-    assert_eq!(t.call_with("PUT", "/v1/kv/k", &[OWN], "v").status, 200);
+    let response = t.request_with("PUT", "/v1/kv/k", &[MEMBER_ORIGIN, CONSOLE_HEADER], "v");
+    assert_eq!(
+        (response.status, response.header("access-control-allow-origin")),
+        (201, Some(MEMBER_ORIGIN.1))
+    );
+    assert_eq!(t.request_with("PUT", "/v1/kv/k", &[OWN_ORIGIN], "v").status, 200);
 }

@@ -1,4 +1,4 @@
-//! A server on a port of its own, and the node that it serves.
+//! Test fixture: an HTTP server on an ephemeral port, and the node behind it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,24 +8,24 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvorum_tls::Acceptor;
 
-use super::raw_client::{Answer, Client};
+use super::raw_client::{Client, RawResponse};
 use crate::NodeId;
 use crate::admission::connections::Connections;
-use crate::admission::cors::Origins;
+use crate::admission::cors::OriginPolicy;
 use crate::command::{Command, Op, PutOp, Txn};
 use crate::config::{Config, ConsoleMode, Limits};
-use crate::fd_limit::Shares;
-use crate::metrics::Form;
-use crate::network::http::server::{Patience, start_with};
+use crate::fd_limit::FdBudget;
+use crate::metrics::ExpositionFormat;
+use crate::network::http::server::{Timeouts, start_with_timeouts};
 use crate::network::{HttpOptions, HttpServer, bind, raft};
 use crate::node::replica::testing::Node;
-use crate::service::{Consistency, Sight};
+use crate::service::{Consistency, MetricsVisibility};
 
-/// Keys, and bytes of values, that a transaction sets while a store is filled.
-const FILLING_KEYS: usize = 100;
-const FILLING_BYTES: usize = 400_000;
+/// Maximum number of keys, and of value bytes, per transaction when filling the store.
+const FILL_BATCH_KEYS: usize = 100;
+const FILL_BATCH_BYTES: usize = 400_000;
 
-/// Small limits, which are soon reached.
+/// Returns small limits that tests can easily reach.
 pub(super) fn limits() -> Limits {
     Limits {
         max_key_bytes: 64,
@@ -41,12 +41,12 @@ pub(super) fn limits() -> Limits {
     }
 }
 
-/// How a listener is served.
+/// Returns the default listener options for tests.
 pub(super) fn options() -> HttpOptions {
     HttpOptions {
         workers: 1,
-        traffic: Arc::default(),
-        connections: Connections::new(Shares::of(4_096, 1)),
+        metrics: Arc::default(),
+        connections: Connections::new(FdBudget::new(4_096, 1)),
         origins: Arc::default(),
         console: ConsoleMode::default(),
         acceptor: Arc::default(),
@@ -55,19 +55,19 @@ pub(super) fn options() -> HttpOptions {
     }
 }
 
-/// The choices that a test has.
+/// Configuration of a [`Fixture`].
 pub(super) struct Setup {
     pub(super) id: NodeId,
-    /// False for a node that belongs to no cluster yet.
+    /// If false, the node starts uninitialized.
     pub(super) has_cluster: bool,
     pub(super) secret: Option<&'static str>,
     pub(super) limits: Limits,
-    pub(super) shares: Shares,
-    pub(super) origins: Origins,
+    pub(super) fd_budget: FdBudget,
+    pub(super) origins: OriginPolicy,
     pub(super) console: ConsoleMode,
-    /// How long 64 KiB of a body may take.
-    pub(super) body_patience: Duration,
-    pub(super) patience: Patience,
+    /// Time allowed for each 64 KiB of a request body.
+    pub(super) body_timeout: Duration,
+    pub(super) timeouts: Timeouts,
     pub(super) acceptor: Arc<Acceptor>,
 }
 
@@ -78,18 +78,18 @@ impl Default for Setup {
             has_cluster: true,
             secret: None,
             limits: limits(),
-            shares: Shares::of(4_096, 1),
-            origins: Origins::default(),
+            fd_budget: FdBudget::new(4_096, 1),
+            origins: OriginPolicy::default(),
             console: ConsoleMode::default(),
-            body_patience: Duration::from_secs(10),
-            patience: Patience::default(),
+            body_timeout: Duration::from_secs(10),
+            timeouts: Timeouts::default(),
             acceptor: Arc::default(),
         }
     }
 }
 
 impl Setup {
-    /// Starts a node and serves it, to clients and peers alike.
+    /// Starts a node and serves both clients and peers on one listener.
     pub(super) fn start(self) -> Fixture {
         let listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let addr = listener.local_addr().unwrap();
@@ -98,24 +98,27 @@ impl Setup {
             config.security.cluster_secret = self.secret.map(|secret| secret.to_owned().into());
             config.limits = self.limits;
         };
-        let node =
-            if self.has_cluster { Node::start_alone(addr, configure) } else { Node::start(addr, configure) };
+        let node = if self.has_cluster {
+            Node::start_single_voter(addr, configure)
+        } else {
+            Node::start(addr, configure)
+        };
         let options = HttpOptions {
-            connections: Connections::new(self.shares),
+            connections: Connections::new(self.fd_budget),
             origins: Arc::new(self.origins),
             console: self.console,
             acceptor: self.acceptor,
-            request_timeout: self.body_patience,
+            request_timeout: self.body_timeout,
             ..options()
         };
         let service = node.replica.service.clone();
         let peers = raft::routes(&node.replica.inbound, &service);
-        let server = start_with(listener, service, &options, self.patience, peers).unwrap();
+        let server = start_with_timeouts(listener, service, &options, self.timeouts, peers).unwrap();
         Fixture { server, node }
     }
 }
 
-/// A server, and the node behind it.
+/// A server and its node.
 pub(super) struct Fixture {
     pub(super) server: HttpServer,
     pub(super) node: Node,
@@ -126,21 +129,21 @@ impl Fixture {
         Setup::default().start()
     }
 
-    /// A node that has no leader, because it belongs to no cluster yet. No request waits for one.
+    /// Starts an uninitialized node, which has no leader. Requests time out almost immediately.
     pub(super) fn leaderless() -> Self {
         let limits = Limits { request_timeout: Duration::from_millis(1), ..limits() };
         Setup { has_cluster: false, limits, ..Setup::default() }.start()
     }
 
-    /// A member of a cluster that has lost its quorum. Its requests have all the time that they need.
-    pub(super) fn leaderless_and_patient() -> Self {
+    /// Starts a member of a cluster that has lost its quorum, with a long request timeout.
+    pub(super) fn without_quorum() -> Self {
         let fixture = Self::new();
         fixture.node.lose_quorum();
         fixture
     }
 
-    /// A node with limits of its own.
-    pub(super) fn limited(limits: Limits) -> Self {
+    /// Starts a node with custom limits.
+    pub(super) fn with_limits(limits: Limits) -> Self {
         Setup { limits, ..Setup::default() }.start()
     }
 
@@ -152,36 +155,36 @@ impl Fixture {
         Client::connect(self.addr())
     }
 
-    /// One request on a connection of its own.
-    pub(super) fn call(&self, method: &str, target: &str, body: &str) -> Answer {
-        self.client().call(method, target, &[], body.as_bytes())
+    /// Sends one request on a new connection.
+    pub(super) fn request(&self, method: &str, target: &str, body: &str) -> RawResponse {
+        self.client().request(method, target, &[], body.as_bytes())
     }
 
-    /// One request with headers.
-    pub(super) fn call_with(
+    /// Sends one request with extra headers on a new connection.
+    pub(super) fn request_with(
         &self,
         method: &str,
         target: &str,
         headers: &[(&str, &str)],
         body: &str,
-    ) -> Answer {
-        self.client().call(method, target, headers, body.as_bytes())
+    ) -> RawResponse {
+        self.client().request(method, target, headers, body.as_bytes())
     }
 
-    /// Ends every hostile test: the server still serves.
+    /// Asserts that the server is still healthy. Every hostile test ends with this.
     #[track_caller]
     pub(super) fn assert_serves(&self) {
-        let answer = self.call("GET", "/health", "");
-        assert_eq!((answer.status, answer.json()["status"].as_str()), (200, Some("alive")));
+        let response = self.request("GET", "/health", "");
+        assert_eq!((response.status, response.json()["status"].as_str()), (200, Some("alive")));
     }
 
-    /// Sets a key without HTTP.
+    /// Sets a key, bypassing HTTP.
     pub(super) fn put(&self, key: &[u8], value: &[u8]) {
         let command = Command::put(key.to_vec(), value.to_vec());
-        self.node.run(self.node.anyone().write(command)).unwrap();
+        self.node.run(self.node.anonymous().write(command)).unwrap();
     }
 
-    /// Sets many keys alike, some with each transaction.
+    /// Sets many keys to the same value, in batched transactions.
     pub(super) fn fill(&self, keys: impl IntoIterator<Item = String>, value: &[u8]) {
         let value = Some(Bytes::copy_from_slice(value));
         let put = |key: String| PutOp {
@@ -191,48 +194,49 @@ impl Fixture {
             want_previous: false,
         };
         let puts: Vec<_> = keys.into_iter().map(put).map(Op::Put).collect();
-        let at_once = (FILLING_BYTES / value.as_ref().map_or(0, Bytes::len).max(1)).clamp(1, FILLING_KEYS);
-        for part in puts.chunks(at_once) {
-            let txn = Txn { success: part.to_vec(), ..Txn::default() };
-            self.node.run(self.node.anyone().txn(txn, None, Consistency::Linearizable)).unwrap();
+        let batch_size =
+            (FILL_BATCH_BYTES / value.as_ref().map_or(0, Bytes::len).max(1)).clamp(1, FILL_BATCH_KEYS);
+        for batch in puts.chunks(batch_size) {
+            let txn = Txn { success: batch.to_vec(), ..Txn::default() };
+            self.node.run(self.node.anonymous().txn(txn, None, Consistency::Linearizable)).unwrap();
         }
     }
 
     /// Grants a lease.
     pub(super) fn grant(&self, lease: i64) {
-        self.node.run(self.node.anyone().lease_grant(lease, 3_600)).unwrap();
+        self.node.run(self.node.anonymous().lease_grant(lease, 3_600)).unwrap();
     }
 
-    /// The value of a key, if it has one.
+    /// Returns the value of a key, if it exists.
     pub(super) fn value(&self, key: &[u8]) -> Option<Bytes> {
         self.node.replica.store.store().get(key, None).unwrap().record.map(|record| record.value)
     }
 
-    /// The revision of the data, which each write moves on. It begins at 1.
+    /// Returns the store revision, which starts at 1 and increases with each write.
     pub(super) fn revision(&self) -> i64 {
         self.node.replica.service.revision()
     }
 
-    /// One of the node's figures.
+    /// Returns the value of one of the node's metrics.
     #[track_caller]
-    pub(super) fn figure(&self, name: &str) -> u64 {
-        let figures = self
+    pub(super) fn metric(&self, name: &str) -> u64 {
+        let metrics = self
             .node
             .replica
             .service
-            .figures(&Sight::Of(crate::auth::Author::Operator))
-            .encode(Form::Classic);
-        let mut values = figures.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            .metrics(&MetricsVisibility::Authenticated(crate::auth::Principal::Operator))
+            .encode(ExpositionFormat::Classic);
+        let mut values = metrics.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         values.next().unwrap().parse().unwrap()
     }
 
-    /// How many writes wait for their outcome.
-    pub(super) fn waiting_writes(&self) -> usize {
-        self.node.replica.service.vitals().waiting_writes
+    /// Returns the number of pending writes.
+    pub(super) fn pending_writes(&self) -> usize {
+        self.node.replica.service.etcd_metrics().pending_writes
     }
 
-    /// Lets Raft stand still until the answer is dropped: no write has an outcome meanwhile.
-    pub(super) fn hold_writes(&self) -> SyncSender<()> {
-        self.node.hold_raft()
+    /// Pauses Raft until the returned sender is dropped, so that no write completes.
+    pub(super) fn pause_writes(&self) -> SyncSender<()> {
+        self.node.pause_raft()
     }
 }

@@ -4,29 +4,29 @@ use serde_json::{Value, json};
 
 use super::{Fixture, eventually};
 
-/// The answer without the times, which a node notes a little later.
+/// Returns a key's history without timestamps, which the node records asynchronously.
 fn history(t: &Fixture, target: &str) -> Value {
-    let mut answer = t.call("GET", &format!("/v1/history/{target}"), "").json();
-    for version in answer["versions"].as_array_mut().unwrap() {
+    let mut response = t.request("GET", &format!("/v1/history/{target}"), "").json();
+    for version in response["versions"].as_array_mut().unwrap() {
         version.as_object_mut().unwrap().remove("time_ms");
     }
-    answer
+    response
 }
 
-fn revisions(answer: &Value) -> Vec<i64> {
-    let versions = answer["versions"].as_array().unwrap();
+fn revisions(response: &Value) -> Vec<i64> {
+    let versions = response["versions"].as_array().unwrap();
     versions.iter().map(|version| version["revision"].as_i64().unwrap()).collect()
 }
 
 #[test]
-fn the_versions_of_a_key_are_told_from_the_newest_one_back() {
+fn history_lists_versions_newest_first() {
     let t = Fixture::new();
     t.grant(7);
     t.put(b"a/k", b"one");
     t.put(b"a/k", b"\xff");
     t.put(b"other", b"");
-    t.call("DELETE", "/v1/kv/a/k", "");
-    t.call("PUT", "/v1/kv/a/k?lease=7", "two");
+    t.request("DELETE", "/v1/kv/a/k", "");
+    t.request("PUT", "/v1/kv/a/k?lease=7", "two");
     let expected = json!({"revision": 6, "compacted_revision": 0, "more": false, "versions": [
         {"revision": 6, "type": "put", "value": "two", "create_revision": 6, "version": 1, "lease": 7},
         {"revision": 5, "type": "delete"},
@@ -41,48 +41,52 @@ fn the_versions_of_a_key_are_told_from_the_newest_one_back() {
     assert_eq!((revisions(&page), &page["more"]), (vec![3, 2], &json!(false)));
     assert!(revisions(&history(&t, "never")).is_empty());
 
-    t.call("POST", "/v1/compact", r#"{"revision":4}"#);
+    t.request("POST", "/v1/compact", r#"{"revision":4}"#);
     let rest = history(&t, "a/k");
     assert_eq!((revisions(&rest), &rest["compacted_revision"]), (vec![6, 5, 3], &json!(4)));
     for query in ["limit=0", "limit=2001", "before=0", "revision=3"] {
-        t.call("GET", &format!("/v1/history/a/k?{query}"), "").error(400, "invalid_request");
+        t.request("GET", &format!("/v1/history/a/k?{query}"), "").error(400, "invalid_request");
     }
-    t.call("GET", "/v1/history/", "").error(400, "invalid_request");
+    t.request("GET", "/v1/history/", "").error(400, "invalid_request");
 }
 
 #[test]
-fn times_lead_to_revisions_and_back_once_they_are_noted() {
+fn revision_and_time_lookups_round_trip() {
     let t = Fixture::new();
     t.put(b"k", b"v");
-    let moment = |query: &str| t.call("GET", &format!("/v1/revision?{query}"), "").json();
-    // Far ahead, so that it is the last one.
-    eventually(|| moment("at=99999999999999")["revision"] == 2);
-    let before = moment("at=1");
-    let oldest = moment(&format!("revision={}", before["oldest"]["revision"]));
+    let lookup = |query: &str| t.request("GET", &format!("/v1/revision?{query}"), "").json();
+    // A time far in the future maps to the latest revision.
+    eventually(|| lookup("at=99999999999999")["revision"] == 2);
+    let before = lookup("at=1");
+    let oldest = lookup(&format!("revision={}", before["oldest"]["revision"]));
     let oldest = json!({"revision": oldest["revision"], "time_ms": oldest["time_ms"], "began_empty": true});
     assert_eq!(before, json!({"revision": null, "time_ms": null, "oldest": oldest}));
-    let noted = moment("revision=2");
-    let time_ms = noted["time_ms"].as_u64().unwrap();
-    assert_eq!(moment(&format!("at={time_ms}")), noted);
-    let versions = t.call("GET", "/v1/history/k", "").json();
+    let recorded = lookup("revision=2");
+    let time_ms = recorded["time_ms"].as_u64().unwrap();
+    assert_eq!(lookup(&format!("at={time_ms}")), recorded);
+    let versions = t.request("GET", "/v1/history/k", "").json();
     assert_eq!(versions["versions"][0]["time_ms"], time_ms);
     for query in ["", "at=1&revision=1", "at=soon"] {
-        t.call("GET", &format!("/v1/revision?{query}"), "").error(400, "invalid_request");
+        t.request("GET", &format!("/v1/revision?{query}"), "").error(400, "invalid_request");
     }
 }
 
 #[test]
-fn changes_are_listed_by_whole_revisions_from_the_newest_one_back() {
+fn changes_lists_whole_revisions_newest_first() {
     let t = Fixture::new();
     for key in ["a/x/1", "a/x/2", "a/y", "b"] {
         t.put(key.as_bytes(), b"v");
     }
-    t.call("POST", "/v1/txn", r#"{"then":[{"delete":{"prefix":"a/"}},{"put":{"key":"c","value":""}}]}"#);
-    t.call("DELETE", "/v1/kv/b", "");
+    t.request("POST", "/v1/txn", r#"{"then":[{"delete":{"prefix":"a/"}},{"put":{"key":"c","value":""}}]}"#);
+    t.request("DELETE", "/v1/kv/b", "");
     let page = |query: &str| {
-        let answer = t.call("GET", &format!("/v1/changes?{query}"), "").json();
-        let told = |one: &Value| json!([one["revision"], one["count"], one["prefix"], one["keys"]]);
-        json!([answer["changes"].as_array().unwrap().iter().map(told).collect::<Vec<_>>(), answer["next"]])
+        let response = t.request("GET", &format!("/v1/changes?{query}"), "").json();
+        let summarize =
+            |change: &Value| json!([change["revision"], change["count"], change["prefix"], change["keys"]]);
+        json!([
+            response["changes"].as_array().unwrap().iter().map(summarize).collect::<Vec<_>>(),
+            response["next"]
+        ])
     };
     let (b, y) = (json!([7, 1, "b", [{"key": "b"}]]), json!({"key": "a/y"}));
     assert_eq!(page("only=delete&names=1"), json!([[b, [6, 3, "a/", [y]]], null]));
@@ -92,10 +96,10 @@ fn changes_are_listed_by_whole_revisions_from_the_newest_one_back() {
     for query in ["after=7", "after=9223372036854775807", "after=5&before=2"] {
         assert_eq!(page(query), json!([[], null]), "{query}");
     }
-    // The keys as they were before the compacted revision are gone, so its deletions can't be undone.
-    t.call("POST", "/v1/compact", r#"{"revision":6}"#);
+    // The state before the compacted revision is gone, so that revision's deletions cannot be undone.
+    t.request("POST", "/v1/compact", r#"{"revision":6}"#);
     assert_eq!(page(""), json!([[b], null]));
     for query in ["only=put", "limit=0", "limit=1001", "names=1001"] {
-        t.call("GET", &format!("/v1/changes?{query}"), "").error(400, "invalid_request");
+        t.request("GET", &format!("/v1/changes?{query}"), "").error(400, "invalid_request");
     }
 }

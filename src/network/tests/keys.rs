@@ -1,21 +1,21 @@
-//! `/v1/kv/{key}`: values, conditions, revisions, and keys as they are written in paths.
+//! `/v1/kv/{key}`: values, preconditions, revisions and key encoding in paths.
 
 use serde_json::json;
 
 use super::Fixture;
 
 #[test]
-fn a_key_is_created_replaced_read_and_deleted() {
+fn key_is_created_replaced_read_and_deleted() {
     let t = Fixture::new();
     t.grant(9);
-    let put = t.call("PUT", "/v1/kv/a", "one");
+    let put = t.request("PUT", "/v1/kv/a", "one");
     assert_eq!(put.json(), json!({"revision": 2, "created": true, "version": 1}));
     assert_eq!((put.status, put.header("etag")), (201, Some("\"2\"")));
-    let put = t.call("PUT", "/v1/kv/a?lease=9", "two");
+    let put = t.request("PUT", "/v1/kv/a?lease=9", "two");
     assert_eq!(put.json(), json!({"revision": 3, "created": false, "version": 2}));
     assert_eq!((put.status, put.header("etag")), (200, Some("\"3\"")));
 
-    let get = t.call("GET", "/v1/kv/a", "");
+    let get = t.request("GET", "/v1/kv/a", "");
     assert_eq!((get.status, get.text()), (200, "two"));
     for (name, value) in [
         ("content-type", "application/octet-stream"),
@@ -29,37 +29,41 @@ fn a_key_is_created_replaced_read_and_deleted() {
     ] {
         assert_eq!(get.header(name), Some(value), "{name}");
     }
-    let past = t.call("GET", "/v1/kv/a?revision=2", "");
-    assert_eq!((past.text(), past.header("x-kvorum-lease")), ("one", None));
+    let historical = t.request("GET", "/v1/kv/a?revision=2", "");
+    assert_eq!((historical.text(), historical.header("x-kvorum-lease")), ("one", None));
 
-    let delete = t.call("DELETE", "/v1/kv/a", "");
+    let delete = t.request("DELETE", "/v1/kv/a", "");
     assert_eq!((delete.status, delete.json()), (200, json!({"revision": 4, "deleted": 1})));
-    assert_eq!(t.call("DELETE", "/v1/kv/a", "").json(), json!({"revision": 4, "deleted": 0}));
-    let gone = t.call("GET", "/v1/kv/a", "");
+    assert_eq!(t.request("DELETE", "/v1/kv/a", "").json(), json!({"revision": 4, "deleted": 0}));
+    let gone = t.request("GET", "/v1/kv/a", "");
     assert_eq!(gone.error(404, "not_found"), json!({"revision": 4}));
     assert_eq!(gone.header("x-kvorum-revision"), Some("4"));
-    t.call("GET", "/v1/kv/a?revision=9", "").error(400, "future_revision");
+    t.request("GET", "/v1/kv/a?revision=9", "").error(400, "future_revision");
 }
 
 #[test]
-fn head_tells_an_absent_key_from_an_unknown_route() {
+fn head_distinguishes_missing_key_from_unknown_route() {
     let t = Fixture::new();
     for (target, code) in [("/v1/kv/a", "not_found"), ("/v1/kvs/a", "unknown_route")] {
-        let head = t.call("HEAD", target, "");
+        let head = t.request("HEAD", target, "");
         assert_eq!((head.status, head.header("x-kvorum-error")), (404, Some(code)));
     }
 }
 
 #[test]
-fn head_answers_as_get_without_the_body() {
+fn head_matches_get_without_body() {
     let t = Fixture::new();
     t.put(b"k", b"value");
     let mut client = t.client();
-    let head = client.call("HEAD", "/v1/kv/k", &[], b"");
+    let head = client.request("HEAD", "/v1/kv/k", &[], b"");
     assert_eq!((head.status, head.header("content-length")), (200, Some("5")));
     assert_eq!(head.header("etag"), Some("\"2\""));
-    assert_eq!(client.call("HEAD", "/v1/kv/none", &[], b"").status, 404);
-    assert_eq!(client.call("GET", "/v1/kv/k", &[], b"").text(), "value", "the connection is in step");
+    assert_eq!(client.request("HEAD", "/v1/kv/none", &[], b"").status, 404);
+    assert_eq!(
+        client.request("GET", "/v1/kv/k", &[], b"").text(),
+        "value",
+        "the connection must stay usable"
+    );
 }
 
 #[test]
@@ -67,29 +71,29 @@ fn values_are_bytes_and_may_be_empty_or_chunked() {
     let t = Fixture::new();
     let all: Vec<u8> = (0..=255).collect();
     let mut client = t.client();
-    assert_eq!(client.call("PUT", "/v1/kv/bytes", &[], &all).status, 201);
-    assert_eq!(client.call("GET", "/v1/kv/bytes", &[], b"").body, all);
-    assert_eq!(client.call("PUT", "/v1/kv/empty", &[], b"").status, 201);
-    assert_eq!(client.call("GET", "/v1/kv/empty", &[], b"").header("content-length"), Some("0"));
+    assert_eq!(client.request("PUT", "/v1/kv/bytes", &[], &all).status, 201);
+    assert_eq!(client.request("GET", "/v1/kv/bytes", &[], b"").body, all);
+    assert_eq!(client.request("PUT", "/v1/kv/empty", &[], b"").status, 201);
+    assert_eq!(client.request("GET", "/v1/kv/empty", &[], b"").header("content-length"), Some("0"));
     client.send(b"PUT /v1/kv/c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n");
-    assert_eq!(client.answer(false).unwrap().status, 201);
+    assert_eq!(client.read_response(false).unwrap().status, 201);
     assert_eq!(t.value(b"c").unwrap(), "abcde");
 }
 
 #[test]
-fn large_values_pass_in_both_directions() {
+fn large_values_round_trip() {
     let t = Fixture::new();
     let value: Vec<u8> = (0..256 << 10).map(|n: u32| (n % 251) as u8).collect();
     let mut client = t.client();
-    assert_eq!(client.call("PUT", "/v1/kv/k", &[], &value).status, 201);
-    assert_eq!(client.call("GET", "/v1/kv/k", &[], b"").body, value);
-    assert_eq!(client.call("GET", "/v1/kv/k", &[], b"").body, value, "the connection is in step");
+    assert_eq!(client.request("PUT", "/v1/kv/k", &[], &value).status, 201);
+    assert_eq!(client.request("GET", "/v1/kv/k", &[], b"").body, value);
+    assert_eq!(client.request("GET", "/v1/kv/k", &[], b"").body, value, "the connection must stay usable");
 }
 
 #[test]
-fn writes_are_compare_and_set_with_entity_tags() {
+fn writes_compare_and_swap_with_etags() {
     let t = Fixture::new();
-    let put = |header: (&str, &str)| t.call_with("PUT", "/v1/kv/k", &[header], "v");
+    let put = |header: (&str, &str)| t.request_with("PUT", "/v1/kv/k", &[header], "v");
     let details = put(("If-Match", "*")).error(412, "condition_failed");
     assert_eq!(details, json!({"mod_revision": 0, "revision": 1}));
     assert_eq!(put(("If-None-Match", "*")).status, 201);
@@ -98,40 +102,40 @@ fn writes_are_compare_and_set_with_entity_tags() {
     assert_eq!(put(("If-Match", "\"2\"")).status, 200);
     put(("If-Match", "\"2\"")).error(412, "condition_failed");
     assert_eq!(put(("If-Match", "*")).status, 200);
-    for refused in
+    for rejected in
         [("If-Match", "W/\"3\""), ("If-Match", "\"3\", \"4\""), ("If-None-Match", "\"3\""), ("If-Match", "3")]
     {
-        put(refused).error(400, "invalid_request");
+        put(rejected).error(400, "invalid_request");
     }
     put(("Content-Range", "bytes 0-1/2")).error(400, "invalid_request");
 
-    let delete = |header: (&str, &str)| t.call_with("DELETE", "/v1/kv/k", &[header], "");
+    let delete = |header: (&str, &str)| t.request_with("DELETE", "/v1/kv/k", &[header], "");
     delete(("If-Match", "\"1\"")).error(412, "condition_failed");
     delete(("If-None-Match", "*")).error(400, "invalid_request");
     assert_eq!(delete(("If-Match", "\"4\"")).json(), json!({"revision": 5, "deleted": 1}));
 }
 
 #[test]
-fn reads_are_conditional_with_entity_tags() {
+fn reads_are_conditional_with_etags() {
     let t = Fixture::new();
     t.put(b"k", b"v");
     let mut client = t.client();
-    let known = client.call("GET", "/v1/kv/k", &[("If-None-Match", "\"9\", W/\"2\"")], b"");
-    assert_eq!((known.status, known.header("etag"), known.body.len()), (304, Some("\"2\""), 0));
-    let other = client.call("GET", "/v1/kv/k", &[("If-None-Match", "\"9\"")], b"");
-    assert_eq!((other.status, other.text()), (200, "v"), "the connection is in step");
-    let failed = client.call("GET", "/v1/kv/k", &[("If-Match", "\"9\"")], b"");
+    let cached = client.request("GET", "/v1/kv/k", &[("If-None-Match", "\"9\", W/\"2\"")], b"");
+    assert_eq!((cached.status, cached.header("etag"), cached.body.len()), (304, Some("\"2\""), 0));
+    let other = client.request("GET", "/v1/kv/k", &[("If-None-Match", "\"9\"")], b"");
+    assert_eq!((other.status, other.text()), (200, "v"), "the connection must stay usable");
+    let failed = client.request("GET", "/v1/kv/k", &[("If-Match", "\"9\"")], b"");
     failed.error(412, "condition_failed");
-    client.call("GET", "/v1/kv/k", &[("If-None-Match", "k")], b"").error(400, "invalid_request");
+    client.request("GET", "/v1/kv/k", &[("If-None-Match", "k")], b"").error(400, "invalid_request");
 }
 
 #[test]
 fn stamp_is_issued_renewed_and_checked() {
     let t = Fixture::new();
-    assert_eq!(t.call("PUT", "/v1/quotas/team", r#"{"limit_bytes":9}"#).status, 200);
-    let stamp = t.call("GET", "/v1/stamp", "").json()["stamp"].as_str().unwrap().to_owned();
+    assert_eq!(t.request("PUT", "/v1/quotas/team", r#"{"limit_bytes":9}"#).status, 200);
+    let stamp = t.request("GET", "/v1/stamp", "").json()["stamp"].as_str().unwrap().to_owned();
     let put = |stamp: &str| {
-        t.call_with("PUT", "/v1/kv/k", &[("Idempotency-Key", "t"), ("X-Kvorum-Stamp", stamp)], "v")
+        t.request_with("PUT", "/v1/kv/k", &[("Idempotency-Key", "t"), ("X-Kvorum-Stamp", stamp)], "v")
     };
     let (cluster, index) = stamp.split_once('-').unwrap();
     put(&format!("1-{index}")).error(409, "stale_stamp");
@@ -139,34 +143,34 @@ fn stamp_is_issued_renewed_and_checked() {
     for malformed in ["", "7", "x-1", &format!("{cluster}--1")] {
         put(malformed).error(400, "invalid_request");
     }
-    t.call_with("PUT", "/v1/kv/k", &[("X-Kvorum-Stamp", &stamp)], "v").error(400, "invalid_request");
+    t.request_with("PUT", "/v1/kv/k", &[("X-Kvorum-Stamp", &stamp)], "v").error(400, "invalid_request");
 
     let first = put(&stamp);
     assert_eq!(first.status, 201);
     assert!(first.header("x-kvorum-stamp").is_some_and(|renewed| renewed != stamp));
-    let plain = t.call_with("PUT", "/v1/kv/k", &[("Idempotency-Key", "t")], "v");
+    let plain = t.request_with("PUT", "/v1/kv/k", &[("Idempotency-Key", "t")], "v");
     assert_eq!((plain.json(), plain.header("x-kvorum-stamp")), (first.json(), None));
 }
 
 #[test]
-fn deletes_and_puts_are_idempotent_with_a_key() {
+fn idempotency_key_deduplicates_puts_and_deletes() {
     let t = Fixture::new();
-    let token = [("Idempotency-Key", "p")];
+    let idempotency_key = [("Idempotency-Key", "p")];
     for _ in 0..2 {
-        let put = t.call_with("PUT", "/v1/kv/k", &token, "v");
+        let put = t.request_with("PUT", "/v1/kv/k", &idempotency_key, "v");
         assert_eq!((put.status, put.json()["revision"].as_i64()), (201, Some(2)));
     }
-    let token = [("Idempotency-Key", "d")];
+    let idempotency_key = [("Idempotency-Key", "d")];
     for _ in 0..2 {
         assert_eq!(
-            t.call_with("DELETE", "/v1/kv/k", &token, "").json(),
+            t.request_with("DELETE", "/v1/kv/k", &idempotency_key, "").json(),
             json!({"revision": 3, "deleted": 1})
         );
     }
 }
 
 #[test]
-fn keys_in_paths_are_bytes_and_nothing_is_normalised() {
+fn path_keys_are_raw_bytes_without_normalization() {
     let t = Fixture::new();
     for (path, key) in [
         ("a/b", &b"a/b"[..]),
@@ -186,19 +190,19 @@ fn keys_in_paths_are_bytes_and_nothing_is_normalised() {
         ("a:b@c;d,e=f&g", b"a:b@c;d,e=f&g"),
     ] {
         let target = format!("/v1/kv/{path}");
-        assert!(t.call("PUT", &target, path).status < 300, "{path}");
+        assert!(t.request("PUT", &target, path).status < 300, "{path}");
         assert_eq!(t.value(key).unwrap(), path, "{path}");
-        assert_eq!(t.call("GET", &target, "").text(), path);
+        assert_eq!(t.request("GET", &target, "").text(), path);
     }
     for path in ["", "%", "%4", "%zz", "a%"] {
-        t.call("PUT", &format!("/v1/kv/{path}"), "v").error(400, "invalid_request");
+        t.request("PUT", &format!("/v1/kv/{path}"), "v").error(400, "invalid_request");
     }
-    t.call("PUT", &format!("/v1/kv/{}", "k".repeat(65)), "v").error(413, "too_large");
-    assert_eq!(t.call("PUT", &format!("/v1/kv/{}", "%6b".repeat(64)), "v").status, 201);
-    // Only a key's own bytes are decoded; another spelling of the route is none.
-    t.call("PUT", "/v1/%6bv/k", "v").error(404, "unknown_route");
-    t.call("GET", "//v1/kv/k", "").error(404, "unknown_route");
-    t.call("GET", "/v1/kvx", "").error(404, "unknown_route");
+    t.request("PUT", &format!("/v1/kv/{}", "k".repeat(65)), "v").error(413, "too_large");
+    assert_eq!(t.request("PUT", &format!("/v1/kv/{}", "%6b".repeat(64)), "v").status, 201);
+    // Only the key is percent-decoded; an encoded route prefix does not match.
+    t.request("PUT", "/v1/%6bv/k", "v").error(404, "unknown_route");
+    t.request("GET", "//v1/kv/k", "").error(404, "unknown_route");
+    t.request("GET", "/v1/kvx", "").error(404, "unknown_route");
 }
 
 #[test]
@@ -210,12 +214,12 @@ fn parameters_are_checked() {
         "/v1/kv/k?revision=1&revision=1",
         "/v1/kv/k?consistency=",
     ] {
-        t.call("GET", target, "").error(400, "invalid_request");
+        t.request("GET", target, "").error(400, "invalid_request");
     }
-    t.call("PUT", "/v1/kv/k?revision=1", "v").error(400, "invalid_request");
-    t.call("PUT", "/v1/kv/k?lease=-1", "v").error(400, "invalid_request");
-    t.call("DELETE", "/v1/kv/k?consistency=local", "").error(400, "invalid_request");
+    t.request("PUT", "/v1/kv/k?revision=1", "v").error(400, "invalid_request");
+    t.request("PUT", "/v1/kv/k?lease=-1", "v").error(400, "invalid_request");
+    t.request("DELETE", "/v1/kv/k?consistency=local", "").error(400, "invalid_request");
     for target in ["/v1/kv/k?consistency=lease", "/v1/kv/k?"] {
-        t.call("GET", target, "").error(404, "not_found");
+        t.request("GET", target, "").error(404, "not_found");
     }
 }

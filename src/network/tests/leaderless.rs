@@ -1,10 +1,10 @@
-//! Reads and writes at a node that has no leader: only local reads are answered.
+//! Reads and writes on a node without a leader: only local reads succeed.
 
 use super::Fixture;
 
 #[test]
-fn reads_are_linearizable_and_the_seeds_reads_local_unless_asked_otherwise() {
-    let (hasty, patient) = (Fixture::leaderless(), Fixture::leaderless_and_patient());
+fn reads_default_to_linearizable_except_in_base_api() {
+    let (short_timeout, long_timeout) = (Fixture::leaderless(), Fixture::without_quorum());
     for (method, path, body, status) in [
         ("GET", "/v1/kv/k", "", 503),
         ("GET", "/v1/kv/k?consistency=linearizable", "", 503),
@@ -32,20 +32,20 @@ fn reads_are_linearizable_and_the_seeds_reads_local_unless_asked_otherwise() {
         ("GET", "/v1/backup?consistency=local", "", 200),
         ("POST", "/read-all?consistency=lease", "", 503),
     ] {
-        // Only a read of what the node has itself may take its time.
-        let t = if status == 503 { &hasty } else { &patient };
-        let answer = t.call(method, path, body);
-        assert_eq!(answer.status, status, "{method} {path}: {}", answer.text());
+        // Only local reads get the long timeout; the others would wait it out.
+        let t = if status == 503 { &short_timeout } else { &long_timeout };
+        let response = t.request(method, path, body);
+        assert_eq!(response.status, status, "{method} {path}: {}", response.text());
         if status == 503 {
-            answer.error(503, "unavailable");
-            assert_eq!(answer.header("retry-after"), Some("1"), "{path}");
+            response.error(503, "unavailable");
+            assert_eq!(response.header("retry-after"), Some("1"), "{path}");
         }
     }
-    patient.call("POST", "/read?consistency=eventual", "\"k\"").error(400, "invalid_request");
+    long_timeout.request("POST", "/read?consistency=eventual", "\"k\"").error(400, "invalid_request");
 }
 
 #[test]
-fn writes_are_refused_and_certainly_not_carried_out() {
+fn leaderless_writes_are_rejected_without_executing() {
     let t = Fixture::leaderless();
     for (method, path, body) in [
         ("PUT", "/v1/kv/k", "v"),
@@ -56,8 +56,8 @@ fn writes_are_refused_and_certainly_not_carried_out() {
         ("POST", "/v1/compact", r#"{"revision":1}"#),
         ("POST", "/write", r#"{"Put":{"key":"k","value":"v"}}"#),
     ] {
-        let answer = t.call(method, path, body);
-        answer.error(503, "unavailable");
-        assert!(answer.message().contains("POST /init"), "{path}: {}", answer.message());
+        let response = t.request(method, path, body);
+        response.error(503, "unavailable");
+        assert!(response.message().contains("POST /init"), "{path}: {}", response.message());
     }
 }

@@ -9,31 +9,31 @@ fn keys(page: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn items_are_shown_as_text_or_base64() {
+fn list_encodes_items_as_text_or_base64() {
     let t = Fixture::new();
     t.grant(5);
-    t.call("PUT", "/v1/kv/b?lease=5", "v");
+    t.request("PUT", "/v1/kv/b?lease=5", "v");
     t.put(b"\xff", b"\xfe");
-    let page = t.call("GET", "/v1/kv", "").json();
+    let page = t.request("GET", "/v1/kv", "").json();
     let expected = json!({"revision": 3, "more": false, "cursor": null, "items": [
         {"key": "b", "value": "v", "create_revision": 2, "mod_revision": 2, "version": 1, "lease": 5},
         {"key_base64": "/w==", "value_base64": "/g==", "create_revision": 3, "mod_revision": 3, "version": 1},
     ]});
     assert_eq!(page, expected);
-    let page = t.call("GET", "/v1/kv?keys_only=true&prefix=b", "").json();
+    let page = t.request("GET", "/v1/kv?keys_only=true&prefix=b", "").json();
     assert_eq!(
         page["items"][0],
         json!({"key": "b", "create_revision": 2, "mod_revision": 2, "version": 1, "lease": 5})
     );
-    assert_eq!(t.call("GET", "/v1/kv?count_only=true", "").json(), json!({"revision": 3, "count": 2}));
+    assert_eq!(t.request("GET", "/v1/kv?count_only=true", "").json(), json!({"revision": 3, "count": 2}));
     assert_eq!(
-        t.call("GET", "/v1/kv?count_only&prefix=%FF&revision=2", "").json(),
+        t.request("GET", "/v1/kv?count_only&prefix=%FF&revision=2", "").json(),
         json!({"revision": 2, "count": 0})
     );
 }
 
 #[test]
-fn ranges_are_a_prefix_or_a_half_open_interval() {
+fn list_range_is_prefix_or_half_open_interval() {
     let t = Fixture::new();
     for key in ["a", "a/1", "a/2", "a0", "b"] {
         t.put(key.as_bytes(), b"");
@@ -48,18 +48,18 @@ fn ranges_are_a_prefix_or_a_half_open_interval() {
         ("start=a0&end=", &["a0", "b"]),
         ("prefix=z", &[]),
     ] {
-        assert_eq!(keys(&t.call("GET", &format!("/v1/kv?{query}"), "").json()), expected, "{query}");
+        assert_eq!(keys(&t.request("GET", &format!("/v1/kv?{query}"), "").json()), expected, "{query}");
     }
 }
 
 #[test]
-fn pages_of_one_cursor_reflect_one_revision() {
+fn cursor_pages_share_one_revision() {
     let t = Fixture::new();
     for n in 0..5 {
         t.put(format!("k{n}").as_bytes(), b"old");
     }
     t.put(b"l", b"outside");
-    let mut page = t.call("GET", "/v1/kv?prefix=k&limit=2", "").json();
+    let mut page = t.request("GET", "/v1/kv?prefix=k&limit=2", "").json();
     let mut seen = Vec::new();
     loop {
         assert_eq!(page["revision"], 7);
@@ -72,37 +72,37 @@ fn pages_of_one_cursor_reflect_one_revision() {
         let Some(cursor) = page["cursor"].as_str() else { break };
         assert_eq!(page["more"], true);
         let prefix = if seen.len() == 2 { "&prefix=k" } else { "" };
-        page = t.call("GET", &format!("/v1/kv?limit=2&cursor={cursor}{prefix}"), "").json();
+        page = t.request("GET", &format!("/v1/kv?limit=2&cursor={cursor}{prefix}"), "").json();
     }
     assert_eq!(seen, ["k0", "k1", "k2", "k3", "k4"]);
 }
 
 #[test]
-fn pages_end_by_size_too() {
+fn page_size_is_limited_by_bytes() {
     let t = Fixture::new();
     for n in 0..4 {
         t.put(format!("{n}").as_bytes(), &vec![b'v'; 100_000]);
     }
-    let page = t.call("GET", "/v1/kv", "").json();
+    let page = t.request("GET", "/v1/kv", "").json();
     assert_eq!((keys(&page).len(), page["more"].as_bool()), (2, Some(true)));
 }
 
 #[test]
-fn a_page_has_at_most_a_thousand_keys_unless_asked_otherwise() {
+fn page_limit_defaults_to_1000_keys() {
     let t = Fixture::new();
     t.fill((0..1500).map(|n| format!("{n:04}")), b"");
-    assert_eq!(keys(&t.call("GET", "/v1/kv", "").json()).len(), 1000);
-    assert_eq!(keys(&t.call("GET", "/v1/kv?limit=2000", "").json()).len(), 1500);
-    t.call("GET", "/v1/kv?limit=2001", "").error(400, "invalid_request");
+    assert_eq!(keys(&t.request("GET", "/v1/kv", "").json()).len(), 1000);
+    assert_eq!(keys(&t.request("GET", "/v1/kv?limit=2000", "").json()).len(), 1500);
+    t.request("GET", "/v1/kv?limit=2001", "").error(400, "invalid_request");
 }
 
 #[test]
-fn contradictions_and_foreign_cursors_are_refused() {
+fn conflicting_parameters_and_mismatched_cursors_are_rejected() {
     let t = Fixture::new();
     for key in ["a", "b", "c"] {
         t.put(key.as_bytes(), b"");
     }
-    let page = t.call("GET", "/v1/kv?start=a&limit=1", "").json();
+    let page = t.request("GET", "/v1/kv?start=a&limit=1", "").json();
     let cursor = page["cursor"].as_str().unwrap();
     let long = "k".repeat(65);
     for query in [
@@ -124,11 +124,11 @@ fn contradictions_and_foreign_cursors_are_refused() {
         format!("cursor={cursor}&start=a&end=z"),
         format!("cursor={cursor}&revision=1"),
     ] {
-        let answer = t.call("GET", &format!("/v1/kv?{query}"), "");
-        answer.error(400, "invalid_request");
+        let response = t.request("GET", &format!("/v1/kv?{query}"), "");
+        response.error(400, "invalid_request");
     }
-    assert!(t.call("GET", "/v1/kv?prefx=a", "").message().contains("\"prefx\""));
-    t.call("GET", &format!("/v1/kv?prefix={long}"), "").error(413, "too_large");
-    let next = t.call("GET", &format!("/v1/kv?cursor={cursor}&start=a&revision=4"), "").json();
+    assert!(t.request("GET", "/v1/kv?prefx=a", "").message().contains("\"prefx\""));
+    t.request("GET", &format!("/v1/kv?prefix={long}"), "").error(413, "too_large");
+    let next = t.request("GET", &format!("/v1/kv?cursor={cursor}&start=a&revision=4"), "").json();
     assert_eq!(keys(&next), ["b", "c"]);
 }

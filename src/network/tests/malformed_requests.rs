@@ -1,4 +1,4 @@
-//! Clients that may send anything: the answer is an error and the server goes on.
+//! Hostile clients: malformed input gets an error, and the server keeps running.
 
 use std::fmt::Write as _;
 use std::net::Shutdown;
@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::Fixture;
 
 #[test]
-fn oversized_bodies_are_refused_announced_or_not() {
+fn oversized_body_is_rejected_with_or_without_content_length() {
     let t = Fixture::new();
     let cases = [
         ("PUT", "/v1/kv/k", 256 << 10, "max_value_bytes"),
@@ -17,19 +17,19 @@ fn oversized_bodies_are_refused_announced_or_not() {
         ("POST", "/v1/batch", 512 << 10, "max_request_bytes"),
     ];
     for (method, path, limit, option) in cases {
-        // Announced: refused before a byte of it is read.
+        // With `Content-Length`: rejected before any of the body is read.
         let mut client = t.client();
         let size = limit + 1;
         client.send(
             format!("{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {size}\r\n\r\n").as_bytes(),
         );
-        let details = client.answer(false).unwrap().error(413, "too_large");
+        let details = client.read_response(false).unwrap().error(413, "too_large");
         assert_eq!(
             (details["limit"].as_u64(), details["option"].as_str()),
             (Some(limit as u64), Some(option))
         );
 
-        // Chunked: refused at the limit, although the client would go on for ever.
+        // Chunked: rejected at the limit, although the body never ends.
         let mut client = t.client();
         client.send(
             format!("{method} {path} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n").as_bytes(),
@@ -40,11 +40,11 @@ fn oversized_bodies_are_refused_announced_or_not() {
         for _ in 0..=limit >> 16 {
             client.send(&chunk);
         }
-        client.answer(false).unwrap().error(413, "too_large");
+        client.read_response(false).unwrap().error(413, "too_large");
     }
     let mut client = t.client();
     client.send(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: 18446744073709551615\r\n\r\n");
-    client.answer(false).unwrap().error(413, "too_large");
+    client.read_response(false).unwrap().error(413, "too_large");
     assert_eq!(t.revision(), 1);
     t.assert_serves();
 }
@@ -65,13 +65,13 @@ fn unknown_route_has_its_own_code() {
         "/v1/members/1/x",
         "/%77rite/x",
     ] {
-        t.call("GET", target, "").error(404, "unknown_route");
-        t.call("POST", target, "body").error(404, "unknown_route");
+        t.request("GET", target, "").error(404, "unknown_route");
+        t.request("POST", target, "body").error(404, "unknown_route");
     }
 }
 
 #[test]
-fn bytes_that_are_no_http_are_answered_with_a_bare_4xx_and_hung_up_on() {
+fn malformed_http_gets_4xx_and_connection_close() {
     let t = Fixture::new();
     let mut many = "GET /health HTTP/1.1\r\nHost: x\r\n".to_owned();
     for n in 0..200 {
@@ -96,32 +96,32 @@ fn bytes_that_are_no_http_are_answered_with_a_bare_4xx_and_hung_up_on() {
     ] {
         let mut client = t.client();
         client.send(bytes);
-        let answer = client.answer(false).unwrap();
-        assert!(statuses.contains(&answer.status), "{}", answer.status);
+        let response = client.read_response(false).unwrap();
+        assert!(statuses.contains(&response.status), "{}", response.status);
         assert!(client.is_closed());
     }
     t.assert_serves();
 }
 
 #[test]
-fn a_broken_chunked_body_writes_nothing() {
+fn malformed_chunked_body_writes_nothing() {
     let t = Fixture::new();
     let mut client = t.client();
     client.send(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\nzz\r\n");
-    client.answer(false).unwrap().error(400, "invalid_request");
+    client.read_response(false).unwrap().error(400, "invalid_request");
     let client = t.client();
     client.send(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nabc");
     client.stream().shutdown(Shutdown::Write).unwrap();
-    let answer = { client }.answer(false);
-    if let Some(answer) = answer {
-        answer.error(400, "invalid_request");
+    let response = { client }.read_response(false);
+    if let Some(response) = response {
+        response.error(400, "invalid_request");
     }
     assert_eq!(t.revision(), 1);
     t.assert_serves();
 }
 
 #[test]
-fn pipelined_requests_are_answered_in_order() {
+fn pipelined_responses_keep_request_order() {
     let t = Fixture::new();
     let mut client = t.client();
     let mut bytes = Vec::new();
@@ -132,9 +132,9 @@ fn pipelined_requests_are_answered_in_order() {
     }
     client.send(&bytes);
     for revision in 2..=51 {
-        assert_eq!(client.answer(false).unwrap().json()["revision"], revision);
-        assert_eq!(client.answer(false).unwrap().text(), "v");
-        client.answer(false).unwrap().error(404, "not_found");
+        assert_eq!(client.read_response(false).unwrap().json()["revision"], revision);
+        assert_eq!(client.read_response(false).unwrap().text(), "v");
+        client.read_response(false).unwrap().error(404, "not_found");
     }
 }
 
@@ -143,11 +143,11 @@ fn http_1_0_and_absolute_targets_work() {
     let t = Fixture::new();
     let mut old = t.client();
     old.send(b"PUT /v1/kv/k HTTP/1.0\r\nContent-Length: 1\r\n\r\nv");
-    assert_eq!(old.answer(false).unwrap().status, 201);
+    assert_eq!(old.read_response(false).unwrap().status, 201);
     assert!(old.is_closed());
     let mut proxied = t.client();
     proxied.send(b"GET http://kvorum.example/v1/kv/k HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert_eq!(proxied.answer(false).unwrap().text(), "v");
+    assert_eq!(proxied.read_response(false).unwrap().text(), "v");
 }
 
 #[test]
@@ -155,13 +155,13 @@ fn expect_continue_is_honoured() {
     let t = Fixture::new();
     let mut client = t.client();
     client.send(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n");
-    assert_eq!(client.answer(true).unwrap().status, 100);
+    assert_eq!(client.read_response(true).unwrap().status, 100);
     client.send(b"v");
-    assert_eq!(client.answer(false).unwrap().status, 201);
+    assert_eq!(client.read_response(false).unwrap().status, 201);
 }
 
 #[test]
-fn a_body_that_is_refused_is_not_asked_for() {
+fn rejected_request_gets_no_100_continue() {
     let t = Fixture::new();
     for (head, status) in [
         ("PUT /v1/kv/k HTTP/1.1\r\nContent-Length: 300000000", 413),
@@ -170,30 +170,33 @@ fn a_body_that_is_refused_is_not_asked_for() {
     ] {
         let mut client = t.client();
         client.send(format!("{head}\r\nHost: x\r\nExpect: 100-continue\r\n\r\n").as_bytes());
-        assert_eq!(client.answer(false).unwrap().status, status, "{head}");
-        assert!(client.is_closed(), "what follows could be the body or the next request");
+        assert_eq!(client.read_response(false).unwrap().status, status, "{head}");
+        assert!(
+            client.is_closed(),
+            "the connection must close: the next bytes could be the body or a new request"
+        );
     }
     t.assert_serves();
 }
 
 #[test]
-fn a_connection_survives_every_refusal_whose_body_was_read() {
+fn connection_survives_rejection_after_body_was_read() {
     let t = Fixture::new();
     let mut client = t.client();
-    client.call("POST", "/write", &[], b"{").error(400, "invalid_request");
-    client.call("PATCH", "/write", &[], b"").error(405, "method_not_allowed");
-    client.call("GET", "/none", &[], b"").error(404, "unknown_route");
-    client.call("GET", "/v1/kv?x=1", &[], b"").error(400, "invalid_request");
-    assert_eq!(client.call("GET", "/health", &[], b"").status, 200);
+    client.request("POST", "/write", &[], b"{").error(400, "invalid_request");
+    client.request("PATCH", "/write", &[], b"").error(405, "method_not_allowed");
+    client.request("GET", "/none", &[], b"").error(404, "unknown_route");
+    client.request("GET", "/v1/kv?x=1", &[], b"").error(400, "invalid_request");
+    assert_eq!(client.request("GET", "/health", &[], b"").status, 200);
 }
 
-/// Some dozens of cases, which share a node.
+/// Runs a few dozen cases, all against one node.
 fn config() -> ProptestConfig {
     ProptestConfig { cases: 64, ..ProptestConfig::default() }
 }
 
 #[test]
-fn any_request_is_answered_or_hung_up_on() {
+fn server_survives_arbitrary_requests() {
     let t = Fixture::new();
     let method =
         prop_oneof![Just("GET".to_owned()), Just("PUT".to_owned()), Just("POST".to_owned()), "[A-Z]{1,8}",];
@@ -211,36 +214,36 @@ fn any_request_is_answered_or_hung_up_on() {
         bytes.extend_from_slice(&headers);
         bytes.extend_from_slice(format!("Content-Length: {}\r\n\r\n", body.len()).as_bytes());
         bytes.extend_from_slice(&body);
-        send_and_leave(&t, &bytes);
+        send_and_close(&t, &bytes);
     });
 }
 
 #[test]
-fn any_bytes_are_answered_or_hung_up_on() {
+fn server_survives_arbitrary_bytes() {
     let t = Fixture::new();
-    proptest!(config(), |(bytes in any::<Vec<u8>>())| send_and_leave(&t, &bytes));
+    proptest!(config(), |(bytes in any::<Vec<u8>>())| send_and_close(&t, &bytes));
 }
 
-/// Sends bytes, reads whatever is answered, and looks whether the server still serves.
-fn send_and_leave(t: &Fixture, bytes: &[u8]) {
+/// Sends `bytes`, drains the responses, and checks that the server is still healthy.
+fn send_and_close(t: &Fixture, bytes: &[u8]) {
     let mut client = t.client();
     client.send(bytes);
     client.stream().shutdown(Shutdown::Write).unwrap();
-    while client.answer(false).is_some() {}
+    while client.read_response(false).is_some() {}
     t.assert_serves();
 }
 
 #[test]
-fn any_key_can_be_written_and_read_by_its_encoded_path() {
+fn arbitrary_key_round_trips_through_encoded_path() {
     let t = Fixture::new();
     proptest!(config(), |(key in proptest::collection::vec(any::<u8>(), 1..64), value in "[a-z]{8}")| {
         let target = key.iter().fold("/v1/kv/".to_owned(), |mut target, byte| {
             write!(target, "%{byte:02X}").unwrap();
             target
         });
-        prop_assert!(t.call("PUT", &target, &value).status < 300);
+        prop_assert!(t.request("PUT", &target, &value).status < 300);
         prop_assert_eq!(t.value(&key).unwrap(), value.as_str());
-        let read = t.call("GET", &target, "");
+        let read = t.request("GET", &target, "");
         prop_assert_eq!(read.text(), value.as_str());
     });
 }

@@ -1,27 +1,27 @@
-//! Changes of the members, of which there is a second one.
+//! Membership changes with more than one node.
 
 use serde_json::{Value, json};
 
 use super::{Fixture, Setup, eventually};
 
-/// Two nodes, the first of which is a cluster.
+/// Starts a single-node cluster and an uninitialized second node.
 fn nodes() -> [Fixture; 2] {
     [Fixture::new(), Setup { id: 2, has_cluster: false, ..Setup::default() }.start()]
 }
 
-/// The ids and roles of all members, as `node` tells them.
+/// Returns the IDs and roles of all members, as reported by `node`.
 fn roles(node: &Fixture) -> Value {
-    let members = node.call("GET", "/v1/members", "").json();
+    let members = node.request("GET", "/v1/members", "").json();
     let roles =
         members["members"].as_array().unwrap().iter().map(|member| json!([member["id"], member["role"]]));
     roles.collect()
 }
 
 #[test]
-fn a_member_is_added_promoted_and_removed() {
+fn member_is_added_promoted_and_removed() {
     let [first, second] = nodes();
     let addr = second.addr().to_string();
-    for (method, path, body, answered, expected) in [
+    for (method, path, body, expected_body, expected) in [
         (
             "POST",
             "/v1/members",
@@ -32,55 +32,55 @@ fn a_member_is_added_promoted_and_removed() {
         ("POST", "/v1/members/2/promote", Value::Null, json!({"id": 2, "role": "voter"}), "voter"),
     ] {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let answer = first.call(method, path, &body);
-        assert_eq!((answer.status, answer.json()), (200, answered), "{path}");
+        let response = first.request(method, path, &body);
+        assert_eq!((response.status, response.json()), (200, expected_body), "{path}");
         assert_eq!(roles(&first), json!([[1, "voter"], [2, expected]]));
     }
-    for (asked, leader) in [(r#"{"to":2}"#, 2), ("{}", 1)] {
-        // A leader that was just elected may be busy with the members for a moment.
+    for (body, leader) in [(r#"{"to":2}"#, 2), ("{}", 1)] {
+        // A newly elected leader may briefly be busy with a membership change.
         eventually(|| {
-            let answer = first.call("POST", "/v1/leader/transfer", asked);
-            answer.status == 200 && answer.json() == json!({"leader_id": leader})
+            let response = first.request("POST", "/v1/leader/transfer", body);
+            response.status == 200 && response.json() == json!({"leader_id": leader})
         });
     }
-    let removed = first.call("DELETE", "/v1/members/2?force=true", "");
+    let removed = first.request("DELETE", "/v1/members/2?force=true", "");
     assert_eq!((removed.status, removed.json()), (200, json!({"removed": 2})));
     assert_eq!(roles(&first), json!([[1, "voter"]]));
 }
 
 #[test]
-fn a_member_is_added_with_its_vote_and_replaced_in_one_change() {
+fn voter_is_added_and_replaced_in_one_change() {
     let [first, second] = nodes();
     let third = Setup { id: 3, has_cluster: false, ..Setup::default() }.start();
     let add = |node: &Fixture, promote: bool| {
         let body = json!({"addr": node.addr().to_string(), "promote": promote});
-        first.call("POST", "/v1/members", &body.to_string())
+        first.request("POST", "/v1/members", &body.to_string())
     };
-    let answer = add(&second, true);
-    assert_eq!((answer.status, answer.json()), (200, json!({"id": 2, "role": "voter"})));
-    for stranger in [2, 3] {
-        let early = first.call("DELETE", &format!("/v1/members/2?successor={stranger}"), "");
+    let response = add(&second, true);
+    assert_eq!((response.status, response.json()), (200, json!({"id": 2, "role": "voter"})));
+    for non_learner in [2, 3] {
+        let early = first.request("DELETE", &format!("/v1/members/2?successor={non_learner}"), "");
         early.error(400, "invalid_request");
     }
     assert_eq!(roles(&first), json!([[1, "voter"], [2, "voter"]]));
-    let answer = add(&third, false);
-    assert_eq!((answer.status, answer.json()), (200, json!({"id": 3, "role": "learner"})));
-    let answer = first.call("DELETE", "/v1/members/2?successor=3", "");
-    assert_eq!((answer.status, answer.json()), (200, json!({"removed": 2})));
+    let response = add(&third, false);
+    assert_eq!((response.status, response.json()), (200, json!({"id": 3, "role": "learner"})));
+    let response = first.request("DELETE", "/v1/members/2?successor=3", "");
+    assert_eq!((response.status, response.json()), (200, json!({"removed": 2})));
     assert_eq!(roles(&first), json!([[1, "voter"], [3, "voter"]]));
 }
 
 #[test]
-fn a_node_that_does_not_run_is_waited_for_and_then_refused_as_a_member() {
+fn unreachable_node_is_rejected_as_member_after_timeout() {
     let first = Fixture::new();
-    let soon = [("x-kvorum-timeout-ms", "300")];
-    let refused = first.call_with("POST", "/v1/members", &soon, r#"{"addr":"127.0.0.1:9"}"#);
-    refused.error(400, "invalid_request");
-    assert!(refused.message().contains("start the node first"), "{}", refused.message());
+    let short_timeout = [("x-kvorum-timeout-ms", "300")];
+    let rejected = first.request_with("POST", "/v1/members", &short_timeout, r#"{"addr":"127.0.0.1:9"}"#);
+    rejected.error(400, "invalid_request");
+    assert!(rejected.message().contains("start the node first"), "{}", rejected.message());
 }
 
 #[test]
-fn the_seeds_calls_change_the_members() {
+fn base_api_changes_membership() {
     let [first, second] = nodes();
     let learner = json!([2, second.addr().to_string()]).to_string();
     for (path, body, expected) in [
@@ -88,8 +88,8 @@ fn the_seeds_calls_change_the_members() {
         ("/change-membership", "[2,1,1]", json!([[1, "voter"], [2, "voter"]])),
         ("/change-membership?force=true", "[1]", json!([[1, "voter"]])),
     ] {
-        let answer = first.call("POST", path, body);
-        assert_eq!((answer.status, answer.text()), (200, "\"Ok\""), "{path}");
+        let response = first.request("POST", path, body);
+        assert_eq!((response.status, response.text()), (200, "\"Ok\""), "{path}");
         assert_eq!(roles(&first), expected, "{path}");
     }
 }

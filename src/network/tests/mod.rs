@@ -1,7 +1,7 @@
-//! The front over real sockets, with a real node behind it: the only voter of its cluster.
+//! Tests of the HTTP API over real sockets, backed by a real single-voter cluster.
 //!
-//! Requests are written byte by byte where that matters, so that what is tested
-//! is what a client can do and not what a client library would.
+//! Where it matters, requests are written as raw bytes, to test what any client can send rather than what a
+//! client library would.
 
 mod backup;
 mod base_api;
@@ -31,23 +31,23 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use self::fixture::{Fixture, Setup, limits, options};
-use self::raw_client::{Answer, Client};
+use self::raw_client::{Client, RawResponse};
 
-impl Answer {
-    /// Checks that this is a documented error, and returns its details.
+impl RawResponse {
+    /// Asserts that the response is a well-formed error with this status and code, and returns its details.
     #[track_caller]
     fn error(&self, status: u16, code: &str) -> Value {
         let json = self.json();
         assert_eq!((self.status, json["error"]["code"].as_str()), (status, Some(code)), "{json}");
         assert!(!json["error"]["message"].as_str().unwrap().is_empty());
         assert_eq!(self.header("content-type"), Some("application/json"));
-        assert_eq!(json.as_object().unwrap().len(), 1, "only the error");
+        assert_eq!(json.as_object().unwrap().len(), 1, "the body must contain only the error");
         let details = json["error"]["details"].clone();
         assert!(details.is_object());
         details
     }
 
-    /// The message of an error.
+    /// Returns the error message.
     fn message(&self) -> String {
         self.json()["error"]["message"].as_str().unwrap().to_owned()
     }
@@ -56,9 +56,9 @@ impl Answer {
 /// Waits until `condition` holds.
 #[track_caller]
 fn eventually(condition: impl Fn() -> bool) {
-    let begin = Instant::now();
+    let start = Instant::now();
     while !condition() {
-        assert!(begin.elapsed() < Duration::from_secs(30), "it never came true");
+        assert!(start.elapsed() < Duration::from_secs(30), "timed out waiting for the condition");
         std::thread::yield_now();
     }
 }

@@ -1,4 +1,4 @@
-//! The `OpenAPI` document and its page.
+//! The `OpenAPI` document and Swagger UI.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,23 +7,23 @@ use actix_web::http::Method;
 use serde_json::Value;
 
 use super::Fixture;
-use crate::network::routes::Table;
+use crate::network::routes::RouteTable;
 
 #[test]
-fn the_document_lists_exactly_what_is_served() {
+fn openapi_lists_exactly_the_served_routes() {
     let t = Fixture::new();
-    let document = t.call("GET", "/openapi.json", "").json();
+    let document = t.request("GET", "/openapi.json", "").json();
     let mut documented = BTreeSet::new();
     for (path, operations) in document["paths"].as_object().unwrap() {
         for (method, operation) in operations.as_object().unwrap() {
-            assert!(operation["summary"].is_string(), "{method} {path} says what it is for");
+            assert!(operation["summary"].is_string(), "{method} {path} has no summary");
             if method != "head" {
                 documented.insert((method.to_uppercase(), path.clone()));
             }
         }
     }
-    let served: BTreeSet<_> = Table::new(&Arc::default(), None)
-        .listing()
+    let served: BTreeSet<_> = RouteTable::new(&Arc::default(), None)
+        .list()
         .into_iter()
         .map(|(method, path)| (method.to_string(), path.to_owned()))
         .collect();
@@ -42,8 +42,8 @@ fn references<'a>(document: &'a Value, found: &mut BTreeSet<&'a str>) {
 }
 
 #[test]
-fn the_document_refers_to_nothing_that_it_lacks() {
-    let document = Fixture::new().call("GET", "/openapi.json", "").json();
+fn openapi_has_no_dangling_references() {
+    let document = Fixture::new().request("GET", "/openapi.json", "").json();
     let mut found = BTreeSet::new();
     references(&document, &mut found);
     assert!(found.contains("#/components/schemas/OpBody"));
@@ -55,7 +55,7 @@ fn the_document_refers_to_nothing_that_it_lacks() {
 
 #[test]
 fn base_reads_are_documented_as_a_serialised_result() {
-    let document = Fixture::new().call("GET", "/openapi.json", "").json();
+    let document = Fixture::new().request("GET", "/openapi.json", "").json();
     for (path, kind) in [("/read", "string"), ("/read-all", "object")] {
         let schema =
             &document["paths"][path]["post"]["responses"]["200"]["content"]["application/json"]["schema"];
@@ -66,9 +66,9 @@ fn base_reads_are_documented_as_a_serialised_result() {
 }
 
 #[test]
-fn every_path_refuses_other_methods_with_the_list_of_its_own() {
+fn unsupported_method_gets_405_with_allow_header() {
     let t = Fixture::new();
-    let table = Table::new(&Arc::default(), None).listing();
+    let table = RouteTable::new(&Arc::default(), None).list();
     for (_, path) in &table {
         let mut allowed = Vec::new();
         for (method, other) in &table {
@@ -81,17 +81,17 @@ fn every_path_refuses_other_methods_with_the_list_of_its_own() {
         }
         let target = path.replace("{id}", "1").replace("{key}", "k/l").replace("{file}", "x/y");
         let target = target.replace("{prefix}", "k/");
-        // Its answer has no end when it is asked well.
+        // A valid watch request would never finish.
         let target = if target == "/v1/watch" { "/v1/watch?only=neither".to_owned() } else { target };
         for method in ["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "PURGE"] {
-            let answer = t.call(method, &target, "");
+            let response = t.request(method, &target, "");
             if allowed.contains(&method) {
-                assert_ne!(answer.status, 405, "{method} {path}");
+                assert_ne!(response.status, 405, "{method} {path}");
             } else {
-                assert_eq!(answer.status, 405, "{method} {path}");
-                assert_eq!(answer.header("allow"), Some(allowed.join(", ").as_str()));
+                assert_eq!(response.status, 405, "{method} {path}");
+                assert_eq!(response.header("allow"), Some(allowed.join(", ").as_str()));
                 if method != "HEAD" {
-                    answer.error(405, "method_not_allowed");
+                    response.error(405, "method_not_allowed");
                 }
             }
         }
@@ -99,17 +99,17 @@ fn every_path_refuses_other_methods_with_the_list_of_its_own() {
 }
 
 #[test]
-fn the_page_is_served_with_its_files() {
+fn swagger_ui_is_served_with_its_files() {
     let t = Fixture::new();
-    let moved = t.call("GET", "/docs", "");
-    assert_eq!((moved.status, moved.header("location")), (308, Some("/docs/")));
-    let page = t.call("GET", "/docs/", "");
+    let redirect = t.request("GET", "/docs", "");
+    assert_eq!((redirect.status, redirect.header("location")), (308, Some("/docs/")));
+    let page = t.request("GET", "/docs/", "");
     assert_eq!(page.status, 200);
     assert!(page.header("content-type").unwrap().starts_with("text/html"));
     assert!(page.text().contains("swagger"));
     assert_eq!(page.header("x-frame-options"), Some("DENY"));
-    let script = t.call("GET", "/docs/swagger-initializer.js", "");
+    let script = t.request("GET", "/docs/swagger-initializer.js", "");
     assert!(script.text().contains("/openapi.json"));
-    t.call("GET", "/docs/none.js", "").error(404, "unknown_route");
-    t.call("GET", "/docs/../version", "").error(404, "unknown_route");
+    t.request("GET", "/docs/none.js", "").error(404, "unknown_route");
+    t.request("GET", "/docs/../version", "").error(404, "unknown_route");
 }

@@ -1,4 +1,4 @@
-//! A client that sends exactly what it is told.
+//! A minimal HTTP client that sends raw bytes unchanged.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-/// Far beyond what any answer takes, so that a hang fails instead of waiting.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Far longer than any response takes, so that a hang fails the test.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A parsed answer.
+/// A parsed response.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct RawResponse {
     pub(super) status: u16,
     pub(super) headers: Vec<(String, String)>,
     pub(super) body: Vec<u8>,
 }
 
-impl Answer {
+impl RawResponse {
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
@@ -33,7 +33,7 @@ impl Answer {
     }
 }
 
-/// One connection.
+/// A client with one connection.
 pub(super) struct Client {
     reader: BufReader<TcpStream>,
 }
@@ -41,8 +41,8 @@ pub(super) struct Client {
 impl Client {
     pub(super) fn connect(addr: SocketAddr) -> Self {
         let stream = TcpStream::connect(addr).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        stream.set_write_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
+        stream.set_write_timeout(Some(IO_TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         Self { reader: BufReader::new(stream) }
     }
@@ -51,54 +51,54 @@ impl Client {
         self.reader.get_ref()
     }
 
-    /// Sends bytes; a server that has hung up already is no failure.
+    /// Sends bytes, ignoring the error if the server has already closed the connection.
     pub(super) fn send(&self, bytes: &[u8]) {
         let _ = self.stream().write_all(bytes);
     }
 
-    /// Sends a request of a head and a body and reads its answer.
-    pub(super) fn call(
+    /// Sends a request and reads its response.
+    pub(super) fn request(
         &mut self,
         method: &str,
         target: &str,
         headers: &[(&str, &str)],
         body: &[u8],
-    ) -> Answer {
+    ) -> RawResponse {
         self.send(&request(method, target, headers, body));
-        self.answer(method == "HEAD").unwrap()
+        self.read_response(method == "HEAD").unwrap()
     }
 
-    /// Reads an answer; `None` if the connection ends before it is whole.
-    pub(super) fn answer(&mut self, head_only: bool) -> Option<Answer> {
-        let mut answer = self.head()?;
-        if head_only || matches!(answer.status, 204 | 304) {
-            return Some(answer);
+    /// Reads a response. Returns `None` if the connection closes before it is complete.
+    pub(super) fn read_response(&mut self, head_only: bool) -> Option<RawResponse> {
+        let mut response = self.head()?;
+        if head_only || matches!(response.status, 204 | 304) {
+            return Some(response);
         }
-        if answer.header("transfer-encoding") == Some("chunked") {
+        if response.header("transfer-encoding") == Some("chunked") {
             loop {
                 let size = usize::from_str_radix(&self.line()?, 16).unwrap();
-                let begin = answer.body.len();
-                answer.body.resize(begin + size, 0);
-                self.reader.read_exact(&mut answer.body[begin..]).ok()?;
+                let start = response.body.len();
+                response.body.resize(start + size, 0);
+                self.reader.read_exact(&mut response.body[start..]).ok()?;
                 assert_eq!(self.line()?, "");
                 if size == 0 {
-                    return Some(answer);
+                    return Some(response);
                 }
             }
         }
-        match answer.header("content-length").map(|length| length.parse().unwrap()) {
+        match response.header("content-length").map(|length| length.parse().unwrap()) {
             Some(length) => {
-                answer.body.resize(length, 0);
-                self.reader.read_exact(&mut answer.body).ok()?;
+                response.body.resize(length, 0);
+                self.reader.read_exact(&mut response.body).ok()?;
             }
             None => {
-                self.reader.read_to_end(&mut answer.body).ok()?;
+                self.reader.read_to_end(&mut response.body).ok()?;
             }
         }
-        Some(answer)
+        Some(response)
     }
 
-    /// Reads the next chunk of an answer; `None` after the last one.
+    /// Reads the next chunk of a response. Returns `None` after the last one.
     pub(super) fn chunk(&mut self) -> Option<String> {
         let size = usize::from_str_radix(&self.line()?, 16).unwrap();
         let mut chunk = vec![0; size];
@@ -107,21 +107,21 @@ impl Client {
         (size > 0).then(|| String::from_utf8(chunk).unwrap())
     }
 
-    /// Reads an answer's head.
-    pub(super) fn head(&mut self) -> Option<Answer> {
+    /// Reads a response's status line and headers.
+    pub(super) fn head(&mut self) -> Option<RawResponse> {
         let status_line = self.line()?;
         let status = status_line.split(' ').nth(1).unwrap().parse().unwrap();
         let mut headers = Vec::new();
         loop {
             let line = self.line()?;
             let Some((name, value)) = line.split_once(':') else {
-                return Some(Answer { status, headers, body: Vec::new() });
+                return Some(RawResponse { status, headers, body: Vec::new() });
             };
             headers.push((name.to_ascii_lowercase(), value.trim().to_owned()));
         }
     }
 
-    /// Reads a line, without its end.
+    /// Reads a line, without its terminator.
     pub(super) fn line(&mut self) -> Option<String> {
         let mut line = String::new();
         match self.reader.read_line(&mut line) {
@@ -130,24 +130,24 @@ impl Client {
         }
     }
 
-    /// Tells whether the connection ends before a chunked answer does.
-    pub(super) fn answer_is_cut(&mut self) -> bool {
+    /// Returns whether the connection closes before the end of a chunked response.
+    pub(super) fn response_is_truncated(&mut self) -> bool {
         let mut rest = Vec::new();
         let _ = self.reader.read_to_end(&mut rest);
         !rest.ends_with(b"0\r\n\r\n")
     }
 
-    /// Tells whether the server has closed the connection.
+    /// Returns whether the server has closed the connection.
     pub(super) fn is_closed(&mut self) -> bool {
         match self.reader.read_to_end(&mut Vec::new()) {
             Ok(length) => length == 0,
-            // It had not read all that was sent.
+            // The server closed the connection with unread data.
             Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
         }
     }
 }
 
-/// A request with a `Content-Length` if it has a body.
+/// Encodes a request, with a `Content-Length` if it has a body.
 pub(super) fn request(method: &str, target: &str, headers: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
     let mut bytes = format!("{method} {target} HTTP/1.1\r\nHost: x\r\n").into_bytes();
     for (name, value) in headers {

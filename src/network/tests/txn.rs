@@ -1,4 +1,4 @@
-//! `/v1/txn`: the JSON of transactions, there and back.
+//! `/v1/txn`: JSON requests and responses.
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -8,28 +8,28 @@ use crate::config::Limits;
 
 impl Fixture {
     fn txn(&self, body: &Value) -> Value {
-        let answer = self.call("POST", "/v1/txn", &body.to_string());
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        answer.json()
+        let response = self.request("POST", "/v1/txn", &body.to_string());
+        assert_eq!(response.status, 200, "{}", response.text());
+        response.json()
     }
 
-    /// The message with which a transaction is refused.
+    /// Asserts that the transaction is rejected, and returns the error message.
     #[track_caller]
-    fn refused(&self, body: &str) -> String {
-        let answer = self.call("POST", "/v1/txn", body);
-        answer.error(400, "invalid_request");
+    fn txn_error(&self, body: &str) -> String {
+        let response = self.request("POST", "/v1/txn", body);
+        response.error(400, "invalid_request");
         assert_eq!(self.revision(), 1, "{body}");
-        answer.message()
+        response.message()
     }
 }
 
 #[test]
-fn a_transaction_is_carried_out_at_one_revision() {
+fn txn_executes_at_one_revision() {
     let t = Fixture::new();
     t.put(b"a", b"1");
     t.put(b"b/1", b"x");
     t.put(b"b/2", b"\xff");
-    let answer = t.txn(&json!({
+    let response = t.txn(&json!({
         "compare": [{"key": "a", "target": "value", "relation": "=", "value": "1"}],
         "then": [
             {"put": {"key": "a", "value": "2", "previous": true}},
@@ -60,35 +60,35 @@ fn a_transaction_is_carried_out_at_one_revision() {
         {"delete": {"revision": 5, "deleted": 0}},
         {"get": {"revision": 5, "items": [new, bytes], "count": 2, "more": false}},
     ]});
-    assert_eq!(answer, expected);
+    assert_eq!(response, expected);
     assert_eq!(t.value(b"a").unwrap(), "2");
     assert_eq!(t.value(b"b/1"), None);
 }
 
 #[test]
-fn a_compare_that_does_not_hold_is_an_answer() {
+fn failed_compare_runs_else_branch() {
     let t = Fixture::new();
-    let take = |who: &str| {
+    let try_lock = |owner: &str| {
         t.txn(&json!({
             "compare": [{"key": "lock", "target": "create_revision", "relation": "=", "number": 0}],
-            "then": [{"put": {"key": "lock", "value": who}}],
+            "then": [{"put": {"key": "lock", "value": owner}}],
             "else": [{"get": {"key": "lock"}}],
         }))
     };
-    assert_eq!(take("me")["succeeded"], true);
-    let late = take("you");
+    assert_eq!(try_lock("me")["succeeded"], true);
+    let late = try_lock("you");
     assert_eq!(late["succeeded"], false);
     assert_eq!(late["results"][0]["get"]["items"][0]["value"], "me");
 }
 
 #[test]
-fn compares_ask_for_everything_that_is_known_of_a_key() {
+fn compare_supports_all_targets_and_ranges() {
     let t = Fixture::new();
     t.put(b"before", b"");
     t.put(b"k", b"v");
     t.put(b"k", b"w");
     t.grant(5);
-    t.call("PUT", "/v1/kv/leased?lease=5", "");
+    t.request("PUT", "/v1/kv/leased?lease=5", "");
     for (compare, holds) in [
         (json!({"key": "k", "target": "value", "relation": "=", "value": "w"}), true),
         (json!({"key": "k", "target": "value", "relation": "!=", "value_base64": "/w=="}), true),
@@ -109,7 +109,7 @@ fn compares_ask_for_everything_that_is_known_of_a_key() {
 }
 
 #[test]
-fn gets_have_an_order_a_limit_and_a_revision() {
+fn txn_get_supports_sort_limit_and_revision() {
     let t = Fixture::new();
     for (key, value) in [("a", "3"), ("b", "1"), ("c", "2"), ("b", "1")] {
         t.put(key.as_bytes(), value.as_bytes());
@@ -128,9 +128,9 @@ fn gets_have_an_order_a_limit_and_a_revision() {
         (json!({"sort_by": "mod_revision"}), ["a", "c", "b"]),
         (json!({"sort_by": "create_revision", "descending": true}), ["c", "b", "a"]),
     ] {
-        let mut asked = order.clone();
-        asked["prefix"] = json!("");
-        assert_eq!(keys(&get(asked)), expected, "{order}");
+        let mut request = order.clone();
+        request["prefix"] = json!("");
+        assert_eq!(keys(&get(request)), expected, "{order}");
     }
     let limited = get(json!({"prefix": "", "limit": 2, "keys_only": true}));
     assert_eq!(
@@ -143,34 +143,35 @@ fn gets_have_an_order_a_limit_and_a_revision() {
     let counted = get(json!({"start": "b", "count_only": true}));
     assert_eq!(counted, json!({"revision": 5, "items": [], "count": 2, "more": false}));
     assert_eq!(keys(&get(json!({"prefix": "", "revision": 3}))), ["a", "b"]);
-    t.call("POST", "/v1/txn", r#"{"then":[{"get":{"key":"a","revision":9}}]}"#).error(400, "future_revision");
+    t.request("POST", "/v1/txn", r#"{"then":[{"get":{"key":"a","revision":9}}]}"#)
+        .error(400, "future_revision");
 }
 
 #[test]
-fn puts_keep_what_they_are_told_to() {
+fn txn_put_can_keep_value_or_lease() {
     let t = Fixture::new();
-    let lease = t.call("POST", "/v1/leases", r#"{"ttl":30,"id":7}"#).json()["id"].clone();
+    let lease = t.request("POST", "/v1/leases", r#"{"ttl":30,"id":7}"#).json()["id"].clone();
     t.txn(&json!({"then": [{"put": {"key": "k", "value": "v", "lease": lease}}]}));
     t.txn(&json!({"then": [{"put": {"key": "k", "value": "w", "keep_lease": true}}]}));
     let kept = json!({"put": {"key": "k", "keep_value": true, "previous": true}});
-    let answer = t.txn(&json!({"then": [kept, {"get": {"key": "k"}}]}));
-    let previous = &answer["results"][0]["put"]["previous"];
+    let response = t.txn(&json!({"then": [kept, {"get": {"key": "k"}}]}));
+    let previous = &response["results"][0]["put"]["previous"];
     assert_eq!((&previous["value"], &previous["lease"]), (&json!("w"), &json!(7)));
-    let now = &answer["results"][1]["get"]["items"][0];
+    let now = &response["results"][1]["get"]["items"][0];
     assert_eq!((&now["value"], &now["lease"], &now["version"]), (&json!("w"), &Value::Null, &json!(3)));
     for (put, code, details) in [
         (json!({"key": "none", "keep_value": true}), "key_not_found", json!({})),
         (json!({"key": "k", "value": "", "lease": 8}), "lease_not_found", json!({"lease": 8})),
     ] {
         let body = json!({"then": [{"put": put}]}).to_string();
-        assert_eq!(t.call("POST", "/v1/txn", &body).error(404, code), details);
+        assert_eq!(t.request("POST", "/v1/txn", &body).error(404, code), details);
     }
 }
 
 #[test]
 fn transactions_are_nested() {
     let t = Fixture::new();
-    let answer = t.txn(&json!({"then": [
+    let response = t.txn(&json!({"then": [
         {"put": {"key": "a", "value": "1"}},
         {"txn": {
             "compare": [{"key": "a", "target": "version", "relation": ">", "number": 0}],
@@ -187,32 +188,32 @@ fn transactions_are_nested() {
             ]}},
         ]}},
     ]});
-    assert_eq!(answer, expected);
+    assert_eq!(response, expected);
 }
 
 #[test]
-fn an_empty_transaction_answers_the_revision() {
+fn empty_txn_returns_revision() {
     let t = Fixture::new();
     t.put(b"k", b"v");
     assert_eq!(t.txn(&json!({})), json!({"revision": 2, "succeeded": true, "results": []}));
-    t.call("POST", "/v1/txn?consistency=some", "{}").error(400, "invalid_request");
-    t.call("POST", "/v1/txn?revision=1", "{}").error(400, "invalid_request");
+    t.request("POST", "/v1/txn?consistency=some", "{}").error(400, "invalid_request");
+    t.request("POST", "/v1/txn?revision=1", "{}").error(400, "invalid_request");
 }
 
 #[test]
-fn a_retry_with_the_same_idempotency_key_is_answered_as_before() {
+fn txn_retry_with_idempotency_key_replays_response() {
     let t = Fixture::new();
-    let token = [("Idempotency-Key", "t")];
+    let idempotency_key = [("Idempotency-Key", "t")];
     let body = r#"{"then":[{"put":{"key":"k","value":"v","previous":true}}]}"#;
-    let first = t.call_with("POST", "/v1/txn", &token, body).json();
-    assert_eq!(t.call_with("POST", "/v1/txn", &token, body).json(), first);
+    let first = t.request_with("POST", "/v1/txn", &idempotency_key, body).json();
+    assert_eq!(t.request_with("POST", "/v1/txn", &idempotency_key, body).json(), first);
     let other = r#"{"then":[{"put":{"key":"k","value":"w"}}]}"#;
-    t.call_with("POST", "/v1/txn", &token, other).error(409, "idempotency_mismatch");
-    t.call_with("POST", "/v1/txn", &[("Idempotency-Key", "")], body).error(400, "invalid_request");
+    t.request_with("POST", "/v1/txn", &idempotency_key, other).error(409, "idempotency_mismatch");
+    t.request_with("POST", "/v1/txn", &[("Idempotency-Key", "")], body).error(400, "invalid_request");
 }
 
 #[test]
-fn a_part_that_means_nothing_is_refused_where_it_stands() {
+fn txn_invalid_op_error_names_json_path() {
     let t = Fixture::new();
     for (body, expected) in [
         (r#"{"then":[{},{}]}"#, "then[0] must be exactly one of put, delete, get and txn"),
@@ -227,7 +228,7 @@ fn a_part_that_means_nothing_is_refused_where_it_stands() {
         (r#"{"then":[{"put":{"key_base64":"/w","value":""}}]}"#, "then[0].put.key_base64 is not base64"),
         (
             r#"{"then":[{"put":{"key":"a","key_base64":"YQ==","value":""}}]}"#,
-            "then[0].put has both key and key_base64; give one of them",
+            "then[0].put has both key and key_base64; specify only one",
         ),
         (
             r#"{"then":[{"put":{"key":"a","value":"","value_base64":""}}]}"#,
@@ -245,13 +246,16 @@ fn a_part_that_means_nothing_is_refused_where_it_stands() {
         ),
         (r#"{"then":[{"put":{"key":"","value":""}}]}"#, "then[0].put.key is empty"),
         (r#"{"then":[{"delete":{"key_base64":""}}]}"#, "then[0].delete.key_base64 is empty"),
-        (r#"{"then":[{"delete":{}}]}"#, "then[0].delete must name its keys in exactly one way"),
+        (r#"{"then":[{"delete":{}}]}"#, "then[0].delete must specify exactly one of"),
         (
             r#"{"then":[{"get":{"key":"a","prefix":"a"}}]}"#,
-            "then[0].get must name its keys in exactly one way: key, prefix or start",
+            "then[0].get must specify exactly one of key, prefix and start",
         ),
-        (r#"{"then":[{"get":{"prefix":"a","end":"b"}}]}"#, "then[0].get.end makes sense only beside start"),
-        (r#"{"then":[{"get":{"end_base64":"YQ=="}}]}"#, "then[0].get must name its keys"),
+        (
+            r#"{"then":[{"get":{"prefix":"a","end":"b"}}]}"#,
+            "then[0].get.end is only valid together with start",
+        ),
+        (r#"{"then":[{"get":{"end_base64":"YQ=="}}]}"#, "then[0].get must specify exactly one of"),
         (
             r#"{"then":[{"get":{"start":"b","end_base64":"YQ=="}}]}"#,
             "then[0].get.end_base64 must come after start",
@@ -267,15 +271,18 @@ fn a_part_that_means_nothing_is_refused_where_it_stands() {
             r#"{"compare":[{"key":"a","target":"lease","relation":"=","value":"1"}]}"#,
             "compare[0] compares a number, so it needs number, and no value",
         ),
-        (r#"{"compare":[{"target":"lease","relation":"=","number":1}]}"#, "compare[0] must name its keys"),
+        (
+            r#"{"compare":[{"target":"lease","relation":"=","number":1}]}"#,
+            "compare[0] must specify exactly one of",
+        ),
     ] {
-        let message = t.refused(body);
+        let message = t.txn_error(body);
         assert!(message.starts_with(expected), "{message}");
     }
 }
 
 #[test]
-fn a_part_of_another_form_is_refused_where_it_stands() {
+fn txn_schema_error_names_json_path() {
     let t = Fixture::new();
     for (body, expected) in [
         (r#"{"then":[{"put":{"key":"a","value":""}},{"put":{"key":1}}]}"#, ": then[1].put.key: invalid type"),
@@ -303,85 +310,85 @@ fn a_part_of_another_form_is_refused_where_it_stands() {
         ("", "EOF while parsing"),
         ("7", "invalid type: integer `7`"),
     ] {
-        let message = t.refused(body);
+        let message = t.txn_error(body);
         assert!(message.contains(expected), "{message}");
         assert!(message.starts_with(r#"the body must be JSON such as {"then":"#), "{message}");
     }
 }
 
 #[test]
-fn nesting_has_a_bound_and_no_depth_is_a_crash() {
+fn txn_nesting_is_limited_without_stack_overflow() {
     let t = Fixture::new();
     let nested = |depth: usize| {
         let (open, close) = (r#"{"then":[{"txn":"#, "}]}");
         format!("{}{{}}{}", open.repeat(depth - 1), close.repeat(depth - 1))
     };
-    assert_eq!(t.call("POST", "/v1/txn", &nested(32)).status, 200);
+    assert_eq!(t.request("POST", "/v1/txn", &nested(32)).status, 200);
     for depth in [33, 43] {
-        let message = t.call("POST", "/v1/txn", &nested(depth)).message();
+        let message = t.request("POST", "/v1/txn", &nested(depth)).message();
         assert!(message.ends_with("then[0].txn is nested more than 32 deep"), "{message}");
     }
     for depth in [44, 1_000, 25_000] {
-        let answer = t.call("POST", "/v1/txn", &nested(depth));
-        answer.error(400, "invalid_request");
-        assert!(answer.message().contains("recursion limit exceeded"), "{}", answer.message());
+        let response = t.request("POST", "/v1/txn", &nested(depth));
+        response.error(400, "invalid_request");
+        assert!(response.message().contains("recursion limit exceeded"), "{}", response.message());
     }
     t.assert_serves();
 }
 
 #[test]
-fn transactions_of_too_many_operations_or_of_one_key_twice_are_refused() {
+fn txn_with_too_many_ops_or_duplicate_key_is_rejected() {
     let t = Fixture::new();
     let puts = |count: usize| {
         let put = |n: usize| json!({"put": {"key": n.to_string(), "value": ""}});
         json!({"then": (0..count).map(put).collect::<Vec<_>>()}).to_string()
     };
-    let details = t.call("POST", "/v1/txn", &puts(129)).error(400, "too_many_operations");
+    let details = t.request("POST", "/v1/txn", &puts(129)).error(400, "too_many_operations");
     assert_eq!(details, json!({"count": 129, "limit": 128}));
     let twice = r#"{"then":[{"put":{"key":"k","value":""}},{"put":{"key":"k","value":""}}]}"#;
-    t.call("POST", "/v1/txn", twice).error(400, "duplicate_key");
+    t.request("POST", "/v1/txn", twice).error(400, "duplicate_key");
 }
 
 #[test]
-fn an_answer_that_is_too_much_never_hides_that_something_was_written() {
-    let t = Fixture::limited(Limits { max_inflight_bytes: 512 << 10, ..limits() });
+fn oversized_txn_response_does_not_hide_write() {
+    let t = Fixture::with_limits(Limits { max_inflight_bytes: 512 << 10, ..limits() });
     for key in ["a", "b", "c"] {
         t.put(key.as_bytes(), &vec![b'v'; 200_000]);
     }
     let reading = r#"{"then":[{"get":{"prefix":""}}]}"#;
-    t.call("POST", "/v1/txn", reading).error(429, "overloaded");
+    t.request("POST", "/v1/txn", reading).error(429, "overloaded");
     let removing = r#"{"then":[{"delete":{"prefix":"","previous":true}}]}"#;
-    let details = t.call("POST", "/v1/txn", removing).error(409, "response_unavailable");
+    let details = t.request("POST", "/v1/txn", removing).error(409, "response_unavailable");
     assert_eq!(details, json!({"revision": 5}));
     assert_eq!(t.value(b"a"), None);
     assert_eq!(
-        t.figure(r#"kvorum_requests_rejected_total{class="requests",reason="inflight_bytes"}"#),
+        t.metric(r#"kvorum_requests_rejected_total{class="requests",reason="inflight_bytes"}"#),
         1,
-        "the read alone"
+        "only the read counts as rejected"
     );
-    assert_eq!(t.call("POST", "/v1/txn", reading).status, 200, "nothing stayed counted");
+    assert_eq!(t.request("POST", "/v1/txn", reading).status, 200, "all reservations must be released");
 }
 
 #[test]
-fn a_damaged_transaction_is_answered_or_refused() {
+fn mutated_txn_is_executed_or_rejected() {
     let t = Fixture::new();
-    let damages = proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4);
+    let mutations = proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4);
     let config = ProptestConfig { cases: 64, ..ProptestConfig::default() };
-    proptest!(config, |(damages in damages, end in any::<prop::sample::Index>())| {
+    proptest!(config, |(mutations in mutations, end in any::<prop::sample::Index>())| {
         let mut body = br#"{"compare":[{"key":"a","target":"version","relation":">","number":0}],
             "then":[{"put":{"key":"a","value_base64":"/w==","lease":0}},{"txn":{"else":[]}}],
             "else":[{"get":{"start":"a","end":"b","limit":3}}]}"#.to_vec();
-        for (at, byte) in damages {
+        for (at, byte) in mutations {
             let at = at.index(body.len());
             body[at] = byte;
         }
         body.truncate(body.len() - end.index(body.len()) / 2);
-        let answer = t.client().call("POST", "/v1/txn", &[], &body);
-        // A digit more or less may name a lease that is not there.
-        match answer.status {
+        let response = t.client().request("POST", "/v1/txn", &[], &body);
+        // A mutated digit may name a lease that does not exist.
+        match response.status {
             200 => {}
-            404 => drop(answer.error(404, "lease_not_found")),
-            _ => drop(answer.error(400, "invalid_request")),
+            404 => drop(response.error(404, "lease_not_found")),
+            _ => drop(response.error(400, "invalid_request")),
         }
         t.assert_serves();
     });

@@ -5,16 +5,16 @@ use serde_json::{Value, json};
 use super::Fixture;
 use super::raw_client::{Client, request};
 
-/// The figure of questions for the newest revision that a leader confirms.
-const QUESTIONS: &str = "kvorum_reads_linearizable_total";
+/// Metric that counts linearizable reads, here those of the latest revision.
+const LINEARIZABLE_READS: &str = "kvorum_reads_linearizable_total";
 
-/// A stream of messages, as a client reads them.
+/// Client-side reader of a server-sent event stream.
 struct Stream {
     client: Client,
     text: String,
 }
 
-/// Kind, id and data of a message.
+/// Event type, ID and data of a message.
 type Message = (String, Option<i64>, Value);
 
 impl Stream {
@@ -28,13 +28,13 @@ impl Stream {
         Self { client, text: String::new() }
     }
 
-    /// The next message; `None` at the end of the stream.
+    /// Returns the next message, or `None` at the end of the stream.
     fn next(&mut self) -> Option<Message> {
         let text = loop {
             if let Some((message, rest)) = self.text.split_once("\n\n") {
                 let message = message.to_owned();
                 self.text = rest.to_owned();
-                // Comments are signs of life.
+                // Skip keepalive comments.
                 if message.starts_with(':') {
                     continue;
                 }
@@ -62,30 +62,30 @@ fn put(key: &str, value: &str, created: i64, revision: i64, version: i64) -> Val
 }
 
 #[test]
-fn a_revision_is_one_message_and_begins_after_what_is_known() {
+fn watch_starts_after_current_revision_with_one_message_per_revision() {
     let t = Fixture::new();
     t.put(b"a", b"0");
     let mut stream = Stream::open(&t, "/v1/watch?prefix=a&previous", &[]);
     stream.expect("created", 2, &json!({"revision": 2}));
-    t.call(
+    t.request(
         "POST",
         "/v1/txn",
         r#"{"then":[{"put":{"key":"a","value":"1"}},{"put":{"key":"ab","value":"2"}}]}"#,
     );
     t.put(b"b", b"not watched");
-    t.call("DELETE", "/v1/kv/a", "");
+    t.request("DELETE", "/v1/kv/a", "");
     let before = json!({"key": "a", "value": "0", "create_revision": 2, "mod_revision": 2, "version": 1});
     let mut first = put("a", "1", 2, 3, 2);
     first["previous"] = before;
     stream.expect("change", 3, &json!({"revision": 3, "events": [first, put("ab", "2", 3, 3, 1)]}));
     let before = json!({"key": "a", "value": "1", "create_revision": 2, "mod_revision": 3, "version": 2});
-    let gone = json!({"type": "delete", "key": "a", "mod_revision": 5, "previous": before});
-    stream.expect("change", 5, &json!({"revision": 5, "events": [gone]}));
-    assert_eq!(t.figure(QUESTIONS), 1);
+    let deleted = json!({"type": "delete", "key": "a", "mod_revision": 5, "previous": before});
+    stream.expect("change", 5, &json!({"revision": 5, "events": [deleted]}));
+    assert_eq!(t.metric(LINEARIZABLE_READS), 1);
 }
 
 #[test]
-fn a_client_that_comes_back_goes_on_behind_what_it_saw() {
+fn watch_resumes_after_last_event_id() {
     let t = Fixture::new();
     for value in [b"1", b"2", b"3"] {
         t.put(b"a", value);
@@ -94,15 +94,15 @@ fn a_client_that_comes_back_goes_on_behind_what_it_saw() {
     stream.expect("created", 2, &json!({"revision": 2}));
     stream.expect("change", 3, &json!({"revision": 3, "events": [put("a", "2", 2, 3, 2)]}));
     drop(stream);
-    // Its last id wins over the revision at which it once began.
+    // `Last-Event-ID` takes precedence over `from_revision`.
     let mut stream = Stream::open(&t, "/v1/watch?key=a&from_revision=3", &[("Last-Event-ID", "3")]);
     stream.expect("created", 3, &json!({"revision": 3}));
     stream.expect("change", 4, &json!({"revision": 4, "events": [put("a", "3", 2, 4, 3)]}));
-    assert_eq!(t.figure(QUESTIONS), 0, "nobody asked for the present");
+    assert_eq!(t.metric(LINEARIZABLE_READS), 0, "an explicit start revision needs no linearizable read");
 }
 
 #[test]
-fn a_client_is_told_only_the_changes_that_it_wants() {
+fn watch_filters_by_event_type() {
     let t = Fixture::new();
     t.grant(7);
     t.put(b"before", b"");
@@ -111,27 +111,27 @@ fn a_client_is_told_only_the_changes_that_it_wants() {
     for stream in [&mut puts, &mut deletes] {
         stream.expect("created", 2, &json!({"revision": 2}));
     }
-    t.call("PUT", "/v1/kv/%FF?lease=7", "v");
-    t.call("DELETE", "/v1/kv/%FF", "");
+    t.request("PUT", "/v1/kv/%FF?lease=7", "v");
+    t.request("DELETE", "/v1/kv/%FF", "");
     t.put(b"last", b"");
     let put = json!({"type": "put", "key_base64": "/w==", "value": "v", "create_revision": 3, "mod_revision": 3,
         "version": 1, "lease": 7});
     puts.expect("change", 3, &json!({"revision": 3, "events": [put]}));
-    let gone = json!({"type": "delete", "key_base64": "/w==", "mod_revision": 4});
-    deletes.expect("change", 4, &json!({"revision": 4, "events": [gone]}));
+    let deleted = json!({"type": "delete", "key_base64": "/w==", "mod_revision": 4});
+    deletes.expect("change", 4, &json!({"revision": 4, "events": [deleted]}));
     assert_eq!(puts.next().unwrap().1, Some(5));
 }
 
 #[test]
-fn a_stream_that_would_begin_with_compacted_changes_is_refused() {
+fn watch_from_compacted_revision_is_rejected() {
     let t = Fixture::new();
     for _ in 0..5 {
         t.put(b"a", b"");
     }
-    t.call("POST", "/v1/compact", r#"{"revision":5}"#);
-    let details = t.call("GET", "/v1/watch?from_revision=4", "").error(410, "compacted");
+    t.request("POST", "/v1/compact", r#"{"revision":5}"#);
+    let details = t.request("GET", "/v1/watch?from_revision=4", "").error(410, "compacted");
     assert_eq!(details, json!({"requested": 4, "oldest": 5}));
-    let details = t.call_with("GET", "/v1/watch", &[("Last-Event-ID", "1")], "").error(410, "compacted");
+    let details = t.request_with("GET", "/v1/watch", &[("Last-Event-ID", "1")], "").error(410, "compacted");
     assert_eq!(details, json!({"requested": 2, "oldest": 5}));
     let mut stream = Stream::open(&t, "/v1/watch?from_revision=5", &[]);
     stream.expect("created", 4, &json!({"revision": 4}));
@@ -139,45 +139,45 @@ fn a_stream_that_would_begin_with_compacted_changes_is_refused() {
 }
 
 #[test]
-fn an_id_that_nobody_can_have_seen_is_refused() {
+fn watch_from_future_revision_is_rejected() {
     let t = Fixture::new();
     t.put(b"a", b"1");
     t.put(b"a", b"2");
-    let seen = |id| t.call_with("GET", "/v1/watch", &[("Last-Event-ID", id)], "");
+    let seen = |id| t.request_with("GET", "/v1/watch", &[("Last-Event-ID", id)], "");
     assert_eq!(seen("5000").error(400, "future_revision"), json!({"requested": 5000, "current": 3}));
-    let details = t.call("GET", "/v1/watch?from_revision=5", "").error(400, "future_revision");
+    let details = t.request("GET", "/v1/watch?from_revision=5", "").error(400, "future_revision");
     assert_eq!(details, json!({"requested": 5, "current": 3}));
     let mut stream = Stream::open(&t, "/v1/watch?from_revision=4", &[]);
     stream.expect("created", 3, &json!({"revision": 3}));
 }
 
-/// `EventSource` gives up for good on any status but 200.
+/// `EventSource` stops reconnecting on any status but 200.
 #[test]
-fn a_client_that_reads_events_alone_is_told_in_the_stream_what_it_can_recover_from() {
+fn event_source_gets_recoverable_errors_in_stream() {
     let t = Fixture::new();
     for _ in 0..5 {
         t.put(b"a", b"");
     }
-    t.call("POST", "/v1/compact", r#"{"revision":5}"#);
-    let told = |t: &Fixture, target, seen| {
+    t.request("POST", "/v1/compact", r#"{"revision":5}"#);
+    let watch = |t: &Fixture, target, seen| {
         let headers = [("Accept", "text/event-stream"), ("Last-Event-ID", seen)];
-        let answer = t.call_with("GET", target, &headers, "");
-        (answer.status, String::from_utf8(answer.body).unwrap())
+        let response = t.request_with("GET", target, &headers, "");
+        (response.status, String::from_utf8(response.body).unwrap())
     };
     for (seen, code) in [("1", "compacted"), ("5000", "future_revision")] {
-        let (status, text) = told(&t, "/v1/watch", seen);
-        // Without an id the next attempt begins as the first did.
+        let (status, text) = watch(&t, "/v1/watch", seen);
+        // The ID is reset, so the next attempt starts like the first.
         assert!(status == 200 && text.starts_with("id\nevent: error\ndata: {"), "{text}");
         assert!(text.contains(code) && text.ends_with("}\n\n"), "{text}");
     }
-    assert_eq!(told(&t, "/v1/watch?only=all", "5").0, 400);
-    let (status, text) = told(&Fixture::leaderless(), "/v1/watch", "9");
+    assert_eq!(watch(&t, "/v1/watch?only=all", "5").0, 400);
+    let (status, text) = watch(&Fixture::leaderless(), "/v1/watch", "9");
     assert!(status == 200 && text.starts_with("event: error\ndata: {"), "{text}");
     assert!(text.contains("unavailable") && text.ends_with("}\n\n"), "{text}");
 }
 
 #[test]
-fn a_large_revision_is_one_message_all_the_same() {
+fn large_revision_is_one_message() {
     let t = Fixture::new();
     let value = "\u{1}\\".repeat(100_000);
     for key in [b"a", b"b", b"c"] {
@@ -185,7 +185,7 @@ fn a_large_revision_is_one_message_all_the_same() {
     }
     let mut stream = Stream::open(&t, "/v1/watch?previous", &[]);
     stream.expect("created", 4, &json!({"revision": 4}));
-    t.call(
+    t.request(
         "POST",
         "/v1/txn",
         r#"{"then":[{"delete":{"start":"a","end":"d"}},{"put":{"key":"d","value":"v"}}]}"#,
@@ -200,7 +200,7 @@ fn a_large_revision_is_one_message_all_the_same() {
 }
 
 #[test]
-fn a_parameter_that_makes_no_sense_is_refused_by_name() {
+fn invalid_watch_parameter_is_rejected_by_name() {
     let t = Fixture::new();
     for (query, name) in [
         ("only=all", "only"),
@@ -211,28 +211,28 @@ fn a_parameter_that_makes_no_sense_is_refused_by_name() {
         ("progress=no", "progress"),
         ("rev=1", "rev"),
     ] {
-        let answer = t.call("GET", &format!("/v1/watch?{query}"), "");
-        answer.error(400, "invalid_request");
-        assert!(answer.message().contains(name), "{query}: {}", answer.message());
+        let response = t.request("GET", &format!("/v1/watch?{query}"), "");
+        response.error(400, "invalid_request");
+        assert!(response.message().contains(name), "{query}: {}", response.message());
     }
     for name in ["key", "prefix", "start", "start=a&end"] {
-        let answer = t.call("GET", &format!("/v1/watch?{name}={}", "k".repeat(65)), "");
-        assert_eq!(answer.error(413, "too_large")["option"], "max_key_bytes", "{name}");
+        let response = t.request("GET", &format!("/v1/watch?{name}={}", "k".repeat(65)), "");
+        assert_eq!(response.error(413, "too_large")["option"], "max_key_bytes", "{name}");
     }
     for seen in ["x", "-1", "9223372036854775807"] {
-        let answer = t.call_with("GET", "/v1/watch", &[("Last-Event-ID", seen)], "");
-        answer.error(400, "invalid_request");
+        let response = t.request_with("GET", "/v1/watch", &[("Last-Event-ID", seen)], "");
+        response.error(400, "invalid_request");
     }
-    assert_eq!(t.call("HEAD", "/v1/watch", "").header("content-type"), Some("text/event-stream"));
+    assert_eq!(t.request("HEAD", "/v1/watch", "").header("content-type"), Some("text/event-stream"));
     t.assert_serves();
 }
 
 #[test]
-fn watchers_take_no_place_of_a_request() {
+fn watchers_hold_no_request_permit() {
     let t = Fixture::new();
     t.put(b"before", b"");
     let mut streams: Vec<_> = (0..100).map(|_| Stream::open(&t, "/v1/watch?key=a", &[])).collect();
-    t.call("PUT", "/v1/kv/a", "v");
+    t.request("PUT", "/v1/kv/a", "v");
     for stream in &mut streams {
         assert_eq!(stream.next().unwrap().0, "created");
         assert_eq!(stream.next().unwrap().1, Some(3));
@@ -240,9 +240,9 @@ fn watchers_take_no_place_of_a_request() {
 }
 
 #[test]
-fn a_stream_ends_with_a_reason_when_the_node_has_had_no_leader_for_some_time() {
-    // It takes a moment to say so.
-    let t = Fixture::leaderless_and_patient();
+fn watch_ends_with_error_after_leader_loss() {
+    // The node reports the loss of its leader only after a delay.
+    let t = Fixture::without_quorum();
     let mut stream = Stream::open(&t, "/v1/watch?from_revision=1", &[]);
     assert_eq!(stream.next().unwrap().0, "created");
     let (kind, id, data) = stream.next().unwrap();
@@ -251,11 +251,11 @@ fn a_stream_ends_with_a_reason_when_the_node_has_had_no_leader_for_some_time() {
 }
 
 #[test]
-fn a_stream_ends_with_a_reason_when_the_node_stops() {
+fn watch_ends_with_error_at_shutdown() {
     let t = Fixture::new();
     let mut stream = Stream::open(&t, "/v1/watch", &[]);
     assert_eq!(stream.next().unwrap().0, "created");
-    t.node.run(t.node.replica.service.end_watches());
+    t.node.run(t.node.replica.service.cancel_watches());
     let (kind, id, data) = stream.next().unwrap();
     assert_eq!((kind.as_str(), id, data["error"]["code"].as_str()), ("error", None, Some("unavailable")));
     assert!(stream.next().is_none());

@@ -1,54 +1,55 @@
-//! `/v1/alarms`: what keeps the cluster from being written to or read.
+//! `/v1/alarms`: lists and disarms the alarms that block writes or reads.
 
 use actix_web::HttpResponse;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::command::{Alarm, AlarmKind};
-use crate::network::error::{ErrorAnswer, Failure};
+use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::Query;
-use crate::network::http::request::Call;
+use crate::network::http::request::HttpRequestContext;
 use crate::service::RaisedAlarm;
 
-/// The alarms that are raised.
+/// The active alarms.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct AlarmsAnswer {
+pub(in crate::network) struct AlarmsResponse {
     /// The store's revision.
     revision: i64,
     /// The alarms.
     alarms: Vec<RaisedAlarm>,
 }
 
-/// The alarms that were raised until now.
+/// The alarms that were disarmed.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct DisarmedAnswer {
-    /// The store's revision after it.
+pub(in crate::network) struct DisarmResponse {
+    /// The store's revision afterwards.
     revision: i64,
     /// The alarms.
     disarmed: Vec<RaisedAlarm>,
 }
 
-/// List the raised alarms.
+/// List the active alarms.
 #[utoipa::path(
     get,
     path = "/v1/alarms",
     tag = "management",
     responses(
-        (status = 200, description = "the alarms", body = AlarmsAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the alarms", body = AlarmsResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn list(call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let _permit = call.admit().await?;
-    let (revision, alarms) = call.caller().alarms().await?;
-    let alarms = alarms.into_iter().map(RaisedAlarm::of).collect();
-    Ok(HttpResponse::Ok().json(AlarmsAnswer { revision, alarms }))
+pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let _permit = ctx.admit().await?;
+    let (revision, alarms) = ctx.caller().alarms().await?;
+    let alarms = alarms.into_iter().map(RaisedAlarm::from_alarm).collect();
+    Ok(HttpResponse::Ok().json(AlarmsResponse { revision, alarms }))
 }
 
 /// Disarm alarms.
 ///
-/// All of them, or those of a kind or member. An alarm whose cause is still there may come back.
+/// Disarms all alarms, or only those of one kind or member. An alarm whose cause persists may be raised
+/// again.
 #[utoipa::path(
     delete,
     path = "/v1/alarms",
@@ -58,40 +59,40 @@ pub(in crate::network) async fn list(call: Call) -> Result<HttpResponse, Failure
         ("member_id" = Option<u64>, Query, description = "only alarms of this member"),
     ),
     responses(
-        (status = 200, description = "what was disarmed", body = DisarmedAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the disarmed alarms", body = DisarmResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
     security(("cluster_secret" = []))
 )]
-pub(in crate::network) async fn disarm(call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_manage().await?;
-    let query = call.query(&["alarm", "member_id"])?;
+pub(in crate::network) async fn disarm(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    let query = ctx.query(&["alarm", "member_id"])?;
     let (kind, member) = (kind(&query)?, member(&query)?);
-    let _permit = call.admit().await?;
-    let (mut revision, raised) = call.caller().alarms().await?;
-    let meant = |alarm: &Alarm| {
+    let _permit = ctx.admit().await?;
+    let (mut revision, raised) = ctx.caller().alarms().await?;
+    let is_selected = |alarm: &Alarm| {
         kind.is_none_or(|kind| kind == alarm.kind) && member.is_none_or(|member| member == alarm.member)
     };
     let mut disarmed = Vec::new();
-    for alarm in raised.into_iter().filter(meant) {
-        revision = call.caller().set_alarm(alarm, false).await?.0;
-        disarmed.push(RaisedAlarm::of(alarm));
+    for alarm in raised.into_iter().filter(is_selected) {
+        revision = ctx.caller().set_alarm(alarm, false).await?.0;
+        disarmed.push(RaisedAlarm::from_alarm(alarm));
     }
-    Ok(HttpResponse::Ok().json(DisarmedAnswer { revision, disarmed }))
+    Ok(HttpResponse::Ok().json(DisarmResponse { revision, disarmed }))
 }
 
-fn kind(query: &Query) -> Result<Option<AlarmKind>, Failure> {
+fn kind(query: &Query) -> Result<Option<AlarmKind>, HttpError> {
     match query.bytes("alarm").map(AsRef::as_ref) {
         None => Ok(None),
         Some(b"NOSPACE") => Ok(Some(AlarmKind::NoSpace)),
         Some(b"CORRUPT") => Ok(Some(AlarmKind::Corrupt)),
-        Some(_) => Err(Failure::invalid("alarm must be NOSPACE or CORRUPT")),
+        Some(_) => Err(HttpError::invalid("alarm must be NOSPACE or CORRUPT")),
     }
 }
 
-/// Any number is a member here, for clients of etcd choose it freely.
-fn member(query: &Query) -> Result<Option<u64>, Failure> {
+/// Parses `member_id`. Any number is accepted, because etcd clients may raise an alarm for any id.
+fn member(query: &Query) -> Result<Option<u64>, HttpError> {
     let Some(given) = query.bytes("member_id") else { return Ok(None) };
     let id = std::str::from_utf8(given).ok().and_then(|text| text.parse().ok());
-    id.map(Some).ok_or_else(|| Failure::invalid("member_id must be a whole number"))
+    id.map(Some).ok_or_else(|| HttpError::invalid("member_id must be a whole number"))
 }

@@ -1,5 +1,5 @@
-//! `/v1/backup`: all of the node's state as one file, as fast as the client takes it. And the state of the
-//! archive.
+//! `/v1/backup` streams the node's whole state as one file, with backpressure. `/v1/backup/status` reports on
+//! the archive.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,22 +12,22 @@ use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use futures_util::stream;
 
-use crate::network::error::{ErrorAnswer, Failure, REVISION};
+use crate::network::error::{ErrorResponse, HttpError, REVISION};
 use crate::network::http::connection::Connection;
 use crate::network::http::query::CONSISTENCY;
-use crate::network::http::request::{Call, RequestPermit};
+use crate::network::http::request::{HttpRequestContext, RequestPermit};
 use crate::network::http::streaming_body;
-use crate::service::{BACKUP_HELD_BYTES, Backup, BackupStatus, Consistency};
+use crate::service::{BACKUP_BUFFER_BYTES, Backup, BackupStatus, Consistency};
 
-/// How long a backup may still take when the node stops.
-const LAST_MOMENT: Duration = Duration::from_secs(1);
+/// How long a backup may continue once the node starts shutting down.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
-/// Back everything up.
+/// Download a backup.
 ///
-/// The answer is a file of one revision, which `kvorum restore` makes a new cluster of: keys with their
-/// history, leases, users and roles. It holds all that was acknowledged before the call, or with
-/// `consistency=local` what the node has, also without a majority. If it breaks off, the connection is
-/// aborted; `kvorum backup verify` tells whether a file is whole.
+/// The response is a backup file at one revision, from which `kvorum restore` creates a new cluster. It
+/// contains keys with their history, leases, users and roles. It includes every write acknowledged before the
+/// request; with `consistency=local` it includes what this node has, and needs no quorum. If the backup fails
+/// midway, the connection is aborted. `kvorum backup verify` checks that a file is complete.
 #[utoipa::path(
     get,
     path = "/v1/backup",
@@ -35,89 +35,89 @@ const LAST_MOMENT: Duration = Duration::from_secs(1);
     params(("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local")),
     responses(
         (status = 200, description = "the backup file", body = Vec<u8>, content_type = "application/octet-stream", headers(
-            ("X-Kvorum-Revision" = i64, description = "the revision that it holds"),
+            ("X-Kvorum-Revision" = i64, description = "the backup's revision"),
         )),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn backup(call: Call) -> Result<HttpResponse, Failure> {
-    let consistency = call.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
-    let mut permit = call.admit().await?;
-    let place = call.caller().backup(consistency).await?;
+pub(in crate::network) async fn backup(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
+    let mut permit = ctx.admit().await?;
+    let slot = ctx.caller().backup(consistency).await?;
     let mut response = HttpResponse::Ok();
     response
         .content_type(ContentType::octet_stream())
         .insert_header((header::CACHE_CONTROL, HeaderValue::from_static("no-store")));
-    // Its length is not known before there is one.
-    if call.request.method() == Method::HEAD {
+    // The content length is unknown until the backup is made.
+    if ctx.request.method() == Method::HEAD {
         return Ok(response.finish());
     }
-    call.hold(&mut permit, BACKUP_HELD_BYTES)?;
-    let mut backup = place.make().await?;
+    ctx.reserve(&mut permit, BACKUP_BUFFER_BYTES)?;
+    let mut backup = slot.make().await?;
     response.insert_header((REVISION, HeaderValue::from(backup.revision())));
-    // Before the answer begins, so that what goes wrong at once has a status of its own.
-    let first = backup.piece().await?.unwrap_or_default();
-    let rest = Rest { backup, _permit: permit, _end: EndWithNode::of(&call.request) };
-    Ok(streaming_body::stream(&call, &mut response, first, stream::try_unfold(rest, Rest::piece)))
+    // Read the first chunk before sending headers, so that an early failure gets its own status code.
+    let first = backup.next_chunk().await?.unwrap_or_default();
+    let rest = BackupStream { backup, _permit: permit, _abort: AbortOnShutdown::new(&ctx.request) };
+    Ok(streaming_body::stream(&ctx, &mut response, first, stream::try_unfold(rest, BackupStream::next_chunk)))
 }
 
-/// Which moments can the archive give back?
+/// Get the status of point-in-time recovery.
 ///
-/// It tells the last one, what lies in the archive, and what came of the last test restore. A target that
-/// can't be reached is told too, with what was known of it before.
+/// Returns the latest restorable time, the archive's contents and the result of the last test restore. If the
+/// target is unreachable, the response says so and includes its last known state.
 #[utoipa::path(
     get,
     path = "/v1/backup/status",
     tag = "management",
     responses(
-        (status = 200, description = "the archive as this node knows it", body = BackupStatus),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the archive's status, as seen by this node", body = BackupStatus),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn archive_status(call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let _permit = call.admit().await?;
-    Ok(HttpResponse::Ok().json(call.caller().backup_status().await?))
+pub(in crate::network) async fn archive_status(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let _permit = ctx.admit().await?;
+    Ok(HttpResponse::Ok().json(ctx.caller().backup_status().await?))
 }
 
-/// The rest of a backup.
-struct Rest {
+/// The state of a streaming backup response.
+struct BackupStream {
     backup: Backup,
-    /// Counts it until it has been sent.
+    /// Keeps the request counted as in flight until the response is sent.
     _permit: RequestPermit,
-    _end: EndWithNode,
+    _abort: AbortOnShutdown,
 }
 
-impl Rest {
-    async fn piece(mut self) -> Result<Option<(Bytes, Self)>, Failure> {
-        let piece = self.backup.piece().await?;
-        Ok(piece.map(|piece| (piece, self)))
+impl BackupStream {
+    async fn next_chunk(mut self) -> Result<Option<(Bytes, Self)>, HttpError> {
+        let chunk = self.backup.next_chunk().await?;
+        Ok(chunk.map(|chunk| (chunk, self)))
     }
 }
 
-/// Cuts a backup off when the node stops, unless this is dropped before: one may take hours, and the node
-/// would wait for it as long as it may.
-struct EndWithNode(Option<JoinHandle<()>>);
+/// Aborts a backup when the node shuts down, unless this is dropped first. A backup can take hours, and would
+/// otherwise use up the whole shutdown timeout.
+struct AbortOnShutdown(Option<JoinHandle<()>>);
 
-impl EndWithNode {
-    fn of(request: &HttpRequest) -> Self {
-        let connection = Rc::clone(Connection::of(request));
+impl AbortOnShutdown {
+    fn new(request: &HttpRequest) -> Self {
+        let connection = Rc::clone(Connection::from_request(request));
         let stopping = request.app_data::<GracefulShutdownSignal>().cloned();
         Self(stopping.map(|stopping| {
             spawn(async move {
                 stopping.notified().await;
-                tokio::time::sleep(LAST_MOMENT).await;
-                tracing::info!("a backup is cut off, as the node stops");
-                connection.link.cut();
+                tokio::time::sleep(SHUTDOWN_GRACE).await;
+                tracing::info!("aborting a backup because the node is shutting down");
+                connection.state.close();
             })
         }))
     }
 }
 
-impl Drop for EndWithNode {
+impl Drop for AbortOnShutdown {
     fn drop(&mut self) {
-        if let Some(watch) = &self.0 {
-            watch.abort();
+        if let Some(task) = &self.0 {
+            task.abort();
         }
     }
 }

@@ -1,9 +1,8 @@
-//! `/v1/batch`: many writes in one call, in order, in as few transactions as the
-//! limits permit.
+//! `/v1/batch`: many writes in one request, executed in order in as few transactions as the limits allow.
 //!
-//! A batch is not atomic: it is a way to save round trips. All of it is checked, the
-//! caller's rights too, before any of it is carried out, so that a mistake in it changes
-//! nothing; what fails later (the leader, a lease) is answered with how far it came.
+//! A batch is not atomic; it only saves round trips. The whole batch is validated and authorized before any
+//! of it is executed, so an invalid batch changes nothing. A later failure, such as a lost leader or a
+//! missing lease, reports how many operations completed.
 
 use std::collections::BTreeSet;
 use std::iter::Peekable;
@@ -18,23 +17,21 @@ use crate::command::{Op, Txn};
 use crate::config::Limits;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::network::error::{ErrorAnswer, Failure};
+use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::json_path::JsonPath;
 use crate::network::http::offload::offload;
-use crate::network::http::request::Call;
+use crate::network::http::request::HttpRequestContext;
 use crate::service::Consistency;
 
 const EXPECTED: &str = r#"{"operations":[{"put":{"key":"k","value":"v"}}]}"#;
 
-/// Bytes of keys and values after which a transaction takes no further operation:
-/// a log entry of many megabytes would hold up the writes of others.
-const FULL_BYTES: usize = 1 << 20;
+/// Maximum bytes of keys and values per transaction. A log entry of many megabytes would delay other writes.
+const MAX_TXN_BYTES: usize = 1 << 20;
 
-/// Ranges that one transaction deletes at most, because every put after them is
-/// compared with each.
+/// Maximum number of range deletions per transaction, because every later put is checked against each.
 const MAX_RANGES: usize = 64;
 
-/// Writes to carry out.
+/// The writes to execute.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::network) struct BatchBody {
@@ -42,68 +39,68 @@ pub(in crate::network) struct BatchBody {
     operations: Vec<BatchOp>,
 }
 
-/// One write: exactly one of the fields.
+/// One write. Exactly one field must be set.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::network) struct BatchOp {
     /// Sets a key.
     put: Option<Box<PutBody>>,
-    /// Removes keys.
+    /// Deletes keys.
     delete: Option<Box<DeleteBody>>,
 }
 
-/// The outcome of a batch.
+/// The result of a batch.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct BatchAnswer {
-    /// The store's revision after it.
+pub(in crate::network) struct BatchResponse {
+    /// The store's revision after the batch.
     revision: i64,
-    /// How many operations it had, all carried out.
+    /// The number of operations, all of which were executed.
     operations: usize,
-    /// How many transactions they took.
+    /// The number of transactions used.
     transactions: usize,
 }
 
 impl BatchOp {
-    fn into_op(self, place: &JsonPath<'_>, limits: &Limits) -> Result<Op, Failure> {
+    fn into_op(self, path: &JsonPath<'_>, limits: &Limits) -> Result<Op, HttpError> {
         match (self.put, self.delete) {
             (Some(put), None) => {
-                let place = place.field("put");
-                let op = put.into_op(&place)?;
+                let path = path.field("put");
+                let op = put.into_op(&path)?;
                 let value = op.value.as_ref().map_or(0, Bytes::len);
-                check_size(&place, "the key", op.key.len(), limits.max_key_bytes, "max_key_bytes")?;
-                check_size(&place, "the value", value, limits.max_value_bytes, "max_value_bytes")?;
-                refuse_previous(op.want_previous, &place)?;
+                check_size(&path, "the key", op.key.len(), limits.max_key_bytes, "max_key_bytes")?;
+                check_size(&path, "the value", value, limits.max_value_bytes, "max_value_bytes")?;
+                ensure_no_previous(op.want_previous, &path)?;
                 Ok(Op::Put(op))
             }
             (None, Some(delete)) => {
-                let place = place.field("delete");
-                let op = delete.into_op(&place)?;
+                let path = path.field("delete");
+                let op = delete.into_op(&path)?;
                 let key = longest_key(&op.keys);
-                check_size(&place, "the key", key, limits.max_key_bytes, "max_key_bytes")?;
-                refuse_previous(op.want_previous, &place)?;
+                check_size(&path, "the key", key, limits.max_key_bytes, "max_key_bytes")?;
+                ensure_no_previous(op.want_previous, &path)?;
                 Ok(Op::Delete(op))
             }
-            (None, None) | (Some(_), Some(_)) => Err(place.refuse("must be exactly one of put and delete")),
+            (None, None) | (Some(_), Some(_)) => Err(path.invalid("must be exactly one of put and delete")),
         }
     }
 }
 
 fn check_size(
-    place: &JsonPath<'_>,
+    path: &JsonPath<'_>,
     what: &'static str,
     size: usize,
     limit: usize,
     option: &'static str,
-) -> Result<(), Failure> {
+) -> Result<(), HttpError> {
     if size <= limit {
         return Ok(());
     }
-    Err(Failure::Part { place: place.to_string(), error: Error::TooLarge { what, size, limit, option } })
+    Err(HttpError::Operation { path: path.to_string(), error: Error::TooLarge { what, size, limit, option } })
 }
 
-fn refuse_previous(wanted: bool, place: &JsonPath<'_>) -> Result<(), Failure> {
+fn ensure_no_previous(wanted: bool, path: &JsonPath<'_>) -> Result<(), HttpError> {
     if wanted {
-        Err(place.field("previous").refuse("is not answered by a batch; use /v1/txn"))
+        Err(path.field("previous").invalid("is not supported in a batch; use /v1/txn"))
     } else {
         Ok(())
     }
@@ -118,9 +115,9 @@ fn longest_key(keys: &KeyRange) -> usize {
 
 /// Write in bulk.
 ///
-/// The operations are carried out in order, in transactions of at most
-/// `max_txn_ops`. The whole is **not** atomic: an error midway says in its details
-/// how many operations were `completed`.
+/// The operations are executed in order, in transactions of at most `max_txn_ops` operations. The batch is
+/// **not** atomic: after a failure midway, `completed` in the error's details is the number of operations
+/// that were executed.
 #[utoipa::path(
     post,
     path = "/v1/batch",
@@ -129,20 +126,20 @@ fn longest_key(keys: &KeyRange) -> usize {
         {"operations": [{"put": {"key": "a", "value": "1"}}, {"delete": {"prefix": "old/"}}]}
     )),
     responses(
-        (status = 200, description = "all carried out", body = BatchAnswer),
-        (status = "default", description = "refused or failed; `completed` in the details says how many operations were carried out", body = ErrorAnswer),
+        (status = 200, description = "all operations were executed", body = BatchResponse),
+        (status = "default", description = "the request was rejected or failed; `completed` in the details is the number of operations that were executed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn batch(mut call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    if call.request.headers().contains_key("idempotency-key") {
-        return Err(Failure::invalid(
-            "a batch takes no Idempotency-Key, because it is no single write; use /v1/txn",
+pub(in crate::network) async fn batch(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    if ctx.request.headers().contains_key("idempotency-key") {
+        return Err(HttpError::invalid(
+            "a batch takes no Idempotency-Key, because it is not a single write; use /v1/txn",
         ));
     }
-    let mut permit = call.admit().await?;
-    let body: BatchBody = call.json_of_objects(&mut permit, EXPECTED, size_of::<Op>()).await?;
-    let limits = call.caller().limits().clone();
+    let mut permit = ctx.admit().await?;
+    let body: BatchBody = ctx.json_of_objects(&mut permit, EXPECTED, size_of::<Op>()).await?;
+    let limits = ctx.caller().limits().clone();
     let max_txn_ops = limits.max_txn_ops;
     let total = body.operations.len();
     let bytes = size_of_val(body.operations.as_slice());
@@ -152,57 +149,57 @@ pub(in crate::network) async fn batch(mut call: Call) -> Result<HttpResponse, Fa
             op.into_op(&list.item(index), &limits).map_err(|failure| failure.with_detail("operation", index))
         };
         let operations = body.operations.into_iter().enumerate().map(convert).collect::<Result<_, _>>()?;
-        Ok::<_, Failure>(parted(operations, max_txn_ops))
+        Ok::<_, HttpError>(split_into_txns(operations, max_txn_ops))
     };
-    let parts = offload(bytes, convert).await?;
+    let txns = offload(bytes, convert).await?;
 
-    let failed = |completed, error| Failure::Batch { completed, total, error };
-    // A single one is looked at as it is carried out.
-    if parts.len() > 1 {
-        for txn in &parts {
-            call.caller().may_write(txn).await.map_err(|error| failed(0, error))?;
+    let failed = |completed, error| HttpError::Batch { completed, total, error };
+    // A single transaction is authorized when it is executed.
+    if txns.len() > 1 {
+        for txn in &txns {
+            ctx.caller().may_write(txn).await.map_err(|error| failed(0, error))?;
             tokio::task::yield_now().await;
         }
     }
     let (mut revision, mut completed, mut transactions) = (0, 0, 0);
-    for txn in parts {
+    for txn in txns {
         let count = txn.success.len();
-        let done = call.caller().txn(txn, None, Consistency::Linearizable).await;
+        let done = ctx.caller().txn(txn, None, Consistency::Linearizable).await;
         (revision, _) = done.map_err(|error| failed(completed, error))?;
         completed += count;
-        // The one of an empty batch only reads the revision.
+        // The transaction of an empty batch only reads the revision.
         transactions += usize::from(count > 0);
     }
-    Ok(HttpResponse::Ok().json(BatchAnswer { revision, operations: total, transactions }))
+    Ok(HttpResponse::Ok().json(BatchResponse { revision, operations: total, transactions }))
 }
 
-/// The transactions that carry out the operations: at least one, which may be empty.
-fn parted(operations: Vec<Op>, max_ops: usize) -> Vec<Txn> {
+/// Splits the operations into transactions. Returns at least one, which may be empty.
+fn split_into_txns(operations: Vec<Op>, max_ops: usize) -> Vec<Txn> {
     let mut rest = operations.into_iter().peekable();
-    let mut parts = Vec::new();
+    let mut txns = Vec::new();
     loop {
-        parts.push(Txn { success: next_part(&mut rest, max_ops), ..Txn::default() });
+        txns.push(Txn { success: next_txn_ops(&mut rest, max_ops), ..Txn::default() });
         if rest.peek().is_none() {
-            return parts;
+            return txns;
         }
     }
 }
 
-/// The operations of the next transaction: at least one, if there is any.
-fn next_part(rest: &mut Peekable<impl Iterator<Item = Op>>, max_ops: usize) -> Vec<Op> {
-    let mut part = Part::default();
+/// Takes the operations of the next transaction: at least one, unless none remain.
+fn next_txn_ops(rest: &mut Peekable<impl Iterator<Item = Op>>, max_ops: usize) -> Vec<Op> {
+    let mut builder = TxnBuilder::default();
     while let Some(op) =
-        rest.next_if(|op| part.ops.is_empty() || (part.ops.len() < max_ops && part.takes(op)))
+        rest.next_if(|op| builder.ops.is_empty() || (builder.ops.len() < max_ops && builder.accepts(op)))
     {
-        part.push(op);
+        builder.push(op);
     }
-    part.ops
+    builder.ops
 }
 
-/// A transaction in the making. It changes no key twice, so that the last write of
-/// a key wins, as it would if each were sent alone.
+/// Builds one transaction. It never changes a key twice, so the last write to a key wins, as if each were
+/// sent separately.
 #[derive(Debug, Default)]
-struct Part {
+struct TxnBuilder {
     ops: Vec<Op>,
     puts: BTreeSet<Bytes>,
     deletes: BTreeSet<Bytes>,
@@ -210,15 +207,15 @@ struct Part {
     bytes: usize,
 }
 
-impl Part {
-    fn takes(&self, op: &Op) -> bool {
+impl TxnBuilder {
+    fn accepts(&self, op: &Op) -> bool {
         let changes_no_key_twice = match op {
             Op::Put(put) => {
                 !self.puts.contains(&put.key)
                     && !self.deletes.contains(&put.key)
                     && !self.ranges.iter().any(|range| range.contains(&put.key))
             }
-            // To delete twice is to change once.
+            // Deleting a key twice changes it only once.
             Op::Delete(delete) => match &delete.keys {
                 KeyRange::One(key) => !self.puts.contains(key),
                 range @ (KeyRange::From(start) | KeyRange::Between { start, .. }) => {
@@ -228,7 +225,7 @@ impl Part {
             },
             Op::Range(_) | Op::Txn(_) => true,
         };
-        changes_no_key_twice && self.bytes + bytes_of(op) <= FULL_BYTES
+        changes_no_key_twice && self.bytes + bytes_of(op) <= MAX_TXN_BYTES
     }
 
     fn push(&mut self, op: Op) {
@@ -249,7 +246,7 @@ impl Part {
     }
 }
 
-/// How many bytes of keys and values an operation writes into the log.
+/// Returns the bytes of keys and values that an operation adds to the Raft log.
 fn bytes_of(op: &Op) -> usize {
     match op {
         Op::Put(put) => put.key.len() + put.value.as_ref().map_or(0, Bytes::len),
@@ -278,21 +275,21 @@ mod tests {
         KeyRange::One(key.into())
     }
 
-    fn parts(ops: &[Op], max_ops: usize) -> Vec<usize> {
+    fn txn_sizes(ops: &[Op], max_ops: usize) -> Vec<usize> {
         let mut rest = ops.iter().cloned().peekable();
         let mut sizes = Vec::new();
         let mut done = Vec::new();
         while rest.peek().is_some() {
-            let part = next_part(&mut rest, max_ops);
-            sizes.push(part.len());
-            done.extend(part);
+            let txn_ops = next_txn_ops(&mut rest, max_ops);
+            sizes.push(txn_ops.len());
+            done.extend(txn_ops);
         }
-        assert_eq!(done, ops, "nothing is lost and the order stays");
+        assert_eq!(done, ops, "every operation is kept, in order");
         sizes
     }
 
     #[test]
-    fn a_transaction_ends_where_a_key_would_be_changed_twice() {
+    fn batch_splits_before_second_change_to_key() {
         let (a, b) = (|| put("a", 1), || put("b", 1));
         let prefix = || delete(KeyRange::prefix("a"));
         for (ops, expected) in [
@@ -309,21 +306,21 @@ mod tests {
             (vec![delete(KeyRange::all()), b()], &[1, 1]),
             (vec![a(), delete(KeyRange::From("aa".into()))], &[2]),
         ] {
-            assert_eq!(parts(&ops, 128), expected, "{ops:?}");
+            assert_eq!(txn_sizes(&ops, 128), expected, "{ops:?}");
         }
     }
 
     #[test]
-    fn a_transaction_ends_when_it_is_full() {
+    fn batch_splits_when_txn_is_full() {
         let many: Vec<_> = (0..300).map(|n| put(&n.to_string(), 1)).collect();
-        assert_eq!(parts(&many, 128), [128, 128, 44]);
-        assert_eq!(parts(&many, 1).len(), 300);
+        assert_eq!(txn_sizes(&many, 128), [128, 128, 44]);
+        assert_eq!(txn_sizes(&many, 1).len(), 300);
         let large: Vec<_> = (0..5).map(|n| put(&n.to_string(), 400_000)).collect();
-        assert_eq!(parts(&large, 128), [2, 2, 1]);
+        assert_eq!(txn_sizes(&large, 128), [2, 2, 1]);
         let larger: Vec<_> = (0..2).map(|n| put(&n.to_string(), 3 << 20)).collect();
-        assert_eq!(parts(&larger, 128), [1, 1], "one that is too large alone is still carried out");
+        assert_eq!(txn_sizes(&larger, 128), [1, 1], "an oversized operation gets its own transaction");
         let ranges = vec![delete(KeyRange::prefix("x")); MAX_RANGES + 1];
-        assert_eq!(parts(&ranges, 128), [MAX_RANGES, 1]);
+        assert_eq!(txn_sizes(&ranges, 128), [MAX_RANGES, 1]);
     }
 
     fn any_op() -> impl Strategy<Value = Op> {
@@ -342,18 +339,18 @@ mod tests {
         fn no_transaction_changes_a_key_twice(ops in proptest::collection::vec(any_op(), 0..24)) {
             let mut rest = ops.into_iter().peekable();
             while rest.peek().is_some() {
-                let part = next_part(&mut rest, 8);
-                prop_assert!((1..=8).contains(&part.len()));
-                for (index, op) in part.iter().enumerate() {
+                let txn_ops = next_txn_ops(&mut rest, 8);
+                prop_assert!((1..=8).contains(&txn_ops.len()));
+                for (index, op) in txn_ops.iter().enumerate() {
                     let Op::Put(put) = op else { continue };
-                    let others = part.iter().enumerate().filter(|(other, _)| *other != index);
+                    let others = txn_ops.iter().enumerate().filter(|(other, _)| *other != index);
                     for (_, other) in others {
                         let again = match other {
                             Op::Put(other) => other.key == put.key,
                             Op::Delete(delete) => delete.keys.contains(&put.key),
                             Op::Range(_) | Op::Txn(_) => false,
                         };
-                        prop_assert!(!again, "{part:?}");
+                        prop_assert!(!again, "{txn_ops:?}");
                     }
                 }
             }

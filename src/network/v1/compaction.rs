@@ -1,38 +1,37 @@
-//! `/v1/compact` and `/v1/bump-revision`: the past is given up.
+//! `/v1/compact` and `/v1/bump-revision`: discard MVCC history.
 
 use actix_web::HttpResponse;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::stamps::RetryHeaders;
-use crate::network::error::{ErrorAnswer, Failure};
-use crate::network::http::request::Call;
+use crate::network::error::{ErrorResponse, HttpError};
+use crate::network::http::request::HttpRequestContext;
 
-/// What to give up.
+/// A compaction request.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::network) struct CompactBody {
-    /// The oldest revision that stays readable.
+    /// Oldest revision that remains readable.
     #[schema(minimum = 1, example = 100)]
     revision: i64,
-    /// Answer only when this node holds nothing any more that only older ones needed.
+    /// Wait until this node has physically removed the compacted data before responding.
     #[serde(default)]
     physical: bool,
 }
 
-/// What was given up.
+/// Result of a compaction.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct CompactAnswer {
-    /// The store's revision.
+pub(in crate::network) struct CompactResponse {
+    /// Current store revision.
     revision: i64,
-    /// The oldest revision that can be read.
+    /// Oldest readable revision.
     compacted_revision: i64,
 }
 
 /// Compact the history.
 ///
-/// Revisions before the given one can't be read any more, and what only they
-/// needed is removed from the disk.
+/// Revisions before the given one become unreadable, and the data that only they needed is removed from disk.
 #[utoipa::path(
     post,
     path = "/v1/compact",
@@ -40,45 +39,45 @@ pub(in crate::network) struct CompactAnswer {
     request_body(content = CompactBody, example = json!({"revision": 100})),
     params(RetryHeaders),
     responses(
-        (status = 200, description = "compacted", body = CompactAnswer),
-        (status = 410, description = "that was done before", body = ErrorAnswer),
-        (status = 504, description = "compacted, but with `physical` the removal takes longer than the time limit; it goes on", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "compacted", body = CompactResponse),
+        (status = 410, description = "the revision is already compacted", body = ErrorResponse),
+        (status = 504, description = "compacted, but the `physical` removal outlasted the request timeout; it continues in the background", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn compact(mut call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let mut permit = call.admit().await?;
+pub(in crate::network) async fn compact(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let mut permit = ctx.admit().await?;
     let CompactBody { revision: compacted_revision, physical } =
-        call.json(&mut permit, r#"{"revision":100}"#).await?;
+        ctx.json(&mut permit, r#"{"revision":100}"#).await?;
     if compacted_revision < 1 {
-        return Err(Failure::invalid("revision must be at least 1"));
+        return Err(HttpError::invalid("revision must be at least 1"));
     }
-    let revision = call.caller_once()?.compact(compacted_revision, physical).await?;
-    Ok(HttpResponse::Ok().json(CompactAnswer { revision, compacted_revision }))
+    let revision = ctx.idempotent_caller()?.compact(compacted_revision, physical).await?;
+    Ok(HttpResponse::Ok().json(CompactResponse { revision, compacted_revision }))
 }
 
-/// The revision at which they go on.
+/// A revision bump request.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::network) struct BumpBody {
-    /// The store's revision afterwards: above any that a program may remember, and at most 2^52.
+    /// Target revision: higher than any revision that a client may have seen, and at most 2^52.
     #[schema(minimum = 1, example = 1_000_000_100)]
     revision: i64,
 }
 
-/// The revision that was reached.
+/// Result of a revision bump.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct BumpAnswer {
-    /// The store's revision.
+pub(in crate::network) struct BumpResponse {
+    /// Current store revision.
     revision: i64,
 }
 
-/// Let revisions go on beyond all that programs remember.
+/// Bump the store revision.
 ///
-/// For a store that was restored from a copy. Revisions go on at the given one, unless they are
-/// there already, and all before it can't be read any more. A program that watches from a revision
-/// that the copy does not have is then told that it is compacted, and reads everything anew.
+/// Use this after restoring from a backup. Advances the store to the given revision, unless it has already
+/// reached it, and compacts everything before it. A client that watches from a revision missing from the
+/// backup then gets a compaction error and reloads its state.
 #[utoipa::path(
     post,
     path = "/v1/bump-revision",
@@ -86,17 +85,19 @@ pub(in crate::network) struct BumpAnswer {
     request_body(content = BumpBody, example = json!({"revision": 1_000_000_100})),
     params(RetryHeaders),
     responses(
-        (status = 200, description = "revisions are there or beyond", body = BumpAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the store is at or past the given revision", body = BumpResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn bump_revision(mut call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let mut permit = call.admit().await?;
-    let BumpBody { revision } = call.json(&mut permit, r#"{"revision":1000000100}"#).await?;
+pub(in crate::network) async fn bump_revision(
+    mut ctx: HttpRequestContext,
+) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let mut permit = ctx.admit().await?;
+    let BumpBody { revision } = ctx.json(&mut permit, r#"{"revision":1000000100}"#).await?;
     if revision < 1 {
-        return Err(Failure::invalid("revision must be at least 1"));
+        return Err(HttpError::invalid("revision must be at least 1"));
     }
-    let revision = call.caller_once()?.bump_revision(revision).await?;
-    Ok(HttpResponse::Ok().json(BumpAnswer { revision }))
+    let revision = ctx.idempotent_caller()?.bump_revision(revision).await?;
+    Ok(HttpResponse::Ok().json(BumpResponse { revision }))
 }

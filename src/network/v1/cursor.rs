@@ -1,8 +1,7 @@
-//! Cursors: where a listing goes on, and at which revision.
+//! Pagination cursors: the position and revision at which a listing resumes.
 //!
-//! A cursor is a versioned binary record in base64url. It is opaque but no
-//! secret: it says nothing that its holder could not have asked for, so it is
-//! checked for sense and not signed.
+//! A cursor is a versioned binary record in base64url. It is opaque but not secret: it encodes nothing that
+//! the client could not have requested directly, so it is validated but not signed.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,21 +12,21 @@ use crate::error::Error;
 
 const CURSOR_VERSION: u8 = 1;
 
-/// The rest of a listing.
+/// The remaining part of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::network) struct Cursor {
-    /// The revision that all pages reflect.
+    /// The revision at which all pages are read.
     pub(in crate::network) revision: i64,
-    /// The first key of the whole listing's range.
+    /// Start of the whole listing's range.
     pub(in crate::network) start: Bytes,
-    /// The end of the range, exclusive.
+    /// End of the range, exclusive.
     pub(in crate::network) end: Option<Bytes>,
-    /// The first key of the next page.
+    /// First key of the next page.
     pub(in crate::network) next: Bytes,
 }
 
 impl Cursor {
-    /// The text that goes to the client.
+    /// Encodes the cursor for the client.
     pub(in crate::network) fn encode(&self) -> String {
         let mut out = Vec::with_capacity(32 + self.start.len() + self.next.len());
         out.push(CURSOR_VERSION);
@@ -38,16 +37,16 @@ impl Cursor {
         URL_SAFE_NO_PAD.encode(out)
     }
 
-    /// Reads what [`Self::encode`] wrote; keys are at most `max_key_bytes` long.
+    /// Decodes the output of [`Self::encode`]. Keys may be at most `max_key_bytes` long.
     ///
     /// # Errors
-    /// `Invalid` if it is not such a text or makes no sense.
+    /// [`Error::Invalid`] if the text is malformed or the cursor is inconsistent.
     pub(in crate::network) fn decode(text: &[u8], max_key_bytes: usize) -> Result<Self, Error> {
         let invalid =
-            |why: String| Error::Invalid(format!("the cursor is not one that this API gave out ({why})"));
+            |reason: String| Error::Invalid(format!("invalid cursor: not issued by this API ({reason})"));
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|error| invalid(error.to_string()))?;
         let cursor = Self::read(bytes.into()).map_err(|error| invalid(error.to_string()))?;
-        // One byte more than a key: the key after a key is that key and a zero.
+        // Allow one extra byte: a key's successor is the key followed by a zero byte.
         let longest =
             cursor.start.len().max(cursor.next.len()).max(cursor.end.as_ref().map_or(0, Bytes::len));
         let inside = cursor.start <= cursor.next && cursor.end.as_ref().is_none_or(|end| cursor.next < *end);
@@ -86,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_outside_its_range_is_refused() {
+    fn cursor_outside_its_range_is_rejected() {
         for bad in [
             cursor("b", Some("d"), "a"),
             cursor("b", Some("d"), "d"),
@@ -108,7 +107,7 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_a_cursor_or_refused(text in "[A-Za-z0-9_-]{0,80}") {
+        fn decode_never_panics(text in "[A-Za-z0-9_-]{0,80}") {
             let _ = Cursor::decode(text.as_bytes(), 4096);
         }
     }

@@ -1,4 +1,4 @@
-//! `/v1/kv`: keys and values as raw bytes, conditions as entity tags, listings in pages.
+//! `/v1/kv`: keys and values as raw bytes, conditional requests with ETags, and paginated listings.
 
 use actix_web::HttpResponse;
 use actix_web::http::header::{self, ContentType, HeaderName, HeaderValue};
@@ -13,145 +13,151 @@ use super::stamps::RetryHeaders;
 use crate::command::{Command, Condition, Outcome, OutcomeResult, Write};
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::mvcc::{KeyValue, RangeQuery, Readable, Record};
+use crate::mvcc::{KeyValue, RangeQuery, Record, SalvagedRange};
 use crate::network::api::next_key;
-use crate::network::error::{ErrorAnswer, Failure, REVISION};
-use crate::network::http::etag::{self, ReadConditions, Verdict};
+use crate::network::error::{ErrorResponse, HttpError, REVISION};
+use crate::network::http::etag::{self, Precondition, ReadConditions};
 use crate::network::http::query::{CONSISTENCY, Query};
-use crate::network::http::request::{BodyLimit, Call};
-use crate::network::http::streaming_body::{self, CountedJson};
+use crate::network::http::request::{BodyLimit, HttpRequestContext};
+use crate::network::http::streaming_body::{self, MeteredJson};
 use crate::service::Consistency;
 
 const CREATE_REVISION: HeaderName = HeaderName::from_static("x-kvorum-create-revision");
 const VERSION: HeaderName = HeaderName::from_static("x-kvorum-version");
 const LEASE: HeaderName = HeaderName::from_static("x-kvorum-lease");
 
-/// The part of a path before the key.
+/// The URL path prefix that precedes the key.
 const KEY_PREFIX: &str = "/v1/kv/";
 
-/// How many keys a page has unless the client says otherwise.
+/// Default number of keys per page.
 const DEFAULT_PAGE_KEYS: usize = 1000;
 
 const LIST_PARAMETERS: &[&str] =
     &["prefix", "start", "end", "limit", "cursor", "keys_only", "count_only", "revision", CONSISTENCY];
 
-/// The answer of a put.
+/// Result of a put.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct PutAnswer {
+pub(in crate::network) struct PutResponse {
     /// The revision of this write, which is now the key's modification revision.
     revision: i64,
     /// True if the key did not exist before.
     created: bool,
-    /// How often the key was written since it was created.
+    /// Number of writes to the key since its creation.
     version: i64,
 }
 
-/// The answer of a delete.
+/// Result of a delete.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct DeleteAnswer {
-    /// The store's revision after the call.
+pub(in crate::network) struct DeleteResponse {
+    /// Store revision after the delete.
     revision: i64,
-    /// How many keys were removed: 1, or 0 if the key did not exist.
+    /// Number of keys deleted: 1, or 0 if the key did not exist.
     deleted: u64,
 }
 
 /// Set a key.
 ///
-/// The body is the value, byte for byte. Answers once the write is committed and applied.
+/// The request body is the raw value. Responds once the write is committed and applied.
 #[utoipa::path(
     put,
     path = "/v1/kv/{key}",
     tag = "kv",
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "the value"),
     params(
-        ("key" = String, Path, description = "percent-encoded bytes; slashes may stand as they are"),
-        ("lease" = Option<i64>, Query, description = "the lease that the key is attached to"),
+        ("key" = String, Path, description = "percent-encoded key; slashes need no escaping"),
+        ("lease" = Option<i64>, Query, description = "ID of the lease to attach the key to"),
         ("If-Match" = Option<String>, Header, description = "\"REV\": only if this is the modification revision; *: only if the key exists"),
         ("If-None-Match" = Option<String>, Header, description = "*: only if the key does not exist"),
         RetryHeaders,
     ),
     responses(
-        (status = 200, description = "replaced", body = PutAnswer, headers(("ETag" = String, description = "the modification revision in quotes"))),
-        (status = 201, description = "created", body = PutAnswer, headers(("ETag" = String, description = "the modification revision in quotes"))),
-        (status = 412, description = "the condition does not hold", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "replaced", body = PutResponse, headers(("ETag" = String, description = "the modification revision in quotes"))),
+        (status = 201, description = "created", body = PutResponse, headers(("ETag" = String, description = "the modification revision in quotes"))),
+        (status = 412, description = "the precondition failed", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn put(mut call: Call) -> Result<HttpResponse, Failure> {
-    let key = call.path_key(KEY_PREFIX)?;
-    let lease = call.query(&["lease"])?.number("lease", 0)?.unwrap_or(0);
-    let condition = etag::write_condition(call.request.headers())?;
-    // RFC 9110 §14.5: a part must not be stored as if it were the whole.
-    if call.request.headers().contains_key(header::CONTENT_RANGE) {
-        return Err(Failure::invalid("a value can't be written in part; send it without Content-Range"));
+pub(in crate::network) async fn put(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    let key = ctx.path_key(KEY_PREFIX)?;
+    let lease = ctx.query(&["lease"])?.number("lease", 0)?.unwrap_or(0);
+    let condition = etag::write_condition(ctx.request.headers())?;
+    // RFC 9110 §14.5: partial content must not be stored as the whole value.
+    if ctx.request.headers().contains_key(header::CONTENT_RANGE) {
+        return Err(HttpError::invalid(
+            "partial writes are not supported; send the whole value without Content-Range",
+        ));
     }
-    let mut permit = call.admit().await?;
-    let max = call.caller().limits().max_value_bytes;
+    let mut permit = ctx.admit().await?;
+    let max = ctx.caller().limits().max_value_bytes;
     let limit = BodyLimit { what: "value", bytes: max, option: "max_value_bytes" };
-    let value = call.body(&mut permit, limit).await?;
-    let outcome = submit(&call, Write::Put { key, value, lease }, condition).await?;
+    let value = ctx.body(&mut permit, limit).await?;
+    let outcome = submit(&ctx, Write::Put { key, value, lease }, condition).await?;
     let OutcomeResult::Put { created, version } = outcome.result else {
-        return Err(unexpected(&call, &outcome));
+        return Err(unexpected_outcome(&ctx, &outcome));
     };
     let revision = outcome.revision;
     let mut response = if created { HttpResponse::Created() } else { HttpResponse::Ok() };
     response.insert_header((header::ETAG, etag::format(revision)));
-    Ok(response.json(PutAnswer { revision, created, version }))
+    Ok(response.json(PutResponse { revision, created, version }))
 }
 
-/// Remove a key.
+/// Delete a key.
 ///
-/// Removing a key that does not exist succeeds and says so.
+/// Deleting a key that does not exist succeeds, with `deleted` set to 0.
 #[utoipa::path(
     delete,
     path = "/v1/kv/{key}",
     tag = "kv",
     params(
-        ("key" = String, Path, description = "percent-encoded bytes; slashes may stand as they are"),
+        ("key" = String, Path, description = "percent-encoded key; slashes need no escaping"),
         ("If-Match" = Option<String>, Header, description = "\"REV\": only if this is the modification revision; *: only if the key exists"),
         RetryHeaders,
     ),
     responses(
-        (status = 200, description = "the key does not exist any more", body = DeleteAnswer),
-        (status = 412, description = "the condition does not hold", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the key was deleted or did not exist", body = DeleteResponse),
+        (status = 412, description = "the precondition failed", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn delete(call: Call) -> Result<HttpResponse, Failure> {
-    let key = call.path_key(KEY_PREFIX)?;
-    call.query(&[])?;
-    let condition = etag::write_condition(call.request.headers())?;
+pub(in crate::network) async fn delete(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    let key = ctx.path_key(KEY_PREFIX)?;
+    ctx.query(&[])?;
+    let condition = etag::write_condition(ctx.request.headers())?;
     if condition == Some(Condition::Absent) {
-        return Err(Failure::invalid("If-None-Match makes no sense on a delete; use If-Match"));
+        return Err(HttpError::invalid("If-None-Match is not supported on a delete; use If-Match"));
     }
-    let _permit = call.admit().await?;
-    let outcome = submit(&call, Write::Delete { key }, condition).await?;
+    let _permit = ctx.admit().await?;
+    let outcome = submit(&ctx, Write::Delete { key }, condition).await?;
     let OutcomeResult::Deleted { count } = outcome.result else {
-        return Err(unexpected(&call, &outcome));
+        return Err(unexpected_outcome(&ctx, &outcome));
     };
-    Ok(HttpResponse::Ok().json(DeleteAnswer { revision: outcome.revision, deleted: count }))
+    Ok(HttpResponse::Ok().json(DeleteResponse { revision: outcome.revision, deleted: count }))
 }
 
-async fn submit(call: &Call, write: Write, condition: Option<Condition>) -> Result<Outcome, Failure> {
-    let idempotency = call.idempotency()?;
-    Ok(call.caller().write(Command { condition, idempotency, ..Command::of(write) }).await?)
+async fn submit(
+    ctx: &HttpRequestContext,
+    write: Write,
+    condition: Option<Condition>,
+) -> Result<Outcome, HttpError> {
+    let idempotency = ctx.idempotency()?;
+    Ok(ctx.caller().write(Command { condition, idempotency, ..Command::new(write) }).await?)
 }
 
-fn unexpected(call: &Call, outcome: &Outcome) -> Failure {
-    let reason = format!("the write was answered with another write's outcome: {outcome}");
-    Error::Internal { node: call.caller().node_id(), reason }.into()
+fn unexpected_outcome(ctx: &HttpRequestContext, outcome: &Outcome) -> HttpError {
+    let reason = format!("the write returned an outcome of the wrong kind: {outcome}");
+    Error::Internal { node: ctx.caller().node_id(), reason }.into()
 }
 
 /// Read a key.
 ///
-/// The body is the value, byte for byte; headers say what is known about it.
+/// The response body is the raw value; its metadata is in the headers.
 #[utoipa::path(
     method(get, head),
     path = "/v1/kv/{key}",
     tag = "kv",
     params(
-        ("key" = String, Path, description = "percent-encoded bytes; slashes may stand as they are"),
-        ("revision" = Option<i64>, Query, description = "read the store as it was at this revision"),
+        ("key" = String, Path, description = "percent-encoded key; slashes need no escaping"),
+        ("revision" = Option<i64>, Query, description = "read at this historical revision"),
         ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),
         ("If-None-Match" = Option<String>, Header, description = "\"REV\", …: 304 if the modification revision is one of these"),
         ("If-Match" = Option<String>, Header, description = "\"REV\", …: 412 unless the modification revision is one of these"),
@@ -159,42 +165,43 @@ fn unexpected(call: &Call, outcome: &Outcome) -> Failure {
     responses(
         (status = 200, description = "the value", body = Vec<u8>, content_type = "application/octet-stream", headers(
             ("ETag" = String, description = "the modification revision in quotes"),
-            ("X-Kvorum-Revision" = i64, description = "the store's revision"),
+            ("X-Kvorum-Revision" = i64, description = "current store revision"),
             ("X-Kvorum-Create-Revision" = i64, description = "the revision that created the key"),
-            ("X-Kvorum-Version" = i64, description = "how often the key was written since"),
+            ("X-Kvorum-Version" = i64, description = "number of writes to the key since its creation"),
             ("X-Kvorum-Lease" = i64, description = "the lease that the key is attached to, if any"),
         )),
-        (status = 304, description = "the client has this value already"),
-        (status = 404, description = "the key does not exist", body = ErrorAnswer),
-        (status = 412, description = "the condition does not hold", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 304, description = "the client's cached value is current"),
+        (status = 404, description = "the key does not exist", body = ErrorResponse),
+        (status = 412, description = "the precondition failed", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn get(call: Call) -> Result<HttpResponse, Failure> {
-    let key = call.path_key(KEY_PREFIX)?;
-    let query = call.query(&["revision", CONSISTENCY])?;
+pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    let key = ctx.path_key(KEY_PREFIX)?;
+    let query = ctx.query(&["revision", CONSISTENCY])?;
     let at = query.number("revision", 1)?;
     let consistency = query.consistency(Consistency::Linearizable)?;
-    let conditions = ReadConditions::of(call.request.headers())?;
-    let permit = call.admit().await?;
-    let lookup = call.caller().get(&key, at, consistency).await?;
+    let conditions = ReadConditions::from_headers(ctx.request.headers())?;
+    let permit = ctx.admit().await?;
+    let lookup = ctx.caller().get(&key, at, consistency).await?;
     let revision = lookup.revision;
     let mod_revision = lookup.record.as_ref().map(|record| record.mod_revision);
-    match (conditions.judge(mod_revision), lookup.record) {
-        (Verdict::Failed, _) => {
+    match (conditions.evaluate(mod_revision), lookup.record) {
+        (Precondition::Failed, _) => {
             Err(Error::ConditionFailed { mod_revision: mod_revision.unwrap_or(0), revision }.into())
         }
-        (Verdict::NotModified | Verdict::Proceed, None) => Err(Failure::KeyAbsent { revision }),
-        (Verdict::NotModified, Some(record)) => {
-            Err(Failure::NotModified { mod_revision: record.mod_revision, revision })
+        (Precondition::NotModified | Precondition::Proceed, None) => Err(HttpError::KeyNotFound { revision }),
+        (Precondition::NotModified, Some(record)) => {
+            Err(HttpError::NotModified { mod_revision: record.mod_revision, revision })
         }
-        (Verdict::Proceed, Some(record)) => {
+        (Precondition::Proceed, Some(record)) => {
             let mut response = HttpResponse::Ok();
             response
                 .content_type(ContentType::octet_stream())
                 .insert_header((header::ETAG, etag::format(record.mod_revision)))
                 .insert_header(etag::NO_CACHE)
-                // A page of the node may run the node's scripts, and nobody's values.
+                // The console may run scripts from this origin, so a stored value must never be sniffed as
+                // one.
                 .insert_header((header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")))
                 .insert_header((REVISION, HeaderValue::from(revision)))
                 .insert_header((CREATE_REVISION, HeaderValue::from(record.create_revision)))
@@ -202,40 +209,40 @@ pub(in crate::network) async fn get(call: Call) -> Result<HttpResponse, Failure>
             if record.lease != 0 {
                 response.insert_header((LEASE, HeaderValue::from(record.lease)));
             }
-            streaming_body::answer(&call, permit, &mut response, record.value)
+            streaming_body::respond(&ctx, permit, &mut response, record.value)
         }
     }
 }
 
-/// A key and its value in an answer.
+/// A key-value pair in a response.
 #[derive(Debug, Serialize, ToSchema)]
 pub(in crate::network) struct Item<'a> {
-    /// The key, if it is UTF-8.
+    /// The key, if it is valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<&'a str>,
-    /// The key in base64, if it is not UTF-8.
+    /// The key in base64, if it is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     key_base64: Option<InBase64<'a>>,
-    /// The value, if it is UTF-8 and wanted.
+    /// The value, if it was requested and is valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<&'a str>,
-    /// The value in base64, if it is not UTF-8 and wanted.
+    /// The value in base64, if it was requested and is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     value_base64: Option<InBase64<'a>>,
     /// The revision that created the key.
     create_revision: i64,
-    /// The revision that last wrote the key.
+    /// The revision that last modified the key.
     mod_revision: i64,
-    /// How often the key was written since it was created.
+    /// Number of writes to the key since its creation.
     version: i64,
     /// The lease that the key is attached to, if any.
     #[serde(skip_serializing_if = "is_zero")]
     lease: i64,
 }
 
-/// Bytes that are shown in base64, without a copy of them that is.
+/// Serializes bytes as base64 without allocating an encoded copy.
 #[derive(Debug)]
 pub(in crate::network) struct InBase64<'a>(&'a [u8]);
 
@@ -245,7 +252,7 @@ impl Serialize for InBase64<'_> {
     }
 }
 
-/// Bytes as JSON shows them: as text if they are UTF-8, otherwise in base64.
+/// Returns the JSON representation of `bytes`: text if they are valid UTF-8, otherwise base64.
 pub(in crate::network) fn text_or_base64(bytes: &[u8]) -> (Option<&str>, Option<InBase64<'_>>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text), None),
@@ -259,11 +266,11 @@ fn is_zero(lease: &i64) -> bool {
 }
 
 impl<'a> Item<'a> {
-    pub(in crate::network) fn of(item: &'a KeyValue, keys_only: bool) -> Self {
-        Self::of_parts(&item.key, &item.record, keys_only)
+    pub(in crate::network) fn new(item: &'a KeyValue, keys_only: bool) -> Self {
+        Self::from_parts(&item.key, &item.record, keys_only)
     }
 
-    pub(in crate::network) fn of_parts(key: &'a [u8], record: &'a Record, keys_only: bool) -> Self {
+    pub(in crate::network) fn from_parts(key: &'a [u8], record: &'a Record, keys_only: bool) -> Self {
         let (key, key_base64) = text_or_base64(key);
         let (value, value_base64) = if keys_only { (None, None) } else { text_or_base64(&record.value) };
         Self {
@@ -281,117 +288,116 @@ impl<'a> Item<'a> {
 
 /// A page of a listing.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct ListAnswer<'a> {
-    /// The revision that this and all further pages of the listing reflect.
+pub(in crate::network) struct ListResponse<'a> {
+    /// The revision at which this and all further pages are read.
     revision: i64,
-    /// The keys in order of their bytes.
+    /// The keys, in bytewise order.
     items: Vec<Item<'a>>,
-    /// True if the listing goes on.
+    /// Whether more pages follow.
     more: bool,
-    /// The cursor to ask for the next page with; null on the last.
+    /// Cursor for the next page; null on the last page.
     cursor: Option<String>,
 }
 
-/// The answer of a listing that only counts.
+/// Result of a `count_only` listing.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct CountAnswer {
-    /// The revision that the count reflects.
+pub(in crate::network) struct CountResponse {
+    /// The revision at which the keys were counted.
     revision: i64,
-    /// How many keys the range has.
+    /// Number of keys in the range.
     count: u64,
 }
 
 /// List keys.
 ///
-/// All keys, those with a prefix, or those from `start` to before `end`, in
-/// pages that all reflect one revision. `count_only` counts them instead. A page
-/// ends before what is damaged; the next one is refused with `storage_corrupt`, and the
-/// `cursor` in its details leads on behind that.
+/// Lists all keys, the keys with a prefix, or the keys from `start` up to but excluding `end`. All pages are
+/// read at the same revision. `count_only` returns only the number of keys. A page stops before corrupt data;
+/// the next request then fails with `storage_corrupt`, and the `cursor` in the error details skips the
+/// corrupt range.
 #[utoipa::path(
     get,
     path = "/v1/kv",
     tag = "kv",
     params(
-        ("prefix" = Option<String>, Query, description = "only keys that begin with these bytes"),
-        ("start" = Option<String>, Query, description = "only keys from this one on"),
-        ("end" = Option<String>, Query, description = "only keys before this one; empty is no end"),
-        ("limit" = Option<u64>, Query, description = "the most keys on a page; 1000 if absent"),
-        ("cursor" = Option<String>, Query, description = "the cursor of the page before"),
-        ("keys_only" = Option<bool>, Query, description = "leave the values out"),
-        ("count_only" = Option<bool>, Query, description = "answer the number of keys"),
-        ("revision" = Option<i64>, Query, description = "read the store as it was at this revision"),
+        ("prefix" = Option<String>, Query, description = "only keys with this prefix"),
+        ("start" = Option<String>, Query, description = "start of the range, inclusive"),
+        ("end" = Option<String>, Query, description = "end of the range, exclusive; empty means unbounded"),
+        ("limit" = Option<u64>, Query, description = "maximum keys per page (default 1000)"),
+        ("cursor" = Option<String>, Query, description = "the cursor returned with the previous page"),
+        ("keys_only" = Option<bool>, Query, description = "omit the values"),
+        ("count_only" = Option<bool>, Query, description = "return only the number of keys"),
+        ("revision" = Option<i64>, Query, description = "read at this historical revision"),
         ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),
     ),
     responses(
-        (status = 200, description = "a page, or with count_only a count", body = ListAnswer, content_type = "application/json"),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "a page, or the count if count_only is set", body = ListResponse, content_type = "application/json"),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn list(call: Call) -> Result<HttpResponse, Failure> {
-    let query = call.query(LIST_PARAMETERS)?;
+pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    let query = ctx.query(LIST_PARAMETERS)?;
     let consistency = query.consistency(Consistency::Linearizable)?;
-    let listing = Listing::of(&call, &query)?;
-    let mut permit = call.admit().await?;
-    let limits = call.caller().limits();
-    // A page is held while it is read and encoded.
-    call.hold(&mut permit, limits.max_page_bytes)?;
+    let params = ListParams::from_query(&ctx, &query)?;
+    let mut permit = ctx.admit().await?;
+    let limits = ctx.caller().limits();
+    // Reserve memory for the page while it is read and encoded.
+    ctx.reserve(&mut permit, limits.max_page_bytes)?;
     let request = RangeQuery {
-        start: listing.next,
-        end: listing.end.clone(),
-        at: listing.revision,
-        limit: listing.limit,
+        start: params.next,
+        end: params.end.clone(),
+        at: params.revision,
+        limit: params.limit,
         max_bytes: limits.max_page_bytes,
-        keys_only: listing.keys_only,
-        count_only: listing.count_only,
+        keys_only: params.keys_only,
+        count_only: params.count_only,
     };
-    let page = if listing.count_only {
-        call.caller().range(request, consistency).await?
+    let page = if params.count_only {
+        ctx.caller().range(request, consistency).await?
     } else {
-        match call.caller().readable(request, consistency).await? {
-            Readable::Page { page, .. } => page,
-            Readable::Gap { damage, at: revision, next } => {
-                let Listing { start, end, .. } = listing;
+        match ctx.caller().range_skipping_corrupt(request, consistency).await? {
+            SalvagedRange::Page { page, .. } => page,
+            SalvagedRange::Gap { corruption, at: revision, next } => {
+                let ListParams { start, end, .. } = params;
                 let cursor = next.map(|next| Cursor { revision, start, end, next }.encode());
-                let error = Error::Damaged { node: call.caller().node_id(), reason: damage.to_string() };
-                return Err(Failure::Gap { error, cursor });
+                let error =
+                    Error::StorageCorrupt { node: ctx.caller().node_id(), reason: corruption.to_string() };
+                return Err(HttpError::CorruptRange { error, cursor });
             }
         }
     };
     let revision = page.at;
     let mut response = HttpResponse::Ok();
-    let counted = limits.max_page_bytes;
-    if listing.count_only {
+    let reserved = limits.max_page_bytes;
+    if params.count_only {
         let Some(count) = page.count else {
-            let reason = "a count was not answered with a count".to_owned();
-            return Err(Error::Internal { node: call.caller().node_id(), reason }.into());
+            let reason = "a count-only range read returned no count".to_owned();
+            return Err(Error::Internal { node: ctx.caller().node_id(), reason }.into());
         };
-        let answer = CountAnswer { revision, count };
-        let source = streaming_body::Source { bytes: 0, counted };
-        streaming_body::json_answer(&call, permit, &mut response, source, move |json| {
-            json.write_all_of(&answer)
-        })
-        .await
+        let body = CountResponse { revision, count };
+        let source = streaming_body::SourceSize { bytes: 0, reserved };
+        streaming_body::respond_json(&ctx, permit, &mut response, source, move |json| json.serialize(&body))
+            .await
     } else {
-        let cursor = next_key(call.caller(), &page)?
-            .map(|next| Cursor { revision, start: listing.start, end: listing.end, next }.encode());
+        let cursor = next_key(ctx.caller(), &page)?
+            .map(|next| Cursor { revision, start: params.start, end: params.end, next }.encode());
         let bytes = page.items.iter().map(|item| item.key.len() + item.record.value.len()).sum();
-        let write = move |json: &mut CountedJson| {
-            let items = page.items.iter().map(|item| Item::of(item, listing.keys_only)).collect();
-            json.write_all_of(&ListAnswer { revision, items, more: page.more, cursor })
+        let write = move |json: &mut MeteredJson| {
+            let items = page.items.iter().map(|item| Item::new(item, params.keys_only)).collect();
+            json.serialize(&ListResponse { revision, items, more: page.more, cursor })
         };
-        streaming_body::json_answer(
-            &call,
+        streaming_body::respond_json(
+            &ctx,
             permit,
             &mut response,
-            streaming_body::Source { bytes, counted },
+            streaming_body::SourceSize { bytes, reserved },
             write,
         )
         .await
     }
 }
 
-/// A listing, as its query asks for it.
-struct Listing {
+/// The parsed parameters of a list request.
+struct ListParams {
     start: Bytes,
     end: Option<Bytes>,
     next: Bytes,
@@ -401,9 +407,9 @@ struct Listing {
     count_only: bool,
 }
 
-impl Listing {
-    fn of(call: &Call, query: &Query) -> Result<Self, Failure> {
-        let limits = call.caller().limits();
+impl ListParams {
+    fn from_query(ctx: &HttpRequestContext, query: &Query) -> Result<Self, HttpError> {
+        let limits = ctx.caller().limits();
         let revision = query.number("revision", 1)?;
         let max = limits.max_page_keys;
         let limit = match query.number("limit", 1)? {
@@ -411,37 +417,37 @@ impl Listing {
             Some(limit) => usize::try_from(limit)
                 .ok()
                 .filter(|limit| *limit <= max)
-                .ok_or_else(|| Failure::invalid(format!("limit must be at most {max} (max_page_keys)")))?,
+                .ok_or_else(|| HttpError::invalid(format!("limit must be at most {max} (max_page_keys)")))?,
         };
         let keys_only = query.flag("keys_only")?;
         let count_only = query.flag("count_only")?;
         if count_only && (keys_only || query.has("limit") || query.has("cursor")) {
-            return Err(Failure::invalid(
+            return Err(HttpError::invalid(
                 "count_only counts the whole range; it can't be combined with keys_only, limit or cursor",
             ));
         }
-        let asked = Self::range(call, query)?;
+        let requested = Self::range(ctx, query)?;
         let Some(text) = query.bytes("cursor") else {
-            let (start, end) = asked.unwrap_or_default();
+            let (start, end) = requested.unwrap_or_default();
             let next = start.clone();
             return Ok(Self { start, end, next, revision, limit, keys_only, count_only });
         };
         let cursor = Cursor::decode(text, limits.max_key_bytes)?;
-        if asked.is_some_and(|(start, end)| start != cursor.start || end != cursor.end) {
-            return Err(Failure::invalid(
-                "the cursor belongs to another range; leave prefix, start and end out, or as they were",
+        if requested.is_some_and(|(start, end)| start != cursor.start || end != cursor.end) {
+            return Err(HttpError::invalid(
+                "the cursor belongs to another range; omit prefix, start and end, or keep them unchanged",
             ));
         }
         if revision.is_some_and(|revision| revision != cursor.revision) {
-            return Err(Failure::invalid("the cursor belongs to another revision; leave revision out"));
+            return Err(HttpError::invalid("the cursor belongs to another revision; omit revision"));
         }
         let Cursor { revision, start, end, next } = cursor;
         Ok(Self { start, end, next, revision: Some(revision), limit, keys_only, count_only })
     }
 
-    /// The range that is asked for, if one is: its start and its exclusive end.
-    fn range(call: &Call, query: &Query) -> Result<Option<(Bytes, Option<Bytes>)>, Failure> {
-        call.check_query_keys(query, &["prefix", "start", "end"])?;
+    /// Returns the start and exclusive end of the requested range, if the query specifies one.
+    fn range(ctx: &HttpRequestContext, query: &Query) -> Result<Option<(Bytes, Option<Bytes>)>, HttpError> {
+        ctx.check_query_keys(query, &["prefix", "start", "end"])?;
         match (query.bytes("prefix"), query.bytes("start"), query.bytes("end")) {
             (None, None, None) => Ok(None),
             (Some(prefix), None, None) => {
@@ -452,11 +458,11 @@ impl Listing {
                 let start = start.cloned().unwrap_or_default();
                 let end = end.filter(|end| !end.is_empty()).cloned();
                 if end.as_ref().is_some_and(|end| *end <= start) {
-                    return Err(Failure::invalid("end must come after start in the order of bytes"));
+                    return Err(HttpError::invalid("end must come after start in bytewise order"));
                 }
                 Ok(Some((start, end)))
             }
-            (Some(_), _, _) => Err(Failure::invalid("prefix can't be combined with start or end")),
+            (Some(_), _, _) => Err(HttpError::invalid("prefix can't be combined with start or end")),
         }
     }
 }

@@ -1,7 +1,6 @@
-//! `/v1/leases`: keys that expire unless they are kept alive.
+//! `/v1/leases`: leases, whose keys expire unless the lease is kept alive.
 //!
-//! Times to live are whole seconds. The meaning of a lease and its end are the
-//! business of the layers below.
+//! TTLs are in whole seconds. Lease semantics and expiry are implemented in the layers below.
 
 use actix_web::HttpResponse;
 use actix_web::http::header;
@@ -12,84 +11,84 @@ use utoipa::ToSchema;
 use super::kv::{InBase64, text_or_base64};
 use super::stamps::RetryHeaders;
 use crate::error::Error;
-use crate::network::error::{ErrorAnswer, Failure};
+use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::CONSISTENCY;
-use crate::network::http::request::Call;
-use crate::network::http::streaming_body::{self, CountedJson};
+use crate::network::http::request::HttpRequestContext;
+use crate::network::http::streaming_body::{self, MeteredJson};
 use crate::service::Consistency;
 
-/// A lease to grant.
+/// A lease grant request.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::network) struct GrantBody {
-    /// How many seconds it lives unless it is kept alive.
+    /// Time to live (TTL), in seconds.
     #[schema(minimum = 1, example = 30)]
     ttl: i64,
-    /// Its id; one is chosen if it is absent or zero.
+    /// Lease ID; assigned by the server if absent or zero.
     id: Option<i64>,
 }
 
-/// A lease that begins to live, for the first time or anew.
+/// A lease that was just granted or renewed.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct LivingAnswer {
-    /// The store's revision.
+pub(in crate::network) struct LeaseTtlResponse {
+    /// Current store revision.
     revision: i64,
-    /// The lease.
+    /// Lease ID.
     id: i64,
-    /// How many seconds it lives; a little more than was asked for, if that was too short.
+    /// Granted TTL in seconds; raised to the minimum if the requested TTL was too short.
     ttl: i64,
 }
 
 /// All leases.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct LeasesAnswer {
-    /// The store's revision.
+pub(in crate::network) struct LeasesResponse {
+    /// Current store revision.
     revision: i64,
-    /// Their ids, the next to expire first.
+    /// Lease IDs, ordered by expiry, soonest first.
     leases: Vec<i64>,
 }
 
-/// A lease as it is now.
+/// The current state of a lease.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct LeaseAnswer<'a> {
-    /// The store's revision.
+pub(in crate::network) struct LeaseResponse<'a> {
+    /// Current store revision.
     revision: i64,
-    /// The lease.
+    /// Lease ID.
     id: i64,
-    /// How many seconds it lives on unless it is kept alive.
+    /// Remaining TTL, in seconds.
     ttl: i64,
-    /// Its whole time to live in seconds.
+    /// The TTL that the lease was granted with, in seconds.
     granted_ttl: i64,
-    /// The keys that are attached to it, in order, if they were asked for.
+    /// The attached keys in key order, if requested.
     #[serde(skip_serializing_if = "Option::is_none")]
-    keys: Option<Vec<KeyAnswer<'a>>>,
+    keys: Option<Vec<KeyItem<'a>>>,
 }
 
-/// A key alone.
+/// A key without its value.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct KeyAnswer<'a> {
-    /// The key, if it is UTF-8.
+pub(in crate::network) struct KeyItem<'a> {
+    /// The key, if it is valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<&'a str>,
-    /// The key in base64, if it is not UTF-8.
+    /// The key in base64, if it is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     key_base64: Option<InBase64<'a>>,
 }
 
-impl<'a> KeyAnswer<'a> {
-    pub(in crate::network) fn of(key: &'a [u8]) -> Self {
+impl<'a> KeyItem<'a> {
+    pub(in crate::network) fn new(key: &'a [u8]) -> Self {
         let (key, key_base64) = text_or_base64(key);
         Self { key, key_base64 }
     }
 }
 
-/// A lease that has ended.
+/// Result of a lease revocation.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct RevokedAnswer {
-    /// The store's revision after its keys were removed.
+pub(in crate::network) struct RevokeResponse {
+    /// Store revision after the attached keys were deleted.
     revision: i64,
-    /// The lease.
+    /// ID of the revoked lease.
     revoked: i64,
 }
 
@@ -100,128 +99,128 @@ pub(in crate::network) struct RevokedAnswer {
     tag = "leases",
     request_body(content = GrantBody, example = json!({"ttl": 30})),
     responses(
-        (status = 201, description = "granted", body = LivingAnswer, headers(("Location" = String, description = "the lease's path"))),
-        (status = 409, description = "there is a lease of that id", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 201, description = "granted", body = LeaseTtlResponse, headers(("Location" = String, description = "URL path of the lease"))),
+        (status = 409, description = "a lease with this ID already exists", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn grant(mut call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let mut permit = call.admit().await?;
-    let GrantBody { ttl, id } = call.json(&mut permit, r#"{"ttl":30} or {"ttl":30,"id":7}"#).await?;
+pub(in crate::network) async fn grant(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let mut permit = ctx.admit().await?;
+    let GrantBody { ttl, id } = ctx.json(&mut permit, r#"{"ttl":30} or {"ttl":30,"id":7}"#).await?;
     if ttl < 1 {
-        return Err(Failure::invalid("ttl must be at least 1, in seconds"));
+        return Err(HttpError::invalid("ttl must be at least 1, in seconds"));
     }
-    let granted = call.caller().lease_grant(id.unwrap_or(0), ttl).await?;
+    let granted = ctx.caller().lease_grant(id.unwrap_or(0), ttl).await?;
     let mut response = HttpResponse::Created();
     response.insert_header((header::LOCATION, format!("/v1/leases/{}", granted.id)));
-    Ok(response.json(LivingAnswer { revision: granted.revision, id: granted.id, ttl: granted.ttl }))
+    Ok(response.json(LeaseTtlResponse { revision: granted.revision, id: granted.id, ttl: granted.ttl }))
 }
 
-/// List the leases.
+/// List leases.
 #[utoipa::path(
     get,
     path = "/v1/leases",
     tag = "leases",
     params(("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local")),
     responses(
-        (status = 200, description = "the leases", body = LeasesAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the leases", body = LeasesResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn list(call: Call) -> Result<HttpResponse, Failure> {
-    let consistency = call.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
-    let permit = call.admit().await?;
-    let (revision, leases) = call.caller().leases(consistency).await?;
-    let source = streaming_body::Source { bytes: size_of_val(leases.as_slice()), counted: 0 };
-    let answer = LeasesAnswer { revision, leases };
-    let write = move |json: &mut CountedJson| json.write_all_of(&answer);
-    streaming_body::json_answer(&call, permit, &mut HttpResponse::Ok(), source, write).await
+pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
+    let permit = ctx.admit().await?;
+    let (revision, leases) = ctx.caller().leases(consistency).await?;
+    let source = streaming_body::SourceSize { bytes: size_of_val(leases.as_slice()), reserved: 0 };
+    let body = LeasesResponse { revision, leases };
+    let write = move |json: &mut MeteredJson| json.serialize(&body);
+    streaming_body::respond_json(&ctx, permit, &mut HttpResponse::Ok(), source, write).await
 }
 
-/// Look at a lease.
+/// Get a lease.
 #[utoipa::path(
     get,
     path = "/v1/leases/{id}",
     tag = "leases",
     params(
-        ("id" = i64, Path, description = "the lease"),
-        ("keys" = Option<bool>, Query, description = "answer the keys that are attached to it"),
+        ("id" = i64, Path, description = "lease ID"),
+        ("keys" = Option<bool>, Query, description = "include the attached keys"),
         ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),
     ),
     responses(
-        (status = 200, description = "what is known of it", body = LeaseAnswer, content_type = "application/json"),
-        (status = 404, description = "there is no such lease, or it has ended", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the state of the lease", body = LeaseResponse, content_type = "application/json"),
+        (status = 404, description = "the lease does not exist or has expired", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn get(call: Call) -> Result<HttpResponse, Failure> {
-    let query = call.query(&["keys", CONSISTENCY])?;
+pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    let query = ctx.query(&["keys", CONSISTENCY])?;
     let (with_keys, consistency) = (query.flag("keys")?, query.consistency(Consistency::Linearizable)?);
-    let id = call.path_number("id")?;
-    let permit = call.admit().await?;
-    let known = call.caller().lease_time_to_live(id, with_keys, consistency).await?;
-    if known.granted_ttl == 0 {
+    let id = ctx.path_number("id")?;
+    let permit = ctx.admit().await?;
+    let lease = ctx.caller().lease_time_to_live(id, with_keys, consistency).await?;
+    if lease.granted_ttl == 0 {
         return Err(Error::LeaseNotFound { id }.into());
     }
-    let source = streaming_body::Source { bytes: known.keys.iter().map(Bytes::len).sum(), counted: 0 };
-    let write = move |json: &mut CountedJson| {
-        let keys = known.keys.iter().map(|key| KeyAnswer::of(key));
-        json.write_all_of(&LeaseAnswer {
-            revision: known.revision,
-            id: known.id,
-            ttl: known.ttl,
-            granted_ttl: known.granted_ttl,
+    let source = streaming_body::SourceSize { bytes: lease.keys.iter().map(Bytes::len).sum(), reserved: 0 };
+    let write = move |json: &mut MeteredJson| {
+        let keys = lease.keys.iter().map(|key| KeyItem::new(key));
+        json.serialize(&LeaseResponse {
+            revision: lease.revision,
+            id: lease.id,
+            ttl: lease.ttl,
+            granted_ttl: lease.granted_ttl,
             keys: with_keys.then(|| keys.collect()),
         })
     };
-    streaming_body::json_answer(&call, permit, &mut HttpResponse::Ok(), source, write).await
+    streaming_body::respond_json(&ctx, permit, &mut HttpResponse::Ok(), source, write).await
 }
 
 /// Keep a lease alive.
 ///
-/// Its time to live begins anew.
+/// Resets the lease's TTL.
 #[utoipa::path(
     post,
     path = "/v1/leases/{id}/keep-alive",
     tag = "leases",
-    params(("id" = i64, Path, description = "the lease")),
+    params(("id" = i64, Path, description = "lease ID")),
     responses(
-        (status = 200, description = "it lives on", body = LivingAnswer),
-        (status = 404, description = "there is no such lease, or it has ended", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the lease was renewed", body = LeaseTtlResponse),
+        (status = 404, description = "the lease does not exist or has expired", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn keep_alive(call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let id = call.path_number("id")?;
-    let _permit = call.admit().await?;
-    let renewed = call.caller().lease_keep_alive(id).await?;
+pub(in crate::network) async fn keep_alive(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let id = ctx.path_number("id")?;
+    let _permit = ctx.admit().await?;
+    let renewed = ctx.caller().lease_keep_alive(id).await?;
     if renewed.ttl == 0 {
         return Err(Error::LeaseNotFound { id }.into());
     }
-    Ok(HttpResponse::Ok().json(LivingAnswer { revision: renewed.revision, id, ttl: renewed.ttl }))
+    Ok(HttpResponse::Ok().json(LeaseTtlResponse { revision: renewed.revision, id, ttl: renewed.ttl }))
 }
 
 /// Revoke a lease.
 ///
-/// It ends, and the keys that are attached to it are removed.
+/// Removes the lease and deletes all keys attached to it.
 #[utoipa::path(
     delete,
     path = "/v1/leases/{id}",
     tag = "leases",
-    params(("id" = i64, Path, description = "the lease"), RetryHeaders),
+    params(("id" = i64, Path, description = "lease ID"), RetryHeaders),
     responses(
-        (status = 200, description = "it has ended and its keys are gone", body = RevokedAnswer),
-        (status = 404, description = "there is no such lease, or it has ended", body = ErrorAnswer),
-        (status = 504, description = "it has ended, but its many keys are still being removed; that goes on", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the lease was revoked and its keys were deleted", body = RevokeResponse),
+        (status = 404, description = "the lease does not exist or has expired", body = ErrorResponse),
+        (status = 504, description = "the lease was revoked, but deleting its keys outlasted the request timeout; it continues in the background", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn revoke(call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let id = call.path_number("id")?;
-    let _permit = call.admit().await?;
-    let revision = call.caller_once()?.lease_revoke(id).await?;
-    Ok(HttpResponse::Ok().json(RevokedAnswer { revision, revoked: id }))
+pub(in crate::network) async fn revoke(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let id = ctx.path_number("id")?;
+    let _permit = ctx.admit().await?;
+    let revision = ctx.idempotent_caller()?.lease_revoke(id).await?;
+    Ok(HttpResponse::Ok().json(RevokeResponse { revision, revoked: id }))
 }

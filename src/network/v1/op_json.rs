@@ -1,7 +1,7 @@
-//! The JSON that `/v1/txn` and `/v1/batch` have in common: ranges of keys, puts, deletes.
+//! JSON types shared by `/v1/txn` and `/v1/batch`: key ranges, puts and deletes.
 //!
-//! A key or a value is text, or base64 under a name of its own. Anything
-//! ambiguous or contradictory is refused with the place where it stands.
+//! A key or value is given either as text or, in a separate field, as base64. Ambiguous or contradictory
+//! input is rejected with its JSON path.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,20 +11,20 @@ use utoipa::ToSchema;
 
 use crate::command::{DeleteOp, PutOp};
 use crate::keyspace::KeyRange;
-use crate::network::error::Failure;
+use crate::network::error::HttpError;
 use crate::network::http::json_path::JsonPath;
 
-/// Bytes as a request gives them: in one of two fields.
+/// Bytes in a request, given in either a text field or a base64 field.
 #[derive(Debug)]
-pub(in crate::network) struct Given {
-    /// The field for text, and its name.
+pub(in crate::network) struct BytesField {
+    /// Name and content of the text field.
     pub(in crate::network) text: (&'static str, Option<String>),
-    /// The field for base64, and its name.
+    /// Name and content of the base64 field.
     pub(in crate::network) base64: (&'static str, Option<String>),
 }
 
-impl Given {
-    /// The field that is there.
+impl BytesField {
+    /// Returns the name of the field that is set.
     fn name(&self) -> &'static str {
         if self.text.1.is_some() { self.text.0 } else { self.base64.0 }
     }
@@ -33,113 +33,112 @@ impl Given {
         self.text.1.is_some() || self.base64.1.is_some()
     }
 
-    /// The bytes, if they are given, of the object at `place`.
-    pub(in crate::network) fn bytes(self, place: &JsonPath<'_>) -> Result<Option<Bytes>, Failure> {
+    /// Decodes the bytes, if either field is set. `path` locates the enclosing object in errors.
+    pub(in crate::network) fn bytes(self, path: &JsonPath<'_>) -> Result<Option<Bytes>, HttpError> {
         match (self.text, self.base64) {
             ((_, None), (_, None)) => Ok(None),
             ((_, Some(text)), (_, None)) => Ok(Some(text.into())),
             ((_, None), (name, Some(base64))) => match STANDARD.decode(base64) {
                 Ok(bytes) => Ok(Some(bytes.into())),
-                Err(error) => Err(place.field(name).refuse(format!("is not base64 ({error})"))),
+                Err(error) => Err(path.field(name).invalid(format!("is not base64 ({error})"))),
             },
             ((text, Some(_)), (base64, Some(_))) => {
-                Err(place.refuse(format!("has both {text} and {base64}; give one of them")))
+                Err(path.invalid(format!("has both {text} and {base64}; specify only one")))
             }
         }
     }
 }
 
-/// The keys that a request means.
+/// The fields that select a key or a range of keys.
 #[derive(Debug)]
-pub(in crate::network) struct NamedKeys {
-    pub(in crate::network) key: Given,
-    pub(in crate::network) prefix: Given,
-    pub(in crate::network) start: Given,
-    pub(in crate::network) end: Given,
+pub(in crate::network) struct KeyRangeFields {
+    pub(in crate::network) key: BytesField,
+    pub(in crate::network) prefix: BytesField,
+    pub(in crate::network) start: BytesField,
+    pub(in crate::network) end: BytesField,
 }
 
-impl NamedKeys {
-    /// The range, of the object at `place`.
-    pub(in crate::network) fn range(self, place: &JsonPath<'_>) -> Result<KeyRange, Failure> {
+impl KeyRangeFields {
+    /// Converts the fields to a key range. `path` locates the enclosing object in errors.
+    pub(in crate::network) fn range(self, path: &JsonPath<'_>) -> Result<KeyRange, HttpError> {
         let Self { key, prefix, start, end } = self;
-        let ways = [&key, &prefix, &start].into_iter().filter(|given| given.is_some()).count();
-        if ways != 1 {
-            return Err(place.refuse("must name its keys in exactly one way: key, prefix or start"));
+        let selectors = [&key, &prefix, &start].into_iter().filter(|field| field.is_some()).count();
+        if selectors != 1 {
+            return Err(path.invalid("must specify exactly one of key, prefix and start"));
         }
         if end.is_some() && !start.is_some() {
-            return Err(place.field(end.name()).refuse("makes sense only beside start"));
+            return Err(path.field(end.name()).invalid("is only valid together with start"));
         }
         if key.is_some() {
-            return Ok(KeyRange::One(one_key(key, place)?));
+            return Ok(KeyRange::One(required_key(key, path)?));
         }
-        if let Some(prefix) = prefix.bytes(place)? {
+        if let Some(prefix) = prefix.bytes(path)? {
             return Ok(KeyRange::prefix(prefix));
         }
         let name = end.name();
-        match (start.bytes(place)?.unwrap_or_default(), end.bytes(place)?) {
+        match (start.bytes(path)?.unwrap_or_default(), end.bytes(path)?) {
             (start, None) => Ok(KeyRange::From(start)),
             (start, Some(end)) if end > start => Ok(KeyRange::Between { start, end }),
-            (_, Some(_)) => Err(place.field(name).refuse("must come after start in the order of bytes")),
+            (_, Some(_)) => Err(path.field(name).invalid("must come after start in bytewise order")),
         }
     }
 }
 
-/// A single key, which must be there, of the object at `place`.
-fn one_key(given: Given, place: &JsonPath<'_>) -> Result<Bytes, Failure> {
-    let name = given.name();
-    match given.bytes(place)? {
-        None => Err(place.refuse("needs a key")),
-        Some(key) if key.is_empty() => Err(place.field(name).refuse("is empty; a key has at least one byte")),
+/// Decodes a required, non-empty key. `path` locates the enclosing object in errors.
+fn required_key(field: BytesField, path: &JsonPath<'_>) -> Result<Bytes, HttpError> {
+    let name = field.name();
+    match field.bytes(path)? {
+        None => Err(path.invalid("needs a key")),
+        Some(key) if key.is_empty() => Err(path.field(name).invalid("is empty; a key has at least one byte")),
         Some(key) => Ok(key),
     }
 }
 
-/// Declares an object that names a range of keys beside the fields given here,
-/// because serde can't refuse unknown fields of an object that is put together
-/// from two types.
+/// Declares a struct with the key range fields plus the given ones. A macro is needed because serde does not
+/// support `deny_unknown_fields` together with `flatten`.
 macro_rules! object_with_keys {
     ($(#[$meta:meta])* $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty,)* }) => {
         $(#[$meta])*
         #[derive(Debug, serde::Deserialize, utoipa::ToSchema)]
         #[serde(deny_unknown_fields)]
         pub(in crate::network) struct $name {
-            /// The only key, if it is UTF-8.
+            /// A single key, as UTF-8 text.
             key: Option<String>,
-            /// The only key, in base64.
+            /// A single key, in base64.
             key_base64: Option<String>,
-            /// All keys that begin with this, if it is UTF-8; empty for all.
+            /// All keys with this prefix, as UTF-8 text; empty selects all keys.
             prefix: Option<String>,
-            /// All keys that begin with this, in base64.
+            /// All keys with this prefix, in base64.
             prefix_base64: Option<String>,
-            /// All keys from this one on, if it is UTF-8.
+            /// Inclusive start of a range, as UTF-8 text.
             start: Option<String>,
-            /// All keys from this one on, in base64.
+            /// Inclusive start of a range, in base64.
             start_base64: Option<String>,
-            /// With `start`: only keys before this one, if it is UTF-8.
+            /// Exclusive end of the range, as UTF-8 text. Requires `start`.
             end: Option<String>,
-            /// With `start`: only keys before this one, in base64.
+            /// Exclusive end of the range, in base64. Requires `start`.
             end_base64: Option<String>,
             $($(#[$field_meta])* $field: $type,)*
         }
 
         impl $name {
-            /// Takes the fields that say which keys are meant.
-            fn take_keys(&mut self) -> $crate::network::v1::op_json::NamedKeys {
-                use $crate::network::v1::op_json::{Given, NamedKeys};
-                NamedKeys {
-                    key: Given {
+            /// Moves the key range fields out of `self`.
+            fn take_keys(&mut self) -> $crate::network::v1::op_json::KeyRangeFields {
+                use $crate::network::v1::op_json::{BytesField, KeyRangeFields};
+                KeyRangeFields {
+                    key: BytesField {
                         text: ("key", self.key.take()),
                         base64: ("key_base64", self.key_base64.take()),
                     },
-                    prefix: Given {
+                    prefix: BytesField {
                         text: ("prefix", self.prefix.take()),
                         base64: ("prefix_base64", self.prefix_base64.take()),
                     },
-                    start: Given {
+                    start: BytesField {
                         text: ("start", self.start.take()),
                         base64: ("start_base64", self.start_base64.take()),
                     },
-                    end: Given {
+                    end: BytesField {
                         text: ("end", self.end.take()),
                         base64: ("end_base64", self.end_base64.take()),
                     },
@@ -154,40 +153,40 @@ pub(in crate::network) use object_with_keys;
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::network) struct PutBody {
-    /// The key, if it is UTF-8.
+    /// The key, as UTF-8 text.
     key: Option<String>,
     /// The key in base64.
     key_base64: Option<String>,
-    /// The value, if it is UTF-8.
+    /// The value, as UTF-8 text.
     value: Option<String>,
     /// The value in base64.
     value_base64: Option<String>,
-    /// The lease that the key is attached to; none if absent or zero.
+    /// ID of the lease to attach the key to; none if absent or zero.
     lease: Option<i64>,
-    /// Keep the key's value, which must be there, instead of setting one.
+    /// Keep the key's current value. The key must exist.
     #[serde(default)]
     keep_value: bool,
-    /// Keep the key attached to the lease it has; the key must be there.
+    /// Keep the key's current lease. The key must exist.
     #[serde(default)]
     keep_lease: bool,
-    /// Answer what the key held.
+    /// Return the previous key-value pair.
     #[serde(default)]
     previous: bool,
 }
 
 impl PutBody {
-    /// The operation at `place`.
-    pub(in crate::network) fn into_op(self, place: &JsonPath<'_>) -> Result<PutOp, Failure> {
-        let key = Given { text: ("key", self.key), base64: ("key_base64", self.key_base64) };
-        let value = Given { text: ("value", self.value), base64: ("value_base64", self.value_base64) };
-        let key = one_key(key, place)?;
-        let value = match (value.bytes(place)?, self.keep_value) {
-            (Some(_), true) => return Err(place.refuse("has a value and keep_value; give one of them")),
-            (None, false) => return Err(place.refuse("needs value, value_base64 or keep_value")),
+    /// Validates and converts the operation. `path` locates it in errors.
+    pub(in crate::network) fn into_op(self, path: &JsonPath<'_>) -> Result<PutOp, HttpError> {
+        let key = BytesField { text: ("key", self.key), base64: ("key_base64", self.key_base64) };
+        let value = BytesField { text: ("value", self.value), base64: ("value_base64", self.value_base64) };
+        let key = required_key(key, path)?;
+        let value = match (value.bytes(path)?, self.keep_value) {
+            (Some(_), true) => return Err(path.invalid("has a value and keep_value; specify only one")),
+            (None, false) => return Err(path.invalid("needs value, value_base64 or keep_value")),
             (value, _) => value,
         };
         let lease = match (self.lease, self.keep_lease) {
-            (Some(_), true) => return Err(place.refuse("has lease and keep_lease; give one of them")),
+            (Some(_), true) => return Err(path.invalid("has lease and keep_lease; specify only one")),
             (None, true) => None,
             (lease, false) => Some(lease.unwrap_or(0)),
         };
@@ -196,17 +195,17 @@ impl PutBody {
 }
 
 object_with_keys! {
-    /// Removes a range of keys.
+    /// Deletes a range of keys.
     DeleteBody {
-        /// Answer what they held.
+        /// Return the deleted key-value pairs.
         #[serde(default)]
         previous: bool,
     }
 }
 
 impl DeleteBody {
-    /// The operation at `place`.
-    pub(in crate::network) fn into_op(mut self, place: &JsonPath<'_>) -> Result<DeleteOp, Failure> {
-        Ok(DeleteOp { keys: self.take_keys().range(place)?, want_previous: self.previous })
+    /// Validates and converts the operation. `path` locates it in errors.
+    pub(in crate::network) fn into_op(mut self, path: &JsonPath<'_>) -> Result<DeleteOp, HttpError> {
+        Ok(DeleteOp { keys: self.take_keys().range(path)?, want_previous: self.previous })
     }
 }

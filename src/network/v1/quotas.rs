@@ -1,4 +1,4 @@
-//! `/v1/quotas`: how many bytes the keys with a prefix may take together.
+//! `/v1/quotas`: storage quotas per key prefix.
 
 use actix_web::HttpResponse;
 use bytes::Bytes;
@@ -8,17 +8,17 @@ use utoipa::ToSchema;
 use super::kv::{InBase64, text_or_base64};
 use super::stamps::RetryHeaders;
 use crate::mvcc::Quota;
-use crate::network::error::{ErrorAnswer, Failure};
-use crate::network::http::request::Call;
+use crate::network::error::{ErrorResponse, HttpError};
+use crate::network::http::request::HttpRequestContext;
 
-/// The part of a path before the prefix.
+/// The URL path that precedes the key prefix.
 const PATH: &str = "/v1/quotas/";
 
-/// A quota to set.
+/// A request to set a quota.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::network) struct QuotaBody {
-    /// The most bytes of all keys and their newest values together.
+    /// Maximum total size of the keys and their latest values, in bytes.
     #[schema(example = 1_073_741_824)]
     limit_bytes: u64,
 }
@@ -26,30 +26,30 @@ pub(in crate::network) struct QuotaBody {
 /// A quota.
 #[derive(Serialize, ToSchema)]
 pub(in crate::network) struct QuotaItem<'a> {
-    /// The prefix, if it is UTF-8.
+    /// The prefix, if it is valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     prefix: Option<&'a str>,
-    /// The prefix in base64, if it is not UTF-8.
+    /// The prefix in base64, if it is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     prefix_base64: Option<InBase64<'a>>,
-    /// The most bytes of all keys and their newest values together.
+    /// Maximum total size of the keys and their latest values, in bytes.
     limit_bytes: u64,
-    /// The bytes that they take, as far as they are counted.
+    /// Bytes used by the keys counted so far.
     used_bytes: u64,
-    /// Whether all keys are counted. The quota refuses nothing before.
+    /// Whether all existing keys have been counted. The quota is not enforced until then.
     counted: bool,
-    /// The key that is counted next, if it is UTF-8; absent once all are.
+    /// The next key to be counted, if it is valid UTF-8; absent once counting is complete.
     #[serde(skip_serializing_if = "Option::is_none")]
     next_key: Option<&'a str>,
-    /// The same in base64, if it is not UTF-8.
+    /// The next key in base64, if it is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     next_key_base64: Option<InBase64<'a>>,
 }
 
 impl<'a> QuotaItem<'a> {
-    fn of(prefix: &'a Bytes, quota: &'a Quota) -> Self {
+    fn new(prefix: &'a Bytes, quota: &'a Quota) -> Self {
         let (prefix, prefix_base64) = text_or_base64(prefix);
         let next = quota.next.as_ref().map(|key| text_or_base64(key));
         let (next_key, next_key_base64) = next.unwrap_or_default();
@@ -65,127 +65,127 @@ impl<'a> QuotaItem<'a> {
     }
 }
 
-/// A quota as it is now.
+/// The current state of a quota.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct QuotaAnswer<'a> {
-    /// The store's revision.
+pub(in crate::network) struct QuotaResponse<'a> {
+    /// Current store revision.
     revision: i64,
     /// The quota.
     quota: QuotaItem<'a>,
 }
 
-/// Quotas as they are now.
+/// The current state of all quotas.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct QuotasAnswer<'a> {
-    /// The store's revision.
+pub(in crate::network) struct QuotasResponse<'a> {
+    /// Current store revision.
     revision: i64,
-    /// The quotas, in the order of their prefixes.
+    /// The quotas, in prefix order.
     quotas: Vec<QuotaItem<'a>>,
 }
 
-/// The answer to the end of a quota.
+/// Result of removing a quota.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct QuotaRemovedAnswer {
-    /// The store's revision.
+pub(in crate::network) struct RemoveQuotaResponse {
+    /// Current store revision.
     revision: i64,
-    /// How many quotas were removed: 1, or 0 if exactly this prefix had none.
+    /// Number of quotas removed: 1, or 0 if this exact prefix had none.
     deleted: u64,
 }
 
-fn answer((revision, quota): (i64, Quota), prefix: &Bytes) -> HttpResponse {
-    HttpResponse::Ok().json(QuotaAnswer { revision, quota: QuotaItem::of(prefix, &quota) })
+fn quota_response((revision, quota): (i64, Quota), prefix: &Bytes) -> HttpResponse {
+    HttpResponse::Ok().json(QuotaResponse { revision, quota: QuotaItem::new(prefix, &quota) })
 }
 
-/// List the quotas.
+/// List quotas.
 ///
-/// Only quotas whose keys the caller may read are told.
+/// Returns only the quotas whose keys the caller has permission to read.
 #[utoipa::path(
     get,
     path = "/v1/quotas",
     tag = "management",
     responses(
-        (status = 200, description = "the quotas", body = QuotasAnswer, content_type = "application/json"),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the quotas", body = QuotasResponse, content_type = "application/json"),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn list(call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let _permit = call.admit().await?;
-    let (revision, quotas) = call.caller().quotas().await?;
-    let quotas = quotas.iter().map(|(prefix, quota)| QuotaItem::of(prefix, quota)).collect();
-    Ok(HttpResponse::Ok().json(QuotasAnswer { revision, quotas }))
+pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let _permit = ctx.admit().await?;
+    let (revision, quotas) = ctx.caller().quotas().await?;
+    let quotas = quotas.iter().map(|(prefix, quota)| QuotaItem::new(prefix, quota)).collect();
+    Ok(HttpResponse::Ok().json(QuotasResponse { revision, quotas }))
 }
 
-/// Look at a quota.
+/// Get a quota.
 #[utoipa::path(
     get,
     path = "/v1/quotas/{prefix}",
     tag = "management",
-    params(("prefix" = String, Path, description = "percent-encoded bytes; slashes may stand as they are")),
+    params(("prefix" = String, Path, description = "percent-encoded prefix; slashes need no escaping")),
     responses(
-        (status = 200, description = "the quota", body = QuotaAnswer, content_type = "application/json"),
-        (status = 404, description = "exactly this prefix has none", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the quota", body = QuotaResponse, content_type = "application/json"),
+        (status = 404, description = "this exact prefix has no quota", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn get(call: Call) -> Result<HttpResponse, Failure> {
-    let prefix = call.path_key(PATH)?;
-    call.query(&[])?;
-    let _permit = call.admit().await?;
-    Ok(answer(call.caller().quota(&prefix).await?, &prefix))
+pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    let prefix = ctx.path_key(PATH)?;
+    ctx.query(&[])?;
+    let _permit = ctx.admit().await?;
+    Ok(quota_response(ctx.caller().quota(&prefix).await?, &prefix))
 }
 
 /// Set a quota.
 ///
-/// The keys with this prefix may take so many bytes together, each with its newest value. Keys that are
-/// there already are counted first, which takes a while if they are many; the answer tells how far that
-/// is. Writes beyond the quota are refused then (507), and nothing else.
+/// Limits the total size of the keys with this prefix and their latest values. Existing keys are counted
+/// first, which can take a while; the response reports the progress. After that, writes that would exceed the
+/// quota are rejected with 507. Other requests are unaffected.
 #[utoipa::path(
     put,
     path = "/v1/quotas/{prefix}",
     tag = "management",
     request_body(content = QuotaBody, example = json!({"limit_bytes": 1_073_741_824})),
     params(
-        ("prefix" = String, Path, description = "percent-encoded bytes; slashes may stand as they are"),
+        ("prefix" = String, Path, description = "percent-encoded prefix; slashes need no escaping"),
         RetryHeaders,
     ),
     responses(
-        (status = 200, description = "the quota", body = QuotaAnswer, content_type = "application/json"),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the quota", body = QuotaResponse, content_type = "application/json"),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
     security(("cluster_secret" = []))
 )]
-pub(in crate::network) async fn set(mut call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_manage().await?;
-    let prefix = call.path_key(PATH)?;
-    call.query(&[])?;
-    let mut permit = call.admit().await?;
-    let QuotaBody { limit_bytes } = call.json(&mut permit, r#"{"limit_bytes":1073741824}"#).await?;
-    Ok(answer(call.caller_once()?.set_quota(prefix.clone(), limit_bytes).await?, &prefix))
+pub(in crate::network) async fn set(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    let prefix = ctx.path_key(PATH)?;
+    ctx.query(&[])?;
+    let mut permit = ctx.admit().await?;
+    let QuotaBody { limit_bytes } = ctx.json(&mut permit, r#"{"limit_bytes":1073741824}"#).await?;
+    Ok(quota_response(ctx.idempotent_caller()?.set_quota(prefix.clone(), limit_bytes).await?, &prefix))
 }
 
 /// Remove a quota.
 ///
-/// Removing one that is not there succeeds and says so.
+/// Removing a quota that does not exist succeeds, with `deleted` set to 0.
 #[utoipa::path(
     delete,
     path = "/v1/quotas/{prefix}",
     tag = "management",
     params(
-        ("prefix" = String, Path, description = "percent-encoded bytes; slashes may stand as they are"),
+        ("prefix" = String, Path, description = "percent-encoded prefix; slashes need no escaping"),
         RetryHeaders,
     ),
     responses(
-        (status = 200, description = "exactly this prefix has none any more", body = QuotaRemovedAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the quota was removed or did not exist", body = RemoveQuotaResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
     security(("cluster_secret" = []))
 )]
-pub(in crate::network) async fn remove(call: Call) -> Result<HttpResponse, Failure> {
-    call.caller().may_manage().await?;
-    let prefix = call.path_key(PATH)?;
-    call.query(&[])?;
-    let _permit = call.admit().await?;
-    let (revision, was_there) = call.caller_once()?.remove_quota(prefix).await?;
-    Ok(HttpResponse::Ok().json(QuotaRemovedAnswer { revision, deleted: u64::from(was_there) }))
+pub(in crate::network) async fn remove(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    let prefix = ctx.path_key(PATH)?;
+    ctx.query(&[])?;
+    let _permit = ctx.admit().await?;
+    let (revision, existed) = ctx.idempotent_caller()?.remove_quota(prefix).await?;
+    Ok(HttpResponse::Ok().json(RemoveQuotaResponse { revision, deleted: u64::from(existed) }))
 }

@@ -1,4 +1,4 @@
-//! Hands out stamps: on request, and with each response to a request that carried one.
+//! Issues stamps, both on request and with every response to a request that carried one.
 
 use std::rc::Rc;
 
@@ -7,8 +7,8 @@ use actix_web::{HttpRequest, HttpResponse};
 use serde::Serialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::network::error::{ErrorAnswer, Failure};
-use crate::network::http::request::{OpenCall, Shared};
+use crate::network::error::{ErrorResponse, HttpError};
+use crate::network::http::request::{PublicRequest, Shared};
 use crate::service::stamps::STAMP_HEADER;
 
 const STAMP: HeaderName = HeaderName::from_static(STAMP_HEADER);
@@ -24,7 +24,7 @@ pub(in crate::network) struct StampResponse {
 /// The headers that make a write safe to retry, for the `OpenAPI` document.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[expect(dead_code, reason = "only describes the headers, which `Call::idempotency` reads")]
+#[expect(dead_code, reason = "only describes the headers, which `idempotency()` reads")]
 pub(in crate::network) struct RetryHeaders {
     /// 1 to 256 bytes; makes retries apply at most once while the key is remembered
     #[param(rename = "Idempotency-Key")]
@@ -41,20 +41,20 @@ pub(in crate::network) struct RetryHeaders {
 #[utoipa::path(get, path = "/v1/stamp", tag = "kv",
     responses(
         (status = 200, description = "a stamp", body = StampResponse),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ))]
-pub(in crate::network) async fn issue(call: OpenCall) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let stamp = call.stamp().await?;
+pub(in crate::network) async fn issue(ctx: PublicRequest) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let stamp = ctx.stamp().await?;
     Ok(HttpResponse::Ok().insert_header((header::CACHE_CONTROL, "no-store")).json(StampResponse { stamp }))
 }
 
-/// Adds a new stamp to a response, which saves a client that keeps writing the request for one.
+/// Adds a fresh stamp to a response, so that a client that keeps writing need not request one.
 pub(in crate::network) struct Renewal(Rc<Shared>);
 
 impl Renewal {
     /// Returns a renewal if `request` carries a stamp.
-    pub(in crate::network) fn of(request: &HttpRequest) -> Option<Self> {
+    pub(in crate::network) fn for_request(request: &HttpRequest) -> Option<Self> {
         request.headers().get(STAMP)?;
         request.app_data().cloned().map(Self)
     }

@@ -1,100 +1,100 @@
-//! `/v1/load`: the keys that clients read and write, by prefix and minute. `/v1/metrics/history`: the
-//! cluster's rates and latencies over the same hour.
+//! `/v1/load`: reads and writes per key prefix and minute. `/v1/metrics/history`: the cluster's rates and
+//! latencies. Both cover the last hour.
 
 use actix_web::HttpResponse;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::kv::{InBase64, text_or_base64};
-use crate::network::error::{ErrorAnswer, Failure};
-use crate::network::http::request::Call;
-use crate::service::{PrefixLoad, STEP_MS, TimelineStep};
+use crate::network::error::{ErrorResponse, HttpError};
+use crate::network::http::request::HttpRequestContext;
+use crate::service::{HistoryStep, PrefixLoad, STEP_MS};
 
-/// The reads and writes of keys with a prefix, of which few of many are counted.
+/// Reads and writes of the keys with one prefix, estimated by sampling.
 #[derive(Serialize, ToSchema)]
 pub(in crate::network) struct LoadItem<'a> {
-    /// The prefix, if it is UTF-8; empty for keys without a slash.
+    /// The prefix, if it is valid UTF-8; empty for keys without a slash.
     #[serde(skip_serializing_if = "Option::is_none")]
     prefix: Option<&'a str>,
-    /// The prefix in base64, if it is not UTF-8.
+    /// The prefix in base64, if it is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     prefix_base64: Option<InBase64<'a>>,
-    /// The reads of each minute, the one that goes on last.
+    /// Reads per minute; the last element is the current minute.
     #[schema(value_type = Vec<u64>)]
     reads: &'a [u64],
-    /// The writes of each minute.
+    /// Writes per minute.
     #[schema(value_type = Vec<u64>)]
     writes: &'a [u64],
 }
 
 impl<'a> LoadItem<'a> {
-    fn of(load: &'a PrefixLoad) -> Self {
+    fn new(load: &'a PrefixLoad) -> Self {
         let (prefix, prefix_base64) = text_or_base64(&load.prefix);
         Self { prefix, prefix_base64, reads: &load.reads, writes: &load.writes }
     }
 }
 
-/// The load that clients bring to a node.
+/// Client load on one node.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct LoadAnswer<'a> {
-    /// The node.
+pub(in crate::network) struct LoadResponse<'a> {
+    /// Node ID.
     node_id: u64,
-    /// Seconds of the last minute that are over.
+    /// Seconds elapsed in the current minute.
     seconds: u64,
-    /// The load, in the order of the prefixes.
+    /// Load per prefix, in prefix order.
     prefixes: Vec<LoadItem<'a>>,
 }
 
-/// The load by prefix.
+/// Get the load per key prefix.
 ///
-/// Tells which keys clients of the node that is asked have read and written in the last hour, by the prefixes
-/// of them that the caller may read.
+/// Reports the reads and writes that this node's clients made in the last hour, for the prefixes that the
+/// caller has permission to read.
 #[utoipa::path(
     get,
     path = "/v1/load",
     tag = "status",
     responses(
-        (status = 200, description = "the load", body = LoadAnswer, content_type = "application/json"),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the load per prefix", body = LoadResponse, content_type = "application/json"),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn load(call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let _permit = call.admit().await?;
-    let load = call.caller().load_by_prefix().await?;
-    let prefixes = load.prefixes.iter().map(LoadItem::of).collect();
-    let node_id = call.caller().node_id();
-    Ok(HttpResponse::Ok().json(LoadAnswer { node_id, seconds: load.seconds, prefixes }))
+pub(in crate::network) async fn load(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let _permit = ctx.admit().await?;
+    let load = ctx.caller().load_by_prefix().await?;
+    let prefixes = load.prefixes.iter().map(LoadItem::new).collect();
+    let node_id = ctx.caller().node_id();
+    Ok(HttpResponse::Ok().json(LoadResponse { node_id, seconds: load.seconds, prefixes }))
 }
 
-/// The cluster's last hour.
+/// Cluster metrics for the last hour.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct TimelineAnswer {
-    /// The time on the node's clock, in milliseconds of Unix time.
+pub(in crate::network) struct MetricsHistoryResponse {
+    /// Current time on the node's clock, in Unix milliseconds.
     now_ms: u64,
-    /// The length of a step, in milliseconds.
+    /// Length of a step, in milliseconds.
     step_ms: u64,
-    /// The steps of which any node has figures, in order.
-    steps: Vec<TimelineStep>,
+    /// The steps for which any node has metrics, in chronological order.
+    steps: Vec<HistoryStep>,
 }
 
-/// The last hour.
+/// Get the metrics history.
 ///
-/// Rates, latencies and the nodes that were ready, for the whole cluster. Every node keeps those of all
-/// members, and answers without a majority too.
+/// Returns cluster-wide rates, latencies and node readiness for the last hour. Every node stores the metrics
+/// of all members, and responds even without a quorum.
 #[utoipa::path(
     get,
     path = "/v1/metrics/history",
     tag = "status",
     responses(
-        (status = 200, description = "the steps", body = TimelineAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 200, description = "the metrics, per time step", body = MetricsHistoryResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn timeline(call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
-    let _permit = call.admit().await?;
-    let (steps, now_ms) = call.caller().timeline().await?;
-    Ok(HttpResponse::Ok().json(TimelineAnswer { now_ms, step_ms: STEP_MS, steps }))
+pub(in crate::network) async fn metrics_history(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let _permit = ctx.admit().await?;
+    let (steps, now_ms) = ctx.caller().metrics_history().await?;
+    Ok(HttpResponse::Ok().json(MetricsHistoryResponse { now_ms, step_ms: STEP_MS, steps }))
 }

@@ -1,24 +1,24 @@
-//! `/v1/txn`: compares, then one of two lists of operations, all at one revision.
+//! `/v1/txn`: evaluates comparisons, then executes one of two lists of operations, atomically at one
+//! revision.
 //!
-//! A compare that does not hold is an answer and no error. Numbers of operations,
-//! sizes and keys that are changed twice are looked at by the layer below, which
-//! every front shares.
+//! A failed comparison is a normal result, not an error. Operation counts, sizes and duplicate keys are
+//! validated by the service layer, which all APIs share.
 
 use actix_web::HttpResponse;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::kv::Item;
-use super::op_json::{DeleteBody, Given, PutBody, object_with_keys};
+use super::op_json::{BytesField, DeleteBody, PutBody, object_with_keys};
 use super::stamps::RetryHeaders;
 use crate::command::{Compare, MAX_TXN_DEPTH, Op, OpOutcome, Relation, Target, Txn, TxnOutcome};
 use crate::error::Error;
 use crate::keyspace::{RangeRequest, RevisionBounds, Sort, SortBy};
-use crate::network::error::{ErrorAnswer, Failure};
+use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::json_path::JsonPath;
 use crate::network::http::query::CONSISTENCY;
-use crate::network::http::request::Call;
-use crate::network::http::streaming_body::{self, CountedJson};
+use crate::network::http::request::HttpRequestContext;
+use crate::network::http::streaming_body::{self, MeteredJson};
 use crate::service::Consistency;
 
 const EXPECTED: &str = r#"{"then":[{"put":{"key":"k","value":"v"}}]}"#;
@@ -27,78 +27,78 @@ const EXPECTED: &str = r#"{"then":[{"put":{"key":"k","value":"v"}}]}"#;
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::network) struct TxnBody {
-    /// Demands on the state before the transaction.
+    /// Conditions on the state before the transaction.
     #[serde(default)]
     compare: Vec<CompareBody>,
-    /// The operations to carry out if all of them hold.
+    /// Operations to execute if all comparisons succeed.
     #[serde(default)]
     then: Vec<OpBody>,
-    /// The operations to carry out otherwise.
+    /// Operations to execute otherwise.
     #[serde(default, rename = "else")]
     otherwise: Vec<OpBody>,
 }
 
 object_with_keys! {
-    /// A demand on a key, or on every key of a range. An absent key has zero for
-    /// every number, and no value: a compare of its value never holds.
+    /// A condition on a key, or on every key in a range. For a missing key, all numeric targets are zero and
+    /// any value comparison fails.
     CompareBody {
-        /// The part of the key that is compared.
-        target: TargetName,
-        /// How the key's side must stand to the given one.
-        relation: RelationSign,
-        /// The text that a value is compared with, if it is UTF-8.
+        /// The attribute of the key to compare.
+        target: CompareTarget,
+        /// The comparison operator, with the key's attribute on the left.
+        relation: CompareOperator,
+        /// The operand for the `value` target, as UTF-8 text.
         value: Option<String>,
-        /// The bytes that a value is compared with, in base64.
+        /// The operand for the `value` target, in base64.
         value_base64: Option<String>,
-        /// The number that anything but a value is compared with.
+        /// The operand for all other targets.
         number: Option<i64>,
     }
 }
 
-/// The part of a key that is compared.
+/// The attribute of a key to compare.
 #[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(in crate::network) enum TargetName {
+pub(in crate::network) enum CompareTarget {
     /// Its value.
     Value,
-    /// How often it was written since it was created.
+    /// The number of writes since it was created.
     Version,
     /// The revision that created it.
     CreateRevision,
-    /// The revision that last wrote it.
+    /// The revision that last modified it.
     ModRevision,
     /// The lease it is attached to.
     Lease,
 }
 
-/// How two sides stand to each other.
+/// A comparison operator.
 #[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
-pub(in crate::network) enum RelationSign {
-    /// They are equal.
+pub(in crate::network) enum CompareOperator {
+    /// Equal.
     #[serde(rename = "=")]
     Equal,
-    /// They differ.
+    /// Not equal.
     #[serde(rename = "!=")]
     NotEqual,
-    /// The key's side is greater.
+    /// The key's attribute is greater than the operand.
     #[serde(rename = ">")]
     Greater,
-    /// The key's side is less.
+    /// The key's attribute is less than the operand.
     #[serde(rename = "<")]
     Less,
 }
 
-/// One operation: exactly one of the fields.
+/// One operation. Exactly one field must be set.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(in crate::network) struct OpBody {
     /// Sets a key.
     put: Option<Box<PutBody>>,
-    /// Removes keys.
+    /// Deletes keys.
     delete: Option<Box<DeleteBody>>,
     /// Reads keys.
     get: Option<Box<GetBody>>,
-    /// Runs a transaction inside this one.
+    /// Runs a nested transaction.
     #[schema(no_recursion)]
     txn: Option<Box<TxnBody>>,
 }
@@ -106,129 +106,128 @@ pub(in crate::network) struct OpBody {
 object_with_keys! {
     /// Reads a range of keys.
     GetBody {
-        /// The most keys to answer, at least 1; all if absent.
+        /// Maximum number of keys to return, at least 1; unlimited if absent.
         #[schema(minimum = 1)]
         limit: Option<u64>,
-        /// Read the store as it was at this revision.
+        /// Read at this historical revision.
         #[schema(minimum = 1)]
         revision: Option<i64>,
-        /// Leave the values out.
+        /// Omit the values.
         #[serde(default)]
         keys_only: bool,
-        /// Count the keys and answer none.
+        /// Return only the number of keys.
         #[serde(default)]
         count_only: bool,
-        /// The order of the keys, before the limit cuts; by key if absent.
-        sort_by: Option<SortName>,
-        /// The greatest first.
+        /// Sort order, applied before the limit; by key if absent.
+        sort_by: Option<SortTarget>,
+        /// Sort in descending order.
         #[serde(default)]
         descending: bool,
     }
 }
 
-/// The order of keys.
+/// The attribute to sort by.
 #[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(in crate::network) enum SortName {
+pub(in crate::network) enum SortTarget {
     /// The key.
     Key,
-    /// How often it was written since it was created.
+    /// The number of writes since it was created.
     Version,
     /// The revision that created it.
     CreateRevision,
-    /// The revision that last wrote it.
+    /// The revision that last modified it.
     ModRevision,
     /// The value.
     Value,
 }
 
 impl TxnBody {
-    /// The transaction at `place`, which is the `depth`th of those inside one
-    /// another.
-    fn into_txn(self, place: &JsonPath<'_>, depth: usize) -> Result<Txn, Failure> {
+    /// Validates and converts the transaction at `path`, whose nesting level is `depth`.
+    fn into_txn(self, path: &JsonPath<'_>, depth: usize) -> Result<Txn, HttpError> {
         if depth > MAX_TXN_DEPTH {
-            return Err(place.refuse(format!("is nested more than {MAX_TXN_DEPTH} deep")));
+            return Err(path.invalid(format!("is nested more than {MAX_TXN_DEPTH} deep")));
         }
         Ok(Txn {
-            compares: converted(self.compare, &place.field("compare"), CompareBody::into_compare)?,
-            success: converted(self.then, &place.field("then"), |op, place| op.into_op(place, depth))?,
-            failure: converted(self.otherwise, &place.field("else"), |op, place| op.into_op(place, depth))?,
+            compares: convert_each(self.compare, &path.field("compare"), CompareBody::into_compare)?,
+            success: convert_each(self.then, &path.field("then"), |op, path| op.into_op(path, depth))?,
+            failure: convert_each(self.otherwise, &path.field("else"), |op, path| op.into_op(path, depth))?,
         })
     }
 }
 
-/// Converts the items of the list at `place`.
-fn converted<T, U>(
+/// Converts each element of the array at `path`.
+fn convert_each<T, U>(
     items: Vec<T>,
-    place: &JsonPath<'_>,
-    mut convert: impl FnMut(T, &JsonPath<'_>) -> Result<U, Failure>,
-) -> Result<Vec<U>, Failure> {
-    items.into_iter().enumerate().map(|(index, item)| convert(item, &place.item(index))).collect()
+    path: &JsonPath<'_>,
+    mut convert: impl FnMut(T, &JsonPath<'_>) -> Result<U, HttpError>,
+) -> Result<Vec<U>, HttpError> {
+    items.into_iter().enumerate().map(|(index, item)| convert(item, &path.item(index))).collect()
 }
 
 impl CompareBody {
-    fn into_compare(mut self, place: &JsonPath<'_>) -> Result<Compare, Failure> {
-        let keys = self.take_keys().range(place)?;
-        let value = Given { text: ("value", self.value), base64: ("value_base64", self.value_base64) };
-        let target = match (self.target, value.bytes(place)?, self.number) {
-            (TargetName::Value, Some(value), None) => Target::Value(value),
-            (TargetName::Value, _, _) => {
+    fn into_compare(mut self, path: &JsonPath<'_>) -> Result<Compare, HttpError> {
+        let keys = self.take_keys().range(path)?;
+        let value = BytesField { text: ("value", self.value), base64: ("value_base64", self.value_base64) };
+        let target = match (self.target, value.bytes(path)?, self.number) {
+            (CompareTarget::Value, Some(value), None) => Target::Value(value),
+            (CompareTarget::Value, _, _) => {
                 return Err(
-                    place.refuse("compares a value, so it needs value or value_base64, and no number")
+                    path.invalid("compares a value, so it needs value or value_base64, and no number")
                 );
             }
-            (TargetName::Version, None, Some(number)) => Target::Version(number),
-            (TargetName::CreateRevision, None, Some(number)) => Target::CreateRevision(number),
-            (TargetName::ModRevision, None, Some(number)) => Target::ModRevision(number),
-            (TargetName::Lease, None, Some(number)) => Target::Lease(number),
+            (CompareTarget::Version, None, Some(number)) => Target::Version(number),
+            (CompareTarget::CreateRevision, None, Some(number)) => Target::CreateRevision(number),
+            (CompareTarget::ModRevision, None, Some(number)) => Target::ModRevision(number),
+            (CompareTarget::Lease, None, Some(number)) => Target::Lease(number),
             (
-                TargetName::Version
-                | TargetName::CreateRevision
-                | TargetName::ModRevision
-                | TargetName::Lease,
+                CompareTarget::Version
+                | CompareTarget::CreateRevision
+                | CompareTarget::ModRevision
+                | CompareTarget::Lease,
                 _,
                 _,
-            ) => return Err(place.refuse("compares a number, so it needs number, and no value")),
+            ) => return Err(path.invalid("compares a number, so it needs number, and no value")),
         };
         let relation = match self.relation {
-            RelationSign::Equal => Relation::Equal,
-            RelationSign::NotEqual => Relation::NotEqual,
-            RelationSign::Greater => Relation::Greater,
-            RelationSign::Less => Relation::Less,
+            CompareOperator::Equal => Relation::Equal,
+            CompareOperator::NotEqual => Relation::NotEqual,
+            CompareOperator::Greater => Relation::Greater,
+            CompareOperator::Less => Relation::Less,
         };
         Ok(Compare { keys, target, relation })
     }
 }
 
 impl OpBody {
-    fn into_op(self, place: &JsonPath<'_>, depth: usize) -> Result<Op, Failure> {
+    fn into_op(self, path: &JsonPath<'_>, depth: usize) -> Result<Op, HttpError> {
         match (self.put, self.delete, self.get, self.txn) {
-            (Some(put), None, None, None) => put.into_op(&place.field("put")).map(Op::Put),
-            (None, Some(delete), None, None) => delete.into_op(&place.field("delete")).map(Op::Delete),
-            (None, None, Some(get), None) => get.into_request(&place.field("get")).map(Op::Range),
-            (None, None, None, Some(txn)) => txn.into_txn(&place.field("txn"), depth + 1).map(Op::Txn),
-            _ => Err(place.refuse("must be exactly one of put, delete, get and txn")),
+            (Some(put), None, None, None) => put.into_op(&path.field("put")).map(Op::Put),
+            (None, Some(delete), None, None) => delete.into_op(&path.field("delete")).map(Op::Delete),
+            (None, None, Some(get), None) => get.into_request(&path.field("get")).map(Op::Range),
+            (None, None, None, Some(txn)) => txn.into_txn(&path.field("txn"), depth + 1).map(Op::Txn),
+            _ => Err(path.invalid("must be exactly one of put, delete, get and txn")),
         }
     }
 }
 
 impl GetBody {
-    fn into_request(mut self, place: &JsonPath<'_>) -> Result<RangeRequest, Failure> {
-        let keys = self.take_keys().range(place)?;
+    fn into_request(mut self, path: &JsonPath<'_>) -> Result<RangeRequest, HttpError> {
+        let keys = self.take_keys().range(path)?;
         if self.limit == Some(0) {
-            return Err(place.field("limit").refuse("must be at least 1; leave it out for no limit"));
+            return Err(path.field("limit").invalid("must be at least 1; omit it for no limit"));
         }
         if self.revision.is_some_and(|revision| revision < 1) {
-            return Err(place.field("revision").refuse("must be at least 1"));
+            return Err(path.field("revision").invalid("must be at least 1"));
         }
         let by = match self.sort_by {
-            None | Some(SortName::Key) => SortBy::Key,
-            Some(SortName::Version) => SortBy::Version,
-            Some(SortName::CreateRevision) => SortBy::CreateRevision,
-            Some(SortName::ModRevision) => SortBy::ModRevision,
-            Some(SortName::Value) => SortBy::Value,
+            None | Some(SortTarget::Key) => SortBy::Key,
+            Some(SortTarget::Version) => SortBy::Version,
+            Some(SortTarget::CreateRevision) => SortBy::CreateRevision,
+            Some(SortTarget::ModRevision) => SortBy::ModRevision,
+            Some(SortTarget::Value) => SortBy::Value,
         };
-        // Ascending by key is how they are found.
+        // Keys are read in ascending order, which needs no sort.
         let sorted = by != SortBy::Key || self.descending;
         Ok(RangeRequest {
             keys,
@@ -242,82 +241,85 @@ impl GetBody {
     }
 }
 
-/// The outcome of a transaction.
+/// Result of a transaction.
 #[derive(Serialize, ToSchema)]
-pub(in crate::network) struct TxnAnswer<'a> {
-    /// The store's revision after it; its own if it changed anything.
+pub(in crate::network) struct TxnResponse<'a> {
+    /// Store revision after the transaction; the transaction's own revision if it changed anything.
     revision: i64,
-    /// True if all compares held, so that `then` was done and not `else`.
+    /// Whether all comparisons succeeded, so that `then` was executed rather than `else`.
     succeeded: bool,
-    /// One result for each operation that was done, in order.
-    results: Vec<ResultAnswer<'a>>,
+    /// One result per executed operation, in order.
+    results: Vec<OpResult<'a>>,
 }
 
-/// The outcome of an operation.
+/// Result of an operation.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(in crate::network) enum ResultAnswer<'a> {
+pub(in crate::network) enum OpResult<'a> {
     /// A key was set.
     Put(PutResult<'a>),
-    /// Keys were removed.
+    /// Keys were deleted.
     Delete(DeleteResult<'a>),
     /// Keys were read.
     Get(GetResult<'a>),
-    /// A transaction inside this one was run.
+    /// A nested transaction was executed.
     Txn(NestedResult<'a>),
 }
 
-/// The outcome of a put.
+/// Result of a put.
 #[derive(Serialize, ToSchema)]
 pub(in crate::network) struct PutResult<'a> {
     /// The transaction's revision.
     revision: i64,
-    /// The key as it was before, if that was asked for; null if it did not exist.
-    #[expect(clippy::option_option, reason = "not asked for, nothing there, or an item")]
+    /// The previous key-value pair, if requested; null if the key did not exist.
+    #[expect(
+        clippy::option_option,
+        reason = "distinguishes not requested, no previous value, and a previous value"
+    )]
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Item>)]
     previous: Option<Option<Item<'a>>>,
 }
 
-/// The outcome of a delete.
+/// Result of a delete.
 #[derive(Serialize, ToSchema)]
 pub(in crate::network) struct DeleteResult<'a> {
-    /// The store's revision after it.
+    /// Store revision after the delete.
     revision: i64,
-    /// How many keys were removed.
+    /// Number of keys deleted.
     deleted: u64,
-    /// The keys as they were before, if that was asked for.
+    /// The deleted key-value pairs, if requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     previous: Option<Vec<Item<'a>>>,
 }
 
-/// The outcome of a get.
+/// Result of a get.
 #[derive(Serialize, ToSchema)]
 pub(in crate::network) struct GetResult<'a> {
-    /// The store's revision as of the operation.
+    /// Store revision at the time of the operation.
     revision: i64,
-    /// The keys, in the order that was asked for.
+    /// The keys, in the requested order.
     items: Vec<Item<'a>>,
-    /// How many keys the range has, whatever the limit.
+    /// Number of keys in the range, regardless of the limit.
     count: u64,
-    /// True if the limit cut keys off.
+    /// Whether the limit truncated the result.
     more: bool,
 }
 
-/// The outcome of a transaction inside another.
+/// Result of a nested transaction.
 #[derive(Serialize, ToSchema)]
 pub(in crate::network) struct NestedResult<'a> {
-    /// True if all its compares held.
+    /// Whether all of its comparisons succeeded.
     succeeded: bool,
-    /// One result for each operation that was done, in order.
+    /// One result per executed operation, in order.
     #[schema(no_recursion)]
-    results: Vec<ResultAnswer<'a>>,
+    results: Vec<OpResult<'a>>,
 }
 
 /// Run a transaction.
 ///
-/// If all compares hold, `then` is done, else `else`: all of it at one revision or
-/// nothing. A compare that does not hold is no error.
+/// Executes `then` if all comparisons succeed, and `else` otherwise, atomically at one revision. A failed
+/// comparison is not an error.
 #[utoipa::path(
     post,
     path = "/v1/txn",
@@ -328,80 +330,81 @@ pub(in crate::network) struct NestedResult<'a> {
         "else": [{"get": {"key": "lock"}}],
     })),
     params(
-        ("consistency" = Option<String>, Query, description = "for a transaction that only reads: linearizable (the default), lease or local"),
+        ("consistency" = Option<String>, Query, description = "for a read-only transaction: linearizable (the default), lease or local"),
         RetryHeaders,
     ),
     responses(
-        (status = 200, description = "carried out", body = TxnAnswer, content_type = "application/json", example = json!(
+        (status = 200, description = "the transaction was executed", body = TxnResponse, content_type = "application/json", example = json!(
             {"revision": 9, "succeeded": true, "results": [{"put": {"revision": 9}}]}
         )),
-        (status = 409, description = "carried out before or just now, but the answer is not available", body = ErrorAnswer),
-        (status = "default", description = "refused or failed", body = ErrorAnswer),
+        (status = 409, description = "the transaction was executed, now or earlier, but its response is unavailable", body = ErrorResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
-pub(in crate::network) async fn txn(mut call: Call) -> Result<HttpResponse, Failure> {
-    let consistency = call.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
-    let idempotency = call.idempotency()?;
-    let mut permit = call.admit().await?;
-    let body: TxnBody = call.json_of_objects(&mut permit, EXPECTED, size_of::<Op>()).await?;
+pub(in crate::network) async fn txn(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
+    let idempotency = ctx.idempotency()?;
+    let mut permit = ctx.admit().await?;
+    let body: TxnBody = ctx.json_of_objects(&mut permit, EXPECTED, size_of::<Op>()).await?;
     let txn = body.into_txn(&JsonPath::Root, 1)?;
-    let (revision, done) = call.caller().txn(txn.clone(), idempotency, consistency).await?;
+    let (revision, outcome) = ctx.caller().txn(txn.clone(), idempotency, consistency).await?;
 
-    if !answers(&txn, &done) {
-        let reason = "a transaction was answered with another transaction's results".to_owned();
-        return Err(Error::Internal { node: call.caller().node_id(), reason }.into());
+    if !outcome_matches(&txn, &outcome) {
+        let reason = "the transaction returned results that do not match its operations".to_owned();
+        return Err(Error::Internal { node: ctx.caller().node_id(), reason }.into());
     }
-    // Once something was written, "overloaded" would say that nothing was.
+    // After a write, `overloaded` would wrongly imply that nothing was executed.
     let is_read_only = txn.is_read_only();
-    let lost = Error::AnswerLost { revision, reason: "too much is in flight to hold it" };
-    let source = streaming_body::Source { bytes: done.item_bytes(0), counted: 0 };
-    let write = move |json: &mut CountedJson| {
-        let results = results_of(&txn, &done);
-        json.write_all_of(&TxnAnswer { revision, succeeded: done.succeeded, results })
+    let unavailable = Error::ResponseUnavailable { revision, reason: "it does not fit in the memory budget" };
+    let source = streaming_body::SourceSize { bytes: outcome.item_bytes(0), reserved: 0 };
+    let write = move |json: &mut MeteredJson| {
+        let results = op_results(&txn, &outcome);
+        json.serialize(&TxnResponse { revision, succeeded: outcome.succeeded, results })
     };
-    let answer = streaming_body::try_json_answer(&call, permit, &mut HttpResponse::Ok(), source, write).await;
-    Ok(answer.ok_or_else(|| if is_read_only { call.caller().no_memory() } else { lost })?)
+    let response =
+        streaming_body::try_respond_json(&ctx, permit, &mut HttpResponse::Ok(), source, write).await;
+    Ok(response.ok_or_else(|| if is_read_only { ctx.caller().memory_error() } else { unavailable })?)
 }
 
-/// Tells whether what was done has the form of `txn`.
-fn answers(txn: &Txn, done: &TxnOutcome) -> bool {
-    let ops = if done.succeeded { &txn.success } else { &txn.failure };
-    ops.len() == done.responses.len()
-        && ops.iter().zip(&done.responses).all(|both| match both {
+/// Returns whether the shape of `outcome` matches the operations of `txn`.
+fn outcome_matches(txn: &Txn, outcome: &TxnOutcome) -> bool {
+    let ops = if outcome.succeeded { &txn.success } else { &txn.failure };
+    ops.len() == outcome.responses.len()
+        && ops.iter().zip(&outcome.responses).all(|pair| match pair {
             (Op::Put(_), OpOutcome::Put { .. })
             | (Op::Delete(_), OpOutcome::Deleted { .. })
             | (Op::Range(_), OpOutcome::Range { .. }) => true,
-            (Op::Txn(txn), OpOutcome::Txn(done)) => answers(txn, done),
+            (Op::Txn(txn), OpOutcome::Txn(outcome)) => outcome_matches(txn, outcome),
             (Op::Put(_) | Op::Delete(_) | Op::Range(_) | Op::Txn(_), _) => false,
         })
 }
 
-/// The results of `txn` as they are shown.
-fn results_of<'a>(txn: &Txn, done: &'a TxnOutcome) -> Vec<ResultAnswer<'a>> {
-    let ops = if done.succeeded { &txn.success } else { &txn.failure };
-    ops.iter().zip(&done.responses).filter_map(|(op, response)| result_of(op, response)).collect()
+/// Converts the results of `txn` to their JSON form.
+fn op_results<'a>(txn: &Txn, outcome: &'a TxnOutcome) -> Vec<OpResult<'a>> {
+    let ops = if outcome.succeeded { &txn.success } else { &txn.failure };
+    ops.iter().zip(&outcome.responses).filter_map(|(op, response)| op_result(op, response)).collect()
 }
 
-/// A result as it is shown; `None` if it is that of another operation.
-fn result_of<'a>(op: &Op, response: &'a OpOutcome) -> Option<ResultAnswer<'a>> {
+/// Converts one result to its JSON form. Returns `None` if it does not match `op`.
+fn op_result<'a>(op: &Op, response: &'a OpOutcome) -> Option<OpResult<'a>> {
     Some(match (op, response) {
         (Op::Put(op), OpOutcome::Put { revision, previous }) => {
-            let item = || previous.as_ref().map(|item| Item::of(item, false));
-            ResultAnswer::Put(PutResult { revision: *revision, previous: op.want_previous.then(item) })
+            let item = || previous.as_ref().map(|item| Item::new(item, false));
+            OpResult::Put(PutResult { revision: *revision, previous: op.want_previous.then(item) })
         }
         (Op::Delete(op), OpOutcome::Deleted { revision, count, previous }) => {
-            let items = || previous.iter().map(|item| Item::of(item, false)).collect();
+            let items = || previous.iter().map(|item| Item::new(item, false)).collect();
             let previous = op.want_previous.then(items);
-            ResultAnswer::Delete(DeleteResult { revision: *revision, deleted: *count, previous })
+            OpResult::Delete(DeleteResult { revision: *revision, deleted: *count, previous })
         }
         (Op::Range(request), OpOutcome::Range { revision, found }) => {
-            let items = found.items.iter().map(|item| Item::of(item, request.keys_only)).collect();
+            let items = found.items.iter().map(|item| Item::new(item, request.keys_only)).collect();
             let (count, more) = (found.count, found.more);
-            ResultAnswer::Get(GetResult { revision: *revision, items, count, more })
+            OpResult::Get(GetResult { revision: *revision, items, count, more })
         }
-        (Op::Txn(txn), OpOutcome::Txn(done)) => {
-            let results = results_of(txn, done);
-            ResultAnswer::Txn(NestedResult { succeeded: done.succeeded, results })
+        (Op::Txn(txn), OpOutcome::Txn(outcome)) => {
+            let results = op_results(txn, outcome);
+            OpResult::Txn(NestedResult { succeeded: outcome.succeeded, results })
         }
         (Op::Put(_) | Op::Delete(_) | Op::Range(_) | Op::Txn(_), _) => return None,
     })

@@ -1,4 +1,4 @@
-//! Nodes for tests: a replica without servers, on threads and in a folder of its own.
+//! Test nodes: a replica without servers, with its own runtime and data directory.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,45 +11,44 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::{Addrs, Replica, start_replica};
 use crate::config::Config;
-use crate::memory_budget::InflightBytes;
-use crate::openraft_network::Carrier;
-use crate::raft_types::look_at;
+use crate::memory_budget::MemoryBudget;
+use crate::openraft_network::PeerHttpClient;
+use crate::raft_types::with_raft_state;
 use crate::service::{Caller, Credentials};
 use crate::store::FatalHook;
 use crate::store::data_dir::DataDir;
 use crate::tasks::Handle;
 
-/// An address at which nobody listens.
+/// An address at which nothing listens.
 pub(crate) const NOWHERE: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9);
 
-/// A node. Its parts end in the order of the fields.
+/// A test node. Its fields are dropped in declaration order.
 pub(crate) struct Node {
     pub(crate) replica: Replica,
     pub(crate) runtime: Runtime,
-    _users: Users,
+    _wait_for_databases: WaitForDatabases,
     _dir: TempDir,
 }
 
-/// Whoever uses a node's databases, all of whom are waited for before its folder goes. A database
-/// that can't write its last files tries again for a second, and holds up those of other tests.
-struct Users(Arc<InflightBytes>);
+/// On drop, waits for all users of the node's databases, so that the directory is removed last. A database
+/// that cannot write its final files retries for a second, which stalls those of other tests.
+struct WaitForDatabases(Arc<MemoryBudget>);
 
-impl Drop for Users {
+impl Drop for WaitForDatabases {
     fn drop(&mut self) {
-        let until = Instant::now() + Duration::from_secs(10);
-        while Arc::strong_count(&self.0) > 1 && Instant::now() < until {
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while Arc::strong_count(&self.0) > 1 && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
 impl Node {
-    /// Starts node 1, or another one if `change` says so, which is reached at `addr`. It belongs to
-    /// no cluster.
+    /// Starts an uninitialized node that advertises `addr`. Its ID is 1 unless `change` sets another.
     pub(crate) fn start(addr: SocketAddr, change: impl FnOnce(&mut Config)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut config = Config::with_defaults(1, dir.path().join("data"));
-        // Disks may be busy.
+        // The test machine's disks may be slow.
         config.limits.request_timeout = Duration::from_secs(60);
         change(&mut config);
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
@@ -57,23 +56,23 @@ impl Node {
         let addrs = Addrs { advertise: addr.to_string(), http: addr, grpc: None };
         let fatal: FatalHook = Arc::new(|error| panic!("{error}"));
         let starting = async {
-            let carrier = Carrier::default();
-            start_replica(&config, Arc::new(data), addrs, carrier, fatal, Handle::current()).await
+            let client = PeerHttpClient::default();
+            start_replica(&config, Arc::new(data), addrs, client, fatal, Handle::current()).await
         };
         let replica = runtime.block_on(starting).unwrap();
-        let users = Users(Arc::clone(&replica.inflight));
-        Self { replica, runtime, _users: users, _dir: dir }
+        let wait_for_databases = WaitForDatabases(Arc::clone(&replica.inflight));
+        Self { replica, runtime, _wait_for_databases: wait_for_databases, _dir: dir }
     }
 
-    /// Starts a node in the same way, and makes it the only voter of a cluster.
-    pub(crate) fn start_alone(addr: SocketAddr, change: impl FnOnce(&mut Config)) -> Self {
+    /// Like [`Self::start`], but also bootstraps a single-voter cluster.
+    pub(crate) fn start_single_voter(addr: SocketAddr, change: impl FnOnce(&mut Config)) -> Self {
         let mut token = None;
         let node = Self::start(addr, |config| {
             change(config);
             token = config.security.secret().map(str::to_owned);
         });
-        let founder = node.replica.service.caller(Credentials { token, ..Credentials::default() });
-        node.run(founder.init(Vec::new())).unwrap();
+        let operator = node.replica.service.caller(Credentials { token, ..Credentials::default() });
+        node.run(operator.init(Vec::new())).unwrap();
         node
     }
 
@@ -81,46 +80,46 @@ impl Node {
     pub(crate) fn lose_quorum(&self) {
         let raft = self.replica.raft.clone();
         self.run(raft.add_learner(2, crate::Member { addr: NOWHERE.to_string() }, false)).unwrap();
-        // It never commits.
+        // This change never commits.
         self.runtime.spawn(async move { raft.change_membership(BTreeSet::from([1, 2]), false).await });
-        eventually(|| self.replica.consensus.view().membership.voter_ids().count() == 2);
+        eventually(|| self.replica.consensus.raft_status().membership.voter_ids().count() == 2);
     }
 
-    /// A caller who shows nothing of itself.
-    pub(crate) fn anyone(&self) -> Caller {
+    /// Returns a caller without credentials.
+    pub(crate) fn anonymous(&self) -> Caller {
         self.replica.service.caller(Credentials::default())
     }
 
-    /// Waits for `work` while the node's threads go on.
+    /// Blocks on `work` while the node's threads keep running.
     pub(crate) fn run<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)
     }
 
-    /// Lets Raft stand still until the answer is dropped.
-    pub(crate) fn hold_raft(&self) -> SyncSender<()> {
-        let (go_on, held) = sync_channel(1);
-        let (stopping, stopped) = sync_channel(1);
+    /// Blocks the Raft task until the returned sender is dropped.
+    pub(crate) fn pause_raft(&self) -> SyncSender<()> {
+        let (resume_tx, resume_rx) = sync_channel(1);
+        let (paused_tx, paused_rx) = sync_channel(1);
         let raft = self.replica.raft.clone();
-        let holding = async move {
-            look_at(&raft, move |_| {
-                stopping.send(()).unwrap();
-                // It ends when the other side is dropped.
-                let _ = held.recv();
+        let pause = async move {
+            with_raft_state(&raft, move |_| {
+                paused_tx.send(()).unwrap();
+                // Returns when the sender is dropped.
+                let _ = resume_rx.recv();
             })
             .await
         };
-        self.runtime.spawn(holding);
-        stopped.recv().unwrap();
-        go_on
+        self.runtime.spawn(pause);
+        paused_rx.recv().unwrap();
+        resume_tx
     }
 }
 
 /// Waits until `condition` holds.
 #[track_caller]
 pub(crate) fn eventually(mut condition: impl FnMut() -> bool) {
-    let until = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
-        assert!(Instant::now() < until, "it never came true");
+        assert!(Instant::now() < deadline, "timed out waiting for the condition");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -1,6 +1,5 @@
-//! Sender and receiver together, with the network between them played by the
-//! test: it cuts the stream anywhere, and damages it in every way that it can
-//! think of.
+//! Tests the snapshot sender and receiver together. The test plays the network: it splits the stream at
+//! arbitrary points and corrupts it in many ways.
 
 use std::fs;
 use std::path::Path;
@@ -19,7 +18,7 @@ use super::super::snapshot_receiver::{ReceiveError, Received, receive};
 use super::*;
 use crate::command::Command;
 use crate::engine::EngineOptions;
-use crate::memory_budget::InflightBytes;
+use crate::memory_budget::MemoryBudget;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::DataDir;
 use crate::store::log::codec::{LeaderId, Payload};
@@ -29,7 +28,7 @@ fn log_id(index: u64) -> LogId {
     LogId::new(LeaderId::new(3, 1), index)
 }
 
-/// A state machine with a folder of its own.
+/// A state machine with its own data directory.
 struct Node {
     store: StateMachineStore,
     _data: DataDir,
@@ -41,9 +40,9 @@ fn node() -> Node {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(dir.path(), 1).unwrap();
     let durable = watch::Sender::new(Some(log_id(u64::MAX)));
-    let options = EngineOptions::of(1 << 20, 8 << 20);
-    let store = StateMachineStore::open(&data, &options, durable.subscribe(), InflightBytes::new(usize::MAX))
-        .unwrap();
+    let options = EngineOptions::new(1 << 20, 8 << 20);
+    let store =
+        StateMachineStore::open(&data, &options, durable.subscribe(), MemoryBudget::new(usize::MAX)).unwrap();
     Node { store, _data: data, _durable: durable, _dir: dir }
 }
 
@@ -52,7 +51,7 @@ fn noise(seed: u64, length: usize) -> Vec<u8> {
     (0..length.div_ceil(8)).flat_map(word).take(length).collect()
 }
 
-/// A snapshot of some incompressible MiB in several files, made once.
+/// A snapshot of a few incompressible MiB in several files, built once.
 struct Sample {
     node: Node,
     meta: SnapshotMeta,
@@ -94,22 +93,22 @@ fn vote() -> Vote {
 
 fn job(encoding: Encoding, frames: mpsc::Sender<Result<Frame<Bytes>, io::Error>>) -> ReadJob {
     let (meta, dir) = (sample().meta.clone(), sample().dir.clone());
-    let pace = Pace { bytes_per_second: 0 };
+    let rate = SnapshotRate { bytes_per_second: 0 };
     ReadJob {
         vote: vote(),
         meta,
         dir,
         encoding,
-        pace,
+        rate,
         frames,
         progress: Arc::default(),
         exchange: Arc::default(),
     }
 }
 
-/// Everything that the sender sends, a frame each.
+/// Returns the encoded frames that the sender produces.
 fn sent(encoding: Encoding) -> Vec<Bytes> {
-    let (frames, mut receiver) = mpsc::channel(CHUNKS_AHEAD);
+    let (frames, mut receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let job = job(encoding, frames);
     let reader = std::thread::Builder::new().spawn(move || block_on(job.run())).unwrap();
     let mut sent = Vec::new();
@@ -120,45 +119,45 @@ fn sent(encoding: Encoding) -> Vec<Bytes> {
     sent
 }
 
-/// The same, understood.
+/// Returns the decoded frames that the sender produces.
 fn sent_frames() -> Vec<SnapshotFrame> {
     let decode = |frame: Bytes| SnapshotFrame::decode(Encoding::Binary, frame.slice(4..)).unwrap();
     sent(Encoding::Binary).into_iter().map(decode).collect()
 }
 
-/// Receives the pieces in `snapshots`, as the inbound end does.
-fn received(pieces: Vec<Bytes>, encoding: Encoding, snapshots: &Path) -> Result<Received, ReceiveError> {
+/// Receives `chunks` into `snapshots`, as `Inbound` does.
+fn received(chunks: Vec<Bytes>, encoding: Encoding, snapshots: &Path) -> Result<Received, ReceiveError> {
     let (sender, receiver) = mpsc::channel(1);
     let (announced, announcement) = oneshot::channel();
-    let (go_on, gone_on) = oneshot::channel();
+    let (proceed_tx, proceed_rx) = oneshot::channel();
     let feeder = std::thread::Builder::new()
-        .spawn(move || pieces.into_iter().all(|piece| sender.blocking_send(piece).is_ok()))
+        .spawn(move || chunks.into_iter().all(|chunk| sender.blocking_send(chunk).is_ok()))
         .unwrap();
-    let answerer = std::thread::Builder::new()
+    let acceptor = std::thread::Builder::new()
         .spawn(move || {
             if announcement.blocking_recv().is_ok() {
-                let _ = go_on.send(());
+                let _ = proceed_tx.send(());
             }
         })
         .unwrap();
-    let result = block_on(receive(receiver, encoding, snapshots, "sample", announced, gone_on));
+    let result = block_on(receive(receiver, encoding, snapshots, "sample", announced, proceed_rx));
     feeder.join().unwrap();
-    answerer.join().unwrap();
+    acceptor.join().unwrap();
     result
 }
 
 fn received_frames(frames: &[SnapshotFrame], snapshots: &Path) -> Result<Received, ReceiveError> {
-    let pieces = frames.iter().map(|frame| encode_frame(frame, Encoding::Binary)).collect();
-    received(pieces, Encoding::Binary, snapshots)
+    let chunks = frames.iter().map(|frame| encode_frame(frame, Encoding::Binary)).collect();
+    received(chunks, Encoding::Binary, snapshots)
 }
 
-fn is_empty(folder: &Path) -> bool {
-    fs::read_dir(folder).unwrap().next().is_none()
+fn is_empty(dir: &Path) -> bool {
+    fs::read_dir(dir).unwrap().next().is_none()
 }
 
-/// Makes the end frame right for what comes before it.
-fn seal(frames: &mut [SnapshotFrame]) {
-    let mut total = Checksum::of(&frames[0]);
+/// Recomputes the end frame's checksum from the preceding frames.
+fn fix_checksum(frames: &mut [SnapshotFrame]) {
+    let mut total = Checksum::new(&frames[0]);
     for frame in frames {
         match frame {
             SnapshotFrame::Begin { .. } => {}
@@ -173,10 +172,10 @@ fn chunk(data: &[u8]) -> SnapshotFrame {
 }
 
 #[test]
-fn the_sample_has_files_of_several_chunks() {
+fn sample_has_multi_chunk_files() {
     let frames = sent_frames();
     let full = |frame: &&SnapshotFrame| matches!(frame, SnapshotFrame::Chunk { data, .. } if data.len() == CHUNK_BYTES);
-    assert!(frames.iter().filter(full).count() > 2 * CHUNKS_AHEAD);
+    assert!(frames.iter().filter(full).count() > 2 * BUFFERED_CHUNKS);
     assert!(matches!(&frames[0], SnapshotFrame::Begin { files, .. } if files.len() > 5));
 }
 
@@ -184,21 +183,21 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn what_is_sent_arrives_however_it_is_cut(
+    fn snapshot_survives_any_stream_split(
         cuts in proptest::collection::vec(1_usize..400_000, 1..40),
         is_binary in any::<bool>(),
     ) {
         let encoding = if is_binary { Encoding::Binary } else { Encoding::Json };
         let mut stream: BytesMut = sent(encoding).iter().flatten().copied().collect();
-        let mut pieces = Vec::new();
+        let mut chunks = Vec::new();
         for cut in cuts.iter().cycle() {
             if stream.is_empty() {
                 break;
             }
-            pieces.push(stream.split_to((*cut).min(stream.len())).freeze());
+            chunks.push(stream.split_to((*cut).min(stream.len())).freeze());
         }
         let snapshots = tempfile::tempdir().unwrap();
-        let Received { vote: by, meta, dir, .. } = received(pieces, encoding, snapshots.path()).unwrap();
+        let Received { vote: by, meta, dir, .. } = received(chunks, encoding, snapshots.path()).unwrap();
         prop_assert_eq!(by, vote());
         prop_assert_eq!(&meta, &sample().meta);
         let files = dir.files().unwrap();
@@ -208,73 +207,73 @@ proptest! {
             prop_assert!(fs::read(one).unwrap() == fs::read(other).unwrap(), "{}", name);
         }
         drop(dir);
-        prop_assert!(is_empty(snapshots.path()), "it was not installed, so it goes");
+        prop_assert!(is_empty(snapshots.path()), "an uninstalled snapshot must be removed");
     }
 
     #[test]
-    fn a_damaged_byte_is_refused_wherever_it_is(
+    fn any_bit_flip_is_rejected(
         frame in any::<proptest::sample::Index>(),
-        place in any::<proptest::sample::Index>(),
+        offset in any::<proptest::sample::Index>(),
         bit in 0..8_u8,
         is_binary in any::<bool>(),
-        in_the_frame_s_head in any::<bool>(),
+        in_header in any::<bool>(),
     ) {
         let encoding = if is_binary { Encoding::Binary } else { Encoding::Json };
-        let mut pieces = sent(encoding);
-        let frame = frame.index(pieces.len());
-        let mut damaged = pieces[frame].to_vec();
-        let reach = if in_the_frame_s_head { damaged.len().min(40) } else { damaged.len() };
-        damaged[place.index(reach)] ^= 1 << bit;
-        prop_assume!(!says_the_same(encoding, &damaged, &pieces[frame]));
-        pieces[frame] = damaged.into();
+        let mut chunks = sent(encoding);
+        let frame = frame.index(chunks.len());
+        let mut corrupted = chunks[frame].to_vec();
+        let reach = if in_header { corrupted.len().min(40) } else { corrupted.len() };
+        corrupted[offset.index(reach)] ^= 1 << bit;
+        prop_assume!(!decodes_the_same(encoding, &corrupted, &chunks[frame]));
+        chunks[frame] = corrupted.into();
         let snapshots = tempfile::tempdir().unwrap();
-        prop_assert!(received(pieces, encoding, snapshots.path()).is_err());
+        prop_assert!(received(chunks, encoding, snapshots.path()).is_err());
         prop_assert!(is_empty(snapshots.path()));
     }
 }
 
 #[test]
-fn every_damaged_announcement_is_refused() {
+fn corrupt_begin_frame_is_rejected() {
     let snapshots = tempfile::tempdir().unwrap();
     for encoding in [Encoding::Binary, Encoding::Json] {
-        let pieces = sent(encoding);
-        for place in (0..pieces[0].len()).step_by(7) {
-            let mut pieces = pieces.clone();
-            let mut damaged = pieces[0].to_vec();
-            damaged[place] ^= 1;
-            if says_the_same(encoding, &damaged, &pieces[0]) {
-                println!("{}", String::from_utf8_lossy(&damaged));
+        let chunks = sent(encoding);
+        for offset in (0..chunks[0].len()).step_by(7) {
+            let mut chunks = chunks.clone();
+            let mut corrupted = chunks[0].to_vec();
+            corrupted[offset] ^= 1;
+            if decodes_the_same(encoding, &corrupted, &chunks[0]) {
+                println!("{}", String::from_utf8_lossy(&corrupted));
                 continue;
             }
-            pieces[0] = damaged.into();
-            assert!(received(pieces, encoding, snapshots.path()).is_err(), "{encoding:?}, byte {place}");
+            chunks[0] = corrupted.into();
+            assert!(received(chunks, encoding, snapshots.path()).is_err(), "{encoding:?}, byte {offset}");
             assert!(is_empty(snapshots.path()));
         }
     }
 }
 
-/// True if a frame is none the worse for its damage: JSON may carry fields that nobody reads.
-fn says_the_same(encoding: Encoding, damaged: &[u8], frame: &Bytes) -> bool {
+/// Returns whether the corrupted frame decodes to the same value. JSON may carry fields that are ignored.
+fn decodes_the_same(encoding: Encoding, corrupted: &[u8], frame: &Bytes) -> bool {
     let decode = |frame: &[u8]| match encoding {
         Encoding::Binary => None,
         Encoding::Json => SnapshotFrame::decode(encoding, Bytes::copy_from_slice(frame)).ok(),
     };
-    decode(damaged).is_some_and(|damaged| Some(damaged) == decode(frame))
+    decode(corrupted).is_some_and(|corrupted| Some(corrupted) == decode(frame))
 }
 
 fn is_table(name: &str) -> bool {
     Path::new(name).extension().is_some_and(|extension| extension == "sst")
 }
 
-type Damage = fn(&mut Vec<SnapshotFrame>);
+type Mutation = fn(&mut Vec<SnapshotFrame>);
 
-/// Damage with a right sum at the end, and without it.
-const DAMAGES: [(&str, bool, Damage); 17] = [
+/// Stream mutations: a description, whether to recompute the final checksum, and the mutation.
+const MUTATIONS: [(&str, bool, Mutation); 17] = [
     ("a chunk is missing", false, |frames| drop(frames.remove(1))),
     ("a chunk is missing", true, |frames| drop(frames.remove(1))),
     ("the last chunk is missing", true, |frames| drop(frames.remove(frames.len() - 2))),
-    ("a chunk is doubled", false, |frames| frames.insert(1, frames[1].clone())),
-    ("the last chunk is doubled", true, |frames| {
+    ("a chunk is duplicated", false, |frames| frames.insert(1, frames[1].clone())),
+    ("the last chunk is duplicated", true, |frames| {
         frames.insert(frames.len() - 1, frames[frames.len() - 2].clone());
     }),
     ("two chunks are swapped", false, |frames| {
@@ -284,70 +283,72 @@ const DAMAGES: [(&str, bool, Damage); 17] = [
     }),
     ("a chunk is empty", true, |frames| frames.insert(1, chunk(b""))),
     ("a chunk is longer", true, |frames| {
-        let SnapshotFrame::Chunk { data, .. } = &frames[1] else { panic!("it is a chunk") };
+        let SnapshotFrame::Chunk { data, .. } = &frames[1] else { panic!("expected a chunk") };
         frames[1] = chunk(&[data, b"!".as_slice()].concat());
     }),
     ("a chunk is shorter", true, |frames| {
-        let SnapshotFrame::Chunk { data, .. } = &frames[1] else { panic!("it is a chunk") };
+        let SnapshotFrame::Chunk { data, .. } = &frames[1] else { panic!("expected a chunk") };
         frames[1] = chunk(&data[1..]);
     }),
-    ("a chunk does not have its sum", true, |frames| {
-        let SnapshotFrame::Chunk { checksum, .. } = &mut frames[1] else { panic!("it is a chunk") };
+    ("a chunk has the wrong checksum", true, |frames| {
+        let SnapshotFrame::Chunk { checksum, .. } = &mut frames[1] else { panic!("expected a chunk") };
         *checksum += 1;
     }),
-    ("the sum at the end is wrong", false, |frames| {
-        let Some(SnapshotFrame::End { checksum }) = frames.last_mut() else { panic!("it is the end") };
+    ("the final checksum is wrong", false, |frames| {
+        let Some(SnapshotFrame::End { checksum }) = frames.last_mut() else {
+            panic!("expected the end frame")
+        };
         *checksum ^= 1;
     }),
-    ("there is no end", true, |frames| drop(frames.pop())),
-    ("the end comes early", true, |frames| {
+    ("the end frame is missing", true, |frames| drop(frames.pop())),
+    ("the end frame comes early", true, |frames| {
         let end = frames.pop().unwrap();
         frames.insert(2, end);
     }),
-    ("there is no beginning", false, |frames| drop(frames.remove(0))),
-    ("it begins twice", true, |frames| frames.insert(1, frames[0].clone())),
-    ("there is another beginning for the end", true, |frames| {
+    ("the begin frame is missing", false, |frames| drop(frames.remove(0))),
+    ("the begin frame is duplicated", true, |frames| frames.insert(1, frames[0].clone())),
+    ("a begin frame replaces the end frame", true, |frames| {
         let begin = frames[0].clone();
         *frames.last_mut().unwrap() = begin;
     }),
-    ("there is nothing", false, Vec::clear),
+    ("the stream is empty", false, Vec::clear),
 ];
 
 #[test]
-fn every_other_damage_is_refused_and_leaves_nothing_behind() {
+fn mutated_stream_is_rejected_and_cleaned_up() {
     let snapshots = tempfile::tempdir().unwrap();
-    let sound = sent_frames();
-    for (what, is_sealed, damage) in DAMAGES {
-        let mut frames = sound.clone();
-        damage(&mut frames);
-        if is_sealed {
-            seal(&mut frames);
+    let intact = sent_frames();
+    for (what, has_valid_checksum, mutate) in MUTATIONS {
+        let mut frames = intact.clone();
+        mutate(&mut frames);
+        if has_valid_checksum {
+            fix_checksum(&mut frames);
         }
-        let refused = received_frames(&frames, snapshots.path()).expect_err(what);
-        assert!(matches!(refused, ReceiveError::Invalid(_)), "{what}: {refused}");
+        let error = received_frames(&frames, snapshots.path()).expect_err(what);
+        assert!(matches!(error, ReceiveError::Invalid(_)), "{what}: {error}");
         assert!(is_empty(snapshots.path()), "{what}");
     }
-    assert!(received_frames(&sound, snapshots.path()).is_ok());
+    assert!(received_frames(&intact, snapshots.path()).is_ok());
 }
 
-/// The sample with another announcement, and the right sum for it.
+/// Returns the sample's frames with a modified begin frame and a matching checksum.
 fn announced(change: impl FnOnce(&mut SnapshotMeta, &mut Vec<SnapshotFile>)) -> Vec<SnapshotFrame> {
     let mut frames = sent_frames();
-    let SnapshotFrame::Begin { meta, files, .. } = &mut frames[0] else { panic!("it is the beginning") };
+    let SnapshotFrame::Begin { meta, files, .. } = &mut frames[0] else { panic!("expected the begin frame") };
     change(meta, files);
-    seal(&mut frames);
+    fix_checksum(&mut frames);
     frames
 }
 
 #[test]
-fn file_names_that_lead_elsewhere_are_refused_before_anything_is_written() {
+fn path_traversal_is_rejected_before_writing() {
     let root = tempfile::tempdir().unwrap();
     let snapshots = root.path().join("snapshots");
     fs::create_dir(&snapshots).unwrap();
     for name in ["../evil", "/tmp/evil", "a/b", "./a", "a/", ".", "..", "", "a/../../evil", "/"] {
         let frames = announced(|_, files| files[0].name = name.into());
-        let refused = received_frames(&frames, &snapshots).unwrap_err();
-        assert!(matches!(refused, ReceiveError::Invalid(_)), "{name:?}: {refused}");
+        let error = received_frames(&frames, &snapshots).unwrap_err();
+        assert!(matches!(error, ReceiveError::Invalid(_)), "{name:?}: {error}");
         assert!(is_empty(&snapshots));
     }
     let twice = announced(|_, files| files[1].name = files[0].name.clone());
@@ -356,7 +357,7 @@ fn file_names_that_lead_elsewhere_are_refused_before_anything_is_written() {
 }
 
 #[test]
-fn files_that_do_not_hold_what_was_announced_are_refused() {
+fn files_that_contradict_metadata_are_rejected() {
     let snapshots = tempfile::tempdir().unwrap();
     let wrong = [
         announced(|meta, _| meta.last_log_id = Some(log_id(10))),
@@ -364,7 +365,7 @@ fn files_that_do_not_hold_what_was_announced_are_refused() {
         announced(|meta, _| {
             meta.last_membership = crate::StoredMembership::new(Some(log_id(0)), Membership::default());
         }),
-        // A table under the name of another is no database.
+        // Swapping the names of two SST files breaks the database.
         announced(|_, files| {
             let tables: Vec<_> = (0..files.len()).filter(|at| is_table(&files[*at].name)).collect();
             let name = files[tables[0]].name.clone();
@@ -376,172 +377,173 @@ fn files_that_do_not_hold_what_was_announced_are_refused() {
         }),
     ];
     for (number, frames) in wrong.iter().enumerate() {
-        let refused = received_frames(frames, snapshots.path()).expect_err(&number.to_string());
-        assert!(
-            matches!(refused, ReceiveError::Invalid(_) | ReceiveError::Damaged(_)),
-            "{number}: {refused}"
-        );
+        let error = received_frames(frames, snapshots.path()).expect_err(&number.to_string());
+        assert!(matches!(error, ReceiveError::Invalid(_) | ReceiveError::Corrupt(_)), "{number}: {error}");
         assert!(is_empty(snapshots.path()), "{number}");
     }
 }
 
-/// A flipped bit that was on the sender's disk before anything was read has the right sums on its way.
+/// A bit flipped on the sender's disk before the transfer has valid transport checksums.
 #[test]
-fn what_is_damaged_at_its_sender_is_refused_and_the_file_is_named() {
-    let (snapshots, sound) = (tempfile::tempdir().unwrap(), sent_frames());
-    let SnapshotFrame::Begin { files, .. } = &sound[0] else { panic!("it is the beginning") };
+fn corruption_at_sender_is_rejected_with_file_name() {
+    let (snapshots, intact) = (tempfile::tempdir().unwrap(), sent_frames());
+    let SnapshotFrame::Begin { files, .. } = &intact[0] else { panic!("expected the begin frame") };
     let chunks =
         files.iter().flat_map(|file| (0..file.size.div_ceil(CHUNK_BYTES as u64)).map(|_| &*file.name));
-    let mut refused = 0;
+    let mut rejected = 0;
     for (name, at) in chunks.zip(1..) {
-        let SnapshotFrame::Chunk { data, .. } = &sound[at] else { panic!("{name} goes on") };
-        let (mut frames, mut damaged) = (sound.clone(), data.to_vec());
-        damaged[data.len() / 2] ^= 1;
-        frames[at] = chunk(&damaged);
-        seal(&mut frames);
-        // No start reads it.
+        let SnapshotFrame::Chunk { data, .. } = &intact[at] else {
+            panic!("expected another chunk of {name}")
+        };
+        let (mut frames, mut corrupted) = (intact.clone(), data.to_vec());
+        corrupted[data.len() / 2] ^= 1;
+        frames[at] = chunk(&corrupted);
+        fix_checksum(&mut frames);
+        // The OPTIONS file is never read at startup.
         if name.starts_with("OPTIONS") {
             received_frames(&frames, snapshots.path()).unwrap();
             continue;
         }
-        let Err(ReceiveError::Damaged(why)) = received_frames(&frames, snapshots.path()) else {
-            panic!("a bit flips in {name}, and it is taken over")
+        let Err(ReceiveError::Corrupt(reason)) = received_frames(&frames, snapshots.path()) else {
+            panic!("a bit flip in {name} was accepted")
         };
-        assert!(why.starts_with(name), "{name}: {why}");
+        assert!(reason.starts_with(name), "{name}: {reason}");
         assert!(is_empty(snapshots.path()));
-        refused += 1;
+        rejected += 1;
     }
-    assert!(refused > 10);
+    assert!(rejected > 10);
 }
 
 #[test]
-fn a_damaged_snapshot_is_never_sent_to_its_end() {
-    let folder = tempfile::tempdir().unwrap();
+fn corrupt_snapshot_is_sent_without_end_frame() {
+    let dir = tempfile::tempdir().unwrap();
     for (name, _) in sample().dir.files().unwrap() {
-        fs::copy(sample().dir.path().join(&name), folder.path().join(&name)).unwrap();
+        fs::copy(sample().dir.path().join(&name), dir.path().join(&name)).unwrap();
     }
     let files = sample().dir.files().unwrap();
     let (table, size) =
         files.iter().filter(|(name, _)| is_table(name)).max_by_key(|(_, size)| *size).unwrap();
-    let path = folder.path().join(table);
+    let path = dir.path().join(table);
     let mut bytes = fs::read(&path).unwrap();
     bytes[usize::try_from(size / 2).unwrap()] ^= 1;
     fs::write(&path, bytes).unwrap();
 
-    let (frames, mut receiver) = mpsc::channel(CHUNKS_AHEAD);
-    let job = ReadJob { dir: SnapshotDir::kept(folder.path().to_owned()), ..job(Encoding::Binary, frames) };
+    let (frames, mut receiver) = mpsc::channel(BUFFERED_CHUNKS);
+    let job = ReadJob { dir: SnapshotDir::kept(dir.path().to_owned()), ..job(Encoding::Binary, frames) };
     let reader = std::thread::Builder::new().spawn(move || block_on(job.run())).unwrap();
     let mut last = Bytes::new();
     while let Some(frame) = receiver.blocking_recv() {
         last = frame.unwrap().into_data().unwrap();
     }
     let error = reader.join().unwrap().unwrap_err();
-    assert!(error.to_string().contains(&format!("{} is damaged", path.display())), "{error}");
+    assert!(error.to_string().contains(&format!("{} is corrupt", path.display())), "{error}");
     let last = SnapshotFrame::decode(Encoding::Binary, last.slice(4..)).unwrap();
-    assert!(matches!(last, SnapshotFrame::Chunk { .. }), "there is an end");
+    assert!(matches!(last, SnapshotFrame::Chunk { .. }), "the end frame must not be sent");
 }
 
 #[test]
-fn a_snapshot_without_files_is_refused() {
+fn snapshot_without_files_is_rejected() {
     let snapshots = tempfile::tempdir().unwrap();
     let begin = SnapshotFrame::Begin { vote: vote(), meta: SnapshotMeta::default(), files: Vec::new() };
     let mut frames = vec![begin, SnapshotFrame::End { checksum: 0 }];
-    seal(&mut frames);
+    fix_checksum(&mut frames);
     assert!(received_frames(&frames, snapshots.path()).is_err());
     assert!(is_empty(snapshots.path()));
 }
 
 #[test]
-fn a_stream_that_ends_early_is_refused_wherever_it_ends() {
+fn truncated_stream_is_rejected() {
     let snapshots = tempfile::tempdir().unwrap();
     let whole = sent(Encoding::Binary);
     for kept in 0..whole.len() {
-        let mut pieces = whole[..kept].to_vec();
-        pieces.push(whole[kept].slice(..whole[kept].len() - 1));
-        let refused = received(pieces, Encoding::Binary, snapshots.path()).unwrap_err();
-        assert!(refused.to_string().contains("ends before"), "{refused}");
+        let mut chunks = whole[..kept].to_vec();
+        chunks.push(whole[kept].slice(..whole[kept].len() - 1));
+        let error = received(chunks, Encoding::Binary, snapshots.path()).unwrap_err();
+        assert!(error.to_string().contains("ends before"), "{error}");
         assert!(is_empty(snapshots.path()));
     }
 }
 
 #[test]
-fn nothing_is_written_until_someone_wants_it() {
+fn receiver_writes_nothing_until_told_to_proceed() {
     let snapshots = tempfile::tempdir().unwrap();
     for is_wanted in [false, true] {
-        let (pieces, receiver) = mpsc::channel(100);
-        for piece in sent(Encoding::Binary) {
-            pieces.blocking_send(piece).unwrap();
+        let (chunks, receiver) = mpsc::channel(100);
+        for chunk in sent(Encoding::Binary) {
+            chunks.blocking_send(chunk).unwrap();
         }
         let (announced, announcement) = oneshot::channel();
-        let (go_on, gone_on) = oneshot::channel();
+        let (proceed_tx, proceed_rx) = oneshot::channel();
         let path = snapshots.path().to_owned();
         let receiving = std::thread::Builder::new()
-            .spawn(move || block_on(receive(receiver, Encoding::Binary, &path, "sample", announced, gone_on)))
+            .spawn(move || {
+                block_on(receive(receiver, Encoding::Binary, &path, "sample", announced, proceed_rx))
+            })
             .unwrap();
         assert_eq!(announcement.blocking_recv().unwrap(), vote());
         std::thread::sleep(Duration::from_millis(30));
         assert!(is_empty(snapshots.path()));
         if is_wanted {
-            go_on.send(()).unwrap();
+            proceed_tx.send(()).unwrap();
         } else {
-            drop(go_on);
+            drop(proceed_tx);
         }
-        drop(pieces);
+        drop(chunks);
         assert_eq!(receiving.join().unwrap().is_ok(), is_wanted);
         assert!(is_empty(snapshots.path()));
     }
 }
 
 #[test]
-fn a_disk_that_refuses_is_an_error_that_leaves_nothing() {
+fn disk_error_leaves_no_files() {
     let root = tempfile::tempdir().unwrap();
     let snapshots = root.path().join("snapshots");
     fs::create_dir(&snapshots).unwrap();
-    // In the middle of the transfer: a name that the file system does not take.
+    // Midway through the transfer: a file name that is too long for the file system.
     let frames = announced(|_, files| {
         let last = files.len() - 1;
         files[last].name = "x".repeat(300);
     });
-    let refused = received_frames(&frames, &snapshots).unwrap_err();
-    assert!(matches!(refused, ReceiveError::Storage(_)), "{refused}");
+    let error = received_frames(&frames, &snapshots).unwrap_err();
+    assert!(matches!(error, ReceiveError::Storage(_)), "{error}");
     assert!(is_empty(&snapshots));
-    // And before it begins: there can be no folder.
+    // Before the transfer: the directory cannot be created.
     fs::remove_dir(&snapshots).unwrap();
     fs::write(&snapshots, "a file").unwrap();
-    let refused = received_frames(&sent_frames(), &snapshots).unwrap_err();
-    assert!(matches!(refused, ReceiveError::Storage(_)), "{refused}");
+    let error = received_frames(&sent_frames(), &snapshots).unwrap_err();
+    assert!(matches!(error, ReceiveError::Storage(_)), "{error}");
 }
 
 #[test]
-fn a_frame_beyond_the_limit_is_refused_before_it_is_collected() {
+fn oversized_frame_is_rejected_before_buffering() {
     let snapshots = tempfile::tempdir().unwrap();
-    let mut pieces = sent(Encoding::Binary);
-    pieces[1] = Bytes::from_static(&[0xff; 8]);
-    let refused = received(pieces, Encoding::Binary, snapshots.path()).unwrap_err();
-    assert!(matches!(refused, ReceiveError::Wire(_)), "{refused}");
+    let mut chunks = sent(Encoding::Binary);
+    chunks[1] = Bytes::from_static(&[0xff; 8]);
+    let error = received(chunks, Encoding::Binary, snapshots.path()).unwrap_err();
+    assert!(matches!(error, ReceiveError::Wire(_)), "{error}");
     assert!(is_empty(snapshots.path()));
 }
 
 #[test]
-fn an_arrived_snapshot_installs_and_equals_the_sender_s_state() {
+fn installed_snapshot_equals_sender_state() {
     let target = node();
-    let arrived = received(sent(Encoding::Json), Encoding::Json, target.store.snapshots().folder()).unwrap();
+    let arrived = received(sent(Encoding::Json), Encoding::Json, target.store.snapshots().dir()).unwrap();
     block_on(async { target.store.clone().install_snapshot(&arrived.meta, arrived.dir).await.unwrap() });
     assert_eq!(target.store.store().state_hash(), sample().node.store.store().state_hash());
     assert_eq!(target.store.applied_log_id(), sample().meta.last_log_id);
-    assert_eq!(fs::read_dir(target.store.snapshots().folder()).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(target.store.snapshots().dir()).unwrap().count(), 1);
 }
 
 #[test]
-fn the_sender_reads_only_a_few_chunks_ahead_and_stops_with_its_listener() {
-    let (frames, mut receiver) = mpsc::channel(CHUNKS_AHEAD);
+fn sender_has_bounded_read_ahead_and_stops_with_receiver() {
+    let (frames, mut receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let job = job(Encoding::Binary, frames);
     let progress = Arc::clone(&job.progress);
     let reader = std::thread::Builder::new().spawn(move || block_on(job.run())).unwrap();
     for taken in 0..3 {
         std::thread::sleep(Duration::from_millis(50));
         let ahead = progress.load(Ordering::Relaxed) - taken;
-        assert!(ahead <= CHUNKS_AHEAD as u64, "{ahead} frames wait");
+        assert!(ahead <= BUFFERED_CHUNKS as u64, "{ahead} frames are buffered");
         let frame = receiver.blocking_recv().unwrap().unwrap().into_data().unwrap();
         assert!(frame.len() <= CHUNK_BYTES + 100);
     }
@@ -550,42 +552,42 @@ fn the_sender_reads_only_a_few_chunks_ahead_and_stops_with_its_listener() {
 }
 
 #[test]
-fn a_file_that_can_t_be_read_ends_the_stream_without_its_end() {
+fn unreadable_file_ends_stream_without_end_frame() {
     let copy = tempfile::tempdir().unwrap();
     let dir = SnapshotDir::incoming(copy.path(), "broken").unwrap();
     for (name, _) in sample().dir.files().unwrap() {
         fs::copy(sample().dir.path().join(&name), dir.path().join(&name)).unwrap();
     }
-    let (frames, mut receiver) = mpsc::channel(CHUNKS_AHEAD);
+    let (frames, mut receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let job = ReadJob { dir: dir.clone(), ..job(Encoding::Binary, frames) };
     let reader = std::thread::Builder::new().spawn(move || block_on(job.run())).unwrap();
-    let mut pieces = vec![receiver.blocking_recv().unwrap().unwrap().into_data().unwrap()];
-    // The last of the files goes while the first are under way.
+    let mut chunks = vec![receiver.blocking_recv().unwrap().unwrap().into_data().unwrap()];
+    // Delete the last file while the first ones are being sent.
     let (last, _) = dir.files().unwrap().pop().unwrap();
     fs::remove_file(dir.path().join(last)).unwrap();
     while let Some(frame) = receiver.blocking_recv() {
-        pieces.push(frame.unwrap().into_data().unwrap());
+        chunks.push(frame.unwrap().into_data().unwrap());
     }
     assert!(reader.join().unwrap().is_err());
     let snapshots = tempfile::tempdir().unwrap();
-    assert!(received(pieces, Encoding::Binary, snapshots.path()).is_err());
+    assert!(received(chunks, Encoding::Binary, snapshots.path()).is_err());
 }
 
 #[test]
-fn the_pace_is_kept_and_none_is_no_pause() {
+fn rate_limit_delays_and_zero_is_unlimited() {
     let started = Instant::now();
-    assert_eq!(Pace { bytes_per_second: 0 }.pause(u64::MAX, started), Duration::ZERO);
-    let pause = Pace { bytes_per_second: 1000 }.pause(60_000, started);
-    assert!((Duration::from_secs(50)..=Duration::from_secs(60)).contains(&pause), "{pause:?}");
-    assert_eq!(Pace { bytes_per_second: u64::MAX }.pause(1, started), Duration::ZERO);
+    assert_eq!(SnapshotRate { bytes_per_second: 0 }.delay(u64::MAX, started), Duration::ZERO);
+    let delay = SnapshotRate { bytes_per_second: 1000 }.delay(60_000, started);
+    assert!((Duration::from_secs(50)..=Duration::from_secs(60)).contains(&delay), "{delay:?}");
+    assert_eq!(SnapshotRate { bytes_per_second: u64::MAX }.delay(1, started), Duration::ZERO);
 }
 
 #[test]
-fn a_slow_pace_does_not_outlive_its_listener() {
-    let (frames, mut receiver) = mpsc::channel(CHUNKS_AHEAD);
-    let job = ReadJob { pace: Pace { bytes_per_second: 1 }, ..job(Encoding::Binary, frames) };
+fn throttled_sender_stops_with_receiver() {
+    let (frames, mut receiver) = mpsc::channel(BUFFERED_CHUNKS);
+    let job = ReadJob { rate: SnapshotRate { bytes_per_second: 1 }, ..job(Encoding::Binary, frames) };
     let reader = std::thread::Builder::new().spawn(move || block_on(job.run())).unwrap();
-    // The announcement and the first chunk; the second is due in days.
+    // The begin frame and the first chunk; the second chunk is due in days.
     receiver.blocking_recv().unwrap().unwrap();
     receiver.blocking_recv().unwrap().unwrap();
     drop(receiver);
@@ -593,21 +595,21 @@ fn a_slow_pace_does_not_outlive_its_listener() {
 }
 
 #[tokio::test]
-async fn a_peer_is_given_up_when_it_takes_nothing_or_never_answers() {
-    let (soon, late) = (Duration::from_millis(40), Duration::from_secs(60));
+async fn watchdog_fires_on_stall_or_install_timeout() {
+    let (short, long) = (Duration::from_millis(40), Duration::from_secs(60));
     let progress = AtomicU64::new(0);
     let frozen = tokio::spawn(std::future::pending());
-    let error = give_up(frozen, &progress, soon, late).await;
+    let error = watchdog(frozen, &progress, short, long).await;
     assert_eq!(error.kind(), io::ErrorKind::TimedOut);
 
     let finished = tokio::spawn(async { Ok(()) });
-    let error = give_up(finished, &progress, late, soon).await;
+    let error = watchdog(finished, &progress, long, short).await;
     assert!(error.to_string().contains("installed"), "{error}");
 
     let failed = tokio::spawn(async { Err(io::Error::other("bad sector")) });
-    assert_eq!(give_up(failed, &progress, late, late).await.to_string(), "bad sector");
+    assert_eq!(watchdog(failed, &progress, long, long).await.to_string(), "bad sector");
 
-    // Slow is not frozen.
+    // A slow transfer is not a stalled one.
     let progress = Arc::new(AtomicU64::new(0));
     let slow = {
         let progress = Arc::clone(&progress);
@@ -619,5 +621,5 @@ async fn a_peer_is_given_up_when_it_takes_nothing_or_never_answers() {
             Err(io::Error::other("the end"))
         })
     };
-    assert_eq!(give_up(slow, &progress, soon, late).await.to_string(), "the end");
+    assert_eq!(watchdog(slow, &progress, short, long).await.to_string(), "the end");
 }

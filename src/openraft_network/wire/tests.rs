@@ -1,4 +1,4 @@
-//! Round trips of every peer message, and of streams cut anywhere.
+//! Round-trip tests for all peer messages, and for streams split at any point.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,24 +73,24 @@ proptest! {
     }
 
     #[test]
-    fn frames_survive_any_cutting(
-        answers in proptest::collection::vec(proptest::option::of(log_ids()), 1..8),
+    fn frames_survive_any_stream_split(
+        responses in proptest::collection::vec(proptest::option::of(log_ids()), 1..8),
         cut in 1_usize..40,
     ) {
         for encoding in [Encoding::Binary, Encoding::Json] {
-            let whole: Vec<u8> = answers
+            let whole: Vec<u8> = responses
                 .iter()
                 .flat_map(|id| encode_frame::<StreamAppendResult<TypeConfig>>(&Ok(*id), encoding))
                 .collect();
             let mut decoder = FrameDecoder::new(encoding);
             let mut seen = Vec::new();
-            for piece in whole.chunks(cut) {
-                decoder.push(piece);
-                while let Some(answer) = decoder.next_frame::<StreamAppendResult<TypeConfig>>().unwrap() {
-                    seen.push(answer.unwrap());
+            for chunk in whole.chunks(cut) {
+                decoder.push(chunk);
+                while let Some(response) = decoder.next_frame::<StreamAppendResult<TypeConfig>>().unwrap() {
+                    seen.push(response.unwrap());
                 }
             }
-            prop_assert_eq!(&seen, &answers);
+            prop_assert_eq!(&seen, &responses);
             prop_assert!(decoder.is_empty());
         }
     }
@@ -105,7 +105,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_decode_or_are_refused(input in any::<Vec<u8>>()) {
+    fn decode_never_panics(input in any::<Vec<u8>>()) {
         for encoding in [Encoding::Binary, Encoding::Json] {
             let _ = AppendEntriesRequest::<TypeConfig>::decode(encoding, input.clone().into());
             let _ = SnapshotFrame::decode(encoding, input.clone().into());
@@ -116,11 +116,11 @@ proptest! {
     }
 }
 
-/// The largest request that any node accepts must get through to every other.
+/// The largest request that a node accepts must be replicable to every other node.
 #[test]
-fn large_entries_pass_between_nodes_that_speak_json() {
+fn large_entries_fit_in_json_streams() {
     let append = |value: usize| {
-        // In JSON, each of these bytes takes six.
+        // JSON escapes each of these bytes to six.
         let command = Command::put("k", vec![1; value]).encode();
         let log_id = LogId::new(openraft::impls::leader_id_adv::LeaderId { term: 1, node_id: 1 }, 7);
         AppendEntriesRequest::<TypeConfig> {
@@ -131,12 +131,12 @@ fn large_entries_pass_between_nodes_that_speak_json() {
         }
     };
     let mut decoder = FrameDecoder::new(Encoding::Json);
-    for value in [1, MOST_REQUEST_BYTES, 1, LARGE_BYTES, LARGE_BYTES - 200, 1] {
+    for value in [1, REQUEST_BYTES_CEILING, 1, FORCE_BINARY_BYTES, FORCE_BINARY_BYTES - 200, 1] {
         let frame = encode_frame(&append(value), Encoding::Json);
         assert!(frame.len() <= MAX_FRAME_BYTES, "{value}: {}", frame.len());
-        for piece in frame.chunks(1 << 20) {
+        for chunk in frame.chunks(1 << 20) {
             assert!(decoder.next_frame::<AppendEntriesRequest<TypeConfig>>().unwrap().is_none());
-            decoder.push(piece);
+            decoder.push(chunk);
         }
         let found = decoder.next_frame::<AppendEntriesRequest<TypeConfig>>().unwrap().unwrap();
         assert!(found.entries == append(value).entries, "{value}");
@@ -145,14 +145,14 @@ fn large_entries_pass_between_nodes_that_speak_json() {
 }
 
 #[test]
-fn a_frame_beyond_the_limit_is_refused_before_it_is_buffered() {
+fn oversized_frame_is_rejected_before_buffering() {
     let mut decoder = FrameDecoder::new(Encoding::Binary);
     decoder.push(&u32::MAX.to_le_bytes());
     assert!(matches!(decoder.next_frame::<SnapshotFrame>(), Err(WireError::FrameTooLarge(_))));
 }
 
 #[test]
-fn a_claimed_length_makes_little_room() {
+fn declared_frame_length_reserves_little_memory() {
     let mut decoder = FrameDecoder::new(Encoding::Binary);
     decoder.push(&u32::try_from(MAX_FRAME_BYTES).unwrap().to_le_bytes());
     assert!(decoder.next_frame::<SnapshotFrame>().unwrap().is_none());

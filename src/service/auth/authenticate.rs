@@ -1,4 +1,5 @@
-//! Logging in, and the key by which members know each other once callers have to.
+//! Password login, and distribution of the peer key with which members authenticate each other once
+//! authentication is enabled.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -7,25 +8,26 @@ use std::time::Duration;
 use kvorum_jwt::SignError;
 
 use super::credentials::fingerprint;
-use crate::auth::{AccessChange, AccessRefusal, Author, MEMBERS_KEY};
+use crate::auth::{AuthChange, AuthError, PEER_KEY_PREFIX, Principal};
 use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::service::Service;
 
-/// Letters of a token.
-const TOKEN_LETTERS: usize = 22;
-/// How often a login is tried again whose user was changed meanwhile.
-const LOGINS: usize = 3;
+/// Length of a token's secret.
+const TOKEN_SECRET_LEN: usize = 22;
+/// Maximum login attempts if the user is modified concurrently.
+const MAX_LOGIN_ATTEMPTS: usize = 3;
 
 impl Service {
-    /// Checks name and password, and answers a token that is valid on all members. `from` is the caller's
-    /// address. The wait for the check of the password has no time limit: a caller ends it by going away.
+    /// Verifies a user name and password, and returns a token that is valid on all members. `from` is the
+    /// client's address. The wait for the password check has no timeout: the client cancels it by
+    /// disconnecting.
     ///
     /// # Errors
-    /// [`Error::Access`] when they do not belong together or nobody has to log in, and when the
-    /// cluster can't take note of it.
+    /// [`Error::Access`] if the credentials are wrong or authentication is disabled, or another [`Error`] if
+    /// the cluster cannot commit the login.
     pub async fn log_in(
         &self,
         name: &str,
@@ -33,74 +35,75 @@ impl Service {
         from: Option<SocketAddr>,
     ) -> Result<String, Error> {
         self.await_root(self.node.deadline()).await?;
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
-            tries += 1;
-            // A user who was made through another node is known here too.
+            attempts += 1;
+            // The read index makes users that were created through other nodes visible here.
             self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
-            if !self.node.store.rules().is_enabled() {
-                return Err(AccessRefusal::NotEnabled.into());
+            if !self.node.store.auth_store().is_enabled() {
+                return Err(AuthError::NotEnabled.into());
             }
-            // Always anew: the work of a login also bounds how many tokens somebody can make.
-            let (at, token) = self.logins.verify_password(name, password, from).await?;
-            if let Some(signed) = &self.logins.signed_tokens {
-                let rules = self.node.store.rules_now();
-                if !rules.recognizes(name, at) {
-                    if tries < LOGINS {
+            // Bypass the password cache: the cost of bcrypt also limits how fast a client can create tokens.
+            let (at, token) = self.authenticator.verify_password(name, password, from).await?;
+            if let Some(signed) = &self.authenticator.jwt {
+                let auth_store = self.node.store.auth_store_arc();
+                if !auth_store.is_login_valid(name, at) {
+                    if attempts < MAX_LOGIN_ATTEMPTS {
                         continue;
                     }
-                    return Err(AccessRefusal::WrongPassword.into());
+                    return Err(AuthError::WrongPassword.into());
                 }
-                return signed.sign(name, rules.revision()).map_err(|error| not_signed(&error));
+                return signed.sign(name, auth_store.revision()).map_err(|error| signing_error(&error));
             }
-            // Before the wait for an equal login, so that their times don't add up where they fail.
+            // Start the deadline before waiting for an identical login, so that their timeouts do not add up
+            // on failure.
             let deadline = self.node.deadline();
-            let drawn = random_letters().map_err(|error| self.node.internal(error))?;
-            let letters = token.letters.get_or_init(|| drawn);
-            match token.whole.get_or_try_init(|| self.announce(name, letters, at, deadline)).await {
-                Err(Error::Access(AccessRefusal::WrongPassword)) if tries < LOGINS => {}
-                announced => return announced.cloned(),
+            let random = random_secret().map_err(|error| self.node.internal(error))?;
+            let secret = token.secret.get_or_init(|| random);
+            match token.full.get_or_try_init(|| self.replicate_login(name, secret, at, deadline)).await {
+                Err(Error::Access(AuthError::WrongPassword)) if attempts < MAX_LOGIN_ATTEMPTS => {}
+                result => return result.cloned(),
             }
         }
     }
 
-    /// Tells all members of a login by the rules of the revision `at`; answers its whole token.
-    async fn announce(
+    /// Replicates a login that was verified at auth revision `at`, and returns the full token.
+    async fn replicate_login(
         &self,
         name: &str,
-        letters: &str,
+        secret: &str,
         at: u64,
         deadline: Deadline,
     ) -> Result<String, Error> {
-        let login = Write::Login { name: name.to_owned(), token: fingerprint(letters), at };
-        self.write(&Command::of(login), deadline).await?;
-        // The login is applied here, so that its place in the log is no later.
+        let login = Write::Login { name: name.to_owned(), token: fingerprint(secret), at };
+        self.write(&Command::new(login), deadline).await?;
+        // This node has applied the login, so its log index is at most the applied index.
         let index = self.node.store.applied_index().load(Ordering::Acquire);
-        Ok(format!("{letters}.{index}"))
+        Ok(format!("{secret}.{index}"))
     }
 
-    /// Gives the members a key by which they know each other, unless they have one: once authentication
-    /// is enabled, nobody may pass for a member who has none. It comes before the
-    /// first change of users, so that all members have it before it counts.
-    pub(in crate::service) async fn share_members_key(&self, patience: Duration) -> Result<(), Error> {
-        if self.node.store.rules().members_key().is_some() {
+    /// Generates and replicates the peer key, unless one exists. Once authentication is enabled, members must
+    /// present it to each other. It is written before the first user change, so that all members have it
+    /// before it is enforced.
+    pub(in crate::service) async fn ensure_peer_key(&self, timeout: Duration) -> Result<(), Error> {
+        if self.node.store.auth_store().peer_key().is_some() {
             return Ok(());
         }
-        let letters = random_letters().map_err(|error| self.node.internal(error))?;
-        let key = format!("{MEMBERS_KEY}{letters}");
-        let sharing = Command::of(Write::Access(AccessChange::SetPeerKey { key }));
-        self.write(&sharing.by(Author::Operator), Deadline::after(patience)).await.map(drop)
+        let secret = random_secret().map_err(|error| self.node.internal(error))?;
+        let key = format!("{PEER_KEY_PREFIX}{secret}");
+        let command = Command::new(Write::Access(AuthChange::SetPeerKey { key }));
+        self.write(&command.with_principal(Principal::Operator), Deadline::after(timeout)).await.map(drop)
     }
 }
 
-fn not_signed(error: &SignError) -> Error {
+fn signing_error(error: &SignError) -> Error {
     Error::Conflict { code: "no_signing_key", message: error.to_string() }
 }
 
-fn random_letters() -> Result<String, getrandom::Error> {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let mut random = [0_u8; TOKEN_LETTERS];
+fn random_secret() -> Result<String, getrandom::Error> {
+    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    let mut random = [0_u8; TOKEN_SECRET_LEN];
     getrandom::fill(&mut random)?;
-    let letter = |byte: &u8| LETTERS.get(usize::from(byte % 64)).map_or('A', |letter| char::from(*letter));
+    let letter = |byte: &u8| ALPHABET.get(usize::from(byte % 64)).map_or('A', |letter| char::from(*letter));
     Ok(random.iter().map(letter).collect())
 }

@@ -1,108 +1,110 @@
-//! Whether a name and a password belong together, by the rules that this node knows.
+//! Password authentication against this node's auth store.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::OnceCell;
 
-use super::bcrypt_pool::{Passwords, Ticket};
-use crate::admission::overload::Refusals;
-use crate::auth::AccessRefusal;
-use crate::context::LocalNode;
+use super::bcrypt_pool::{BcryptPool, JobKey};
+use crate::admission::overload::OverloadReporter;
+use crate::auth::AuthError;
+use crate::context::NodeContext;
 use crate::error::Error;
-use crate::limit::Bound;
-use crate::service::SignedTokens;
+use crate::limit::LimitKind;
+use crate::service::JwtProvider;
 
-/// Longest password: bcrypt looks at no further byte.
+/// Maximum password length; bcrypt ignores further bytes.
 const MAX_PASSWORD_BYTES: usize = 72;
-/// The highest cost of a hash that a client made: some seconds of work.
-const BEARABLE_COST: u32 = 16;
+/// Maximum bcrypt cost accepted in a client-supplied hash. It takes a few seconds to verify.
+const MAX_BCRYPT_COST: u32 = 16;
 
-/// The means by which callers prove who they are.
-pub(in crate::service) struct Logins {
-    node: Arc<LocalNode>,
-    passwords: Arc<Passwords>,
-    refusals: Refusals,
-    /// Signs and knows tokens that say themselves whose they are, if logins are to give these.
-    pub(in crate::service) signed_tokens: Option<SignedTokens>,
-    /// The token of the operator of this node's machine.
+/// Verifies passwords, and holds the node's token issuers.
+pub(in crate::service) struct PasswordAuthenticator {
+    node: Arc<NodeContext>,
+    bcrypt_pool: Arc<BcryptPool>,
+    overload: OverloadReporter,
+    /// Signs and verifies JWTs, if logins are configured to issue them.
+    pub(in crate::service) jwt: Option<JwtProvider>,
+    /// The token of the local operator.
     pub(in crate::service) operator_token: OnceLock<String>,
 }
 
-/// The one token that all get whose equal logins were checked together. So each token costs the work of a
-/// check, which bounds how many somebody can make.
+/// The token shared by identical logins that were verified together. Each distinct token thus costs one
+/// bcrypt check, which limits how many a client can create.
 #[derive(Default)]
 pub(in crate::service) struct SharedToken {
-    /// Its secret part, which stays when a caller goes away while the members are told of it.
-    pub(in crate::service) letters: OnceLock<String>,
-    /// All of it, once the members know it.
-    pub(in crate::service) whole: OnceCell<String>,
+    /// The secret part. It survives a client that disconnects while the login is being replicated.
+    pub(in crate::service) secret: OnceLock<String>,
+    /// The full token, once the login is replicated.
+    pub(in crate::service) full: OnceCell<String>,
 }
 
-impl Logins {
+impl PasswordAuthenticator {
     pub(in crate::service) fn new(
-        node: &Arc<LocalNode>,
-        signed_tokens: Option<SignedTokens>,
-        refusals: Refusals,
+        node: &Arc<NodeContext>,
+        jwt: Option<JwtProvider>,
+        overload: OverloadReporter,
     ) -> Self {
         node.store.tokens().set_ttl(node.config.security.auth_token_ttl);
-        let passwords = Arc::new(Passwords::new(node.config.security.bcrypt_cost, node.runtime.clone()));
-        Self { node: Arc::clone(node), passwords, refusals, signed_tokens, operator_token: OnceLock::new() }
+        let bcrypt_pool = Arc::new(BcryptPool::new(node.config.security.bcrypt_cost, node.runtime.clone()));
+        Self { node: Arc::clone(node), bcrypt_pool, overload, jwt, operator_token: OnceLock::new() }
     }
 
-    /// The hash of a password that is to be stored; empty for an empty one, which lets nobody in.
+    /// Hashes a password for storage. An empty password gives an empty hash, which never verifies.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when it is too long, [`Error::Overloaded`] when too many wait.
+    /// [`Error::Invalid`] if the password is too long, [`Error::Overloaded`] if the queue is full.
     pub(in crate::service) async fn hash_password(
         &self,
         password: String,
         from: Option<SocketAddr>,
     ) -> Result<String, Error> {
         if password.len() > MAX_PASSWORD_BYTES {
-            return Err(Error::Invalid(format!("a password has at most {MAX_PASSWORD_BYTES} bytes")));
+            return Err(Error::Invalid(format!(
+                "password too long; the limit is {MAX_PASSWORD_BYTES} bytes"
+            )));
         }
         if password.is_empty() {
             return Ok(String::new());
         }
-        let cost = self.passwords.cost;
-        let ticket = Ticket::of(from, "", None);
-        let hashed = self.passwords.run(ticket, move || bcrypt::hash_with_result(password, cost)).await;
-        let hashed = hashed.ok_or_else(|| self.too_many())?;
+        let cost = self.bcrypt_pool.cost;
+        let job_key = JobKey::new(from, "", None);
+        let hashed = self.bcrypt_pool.run(job_key, move || bcrypt::hash_with_result(password, cost)).await;
+        let hashed = hashed.ok_or_else(|| self.overloaded())?;
         let parts = (*hashed).as_ref().map_err(|error| self.node.internal(format!("bcrypt: {error}")))?;
-        // As etcd writes it, which a snapshot may be restored by.
+        // Use etcd's hash format, because a snapshot may be restored into etcd.
         Ok(parts.format_for_version(bcrypt::Version::TwoA))
     }
 
-    /// The refusal of a password that has found no place in the line, or not the time for its turn.
-    pub(in crate::service) fn too_many(&self) -> Error {
-        self.refusals.by(Bound::Logins)
+    /// Returns the overload error for a password check that found the queue full or timed out in it.
+    pub(in crate::service) fn overloaded(&self) -> Error {
+        self.overload.reject(LimitKind::PasswordChecks)
     }
 
-    fn ticket(&self, name: &str, password: &str, hash: &str, from: Option<SocketAddr>) -> Ticket {
-        Ticket::of(from, name, self.passwords.tag(name, password, hash))
+    fn job_key(&self, name: &str, password: &str, hash: &str, from: Option<SocketAddr>) -> JobKey {
+        JobKey::new(from, name, self.bcrypt_pool.tag(name, password, hash))
     }
 
-    /// The revision of the rules by which name and password belong together, as was found out lately for the
-    /// address `from`.
-    pub(in crate::service) fn recall_password(
+    /// Looks up a recent successful check of these credentials from the address `from`. Returns the auth
+    /// revision at which they were verified.
+    pub(in crate::service) fn verify_cached(
         &self,
         name: &str,
         password: &str,
         from: Option<SocketAddr>,
     ) -> Option<u64> {
-        let rules = self.node.store.rules();
-        let hash = rules.user(name).map_or("", |user| &user.hash);
-        let at = self.passwords.recall(self.ticket(name, password, hash, from))?;
-        Some(at).filter(|at| rules.recognizes(name, *at))
+        let auth_store = self.node.store.auth_store();
+        let hash = auth_store.user(name).map_or("", |user| &user.hash);
+        let at = self.bcrypt_pool.cached_revision(self.job_key(name, password, hash, from))?;
+        Some(at).filter(|at| auth_store.is_login_valid(name, *at))
     }
 
-    /// Finds out whether name and password belong together, however long the turn of the address `from` takes
-    /// to come. Answers the revision of the rules by which they do, and the place for a token.
+    /// Verifies a user name and password, waiting without a timeout in the fair queue of the address `from`.
+    /// Returns the auth revision at which they were verified, and the shared slot for a token.
     ///
     /// # Errors
-    /// [`AccessRefusal::WrongPassword`] or [`AccessRefusal::NoPassword`] if not,
-    /// [`Error::Overloaded`] when too many wait.
+    /// [`AuthError::WrongPassword`] or [`AuthError::NoPassword`] if verification fails,
+    /// [`Error::Overloaded`] if the queue is full.
     pub(in crate::service) async fn verify_password(
         &self,
         name: &str,
@@ -110,39 +112,39 @@ impl Logins {
         from: Option<SocketAddr>,
     ) -> Result<(u64, Arc<SharedToken>), Error> {
         let (at, hash) = {
-            let rules = self.node.store.rules();
-            let user = rules.user(name).ok();
+            let auth_store = self.node.store.auth_store();
+            let user = auth_store.user(name).ok();
             if user.is_some_and(|user| user.no_password) {
-                return Err(AccessRefusal::NoPassword.into());
+                return Err(AuthError::NoPassword.into());
             }
-            (rules.revision(), user.map(|user| user.hash.clone()).unwrap_or_default())
+            (auth_store.revision(), user.map(|user| user.hash.clone()).unwrap_or_default())
         };
-        let ticket = self.ticket(name, password, &hash, from);
+        let job_key = self.job_key(name, password, &hash, from);
         let password: Vec<u8> = password.bytes().take(MAX_PASSWORD_BYTES).collect();
-        let passwords = Arc::clone(&self.passwords);
+        let bcrypt_pool = Arc::clone(&self.bcrypt_pool);
         let work = move || {
-            is_right(&password, &hash, passwords.cost).then(|| {
-                // Here too, for a caller who has given up meanwhile and comes again.
-                passwords.remember(ticket, at);
+            password_matches(&password, &hash, bcrypt_pool.cost).then(|| {
+                // Cache it here too, for a client that has disconnected meanwhile and will retry.
+                bcrypt_pool.cache_success(job_key, at);
                 Arc::<SharedToken>::default()
             })
         };
-        let found = self.passwords.run(ticket, work).await.ok_or_else(|| self.too_many())?;
-        let token = Option::clone(&found).ok_or(AccessRefusal::WrongPassword)?;
-        self.passwords.remember(ticket, at);
+        let result = self.bcrypt_pool.run(job_key, work).await.ok_or_else(|| self.overloaded())?;
+        let token = Option::clone(&result).ok_or(AuthError::WrongPassword)?;
+        self.bcrypt_pool.cache_success(job_key, at);
         Ok((at, token))
     }
 }
 
-/// Whether `hash` is that of the password. `cost` is that of the hashes which this node makes.
-fn is_right(password: &[u8], hash: &str, cost: u32) -> bool {
+/// Returns whether `password` matches `hash`. `cost` is this node's configured bcrypt cost.
+fn password_matches(password: &[u8], hash: &str, cost: u32) -> bool {
     if hash.is_empty() {
-        // A name that nobody has takes as long as one that somebody has.
+        // Take as long for an unknown user as for an existing one, to prevent user enumeration.
         drop(bcrypt::hash(password, cost));
         return false;
     }
-    // One that somebody else made may take hours.
-    let is_bearable =
-        hash.parse::<bcrypt::HashParts>().is_ok_and(|it| it.get_cost() <= cost.max(BEARABLE_COST));
-    is_bearable && bcrypt::verify(password, hash).unwrap_or(false)
+    // A client-supplied hash could take hours to verify.
+    let cost_allowed =
+        hash.parse::<bcrypt::HashParts>().is_ok_and(|it| it.get_cost() <= cost.max(MAX_BCRYPT_COST));
+    cost_allowed && bcrypt::verify(password, hash).unwrap_or(false)
 }

@@ -1,4 +1,4 @@
-//! The credentials of a client, as they come with its calls.
+//! Client credentials, as presented with each request.
 
 use std::fmt;
 
@@ -9,36 +9,36 @@ use sha2::{Digest as _, Sha256};
 
 use crate::admission::client_info::Client;
 
-/// The proofs by which a client says who it is.
+/// The credentials that a client presents.
 #[derive(Clone, Default)]
 pub struct Credentials {
-    /// The token of a login, or the cluster's secret.
+    /// An auth token or the cluster secret.
     pub token: Option<String>,
-    /// A name and a password.
+    /// User name and password.
     pub login: Option<(String, String)>,
-    /// The client that shows them.
+    /// The client that presents them.
     pub client: Client,
 }
 
 impl Credentials {
-    /// The credentials in an `Authorization` header: `Bearer TOKEN`, `Basic` with name and password,
-    /// or a bare token, as clients of etcd send it.
-    pub fn of_authorization(value: &str) -> Self {
-        let (scheme, given) = value.split_once(' ').unwrap_or_default();
+    /// Parses an `Authorization` header: `Bearer TOKEN`, `Basic` with user name and password, or a bare token
+    /// as sent by etcd clients.
+    pub fn from_authorization(value: &str) -> Self {
+        let (scheme, param) = value.split_once(' ').unwrap_or_default();
         if scheme.eq_ignore_ascii_case("basic") {
-            let login = STANDARD.decode(given.trim()).ok().and_then(|pair| String::from_utf8(pair).ok());
+            let login = STANDARD.decode(param.trim()).ok().and_then(|pair| String::from_utf8(pair).ok());
             let login = login.as_deref().and_then(|pair| pair.split_once(':'));
-            // Credentials that can't be read belong to nobody.
+            // Malformed credentials become an empty user name, which matches no user.
             let (name, password) = login.unwrap_or_default();
             return Self { login: Some((name.to_owned(), password.to_owned())), ..Self::default() };
         }
-        let token = if scheme.eq_ignore_ascii_case("bearer") { given } else { value };
+        let token = if scheme.eq_ignore_ascii_case("bearer") { param } else { value };
         Self { token: Some(token.trim().to_owned()), ..Self::default() }
     }
 }
 
 impl fmt::Debug for Credentials {
-    /// Says what there is, and nothing of it.
+    /// Shows which credentials are present, but not their values.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { token, login, client: Client { names, .. } } = self;
         write!(
@@ -50,15 +50,15 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// The secret part of a token, and the log index behind it.
-pub(in crate::service) fn parted(token: &str) -> (&str, u64) {
-    let parts = token.rsplit_once('.').and_then(|(letters, index)| Some((letters, index.parse().ok()?)));
+/// Splits a token into its secret and its log index suffix.
+pub(in crate::service) fn split_token(token: &str) -> (&str, u64) {
+    let parts = token.rsplit_once('.').and_then(|(secret, index)| Some((secret, index.parse().ok()?)));
     parts.unwrap_or((token, 0))
 }
 
-/// The form in which nodes know a token.
-pub(in crate::service) fn fingerprint(letters: &str) -> Bytes {
-    Bytes::copy_from_slice(&Sha256::digest(letters.as_bytes()))
+/// Returns the digest of a token's secret, which is all that nodes store.
+pub(in crate::service) fn fingerprint(secret: &str) -> Bytes {
+    Bytes::copy_from_slice(&Sha256::digest(secret.as_bytes()))
 }
 
 #[cfg(test)]
@@ -66,30 +66,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_says_from_where_in_the_log_on_it_is_known() {
-        assert_eq!(parted("abc.18"), ("abc", 18));
+    fn token_carries_log_index() {
+        assert_eq!(split_token("abc.18"), ("abc", 18));
         for other in ["abc", "abc.", "abc.x", "", "a.b.c"] {
-            assert_eq!(parted(other), (other, 0), "{other:?}");
+            assert_eq!(split_token(other), (other, 0), "{other:?}");
         }
     }
 
     #[test]
-    fn credentials_are_read_in_each_form_that_clients_send() {
-        let of = |value| {
-            let Credentials { token, login, .. } = Credentials::of_authorization(value);
+    fn authorization_header_formats_are_parsed() {
+        let parse = |value| {
+            let Credentials { token, login, .. } = Credentials::from_authorization(value);
             (token.unwrap_or_default(), login.unwrap_or_default())
         };
         let text = str::to_owned;
-        assert_eq!(of("abc.18").0, "abc.18");
-        assert_eq!((of("Bearer abc").0, of("bearer  abc ").0), (text("abc"), text("abc")));
-        assert_eq!(of("Basic Ym9iOnBhc3M6d29yZA==").1, (text("bob"), text("pass:word")));
-        for broken in ["Basic", "Basic !", "Basic Ym9i"] {
-            assert_eq!(of(broken).1, (String::new(), String::new()), "{broken}");
+        assert_eq!(parse("abc.18").0, "abc.18");
+        assert_eq!((parse("Bearer abc").0, parse("bearer  abc ").0), (text("abc"), text("abc")));
+        assert_eq!(parse("Basic Ym9iOnBhc3M6d29yZA==").1, (text("bob"), text("pass:word")));
+        for malformed in ["Basic", "Basic !", "Basic Ym9i"] {
+            assert_eq!(parse(malformed).1, (String::new(), String::new()), "{malformed}");
         }
     }
 
     #[test]
-    fn credentials_are_never_shown() {
+    fn debug_output_redacts_credentials() {
         let login = Some(("bob".to_owned(), "password".to_owned()));
         let credentials = Credentials { token: Some("token".to_owned()), login, ..Credentials::default() };
         assert_eq!(format!("{credentials:?}"), "Credentials { token: true, login: true, names: [] }");

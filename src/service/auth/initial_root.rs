@@ -1,109 +1,109 @@
-//! The first user: a node with `initial_root_password_hash` has its cluster begin with authentication on.
+//! Creates the initial `root` user, so that a cluster with `initial_root_password_hash` starts with
+//! authentication enabled.
 //!
-//! A new cluster has no users, and making one takes a leader and four log entries. Until these are applied
-//! here, the node serves only those who show the cluster's secret, so there is no moment at which it is open.
-//! The option does nothing once authentication has been on, also if it was disabled since.
+//! A new cluster has no users, and creating one takes a leader and four log entries. Until this node has
+//! applied them, it serves only clients that present the cluster secret, so it is never unsecured. The option
+//! has no effect once authentication has been enabled, even if it was disabled later.
 
 use std::sync::Weak;
 use std::time::Duration;
 
-use crate::auth::{AccessChange, ROOT, Rules};
+use crate::auth::{AuthChange, AuthStore, ROOT};
 use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::service::Service;
 
-/// Pause after an attempt that has failed.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Backoff after a failed attempt.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Makes `root` and enables authentication, unless that has happened. Ends then, or when the node has gone.
+/// Creates `root` and enables authentication, unless that has been done. Exits afterwards, or when the node
+/// shuts down.
 pub(in crate::service) async fn run(service: Weak<Service>) {
     while let Some(service) = service.upgrade().filter(|service| service.node.awaits_root()) {
-        if let Err(error) = service.take_step_to_root().await {
+        if let Err(error) = service.propose_initial_root_step().await {
             tracing::debug!(%error, "authentication is not enabled yet; retrying");
             drop(service);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
 }
 
 impl Service {
-    /// All members may do this at once. Each step has no author, so it is refused where it is applied if
-    /// authentication is on by then: a late one can't set the password of `root` back.
-    async fn take_step_to_root(&self) -> Result<(), Error> {
+    /// Proposes the next step. All members may do so concurrently. The steps have no principal, so apply
+    /// rejects them once authentication is enabled: a delayed step cannot reset the password of `root`.
+    async fn propose_initial_root_step(&self) -> Result<(), Error> {
         if !self.consensus.has_leader() {
             return Err(Error::unavailable("no leader"));
         }
         self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
         let hash = self.node.config.security.initial_root_password_hash.as_ref();
         let Some(hash) = hash.filter(|_| self.node.awaits_root()) else { return Ok(()) };
-        self.share_members_key(self.node.patience()).await?;
-        let step = next_step(&self.node.store.rules_now(), hash.expose());
-        let is_last = step == AccessChange::Enable;
-        self.write(&Command::of(Write::Access(step)), self.node.deadline()).await?;
+        self.ensure_peer_key(self.node.request_timeout()).await?;
+        let step = next_step(&self.node.store.auth_store_arc(), hash.expose());
+        let is_last = step == AuthChange::Enable;
+        self.write(&Command::new(Write::Access(step)), self.node.deadline()).await?;
         if is_last {
             tracing::info!(
-                "authentication is enabled, and root has the password of initial_root_password_hash"
+                "authentication enabled; the root password is set from initial_root_password_hash"
             );
         }
         Ok(())
     }
 }
 
-fn next_step(rules: &Rules, hash: &str) -> AccessChange {
+fn next_step(auth_store: &AuthStore, hash: &str) -> AuthChange {
     let (name, hash) = (ROOT.to_owned(), hash.to_owned());
-    match rules.user(ROOT) {
-        Err(_) => AccessChange::AddUser { name, hash, no_password: false },
-        // Restored data may bring one along.
-        Ok(root) if root.no_password => AccessChange::DeleteUser { name },
-        Ok(root) if root.hash != hash => AccessChange::SetPassword { name, hash },
-        Ok(root) if !root.roles.contains(ROOT) => {
-            AccessChange::GrantRole { user: name, role: ROOT.to_owned() }
-        }
-        Ok(_) => AccessChange::Enable,
+    match auth_store.user(ROOT) {
+        Err(_) => AuthChange::AddUser { name, hash, no_password: false },
+        // Restored data may already contain a `root` user.
+        Ok(root) if root.no_password => AuthChange::DeleteUser { name },
+        Ok(root) if root.hash != hash => AuthChange::SetPassword { name, hash },
+        Ok(root) if !root.roles.contains(ROOT) => AuthChange::GrantRole { user: name, role: ROOT.to_owned() },
+        Ok(_) => AuthChange::Enable,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::AccessRefusal;
+    use crate::auth::AuthError;
     use crate::config::Secret;
     use crate::node::replica::testing::{NOWHERE, Node};
     use crate::service::Credentials;
 
     #[test]
-    fn a_cluster_that_begins_with_root_is_never_open_and_stays_as_its_operator_leaves_it() {
+    fn initial_root_secures_cluster_until_auth_is_disabled() {
         let hash = Secret::from(bcrypt::hash("first", 4).unwrap());
         let node =
             Node::start(NOWHERE, |config| config.security.initial_root_password_hash = Some(hash.clone()));
         let service = &node.replica.service;
         let put = |caller: &crate::service::Caller| node.run(caller.write(Command::put("k", "v"))).map(drop);
-        let early = put(&node.anyone()).unwrap_err();
+        let early = put(&node.anonymous()).unwrap_err();
         assert!(matches!(early, Error::Unavailable { has_no_cluster: true, .. }), "{early}");
-        assert!(node.run(node.anyone().may_look()).is_err());
+        assert!(node.run(node.anonymous().may_view_status()).is_err());
 
         node.run(node.replica.members.init(Vec::new())).unwrap();
-        let refused = put(&node.anyone()).unwrap_err();
-        assert!(matches!(refused, Error::Access(AccessRefusal::Anonymous)), "{refused}");
+        let error = put(&node.anonymous()).unwrap_err();
+        assert!(matches!(error, Error::Access(AuthError::Anonymous)), "{error}");
         let login = Some((ROOT.to_owned(), "first".to_owned()));
         let root = service.caller(Credentials { login, ..Credentials::default() });
         put(&root).unwrap();
 
-        node.run(root.change_access(AccessChange::Disable)).unwrap();
+        node.run(root.change_auth(AuthChange::Disable)).unwrap();
         assert!(!service.node.awaits_root());
-        put(&node.anyone()).unwrap();
+        put(&node.anonymous()).unwrap();
     }
 
     #[test]
-    fn a_root_that_is_there_already_gets_the_password_too() {
+    fn existing_root_gets_initial_password() {
         for (hash, no_password) in [("older", false), ("", true)] {
-            let there = AccessChange::AddUser { name: ROOT.to_owned(), hash: hash.to_owned(), no_password };
-            let mut rules = Rules::default().changed(&there).unwrap().unwrap();
-            while !rules.is_enabled() {
-                rules = rules.changed(&next_step(&rules, "given")).unwrap().unwrap();
+            let add_root = AuthChange::AddUser { name: ROOT.to_owned(), hash: hash.to_owned(), no_password };
+            let mut auth_store = AuthStore::default().with_change(&add_root).unwrap().unwrap();
+            while !auth_store.is_enabled() {
+                auth_store = auth_store.with_change(&next_step(&auth_store, "given")).unwrap().unwrap();
             }
-            let root = rules.user(ROOT).unwrap();
+            let root = auth_store.user(ROOT).unwrap();
             assert!(root.has_password() && root.hash == "given");
         }
     }

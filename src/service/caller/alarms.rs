@@ -1,9 +1,7 @@
-//! Alarms: raise, disarm and list them, and what they mean for reads.
+//! Raising, disarming and listing alarms.
 //!
-//! They are part of the replicated state. Which writes they forbid is decided
-//! where commands are applied, alike on every replica; a read is refused here, as
-//! long as the node that answers it knows of an alarm that says the data may be
-//! damaged.
+//! Alarms are part of the replicated state. The writes that they block are rejected at apply time,
+//! identically on every replica. Reads are rejected by the serving node while it knows of a corruption alarm.
 
 use super::Caller;
 use crate::auth::Request;
@@ -11,16 +9,15 @@ use crate::command::{Alarm, AlarmKind, Command, Idempotency, OutcomeResult, Writ
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 
-/// About how many alarms can be raised: members are any numbers, and all alarms
-/// are rewritten with each.
+/// Approximate limit on active alarms. Member IDs are arbitrary numbers, and every change rewrites all
+/// alarms.
 const MAX_ALARMS: usize = 1_024;
 
 impl Caller {
-    /// Raises or disarms an alarm. Answers the store's revision, and whether it was
-    /// raised before.
+    /// Raises or disarms an alarm. Returns the store revision, and whether the alarm was raised before.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when very many are raised already, and as [`Self::write`].
+    /// [`Error::Invalid`] if too many alarms are raised, and otherwise as for [`Self::write`].
     pub async fn set_alarm(&self, alarm: Alarm, raised: bool) -> Result<(i64, bool), Error> {
         self.may_manage().await?;
         let known = self.service.node.known_alarms();
@@ -29,15 +26,15 @@ impl Caller {
         }
         let Alarm { kind, member } = alarm;
         let mut set = (0, false);
-        // Disarming it ends all that goes by this name; a node whose disk is still full raises its
-        // own again.
-        let own = (kind == AlarmKind::NoSpace && !raised).then_some(AlarmKind::LowDisk);
-        for kind in own.into_iter().chain([kind]) {
+        // Disarming `NoSpace` also disarms `LowDisk`, which clients see under the same name. A node whose
+        // disk is still full raises it again.
+        let implied = (kind == AlarmKind::NoSpace && !raised).then_some(AlarmKind::LowDisk);
+        for kind in implied.into_iter().chain([kind]) {
             // Each command needs its own idempotency key. No client can send one with a NUL byte.
-            let idempotency = self.idempotency.as_deref().filter(|_| Some(kind) == own).map(|given| {
+            let idempotency = self.idempotency.as_deref().filter(|_| Some(kind) == implied).map(|given| {
                 Idempotency { key: [given.key.as_ref(), b"\0"].concat().into(), ..given.clone() }
             });
-            let command = Command { idempotency, ..Command::of(Write::Alarm { kind, member, raised }) };
+            let command = Command { idempotency, ..Command::new(Write::Alarm { kind, member, raised }) };
             let outcome = self.write(command).await?;
             let OutcomeResult::Alarm { was_raised } = outcome.result else {
                 return Err(self.service.node.unexpected("an alarm"));
@@ -46,18 +43,19 @@ impl Caller {
         }
         let (revision, was_raised) = set;
         if was_raised != raised {
-            let what = if raised { "raised" } else { "disarmed" };
-            tracing::warn!(%alarm, "an alarm was {what} through this node");
+            let action = if raised { "raised" } else { "disarmed" };
+            tracing::warn!(%alarm, action = action, "alarm changed by a request to this node");
         }
         Ok((revision, was_raised))
     }
 
-    /// The store's revision, and all raised alarms in their order.
+    /// Returns the store revision and all raised alarms, in order.
     ///
     /// # Errors
-    /// When no leader confirms in time.
+    /// [`Error::Access`] if the caller lacks permission, and [`Error::Unavailable`] or [`Error::ReadTimeout`]
+    /// if no leader confirms the read in time.
     pub async fn alarms(&self) -> Result<(i64, Vec<Alarm>), Error> {
-        self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
+        self.catch_up_and_authorize(Request::ClusterInfo, Consistency::Linearizable, self.deadline()).await?;
         Ok((self.service.node.revision(), self.service.node.known_alarms()))
     }
 }

@@ -1,4 +1,4 @@
-//! Backups and the archive, as callers may ask for them.
+//! Client requests for backups and the archive status.
 
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -7,50 +7,53 @@ use crate::auth::Request;
 use crate::backups::backup::Backup;
 use crate::backups::etcd_export::EtcdExport;
 use crate::backups::status::BackupStatus;
-use crate::config::CallKind;
+use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::service::config_monitor::Round;
 
-/// A place for a backup that is to be made.
-pub struct BackupPlace {
+/// Permit to take one backup.
+pub struct BackupPermit {
     caller: Caller,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 impl Caller {
-    /// Takes a place for a backup of the state of the node that is asked. It will hold all that was
-    /// acknowledged before the call, or with [`Consistency::Local`] what the node has.
+    /// Acquires a permit for a backup of this node's state. The backup will include all writes acknowledged
+    /// before this call or, with [`Consistency::Local`], whatever the node has applied.
     ///
     /// # Errors
-    /// When that is not allowed, the node does not catch up in time, or there is no place.
-    pub async fn backup(&self, consistency: Consistency) -> Result<BackupPlace, Error> {
-        self.look(Request::BackUp, consistency, self.deadline()).await?;
-        let place = self.service.backups.reserve()?;
-        Ok(BackupPlace { caller: self.clone(), place })
+    /// [`Error::Access`] or [`Error::Unauthorized`] if the caller lacks permission, [`Error::Unavailable`] or
+    /// [`Error::ReadTimeout`] if the node cannot catch up in time, and [`Error::Overloaded`] if no permit is
+    /// available.
+    pub async fn backup(&self, consistency: Consistency) -> Result<BackupPermit, Error> {
+        self.catch_up_and_authorize(Request::Backup, consistency, self.deadline()).await?;
+        let permit = self.service.backups.reserve()?;
+        Ok(BackupPermit { caller: self.clone(), permit })
     }
 
     /// Returns the state of the archive as this node sees it, and whether the cluster is archiving.
     ///
     /// # Errors
-    /// When that is not allowed. A target that can't be reached is part of the answer.
+    /// [`Error::Access`] if the caller lacks permission, and [`Error::Overloaded`] if no permit is available.
+    /// An unreachable archive is reported in the status instead.
     pub async fn backup_status(&self) -> Result<BackupStatus, Error> {
-        let author = self.ask(Request::Look).await?;
+        let principal = self.authorize(Request::ClusterInfo).await?;
         let service = &self.service;
         let checking = async {
-            let _place = self.enter(CallKind::Administration, &author)?;
+            let _permit = self.acquire(RequestClass::Administration, &principal)?;
             let round = service.check_config().await;
             // One slow response from the leader must not be reported as an outage.
             Ok::<_, Error>(if round.leader.is_some() { round } else { service.check_config().await })
         };
-        let (mut status, round) = tokio::join!(service.backups.backup_status(self.patience()), checking);
+        let (mut status, round) = tokio::join!(service.backups.backup_status(self.timeout()), checking);
         let Round { check, leader, .. } = round?;
-        // Also on a node without `archive_url`: it cannot know what the unreachable members have.
+        // Also on a node without `archive_url`: it cannot know how the unreachable members are configured.
         let no_leader = leader.is_none().then(|| {
             let id = service.node.id();
-            let doubt =
+            let caveat =
                 if status.target.is_none() { " or learn whether other nodes have archive_url" } else { "" };
-            format!("only the leader archives, and node {id} cannot reach one{doubt}; see `kvorum status`")
+            format!("only the leader archives, and node {id} cannot reach one{caveat}; see `kvorum status`")
         });
         let fault = check.backup_errors.first().map(|it| format!("node {}: {}", it.node_id, it.message));
         status.blocking_error = status.blocking_error.or(fault);
@@ -58,45 +61,45 @@ impl Caller {
         Ok(status)
     }
 
-    /// Takes a place for a snapshot of that node's state.
+    /// Acquires a permit for an etcd-format snapshot of this node's state.
     ///
     /// # Errors
-    /// As [`Self::may_export`], [`Error::Conflict`] when the node is empty or being refilled, and
-    /// [`Error::Overloaded`] when there is no place.
+    /// As for [`Self::may_export`], [`Error::Conflict`] if the node is empty or being refilled, and
+    /// [`Error::Overloaded`] if no permit is available.
     pub async fn etcd_export(&self) -> Result<EtcdExport, Error> {
         self.may_export().await?;
-        // A job that keeps the newest snapshots would drop good ones for an empty one.
-        // It is no `Unavailable`, which `etcdctl snapshot save` tries again for ever.
-        let is_empty = |error: Error| Error::Conflict { code: "no_data_yet", message: error.to_string() };
-        self.service.node.ensure_caught_up().map_err(is_empty)?;
+        // A backup job that keeps only the newest snapshots would replace good ones with an empty one. The
+        // error is not `Unavailable`, which `etcdctl snapshot save` retries forever.
+        let no_data = |error: Error| Error::Conflict { code: "no_data_yet", message: error.to_string() };
+        self.service.node.ensure_caught_up().map_err(no_data)?;
         self.service.backups.etcd_export()
     }
 
-    /// Whether a snapshot of that node's state may be handed out. It is asked again once that is made, for it
-    /// may hold a password that was set meanwhile.
+    /// Checks that the caller may download a snapshot of this node's state. Checked again once the snapshot
+    /// is built, because it may contain a password hash that was set in the meantime.
     ///
     /// # Errors
-    /// When not.
+    /// [`Error::Access`] or [`Error::Unauthorized`] if the caller may not.
     pub async fn may_export(&self) -> Result<(), Error> {
-        let has_hashes = self.service.node.store.rules().users().any(|(_, user)| !user.hash.is_empty());
-        self.ask(if has_hashes { Request::Passwords } else { Request::Operate }).await.map(drop)
+        let has_hashes = self.service.node.store.auth_store().users().any(|(_, user)| !user.hash.is_empty());
+        self.authorize(if has_hashes { Request::Passwords } else { Request::ListAuth }).await.map(drop)
     }
 }
 
-impl BackupPlace {
-    /// Makes the copy, whose pieces then come as they are taken.
+impl BackupPermit {
+    /// Takes the backup, whose chunks are then produced as they are read.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] when the disk is nearly full, [`Error::Internal`] when it fails; and when
-    /// it is not allowed any more.
+    /// [`Error::Unavailable`] if the disk is nearly full, [`Error::Internal`] on a storage failure, and
+    /// [`Error::Access`] if the permission has been revoked.
     ///
     /// # Cancel safety
-    /// When dropped, nothing is left of it soon.
+    /// If cancelled, the temporary files are removed shortly afterwards.
     pub async fn make(self) -> Result<Backup, Error> {
-        let Self { caller, place } = self;
-        let backup = caller.service.backups.make(place).await?;
-        // The copy may hold what was written after the right was taken away.
-        caller.ask(Request::BackUp).await?;
+        let Self { caller, permit } = self;
+        let backup = caller.service.backups.create(permit).await?;
+        // The backup may contain data written after the permission was revoked.
+        caller.authorize(Request::Backup).await?;
         Ok(backup)
     }
 }

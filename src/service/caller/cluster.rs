@@ -1,235 +1,245 @@
-//! The cluster as a whole, as callers may look at it and change it.
+//! Cluster administration: membership changes, status and diagnostics.
 //!
-//! Who may do so is found out here; the work itself is described where it is done.
+//! This module authorizes the requests and delegates the work, which is documented where it is implemented.
 
 use std::collections::BTreeSet;
 
 use super::Caller;
 use crate::NodeId;
-use crate::admission::controller::CallPermit;
-use crate::auth::{Author, Request};
+use crate::admission::controller::ConcurrencyPermit;
+use crate::auth::{Principal, Request};
 use crate::backups::revision_times::unix_ms;
-use crate::command::{Command, MemberCard, MemberChange, MemberMove, OutcomeResult, Write, member_id};
-use crate::config::CallKind;
+use crate::command::{
+    AddressUpdate, Command, MemberAttributes, MemberChange, OutcomeResult, Write, member_id,
+};
+use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::maintenance::snapshots::SnapshotInfo;
-use crate::members::handshake::Introduction;
+use crate::members::handshake::HandshakeResponse;
 use crate::members::list::ClusterMember;
 use crate::members::status::Status;
 use crate::service::hot_prefixes::LoadByPrefix;
-use crate::service::metrics::Sight;
-use crate::service::metrics_history::TimelineStep;
+use crate::service::metrics::MetricsVisibility;
+use crate::service::metrics_history::HistoryStep;
 use crate::service::status::{ClusterStatus, StateHash};
 
-/// The most members that may be awaited: the leader calls each of them.
-const MAX_AWAITED: usize = 100;
-/// The longest URL.
+/// Maximum number of unstarted members. The leader polls each of them.
+const MAX_UNSTARTED_MEMBERS: usize = 100;
+/// Maximum length of a peer URL.
 const MAX_URL_BYTES: usize = 1_024;
 
 impl Caller {
-    /// Whether the members, or who leads them, may be changed by the rules of now; gives the place of the
-    /// call that does it.
-    pub(super) async fn may_change_members(&self) -> Result<CallPermit<'_>, Error> {
+    /// Authorizes a membership or leadership change against the latest auth store, and returns the request's
+    /// concurrency permit.
+    pub(super) async fn authorize_membership_change(&self) -> Result<ConcurrencyPermit<'_>, Error> {
         self.may_manage().await?;
-        self.service.hear_of_rules(self.patience()).await?;
-        self.ask_for_work(Request::Manage).await
+        self.service.sync_auth_state(self.timeout()).await?;
+        self.authorize_admin_work(Request::Manage).await
     }
 
-    /// Makes a new cluster of the given nodes, or else of the node that is asked and those of its list.
+    /// Bootstraps a new cluster from `members` or, if that is empty, from this node and its configured
+    /// members.
     ///
     /// # Errors
-    /// [`Error::Conflict`] when this node already belongs to a cluster,
-    /// [`Error::Invalid`] when the members make no sense.
+    /// [`Error::Conflict`] if this node already belongs to a cluster, [`Error::Invalid`] if `members` is
+    /// invalid.
     pub async fn init(&self, members: Vec<(NodeId, String)>) -> Result<(), Error> {
-        let _place = self.ask_for_work(Request::Manage).await?;
+        let _permit = self.authorize_admin_work(Request::Manage).await?;
         self.service.members.init(members).await
     }
 
     /// Adds a learner and waits until it has caught up.
     ///
     /// # Errors
-    /// [`Error::CatchUp`] when it takes too long: the learner stays and goes on.
+    /// [`Error::CatchUp`] on timeout. The learner remains a member and keeps catching up.
     pub async fn add_learner(&self, id: NodeId, addr: String) -> Result<(), Error> {
-        let _place = self.may_change_members().await?;
-        self.service.members.add_learner(id, addr, self.patience()).await
+        let _permit = self.authorize_membership_change().await?;
+        self.service.members.add_learner(id, addr, self.timeout()).await
     }
 
-    /// Adds the node at `addr` as a learner and waits until it has caught up, and votes if it is to.
-    /// Answers its id, which it is asked for unless it must be `id`.
+    /// Adds the node at `addr` as a learner, waits until it has caught up, and promotes it if `votes` is set.
+    /// Returns the id that the node reports, which must match `id` if that is given.
     ///
     /// # Errors
-    /// [`Error::CatchUp`] when it takes too long: the learner stays, goes on, and asks for its vote
-    /// itself.
+    /// [`Error::CatchUp`] on timeout. The learner remains a member, keeps catching up, and requests its own
+    /// promotion.
     pub async fn add_member(&self, id: Option<NodeId>, addr: String, votes: bool) -> Result<NodeId, Error> {
-        let _place = self.may_change_members().await?;
-        self.service.members.add_member(id, addr, votes, self.patience()).await
+        let _permit = self.authorize_membership_change().await?;
+        self.service.members.add_member(id, addr, votes, self.timeout()).await
     }
 
-    /// Makes exactly `voters` the voters.
+    /// Replaces the set of voters with `voters`.
     ///
     /// # Errors
-    /// When the set is empty, names unknown nodes, or no majority of it is
-    /// reachable and `force` is off. Also, whatever `force` says, when a quorum needs a voter that may not vote.
+    /// Returns an [`Error`] if the set is empty, contains unknown nodes, or has no reachable quorum and
+    /// `force` is off. Even `force` cannot make the quorum depend on a voter that is barred from voting.
     pub async fn change_membership(&self, voters: BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
-        let _place = self.may_change_members().await?;
-        self.service.members.change_membership(voters, force, self.patience()).await
+        let _permit = self.authorize_membership_change().await?;
+        self.service.members.change_membership(voters, force, self.timeout()).await
     }
 
-    /// Makes a learner that has caught up a voter.
+    /// Promotes a caught-up learner to voter.
     ///
     /// # Errors
-    /// When it is no learner or is too far behind.
+    /// Returns an [`Error`] if the node is not a learner or lags too far behind.
     pub async fn promote(&self, id: NodeId) -> Result<(), Error> {
-        let _place = self.may_change_members().await?;
-        self.service.members.promote(id, self.patience()).await
+        let _permit = self.authorize_membership_change().await?;
+        self.service.members.promote(id, self.timeout()).await
     }
 
     /// Removes a voter or learner.
     ///
     /// # Errors
-    /// When it is no member, is the last voter, or no majority of the rest is
-    /// reachable and `force` is off. Also, whatever `force` says, when a quorum needs a voter that may not vote.
+    /// Returns an [`Error`] if the node is not a member, is the last voter, or the remaining voters have no
+    /// reachable quorum and `force` is off. Even `force` cannot make the quorum depend on a voter that is
+    /// barred from voting.
     pub async fn remove_member(&self, id: NodeId, force: bool) -> Result<(), Error> {
-        let _place = self.may_change_members().await?;
-        self.service.members.remove_member(id, None, force, self.patience()).await
+        let _permit = self.authorize_membership_change().await?;
+        self.service.members.remove_member(id, None, force, self.timeout()).await
     }
 
-    /// Removes a member, whose vote `successor` gets in the same change: a learner that has caught up.
+    /// Removes a member and promotes `successor`, a caught-up learner, in the same membership change.
     ///
     /// # Errors
-    /// As [`Self::remove_member`], and when the successor can't vote yet.
+    /// See [`Self::remove_member`]. Also fails if the successor cannot be promoted yet.
     pub async fn replace_member(&self, id: NodeId, successor: NodeId, force: bool) -> Result<(), Error> {
-        let _place = self.may_change_members().await?;
-        self.service.members.remove_member(id, Some(successor), force, self.patience()).await
+        let _permit = self.authorize_membership_change().await?;
+        self.service.members.remove_member(id, Some(successor), force, self.timeout()).await
     }
 
-    /// Moves member `id` to `addr`, or calls its move off if that is the address which it has. Answers why it
-    /// has not moved yet, or `None` if it has; the move goes on until the member runs there.
+    /// Updates the address of member `id`, or cancels a pending update if `addr` is its current address.
+    /// Returns `None` if the update is complete, otherwise the reason why it is still pending. It stays
+    /// pending until the member runs at `addr`.
     ///
     /// # Errors
-    /// When it is no member, the address is another member's or not a peer port, or another member is moving.
+    /// Returns an [`Error`] if the node is not a member, the address belongs to another member or is not a
+    /// peer port, or another member's address update is in progress.
     pub async fn update_member(&self, id: NodeId, addr: String) -> Result<Option<String>, Error> {
-        let _place = self.may_change_members().await?;
-        self.service.members.require_present_quorum().await?;
+        let _permit = self.authorize_membership_change().await?;
+        self.service.members.require_current_quorum().await?;
         self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
-        let (members, wanted) = (&self.service.members, MemberMove { id, addr });
-        if let Some(change) = members.plan_move(&wanted)? {
+        let (members, update) = (&self.service.members, AddressUpdate { id, addr });
+        if let Some(change) = members.plan_address_update(&update)? {
             if matches!(change, MemberChange::UpdateAddress { next: Some(_), .. }) {
-                members.reject_wrong_port(&wanted.addr).await?;
+                members.reject_wrong_port(&update.addr).await?;
             }
-            self.write_card(change).await?;
-            tracing::info!(node = id, addr = wanted.addr, "a member is to be called at this address");
+            self.write_attributes(change).await?;
+            tracing::info!(node = id, addr = update.addr, "member address update requested");
         }
-        members.await_move(&wanted, self.patience()).await
+        members.await_address_update(&update, self.timeout()).await
     }
 
-    /// Hands leadership over, to a voter that suits if none is named; answers the new leader.
+    /// Transfers leadership to `to`, or to a suitable voter if that is `None`. Returns the new leader.
     ///
     /// # Errors
-    /// When there is nobody to take it, or nobody does in time.
+    /// Returns an [`Error`] if no voter is eligible or the transfer times out.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
-        let _place = self.may_change_members().await?;
-        self.service.members.transfer_leader(to, self.patience()).await
+        let _permit = self.authorize_membership_change().await?;
+        self.service.members.transfer_leader(to, self.timeout()).await
     }
 
-    /// Asks the node at `addr` who it is.
+    /// Fetches the identity of the node at `addr` with a handshake.
     ///
     /// # Errors
-    /// When it does not answer, or can't become a member.
-    pub async fn identify(&self, addr: &str) -> Result<Introduction, Error> {
-        let _place = self.ask_for_work(Request::Manage).await?;
+    /// Returns an [`Error`] if the node does not respond or cannot become a member.
+    pub async fn identify(&self, addr: &str) -> Result<HandshakeResponse, Error> {
+        let _permit = self.authorize_admin_work(Request::Manage).await?;
         self.service.members.identify(addr).await
     }
 
-    /// Builds a snapshot on the node that is asked and purges the log behind it.
+    /// Builds a snapshot on this node and purges the log entries that it covers.
     ///
     /// # Errors
-    /// [`Error::Conflict`] when there is nothing to put into one.
+    /// [`Error::Conflict`] if there is nothing to snapshot.
     pub async fn build_snapshot(&self) -> Result<SnapshotInfo, Error> {
-        let _place = self.ask_for_work(Request::Manage).await?;
+        let _permit = self.authorize_admin_work(Request::Manage).await?;
         self.service.upkeep.build_snapshot().await
     }
 
-    /// All members, each asked for its status.
+    /// Queries every member for its status.
     ///
     /// # Errors
-    /// When that is not allowed; unreachable members are part of the answer.
+    /// [`Error::Access`] if permission is denied. An unreachable member is reported in the response and is
+    /// not an error.
     pub async fn members(&self) -> Result<ClusterStatus, Error> {
-        let author = self.ask(Request::Look).await?;
-        let _place = self.enter(CallKind::Administration, &author)?;
-        let mut cluster = self.service.cluster_status(self.patience()).await?;
+        let principal = self.authorize(Request::ClusterInfo).await?;
+        let _permit = self.acquire(RequestClass::Administration, &principal)?;
+        let mut cluster = self.service.cluster_status(self.timeout()).await?;
         for status in cluster.members.iter_mut().filter_map(|member| member.status.as_mut()) {
-            self.withhold_hash(&author, status);
+            self.redact_hash(&principal, status);
         }
         Ok(cluster)
     }
 
-    /// The account that the node which is asked gives of itself.
+    /// Returns this node's status.
     ///
     /// # Errors
-    /// When that is not allowed.
+    /// [`Error::Access`] if permission is denied.
     pub async fn status(&self) -> Result<Status, Error> {
-        let author = self.ask(Request::Look).await?;
+        let principal = self.authorize(Request::ClusterInfo).await?;
         let mut status = self.service.status();
-        self.withhold_hash(&author, &mut status);
+        self.redact_hash(&principal, &mut status);
         Ok(status)
     }
 
-    /// Takes the state hash out unless `author` may read all keys: guesses of a value can be tried against
-    /// it.
-    fn withhold_hash(&self, author: &Author, status: &mut Status) {
-        if self.service.node.store.rules().judge_reading(author, &KeyRange::all()).is_some() {
+    /// Clears the state hash unless `principal` may read all keys, because guessed values could be checked
+    /// against it.
+    fn redact_hash(&self, principal: &Principal, status: &mut Status) {
+        if self.service.node.store.auth_store().authorize_read(principal, &KeyRange::all()).is_some() {
             status.state_hash.clear();
         }
     }
 
-    /// The part of the node's figures that the caller gets to see.
-    pub async fn sight(&self) -> Sight {
-        /// How long it may take to find out who asks: strangers get some figures too.
-        const PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
-        let asked = tokio::time::timeout(PATIENCE, self.ask(Request::Look)).await;
-        asked.ok().and_then(Result::ok).map_or(Sight::Outside, Sight::Of)
+    /// Returns which metrics the caller may see.
+    pub async fn metrics_visibility(&self) -> MetricsVisibility {
+        /// Timeout for authentication. Unauthenticated clients still get a subset of the metrics.
+        const AUTH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+        let authorized = tokio::time::timeout(AUTH_TIMEOUT, self.authorize(Request::ClusterInfo)).await;
+        authorized
+            .ok()
+            .and_then(Result::ok)
+            .map_or(MetricsVisibility::Public, MetricsVisibility::Authenticated)
     }
 
-    /// The keys that clients of that node have read and written lately, by prefixes which the caller may
-    /// read.
+    /// Returns this node's recent reads and writes per key prefix, for the prefixes that the caller may read.
     ///
     /// # Errors
-    /// When it is not allowed to look at the cluster.
+    /// [`Error::Access`] if the caller may not read cluster information.
     pub async fn load_by_prefix(&self) -> Result<LoadByPrefix, Error> {
-        let author = self.ask(Request::Look).await?;
-        let rules = self.service.node.store.rules_now();
-        let LoadByPrefix { seconds, mut prefixes } = self.service.stats.heat.read();
+        let principal = self.authorize(Request::ClusterInfo).await?;
+        let auth_store = self.service.node.store.auth_store_arc();
+        let LoadByPrefix { seconds, mut prefixes } = self.service.stats.prefix_sampler.read();
         prefixes.retain(|load| {
             let keys = KeyRange::prefix(load.prefix.clone());
-            rules.judge_reading(&author, &keys).is_none()
+            auth_store.authorize_read(&principal, &keys).is_none()
         });
         Ok(LoadByPrefix { seconds, prefixes })
     }
 
-    /// The cluster's last hour, as far as that node has it, and the time on its clock in milliseconds of Unix
-    /// time.
+    /// Returns this node's history of the cluster's metrics for the last hour, and its current Unix time in
+    /// milliseconds.
     ///
     /// # Errors
-    /// When it is not allowed to look at the cluster.
-    pub async fn timeline(&self) -> Result<(Vec<TimelineStep>, u64), Error> {
-        self.ask(Request::Look).await?;
+    /// [`Error::Access`] if the caller may not read cluster information.
+    pub async fn metrics_history(&self) -> Result<(Vec<HistoryStep>, u64), Error> {
+        self.authorize(Request::ClusterInfo).await?;
         let now_ms = unix_ms();
-        Ok((self.service.stats.timeline.read(now_ms), now_ms))
+        Ok((self.service.stats.history.read(now_ms), now_ms))
     }
 
-    /// The hash of that node's state at `revision`, or now if that is zero.
+    /// Returns the hash of this node's state at `revision`, or at the current revision if that is zero.
     ///
     /// # Errors
-    /// When the revision can't be read, and [`Error::Unavailable`] while the node is empty or being refilled.
+    /// [`Error::Compacted`] or [`Error::FutureRevision`] if the revision cannot be read,
+    /// [`Error::Unavailable`] while the node is empty or being refilled.
     pub async fn hash_at(&self, revision: i64) -> Result<StateHash, Error> {
-        let _place = self.ask_for_work(Request::Measure).await?;
+        let _permit = self.authorize_admin_work(Request::Hash).await?;
         self.service.consensus.wait_caught_up(self.deadline()).await?;
         self.service
             .node
-            .scan(self.holder(), self.deadline(), move |store, _| {
+            .scan(self.flow_key(), self.deadline(), move |store, _| {
                 let (revision, hash) = match revision {
                     0 => store.state_hash(),
                     past => (past, store.hash_at(past)?),
@@ -239,94 +249,108 @@ impl Caller {
             .await
     }
 
-    /// Whether what concerns a node as a whole may be done; for calls that do nothing here.
+    /// Checks that the caller may run node-level maintenance. Used by requests that are no-ops in Kvorum.
     ///
     /// # Errors
-    /// When not.
+    /// [`Error::Access`] if permission is denied.
     pub async fn may_operate(&self) -> Result<(), Error> {
-        self.ask(Request::Operate).await.map(drop)
+        self.authorize(Request::ListAuth).await.map(drop)
     }
 
-    /// All members in the order of their ids, with those that are to come, as recent as `consistency`
-    /// demands.
+    /// Returns all members, including unstarted ones, sorted by id and read at the given `consistency`.
     ///
     /// # Errors
-    /// When no leader confirms in time.
+    /// [`Error::Unavailable`] or [`Error::ReadTimeout`] if no leader confirms the read in time.
     pub async fn member_list(&self, consistency: Consistency) -> Result<Vec<ClusterMember>, Error> {
-        self.look(Request::Look, consistency, self.deadline()).await?;
-        let membership = self.service.consensus.view().membership;
-        self.service.members.hear_of(&membership).await;
+        self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
+        let membership = self.service.consensus.raft_status().membership;
+        self.service.members.refresh_client_addrs(&membership).await;
         let mut members = self.service.members.known_members();
-        members.extend(self.service.members.awaited_members());
+        members.extend(self.service.members.pending_members());
         members.sort_by_key(|member| member.id);
         Ok(members)
     }
 
-    /// Notes that a member is to come, which others will reach at `url` and which is to vote if it `votes`.
-    /// Answers its id and its card.
+    /// Registers an unstarted member with the peer URL `url`. It will become a voter if `votes` is set.
+    /// Returns its id and attributes.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when the URL is too long or very many members are awaited, and as a write.
-    pub async fn await_member(&self, url: &str, votes: bool) -> Result<(NodeId, MemberCard), Error> {
-        let _place = self.may_change_members().await?;
-        let awaited =
-            self.service.members.member_cards().values().filter(|card| card.will_vote.is_some()).count();
-        if awaited >= MAX_AWAITED || url.len() > MAX_URL_BYTES {
+    /// [`Error::Invalid`] if the URL is too long or there are too many unstarted members, or any error of
+    /// [`Self::write`].
+    pub async fn add_unstarted_member(
+        &self,
+        url: &str,
+        votes: bool,
+    ) -> Result<(NodeId, MemberAttributes), Error> {
+        let _permit = self.authorize_membership_change().await?;
+        let unstarted = self
+            .service
+            .members
+            .member_attributes()
+            .values()
+            .filter(|attributes| attributes.will_vote.is_some())
+            .count();
+        if unstarted >= MAX_UNSTARTED_MEMBERS || url.len() > MAX_URL_BYTES {
             return Err(Error::Invalid(format!(
-                "{awaited} members are awaited, and the URL has {} bytes; at most {MAX_AWAITED} and {MAX_URL_BYTES} are possible",
+                "limit exceeded: {unstarted} unstarted members and a URL of {} bytes; the limits are {MAX_UNSTARTED_MEMBERS} and {MAX_URL_BYTES}",
                 url.len()
             )));
         }
         let peer_urls = vec![url.to_owned()];
         let id = member_id(&peer_urls);
-        if self.service.consensus.view().membership.get_node(&id).is_some() {
+        if self.service.consensus.raft_status().membership.get_node(&id).is_some() {
             let message = format!(
-                "a member's id comes of its first peer URL, and member {id:x} began at {url}; give the new one another port or a name"
+                "member ids are derived from the initial peer URL, and member {id:x} was added with {url}; give the new member another port or a name"
             );
             return Err(Error::Conflict { code: "node_id_in_use", message });
         }
         self.service.members.require_own_addr().await?;
-        self.service.members.require_present_quorum().await?;
-        let card = MemberCard { peer_urls, will_vote: Some(votes), ..MemberCard::default() };
-        self.write_card(MemberChange::Write { id, attributes: card.clone() }).await?;
-        tracing::info!(node = id, url, "a member is awaited; it is taken in once it runs");
-        Ok((id, card))
+        self.service.members.require_current_quorum().await?;
+        let attributes =
+            MemberAttributes { peer_urls, will_vote: Some(votes), ..MemberAttributes::default() };
+        self.write_attributes(MemberChange::Write { id, attributes: attributes.clone() }).await?;
+        tracing::info!(node = id, url, "added unstarted member; it joins when it starts");
+        Ok((id, attributes))
     }
 
-    /// Notes that the awaited member `id` will be reached at another URL.
+    /// Changes the peer URL of the unstarted member `id`.
     ///
     /// # Errors
-    /// [`Error::NotFound`] when none of this id is awaited, and as [`Self::await_member`].
-    pub async fn await_elsewhere(&self, id: NodeId, url: &str) -> Result<(), Error> {
-        let _place = self.may_change_members().await?;
-        let card = self.awaited(id)?;
+    /// [`Error::NotFound`] if there is no such unstarted member, or any error of [`Self::add_unstarted_member`].
+    pub async fn update_unstarted_member(&self, id: NodeId, url: &str) -> Result<(), Error> {
+        let _permit = self.authorize_membership_change().await?;
+        let attributes = self.unstarted_attributes(id)?;
         let peer_urls = vec![url.to_owned()];
-        self.write_card(MemberChange::Write { id, attributes: MemberCard { peer_urls, ..card } }).await
+        self.write_attributes(MemberChange::Write {
+            id,
+            attributes: MemberAttributes { peer_urls, ..attributes },
+        })
+        .await
     }
 
-    /// Awaits the member `id` no longer.
+    /// Removes the unstarted member `id`.
     ///
     /// # Errors
-    /// [`Error::NotFound`] when it was not awaited, and as a write.
-    pub async fn give_up_awaiting(&self, id: NodeId) -> Result<(), Error> {
-        let _place = self.may_change_members().await?;
-        self.awaited(id)?;
-        self.write_card(MemberChange::Remove { id }).await
+    /// [`Error::NotFound`] if there is no such unstarted member, or any error of [`Self::write`].
+    pub async fn remove_unstarted_member(&self, id: NodeId) -> Result<(), Error> {
+        let _permit = self.authorize_membership_change().await?;
+        self.unstarted_attributes(id)?;
+        self.write_attributes(MemberChange::Remove { id }).await
     }
 
-    /// The card of an awaited member.
-    fn awaited(&self, id: NodeId) -> Result<MemberCard, Error> {
-        // One that has come may not have written its own yet.
-        let has_come = self.service.consensus.view().membership.get_node(&id).is_some();
-        let card = self.service.members.member_cards().remove(&id);
-        let card = card.filter(|card| card.will_vote.is_some() && !has_come);
-        card.ok_or_else(|| Error::NotFound(format!("node {id} is not awaited")))
+    /// Returns the attributes of an unstarted member.
+    fn unstarted_attributes(&self, id: NodeId) -> Result<MemberAttributes, Error> {
+        // A member that has just joined may not have published its own attributes yet.
+        let has_joined = self.service.consensus.raft_status().membership.get_node(&id).is_some();
+        let attributes = self.service.members.member_attributes().remove(&id);
+        let attributes = attributes.filter(|attributes| attributes.will_vote.is_some() && !has_joined);
+        attributes.ok_or_else(|| Error::NotFound(format!("node {id} is not an unstarted member")))
     }
 
-    async fn write_card(&self, change: MemberChange) -> Result<(), Error> {
-        let outcome = self.service.write(&Command::of(Write::Member(change)), self.deadline()).await?;
+    async fn write_attributes(&self, change: MemberChange) -> Result<(), Error> {
+        let outcome = self.service.write(&Command::new(Write::Member(change)), self.deadline()).await?;
         if outcome.result != OutcomeResult::Nothing {
-            return Err(self.service.node.unexpected("a change of a member's card"));
+            return Err(self.service.node.unexpected("a member attributes update"));
         }
         Ok(())
     }

@@ -1,35 +1,35 @@
-//! The past of single keys, and which revision belongs to which time.
+//! Key history, and the mapping between revisions and wall-clock time.
 //!
-//! Revisions are the same on all nodes, and times are not: each node notes when it had reached a
-//! revision, by its own clock. A node that was down or cut off for a while notes late, so whoever needs
-//! the revision of a time asks all members, and takes the latest.
+//! Revisions are the same on all nodes, but times are not: each node records when it reached a revision, by
+//! its own clock. A node that was down or partitioned records a late time, so a client that needs the
+//! revision at a point in time queries all members and takes the highest.
 
 use bytes::Bytes;
 
 use super::Caller;
 use crate::auth::Request;
-use crate::config::CallKind;
+use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::mvcc::{Meter, Recap, RecapQuery, Store, Versions, VersionsQuery};
+use crate::mvcc::{ChangePage, ChangesQuery, ScanBudget, Store, Versions, VersionsQuery};
 use crate::store::recovery::force_new_cluster::began_empty;
 
-/// Versions of a key, and when they were made.
+/// Versions of a key, with their timestamps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyHistory {
-    /// The versions, the newest first.
+    /// The versions, newest first.
     pub versions: Versions,
-    /// For each of them, when this node had it first, in milliseconds of Unix time, if it has noted that.
+    /// When this node first had each version, in Unix milliseconds, if recorded.
     pub times_ms: Vec<Option<u64>>,
 }
 
-/// A revision and a time that belong together, as far as a node knows.
+/// A revision and the time at which this node reached it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NotedMoment {
+pub struct RevisionTime {
     /// The revision.
     pub revision: Option<i64>,
-    /// The first time at which this node is known to have had it, in milliseconds of Unix time.
+    /// The earliest time at which this node is known to have had the revision, in Unix milliseconds.
     pub time_ms: Option<u64>,
 }
 
@@ -37,90 +37,96 @@ impl Caller {
     /// Reads versions of a key.
     ///
     /// # Errors
-    /// When that is not allowed, or no leader confirms in time.
+    /// [`Error::Access`] if permission is denied, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
+    /// leader confirms the read in time.
     pub async fn history(&self, query: VersionsQuery, consistency: Consistency) -> Result<KeyHistory, Error> {
         let key = query.key.clone();
         let request = Request::ReadKey(&key);
-        let reading = self.begin_read(request, consistency).await?;
+        let guard = self.begin_read(request, consistency).await?;
         let read = self
             .service
             .node
-            .scan(self.holder(), reading.deadline, move |store, meter| store.versions(&query, meter));
+            .scan(self.flow_key(), guard.deadline, move |store, budget| store.versions(&query, budget));
         let versions = read.await?;
-        self.end_read(request, &reading).await?;
-        let moments = &self.service.backups.moments;
-        let times_ms = versions.items.iter().map(|version| moments.time_of(version.revision)).collect();
+        self.end_read(request, &guard).await?;
+        let revision_times = &self.service.backups.revision_times;
+        let times_ms =
+            versions.items.iter().map(|version| revision_times.time_of(version.revision)).collect();
         Ok(KeyHistory { versions, times_ms })
     }
 
-    /// Tells which of the keys that the caller may read were changed lately, and for each revision when this
-    /// node had it first, in milliseconds of Unix time.
+    /// Returns recent changes to the keys that the caller may read, and when this node first had each
+    /// revision, in Unix milliseconds.
     ///
     /// # Errors
-    /// For strangers, and when no leader confirms in time.
-    pub async fn recap(
+    /// [`Error::Access`] for unauthenticated clients, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
+    /// leader confirms the read in time.
+    pub async fn recent_changes(
         &self,
-        mut query: RecapQuery,
+        mut query: ChangesQuery,
         consistency: Consistency,
-    ) -> Result<(Recap, Vec<Option<u64>>), Error> {
-        self.look(Request::Look, consistency, self.deadline()).await?;
+    ) -> Result<(ChangePage, Vec<Option<u64>>), Error> {
+        self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
         let node = &self.service.node;
-        // Before the rules are read: nothing is told that was written after a right was taken away.
+        // Pin the revision before reading the auth store, so that no write made after a permission was
+        // revoked is returned.
         query.before = Some(query.before.unwrap_or(i64::MAX).min(node.revision() + 1));
-        let author = self.ask(Request::Look).await?;
-        let _place = self.enter(CallKind::Ranges, &author)?;
-        node.refuse_if_corrupt()?;
-        let rules = node.store.rules_now();
-        let read = move |store: &Store, meter: &Meter<'_>| {
-            let may_read = |key: &Bytes| rules.judge_reading(&author, &KeyRange::One(key.clone())).is_none();
-            query.read(store, may_read, meter)
+        let principal = self.authorize(Request::ClusterInfo).await?;
+        let _permit = self.acquire(RequestClass::Ranges, &principal)?;
+        node.ensure_no_corrupt_alarm()?;
+        let auth_store = node.store.auth_store_arc();
+        let read = move |store: &Store, budget: &ScanBudget<'_>| {
+            let may_read =
+                |key: &Bytes| auth_store.authorize_read(&principal, &KeyRange::One(key.clone())).is_none();
+            query.read(store, may_read, budget)
         };
-        let page = node.scan(self.holder(), self.deadline(), read).await?;
-        let moments = &self.service.backups.moments;
-        let times_ms = page.items.iter().map(|item| moments.time_of(item.revision)).collect();
+        let page = node.scan(self.flow_key(), self.deadline(), read).await?;
+        let revision_times = &self.service.backups.revision_times;
+        let times_ms = page.items.iter().map(|item| revision_times.time_of(item.revision)).collect();
         Ok((page, times_ms))
     }
 
-    /// The last revision that this node had by `time_ms`, in milliseconds of Unix time; none if its notes
-    /// don't reach back so far.
+    /// Returns the latest revision that this node had at `time_ms` (Unix milliseconds). The revision is
+    /// `None` if the recorded times do not reach back that far.
     ///
     /// # Errors
-    /// When the caller may not look at the cluster's state.
-    pub async fn revision_at(&self, time_ms: u64) -> Result<NotedMoment, Error> {
-        self.may_read_moments().await?;
-        let moments = &self.service.backups.moments;
-        let revision = moments.revision_at(time_ms);
-        Ok(NotedMoment { revision, time_ms: revision.and_then(|revision| moments.time_of(revision)) })
+    /// [`Error::Access`] if the caller may not read cluster information.
+    pub async fn revision_at(&self, time_ms: u64) -> Result<RevisionTime, Error> {
+        self.check_revision_times_readable().await?;
+        let revision_times = &self.service.backups.revision_times;
+        let revision = revision_times.revision_at(time_ms);
+        Ok(RevisionTime { revision, time_ms: revision.and_then(|revision| revision_times.time_of(revision)) })
     }
 
-    /// The oldest moment that this node has noted and can still read, and whether an empty cluster was the
-    /// beginning of what it can read.
+    /// Returns the oldest point in time that this node has recorded and can still read, and whether the
+    /// readable history starts from an empty cluster.
     ///
     /// # Errors
-    /// When the caller may not look at the cluster's state, or the storage fails.
-    pub async fn beginning(&self) -> Result<(NotedMoment, bool), Error> {
-        self.may_read_moments().await?;
+    /// [`Error::Access`] if the caller may not read cluster information, or another [`Error`] if storage
+    /// fails.
+    pub async fn oldest_revision_time(&self) -> Result<(RevisionTime, bool), Error> {
+        self.check_revision_times_readable().await?;
         let node = &self.service.node;
         let store = node.store.store();
-        let first = self.service.backups.moments.first_from(store.compacted_revision());
+        let first = self.service.backups.revision_times.first_from(store.compacted_revision());
         let (revision, time_ms) = first.map(|first| (first.revision, first.time_ms)).unzip();
-        let is_empty = began_empty(&store).map_err(|error| node.why_not_read(error.into()))?;
-        Ok((NotedMoment { revision, time_ms }, is_empty))
+        let is_empty = began_empty(&store).map_err(|error| node.read_error(error.into()))?;
+        Ok((RevisionTime { revision, time_ms }, is_empty))
     }
 
-    /// When this node had `revision` first.
+    /// Returns when this node first had `revision`.
     ///
     /// # Errors
-    /// When the caller may not look at the cluster's state.
-    pub async fn time_of(&self, revision: i64) -> Result<NotedMoment, Error> {
-        self.may_read_moments().await?;
-        let time_ms = self.service.backups.moments.time_of(revision);
-        Ok(NotedMoment { revision: Some(revision), time_ms })
+    /// [`Error::Access`] if the caller may not read cluster information.
+    pub async fn time_of(&self, revision: i64) -> Result<RevisionTime, Error> {
+        self.check_revision_times_readable().await?;
+        let time_ms = self.service.backups.revision_times.time_of(revision);
+        Ok(RevisionTime { revision: Some(revision), time_ms })
     }
 
     /// Checks the caller's permission, and that this node is neither empty nor being refilled.
-    async fn may_read_moments(&self) -> Result<(), Error> {
-        self.may_look().await?;
+    async fn check_revision_times_readable(&self) -> Result<(), Error> {
+        self.may_view_status().await?;
         self.service.consensus.wait_caught_up(self.deadline()).await
     }
 }

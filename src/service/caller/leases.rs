@@ -1,11 +1,11 @@
-//! Leases as callers use them: grant, revoke, renew, and what is known of them.
+//! Lease API: grant, revoke, renew and query.
 //!
-//! Granting and revoking are writes like any other. Questions are answered from this node's mirror of the
-//! leases, after the read index was confirmed.
+//! Grants and revocations are ordinary writes. Queries are served from this node's in-memory lease table,
+//! after a read index check.
 //!
-//! A renewal is judged here alone, each time: those of many callers share one command, which has no author.
-//! It is answered when this node has applied it, so that the next one meets all rules and keys that came
-//! before.
+//! Renewals are authorized only here, on every request, because those of many callers are batched into one
+//! command with no principal. A renewal returns after this node has applied it, so the next one is authorized
+//! against all earlier changes to permissions and keys.
 
 use std::time::{Duration, Instant as StdInstant};
 
@@ -13,36 +13,36 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Caller;
-use crate::auth::{AccessRefusal, Request};
+use crate::auth::{AuthError, Request};
 use crate::command::{Command, OutcomeResult, Write};
-use crate::config::CallKind;
+use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::leases::renewals::LeaseRenewed;
-use crate::memory_budget::AnswerBytes;
-use crate::mvcc::{Meter, ReadError, Room, Store};
-use crate::store::MAX_ANSWER_BYTES;
+use crate::memory_budget::ResponseReservation;
+use crate::mvcc::{ReadError, ResponseBudget, ScanBudget, Store};
+use crate::store::MAX_RESPONSE_BYTES;
 
-/// Longest time to live that can be asked for, in seconds.
+/// Maximum lease TTL, in seconds.
 pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
-/// How often another id is drawn when the one that was drawn is in use.
-const ID_DRAWS: usize = 8;
-/// How long a caller may wait for the end of a lease with very many keys.
-const LONGEST_REVOCATION: Duration = Duration::from_secs(60);
-/// How often it is asked for meanwhile, which tells whether there still is a leader.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// Attached keys that are read at once.
-const KEYS_PAGE: usize = 1_000;
+/// Maximum attempts to find an unused random lease id.
+const MAX_ID_ATTEMPTS: usize = 8;
+/// How long a caller waits for the revocation of a lease with many keys.
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval at which the revocation is proposed again meanwhile, which detects the loss of the leader.
+const REVOKE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of attached keys read per page.
+const KEYS_PER_PAGE: usize = 1_000;
 
-/// A lease that was granted.
+/// The result of a lease grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseGranted {
     /// The store's revision.
     pub revision: i64,
     /// The lease's id.
     pub id: i64,
-    /// Its time to live in seconds, which may be more than was asked for.
+    /// The granted TTL in seconds, which may exceed the requested one.
     pub ttl: i64,
 }
 
@@ -53,37 +53,37 @@ pub struct LeaseStatus {
     pub revision: i64,
     /// The lease's id.
     pub id: i64,
-    /// Seconds that it will live on at least; -1 if it is gone.
+    /// Remaining TTL in seconds, as a lower bound; -1 if the lease does not exist.
     pub ttl: i64,
-    /// Its whole time to live in seconds; zero if it is gone.
+    /// Granted TTL in seconds; zero if the lease does not exist.
     pub granted_ttl: i64,
-    /// The keys that are attached to it, in order, if they were asked for.
+    /// The attached keys in sorted order, if requested.
     pub keys: Vec<Bytes>,
-    /// The bytes that they count among all that is in flight.
-    pub counted: AnswerBytes,
+    /// The keys' reservation in the memory budget.
+    pub reservation: ResponseReservation,
 }
 
 impl Caller {
-    /// Grants a lease under `id`, or under one that is chosen if that is zero.
+    /// Grants a lease with the given `id`, or with a random one if `id` is zero.
     ///
     /// # Errors
-    /// [`Error::LeaseExists`], [`Error::LeaseTtlTooLarge`], and as [`Self::write`].
+    /// [`Error::LeaseExists`], [`Error::LeaseTtlTooLarge`], or any error of [`Self::write`].
     pub async fn lease_grant(&self, id: i64, ttl: i64) -> Result<LeaseGranted, Error> {
         if ttl > MAX_LEASE_TTL {
-            // A stranger is told that it is one, and nothing else.
-            self.ask(Request::Look).await?;
+            // An unauthenticated client must get only the authentication error.
+            self.authorize(Request::ClusterInfo).await?;
             return Err(Error::LeaseTtlTooLarge { ttl, limit: MAX_LEASE_TTL });
         }
-        // Lists of leases begin after it.
+        // Reserved: lease listings use it as their exclusive start.
         if id == i64::MIN {
-            return Err(Error::Invalid(format!("{id} can't be the id of a lease")));
+            return Err(Error::Invalid(format!("{id} is not a valid lease id")));
         }
         if id != 0 {
             return self.grant(id, ttl).await;
         }
         let mut taken = 0;
-        for _ in 0..ID_DRAWS {
-            match self.grant(self.draw_lease_id()?, ttl).await {
+        for _ in 0..MAX_ID_ATTEMPTS {
+            match self.grant(self.generate_lease_id()?, ttl).await {
                 Err(Error::LeaseExists { id }) => taken = id,
                 granted => return granted,
             }
@@ -91,11 +91,11 @@ impl Caller {
         Err(Error::LeaseExists { id: taken })
     }
 
-    /// An id for a new lease, drawn by chance among those that this node knows no lease by.
+    /// Returns a random lease id that this node does not know to be in use.
     ///
     /// # Errors
-    /// When the system has no random number.
-    pub fn draw_lease_id(&self) -> Result<i64, Error> {
+    /// [`Error::Internal`] if the OS random number generator fails.
+    pub fn generate_lease_id(&self) -> Result<i64, Error> {
         loop {
             let id = random_lease_id().map_err(|reason| Error::Internal { node: self.node_id(), reason })?;
             if self.service.node.store.leases().get(id).is_none() {
@@ -105,27 +105,26 @@ impl Caller {
     }
 
     async fn grant(&self, id: i64, ttl: i64) -> Result<LeaseGranted, Error> {
-        let outcome = self.write(Command::of(Write::LeaseGrant { id, ttl })).await?;
+        let outcome = self.write(Command::new(Write::LeaseGrant { id, ttl })).await?;
         let OutcomeResult::LeaseGranted { id, ttl } = outcome.result else {
-            return Err(self.service.node.unexpected("the grant of a lease"));
+            return Err(self.service.node.unexpected("a lease grant"));
         };
         Ok(LeaseGranted { revision: outcome.revision, id, ttl })
     }
 
-    /// Ends a lease and removes the keys that are attached to it; answers the
-    /// store's revision after it.
+    /// Revokes a lease and deletes its attached keys. Returns the resulting store revision.
     ///
     /// # Errors
-    /// [`Error::LeaseNotFound`], [`Error::StillRunning`] when it has ended and its
-    /// many keys are still being removed, and as [`Self::write`].
+    /// [`Error::LeaseNotFound`], [`Error::StillRunning`] if the lease is revoked but its keys are still being
+    /// deleted, or any error of [`Self::write`].
     pub async fn lease_revoke(&self, id: i64) -> Result<i64, Error> {
-        let deadline = Instant::now() + LONGEST_REVOCATION;
-        let mut ended = None;
+        let deadline = Instant::now() + REVOKE_TIMEOUT;
+        let mut revoked_at = None;
         loop {
-            match self.write(Command::of(Write::LeaseRevoke { id })).await {
+            match self.write(Command::new(Write::LeaseRevoke { id })).await {
                 Ok(outcome) => {
                     let OutcomeResult::LeaseRevoked { more } = outcome.result else {
-                        return Err(self.service.node.unexpected("the end of a lease"));
+                        return Err(self.service.node.unexpected("a lease revocation"));
                     };
                     if !more {
                         return Ok(outcome.revision);
@@ -133,20 +132,20 @@ impl Caller {
                     if self.idempotency.is_some() {
                         return self.wait_until_revoked(id, outcome.revision, deadline).await;
                     }
-                    ended = Some(outcome.revision);
+                    revoked_at = Some(outcome.revision);
                 }
-                // Ending it goes on with the leader's ticks, which may come first.
-                Err(Error::LeaseNotFound { id }) => match ended {
+                // The leader's ticks also advance the revocation, and may have finished it.
+                Err(Error::LeaseNotFound { id }) => match revoked_at {
                     Some(revision) => return Ok(self.service.node.revision().max(revision)),
                     None => return Err(Error::LeaseNotFound { id }),
                 },
                 Err(error) => return Err(error),
             }
-            // The leader goes on with it, no faster than others' writes allow.
+            // The leader continues the revocation, throttled so that other writes can proceed.
             let store = &self.service.node.store;
             let mut applied = store.watch_applied();
-            let gone = applied.wait_for(|_| store.leases().get(id).is_none());
-            let _ = tokio::time::timeout(ASK_AGAIN, gone).await;
+            let removed = applied.wait_for(|_| store.leases().get(id).is_none());
+            let _ = tokio::time::timeout(REVOKE_RETRY_INTERVAL, removed).await;
             if Instant::now() >= deadline {
                 return Err(still_revoking(id));
             }
@@ -155,40 +154,39 @@ impl Caller {
 
     /// Waits until the leader has removed the remaining keys of a lease that was revoked at `revision`.
     ///
-    /// It proposes nothing: `revision` may be the remembered outcome of a late duplicate, and a second
-    /// revocation could hit a new lease with the same id.
+    /// Proposes nothing: `revision` may be the cached outcome of a late duplicate, and a second revocation
+    /// could hit a new lease with the same id.
     async fn wait_until_revoked(&self, id: i64, revision: i64, deadline: Instant) -> Result<i64, Error> {
         let node = &self.service.node;
         let mut applied = node.store.watch_applied();
-        let gone = applied.wait_for(|_| node.store.leases().get(id).is_none_or(|lease| !lease.ending));
-        match tokio::time::timeout_at(deadline, gone).await {
+        let removed = applied.wait_for(|_| node.store.leases().get(id).is_none_or(|lease| !lease.ending));
+        match tokio::time::timeout_at(deadline, removed).await {
             Ok(Ok(_)) => Ok(node.revision().max(revision)),
             Ok(Err(_)) | Err(_) => Err(still_revoking(id)),
         }
     }
 
-    /// Starts the time to live of a lease anew, for a caller who may write all of its keys.
+    /// Renews a lease. The caller needs write permission on all of its keys.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] when too many wait for it, and as [`Self::write`],
-    /// but for an unknown outcome: renewing again does no harm, so it was tried
-    /// again until time was up.
+    /// [`Error::Overloaded`] if too many renewals are pending, or any error of [`Self::write`] except an
+    /// unknown outcome: renewals are idempotent, so they are retried until the deadline.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<LeaseRenewed, Error> {
         self.begin(Request::Renew(&[id])).await?;
         self.service.leases.renew(id).await
     }
 
-    /// Starts the time to live of each of `ids` anew, and answers for each in its order.
+    /// Renews each of `ids` and returns the results in the same order.
     ///
-    /// Waits where [`Self::lease_keep_alive`] finds too many that wait; its other errors are the
-    /// same. The first lease that is not allowed is refused with all that follow it.
-    pub async fn lease_keep_all_alive(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
+    /// Fails like [`Self::lease_keep_alive`], but waits if too many renewals are pending. The first lease for
+    /// which permission is denied is rejected along with all later ones.
+    pub async fn lease_keep_alive_batch(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
         let leases = &self.service.leases;
         let Err(error) = self.begin(Request::Renew(ids)).await else { return leases.renew_all(ids).await };
         let mut allowed = Vec::new();
-        if matches!(error, Error::Access(AccessRefusal::Denied)) {
+        if matches!(error, Error::Access(AuthError::Denied)) {
             for id in ids {
-                if self.ask(Request::Renew(&[*id])).await.is_err() {
+                if self.authorize(Request::Renew(&[*id])).await.is_err() {
                     break;
                 }
                 allowed.push(*id);
@@ -199,67 +197,68 @@ impl Caller {
         renewed
     }
 
-    /// Tells what is known of a lease, with its keys if `keys` is set.
+    /// Returns the status of a lease, including its keys if `keys` is set.
     ///
     /// # Errors
-    /// [`Error::AnswerTooLarge`] for more keys than an answer may hold, and when
-    /// no leader confirms in time.
+    /// [`Error::ResponseTooLarge`] if the keys do not fit in one response, [`Error::Unavailable`] or
+    /// [`Error::ReadTimeout`] if no leader confirms the read in time.
     pub async fn lease_time_to_live(
         &self,
         id: i64,
         keys: bool,
         consistency: Consistency,
     ) -> Result<LeaseStatus, Error> {
-        let deadline = self.after_password(self.deadline()).await?;
-        let request = if keys { Request::LeaseKeys(id) } else { Request::Look };
-        self.look(request, consistency, deadline).await?;
+        let deadline = self.verify_pending_password(self.deadline()).await?;
+        let request = if keys { Request::LeaseKeys(id) } else { Request::ClusterInfo };
+        self.catch_up_and_authorize(request, consistency, deadline).await?;
         let service = &self.service;
-        let known = service.node.store.leases().remaining(id, StdInstant::now());
+        let remaining = service.node.store.leases().remaining(id, StdInstant::now());
         let revision = service.node.revision();
-        let Some((lease, ttl)) = known else {
-            let (keys, counted) = Default::default();
-            return Ok(LeaseStatus { revision, id, ttl: -1, granted_ttl: 0, keys, counted });
+        let Some((lease, ttl)) = remaining else {
+            let (keys, reservation) = Default::default();
+            return Ok(LeaseStatus { revision, id, ttl: -1, granted_ttl: 0, keys, reservation });
         };
-        let (keys, counted) = if keys {
-            let read = move |store: &Store, room: &mut Room, meter: &Meter<'_>| {
-                attached_keys(store, id, room, meter)
+        let (keys, reservation) = if keys {
+            let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
+                attached_keys(store, id, response_budget, budget)
             };
-            let (keys, room) = self.read_into_room(deadline, false, MAX_ANSWER_BYTES, read).await?;
-            // They may have become more than may be told.
-            self.ask_until(deadline, request).await?;
-            (keys.ok_or_else(|| self.no_room(&room))?, room.into_counted())
+            let (keys, response_budget) =
+                self.read_with_budget(deadline, false, MAX_RESPONSE_BYTES, read).await?;
+            // Authorize again: keys that the caller may not read could have been attached meanwhile.
+            self.authorize_until(deadline, request).await?;
+            (keys.ok_or_else(|| self.budget_error(&response_budget))?, response_budget.into_reservation())
         } else {
             Default::default()
         };
-        Ok(LeaseStatus { revision, id, ttl, granted_ttl: lease.ttl, keys, counted })
+        Ok(LeaseStatus { revision, id, ttl, granted_ttl: lease.ttl, keys, reservation })
     }
 
-    /// The store's revision and the ids of all living leases, the next to expire
-    /// first.
+    /// Returns the store revision and the ids of all live leases, ordered by expiry.
     ///
     /// # Errors
-    /// [`AccessRefusal::Denied`] unless the caller may read all keys of all of them, and when no leader
-    /// confirms in time.
+    /// [`AuthError::Denied`] unless the caller may read every key of every lease, [`Error::Unavailable`]
+    /// or [`Error::ReadTimeout`] if no leader confirms the read in time.
     pub async fn leases(&self, consistency: Consistency) -> Result<(i64, Vec<i64>), Error> {
-        self.look(Request::Look, consistency, self.deadline()).await?;
-        let author = self.ask(Request::Look).await?;
+        self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
+        let principal = self.authorize(Request::ClusterInfo).await?;
         let node = &self.service.node;
-        let (rules, ids) = (node.store.rules_now(), node.store.leases().ids());
-        if rules.judge_reading(&author, &KeyRange::all()).is_some() {
-            // A few looks at the disk for each lease are as much work as a range is.
-            let _place = self.enter(CallKind::Ranges, &author)?;
+        let (auth_store, ids) = (node.store.auth_store_arc(), node.store.leases().ids());
+        if auth_store.authorize_read(&principal, &KeyRange::all()).is_some() {
+            // A few disk reads per lease cost as much as a range scan.
+            let _permit = self.acquire(RequestClass::Ranges, &principal)?;
             let ids = ids.clone();
-            let judge = move |store: &Store, meter: &Meter<'_>| {
+            let authorize = move |store: &Store, budget: &ScanBudget<'_>| {
                 let mut attached = |lease, from: &Bytes| -> Result<_, ReadError> {
-                    meter.count(from.len())?;
+                    budget.count(from.len())?;
                     Ok(store.first_lease_key(lease, from)?)
                 };
-                let judge =
-                    |id: &i64| rules.judge(&author, Request::LeaseKeys(*id), &mut attached).transpose();
-                ids.iter().find_map(judge).transpose()
+                let authorize = |id: &i64| {
+                    auth_store.authorize(&principal, Request::LeaseKeys(*id), &mut attached).transpose()
+                };
+                ids.iter().find_map(authorize).transpose()
             };
-            if let Some(refusal) = node.scan(self.holder(), self.deadline(), judge).await? {
-                return Err(refusal.into());
+            if let Some(denial) = node.scan(self.flow_key(), self.deadline(), authorize).await? {
+                return Err(denial.into());
             }
         }
         Ok((node.revision(), ids))
@@ -267,40 +266,38 @@ impl Caller {
 }
 
 fn still_revoking(id: i64) -> Error {
-    Error::StillRunning(format!(
-        "lease {id} has ended; its keys are still being removed, which goes on by itself"
-    ))
+    Error::StillRunning(format!("lease {id} is revoked; its keys are still being deleted in the background"))
 }
 
-/// All keys attached to a lease; `None` if there is not enough room for them.
+/// Returns all keys attached to a lease, or `None` if they exceed the response budget.
 fn attached_keys(
     store: &Store,
     id: i64,
-    room: &mut Room,
-    meter: &Meter<'_>,
+    response_budget: &mut ResponseBudget,
+    budget: &ScanBudget<'_>,
 ) -> Result<Option<Vec<Bytes>>, ReadError> {
     let mut keys: Vec<Bytes> = Vec::new();
     loop {
-        let page = store.lease_keys(id, keys.last().map(Bytes::as_ref), KEYS_PAGE)?;
+        let page = store.lease_keys(id, keys.last().map(Bytes::as_ref), KEYS_PER_PAGE)?;
         if page.is_empty() {
             return Ok(Some(keys));
         }
-        page.iter().try_for_each(|key| meter.count(key.len()))?;
-        // A key costs what holds it too.
-        if !room.take_bytes(page.iter().map(|key| key.len() + size_of::<Bytes>()).sum()) {
+        page.iter().try_for_each(|key| budget.count(key.len()))?;
+        // Each key is also charged for its `Bytes` handle.
+        if !response_budget.take_bytes(page.iter().map(|key| key.len() + size_of::<Bytes>()).sum()) {
             return Ok(None);
         }
         keys.extend(page);
     }
 }
 
-/// A positive number that is hardly ever in use. Of 53 bits, because readers of
-/// JSON that take every number for a floating-point one keep those exact; the
-/// highest is set, so that ids, and the keys of locks that end with them, are of one
-/// length and sort alike.
+/// Returns a positive random id that is very unlikely to be in use. It has 53 bits, so JSON parsers that use
+/// floating-point numbers keep it exact. The top bit is set, so that all ids, and the lock keys that end in
+/// them, have the same length and sort the same way.
 fn random_lease_id() -> Result<i64, String> {
-    let random = getrandom::u64().map_err(|error| format!("no random number for a lease's id: {error}"))?;
-    Ok(i64::try_from(random >> 12 | 1 << 52).expect("53 bits are no negative number"))
+    let random =
+        getrandom::u64().map_err(|error| format!("failed to generate a random lease id: {error}"))?;
+    Ok(i64::try_from(random >> 12 | 1 << 52).expect("53 bits fit in an i64"))
 }
 
 #[cfg(test)]
@@ -308,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drawn_ids_are_positive_and_exact_as_floating_point_numbers() {
+    fn random_lease_id_is_positive_and_exact_as_f64() {
         for _ in 0..1_000 {
             let id = random_lease_id().unwrap();
             assert!((1 << 52..1 << 53).contains(&id), "{id}");

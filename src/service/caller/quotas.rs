@@ -1,4 +1,4 @@
-//! Quotas, as callers set and see them.
+//! Prefix quota API: set, remove and query.
 
 use bytes::Bytes;
 
@@ -11,77 +11,80 @@ use crate::keyspace::KeyRange;
 use crate::mvcc::Quota;
 use crate::service::validate::check_key;
 
-/// About how many quotas there can be: all are in memory, and a batch that changes one copies them.
+/// Soft limit on the number of quotas. All are held in memory, and a batch that changes one copies them all.
 const MAX_QUOTAS: usize = 1_000;
 
 impl Caller {
-    /// Lets the keys that begin with `prefix` take `limit` bytes together, each with its newest value.
-    /// Answers the store's revision, and the quota as it is then.
+    /// Limits the total size of the keys under `prefix` and their latest values to `limit` bytes. Returns the
+    /// store revision and the updated quota.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when the prefix is empty or there are very many quotas, and as
+    /// [`Error::Invalid`] if the prefix is empty or there are too many quotas, or any error of
     /// [`Self::write`].
     pub async fn set_quota(&self, prefix: Bytes, limit: u64) -> Result<(i64, Quota), Error> {
         self.may_manage().await?;
         check_key(&prefix, self.limits())?;
-        let known = self.service.node.store.store().quotas();
-        if known.len() >= MAX_QUOTAS && !known.contains_key(&prefix) {
-            return Err(Error::Invalid(format!("there are {} quotas; remove some of them", known.len())));
+        let existing = self.service.node.store.store().quotas();
+        if existing.len() >= MAX_QUOTAS && !existing.contains_key(&prefix) {
+            return Err(Error::Invalid(format!("too many quotas ({}); remove some first", existing.len())));
         }
         let change = QuotaChange::Set { prefix: prefix.clone(), limit };
-        let outcome = self.write(Command::of(Write::Quota(change))).await?;
-        tracing::info!(limit, "a quota was set through this node");
-        Ok((outcome.revision, self.known_quota(&prefix)?))
+        let outcome = self.write(Command::new(Write::Quota(change))).await?;
+        tracing::info!(limit, "quota set");
+        Ok((outcome.revision, self.local_quota(&prefix)?))
     }
 
-    /// Removes the quota that exactly `prefix` has. Answers the store's revision, and whether there was
-    /// one.
+    /// Removes the quota on exactly `prefix`. Returns the store revision and whether the quota existed.
     ///
     /// # Errors
-    /// As [`Self::write`].
+    /// See [`Self::write`].
     pub async fn remove_quota(&self, prefix: Bytes) -> Result<(i64, bool), Error> {
         self.may_manage().await?;
-        let outcome = self.write(Command::of(Write::Quota(QuotaChange::Remove { prefix }))).await?;
+        let outcome = self.write(Command::new(Write::Quota(QuotaChange::Remove { prefix }))).await?;
         let OutcomeResult::Deleted { count } = outcome.result else {
-            return Err(self.service.node.unexpected("the end of a quota"));
+            return Err(self.service.node.unexpected("a quota removal"));
         };
         if count > 0 {
-            tracing::info!("a quota was removed through this node");
+            tracing::info!("quota removed");
         }
         Ok((outcome.revision, count > 0))
     }
 
-    /// The store's revision, and the quota that exactly `prefix` has. Readers of its keys may see it.
+    /// Returns the store revision and the quota on exactly `prefix`. Requires read permission on the prefix.
     ///
     /// # Errors
-    /// [`Error::NotFound`] when there is none, and when no leader confirms in time.
+    /// [`Error::NotFound`] if there is no such quota, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
+    /// leader confirms the read in time.
     pub async fn quota(&self, prefix: &Bytes) -> Result<(i64, Quota), Error> {
         let keys = KeyRange::prefix(prefix.clone());
-        self.look(Request::Read(&keys), Consistency::Linearizable, self.deadline()).await?;
-        Ok((self.service.node.revision(), self.known_quota(prefix)?))
+        self.catch_up_and_authorize(Request::Read(&keys), Consistency::Linearizable, self.deadline()).await?;
+        Ok((self.service.node.revision(), self.local_quota(prefix)?))
     }
 
-    /// The store's revision, and the quotas whose keys the caller may read, by prefix.
+    /// Returns the store revision and the quotas on prefixes that the caller may read, sorted by prefix.
     ///
     /// # Errors
-    /// When no leader confirms in time.
+    /// [`Error::Unavailable`] or [`Error::ReadTimeout`] if no leader confirms the read in time.
     pub async fn quotas(&self) -> Result<(i64, Vec<(Bytes, Quota)>), Error> {
-        self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
-        let author = self.ask(Request::Look).await?;
-        // Rules and quotas of now, of which nothing more is waited for.
-        let rules = self.service.node.store.rules_now();
-        let may_see =
-            |prefix: &Bytes| rules.judge_reading(&author, &KeyRange::prefix(prefix.clone())).is_none();
+        self.catch_up_and_authorize(Request::ClusterInfo, Consistency::Linearizable, self.deadline()).await?;
+        let principal = self.authorize(Request::ClusterInfo).await?;
+        // Read the current auth store and quotas together, with no await in between.
+        let auth_store = self.service.node.store.auth_store_arc();
+        let is_visible = |prefix: &Bytes| {
+            auth_store.authorize_read(&principal, &KeyRange::prefix(prefix.clone())).is_none()
+        };
         let quotas = self.service.node.store.store().quotas();
-        let seen = quotas.iter().filter(|(prefix, _)| may_see(prefix));
-        let seen = seen.map(|(prefix, quota)| (prefix.clone(), quota.clone())).collect();
-        Ok((self.service.node.revision(), seen))
+        let visible = quotas.iter().filter(|(prefix, _)| is_visible(prefix));
+        let visible = visible.map(|(prefix, quota)| (prefix.clone(), quota.clone())).collect();
+        Ok((self.service.node.revision(), visible))
     }
 
-    fn known_quota(&self, prefix: &Bytes) -> Result<Quota, Error> {
+    fn local_quota(&self, prefix: &Bytes) -> Result<Quota, Error> {
         let quotas = self.service.node.store.store().quotas();
         quotas.get(prefix).cloned().ok_or_else(|| {
-            Error::NotFound("exactly this prefix has no quota; `kvorum quota list` shows all".to_owned())
+            Error::NotFound(
+                "no quota is set on this exact prefix; `kvorum quota list` shows all quotas".to_owned(),
+            )
         })
     }
 }

@@ -1,62 +1,71 @@
-//! Reads: confirm first if the caller wants the latest, then read the local state.
+//! Key and range reads. A linearizable read waits for the read index, then reads the local state.
 
 use super::Caller;
 use crate::auth::Request;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
-use crate::mvcc::{Lookup, Meter, Page, RangeQuery, Readable, Store};
+use crate::mvcc::{Lookup, Page, RangeQuery, SalvagedRange, ScanBudget, Store};
 
 impl Caller {
-    /// Reads one key, now or at the revision `at`.
+    /// Reads one key, at the current revision or at `at`.
     ///
     /// # Errors
-    /// When that is not allowed, the revision can't be read, or no leader confirms in time.
+    /// [`Error::Access`] if permission is denied, [`Error::Compacted`] or [`Error::FutureRevision`] if the
+    /// revision cannot be read, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no leader confirms the
+    /// read in time.
     pub async fn get(&self, key: &[u8], at: Option<i64>, consistency: Consistency) -> Result<Lookup, Error> {
         let request = Request::ReadKey(key);
-        let reading = self.begin_read(request, consistency).await?;
+        let guard = self.begin_read(request, consistency).await?;
         let found = self.service.node.store.store().get(key, at);
-        self.end_read(request, &reading).await?;
-        found.map_err(|error| self.service.node.why_not_read(error))
+        self.end_read(request, &guard).await?;
+        found.map_err(|error| self.service.node.read_error(error))
     }
 
-    /// The revision of the data, which then has every write that was acknowledged
-    /// before the call if `consistency` demands that.
+    /// Returns the store revision. If `consistency` is linearizable, it covers every write acknowledged
+    /// before the call.
     ///
     /// # Errors
-    /// When no leader confirms in time.
+    /// [`Error::Unavailable`] or [`Error::ReadTimeout`] if no leader confirms the read in time.
     pub async fn revision_as_of(&self, consistency: Consistency) -> Result<i64, Error> {
-        self.look(Request::Look, consistency, self.deadline()).await?;
+        self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
         Ok(self.service.node.revision())
     }
 
     /// Reads one page of a range.
     ///
     /// # Errors
-    /// When that is not allowed, the revision can't be read, or no leader confirms in time.
+    /// See [`Self::get`].
     pub async fn range(&self, query: RangeQuery, consistency: Consistency) -> Result<Page, Error> {
         let keys = query.keys();
-        let reading = self.begin_read(Request::Read(&keys), consistency).await?;
+        let guard = self.begin_read(Request::Read(&keys), consistency).await?;
         let page = self
             .service
             .node
-            .scan(self.holder(), reading.deadline, move |store, meter| store.range(&query, meter))
+            .scan(self.flow_key(), guard.deadline, move |store, budget| store.range(&query, budget))
             .await?;
-        self.end_read(Request::Read(&keys), &reading).await?;
+        self.end_read(Request::Read(&keys), &guard).await?;
         Ok(page)
     }
 
-    /// The same as far as it can be read, if a part of the range is damaged here.
+    /// Reads one page of a range, skipping the parts that are corrupt on this node.
     ///
     /// # Errors
-    /// As [`range`](Self::range), for all but damage.
-    pub async fn readable(&self, query: RangeQuery, consistency: Consistency) -> Result<Readable, Error> {
+    /// See [`range`](Self::range), except that corruption is not an error.
+    pub async fn range_skipping_corrupt(
+        &self,
+        query: RangeQuery,
+        consistency: Consistency,
+    ) -> Result<SalvagedRange, Error> {
         let keys = query.keys();
-        let reading = self.begin_read(Request::Read(&keys), consistency).await?;
-        let read = move |store: &Store, meter: &Meter<'_>| store.readable(&query, meter);
-        let readable = self.service.node.scan(self.holder(), reading.deadline, read).await?;
-        self.end_read(Request::Read(&keys), &reading).await?;
-        if let Readable::Page { damage: Some(damage), .. } | Readable::Gap { damage, .. } = &readable {
-            self.service.node.store.note_damage(damage);
+        let guard = self.begin_read(Request::Read(&keys), consistency).await?;
+        let read =
+            move |store: &Store, budget: &ScanBudget<'_>| store.range_skipping_corruption(&query, budget);
+        let readable = self.service.node.scan(self.flow_key(), guard.deadline, read).await?;
+        self.end_read(Request::Read(&keys), &guard).await?;
+        if let SalvagedRange::Page { corruption: Some(corruption), .. }
+        | SalvagedRange::Gap { corruption, .. } = &readable
+        {
+            self.service.node.store.record_corruption(corruption);
         }
         Ok(readable)
     }

@@ -1,9 +1,8 @@
-//! Transactions, range reads as etcd means them, and compaction.
+//! Transactions, etcd-style range reads, and compaction.
 //!
-//! What changes nothing never goes through the log: it is confirmed like any
-//! other read and answered from the local state. Reads of single keys run where
-//! they are; whatever may scan runs on a thread of its own, few at a time, and
-//! with a bound on what one answer may hold.
+//! Read-only transactions bypass the Raft log: like any other read, they wait for the read index and are
+//! served from the local state. Point reads run inline. Anything that may scan runs on a blocking thread,
+//! with limits on concurrency and response size.
 
 use std::sync::Arc;
 
@@ -16,25 +15,24 @@ use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::{KeyRange, RangeRequest, RangeResult};
-use crate::mvcc::{Meter, ReadError, Room, Store};
+use crate::mvcc::{ReadError, ResponseBudget, ScanBudget, Store};
 use crate::service::validate::{check_range, check_txn};
-use crate::store::MAX_ANSWER_BYTES;
+use crate::store::MAX_RESPONSE_BYTES;
 
-/// Most single keys that a transaction reads where it is.
+/// Maximum number of point reads in a transaction that runs inline.
 const MAX_POINT_READS: usize = 16;
-/// Most bytes of an answer that holds keys without values. It is sent in half of what it takes here, so
-/// that it needs no more memory than one with values.
-const MAX_BYTES_OF_KEYS: usize = 2 * MAX_ANSWER_BYTES;
+/// Maximum size of a keys-only response. Its encoded form is half its size in memory, so it needs no more
+/// memory than a response with values.
+const MAX_KEYS_ONLY_BYTES: usize = 2 * MAX_RESPONSE_BYTES;
 
 impl Caller {
-    /// Carries a transaction out at one revision; one that only reads is answered
-    /// from a state as recent as `consistency` demands. Answers the store's
-    /// revision with what happened.
+    /// Executes a transaction at a single revision. A read-only transaction is served at the given
+    /// `consistency`. Returns the store revision and the outcome.
     ///
     /// # Errors
-    /// When the transaction breaks a rule or a limit, names what is not there, or
-    /// can't be carried out, as [`Self::write`] says. [`Error::AnswerLost`] when it
-    /// was carried out and only its answer is too large.
+    /// Returns an [`Error`] if the transaction is invalid, exceeds a limit, refers to something that does not
+    /// exist, or fails as described for [`Self::write`]. [`Error::ResponseUnavailable`] means that it was executed but
+    /// its response is too large.
     pub async fn txn(
         &self,
         txn: Txn,
@@ -46,39 +44,42 @@ impl Caller {
         if txn.is_read_only() {
             return self.read_txn(txn, consistency).await;
         }
-        let command = Command { idempotency, ..Command::of(Write::Txn(txn)) };
+        let command = Command { idempotency, ..Command::new(Write::Txn(txn)) };
         let outcome = self.write(command).await?;
-        let OutcomeResult::Txn(done) = outcome.result else {
+        let OutcomeResult::Txn(txn_outcome) = outcome.result else {
             return Err(self.service.node.unexpected("a transaction"));
         };
-        Ok((outcome.revision, done))
+        Ok((outcome.revision, txn_outcome))
     }
 
     async fn read_txn(&self, txn: Txn, consistency: Consistency) -> Result<(i64, TxnOutcome), Error> {
-        let (at_once, txn) = (reads_single_keys(&txn), Arc::new(txn));
-        let asked = Arc::clone(&txn);
-        let reading = self.begin_read(Request::Txn(&asked), consistency).await?;
-        let read = move |store: &Store, room: &mut Room, meter: &Meter<'_>| store.read_txn(&txn, room, meter);
-        let ((revision, done), room) =
-            self.read_into_room(reading.deadline, at_once, MAX_ANSWER_BYTES, read).await?;
-        self.end_read(Request::Txn(&asked), &reading).await?;
-        // The first was counted when the read began.
-        let further = (asked.compares.len() + done.responses.len()).saturating_sub(1);
-        if further > 0 {
-            self.service.stats.reads.ranges.add(further);
+        let (inline, txn) = (reads_single_keys(&txn), Arc::new(txn));
+        let requested = Arc::clone(&txn);
+        let guard = self.begin_read(Request::Txn(&requested), consistency).await?;
+        let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
+            store.read_txn(&txn, response_budget, budget)
+        };
+        let ((revision, txn_outcome), response_budget) =
+            self.read_with_budget(guard.deadline, inline, MAX_RESPONSE_BYTES, read).await?;
+        self.end_read(Request::Txn(&requested), &guard).await?;
+        // `begin_read` has already counted the first one.
+        let extra_reads = (requested.compares.len() + txn_outcome.responses.len()).saturating_sub(1);
+        if extra_reads > 0 {
+            self.service.stats.reads.ranges.add(extra_reads);
             self.service.stats.reads.txns.increment();
         }
-        if is_cut(&done) {
-            return Err(self.no_room(&room));
+        if is_truncated(&txn_outcome) {
+            return Err(self.budget_error(&response_budget));
         }
-        Ok((revision, TxnOutcome { counted: room.into_counted(), ..done }))
+        Ok((revision, TxnOutcome { counted: response_budget.into_reservation(), ..txn_outcome }))
     }
 
-    /// Reads a range; answers the store's revision with what was found.
+    /// Reads a range. Returns the store revision and the result.
     ///
     /// # Errors
-    /// When the revision can't be read, the answer would be too large, or no
-    /// leader confirms in time.
+    /// [`Error::Compacted`] or [`Error::FutureRevision`] if the revision cannot be read,
+    /// [`Error::ResponseTooLarge`] if the response is too large, [`Error::Unavailable`] or
+    /// [`Error::ReadTimeout`] if no leader confirms the read in time.
     pub async fn read(
         &self,
         request: RangeRequest,
@@ -86,110 +87,114 @@ impl Caller {
     ) -> Result<(i64, RangeResult), Error> {
         check_range(&request)?;
         let keys = request.keys.clone();
-        let reading = self.begin_read(Request::Read(&keys), consistency).await?;
-        let at_once = reads_one_key(&request);
-        let most = if request.keys_only { MAX_BYTES_OF_KEYS } else { MAX_ANSWER_BYTES };
-        let read = move |store: &Store, room: &mut Room, meter: &Meter<'_>| store.read(&request, room, meter);
-        let ((revision, found), room) = self.read_into_room(reading.deadline, at_once, most, read).await?;
-        self.end_read(Request::Read(&keys), &reading).await?;
-        if found.truncated {
-            return Err(self.no_room(&room));
+        let guard = self.begin_read(Request::Read(&keys), consistency).await?;
+        let inline = reads_one_key(&request);
+        let max_bytes = if request.keys_only { MAX_KEYS_ONLY_BYTES } else { MAX_RESPONSE_BYTES };
+        let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
+            store.read(&request, response_budget, budget)
+        };
+        let ((revision, result), response_budget) =
+            self.read_with_budget(guard.deadline, inline, max_bytes, read).await?;
+        self.end_read(Request::Read(&keys), &guard).await?;
+        if result.truncated {
+            return Err(self.budget_error(&response_budget));
         }
-        Ok((revision, RangeResult { counted: room.into_counted(), ..found }))
+        Ok((revision, RangeResult { counted: response_budget.into_reservation(), ..result }))
     }
 
-    /// Makes revisions below `revision` unreadable; answers the store's revision.
-    /// With `physical`, also waits until their space is no longer in use here.
+    /// Compacts history below `revision` and returns the store revision. With `physical`, also waits until
+    /// this node has reclaimed the space.
     ///
     /// # Errors
-    /// [`Error::Compacted`] when that was done before, [`Error::FutureRevision`]
-    /// when the revision is not written yet.
+    /// [`Error::Compacted`] if the revision is already compacted, [`Error::FutureRevision`] if it does not
+    /// exist yet.
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<i64, Error> {
-        let outcome = self.write(Command::of(Write::Compact { revision })).await?;
+        let outcome = self.write(Command::new(Write::Compact { revision })).await?;
         if physical {
-            self.reclaimed(revision).await?;
+            self.wait_reclaimed(revision).await?;
         }
         Ok(outcome.revision)
     }
 
-    /// Lets revisions go on at `revision`, unless they are there already, and makes all before
-    /// it unreadable: watches that need one of them end, and so do those of programs that remember
-    /// a later revision than a restored store has. Answers the store's revision.
+    /// Bumps the store revision to `revision`, unless it is already there, and marks all earlier revisions as
+    /// compacted. This cancels watches that need one of them, including those of clients that remember a
+    /// later revision than a restored store has. Returns the store revision.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when `revision` is above [`MAX_BUMPED_REVISION`], and as
-    /// [`Self::write`].
+    /// [`Error::Invalid`] if `revision` is above [`MAX_BUMPED_REVISION`], or any error of [`Self::write`].
     pub async fn bump_revision(&self, revision: i64) -> Result<i64, Error> {
         if revision > MAX_BUMPED_REVISION {
             return Err(Error::Invalid(format!(
-                "revision {revision} is too high: revisions never go back, and can be moved on to {MAX_BUMPED_REVISION} at most"
+                "revision {revision} is too high: a bump cannot be undone, and the maximum is {MAX_BUMPED_REVISION}"
             )));
         }
-        let outcome = self.write(Command::of(Write::BumpRevision { revision })).await?;
+        let outcome = self.write(Command::new(Write::BumpRevision { revision })).await?;
         if outcome.result == OutcomeResult::Compacted {
-            tracing::info!(revision, "revisions were moved on through this node; earlier ones are compacted");
+            tracing::info!(revision, "revision bumped; earlier revisions are compacted");
         }
         Ok(outcome.revision)
     }
 
-    /// Reads where it is, if that can be done `at_once`, or else as a scan; answers what
-    /// was read with the room that it takes, which is `most` bytes at most and counts as in flight.
-    pub(super) async fn read_into_room<T: Send + 'static>(
+    /// Runs `read` inline if `inline` is set, otherwise as a scan. Returns its result and the response
+    /// budget, which is capped at `max_bytes` and charged to the memory budget.
+    pub(super) async fn read_with_budget<T: Send + 'static>(
         &self,
         deadline: Deadline,
-        at_once: bool,
-        most: usize,
-        read: impl Fn(&Store, &mut Room, &Meter<'_>) -> Result<T, ReadError> + Send + Sync + 'static,
-    ) -> Result<(T, Room), Error> {
-        let inflight = self.inflight();
-        let read = move |store: &Store, meter: &Meter<'_>| {
-            let mut room = Room::counted(most, &inflight);
-            read(store, &mut room, meter).map(|found| (found, room))
+        inline: bool,
+        max_bytes: usize,
+        read: impl Fn(&Store, &mut ResponseBudget, &ScanBudget<'_>) -> Result<T, ReadError>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Result<(T, ResponseBudget), Error> {
+        let inflight = self.memory_budget();
+        let read = move |store: &Store, budget: &ScanBudget<'_>| {
+            let mut response_budget = ResponseBudget::tracked(max_bytes, &inflight);
+            read(store, &mut response_budget, budget).map(|result| (result, response_budget))
         };
-        if at_once {
-            let found = read(&self.service.node.store.store(), &Meter::unlimited());
-            return found.map_err(|error| self.service.node.why_not_read(error));
+        if inline {
+            let result = read(&self.service.node.store.store(), &ScanBudget::unlimited());
+            return result.map_err(|error| self.service.node.read_error(error));
         }
-        self.service.node.scan(self.holder(), deadline, read).await
+        self.service.node.scan(self.flow_key(), deadline, read).await
     }
 
-    /// Waits until this node holds nothing that only revisions below `revision`
-    /// needed.
-    async fn reclaimed(&self, revision: i64) -> Result<(), Error> {
+    /// Waits until this node has reclaimed the data that only revisions below `revision` needed.
+    async fn wait_reclaimed(&self, revision: i64) -> Result<(), Error> {
         let deadline = self.deadline();
-        let late = |what: &str| {
+        let still_running = |what: &str| {
             Error::StillRunning(format!(
                 "revision {revision} is compacted, but node {} {what}",
                 self.node_id()
             ))
         };
-        // Compaction takes effect with the batch that applies it, and this node may
-        // have forwarded it and not applied it yet.
+        // A compaction takes effect when it is applied. This node may have forwarded it to the leader and not
+        // applied it yet.
         let mut applied = self.service.node.store.watch_applied();
         let reached = applied.wait_for(|_| self.service.node.store.store().compacted_revision() >= revision);
         match tokio::time::timeout_at(deadline.at, reached).await {
             Ok(Ok(_)) => {}
             Ok(Err(_)) => return Err(self.service.node.state_machine_stopped()),
-            Err(_) => return Err(late("does not know it yet")),
+            Err(_) => return Err(still_running("has not applied the compaction yet")),
         }
         let store = self.service.node.store.clone();
         let until = deadline.at.into_std();
         let waiting = self.service.node.runtime.spawn_blocking(move || store.store().wait_reclaimed(until));
         match waiting.await {
             Ok(Ok(true)) => Ok(()),
-            Ok(Ok(false)) => Err(late("is still removing what it made obsolete")),
+            Ok(Ok(false)) => Err(still_running("is still removing obsolete versions")),
             Ok(Err(error)) => Err(self.service.node.internal(error)),
             Err(error) => Err(self.service.node.internal(error)),
         }
     }
 }
 
-/// Whether the request is for a single key as it is now.
+/// Returns whether the request reads a single key at the current revision.
 fn reads_one_key(request: &RangeRequest) -> bool {
     request.at.is_none() && matches!(request.keys, KeyRange::One(_))
 }
 
-/// Whether the transaction reads a few single keys of the present and no more.
+/// Returns whether the transaction consists only of a few point reads at the current revision.
 fn reads_single_keys(txn: &Txn) -> bool {
     let reads = txn.compares.len() + txn.success.len().max(txn.failure.len());
     reads <= MAX_POINT_READS
@@ -200,12 +205,12 @@ fn reads_single_keys(txn: &Txn) -> bool {
         })
 }
 
-/// Whether a part of the answer was left out because it grew too large. What changed
-/// something never comes back so: it is refused as a whole where it is applied.
-fn is_cut(done: &TxnOutcome) -> bool {
-    done.responses.iter().any(|response| match response {
-        OpOutcome::Range { revision: _, found } => found.truncated,
-        OpOutcome::Txn(nested) => is_cut(nested),
+/// Returns whether part of the response was truncated because of its size. Only reads are truncated: a write
+/// with an oversized response is rejected as a whole during apply.
+fn is_truncated(txn_outcome: &TxnOutcome) -> bool {
+    txn_outcome.responses.iter().any(|response| match response {
+        OpOutcome::Range { revision: _, found: result } => result.truncated,
+        OpOutcome::Txn(nested) => is_truncated(nested),
         OpOutcome::Put { .. } | OpOutcome::Deleted { .. } => false,
     })
 }
@@ -222,35 +227,35 @@ mod tests {
     }
 
     #[test]
-    fn only_few_single_keys_of_the_present_are_read_where_they_are() {
+    fn only_few_point_reads_run_inline() {
         let compare = |keys| Compare { keys, target: Target::Version(0), relation: Relation::Equal };
-        let reading = |request: RangeRequest| Txn {
+        let read_txn = |request: RangeRequest| Txn {
             compares: vec![compare(one("c"))],
             success: vec![Op::Range(request)],
             failure: Vec::new(),
         };
-        let request = RangeRequest::of(one("k"));
-        assert!(reads_single_keys(&reading(request.clone())));
-        assert!(!reads_single_keys(&reading(RangeRequest { at: Some(3), ..request.clone() })));
-        assert!(!reads_single_keys(&reading(RangeRequest::of(KeyRange::all()))));
-        let mut txn = reading(request.clone());
+        let request = RangeRequest::new(one("k"));
+        assert!(reads_single_keys(&read_txn(request.clone())));
+        assert!(!reads_single_keys(&read_txn(RangeRequest { at: Some(3), ..request.clone() })));
+        assert!(!reads_single_keys(&read_txn(RangeRequest::new(KeyRange::all()))));
+        let mut txn = read_txn(request.clone());
         txn.compares.push(compare(KeyRange::all()));
         assert!(!reads_single_keys(&txn));
-        let nested = Txn::of(Op::Txn(reading(request.clone())));
+        let nested = Txn::from_op(Op::Txn(read_txn(request.clone())));
         assert!(!reads_single_keys(&nested));
         let many = Txn { success: vec![Op::Range(request); MAX_POINT_READS + 1], ..Txn::default() };
         assert!(!reads_single_keys(&many));
     }
 
     #[test]
-    fn a_cut_answer_is_found_however_deep_it_lies() {
+    fn truncation_is_detected_in_nested_txn() {
         let range = |truncated| OpOutcome::Range {
             revision: 1,
             found: RangeResult { truncated, ..RangeResult::default() },
         };
         let outcome = |responses| TxnOutcome { succeeded: true, responses, ..TxnOutcome::default() };
         let nested = |truncated| outcome(vec![range(false), OpOutcome::Txn(outcome(vec![range(truncated)]))]);
-        assert!(is_cut(&nested(true)));
-        assert!(!is_cut(&nested(false)));
+        assert!(is_truncated(&nested(true)));
+        assert!(!is_truncated(&nested(false)));
     }
 }

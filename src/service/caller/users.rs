@@ -1,162 +1,169 @@
-//! Users and roles: looking at them, and changing them.
+//! User and role administration.
 
 use std::sync::Arc;
 
 use super::Caller;
-use crate::auth::{AccessChange, Author, ROOT, Request, Right, Rules};
+use crate::auth::{AuthChange, AuthStore, PermissionType, Principal, ROOT, Request};
 use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 
-/// The users and roles, and how much of them a caller may see.
+/// The auth store, and how much of it a caller may see.
 #[derive(Debug)]
-pub struct SeenRules {
-    /// All of them.
-    pub rules: Arc<Rules>,
-    /// The one user that the caller may see, with its roles; `None` if it may see everybody.
-    pub only: Option<String>,
+pub struct VisibleAuthStore {
+    /// The whole auth store.
+    pub auth_store: Arc<AuthStore>,
+    /// The only user that the caller may see, along with its roles; `None` if the caller may see all users.
+    pub only_user: Option<String>,
 }
 
 impl Caller {
-    /// The rules, for a look at as much of them as the caller may see.
+    /// Returns the auth store and the part of it that the caller may see.
     ///
     /// # Errors
-    /// For strangers, and when no leader confirms in time.
-    pub async fn seen_rules(&self, consistency: Consistency) -> Result<SeenRules, Error> {
-        self.look(Request::Look, consistency, self.deadline()).await?;
-        // Before the caller is judged, which is by these or by later ones.
-        let rules = self.service.node.store.rules_now();
-        let only = match self.ask(Request::Look).await? {
-            Author::User { name, at: _ } if !rules.user(&name)?.roles.contains(ROOT) => Some(name),
-            Author::User { .. } | Author::Operator | Author::Anonymous => None,
+    /// [`Error::Access`] for unauthenticated clients, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
+    /// leader confirms the read in time.
+    pub async fn visible_auth_store(&self, consistency: Consistency) -> Result<VisibleAuthStore, Error> {
+        self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
+        // Read it first, so that the caller is authorized against this version or a later one.
+        let auth_store = self.service.node.store.auth_store_arc();
+        let only_user = match self.authorize(Request::ClusterInfo).await? {
+            Principal::User { name, at: _ } if !auth_store.user(&name)?.roles.contains(ROOT) => Some(name),
+            Principal::User { .. } | Principal::Operator | Principal::Anonymous => None,
         };
-        Ok(SeenRules { rules, only })
+        Ok(VisibleAuthStore { auth_store, only_user })
     }
 
-    /// The rules, which have every change that was acknowledged before the call.
+    /// Returns the auth store, including every change acknowledged before the call.
     ///
     /// # Errors
-    /// When `request` is not allowed, or no leader confirms in time.
-    async fn rules_for(&self, request: Request<'_>) -> Result<Arc<Rules>, Error> {
-        self.look(request, Consistency::Linearizable, self.deadline()).await?;
-        Ok(self.service.node.store.rules_now())
+    /// [`Error::Access`] if `request` is denied, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
+    /// leader confirms the read in time.
+    async fn auth_store_for(&self, request: Request<'_>) -> Result<Arc<AuthStore>, Error> {
+        self.catch_up_and_authorize(request, Consistency::Linearizable, self.deadline()).await?;
+        Ok(self.service.node.store.auth_store_arc())
     }
 
-    /// Whether authentication is enabled, and the revision of the rules; anybody may know.
+    /// Returns whether authentication is enabled, and the auth revision. Requires no permission.
     ///
     /// # Errors
-    /// For a token that is not valid, and [`Error::Unavailable`] while the node is empty or being refilled.
-    pub async fn access_status(&self) -> Result<(bool, u64), Error> {
-        self.ask(Request::Greet).await?;
+    /// [`Error::Access`] for an invalid token, [`Error::Unavailable`] while the node is empty or being
+    /// refilled.
+    pub async fn auth_status(&self) -> Result<(bool, u64), Error> {
+        self.authorize(Request::AuthStatus).await?;
         self.service.consensus.wait_caught_up(self.deadline()).await?;
-        let rules = self.service.node.store.rules_now();
-        Ok((rules.is_enabled(), rules.revision()))
+        let auth_store = self.service.node.store.auth_store_arc();
+        Ok((auth_store.is_enabled(), auth_store.revision()))
     }
 
-    /// All users and roles.
+    /// Returns all users and roles.
     ///
     /// # Errors
-    /// When that is not allowed, or no leader confirms in time.
-    pub async fn rules(&self) -> Result<Arc<Rules>, Error> {
-        self.rules_for(Request::Operate).await
+    /// [`Error::Access`] if permission is denied, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
+    /// leader confirms the read in time.
+    pub async fn auth_store(&self) -> Result<Arc<AuthStore>, Error> {
+        self.auth_store_for(Request::ListAuth).await
     }
 
-    /// The rules, for a look at the user `name`.
+    /// Returns the auth store if the caller may view the user `name`.
     ///
     /// # Errors
-    /// As [`Self::rules`], and `AccessRefusal::UserNotFound`.
-    pub async fn rules_of_user(&self, name: &str) -> Result<Arc<Rules>, Error> {
-        let rules = self.rules_for(Request::User(name)).await?;
-        rules.user(name)?;
-        Ok(rules)
+    /// `AuthError::UserNotFound`, or any error of [`Self::auth_store`].
+    pub async fn auth_store_for_user(&self, name: &str) -> Result<Arc<AuthStore>, Error> {
+        let auth_store = self.auth_store_for(Request::User(name)).await?;
+        auth_store.user(name)?;
+        Ok(auth_store)
     }
 
-    /// The rules, for a look at the role `name`.
+    /// Returns the auth store if the caller may view the role `name`.
     ///
     /// # Errors
-    /// As [`Self::rules`], and `AccessRefusal::RoleNotFound`.
-    pub async fn rules_of_role(&self, name: &str) -> Result<Arc<Rules>, Error> {
-        let rules = self.rules_for(Request::Role(name)).await?;
-        rules.role(name)?;
-        Ok(rules)
+    /// `AuthError::RoleNotFound`, or any error of [`Self::auth_store`].
+    pub async fn auth_store_for_role(&self, name: &str) -> Result<Arc<AuthStore>, Error> {
+        let auth_store = self.auth_store_for(Request::Role(name)).await?;
+        auth_store.role(name)?;
+        Ok(auth_store)
     }
 
-    /// The roles by which the user `name` has `right` to `keys`, none if it does not; and whether it can
-    /// log in by a password.
+    /// Returns the roles that give the user `name` `permission` on `keys` (empty if it has none), and whether
+    /// the user can log in with a password.
     ///
     /// # Errors
-    /// As [`Self::rules`], and `AccessRefusal::UserNotFound`.
-    pub async fn roles_behind(
+    /// `AuthError::UserNotFound`, or any error of [`Self::auth_store`].
+    pub async fn roles_granting(
         &self,
         name: &str,
-        right: Right,
+        permission: PermissionType,
         keys: &KeyRange,
         consistency: Consistency,
     ) -> Result<(Vec<String>, bool), Error> {
-        self.look(Request::User(name), consistency, self.deadline()).await?;
-        let rules = self.service.node.store.rules_now();
-        Ok((rules.roles_behind(name, right, keys)?, rules.user(name)?.has_password()))
+        self.catch_up_and_authorize(Request::User(name), consistency, self.deadline()).await?;
+        let auth_store = self.service.node.store.auth_store_arc();
+        Ok((auth_store.roles_granting(name, permission, keys)?, auth_store.user(name)?.has_password()))
     }
 
-    /// Changes users or roles, and says in the node's log who did, and from where.
+    /// Changes users or roles, and logs the principal and source address for auditing.
     ///
     /// # Errors
-    /// [`Error::Access`] when it is not allowed or can't be, and as [`Self::write`].
-    pub async fn change_access(&self, change: AccessChange) -> Result<(), Error> {
-        let described = format!("{change:?}");
-        let is_enabling = change == AccessChange::Enable;
-        let command = Command::of(Write::Access(change));
+    /// [`Error::Access`] if the change is denied or invalid, or any error of [`Self::write`].
+    pub async fn change_auth(&self, change: AuthChange) -> Result<(), Error> {
+        let description = format!("{change:?}");
+        let is_enabling = change == AuthChange::Enable;
+        let command = Command::new(Write::Access(change));
         let by = match self.begin_write(&command).await? {
-            Author::User { name, at: _ } => format!("user {name:?}"),
-            Author::Operator => "an operator".to_owned(),
-            Author::Anonymous => "anonymous".to_owned(),
+            Principal::User { name, at: _ } => format!("user {name:?}"),
+            Principal::Operator => "an operator".to_owned(),
+            Principal::Anonymous => "anonymous".to_owned(),
         };
-        let from =
-            self.from.map_or_else(|| "this machine".to_owned(), |from| from.ip().to_canonical().to_string());
-        // Before it too: the change is made also if its caller goes away, and then nothing is told after it.
-        tracing::info!(change = described, by, from, "a change of users and roles is asked for");
-        self.service.share_members_key(self.patience()).await?;
+        let from = self
+            .client_addr
+            .map_or_else(|| "this machine".to_owned(), |from| from.ip().to_canonical().to_string());
+        // Log before the write too: if the caller disconnects, the change still commits but the second line
+        // is never logged.
+        tracing::info!(change = description, by, from, "auth change requested");
+        self.service.ensure_peer_key(self.timeout()).await?;
         self.write(command).await?;
-        tracing::info!(change = described, by, from, "users and roles were changed through this node");
-        // etcd's tools have no way to be asked first, as `kvorum auth enable` does.
-        if is_enabling && !self.service.node.config.security.proves_members() {
+        tracing::info!(change = description, by, from, "auth change applied");
+        // Unlike `kvorum auth enable`, etcd's tools cannot ask for confirmation first.
+        if is_enabling && !self.service.node.config.security.authenticates_peers() {
             tracing::warn!(
-                "authentication is enabled, but nodes can't tell members from strangers, who could get all \
-                 data that way; start all nodes with the same --cluster-secret-file, or with \
-                 --peer-trusted-ca-file, and end any change-over to them"
+                "authentication is enabled but peers are not authenticated, so anyone who poses as a \
+                 member can read all data; start all nodes with the same --cluster-secret-file or with \
+                 --peer-trusted-ca-file, and finish any rollout of these options"
             );
         }
         Ok(())
     }
 
-    /// Adds a user, who logs in by certificate alone without a password.
+    /// Adds a user. A user without a password can only authenticate with a certificate.
     ///
     /// # Errors
-    /// As [`Self::change_access`].
+    /// See [`Self::change_auth`].
     pub async fn add_user(&self, name: String, password: Option<String>) -> Result<(), Error> {
-        // Hashing is work, and not for everybody.
-        self.ask(Request::Passwords).await?;
+        // Hashing is expensive, so authorize first.
+        self.authorize(Request::Passwords).await?;
         let no_password = password.is_none();
-        let hash = self.service.logins.hash_password(password.unwrap_or_default(), self.from).await?;
-        self.change_access(AccessChange::AddUser { name, hash, no_password }).await
+        let hash =
+            self.service.authenticator.hash_password(password.unwrap_or_default(), self.client_addr).await?;
+        self.change_auth(AuthChange::AddUser { name, hash, no_password }).await
     }
 
-    /// Adds a user with a password that was hashed by the client.
+    /// Adds a user whose password was hashed by the client.
     ///
     /// # Errors
-    /// As [`Self::change_access`].
+    /// See [`Self::change_auth`].
     pub async fn add_user_with_hash(&self, name: String, hash: String) -> Result<(), Error> {
-        self.change_access(AccessChange::AddUser { name, hash, no_password: false }).await
+        self.change_auth(AuthChange::AddUser { name, hash, no_password: false }).await
     }
 
-    /// Sets the password of a user; logins with the old one end.
+    /// Sets a user's password and invalidates the logins made with the old one.
     ///
     /// # Errors
-    /// As [`Self::change_access`].
+    /// See [`Self::change_auth`].
     pub async fn set_password(&self, name: String, password: String) -> Result<(), Error> {
-        self.ask(Request::Passwords).await?;
-        let hash = self.service.logins.hash_password(password, self.from).await?;
-        self.change_access(AccessChange::SetPassword { name, hash }).await
+        self.authorize(Request::Passwords).await?;
+        let hash = self.service.authenticator.hash_password(password, self.client_addr).await?;
+        self.change_auth(AuthChange::SetPassword { name, hash }).await
     }
 }

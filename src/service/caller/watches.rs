@@ -1,84 +1,85 @@
-//! The watchers of a caller: each begins only if it is allowed, and ends when it is not any more.
+//! Authorization of watchers: each is checked at creation and canceled when its permission is revoked.
 //!
-//! Rights are looked at anew whenever the rules have changed. A change takes effect before all
-//! changes of keys that follow it in the log, so that nothing of what was written after a right was
-//! taken away is told by it.
+//! Permissions are rechecked whenever the auth store changes. An auth change takes effect before the key
+//! changes that follow it in the log, so a watcher never receives an event written after its permission was
+//! revoked.
 
 use std::collections::HashMap;
 
 use tokio::sync::watch;
 
 use super::Caller;
-use crate::auth::{AccessRefusal, Author};
-use crate::config::CallKind;
+use crate::auth::{AuthError, Principal};
+use crate::config::RequestClass;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::limit::Bound;
-use crate::watch::{ALL_WATCHERS, CancelReason, WatchMessage, WatchRefusal, WatchRequest, WatchSession};
+use crate::limit::LimitKind;
+use crate::watch::{ALL_WATCHERS, CancelReason, CreateWatchError, WatchMessage, WatchRequest, WatchSession};
 
-/// Why a watcher was not created.
+/// Why a watcher could not be created.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum NotWatched {
-    /// The hub has no place for it.
+pub enum WatchCallError {
+    /// The hub rejected it.
     #[error(transparent)]
-    Refused(#[from] WatchRefusal),
-    /// It is not allowed, or that can't be found out.
+    Rejected(#[from] CreateWatchError),
+    /// Permission was denied or could not be checked.
     #[error(transparent)]
     Failed(#[from] Error),
 }
 
-/// The watchers of one stream or connection. Dropping it ends them.
+/// The watchers of one stream or connection. Dropping it cancels them.
 #[derive(Debug)]
 pub struct Watches {
     caller: Caller,
     session: WatchSession,
     /// The user that running watchers are authorized as. They outlive the token that created them.
-    author: Option<Author>,
-    /// Told when the rules have changed.
-    rules: watch::Receiver<u64>,
-    /// Watchers that are not allowed any more, and of which that is still to be told.
-    forbidden: HashMap<i64, AccessRefusal>,
+    principal: Option<Principal>,
+    /// Notified when the auth store changes.
+    auth_changes: watch::Receiver<u64>,
+    /// Revoked watchers whose cancellation has not been delivered yet.
+    forbidden: HashMap<i64, AuthError>,
 }
 
 impl Caller {
-    /// A stream of watchers, of which there are none yet.
+    /// Opens a watch stream with no watchers.
     pub fn watches(&self) -> Watches {
         let service = &self.service;
         Watches {
             caller: self.clone(),
             session: service.watch.session(),
-            author: None,
-            rules: service.node.store.watch_rules(),
+            principal: None,
+            auth_changes: service.node.store.watch_auth_store(),
             forbidden: HashMap::new(),
         }
     }
 }
 
 impl Watches {
-    /// The same session, with messages that take no further revision after `bytes`.
+    /// Sets the message size in `bytes` after which no further revision is added to a message.
     #[must_use]
-    pub fn with_messages_of(self, bytes: usize) -> Self {
-        Self { session: self.session.with_messages_of(bytes), ..self }
+    pub fn with_message_bytes(self, bytes: usize) -> Self {
+        Self { session: self.session.with_message_bytes(bytes), ..self }
     }
 
     /// Creates a watcher; see [`WatchSession::create`]. Checks the caller's credentials each time, so
     /// that an open stream does not extend the life of a token.
     ///
     /// # Errors
-    /// When it is not allowed, there is no place for it, or as [`Self::ensure_caught_up`].
-    pub async fn create(&mut self, request: WatchRequest) -> Result<i64, NotWatched> {
+    /// [`WatchCallError::Rejected`] if the hub rejects the watcher, [`WatchCallError::Failed`] if permission is denied
+    /// or [`Self::ensure_caught_up`] fails.
+    pub async fn create(&mut self, request: WatchRequest) -> Result<i64, WatchCallError> {
         self.ensure_caught_up().await?;
-        // Before the new watcher is authorized: a later change of permissions must apply to it too.
-        self.keep_rules();
-        let author = self.caller.begin_watch(&request.keys).await?;
-        let _place = self.caller.enter(CallKind::Watches, &author)?;
+        // Refresh before authorizing the new watcher, so that any later permission change applies to it too.
+        self.reauthorize_if_changed();
+        let principal = self.caller.begin_watch(&request.keys).await?;
+        let _permit = self.caller.acquire(RequestClass::Watches, &principal)?;
         // While authentication is off every caller is anonymous, which must not replace a known user.
-        if self.author.is_none() || !matches!(author, Author::Anonymous) {
-            self.author = Some(author);
+        if self.principal.is_none() || !matches!(principal, Principal::Anonymous) {
+            self.principal = Some(principal);
         }
         let created = self.session.create(request);
-        if let Err(WatchRefusal::TooMany { .. }) = created {
-            self.caller.service.gate.refusals.count(Bound::Streams, None);
+        if let Err(CreateWatchError::TooMany { .. }) = created {
+            self.caller.service.admission.overload.record(LimitKind::Streams, None);
         }
         Ok(created?)
     }
@@ -92,73 +93,75 @@ impl Watches {
         self.caller.service.consensus.wait_caught_up(self.caller.deadline()).await
     }
 
-    fn why_forbidden(&self, keys: &KeyRange) -> Option<AccessRefusal> {
-        let author = self.author.as_ref()?;
-        self.caller.service.node.store.rules().judge_reading(author, keys)
+    fn check_permission(&self, keys: &KeyRange) -> Option<AuthError> {
+        let principal = self.principal.as_ref()?;
+        self.caller.service.node.store.auth_store().authorize_read(principal, keys)
     }
 
-    /// Ends a watcher; see [`WatchSession::cancel`].
+    /// Cancels a watcher; see [`WatchSession::cancel`].
     pub fn cancel(&mut self, id: i64) -> bool {
-        // Messages that wait for a watcher are still told after its end, and only if they may be.
-        self.keep_rules();
+        // Messages already queued for the watcher are still delivered after the cancellation, so they must be
+        // authorized.
+        self.reauthorize_if_changed();
         self.session.cancel(id)
     }
 
-    /// Asks for progress; see [`WatchSession::request_progress`].
+    /// Requests a progress notification; see [`WatchSession::request_progress`].
     pub fn request_progress(&mut self) {
         self.session.request_progress();
     }
 
-    /// The next message, when there is one.
+    /// Waits for the next message.
     ///
     /// # Cancel safety
-    /// May be dropped and called again; no message is lost.
+    /// Cancel safe: no message is lost if the future is dropped.
     pub async fn next(&mut self) -> WatchMessage {
         loop {
             if let Some(message) = self.try_next() {
                 return message;
             }
-            // An error would mean that the store is gone, and the hub has said so by then.
+            // `changed` only fails if the store is gone, which the hub has reported by then.
             tokio::select! {
                 biased;
-                () = self.session.filled() => {}
-                _ = self.rules.changed() => self.end_forbidden(),
+                () = self.session.readable() => {}
+                _ = self.auth_changes.changed() => self.revoke_forbidden(),
             }
         }
     }
 
-    /// The next message if one waits.
+    /// Returns the next message if one is queued.
     pub fn try_next(&mut self) -> Option<WatchMessage> {
         loop {
             let message = self.session.try_next()?;
-            // After it was taken: the rules that it must keep are known by now.
-            self.keep_rules();
-            if let Some(message) = self.allowed(message) {
+            // Check after dequeuing: every auth change that precedes the message is visible by now.
+            self.reauthorize_if_changed();
+            if let Some(message) = self.filter_message(message) {
                 return Some(message);
             }
         }
     }
 
-    /// Looks at the rules if they have changed.
-    fn keep_rules(&mut self) {
-        if self.rules.has_changed().unwrap_or(false) {
-            self.rules.mark_unchanged();
-            self.end_forbidden();
+    /// Reauthorizes the watchers if the auth store has changed.
+    fn reauthorize_if_changed(&mut self) {
+        if self.auth_changes.has_changed().unwrap_or(false) {
+            self.auth_changes.mark_unchanged();
+            self.revoke_forbidden();
         }
     }
 
-    /// Ends all watchers that are not allowed any more.
-    fn end_forbidden(&mut self) {
-        let ended = self.session.watched().filter_map(|(id, keys)| Some((id, self.why_forbidden(keys)?)));
-        let ended: Vec<_> = ended.collect();
-        for (id, refusal) in ended {
+    /// Cancels all watchers that have lost their permission.
+    fn revoke_forbidden(&mut self) {
+        let revoked =
+            self.session.watched().filter_map(|(id, keys)| Some((id, self.check_permission(keys)?)));
+        let revoked: Vec<_> = revoked.collect();
+        for (id, denial) in revoked {
             self.session.revoke(id);
-            self.forbidden.insert(id, refusal);
+            self.forbidden.insert(id, denial);
         }
     }
 
-    /// The message as it may be told, if it may be.
-    fn allowed(&mut self, message: WatchMessage) -> Option<WatchMessage> {
+    /// Filters out the messages of revoked watchers, and sets the reason of their cancellation.
+    fn filter_message(&mut self, message: WatchMessage) -> Option<WatchMessage> {
         if self.forbidden.is_empty() {
             return Some(message);
         }

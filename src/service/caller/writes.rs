@@ -1,33 +1,33 @@
-//! Writes of a caller: checked, judged and let in.
+//! Client writes: validation, authorization and admission.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::Caller;
-use crate::admission::controller::CallPermit;
-use crate::auth::{AccessRefusal, Author, Request};
+use crate::admission::controller::ConcurrencyPermit;
+use crate::auth::{AuthError, Principal, Request};
 use crate::command::{AlarmKind, Command, Idempotency, Outcome, Subject};
-use crate::config::CallKind;
+use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::service::probes::no_leader;
 use crate::service::validate::{check_key, check_value};
 
-/// Longest idempotency token in bytes.
-const MAX_TOKEN_BYTES: usize = 256;
+/// Maximum length of an idempotency key.
+const MAX_IDEMPOTENCY_KEY_BYTES: usize = 256;
 
 impl Caller {
-    /// Makes a client's token part of a command.
+    /// Builds the idempotency record for a client's key.
     ///
-    /// It gets its time from the leader that proposes the command.
+    /// The leader sets its timestamps when it proposes the command.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when the token is empty or too long.
+    /// [`Error::Invalid`] if the key is empty or too long.
     pub fn idempotency(&self, token: Bytes) -> Result<Idempotency, Error> {
-        if token.is_empty() || token.len() > MAX_TOKEN_BYTES {
+        if token.is_empty() || token.len() > MAX_IDEMPOTENCY_KEY_BYTES {
             return Err(Error::Invalid(format!(
-                "the Idempotency-Key is {} bytes long; it must have 1 to {MAX_TOKEN_BYTES}",
+                "the Idempotency-Key is {} bytes long; it must be 1 to {MAX_IDEMPOTENCY_KEY_BYTES} bytes",
                 token.len()
             )));
         }
@@ -36,7 +36,7 @@ impl Caller {
         Ok(Idempotency { key: token, proposed_at_ms: 0, expires_at_ms: ttl, stamp: None })
     }
 
-    /// Parses the idempotency key and the stamp of a request, of which either may be absent.
+    /// Parses a request's idempotency key and stamp, both of which are optional.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a malformed key or stamp, or a stamp without a key. [`Error::StaleStamp`] for a
@@ -55,10 +55,10 @@ impl Caller {
         Ok(Some(Idempotency { stamp, ..idempotency }))
     }
 
-    /// Returns a stamp. It needs no permission.
+    /// Issues an idempotency stamp. Requires no permission.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] or [`Error::ReadTimeout`] if this node has none and reaches no leader.
+    /// [`Error::Unavailable`] or [`Error::ReadTimeout`] if this node has no stamp and no leader is reachable.
     pub async fn stamp(&self) -> Result<String, Error> {
         if let Some(stamp) = self.service.stamp() {
             return Ok(stamp);
@@ -74,69 +74,69 @@ impl Caller {
         self.service.stamp_index()
     }
 
-    /// Returns the same caller, whose write carries `idempotency`. Use it for one request, and only for one
-    /// that proposes the same command on each attempt.
+    /// Returns a caller whose write carries `idempotency`. Use it for a single request, and only if every
+    /// attempt proposes the same command.
     #[must_use]
-    pub fn once(&self, idempotency: Option<Idempotency>) -> Self {
+    pub fn with_idempotency(&self, idempotency: Option<Idempotency>) -> Self {
         Self { idempotency: idempotency.map(Arc::new), ..self.clone() }
     }
 
-    /// Commits and applies `command` and returns what it did.
+    /// Commits and applies `command`, and returns its outcome.
     ///
     /// # Errors
-    /// When that is not allowed, a limit is exceeded, the condition does not hold, or the
-    /// cluster can't carry it out. [`Error::Unknown`] alone means that it may still
-    /// happen; with any other error it certainly does not.
+    /// Returns an [`Error`] if permission is denied, a limit is exceeded, a precondition fails, or the
+    /// cluster cannot commit the write. Only [`Error::Unknown`] means that the write may still commit; after
+    /// any other error it was not executed.
     pub async fn write(&self, mut command: Command) -> Result<Outcome, Error> {
         if let Some(idempotency) = &self.idempotency {
             command.idempotency.get_or_insert_with(|| Idempotency::clone(idempotency));
         }
-        // All others are checked by the calls that make them.
+        // Other kinds of write are validated by the methods that build them.
         if let Subject::Key { key, value_bytes, .. } = command.write.traits().subject {
             check_key(key, self.limits())?;
             check_value(value_bytes, self.limits())?;
         }
-        let author = self.begin_write(&command).await?;
-        let command = command.by(author.clone());
-        let _timed = self.service.stats.slow.time(Request::Write(&command), self.from);
-        let entered = self.enter_write(&command, &author);
-        let _place = entered.inspect_err(|refusal| self.service.stats.refuse_write(refusal))?;
-        self.service.stats.heat.note(Request::Write(&command));
+        let principal = self.begin_write(&command).await?;
+        let command = command.with_principal(principal.clone());
+        let _timer = self.service.stats.slow.time(Request::Write(&command), self.client_addr);
+        let admitted = self.admit_write(&command, &principal);
+        let _permit = admitted.inspect_err(|error| self.service.stats.record_rejected_write(error))?;
+        self.service.stats.prefix_sampler.record(Request::Write(&command));
         match self.service.write(&command, self.deadline()).await {
-            // This node did not know yet that callers are asked who they are.
-            Err(Error::Access(AccessRefusal::Anonymous))
-                if author == Author::Anonymous && self.has_shown_something() =>
+            // This node had not yet applied the entry that enabled authentication.
+            Err(Error::Access(AuthError::Anonymous))
+                if principal == Principal::Anonymous && self.has_credentials() =>
             {
                 self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
-                let author = self.begin_write(&command).await?;
-                self.service.write(&command.clone().by(author), self.deadline()).await
+                let principal = self.begin_write(&command).await?;
+                self.service.write(&command.clone().with_principal(principal), self.deadline()).await
             }
-            written => written,
+            result => result,
         }
     }
 
-    /// A place for a write, unless it would be answered too late. Writes that give room back while there
-    /// is none never want for one.
-    fn enter_write(&self, command: &Command, author: &Author) -> Result<CallPermit<'_>, Error> {
-        let calls = command.write.traits().calls;
-        if calls != CallKind::Writes || self.goes_on {
-            return self.enter(calls, author);
+    /// Acquires a permit for a write, unless the write would miss its deadline. While the `NOSPACE` alarm is
+    /// raised, writes that add no data fall back to the administration class, so that space can be freed.
+    fn admit_write(&self, command: &Command, principal: &Principal) -> Result<ConcurrencyPermit<'_>, Error> {
+        let class = command.write.traits().class;
+        if class != RequestClass::Writes || self.is_exempt {
+            return self.acquire(class, principal);
         }
-        // One whose caller has no patience for all those before it would only end with an unknown fate, and
-        // hold up the others.
-        let entered = match self.service.consensus.expected_wait() {
-            Some(expected) if expected > self.stays() => {
-                Err(self.service.gate.too_late(expected, self.stays()))
+        // Shed a write whose deadline is shorter than the queueing delay: it would only time out with an
+        // unknown outcome and delay the others.
+        let admitted = match self.service.consensus.expected_wait() {
+            Some(expected) if expected > self.client_timeout() => {
+                Err(self.service.admission.deadline_error(expected, self.client_timeout()))
             }
-            Some(_) | None => self.enter(CallKind::Writes, author),
+            Some(_) | None => self.acquire(RequestClass::Writes, principal),
         };
         let store = &self.service.node.store;
-        if entered.is_err()
+        if admitted.is_err()
             && !command.write.may_add()
             && store.store().alarm_of(AlarmKind::NoSpace).is_some()
         {
-            return self.enter(CallKind::Administration, author);
+            return self.acquire(RequestClass::Administration, principal);
         }
-        entered
+        admitted
     }
 }

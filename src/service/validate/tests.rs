@@ -1,5 +1,5 @@
-//! The rules one by one, and then against an interpreter: what the check lets
-//! pass changes no key twice, and what it calls a duplicate may do so.
+//! Tests each validation rule, then checks duplicate detection against an interpreter: an accepted
+//! transaction never modifies a key twice, and a rejected one can.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ fn between(start: &str, end: &str) -> KeyRange {
 }
 
 fn range(keys: KeyRange) -> Op {
-    Op::Range(RangeRequest::of(keys))
+    Op::Range(RangeRequest::new(keys))
 }
 
 fn compare(keys: KeyRange) -> Compare {
@@ -50,7 +50,7 @@ fn code(txn: &Txn, limits: &Limits) -> &'static str {
 }
 
 #[test]
-fn each_key_is_changed_once() {
+fn duplicate_keys_are_rejected() {
     let cases = [
         ("nothing", vec![], "ok"),
         ("two keys", vec![put("a"), put("b")], "ok"),
@@ -58,28 +58,24 @@ fn each_key_is_changed_once() {
         ("a key put, then deleted", vec![put("a"), delete(one("a"))], "duplicate_key"),
         ("a key deleted, then put", vec![delete(one("a")), put("a")], "duplicate_key"),
         ("a key put inside a deleted range", vec![delete(between("a", "c")), put("b")], "duplicate_key"),
-        (
-            "a key put before a range that holds it goes",
-            vec![put("b"), delete(between("a", "c"))],
-            "duplicate_key",
-        ),
+        ("a key put, then deleted by a range", vec![put("b"), delete(between("a", "c"))], "duplicate_key"),
         ("a key put at a deleted range's end", vec![delete(between("a", "c")), put("c")], "ok"),
         ("a key put before a deleted range", vec![delete(between("b", "c")), put("a")], "ok"),
         (
-            "a key put after all to come is deleted",
+            "a key put inside a deleted open-ended range",
             vec![delete(KeyRange::From(bytes("b"))), put("x")],
             "duplicate_key",
         ),
-        ("a key put before all that is deleted", vec![delete(KeyRange::From(bytes("b"))), put("a")], "ok"),
-        ("a range that ends before it begins", vec![delete(between("c", "a")), put("b")], "ok"),
-        ("a key deleted twice", vec![delete(one("a")), delete(one("a"))], "ok"),
         (
-            "ranges deleted across each other",
-            vec![delete(between("a", "d")), delete(between("c", "f"))],
+            "a key put before a deleted open-ended range",
+            vec![delete(KeyRange::From(bytes("b"))), put("a")],
             "ok",
         ),
+        ("an inverted range", vec![delete(between("c", "a")), put("b")], "ok"),
+        ("a key deleted twice", vec![delete(one("a")), delete(one("a"))], "ok"),
+        ("overlapping deleted ranges", vec![delete(between("a", "d")), delete(between("c", "f"))], "ok"),
         (
-            "a key put in what two ranges cover together",
+            "a key put inside two adjacent deleted ranges",
             vec![delete(between("a", "c")), delete(between("c", "e")), put("d")],
             "duplicate_key",
         ),
@@ -91,30 +87,34 @@ fn each_key_is_changed_once() {
             "ok",
         ),
         ("a key twice in a nested branch", vec![nested(vec![], vec![put("a"), put("a")])], "duplicate_key"),
-        ("a key above and below", vec![nested(vec![put("a")], vec![]), put("a")], "duplicate_key"),
         (
-            "a key deleted above and put below",
+            "a key put in the outer and the nested txn",
+            vec![nested(vec![put("a")], vec![]), put("a")],
+            "duplicate_key",
+        ),
+        (
+            "a key deleted in the outer txn and put in the nested one",
             vec![delete(one("a")), nested(vec![], vec![put("a")])],
             "duplicate_key",
         ),
         (
-            "a key put above and deleted below",
+            "a key put in the outer txn and deleted in the nested one",
             vec![put("a"), nested(vec![delete(one("a"))], vec![])],
             "duplicate_key",
         ),
         (
-            "a key in two nested ones",
+            "a key put in two nested txns",
             vec![nested(vec![put("a")], vec![]), nested(vec![], vec![put("a")])],
             "duplicate_key",
         ),
         (
-            "a key deleted in one nested and put in the next",
+            "a key deleted in one nested txn and put in the next",
             vec![nested(vec![delete(one("a"))], vec![]), nested(vec![put("a")], vec![])],
             "duplicate_key",
         ),
         (
-            // The one case in which etcd is laxer.
-            "a key put in one nested and deleted in the next",
+            // The only case that etcd accepts.
+            "a key put in one nested txn and deleted in the next",
             vec![nested(vec![put("a")], vec![]), nested(vec![delete(one("a"))], vec![])],
             "duplicate_key",
         ),
@@ -127,16 +127,16 @@ fn each_key_is_changed_once() {
     for (what, ops, expected) in cases {
         assert_eq!(code(&success(ops.clone()), &Limits::default()), expected, "{what}");
         let failure = Txn { failure: ops, ..Txn::default() };
-        assert_eq!(code(&failure, &Limits::default()), expected, "{what}, in the other branch");
+        assert_eq!(code(&failure, &Limits::default()), expected, "{what}, in the failure branch");
     }
     let both = Txn { success: vec![put("a")], failure: vec![put("a")], ..Txn::default() };
     assert_eq!(code(&both, &Limits::default()), "ok");
 }
 
 #[test]
-fn keys_and_values_keep_to_the_limits() {
+fn key_and_value_size_limits_are_enforced() {
     let limits = Limits { max_key_bytes: 3, max_value_bytes: 4, ..Limits::default() };
-    let valued = |size| {
+    let put_of_size = |size| {
         Op::Put(PutOp {
             key: bytes("k"),
             value: Some(vec![0; size].into()),
@@ -144,14 +144,14 @@ fn keys_and_values_keep_to_the_limits() {
             want_previous: false,
         })
     };
-    let keeping = Op::Put(PutOp { key: bytes("k"), value: None, lease: None, want_previous: true });
+    let ignore_value = Op::Put(PutOp { key: bytes("k"), value: None, lease: None, want_previous: true });
     let cases = [
         (put(""), "invalid_request"),
         (put("abc"), "ok"),
         (put("abcd"), "too_large"),
-        (valued(4), "ok"),
-        (valued(5), "too_large"),
-        (keeping, "ok"),
+        (put_of_size(4), "ok"),
+        (put_of_size(5), "too_large"),
+        (ignore_value, "ok"),
         (delete(one("")), "invalid_request"),
         (delete(one("abcd")), "too_large"),
         (delete(between("abcd", "abcde")), "ok"),
@@ -175,7 +175,7 @@ fn keys_and_values_keep_to_the_limits() {
 }
 
 #[test]
-fn operations_are_counted_by_the_longest_list_of_each_level() {
+fn op_count_sums_longest_list_per_level() {
     let limits = Limits { max_txn_ops: 4, ..Limits::default() };
     let reads = |count| vec![range(one("k")); count];
     let compares = |count| vec![compare(one("k")); count];
@@ -189,37 +189,37 @@ fn operations_are_counted_by_the_longest_list_of_each_level() {
         (flat(5, 0, 0), 5),
         (flat(0, 5, 0), 5),
         (flat(0, 0, 6), 6),
-        // Two of the four are used above.
+        // The outer transaction uses two of the four.
         (success(vec![range(one("k")), nested(reads(3), vec![])]), 5),
         (success(vec![nested(vec![nested(vec![], reads(3))], vec![])]), 5),
     ] {
         let Err(Error::TooManyOperations { count: counted, limit: 4 }) = check_txn(&txn, &limits) else {
-            panic!("{txn:?} was not refused");
+            panic!("{txn:?} was not rejected");
         };
         assert_eq!(counted, count, "{txn:?}");
     }
     assert_eq!(code(&success(vec![range(one("k")), nested(reads(2), reads(2))]), &limits), "ok");
-    // Each nested one gets all that is left.
+    // Each nested transaction gets the whole remainder.
     assert_eq!(code(&success(vec![nested(reads(2), vec![]), nested(reads(2), vec![])]), &limits), "ok");
     assert_eq!(code(&success(vec![nested(vec![], vec![]); 4]), &limits), "ok");
 }
 
 #[test]
-fn the_number_of_operations_is_looked_at_before_duplicates() {
+fn op_count_is_checked_before_duplicates() {
     let limits = Limits { max_txn_ops: 2, ..Limits::default() };
     assert_eq!(code(&success(vec![put("a"), put("a"), put("")]), &limits), "too_many_operations");
     assert_eq!(code(&success(vec![put("a"), put("a")]), &limits), "duplicate_key");
 }
 
 #[test]
-fn nesting_is_as_deep_as_what_can_be_encoded() {
-    let deep = |depth| (1..depth).fold(Txn::default(), |inner, _| Txn::of(Op::Txn(inner)));
+fn nesting_depth_is_limited() {
+    let deep = |depth| (1..depth).fold(Txn::default(), |inner, _| Txn::from_op(Op::Txn(inner)));
     assert_eq!(code(&deep(MAX_TXN_DEPTH), &Limits::default()), "ok");
     assert_eq!(code(&deep(MAX_TXN_DEPTH + 1), &Limits::default()), "invalid_request");
 }
 
 #[test]
-fn a_transaction_of_many_operations_is_checked_quickly() {
+fn large_txn_is_validated_quickly() {
     let limits = Limits { max_txn_ops: 1 << 20, ..Limits::default() };
     let mut ops: Vec<Op> = (0..50_000).map(|at| put(&format!("p{at:06}"))).collect();
     ops.extend((0..50_000).map(|at| delete(between(&format!("d{at:06}"), &format!("d{at:06}~")))));
@@ -228,20 +228,20 @@ fn a_transaction_of_many_operations_is_checked_quickly() {
         txn = success(vec![put("top"), Op::Txn(txn)]);
         assert_eq!(txn.success.remove(0), put("top"));
     }
-    let before = processor_seconds();
+    let before = cpu_seconds();
     assert_eq!(code(&txn, &limits), "ok");
-    let seconds = processor_seconds() - before;
-    assert!(seconds < 10, "a step for each pair of operations? It took {seconds} s");
+    let seconds = cpu_seconds() - before;
+    assert!(seconds < 10, "validation took {seconds} s; is it quadratic?");
 }
 
-/// Whole seconds that this thread had a processor, whatever else the machine does.
-fn processor_seconds() -> u64 {
-    let figures = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
-    let nanos: u64 = figures.split_whitespace().next().unwrap().parse().unwrap();
+/// Returns this thread's CPU time in whole seconds, which does not depend on the machine's load.
+fn cpu_seconds() -> u64 {
+    let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
+    let nanos: u64 = schedstat.split_whitespace().next().unwrap().parse().unwrap();
     nanos / 1_000_000_000
 }
 
-/// Runs transactions on a few keys and counts how often each one changes.
+/// Executes transactions on a small key space and counts the modifications of each key.
 struct Interpreter<'a> {
     keys: BTreeMap<Bytes, usize>,
     present: std::collections::BTreeSet<Bytes>,
@@ -260,9 +260,9 @@ impl Interpreter<'_> {
                     *self.keys.entry(put.key.clone()).or_default() += 1;
                 }
                 Op::Delete(delete) => {
-                    let gone: Vec<_> =
+                    let deleted: Vec<_> =
                         self.present.iter().filter(|key| delete.keys.contains(key)).cloned().collect();
-                    for key in gone {
+                    for key in deleted {
                         self.present.remove(&key);
                         *self.keys.entry(key).or_default() += 1;
                     }
@@ -275,8 +275,9 @@ impl Interpreter<'_> {
 
 const ALPHABET: &str = "[a-d]{1,2}";
 
-/// Most changes of one key, with `branches` as bits and every key there before.
-fn most_changes(txn: &Txn, mut branches: u32) -> usize {
+/// Returns the most modifications of any key. Each bit of `branches` is one compare result, and all keys
+/// exist initially.
+fn max_changes(txn: &Txn, mut branches: u32) -> usize {
     let mut next = || {
         let taken = branches & 1 == 1;
         branches >>= 1;
@@ -321,8 +322,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
-    fn a_transaction_that_passes_never_changes_a_key_twice_and_one_that_does_not_may(txn in txn()) {
-        let may_change_twice = (0..1 << 10).any(|branches| most_changes(&txn, branches) > 1);
+    fn duplicate_detection_matches_interpreter(txn in txn()) {
+        let may_change_twice = (0..1 << 10).any(|branches| max_changes(&txn, branches) > 1);
         match check_txn(&txn, &Limits::default()) {
             Ok(()) => prop_assert!(!may_change_twice),
             Err(Error::DuplicateKey) => prop_assert!(may_change_twice),

@@ -1,85 +1,85 @@
-//! The users and roles that are a part of the state: one cell of the store.
+//! The replicated auth store (users and roles), kept under one metadata key.
 //!
-//! They are in snapshots and in the hash that nodes compare, and change no revision of the keys. Readers take
-//! an immutable copy, in which the rights of each user's roles are joined once. A change is flushed before it
-//! is answered, so that a node which crashes does not come back and serve by older rules.
+//! It is included in snapshots and in the state hash, and consumes no key revision. Readers get an immutable
+//! copy in which each user's role permissions are already merged. A change is flushed before it is
+//! acknowledged, so a node that crashes does not restart with an older policy.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::corrupt;
-use crate::auth::{AccessChange, AccessRefusal, Rules};
+use crate::auth::{AuthChange, AuthError, AuthStore};
 use crate::error::StorageError;
-use crate::mvcc::{Moment, Store, WriteSession};
+use crate::mvcc::{Dump, Store, WriteSession};
 
-/// The cell with users and roles.
-const RULES: &str = "access";
+/// Metadata key of the auth store.
+const AUTH_STORE_KEY: &str = "access";
 
-/// The users and roles while a batch is applied, and what it does to them.
+/// Auth state while a batch is applied.
 #[derive(Debug, Default)]
-pub struct Access {
-    /// The rules as of the last command.
-    pub rules: Arc<Rules>,
-    /// The tokens that became known.
+pub struct AuthBatch {
+    /// The auth store after the last command.
+    pub auth_store: Arc<AuthStore>,
+    /// Logins applied in this batch.
     pub logins: Vec<Login>,
 }
 
-/// A token that became known.
+/// A replicated login.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Login {
     /// The SHA-256 of the token.
     pub token: Bytes,
     /// The user.
     pub name: String,
-    /// The revision of the rules at which the password was right.
+    /// The auth revision at which the password was verified.
     pub at: u64,
 }
 
-/// The users and roles that `store` holds.
+/// Reads the auth store from `store`.
 ///
 /// # Errors
-/// When they can't be read.
-pub fn stored_rules(store: &Store) -> Result<Rules, StorageError> {
-    rules_in(store.meta(RULES)?)
+/// [`StorageError`] if it cannot be read or decoded.
+pub fn load_auth_store(store: &Store) -> Result<AuthStore, StorageError> {
+    decode_auth_store(store.meta(AUTH_STORE_KEY)?)
 }
 
-/// The rules of a moment of the store.
+/// Reads the auth store from a dump.
 ///
 /// # Errors
-/// When they can't be read.
-pub fn rules_at(moment: &Moment<'_>) -> Result<Rules, StorageError> {
-    rules_in(moment.meta(RULES)?)
+/// [`StorageError`] if it cannot be read or decoded.
+pub fn auth_store_in_dump(dump: &Dump<'_>) -> Result<AuthStore, StorageError> {
+    decode_auth_store(dump.meta(AUTH_STORE_KEY)?)
 }
 
-fn rules_in(stored: Option<Bytes>) -> Result<Rules, StorageError> {
-    let rules = stored.map(Rules::decode).transpose();
-    rules.map(Option::unwrap_or_default).map_err(|source| corrupt("users and roles", source))
+fn decode_auth_store(stored: Option<Bytes>) -> Result<AuthStore, StorageError> {
+    let auth_store = stored.map(AuthStore::decode).transpose();
+    auth_store.map(Option::unwrap_or_default).map_err(|source| corrupt("users and roles", source))
 }
 
-/// The hash of the keys together with that of users and roles, which take no revision: replicas that have
-/// applied the same agree on it.
-pub fn with_rules((revision, keys): (i64, u64), rules: u64) -> (i64, u64) {
-    (revision, keys ^ rules)
+/// Combines the hash of the keys with that of the auth store, which has no key revision. Replicas at the same
+/// applied index agree on the result.
+pub fn with_auth_hash((revision, keys): (i64, u64), auth_hash: u64) -> (i64, u64) {
+    (revision, keys ^ auth_hash)
 }
 
-/// Changes users or roles.
-pub(super) fn change_rules(
+/// Applies a change to users or roles.
+pub(super) fn apply_auth_change(
     session: &mut WriteSession<'_>,
-    access: &mut Access,
-    change: &AccessChange,
-) -> Result<(), AccessRefusal> {
-    let Some(changed) = access.rules.changed(change)? else { return Ok(()) };
-    store_rules(session, &changed)?;
-    access.rules = Arc::new(changed);
+    auth: &mut AuthBatch,
+    change: &AuthChange,
+) -> Result<(), AuthError> {
+    let Some(changed) = auth.auth_store.with_change(change)? else { return Ok(()) };
+    save_auth_store(session, &changed)?;
+    auth.auth_store = Arc::new(changed);
     Ok(())
 }
 
-/// Puts users and roles in the place of those that the store holds.
+/// Replaces the stored auth store.
 ///
 /// # Errors
-/// [`AccessRefusal::TooMany`].
-pub fn store_rules(session: &mut WriteSession<'_>, rules: &Rules) -> Result<(), AccessRefusal> {
-    session.set_meta(RULES, rules.encode()?);
+/// [`AuthError::TooMany`] if it is too large.
+pub fn save_auth_store(session: &mut WriteSession<'_>, auth_store: &AuthStore) -> Result<(), AuthError> {
+    session.set_meta(AUTH_STORE_KEY, auth_store.encode()?);
     Ok(())
 }

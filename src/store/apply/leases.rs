@@ -1,22 +1,20 @@
-//! Applies what becomes of leases: they are granted, renewed and ended, and their clock moves on.
+//! Applies lease commands: grant, renew, revoke, and lease clock ticks.
 
 use crate::command::{AlarmKind, OutcomeResult, Rejection};
 use crate::error::StorageError;
 use crate::mvcc::{Lease, WriteSession};
 use crate::store::lease_table::expiry;
 
-// The limits here are part of what the log means: `tests/agreement.rs`.
+// These limits are part of the log's semantics; see `tests/agreement.rs`.
 
-/// How many keys of leases one command removes at most, so that a lease with a
-/// million keys never makes other writes wait. A lease that has no more loses them
-/// at one revision.
+/// Maximum number of lease keys that one command deletes, so that a lease with a million keys never stalls
+/// other writes. A lease within this limit loses all its keys at one revision.
 pub(super) const MAX_KEYS_REVOKED: usize = 1_000;
-/// How many keys a lease that has more loses each time that it is named.
-pub const KEYS_IN_PART: usize = 100;
-/// How many leases one command names at most, for the same reason.
-pub const MAX_LEASES_ENDED: usize = 500;
-/// The shortest time to live, in seconds. A shorter one could end during an
-/// election.
+/// Number of keys deleted from a larger lease each time a command names it.
+pub const KEYS_PER_REVOKE_STEP: usize = 100;
+/// Maximum number of leases that one command expires, also to avoid stalling other writes.
+pub const MAX_LEASES_EXPIRED: usize = 500;
+/// Minimum TTL in seconds. A shorter lease could expire during an election.
 pub(super) const MIN_LEASE_TTL: i64 = 2;
 
 pub(super) fn grant(
@@ -29,11 +27,11 @@ pub(super) fn grant(
     }
     let lease = granted(id, ttl, session.lease_clock()?);
     session.set_lease(lease);
-    session.work().grants += 1;
+    session.op_counts().grants += 1;
     Ok(OutcomeResult::LeaseGranted { id, ttl: lease.ttl })
 }
 
-/// A lease as it is right after it was granted for `ttl` seconds, when the lease clock stands at `clock`.
+/// Returns a new lease with a TTL of `ttl` seconds, granted at lease clock `clock`.
 pub fn granted(id: i64, ttl: i64, clock: u64) -> Lease {
     let ttl = ttl.max(MIN_LEASE_TTL);
     Lease { id, ttl, expires_at: expiry(clock, ttl), ending: false }
@@ -43,32 +41,35 @@ pub(super) fn revoke(session: &mut WriteSession<'_>, id: i64) -> Result<OutcomeR
     let Some(lease) = session.lease(id)? else {
         return Ok(OutcomeResult::Rejected(Rejection::LeaseNotFound { id }));
     };
-    let ended = end_lease(session, lease, MAX_KEYS_REVOKED)?;
-    Ok(OutcomeResult::LeaseRevoked { more: !matches!(ended, Ended::Whole { .. }) })
+    let revocation = revoke_lease(session, lease, MAX_KEYS_REVOKED)?;
+    Ok(OutcomeResult::LeaseRevoked { more: !matches!(revocation, Revocation::Complete { .. }) })
 }
 
-/// How far a lease was ended.
-enum Ended {
-    /// It is gone, with so many keys.
-    Whole { keys: usize },
-    /// It has ended and lost so many keys of more.
-    Part { keys: usize },
-    /// It is as it was: its keys are more than there was room for.
-    NotNow,
+/// Progress of a lease revocation.
+enum Revocation {
+    /// The lease and its `keys` remaining keys are deleted.
+    Complete { keys: usize },
+    /// The lease is revoked and `keys` keys are deleted, but more remain.
+    Partial { keys: usize },
+    /// The lease is unchanged, because its keys exceed the command's remaining budget.
+    Deferred,
 }
 
-/// Ends a lease and removes its keys at one revision, if they are no more than
-/// `room`. If they are more than any command may remove, the lease stays as one
-/// that is ending, and loses a part of them.
-fn end_lease(session: &mut WriteSession<'_>, lease: Lease, room: usize) -> Result<Ended, StorageError> {
-    let most = if lease.ending { room.min(KEYS_IN_PART) } else { room };
-    let mut keys = session.lease_keys(lease.id, most.saturating_add(1))?;
-    let is_last = keys.len() <= most;
+/// Revokes a lease and deletes its keys at one revision, if there are at most `budget`. If there are more
+/// than any command may delete, marks the lease as `ending` and deletes one batch of them.
+fn revoke_lease(
+    session: &mut WriteSession<'_>,
+    lease: Lease,
+    budget: usize,
+) -> Result<Revocation, StorageError> {
+    let limit = if lease.ending { budget.min(KEYS_PER_REVOKE_STEP) } else { budget };
+    let mut keys = session.lease_keys(lease.id, limit.saturating_add(1))?;
+    let is_last = keys.len() <= limit;
     if !is_last {
-        if !lease.ending && room < MAX_KEYS_REVOKED {
-            return Ok(Ended::NotNow);
+        if !lease.ending && budget < MAX_KEYS_REVOKED {
+            return Ok(Revocation::Deferred);
         }
-        keys.truncate(most.min(KEYS_IN_PART));
+        keys.truncate(limit.min(KEYS_PER_REVOKE_STEP));
     }
     let count = keys.len();
     let last = keys.last().cloned();
@@ -80,15 +81,15 @@ fn end_lease(session: &mut WriteSession<'_>, lease: Lease, room: usize) -> Resul
     })?;
     if is_last {
         session.remove_lease(lease.id);
-        return Ok(Ended::Whole { keys: count });
+        return Ok(Revocation::Complete { keys: count });
     }
     if !lease.ending {
         session.set_lease(Lease { ending: true, ..lease });
     }
     if let Some(last) = last {
-        session.lease_keys_are_gone(lease.id, last);
+        session.mark_lease_swept(lease.id, last);
     }
-    Ok(Ended::Part { keys: count })
+    Ok(Revocation::Partial { keys: count })
 }
 
 pub(super) fn renew(session: &mut WriteSession<'_>, ids: &[i64]) -> Result<OutcomeResult, StorageError> {
@@ -107,11 +108,11 @@ pub(super) fn renew(session: &mut WriteSession<'_>, ids: &[i64]) -> Result<Outco
     Ok(OutcomeResult::LeasesRenewed { ttls })
 }
 
-/// Moves the lease clock on, never back, and ends those of `expired` that have
-/// expired by it, within the bounds of one command; the leader asks again for the
-/// rest. A lease with very many keys may be named several times.
+/// Advances the lease clock monotonically, and revokes the leases in `expired` that have expired by it, up to
+/// the per-command limits. The leader proposes the rest again. A lease with many keys may be listed several
+/// times.
 ///
-/// `is_deposed`, which only a planted bug sets, ends them whatever the clock says.
+/// `is_deposed` is only set by a mutant, and revokes the leases regardless of the clock.
 pub(super) fn tick(
     session: &mut WriteSession<'_>,
     clock: u64,
@@ -123,20 +124,20 @@ pub(super) fn tick(
     if clock > before {
         session.set_lease_clock(clock);
     }
-    // The keys of a lease are not to be removed while they may be damaged.
+    // Do not delete lease keys while the data may be corrupt.
     if session.alarm_of(AlarmKind::Corrupt).is_some() {
         return Ok(());
     }
-    let mut room = MAX_KEYS_REVOKED;
-    for id in expired.iter().take(MAX_LEASES_ENDED) {
-        // A renewal that came first in the log wins.
+    let mut budget = MAX_KEYS_REVOKED;
+    for id in expired.iter().take(MAX_LEASES_EXPIRED) {
+        // A renewal earlier in the log takes precedence.
         let due = session.lease(*id)?.filter(|lease| lease.ending || lease.expires_at <= clock || is_deposed);
         let Some(lease) = due else { continue };
-        match end_lease(session, lease, room)? {
-            Ended::Whole { keys } | Ended::Part { keys } => room -= keys,
-            Ended::NotNow => break,
+        match revoke_lease(session, lease, budget)? {
+            Revocation::Complete { keys } | Revocation::Partial { keys } => budget -= keys,
+            Revocation::Deferred => break,
         }
-        if room == 0 {
+        if budget == 0 {
             break;
         }
     }

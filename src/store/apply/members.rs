@@ -1,8 +1,8 @@
-//! The cards of members: one entry of the store, which changes as a whole. Another one has the announced
-//! move.
+//! Member attributes, stored as a single entry that is rewritten as a whole. A second entry holds the pending
+//! address update.
 //!
-//! They take no revision and no part in the state hash, for they are about the cluster and not about its data.
-//! A new cluster that begins with this state begins without them.
+//! They describe the cluster and not its data, so they consume no revision and are excluded from the state
+//! hash. A new cluster bootstrapped from this state starts without them.
 
 use std::collections::BTreeMap;
 
@@ -11,88 +11,89 @@ use bytes::{BufMut, Bytes};
 use super::corrupt;
 use crate::NodeId;
 use crate::codec::{DecodeError, Reader, versioned};
-use crate::command::{MemberCard, MemberChange, MemberMove, OutcomeResult};
+use crate::command::{AddressUpdate, MemberAttributes, MemberChange, OutcomeResult};
 use crate::error::StorageError;
 use crate::mvcc::{Store, WriteSession};
 
-/// The entry with all cards, beside those of idempotency keys.
-const CARDS: &[u8] = b"m";
-/// The entry with the announced move.
-const MOVE: &[u8] = b"v";
+/// Key of the member attributes, in the same keyspace as idempotency keys.
+const ATTRIBUTES_KEY: &[u8] = b"m";
+/// Key of the pending address update.
+const ADDRESS_UPDATE_KEY: &[u8] = b"v";
 const VERSION: u8 = 1;
 
-/// The cards of members and of those to come, by their ids.
-pub type MemberCards = BTreeMap<NodeId, MemberCard>;
+/// Attributes of members, including unstarted ones, by id.
+pub type AttributesByMember = BTreeMap<NodeId, MemberAttributes>;
 
-/// The cards that `store` holds.
+/// Reads the member attributes from `store`.
 ///
 /// # Errors
-/// When they can't be read.
-pub fn stored_cards(store: &Store) -> Result<MemberCards, StorageError> {
-    decode(store.dedup(CARDS)?)
+/// [`StorageError`] if they cannot be read or decoded.
+pub fn stored_attributes(store: &Store) -> Result<AttributesByMember, StorageError> {
+    decode(store.dedup(ATTRIBUTES_KEY)?)
 }
 
-/// The announced move that `store` holds.
+/// Reads the pending address update from `store`.
 ///
 /// # Errors
-/// When it can't be read.
-pub fn stored_move(store: &Store) -> Result<Option<MemberMove>, StorageError> {
-    decode_move(store.dedup(MOVE)?)
+/// [`StorageError`] if it cannot be read or decoded.
+pub fn stored_address_update(store: &Store) -> Result<Option<AddressUpdate>, StorageError> {
+    decode_address_update(store.dedup(ADDRESS_UPDATE_KEY)?)
 }
 
-/// Carries out a change of the cards.
+/// Applies a change to the member attributes or the pending address update.
 pub(super) fn change(
     session: &mut WriteSession<'_>,
     change: &MemberChange,
 ) -> Result<OutcomeResult, StorageError> {
-    let mut cards = decode(session.dedup_get(CARDS)?)?;
+    let mut by_member = decode(session.dedup_get(ATTRIBUTES_KEY)?)?;
     match change {
-        MemberChange::Write { id, attributes: card } => drop(cards.insert(*id, card.clone())),
-        MemberChange::Remove { id } => drop(cards.remove(id)),
+        MemberChange::Write { id, attributes } => drop(by_member.insert(*id, attributes.clone())),
+        MemberChange::Remove { id } => drop(by_member.remove(id)),
         MemberChange::UpdateAddress { expected, next } => {
-            if decode_move(session.dedup_get(MOVE)?)? == *expected {
-                session.dedup_put(Bytes::from_static(MOVE), versioned(VERSION, next).into());
+            if decode_address_update(session.dedup_get(ADDRESS_UPDATE_KEY)?)? == *expected {
+                session.dedup_put(Bytes::from_static(ADDRESS_UPDATE_KEY), versioned(VERSION, next).into());
             }
             return Ok(OutcomeResult::Nothing);
         }
     }
-    session.dedup_put(Bytes::from_static(CARDS), encode(&cards).into());
+    session.dedup_put(Bytes::from_static(ATTRIBUTES_KEY), encode(&by_member).into());
     Ok(OutcomeResult::Nothing)
 }
 
-/// Removes all cards and the announced move: the state is to be another cluster's.
-pub(in crate::store) fn forget_cards(session: &mut WriteSession<'_>) {
-    session.dedup_delete(Bytes::from_static(CARDS));
-    session.dedup_delete(Bytes::from_static(MOVE));
+/// Deletes all member attributes and the pending address update, so that another cluster can use the state.
+pub(in crate::store) fn clear_member_attributes(session: &mut WriteSession<'_>) {
+    session.dedup_delete(Bytes::from_static(ATTRIBUTES_KEY));
+    session.dedup_delete(Bytes::from_static(ADDRESS_UPDATE_KEY));
 }
 
-fn decode_move(stored: Option<Bytes>) -> Result<Option<MemberMove>, StorageError> {
+fn decode_address_update(stored: Option<Bytes>) -> Result<Option<AddressUpdate>, StorageError> {
     let Some(stored) = stored else { return Ok(None) };
     let mut r = Reader::new(stored);
-    let read =
-        r.version("move of a member", VERSION).and_then(|()| r.option("move", MemberMove::decode_from));
-    read.map_err(|source| corrupt("the move of a member", source))
+    let read = r
+        .version("member address update", VERSION)
+        .and_then(|()| r.option("move", AddressUpdate::decode_from));
+    read.map_err(|source| corrupt("the member address update", source))
 }
 
-fn encode(cards: &MemberCards) -> Vec<u8> {
+fn encode(by_member: &AttributesByMember) -> Vec<u8> {
     let mut out = vec![VERSION];
-    for (id, card) in cards {
+    for (id, attributes) in by_member {
         out.put_u64_le(*id);
-        card.encode_to(&mut out);
+        attributes.encode_to(&mut out);
     }
     out
 }
 
-fn decode(stored: Option<Bytes>) -> Result<MemberCards, StorageError> {
-    let Some(stored) = stored else { return Ok(MemberCards::new()) };
+fn decode(stored: Option<Bytes>) -> Result<AttributesByMember, StorageError> {
+    let Some(stored) = stored else { return Ok(AttributesByMember::new()) };
     let read = || {
         let mut r = Reader::new(stored);
-        r.version("cards of members", VERSION)?;
-        let mut cards = MemberCards::new();
+        r.version("member attributes", VERSION)?;
+        let mut by_member = AttributesByMember::new();
         while r.remaining() > 0 {
-            cards.insert(r.u64("member")?, MemberCard::decode_from(&mut r)?);
+            by_member.insert(r.u64("member")?, MemberAttributes::decode_from(&mut r)?);
         }
-        Ok::<_, DecodeError>(cards)
+        Ok::<_, DecodeError>(by_member)
     };
-    read().map_err(|source| corrupt("the cards of members", source))
+    read().map_err(|source| corrupt("the member attributes entry", source))
 }

@@ -1,12 +1,10 @@
-//! Applies one command to the MVCC engine: the pure function of the log.
+//! Applies one command to the MVCC store, as a pure function of the log.
 //!
-//! Nothing here reads a clock, a random number, the environment or the order of
-//! a hash map (I3): equal state and equal command give equal bytes on every
-//! replica. Time enters only through the command itself.
+//! Nothing here depends on a clock, a random number, the environment or hash map order (I3): the same state
+//! and command produce the same bytes on every replica. Time enters only through the command.
 //!
-//! `leases.rs`, `members.rs`, `quotas.rs` and `rules.rs` have what commands do to leases, the cards of
-//! members, quotas, and users and roles; `tokens.rs` sees to it that one with an idempotency key is carried
-//! out once.
+//! `leases.rs`, `members.rs`, `quotas.rs` and `auth.rs` apply changes to leases, member attributes, quotas,
+//! and users and roles. `idempotency.rs` ensures that a command with an idempotency key executes once.
 
 mod auth;
 mod idempotency;
@@ -16,15 +14,17 @@ mod quotas;
 
 use bytes::Bytes;
 
-use self::auth::change_rules;
-pub use self::auth::{Access, Login, rules_at, store_rules, stored_rules, with_rules};
-use self::idempotency::carry_out_once;
-pub(super) use self::idempotency::{remembers, token_clock};
-pub use self::leases::{KEYS_IN_PART, MAX_LEASES_ENDED, granted};
+use self::auth::apply_auth_change;
+pub use self::auth::{
+    AuthBatch, Login, auth_store_in_dump, load_auth_store, save_auth_store, with_auth_hash,
+};
+use self::idempotency::execute_idempotent;
+pub(super) use self::idempotency::{has_cached_outcome, idempotency_clock};
+pub use self::leases::{KEYS_PER_REVOKE_STEP, MAX_LEASES_EXPIRED, granted};
 use self::leases::{grant, renew, revoke, tick};
-pub(super) use self::members::forget_cards;
-pub use self::members::{MemberCards, stored_cards, stored_move};
-use crate::auth::{AccessRefusal, Request};
+pub(super) use self::members::clear_member_attributes;
+pub use self::members::{AttributesByMember, stored_address_update, stored_attributes};
+use crate::auth::{AuthError, Request};
 use crate::codec::DecodeError;
 use crate::command::{
     Alarm, AlarmKind, Command, Condition, Effect, MAX_BUMPED_REVISION, Op, Outcome, OutcomeResult, Proposal,
@@ -32,59 +32,57 @@ use crate::command::{
 };
 use crate::error::StorageError;
 use crate::mutants::Mutant;
-use crate::mvcc::{Extent, ReadError, Room, TxnLimits, WriteSession};
+use crate::mvcc::{Extent, ReadError, ResponseBudget, TxnLimits, WriteSession};
 
-// The limits here are part of what the log means: `tests/agreement.rs`.
+// These limits are part of the log's semantics; see `tests/agreement.rs`.
 
-/// Bytes of items that one answer holds at most: of a range read, or of all that a
-/// transaction reads, replaces and removes. etcd has no such bound; here it keeps a
-/// careless read from taking the memory.
-pub const MAX_ANSWER_BYTES: usize = 64 << 20;
-/// What one command removes at most: a batch holds all of it in memory, on every
-/// replica. Not to be configured, for all replicas must refuse the same.
+/// Maximum bytes of items in one response: a range read, or everything that a transaction reads, overwrites
+/// and deletes. etcd has no such limit; here it keeps a careless read from exhausting memory.
+pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// Maximum that one command may delete, because every replica holds all of it in one in-memory batch. Not
+/// configurable: all replicas must reject the same commands.
 const MAX_REMOVAL: Extent = Extent { keys: 100_000, bytes: 64 << 20 };
-/// What the compares and the reads of ranges of one command look at at most, for no other
-/// command is applied meanwhile. Keys are counted and not time, since all replicas must refuse
-/// the same.
+/// Maximum that the compares and range reads of one command may scan, because they block apply. It counts
+/// keys instead of time, since all replicas must reject the same commands.
 const MAX_SCAN: Extent = Extent { keys: 1_000_000, bytes: 1 << 30 };
 const TXN_LIMITS: TxnLimits = TxnLimits { removed: MAX_REMOVAL, scanned: MAX_SCAN };
 
-/// What is known of a log entry besides its command.
+/// A command's log entry metadata.
 #[derive(Debug, Clone, Copy)]
 pub struct Context<'a> {
-    /// The command as the log has it.
+    /// The encoded command.
     pub proposal: &'a Proposal,
-    /// The term of the leader that wrote it.
+    /// The term of the leader that appended it.
     pub term: u64,
     /// The index of its log entry.
     pub index: u64,
-    /// Whether somebody waits for what the command answers. Whether it does must
-    /// change nothing of what is stored.
-    pub wants_answer: bool,
+    /// Whether a client is waiting for the response. This must not affect the stored state.
+    pub wants_response: bool,
 }
 
-/// A command as the log has it, and what it says, or why it is refused.
+/// An encoded command, with its decoded form or the reason for rejecting it.
 pub type Decoded = (Proposal, Result<Command, Rejection>);
 
-/// Reads the commands of a log entry, each with the bytes that it is known by.
+/// Decodes the commands of a log entry, keeping the encoded form of each.
 ///
-/// Garbage is refused by every replica alike. A command of a newer version is
-/// not: newer replicas carry it out, so this one stops rather than diverge.
+/// Every replica rejects a malformed command in the same way. A command from a newer release is different:
+/// newer replicas execute it, so this one stops rather than diverge.
 ///
 /// # Errors
-/// A command that only a newer release understands; it must stop the node.
+/// [`StorageError::Corrupt`] for a command from a newer release. The node must stop.
 pub fn decode(entry: &Proposal) -> Result<Vec<Decoded>, StorageError> {
-    let refused = |error: DecodeError| Rejection::Undecodable(error.to_string());
+    let undecodable = |error: DecodeError| Rejection::Undecodable(error.to_string());
     let commands = match entry.commands() {
         Ok(commands) => commands,
-        Err(error) => return Ok(vec![(entry.clone(), Err(refused(error)))]),
+        Err(error) => return Ok(vec![(entry.clone(), Err(undecodable(error)))]),
     };
-    let is_shared = commands.len() > 1;
+    let is_batch = commands.len() > 1;
     let decoded = commands.into_iter().map(|proposal| {
         let command = match proposal.decode() {
-            // No leader lets it share an entry, in which nothing is settled before the end.
-            Ok(command) if is_shared && reads_the_past(&command) => {
-                Err(Rejection::Undecodable("it reads the past in an entry that it shares".to_owned()))
+            // The leader never batches such a command: a batched entry is only committed to the store at its
+            // end.
+            Ok(command) if is_batch && reads_history(&command) => {
+                Err(Rejection::Undecodable("historical read in a batched entry".to_owned()))
             }
             Ok(command) => Ok(command),
             Err(source @ DecodeError::Version { found, known, .. }) if found > known => {
@@ -93,96 +91,97 @@ pub fn decode(entry: &Proposal) -> Result<Vec<Decoded>, StorageError> {
                     source,
                 });
             }
-            Err(error) => Err(refused(error)),
+            Err(error) => Err(undecodable(error)),
         };
         Ok((proposal, command))
     });
     decoded.collect()
 }
 
-/// Whether `command` reads revisions of the past, which needs a session that has
-/// changed nothing yet.
-pub fn reads_the_past(command: &Command) -> bool {
-    fn any_past(ops: &[Op]) -> bool {
+/// Returns whether `command` reads old revisions, which requires a session with no pending changes.
+pub fn reads_history(command: &Command) -> bool {
+    fn any_historical(ops: &[Op]) -> bool {
         ops.iter().any(|op| match op {
             Op::Range(request) => request.at.is_some(),
-            Op::Txn(txn) => any_past(&txn.success) || any_past(&txn.failure),
+            Op::Txn(txn) => any_historical(&txn.success) || any_historical(&txn.failure),
             Op::Put(_) | Op::Delete(_) => false,
         })
     }
-    matches!(&command.write, Write::Txn(txn) if any_past(&txn.success) || any_past(&txn.failure))
+    matches!(&command.write, Write::Txn(txn) if any_historical(&txn.success) || any_historical(&txn.failure))
 }
 
-/// Applies `command` inside `session` and answers what happened.
+/// Applies `command` in `session` and returns its outcome.
 ///
 /// # Errors
-/// Trouble with this node's storage, which must stop the node.
+/// [`StorageError`] if local storage fails. The caller must stop applying.
 pub fn apply(
     session: &mut WriteSession<'_>,
-    access: &mut Access,
+    auth: &mut AuthBatch,
     command: &Command,
     context: Context<'_>,
 ) -> Result<Outcome, StorageError> {
-    // First of all, so that no alarm and no remembered answer leads past it.
+    // Authorize first, so that neither an alarm nor a cached outcome bypasses the check.
     let mut attached = |lease, from: &Bytes| session.first_lease_key(lease, from);
-    if let Some(refusal) = access.rules.judge(&command.principal, Request::Write(command), &mut attached)? {
-        return Ok(refused(session, Rejection::Access(refusal)));
+    if let Some(denial) =
+        auth.auth_store.authorize(&command.principal, Request::Write(command), &mut attached)?
+    {
+        return Ok(rejected(session, Rejection::Access(denial)));
     }
     match &command.idempotency {
-        None => match why_alarmed(session, &command.write) {
-            Some(rejection) => Ok(refused(session, rejection)),
-            None => carry_out(session, access, command, context, &mut Room::of(MAX_ANSWER_BYTES)),
+        None => match alarm_rejection(session, &command.write) {
+            Some(rejection) => Ok(rejected(session, rejection)),
+            None => execute(session, auth, command, context, &mut ResponseBudget::new(MAX_RESPONSE_BYTES)),
         },
-        Some(idempotency) => carry_out_once(session, access, command, idempotency, context),
+        Some(idempotency) => execute_idempotent(session, auth, command, idempotency, context),
     }
 }
 
-/// Why a raised alarm forbids `write`, if one does: without room for more, what
-/// stores something; with data that may be damaged, every change of it.
-fn why_alarmed(session: &WriteSession<'_>, write: &Write) -> Option<Rejection> {
+/// Returns the rejection if an active alarm forbids `write`. `NOSPACE` forbids writes that add data, and
+/// `CORRUPT` forbids all changes to the data.
+fn alarm_rejection(session: &WriteSession<'_>, write: &Write) -> Option<Rejection> {
     let changes = write.traits().effect != Effect::None;
     if changes && let Some(Alarm { member, .. }) = session.alarm_of(AlarmKind::Corrupt) {
         return Some(Rejection::Corrupt { member });
     }
-    // The write is looked at only if it matters.
+    // Inspect the write only if the alarm is raised.
     let alarm = session.alarm_of(AlarmKind::NoSpace).filter(|_| write.may_add())?;
     Some(Rejection::NoSpace { member: alarm.member })
 }
 
-fn refused(session: &WriteSession<'_>, rejection: Rejection) -> Outcome {
+fn rejected(session: &WriteSession<'_>, rejection: Rejection) -> Outcome {
     Outcome { revision: session.revision(), result: OutcomeResult::Rejected(rejection) }
 }
 
-fn carry_out(
+fn execute(
     session: &mut WriteSession<'_>,
-    access: &mut Access,
+    auth: &mut AuthBatch,
     command: &Command,
     context: Context<'_>,
-    room: &mut Room,
+    budget: &mut ResponseBudget,
 ) -> Result<Outcome, StorageError> {
     let result = match &command.write {
         Write::Put { key, value, lease } => {
-            let mut refusal = why_not(session, command.condition, key, *lease)?;
-            if refusal.is_none() {
-                refusal = session.why_beyond_quota(key, value.len())?;
+            let mut denial = check_preconditions(session, command.condition, key, *lease)?;
+            if denial.is_none() {
+                denial = session.quota_rejection(key, value.len())?;
             }
-            if let Some(rejection) = refusal {
+            if let Some(rejection) = denial {
                 OutcomeResult::Rejected(rejection)
             } else {
-                let done = session.put(key.clone(), value.clone(), *lease)?;
-                OutcomeResult::Put { created: done.created, version: done.version }
+                let applied = session.put(key.clone(), value.clone(), *lease)?;
+                OutcomeResult::Put { created: applied.created, version: applied.version }
             }
         }
         Write::Delete { key } => {
-            if let Some(rejection) = why_not(session, command.condition, key, 0)? {
+            if let Some(rejection) = check_preconditions(session, command.condition, key, 0)? {
                 OutcomeResult::Rejected(rejection)
             } else {
                 let deleted = session.delete(key.clone())?;
                 OutcomeResult::Deleted { count: u64::from(deleted.is_some()) }
             }
         }
-        Write::Txn(txn) => match session.run(txn, context.wants_answer, room, TXN_LIMITS)? {
-            Ok(done) => OutcomeResult::Txn(done),
+        Write::Txn(txn) => match session.run(txn, context.wants_response, budget, TXN_LIMITS)? {
+            Ok(applied) => OutcomeResult::Txn(applied),
             Err(rejection) => OutcomeResult::Rejected(rejection),
         },
         Write::Compact { revision } => compact(session, *revision)?,
@@ -191,7 +190,7 @@ fn carry_out(
         Write::LeaseRenew { ids } => renew(session, ids)?,
         Write::LeaseTick { term, clock, expired } => {
             let is_deposed = *term != context.term;
-            if !is_deposed || Mutant::DeposedLessor.is_awake() {
+            if !is_deposed || Mutant::DeposedLessor.is_active() {
                 tick(session, *clock, expired, is_deposed)?;
             }
             OutcomeResult::Nothing
@@ -207,18 +206,18 @@ fn carry_out(
             OutcomeResult::Nothing
         }
         Write::BumpRevision { revision } => bump(session, *revision)?,
-        Write::Access(change) => match change_rules(session, access, change) {
+        Write::Access(change) => match apply_auth_change(session, auth, change) {
             Ok(()) => OutcomeResult::Nothing,
-            Err(refusal) => OutcomeResult::Rejected(Rejection::Access(refusal)),
+            Err(denial) => OutcomeResult::Rejected(Rejection::Access(denial)),
         },
         Write::Login { name, token, at } => {
-            if !access.rules.is_enabled() {
-                OutcomeResult::Rejected(Rejection::Access(AccessRefusal::NotEnabled))
-            } else if access.rules.recognizes(name, *at) {
-                access.logins.push(Login { token: token.clone(), name: name.clone(), at: *at });
+            if !auth.auth_store.is_enabled() {
+                OutcomeResult::Rejected(Rejection::Access(AuthError::NotEnabled))
+            } else if auth.auth_store.is_login_valid(name, *at) {
+                auth.logins.push(Login { token: token.clone(), name: name.clone(), at: *at });
                 OutcomeResult::Nothing
             } else {
-                OutcomeResult::Rejected(Rejection::Access(AccessRefusal::WrongPassword))
+                OutcomeResult::Rejected(Rejection::Access(AuthError::WrongPassword))
             }
         }
         Write::Quota(change) => quotas::change(session, change)?,
@@ -227,8 +226,8 @@ fn carry_out(
     Ok(Outcome { revision: session.revision(), result })
 }
 
-/// Why a change of one key can't be made, if so.
-fn why_not(
+/// Returns the rejection if a single-key write's condition fails or its lease does not exist.
+fn check_preconditions(
     session: &mut WriteSession<'_>,
     condition: Option<Condition>,
     key: &[u8],
@@ -245,7 +244,7 @@ fn why_not(
             return Ok(Some(Rejection::ConditionFailed { mod_revision }));
         }
     }
-    session.why_not_attach(lease)
+    session.attach_rejection(lease)
 }
 
 fn compact(session: &mut WriteSession<'_>, revision: i64) -> Result<OutcomeResult, StorageError> {
@@ -257,13 +256,13 @@ fn compact(session: &mut WriteSession<'_>, revision: i64) -> Result<OutcomeResul
         Err(ReadError::FutureRevision { requested, current }) => {
             Ok(OutcomeResult::Rejected(Rejection::FutureRevision { requested, current }))
         }
-        Err(error @ (ReadError::Stopped | ReadError::Storage(_))) => Err(error.into_trouble()),
+        Err(error @ (ReadError::Stopped | ReadError::Storage(_))) => Err(error.into_storage_error()),
     }
 }
 
 fn bump(session: &mut WriteSession<'_>, revision: i64) -> Result<OutcomeResult, StorageError> {
     if revision > MAX_BUMPED_REVISION {
-        // No service proposes it. There is no way back from a revision.
+        // The service never proposes this, but a bump cannot be undone, so check again.
         let current = session.revision();
         return Ok(OutcomeResult::Rejected(Rejection::FutureRevision { requested: revision, current }));
     }

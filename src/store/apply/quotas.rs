@@ -1,15 +1,15 @@
-//! Applies changes of quotas.
+//! Applies quota changes.
 
 use crate::command::{OutcomeResult, QuotaChange};
 use crate::error::StorageError;
 use crate::mvcc::{Extent, WriteSession};
 
-/// The keys that one command counts at most, some milliseconds of work, for all writes wait meanwhile.
-/// Part of what the log means: `tests/agreement.rs`.
-const COUNTED_AT_ONCE: Extent = Extent { keys: 5_000, bytes: 64 << 20 };
+/// Maximum that one command scans to compute a quota's usage: a few milliseconds of work, because it blocks
+/// all writes. Part of the log's semantics; see `tests/agreement.rs`.
+const MAX_USAGE_SCAN: Extent = Extent { keys: 5_000, bytes: 64 << 20 };
 
-/// Carries out a change of the quotas. A new quota over few keys has counted them by the end of the
-/// command that sets it.
+/// Applies a quota change. For a prefix with few keys, the command that sets the quota also computes its full
+/// usage.
 pub(super) fn change(
     session: &mut WriteSession<'_>,
     change: &QuotaChange,
@@ -17,16 +17,16 @@ pub(super) fn change(
     match change {
         QuotaChange::Set { prefix, limit } => {
             session.set_quota(prefix, *limit);
-            session.count_on(prefix, COUNTED_AT_ONCE)?;
+            session.continue_count(prefix, MAX_USAGE_SCAN)?;
             Ok(OutcomeResult::Nothing)
         }
         QuotaChange::Remove { prefix } => {
             Ok(OutcomeResult::Deleted { count: u64::from(session.remove_quota(prefix)) })
         }
         QuotaChange::Count { prefix, from } => {
-            // A leader that was deposed may have asked for the same.
+            // A deposed leader may have proposed the same step.
             if session.quota(prefix).is_some_and(|quota| quota.next.as_ref() == Some(from)) {
-                session.count_on(prefix, COUNTED_AT_ONCE)?;
+                session.continue_count(prefix, MAX_USAGE_SCAN)?;
             }
             Ok(OutcomeResult::Nothing)
         }

@@ -1,4 +1,4 @@
-//! What each command answers and leaves behind, alone and after a retry.
+//! Tests the outcome and the stored effect of each command, with and without retries.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::idempotency::{
-    CLEARED_PER_COMMAND, EXPIRY, MAX_TOKENS, TOKEN, Token, TokenBook, expiry_key, read_expiry_key,
+    CLEARED_PER_COMMAND, DedupRecord, DedupTable, EXPIRY, MAX_RECORDS, RECORD, expiry_key, read_expiry_key,
 };
 use super::*;
 use crate::command::{FEATURE_LEVEL, Idempotency};
@@ -24,20 +24,20 @@ mod stamps;
 
 const TERM: u64 = 3;
 
-/// Does what the state machine does with an entry of the log, where nobody is asked who it is.
+/// Applies a log entry as the state machine does, with authentication disabled.
 fn apply_proposal(session: &mut WriteSession<'_>, proposal: &Proposal) -> Result<Outcome, StorageError> {
-    apply_with(session, &mut Access::default(), proposal)
+    apply_with(session, &mut AuthBatch::default(), proposal)
 }
 
 fn apply_with(
     session: &mut WriteSession<'_>,
-    access: &mut Access,
+    auth: &mut AuthBatch,
     proposal: &Proposal,
 ) -> Result<Outcome, StorageError> {
-    let context = Context { proposal, term: TERM, index: 1, wants_answer: true };
+    let context = Context { proposal, term: TERM, index: 1, wants_response: true };
     let (_, command) = decode(proposal)?.remove(0);
     match command {
-        Ok(command) => apply(session, access, &command, context),
+        Ok(command) => apply(session, auth, &command, context),
         Err(rejection) => {
             let result = OutcomeResult::Rejected(rejection);
             Ok(Outcome { revision: session.revision(), result })
@@ -67,10 +67,10 @@ impl Machine {
 
     /// Applies the proposals as one batch.
     fn batch(&self, proposals: &[Proposal]) -> Vec<Outcome> {
-        let rules = Arc::new(stored_rules(self.store()).unwrap());
-        let mut access = Access { rules, logins: Vec::new() };
+        let auth_store = Arc::new(load_auth_store(self.store()).unwrap());
+        let mut auth = AuthBatch { auth_store, logins: Vec::new() };
         let mut session = self.store().begin();
-        let apply = |proposal| apply_with(&mut session, &mut access, proposal).unwrap();
+        let apply = |proposal| apply_with(&mut session, &mut auth, proposal).unwrap();
         let outcomes = proposals.iter().map(apply).collect();
         session.commit().unwrap();
         outcomes
@@ -88,12 +88,12 @@ impl Machine {
         self.store().get(key.as_bytes(), None).unwrap().record.map(|record| record.value)
     }
 
-    fn book(&self) -> (u64, u64) {
-        let book = TokenBook::load(&mut self.store().begin()).unwrap();
-        (book.clock, book.count)
+    fn dedup_state(&self) -> (u64, u64) {
+        let dedup_state = DedupTable::load(&mut self.store().begin()).unwrap();
+        (dedup_state.clock, dedup_state.count)
     }
 
-    /// How many entries there are for tokens, by name and by expiry.
+    /// Returns the number of idempotency records and of expiry index entries.
     fn entries(&self) -> (usize, usize) {
         let session = self.store().begin();
         let count = |kind: u8| {
@@ -104,12 +104,12 @@ impl Machine {
             }
             count
         };
-        (count(TOKEN), count(EXPIRY))
+        (count(RECORD), count(EXPIRY))
     }
 }
 
 fn open(dir: &TempDir) -> Store {
-    let options = EngineOptions::of(1 << 20, 1 << 19);
+    let options = EngineOptions::new(1 << 20, 1 << 19);
     Store::open(&dir.path().join("state"), &options).unwrap()
 }
 
@@ -127,8 +127,8 @@ fn failed(mod_revision: i64) -> OutcomeResult {
 
 const MISMATCH: OutcomeResult = OutcomeResult::Rejected(Rejection::IdempotencyMismatch);
 
-/// The command under a token that was proposed at `now` and lives for `lifetime`.
-fn once(token: &'static str, now: u64, lifetime: u64, command: Command) -> Command {
+/// Gives `command` an idempotency key that was proposed at `now` and expires after `lifetime`.
+fn idempotent(token: &'static str, now: u64, lifetime: u64, command: Command) -> Command {
     let idempotency = Idempotency {
         key: token.into(),
         proposed_at_ms: now,
@@ -139,14 +139,14 @@ fn once(token: &'static str, now: u64, lifetime: u64, command: Command) -> Comma
 }
 
 #[test]
-fn puts_and_deletes_count_revisions_and_versions() {
+fn put_and_delete_advance_revision_and_version() {
     let machine = Machine::new();
     assert_eq!(machine.put("k", "1"), outcome(2, set(true, 1)));
     assert_eq!(machine.put("k", "2"), outcome(3, set(false, 2)));
     assert_eq!(
         machine.run(&Command::delete("absent")),
         outcome(3, OutcomeResult::Deleted { count: 0 }),
-        "nothing was changed, so no revision is taken"
+        "a no-op consumes no revision"
     );
     assert_eq!(machine.run(&Command::delete("k")), outcome(4, OutcomeResult::Deleted { count: 1 }));
     assert_eq!(machine.value("k"), None);
@@ -155,27 +155,27 @@ fn puts_and_deletes_count_revisions_and_versions() {
 }
 
 #[test]
-fn a_put_attaches_its_lease() {
+fn put_attaches_lease() {
     let machine = Machine::new();
-    machine.run(&Command::of(Write::LeaseGrant { id: 77, ttl: 10 }));
-    machine.run(&Command::of(Write::Put { key: "k".into(), value: "v".into(), lease: 77 }));
+    machine.run(&Command::new(Write::LeaseGrant { id: 77, ttl: 10 }));
+    machine.run(&Command::new(Write::Put { key: "k".into(), value: "v".into(), lease: 77 }));
     assert_eq!(machine.store().get(b"k", None).unwrap().record.unwrap().lease, 77);
 }
 
 #[test]
-fn the_feature_level_rises_in_the_term_of_those_who_were_asked() {
+fn feature_level_rises_only_in_proposing_term() {
     let machine = Machine::new();
-    let raise = |term, level| machine.run(&Command::of(Write::FeatureLevel { term, level }));
+    let raise = |term, level| machine.run(&Command::new(Write::FeatureLevel { term, level }));
     raise(TERM - 1, 7);
     assert_eq!(machine.store().feature_level(), 1);
     assert_eq!(raise(TERM, 3), outcome(1, OutcomeResult::Nothing));
     assert_eq!(machine.store().feature_level(), 3);
     raise(TERM, 2);
-    assert_eq!(machine.store().feature_level(), 3, "it never goes down");
+    assert_eq!(machine.store().feature_level(), 3, "the feature level never decreases");
 }
 
 #[test]
-fn each_condition_holds_when_it_says_and_else_changes_nothing() {
+fn conditions_are_evaluated_and_failure_changes_nothing() {
     let machine = Machine::new();
     machine.put("there", "v");
     machine.put("gone", "v");
@@ -194,25 +194,25 @@ fn each_condition_holds_when_it_says_and_else_changes_nothing() {
         ("never", Condition::ModRevision(0), None),
         ("never", Condition::Exists, Some(0)),
     ];
-    for (key, condition, refused_at) in cases {
+    for (key, condition, rejected_at) in cases {
         for command in [Command::put(key, "new"), Command::delete(key)] {
             let mut session = machine.store().begin();
             let found = apply_proposal(&mut session, &command.only_if(condition).encode()).unwrap();
-            match refused_at {
+            match rejected_at {
                 Some(at) => assert_eq!(found, outcome(revision, failed(at)), "{key} {condition:?}"),
                 None => assert!(
                     !matches!(found.result, OutcomeResult::Rejected(_)),
                     "{key} {condition:?}: {found:?}"
                 ),
             }
-            // Dropped: the next case finds the same state.
+            // The session is dropped, so the next case sees the same state.
         }
     }
     assert_eq!(machine.store().revision(), revision);
 }
 
 #[test]
-fn a_condition_sees_the_commands_before_it_in_the_same_batch() {
+fn condition_sees_earlier_commands_in_batch() {
     let machine = Machine::new();
     let outcomes = machine.batch(&[
         Command::put("k", "1").only_if(Condition::Absent).encode(),
@@ -238,7 +238,7 @@ fn a_condition_sees_the_commands_before_it_in_the_same_batch() {
 }
 
 #[test]
-fn what_does_not_decode_is_refused_and_changes_nothing() {
+fn undecodable_command_is_rejected_without_effect() {
     let machine = Machine::new();
     machine.put("k", "v");
     let hash = machine.store().state_hash();
@@ -257,7 +257,7 @@ fn what_does_not_decode_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn a_command_of_a_newer_release_stops_the_node_rather_than_diverge() {
+fn command_from_newer_release_stops_node() {
     let machine = Machine::new();
     let mut newer = Command::put("k", "w").encode().as_bytes().to_vec();
     newer[0] = FEATURE_LEVEL + 1;
@@ -267,13 +267,13 @@ fn a_command_of_a_newer_release_stops_the_node_rather_than_diverge() {
 }
 
 #[test]
-fn a_repeated_token_repeats_the_answer_and_nothing_else() {
+fn idempotent_retry_returns_cached_outcome() {
     let mut machine = Machine::new();
-    let command = once("t", 1000, 500, Command::put("k", "1"));
+    let command = idempotent("t", 1000, 500, Command::put("k", "1"));
     let first = machine.run(&command);
     machine.put("k", "2");
-    // A retry is proposed later, and nothing but its times differ.
-    let retry = once("t", 1400, 500, Command::put("k", "1"));
+    // A retry is proposed later, and differs only in its timestamps.
+    let retry = idempotent("t", 1400, 500, Command::put("k", "1"));
     assert_eq!(machine.run(&retry), first);
     assert_eq!(machine.batch(&[retry.encode(), retry.encode()]), [first.clone(), first.clone()]);
     assert_eq!(machine.value("k"), Some("2".into()));
@@ -284,86 +284,86 @@ fn a_repeated_token_repeats_the_answer_and_nothing_else() {
 }
 
 #[test]
-fn a_token_works_within_the_batch_that_brings_it() {
+fn idempotency_key_deduplicates_within_batch() {
     let machine = Machine::new();
-    let command = once("t", 0, 10, Command::put("k", "v")).encode();
-    let other = once("t", 0, 10, Command::put("k", "w")).encode();
+    let command = idempotent("t", 0, 10, Command::put("k", "v")).encode();
+    let other = idempotent("t", 0, 10, Command::put("k", "w")).encode();
     let outcomes = machine.batch(&[command.clone(), command, other]);
     assert_eq!(outcomes, [outcome(2, set(true, 1)), outcome(2, set(true, 1)), outcome(2, MISMATCH)]);
 }
 
 #[test]
-fn a_token_of_another_write_is_refused() {
+fn idempotency_key_reuse_for_other_write_is_rejected() {
     let machine = Machine::new();
-    machine.run(&once("t", 0, 1000, Command::put("k", "1")));
+    machine.run(&idempotent("t", 0, 1000, Command::put("k", "1")));
     for other in [
         Command::put("k", "2"),
         Command::put("l", "1"),
         Command::delete("k"),
         Command::put("k", "1").only_if(Condition::Exists),
     ] {
-        assert_eq!(machine.run(&once("t", 1, 1000, other)), outcome(2, MISMATCH));
+        assert_eq!(machine.run(&idempotent("t", 1, 1000, other)), outcome(2, MISMATCH));
     }
     assert_eq!(machine.value("k"), Some("1".into()));
-    // Under a name of its own it is another write.
-    assert_eq!(machine.run(&once("u", 1, 1000, Command::put("k", "2"))), outcome(3, set(false, 2)));
+    // With its own key it is a separate write.
+    assert_eq!(machine.run(&idempotent("u", 1, 1000, Command::put("k", "2"))), outcome(3, set(false, 2)));
 }
 
 #[test]
-fn a_refusal_is_remembered_like_any_answer() {
+fn idempotent_rejection_is_cached() {
     let machine = Machine::new();
-    let command = once("t", 0, 1000, Command::put("k", "v").only_if(Condition::Exists));
+    let command = idempotent("t", 0, 1000, Command::put("k", "v").only_if(Condition::Exists));
     assert_eq!(machine.run(&command), outcome(1, failed(0)));
     machine.put("k", "there now");
     assert_eq!(machine.run(&command), outcome(1, failed(0)));
 }
 
 #[test]
-fn a_token_expires_by_the_replicated_clock_alone() {
+fn idempotency_key_expires_by_replicated_clock() {
     let machine = Machine::new();
     let put = || Command::put("k", "v");
-    assert_eq!(machine.run(&once("t", 1000, 100, put())), outcome(2, set(true, 1)));
-    // Commands without a token carry no time.
+    assert_eq!(machine.run(&idempotent("t", 1000, 100, put())), outcome(2, set(true, 1)));
+    // Commands without an idempotency key carry no time.
     machine.put("other", "v");
-    assert_eq!(machine.run(&once("t", 1099, 100, put())), outcome(2, set(true, 1)));
-    // Another node's clock is past the end.
-    machine.run(&once("u", 1100, 100, Command::delete("other")));
-    assert_eq!(machine.run(&once("t", 1100, 100, put())), outcome(5, set(false, 2)));
+    assert_eq!(machine.run(&idempotent("t", 1099, 100, put())), outcome(2, set(true, 1)));
+    // Another node's clock is past the expiry time.
+    machine.run(&idempotent("u", 1100, 100, Command::delete("other")));
+    assert_eq!(machine.run(&idempotent("t", 1100, 100, put())), outcome(5, set(false, 2)));
     assert_eq!(machine.entries(), (2, 2));
-    assert_eq!(machine.book(), (1100, 2));
+    assert_eq!(machine.dedup_state(), (1100, 2));
 }
 
 #[test]
-fn the_clock_never_goes_back_and_a_late_proposal_lives_its_whole_time() {
+fn idempotency_clock_is_monotonic_and_late_key_gets_full_ttl() {
     let mut machine = Machine::new();
-    machine.run(&once("ahead", 1_000_000, 10, Command::delete("a")));
-    // Proposed by a node whose clock is behind: counts from the replicated clock.
-    let behind = once("behind", 1000, 10, Command::put("k", "v"));
+    machine.run(&idempotent("ahead", 1_000_000, 10, Command::delete("a")));
+    // Proposed by a node whose clock is behind, so the TTL counts from the replicated clock.
+    let behind = idempotent("behind", 1000, 10, Command::put("k", "v"));
     machine.run(&behind);
     machine.restart();
-    assert_eq!(machine.book(), (1_000_000, 2));
-    machine.run(&once("x", 1_000_009, 10, Command::delete("a")));
+    assert_eq!(machine.dedup_state(), (1_000_000, 2));
+    machine.run(&idempotent("x", 1_000_009, 10, Command::delete("a")));
     assert_eq!(machine.run(&behind), outcome(2, set(true, 1)));
-    machine.run(&once("y", 1_000_010, 10, Command::delete("a")));
+    machine.run(&idempotent("y", 1_000_010, 10, Command::delete("a")));
     assert_eq!(machine.run(&behind), outcome(3, set(false, 2)));
-    assert_eq!(machine.book().0, 1_000_010);
+    assert_eq!(machine.dedup_state().0, 1_000_010);
 }
 
 #[test]
-fn times_at_the_end_of_all_time_do_no_harm() {
+fn idempotency_timestamps_do_not_overflow() {
     let machine = Machine::new();
-    let forever = once("t", u64::MAX, u64::MAX, Command::put("k", "v"));
+    let forever = idempotent("t", u64::MAX, u64::MAX, Command::put("k", "v"));
     machine.run(&forever);
-    machine.run(&once("u", u64::MAX, 1, Command::put("k", "w")));
-    // Expiry before proposal is no lifetime at all.
-    let mut command = once("v", 50, 0, Command::put("l", "v"));
+    machine.run(&idempotent("u", u64::MAX, 1, Command::put("k", "w")));
+    // An expiry before the proposal time means a lifetime of zero.
+    let mut command = idempotent("v", 50, 0, Command::put("l", "v"));
     command.idempotency.as_mut().unwrap().expires_at_ms = 10;
     machine.run(&command);
-    assert_eq!(machine.run(&command).revision, 5, "nothing was remembered");
+    assert_eq!(machine.run(&command).revision, 5, "nothing was cached");
 }
 
 #[test]
-fn expired_tokens_are_cleared_in_the_order_of_expiry_a_few_at_a_time() {
+fn expired_keys_are_cleared_incrementally_in_expiry_order() {
     let machine = Machine::new();
     let name = |number: u64| format!("token {number}").into_bytes();
     let command = |number: u64, now: u64| Command {
@@ -376,69 +376,71 @@ fn expired_tokens_are_cleared_in_the_order_of_expiry_a_few_at_a_time() {
         ..Command::put("k", "v")
     };
     machine.batch(&(0..100).map(|number| command(number, 0).encode()).collect::<Vec<_>>());
-    assert_eq!((machine.entries(), machine.book().1), ((100, 100), 100));
+    assert_eq!((machine.entries(), machine.dedup_state().1), ((100, 100), 100));
     for round in 1..=20 {
         machine.run(&command(1000 + round, 1000));
-        let left = 100_u64.saturating_sub(round * CLEARED_PER_COMMAND as u64) + round;
-        assert_eq!(machine.entries(), (left as usize, left as usize));
-        assert_eq!(machine.book(), (1000, left));
+        let remaining = 100_u64.saturating_sub(round * CLEARED_PER_COMMAND as u64) + round;
+        assert_eq!(machine.entries(), (remaining as usize, remaining as usize));
+        assert_eq!(machine.dedup_state(), (1000, remaining));
     }
 }
 
 #[test]
-fn at_the_limit_the_token_that_expires_first_makes_room() {
+fn full_dedup_table_evicts_earliest_expiry() {
     let machine = Machine::new();
-    let (early, late) =
-        (once("early", 0, 100, Command::put("e", "v")), once("late", 0, 900, Command::put("l", "v")));
+    let (early, late) = (
+        idempotent("early", 0, 100, Command::put("e", "v")),
+        idempotent("late", 0, 900, Command::put("l", "v")),
+    );
     let (first, second) = (machine.run(&late), machine.run(&early));
     let mut session = machine.store().begin();
-    TokenBook { clock: 0, count: MAX_TOKENS }.save(&mut session);
+    DedupTable { clock: 0, count: MAX_RECORDS }.save(&mut session);
     session.commit().unwrap();
 
-    // Asking again for what is remembered needs no room.
+    // A retry of a cached write evicts nothing.
     assert_eq!(machine.run(&early), second);
-    assert_eq!((machine.entries(), machine.book()), ((2, 2), (0, MAX_TOKENS)));
-    machine.run(&once("new", 1, 500, Command::put("n", "v")));
-    assert_eq!((machine.entries(), machine.book()), ((2, 2), (1, MAX_TOKENS)));
+    assert_eq!((machine.entries(), machine.dedup_state()), ((2, 2), (0, MAX_RECORDS)));
+    machine.run(&idempotent("new", 1, 500, Command::put("n", "v")));
+    assert_eq!((machine.entries(), machine.dedup_state()), ((2, 2), (1, MAX_RECORDS)));
     assert_eq!(machine.run(&late), first);
-    assert_eq!(machine.run(&early), outcome(5, set(false, 2)), "it was forgotten");
+    assert_eq!(machine.run(&early), outcome(5, set(false, 2)), "the key was evicted");
 }
 
 #[test]
-fn a_token_that_expires_before_those_that_made_room_is_found_first() {
+fn eviction_finds_key_expiring_before_earlier_evictions() {
     let machine = Machine::new();
-    machine.run(&once("late", 0, 900, Command::put("k", "v")));
+    machine.run(&idempotent("late", 0, 900, Command::put("k", "v")));
     let mut session = machine.store().begin();
-    TokenBook { clock: 0, count: MAX_TOKENS }.save(&mut session);
+    DedupTable { clock: 0, count: MAX_RECORDS }.save(&mut session);
     session.commit().unwrap();
-    // Each makes room for the next, whichever of them expires first.
+    // Each key is evicted by the next, whichever of them expires first.
     let mut revision = 2;
     for (token, lifetime) in [("a", 500), ("b", 300), ("c", 400), ("d", 100)] {
         revision += 1;
-        let done = machine.run(&once(token, 0, lifetime, Command::put("k", "v")));
+        let done = machine.run(&idempotent(token, 0, lifetime, Command::put("k", "v")));
         assert_eq!(done.revision, revision);
-        assert_eq!((machine.entries(), machine.book()), ((1, 1), (0, MAX_TOKENS)), "{token}");
+        assert_eq!((machine.entries(), machine.dedup_state()), ((1, 1), (0, MAX_RECORDS)), "{token}");
     }
-    // In one batch, too.
+    // The same holds within one batch.
     let more = [("e", 90), ("f", 700), ("g", 80), ("h", 60)]
-        .map(|(token, lifetime)| once(token, 0, lifetime, Command::put("k", "v")).encode());
+        .map(|(token, lifetime)| idempotent(token, 0, lifetime, Command::put("k", "v")).encode());
     assert_eq!(machine.batch(&more)[3].revision, revision + 4);
-    assert_eq!((machine.entries(), machine.book()), ((1, 1), (0, MAX_TOKENS)));
-    // The replicated clock forgets the last of them.
-    machine.run(&once("i", 60, 900, Command::put("k", "v")));
-    assert_eq!((machine.entries(), machine.book()), ((1, 1), (60, MAX_TOKENS)));
+    assert_eq!((machine.entries(), machine.dedup_state()), ((1, 1), (0, MAX_RECORDS)));
+    // The last one expires by the replicated clock.
+    machine.run(&idempotent("i", 60, 900, Command::put("k", "v")));
+    assert_eq!((machine.entries(), machine.dedup_state()), ((1, 1), (60, MAX_RECORDS)));
 }
 
 proptest! {
     #[test]
-    fn tokens_round_trip_and_expiry_keys_sort_by_time(
+    fn dedup_record_round_trips_and_expiry_keys_sort_by_time(
         fingerprint in any::<u64>(),
         a in any::<u64>(),
         b in any::<u64>(),
         token in any::<Vec<u8>>(),
     ) {
-        let stored = Token { fingerprint, expires_at: a, outcome: outcome(7, set(true, 3)) };
-        prop_assert_eq!(Token::decode(stored.encode().into()), Ok(stored));
+        let stored = DedupRecord { fingerprint, expires_at: a, outcome: outcome(7, set(true, 3)) };
+        prop_assert_eq!(DedupRecord::decode(stored.encode().into()), Ok(stored));
         prop_assert_eq!(read_expiry_key(expiry_key(a, &token)), Ok((a, token.clone().into())));
         if a != b {
             prop_assert_eq!(expiry_key(a, &token) < expiry_key(b, &[]), a < b);
@@ -446,8 +448,8 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_a_token_or_refused(input in any::<Vec<u8>>()) {
-        let _ = Token::decode(input.clone().into());
+    fn dedup_decoding_never_panics(input in any::<Vec<u8>>()) {
+        let _ = DedupRecord::decode(input.clone().into());
         let _ = read_expiry_key(input.into());
     }
 }

@@ -1,7 +1,7 @@
-//! The making of folders and files: a crash leaves each whole or not at all, and its name lasts.
+//! Crash-safe creation of files and directories: each appears atomically, and its directory entry is fsynced.
 //!
-//! A folder becomes a data folder only if nothing of anybody else lies in it. It can be reserved for a
-//! restore, and no node starts there meanwhile.
+//! A directory only becomes a data directory if it contains no unrelated files. It can be reserved for a
+//! restore, during which no node starts in it.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -12,58 +12,57 @@ use super::lock::lock;
 use super::{DataDirError, OPERATOR_TOKEN, RESTORING};
 use crate::error::StorageError;
 
-/// Creates the folder `root`, if need be, and keeps it for who is going to make a data folder of it: no
-/// node starts there as long as the answer lives. Besides what may lie in an empty folder it may hold what an
-/// interrupted restore has left.
+/// Creates `root` if needed and reserves it for a restore: no node starts there while the returned lock is
+/// held. It must be empty, apart from the leftovers of an interrupted restore.
 ///
 /// # Errors
-/// See [`DataDirError`]: taken, foreign, locked.
+/// [`DataDirError`] if it already is a data directory, contains unrelated files, or is locked.
 pub fn reserve(root: &Path) -> Result<File, DataDirError> {
-    let refuse = || {
+    let check = || {
         if root.join("IDENTITY").exists() {
-            return Err(DataDirError::Taken(root.into()));
+            return Err(DataDirError::AlreadyExists(root.into()));
         }
-        // The state is moved out of the first when it is whole, which then stays until the end.
+        // The finished state is moved out of the staging directory, which remains until the restore ends.
         let own: &[&str] = if root.join(RESTORING).exists() { &[RESTORING, "state"] } else { &[] };
-        refuse_foreign(root, own)
+        ensure_no_unrelated_files(root, own)
     };
-    refuse()?;
+    check()?;
     create_root(root)?;
     let lock = lock(root)?;
-    // Looked at again: another process may have been here before the lock was ours.
-    refuse()?;
+    // Check again: another process may have initialized the directory before we got the lock.
+    check()?;
     Ok(lock)
 }
 
-/// Refuses a folder that holds anything but what may lie in an empty one, or is among `own`.
-pub(super) fn refuse_foreign(root: &Path, own: &[&str]) -> Result<(), DataDirError> {
+/// Checks that `root` contains only `own` and the files that an empty data directory may have.
+pub(super) fn ensure_no_unrelated_files(root: &Path, own: &[&str]) -> Result<(), DataDirError> {
     if !own.contains(&RESTORING) && root.join(RESTORING).exists() {
-        return Err(DataDirError::HalfRestored(root.into()));
+        return Err(DataDirError::RestoreIncomplete(root.into()));
     }
     let entries = match fs::read_dir(root) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(StorageError::file("reading the folder", root, &error).into()),
+        Err(error) => return Err(StorageError::file("reading the directory", root, &error).into()),
     };
     for entry in entries {
-        let entry = entry.map_err(|error| StorageError::file("reading the folder", root, &error))?;
+        let entry = entry.map_err(|error| StorageError::file("reading the directory", root, &error))?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        // The first two are left behind by a first start that ended before the identity was
-        // written. An operator may have put a secret there, and a fresh file system `lost+found`.
-        let may_lie_there =
+        // The first two are left by a first start that crashed before writing the identity. An operator may
+        // have added a secret, and a fresh file system has `lost+found`.
+        let is_expected =
             matches!(name.as_str(), "LOCK" | "IDENTITY.new" | "secret" | OPERATOR_TOKEN | "lost+found");
-        if !may_lie_there && !own.contains(&name.as_str()) {
-            return Err(DataDirError::Foreign { path: root.into(), found: name });
+        if !is_expected && !own.contains(&name.as_str()) {
+            return Err(DataDirError::NotEmpty { path: root.into(), found: name });
         }
     }
     Ok(())
 }
 
-/// Replaces the file `name` in `dir` by `content`: after a crash it holds the
-/// old content or the new, whole.
+/// Atomically replaces the file `name` in `dir` with `content`. After a crash, it holds either the old or the
+/// new content.
 ///
 /// # Errors
-/// When the file system refuses; the old content is then still there.
+/// [`StorageError`] on I/O errors. The file is never left partly written.
 pub fn write_atomically(dir: &Path, name: &str, content: &[u8]) -> Result<(), StorageError> {
     let path = dir.join(name);
     let temporary = dir.join(format!("{name}.new"));
@@ -77,82 +76,82 @@ pub fn write_atomically(dir: &Path, name: &str, content: &[u8]) -> Result<(), St
     sync_dir(dir)
 }
 
-/// Makes the names in `dir` durable.
+/// Fsyncs `dir`, which makes its entries durable.
 ///
 /// # Errors
-/// When the file system refuses.
+/// [`StorageError`] on I/O errors.
 pub fn sync_dir(dir: &Path) -> Result<(), StorageError> {
     File::open(dir)
         .and_then(|file| file.sync_all())
-        .map_err(|error| StorageError::file("syncing the folder", dir, &error))
+        .map_err(|error| StorageError::file("syncing the directory", dir, &error))
 }
 
-/// Creates the folder and those above it, each with a durable name: a node that
-/// has promised something must not come back without it.
+/// Creates `root` and its ancestors, and fsyncs their parents: a node that has voted or acknowledged entries
+/// must not lose its directory in a crash.
 pub(super) fn create_root(root: &Path) -> Result<(), StorageError> {
-    let missing: Vec<_> = missing_folders(root).collect();
+    let missing: Vec<_> = missing_dirs(root).collect();
     create_dir(root)?;
-    for folder in missing {
-        let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty());
+    for dir in missing {
+        let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
         sync_dir(parent.unwrap_or(Path::new(".")))?;
     }
     Ok(())
 }
 
-/// Creates the folders of the log, the state and the snapshots.
-pub(super) fn create_folders(root: &Path) -> Result<(), StorageError> {
-    for folder in ["log", "state", "snapshots"] {
-        create_dir(&root.join(folder))?;
+/// Creates the log, state and snapshot directories.
+pub(super) fn create_subdirs(root: &Path) -> Result<(), StorageError> {
+    for dir in ["log", "state", "snapshots"] {
+        create_dir(&root.join(dir))?;
     }
     sync_dir(root)
 }
 
-/// The folder and those above it, as far as they are not there.
-pub fn missing_folders(folder: &Path) -> impl Iterator<Item = &Path> {
-    folder.ancestors().take_while(|folder| !folder.as_os_str().is_empty() && !folder.exists())
+/// Returns `dir` and its ancestors, up to the first that exists.
+pub fn missing_dirs(dir: &Path) -> impl Iterator<Item = &Path> {
+    dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists())
 }
 
-/// Creates the folder and those above it for the owner alone: keys, values and hashes of passwords are
-/// nobody else's business.
+/// Creates a directory and its ancestors with owner-only permissions, because they will hold keys, values and
+/// password hashes.
 ///
 /// # Errors
-/// When the file system refuses.
+/// [`StorageError`] on I/O errors.
 pub fn create_dir(path: &Path) -> Result<(), StorageError> {
     let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.map_err(|error| StorageError::file("creating the folder", path, &error))
+    created.map_err(|error| StorageError::file("creating the directory", path, &error))
 }
 
-/// Removes a folder and all in it, if it is there.
+/// Removes a directory recursively, if it exists.
 ///
 /// # Errors
-/// When the file system refuses.
+/// [`StorageError`] on I/O errors.
 pub fn remove_dir(path: &Path) -> Result<(), StorageError> {
     match fs::remove_dir_all(path) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(StorageError::file("removing the folder", path, &error)),
+        Err(error) => Err(StorageError::file("removing the directory", path, &error)),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::data_dir::{DataDir, refound_at_start};
+    use crate::store::data_dir::{DataDir, force_new_cluster_at_start};
 
     #[test]
-    fn folders_above_are_made_and_relative_ones_are_understood() {
+    fn ancestors_are_created_and_relative_paths_work() {
         let tmp = tempfile::tempdir().unwrap();
         let deep = tmp.path().join("a/b/c");
         drop(DataDir::open(&deep, 1).unwrap());
         assert!(deep.join("IDENTITY").exists());
-        // Relative to where the test runs, which is no place to leave anything.
-        let missing: Vec<_> = missing_folders(Path::new("no/such/folder")).collect();
-        assert_eq!(missing, [Path::new("no/such/folder"), Path::new("no/such"), Path::new("no")]);
-        assert_eq!(missing_folders(tmp.path()).count(), 0);
+        // Only list these: a relative path would be created in the test's working directory.
+        let missing: Vec<_> = missing_dirs(Path::new("no/such/dir")).collect();
+        assert_eq!(missing, [Path::new("no/such/dir"), Path::new("no/such"), Path::new("no")]);
+        assert_eq!(missing_dirs(tmp.path()).count(), 0);
     }
 
     #[test]
-    fn a_folder_is_reserved_if_it_is_empty_or_a_restore_has_begun_in_it() {
+    fn reserve_accepts_empty_or_partly_restored_dir() {
         let tmp = tempfile::tempdir().unwrap();
         let root = tmp.path().join("new/data");
         let reserved = reserve(&root).unwrap();
@@ -160,20 +159,20 @@ mod tests {
         drop(reserved);
         fs::write(root.join("secret"), "horse").unwrap();
         fs::create_dir(root.join("state")).unwrap();
-        assert!(matches!(reserve(&root), Err(DataDirError::Foreign { .. })));
+        assert!(matches!(reserve(&root), Err(DataDirError::NotEmpty { .. })));
         fs::create_dir(root.join(RESTORING)).unwrap();
-        assert!(matches!(DataDir::open(&root, 1), Err(DataDirError::HalfRestored(_))));
-        assert!(matches!(DataDir::open_stopped(&root), Err(DataDirError::HalfRestored(_))));
+        assert!(matches!(DataDir::open(&root, 1), Err(DataDirError::RestoreIncomplete(_))));
+        assert!(matches!(DataDir::open_stopped(&root), Err(DataDirError::RestoreIncomplete(_))));
         drop(reserve(&root).unwrap());
-        refound_at_start(&root, 1).unwrap();
-        assert!(matches!(reserve(&root), Err(DataDirError::Taken(_))));
+        force_new_cluster_at_start(&root, 1).unwrap();
+        assert!(matches!(reserve(&root), Err(DataDirError::AlreadyExists(_))));
     }
 
     #[test]
-    fn a_foreign_folder_is_refused_and_left_alone() {
+    fn unrelated_dir_is_rejected_and_untouched() {
         let tmp = tempfile::tempdir().unwrap();
         fs::write(tmp.path().join("thesis.tex"), "precious").unwrap();
-        assert!(matches!(DataDir::open(tmp.path(), 1), Err(DataDirError::Foreign { .. })));
+        assert!(matches!(DataDir::open(tmp.path(), 1), Err(DataDirError::NotEmpty { .. })));
         assert_eq!(fs::read_dir(tmp.path()).unwrap().count(), 1);
     }
 }

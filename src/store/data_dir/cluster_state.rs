@@ -1,46 +1,47 @@
-//! The node's place in a cluster, and all that changes it: founding, joining, a lost log and a recovery.
+//! The node's cluster state and its transitions: bootstrap, join, log loss and recovery.
 //!
-//! Each change is in the file `IDENTITY` before the node acts on it.
+//! Each transition is persisted in `IDENTITY` before the node acts on it.
 
 use std::fs;
 use std::path::Path;
 
-use super::atomic_write::{create_folders, write_atomically};
-use super::identity::{FORMER_IDENTITY, Identity, read_identity, refound_at_start, write_identity};
-use super::{Belonging, ClusterId, DataDir, DataDirError, LogPosition};
+use super::atomic_write::{create_subdirs, write_atomically};
+use super::identity::{FORMER_IDENTITY, Identity, force_new_cluster_at_start, read_identity, write_identity};
+use super::{ClusterId, ClusterState, DataDir, DataDirError, LogPosition};
 use crate::NodeId;
 use crate::error::StorageError;
 
 impl DataDir {
-    /// Whether the node is to make a new cluster of its state, to which no log belongs. It is over once
-    /// that one is [founded](Self::found).
-    pub fn refounds(&self) -> bool {
-        self.refounds && self.belonging().is_none()
+    /// Returns whether the node must force a new cluster from its state, which has no matching log. This ends
+    /// once that cluster is [bootstrapped](Self::bootstrap).
+    pub fn needs_force_new_cluster(&self) -> bool {
+        self.force_new_cluster && self.cluster_state().is_none()
     }
 
-    /// Whether [a recovery](Self::begin_recovery) of the folder had been interrupted when it was opened. The
-    /// node does not start until one has ended.
-    pub fn is_half_recovered(&self) -> bool {
-        self.recovers
+    /// Returns whether a [recovery](Self::begin_recovery) was incomplete when the directory was opened. The
+    /// node does not start until one has finished.
+    pub fn is_recovery_incomplete(&self) -> bool {
+        self.recovery_in_progress
     }
 
-    /// Whether the folder was recovered once, and that has ended; or had [nobody to leave](Self::note_alone).
+    /// Returns whether a recovery has completed in this directory, or was [skipped on a sole
+    /// member](Self::mark_sole_member).
     pub fn was_recovered(&self) -> bool {
-        !self.recovers && self.root.join(FORMER_IDENTITY).exists()
+        !self.recovery_in_progress && self.root.join(FORMER_IDENTITY).exists()
     }
 
-    /// Whether the node's cluster was made of what it had as a member of `cluster`, which it has left with
-    /// that: by a [recovery](Self::begin_recovery).
+    /// Returns whether the node left `cluster` through a [recovery](Self::begin_recovery), which bootstrapped
+    /// its current cluster from that cluster's data.
     pub fn has_left(&self, cluster: ClusterId) -> bool {
-        self.former == Some(cluster) && self.belonging().is_none_or(|it| it.cluster_id != cluster)
+        self.former_cluster == Some(cluster) && self.cluster_state().is_none_or(|it| it.cluster_id != cluster)
     }
 
-    /// Keeps the node from starting until its folder is to be [refounded](refound_at_start): its state
-    /// may hold from now on what its cluster never committed. The identity stays beside the new one, as
-    /// `IDENTITY.old`. Durable when this returns, and may be repeated.
+    /// Blocks the node from starting until the directory is marked to [force a new
+    /// cluster](force_new_cluster_at_start), because from now on its state may contain entries that its cluster never
+    /// committed. Saves the current identity as `IDENTITY.old`. Durable on return, and idempotent.
     ///
     /// # Errors
-    /// When the identity can't be read, or the file system refuses.
+    /// [`DataDirError`] if the identity cannot be read or written.
     pub fn begin_recovery(&self) -> Result<(), DataDirError> {
         let path = self.root.join("IDENTITY");
         let identity = read_identity(&path)?;
@@ -49,16 +50,16 @@ impl DataDir {
             write_atomically(&self.root, FORMER_IDENTITY, &former)?;
             write_identity(&self.root, &Identity { recovery_in_progress: true, ..identity })?;
         }
-        Ok(create_folders(&self.root)?)
+        Ok(create_subdirs(&self.root)?)
     }
 
-    /// Notes that the node was to leave its cluster when there was nobody to leave. The folder counts as
-    /// [recovered](Self::was_recovered) from now on, so that no later start leaves those behind that have
-    /// joined since. Durable when this returns, and may be repeated.
+    /// Records that a new cluster was to be forced while this node was the only member. The directory then
+    /// counts as [recovered](Self::was_recovered), so that a later start does not drop members that have
+    /// joined since. Durable on return, and idempotent.
     ///
     /// # Errors
-    /// When the identity can't be read, or the file system refuses.
-    pub fn note_alone(&self) -> Result<(), StorageError> {
+    /// [`StorageError`] if the identity cannot be read or copied.
+    pub fn mark_sole_member(&self) -> Result<(), StorageError> {
         if self.root.join(FORMER_IDENTITY).exists() {
             return Ok(());
         }
@@ -67,37 +68,38 @@ impl DataDir {
         write_atomically(&self.root, FORMER_IDENTITY, &identity)
     }
 
-    /// The cluster this node belongs to, once it does.
-    pub fn belonging(&self) -> Option<Belonging> {
-        *self.belonging.lock()
+    /// Returns the node's cluster state, or `None` if it belongs to no cluster.
+    pub fn cluster_state(&self) -> Option<ClusterState> {
+        *self.cluster_state.lock()
     }
 
-    /// Founds `cluster_id`, to which the node then belongs. Durable when this
-    /// returns.
+    /// Records that this node has bootstrapped `cluster_id`. Durable on return.
     ///
     /// # Errors
-    /// [`DataDirError::OtherCluster`] when it belongs to another cluster.
-    pub fn found(&self, cluster_id: ClusterId) -> Result<(), DataDirError> {
-        self.belong(Belonging { cluster_id, adopted: false, vote_after: None })
+    /// [`DataDirError::OtherCluster`] if it belongs to another cluster.
+    pub fn bootstrap(&self, cluster_id: ClusterId) -> Result<(), DataDirError> {
+        self.set_cluster(ClusterState { cluster_id, joined: false, vote_after: None })
     }
 
-    /// Joins `cluster_id`, whose log reaches to `end`; without one it has no log yet.
-    /// Durable when this returns.
+    /// Records that this node has joined `cluster_id`, whose log extends to `end` (`None` if it has no log
+    /// yet). Durable on return.
     ///
     /// # Errors
-    /// [`DataDirError::OtherCluster`] when it belongs to another cluster.
+    /// [`DataDirError::OtherCluster`] if it belongs to another cluster.
     pub fn join(&self, cluster_id: ClusterId, end: Option<LogPosition>) -> Result<(), DataDirError> {
-        self.belong(Belonging { cluster_id, adopted: true, vote_after: end })
+        self.set_cluster(ClusterState { cluster_id, joined: true, vote_after: end })
     }
 
-    fn belong(&self, wanted: Belonging) -> Result<(), DataDirError> {
-        let mut belonging = self.belonging.lock();
-        match *belonging {
-            Some(mine) if mine.cluster_id == wanted.cluster_id => Ok(()),
-            Some(mine) => Err(DataDirError::OtherCluster { mine: mine.cluster_id, other: wanted.cluster_id }),
+    fn set_cluster(&self, wanted: ClusterState) -> Result<(), DataDirError> {
+        let mut cluster_state = self.cluster_state.lock();
+        match *cluster_state {
+            Some(current) if current.cluster_id == wanted.cluster_id => Ok(()),
+            Some(current) => {
+                Err(DataDirError::OtherCluster { mine: current.cluster_id, other: wanted.cluster_id })
+            }
             None => {
-                self.write(&mut belonging, wanted)?;
-                if wanted.adopted {
+                self.write(&mut cluster_state, wanted)?;
+                if wanted.joined {
                     tracing::info!(cluster = %wanted.cluster_id, "joined a cluster");
                 }
                 Ok(())
@@ -106,30 +108,30 @@ impl DataDir {
     }
 
     /// Records that the log has lost acknowledged entries and must reach `end` before the node votes again.
-    /// Durable when this returns.
+    /// Durable on return.
     ///
     /// # Errors
-    /// When the file system refuses. The position then holds until the process ends.
+    /// [`DataDirError::Storage`] if the write fails. The position then still applies until the process exits.
     pub fn require_catch_up(&self, end: LogPosition) -> Result<(), DataDirError> {
-        let mut belonging = self.belonging.lock();
-        let Some(mine) = belonging.as_mut().filter(|mine| mine.vote_after < Some(end)) else {
+        let mut cluster_state = self.cluster_state.lock();
+        let Some(current) = cluster_state.as_mut().filter(|current| current.vote_after < Some(end)) else {
             return Ok(());
         };
-        mine.vote_after = Some(end);
-        Ok(write_identity(&self.root, &Identity::of(self.node_id, Some(*mine)))?)
+        current.vote_after = Some(end);
+        Ok(write_identity(&self.root, &Identity::new(self.node_id, Some(*current)))?)
     }
 
-    /// Records that the log has `reached` a position, which ends a catch-up unless that goes further by now.
-    /// Durable when this returns.
+    /// Records that the log has `reached` a position, which completes the catch-up unless its target has
+    /// moved further. Durable on return.
     ///
     /// # Errors
-    /// When the file system refuses.
-    pub fn has_caught_up(&self, reached: LogPosition) -> Result<(), DataDirError> {
-        let mut belonging = self.belonging.lock();
-        match *belonging {
-            Some(mine) if mine.vote_after.is_some_and(|end| end <= reached) => {
-                *self.caught_up_to.lock() = mine.vote_after;
-                self.write(&mut belonging, Belonging { vote_after: None, ..mine })
+    /// [`DataDirError::Storage`] if the write fails.
+    pub fn mark_caught_up(&self, reached: LogPosition) -> Result<(), DataDirError> {
+        let mut cluster_state = self.cluster_state.lock();
+        match *cluster_state {
+            Some(current) if current.vote_after.is_some_and(|end| end <= reached) => {
+                *self.caught_up_to.lock() = current.vote_after;
+                self.write(&mut cluster_state, ClusterState { vote_after: None, ..current })
             }
             Some(_) | None => Ok(()),
         }
@@ -138,57 +140,61 @@ impl DataDir {
     /// Returns the position up to which the node is being refilled, or was last refilled since the
     /// directory was opened. The log reaches it before the state machine does.
     pub fn refill_target(&self) -> Option<LogPosition> {
-        self.belonging()?.vote_after.or_else(|| *self.caught_up_to.lock())
+        self.cluster_state()?.vote_after.or_else(|| *self.caught_up_to.lock())
     }
 
-    /// Leaves the cluster, as an empty folder would have it: the log is gone, and with it what the
-    /// node voted and confirmed. Durable when this returns.
+    /// Resets the cluster state to that of an empty directory, because the log is gone, along with the node's
+    /// vote and the entries that it acknowledged. Durable on return.
     ///
     /// # Errors
-    /// [`DataDirError::LostLog`], and nothing is changed, when state or snapshots are left: the log
-    /// may be on a disk that is missing. Also when the file system refuses.
-    pub fn has_lost_its_log(&self) -> Result<(), DataDirError> {
-        let mut belonging = self.belonging.lock();
-        let Some(lost) = *belonging else { return Ok(()) };
-        for rest in [self.state(), self.snapshots()] {
-            let mut entries = fs::read_dir(&rest)
-                .map_err(|error| StorageError::file("reading the folder", &rest, &error))?;
-            // A new file system has a folder of its own.
+    /// [`DataDirError::LostLog`], with nothing changed, if state or snapshots remain: the log may be on an
+    /// unmounted disk. [`DataDirError::Storage`] on I/O errors.
+    pub fn reset_after_log_loss(&self) -> Result<(), DataDirError> {
+        let mut cluster_state = self.cluster_state.lock();
+        let Some(lost) = *cluster_state else { return Ok(()) };
+        for subdir in [self.state(), self.snapshots()] {
+            let mut entries = fs::read_dir(&subdir)
+                .map_err(|error| StorageError::file("reading the directory", &subdir, &error))?;
+            // A fresh file system contains `lost+found`.
             if entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == "lost+found")) {
                 return Err(DataDirError::LostLog(self.log()));
             }
         }
-        write_identity(&self.root, &Identity::of(self.node_id, None))?;
-        *belonging = None;
+        write_identity(&self.root, &Identity::new(self.node_id, None))?;
+        *cluster_state = None;
         tracing::warn!(
             cluster = %lost.cluster_id,
-            "the Raft log is gone from this node's data folder; the node takes part again once a leader has let it in, and votes when it has everything"
+            "Raft log is missing from the data directory; this node rejoins once a leader readmits it, and votes once it has caught up"
         );
         Ok(())
     }
 
-    fn write(&self, belonging: &mut Option<Belonging>, wanted: Belonging) -> Result<(), DataDirError> {
-        write_identity(&self.root, &Identity::of(self.node_id, Some(wanted)))?;
-        *belonging = Some(wanted);
+    fn write(
+        &self,
+        cluster_state: &mut Option<ClusterState>,
+        wanted: ClusterState,
+    ) -> Result<(), DataDirError> {
+        write_identity(&self.root, &Identity::new(self.node_id, Some(wanted)))?;
+        *cluster_state = Some(wanted);
         Ok(())
     }
 }
 
-/// Gives the folder `root` to node `node_id` if it was restored and never started: a restore has to name some
-/// node. Nothing happens to any other folder, nor where there is none.
+/// Assigns the directory `root` to node `node_id` if it was restored and never started, since a restore has
+/// to pick some node id. Does nothing to any other directory, or if there is none.
 ///
 /// # Errors
-/// See [`DataDirError`]: locked, newer, damaged. Also when the file system refuses.
+/// [`DataDirError`] if the directory is locked, has a newer format or a corrupt identity, or on I/O errors.
 pub fn claim_restored(root: &Path, node_id: NodeId) -> Result<(), DataDirError> {
     let path = root.join("IDENTITY");
-    // Without the lock, which the folder of a running node has.
+    // Check without the lock, which a running node holds.
     if !path.exists() || !read_identity(&path)?.force_new_cluster {
         return Ok(());
     }
     let data = DataDir::open_stopped(root)?;
-    // A survivor is the member that it was.
-    if data.refounds() && !data.is_half_recovered() && !data.was_recovered() {
-        refound_at_start(root, node_id)?;
+    // A recovered node keeps its id.
+    if data.needs_force_new_cluster() && !data.is_recovery_incomplete() && !data.was_recovered() {
+        force_new_cluster_at_start(root, node_id)?;
     }
     Ok(())
 }
@@ -198,92 +204,92 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reopening_keeps_node_and_cluster() {
+    fn reopen_keeps_node_and_cluster() {
         let tmp = tempfile::tempdir().unwrap();
         let root = tmp.path().join("data");
         let dir = DataDir::open(&root, 7).unwrap();
-        assert_eq!(dir.belonging(), None);
+        assert_eq!(dir.cluster_state(), None);
         let end = Some(LogPosition { term: 3, index: 70 });
         dir.join(ClusterId(0xabc), end).unwrap();
         drop(dir);
         let dir = DataDir::open(&root, 7).unwrap();
-        let joined = Belonging { cluster_id: ClusterId(0xabc), adopted: true, vote_after: end };
-        assert_eq!(dir.belonging(), Some(joined));
-        // Joining again changes nothing of it, and having caught up is for good.
+        let joined = ClusterState { cluster_id: ClusterId(0xabc), joined: true, vote_after: end };
+        assert_eq!(dir.cluster_state(), Some(joined));
+        // Joining again is a no-op, and a completed catch-up is permanent.
         dir.join(ClusterId(0xabc), None).unwrap();
-        assert_eq!(dir.belonging(), Some(joined));
-        dir.has_caught_up(dir.refill_target().unwrap()).unwrap();
+        assert_eq!(dir.cluster_state(), Some(joined));
+        dir.mark_caught_up(dir.refill_target().unwrap()).unwrap();
         drop(dir);
         let dir = DataDir::open(&root, 7).unwrap();
-        assert_eq!(dir.belonging(), Some(Belonging { vote_after: None, ..joined }));
+        assert_eq!(dir.cluster_state(), Some(ClusterState { vote_after: None, ..joined }));
     }
 
     #[test]
-    fn another_cluster_is_refused() {
+    fn join_of_other_cluster_is_rejected() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = DataDir::open(tmp.path(), 1).unwrap();
-        dir.found(ClusterId(1)).unwrap();
+        dir.bootstrap(ClusterId(1)).unwrap();
         dir.join(ClusterId(1), None).unwrap();
         assert!(matches!(dir.join(ClusterId(2), None), Err(DataDirError::OtherCluster { .. })));
-        let founded = Belonging { cluster_id: ClusterId(1), adopted: false, vote_after: None };
-        assert_eq!(dir.belonging(), Some(founded));
+        let bootstrapped = ClusterState { cluster_id: ClusterId(1), joined: false, vote_after: None };
+        assert_eq!(dir.cluster_state(), Some(bootstrapped));
     }
 
     #[test]
-    fn a_folder_that_is_to_be_refounded_is_so_until_a_cluster_is_founded() {
+    fn force_new_cluster_flag_persists_until_bootstrap() {
         let tmp = tempfile::tempdir().unwrap();
-        refound_at_start(tmp.path(), 4).unwrap();
+        force_new_cluster_at_start(tmp.path(), 4).unwrap();
         for _ in 0..2 {
             let dir = DataDir::open(tmp.path(), 4).unwrap();
-            assert!(dir.refounds() && dir.belonging().is_none());
+            assert!(dir.needs_force_new_cluster() && dir.cluster_state().is_none());
         }
         let dir = DataDir::open(tmp.path(), 4).unwrap();
-        dir.found(ClusterId(1)).unwrap();
-        assert!(!dir.refounds());
+        dir.bootstrap(ClusterId(1)).unwrap();
+        assert!(!dir.needs_force_new_cluster());
         drop(dir);
         let identity = fs::read_to_string(tmp.path().join("IDENTITY")).unwrap();
         assert!(!identity.contains("force_new_cluster"), "{identity}");
-        assert!(!DataDir::open(tmp.path(), 4).unwrap().refounds());
+        assert!(!DataDir::open(tmp.path(), 4).unwrap().needs_force_new_cluster());
     }
 
     #[test]
-    fn a_restored_folder_becomes_that_of_the_member_which_starts_with_it() {
+    fn restored_dir_is_claimed_by_first_node_to_start() {
         let tmp = tempfile::tempdir().unwrap();
         let owner = || read_identity(&tmp.path().join("IDENTITY")).map(|identity| identity.node_id);
         claim_restored(tmp.path(), 9).unwrap();
-        assert!(owner().is_err(), "nothing is made");
-        refound_at_start(tmp.path(), 1).unwrap();
+        assert!(owner().is_err(), "no identity is created");
+        force_new_cluster_at_start(tmp.path(), 1).unwrap();
         claim_restored(tmp.path(), 9).unwrap();
         let dir = DataDir::open(tmp.path(), 9).unwrap();
-        assert!(dir.refounds());
-        dir.found(ClusterId(7)).unwrap();
+        assert!(dir.needs_force_new_cluster());
+        dir.bootstrap(ClusterId(7)).unwrap();
         drop(dir);
         claim_restored(tmp.path(), 8).unwrap();
-        assert_eq!(owner().unwrap(), 9, "it has started");
+        assert_eq!(owner().unwrap(), 9, "the node has already started");
         DataDir::open(tmp.path(), 9).unwrap().begin_recovery().unwrap();
-        refound_at_start(tmp.path(), 9).unwrap();
+        force_new_cluster_at_start(tmp.path(), 9).unwrap();
         claim_restored(tmp.path(), 8).unwrap();
-        assert_eq!(owner().unwrap(), 9, "it was recovered");
+        assert_eq!(owner().unwrap(), 9, "the directory was recovered");
     }
 
     #[test]
-    fn a_folder_whose_recovery_was_interrupted_is_opened_to_go_on_with_that_alone() {
+    fn interrupted_recovery_blocks_start_and_can_be_resumed() {
         let tmp = tempfile::tempdir().unwrap();
         assert!(matches!(DataDir::open_stopped(tmp.path()), Err(DataDirError::Missing(_))));
-        DataDir::open(tmp.path(), 1).unwrap().found(ClusterId(7)).unwrap();
+        DataDir::open(tmp.path(), 1).unwrap().bootstrap(ClusterId(7)).unwrap();
         let former = fs::read(tmp.path().join("IDENTITY")).unwrap();
         for _ in 0..2 {
             let dir = DataDir::open_stopped(tmp.path()).unwrap();
-            assert_eq!((dir.node_id(), dir.belonging().unwrap().cluster_id), (1, ClusterId(7)));
-            assert_eq!(dir.is_half_recovered(), tmp.path().join(FORMER_IDENTITY).exists());
+            assert_eq!((dir.node_id(), dir.cluster_state().unwrap().cluster_id), (1, ClusterId(7)));
+            assert_eq!(dir.is_recovery_incomplete(), tmp.path().join(FORMER_IDENTITY).exists());
             assert!(!dir.was_recovered());
             dir.begin_recovery().unwrap();
             drop(dir);
             assert_eq!(fs::read(tmp.path().join(FORMER_IDENTITY)).unwrap(), former);
-            assert!(matches!(DataDir::open(tmp.path(), 1), Err(DataDirError::HalfRecovered(_))));
+            assert!(matches!(DataDir::open(tmp.path(), 1), Err(DataDirError::RecoveryIncomplete(_))));
         }
-        refound_at_start(tmp.path(), 1).unwrap();
+        force_new_cluster_at_start(tmp.path(), 1).unwrap();
         let dir = DataDir::open(tmp.path(), 1).unwrap();
-        assert!(dir.refounds() && dir.was_recovered());
+        assert!(dir.needs_force_new_cluster() && dir.was_recovered());
     }
 }

@@ -1,5 +1,5 @@
-//! The files that `etcdutl snapshot restore` has left in a data folder. They are renamed twice and never
-//! changed, and their name tells after a crash how far the node has come with them.
+//! The files that `etcdutl snapshot restore` leaves in a data directory. They are never modified, but renamed
+//! twice, so after a crash their name shows how far the import got.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,41 +8,43 @@ use super::identity::{Identity, write_identity};
 use super::lock::lock;
 use super::{DataDir, DataDirError, sync_dir};
 use crate::NodeId;
-use crate::config::{ETCD_FILES, ETCD_FILES_KEPT, ETCD_FILES_TAKEN};
+use crate::config::{ETCD_IMPORTED_DIR, ETCD_MEMBER_DIR, ETCD_RESTORED_DIR};
 use crate::error::StorageError;
 
 impl DataDir {
-    /// Makes the restored folder `root` that of node `node_id`, unless it is a node's, and opens it. No etcd
-    /// finds its files there any more. Durable when this returns.
+    /// Opens the restored directory `root`, first assigning it to node `node_id` unless it has an identity.
+    /// etcd no longer finds its files there afterwards. Durable on return.
     ///
     /// # Errors
-    /// See [`DataDirError`]: locked, newer, damaged. Also when the file system refuses.
+    /// [`DataDirError`] if the directory is locked, has a newer format or a corrupt identity, or on I/O
+    /// errors.
     pub fn open_restored(root: &Path, node_id: NodeId) -> Result<Self, DataDirError> {
         let lock = lock(root)?;
         if !root.join("IDENTITY").exists() {
-            rename(root, ETCD_FILES, ETCD_FILES_TAKEN)?;
-            write_identity(root, &Identity::of(node_id, None))?;
+            rename(root, ETCD_MEMBER_DIR, ETCD_RESTORED_DIR)?;
+            write_identity(root, &Identity::new(node_id, None))?;
         }
         drop(lock);
         Self::open_stopped(root)
     }
 
-    /// The restored files, as long as the node is no member of the cluster that begins with them.
+    /// Returns the path of the restored files, until the node is a member of the cluster bootstrapped from
+    /// them.
     pub fn restored_files(&self) -> Option<PathBuf> {
-        Some(self.root.join(ETCD_FILES_TAKEN)).filter(|files| files.exists())
+        Some(self.root.join(ETCD_RESTORED_DIR)).filter(|files| files.exists())
     }
 
-    /// Sets the restored files aside for good, and answers where; `None` if there are none. Durable when this
-    /// returns.
+    /// Marks the restored files as imported and returns their new path, or `None` if there are none. Durable
+    /// on return.
     ///
     /// # Errors
-    /// When the file system refuses.
-    pub fn set_restored_aside(&self) -> Result<Option<PathBuf>, StorageError> {
-        self.restored_files().map(|_| rename(&self.root, ETCD_FILES_TAKEN, ETCD_FILES_KEPT)).transpose()
+    /// [`StorageError`] on I/O errors.
+    pub fn mark_restored_imported(&self) -> Result<Option<PathBuf>, StorageError> {
+        self.restored_files().map(|_| rename(&self.root, ETCD_RESTORED_DIR, ETCD_IMPORTED_DIR)).transpose()
     }
 }
 
-/// Renames `from` in `root`, if it is there, and answers the new path.
+/// Renames `from` within `root` if it exists, and returns the new path.
 fn rename(root: &Path, from: &str, to: &str) -> Result<PathBuf, StorageError> {
     let (from, to) = (root.join(from), root.join(to));
     if from.exists() {

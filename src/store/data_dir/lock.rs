@@ -1,4 +1,4 @@
-//! The file `LOCK`, by which one process at a time has a data folder.
+//! The `LOCK` file, which gives one process exclusive use of a data directory.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::os::unix::fs::MetadataExt as _;
@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use super::DataDirError;
 use crate::error::StorageError;
 
-/// How long a folder that is in use is waited for. Its last process may just be ending, and a
-/// process that it started holds the lock too until it runs a program of its own.
-const LOCK_PATIENCE: Duration = Duration::from_secs(1);
-/// How long to wait before the lock is tried again.
-pub(super) const LOCK_RETRY: Duration = Duration::from_millis(10);
+/// How long to wait for the lock. The previous process may be exiting, and a child that it forked also holds
+/// the lock until it calls exec.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between attempts to take the lock.
+pub(super) const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Locks the folder `root` until the answer is closed.
+/// Locks the directory `root` until the returned file is closed.
 pub(super) fn lock(root: &Path) -> Result<File, DataDirError> {
     let path = root.join("LOCK");
     let open = || {
@@ -23,14 +23,14 @@ pub(super) fn lock(root: &Path) -> Result<File, DataDirError> {
         file.map_err(|error| StorageError::file("opening", &path, &error))
     };
     let mut file = open()?;
-    let deadline = Instant::now() + LOCK_PATIENCE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match file.try_lock() {
-            // A restore that made no data folder has removed it, and who comes next locks another one.
-            // Not for ever, for a file system may say so of all files.
-            Ok(()) if is_removed(&file) && Instant::now() < deadline + LOCK_PATIENCE => file = open()?,
+            // A failed restore has unlinked the file, so the next process would lock a different one. Retry
+            // only for a while, because some file systems report zero links for all files.
+            Ok(()) if is_unlinked(&file) && Instant::now() < deadline + LOCK_TIMEOUT => file = open()?,
             Ok(()) => return Ok(file),
-            Err(TryLockError::WouldBlock) if Instant::now() < deadline => thread::sleep(LOCK_RETRY),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => thread::sleep(LOCK_RETRY_INTERVAL),
             Err(TryLockError::WouldBlock) => return Err(DataDirError::Locked(root.into())),
             Err(TryLockError::Error(error)) => {
                 return Err(StorageError::file("locking", &path, &error).into());
@@ -39,7 +39,7 @@ pub(super) fn lock(root: &Path) -> Result<File, DataDirError> {
     }
 }
 
-/// Whether no name leads to the open `file` any more.
-fn is_removed(file: &File) -> bool {
+/// Returns whether the open `file` has been unlinked.
+fn is_unlinked(file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
 }

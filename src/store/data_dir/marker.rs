@@ -1,4 +1,4 @@
-//! Empty files of a data folder that say something by being there.
+//! Marker files: empty files in the data directory whose existence is a flag.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -9,39 +9,39 @@ use tokio::sync::watch;
 use super::{DataDir, write_atomically};
 use crate::error::StorageError;
 
-/// Such a file, and whether it is there.
+/// A marker file, and whether it exists.
 #[derive(Debug)]
 pub struct Marker {
-    folder: PathBuf,
+    dir: PathBuf,
     name: &'static str,
     is_set: watch::Sender<bool>,
 }
 
 impl Marker {
-    /// The file `name`, as the folder of the node has it.
-    pub fn of(data: &DataDir, name: &'static str) -> Self {
-        let folder = data.root().to_owned();
-        Self { is_set: watch::Sender::new(folder.join(name).exists()), folder, name }
+    /// Loads the marker `name` from the node's data directory.
+    pub fn load(data: &DataDir, name: &'static str) -> Self {
+        let dir = data.root().to_owned();
+        Self { is_set: watch::Sender::new(dir.join(name).exists()), dir, name }
     }
 
-    /// Whether it is there.
+    /// Returns whether the file exists.
     pub fn is_set(&self) -> bool {
         *self.is_set.borrow()
     }
 
-    /// The same, to wait for. It ends with the node.
+    /// Subscribes to changes. The channel closes when the node shuts down.
     pub fn watch(&self) -> watch::Receiver<bool> {
         self.is_set.subscribe()
     }
 
-    /// Makes the file, durably, or removes it. A crash may bring one back that was removed.
+    /// Durably creates the file, or removes it. A removal is not fsynced, so a crash may undo it.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// [`StorageError`] on I/O errors.
     pub fn set(&self, is_set: bool) -> Result<(), StorageError> {
-        let path = self.folder.join(self.name);
+        let path = self.dir.join(self.name);
         if is_set {
-            write_atomically(&self.folder, self.name, b"")?;
+            write_atomically(&self.dir, self.name, b"")?;
         } else if let Err(error) = fs::remove_file(&path)
             && error.kind() != ErrorKind::NotFound
         {
@@ -57,15 +57,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_marker_outlives_restarts_until_it_is_removed() {
+    fn marker_survives_restarts_until_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let life = || Marker::of(&DataDir::open(dir.path(), 4).unwrap(), "marker");
-        assert!(!life().is_set());
+        let reopen = || Marker::load(&DataDir::open(dir.path(), 4).unwrap(), "marker");
+        assert!(!reopen().is_set());
         for is_set in [true, true, false, false] {
-            let marker = life();
+            let marker = reopen();
             marker.set(is_set).unwrap();
             assert_eq!((marker.is_set(), *marker.watch().borrow()), (is_set, is_set));
-            assert_eq!(life().is_set(), is_set);
+            assert_eq!(reopen().is_set(), is_set);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The members, noted in the data folder: for a start at which damage keeps the state from saying them.
+//! Membership cache in the data directory, for starting when the state is too corrupt to provide the
+//! membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,23 +11,23 @@ use super::{DataDir, write_atomically};
 use crate::error::StorageError;
 use crate::{LogId, Member, Membership, NodeId, StoredMembership};
 
-/// The file with the note (JSON).
-const NOTE: &str = "membership.json";
+/// Name of the cache file (JSON).
+const FILE_NAME: &str = "membership.json";
 
-/// The members as the node last knew them.
+/// The last membership known to this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Roster {
-    /// The voters: two sets while one takes the place of the other.
+pub struct CachedMembership {
+    /// The voter sets: two during joint consensus.
     pub voters: Vec<BTreeSet<NodeId>>,
-    /// The address at which peers reach each member.
+    /// The peer address of each member.
     pub addrs: BTreeMap<NodeId, String>,
-    /// Index of the log entry that says so.
+    /// Log index of the membership entry.
     pub index: u64,
 }
 
-impl Roster {
-    /// The members that `membership` names.
-    pub fn of(membership: &StoredMembership) -> Self {
+impl CachedMembership {
+    /// Converts from Raft's membership.
+    pub fn from_membership(membership: &StoredMembership) -> Self {
         Self {
             voters: membership.membership().get_joint_config().clone(),
             addrs: membership.nodes().map(|(id, member)| (*id, member.addr.clone())).collect(),
@@ -34,38 +35,39 @@ impl Roster {
         }
     }
 
-    /// The voters besides `node`.
-    pub fn voters_besides(&self, node: NodeId) -> BTreeSet<NodeId> {
+    /// Returns the voters other than `node`.
+    pub fn other_voters(&self, node: NodeId) -> BTreeSet<NodeId> {
         self.voters.iter().flatten().copied().filter(|voter| *voter != node).collect()
     }
 
-    /// The same with their addresses.
-    pub fn members_besides(&self, node: NodeId) -> Vec<(NodeId, String)> {
-        let others = self.voters_besides(node);
+    /// Returns the voters other than `node`, with their addresses.
+    pub fn other_voter_addrs(&self, node: NodeId) -> Vec<(NodeId, String)> {
+        let others = self.other_voters(node);
         let addrs = self.addrs.iter().filter(|(id, _)| others.contains(*id));
         addrs.map(|(id, addr)| (*id, addr.clone())).collect()
     }
 
-    /// The note in the folder; `None` if there is none that can be understood.
-    pub fn stored(data: &DataDir) -> Option<Self> {
-        serde_json::from_slice(&fs::read(data.root().join(NOTE)).ok()?).ok()
+    /// Loads the cache, or returns `None` if it is missing or cannot be parsed.
+    pub fn load(data: &DataDir) -> Option<Self> {
+        serde_json::from_slice(&fs::read(data.root().join(FILE_NAME)).ok()?).ok()
     }
 
-    /// Writes the note. Durable when this returns.
+    /// Saves the cache. Durable on return.
     ///
     /// # Errors
-    /// When the file system refuses.
-    pub fn store(&self, data: &DataDir) -> Result<(), StorageError> {
-        let text = serde_json::to_string(self).expect("a list of members has a JSON form");
-        write_atomically(data.root(), NOTE, text.as_bytes())
+    /// [`StorageError`] on I/O errors.
+    pub fn save(&self, data: &DataDir) -> Result<(), StorageError> {
+        let text = serde_json::to_string(self).expect("a membership serializes to JSON");
+        write_atomically(data.root(), FILE_NAME, text.as_bytes())
     }
 
-    /// The same as Raft has it, for `node`, which has nothing else that would tell. `None` if there is nobody.
+    /// Converts to Raft's membership, for a `node` that has no other source. Returns `None` if Raft rejects
+    /// it as invalid.
     pub fn into_membership(self, node: NodeId) -> Option<StoredMembership> {
         let members: BTreeMap<_, _> =
             self.addrs.into_iter().map(|(id, addr)| (id, Member { addr })).collect();
         let membership = Membership::new(self.voters, members).ok()?;
-        // Only its place in the log is known.
+        // Only the index of the log id is known.
         let log_id = LogId::new(LeaderId { term: 0, node_id: node }, self.index);
         Some(StoredMembership::new(Some(log_id), membership))
     }
@@ -76,16 +78,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_of_the_members_is_read_back_as_it_was_written() {
+    fn cached_membership_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(dir.path(), 1).unwrap();
-        assert_eq!(Roster::stored(&data), None);
-        let roster = Roster {
+        assert_eq!(CachedMembership::load(&data), None);
+        let cached = CachedMembership {
             voters: vec![BTreeSet::from([1, 2, 3])],
             addrs: (1..=3).map(|id| (id, format!("10.0.0.{id}:21001"))).collect(),
             index: 7,
         };
-        roster.store(&data).unwrap();
-        assert_eq!(Roster::stored(&data), Some(roster));
+        cached.save(&data).unwrap();
+        assert_eq!(CachedMembership::load(&data), Some(cached));
     }
 }

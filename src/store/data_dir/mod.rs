@@ -1,33 +1,34 @@
-//! The data folder of one node: who owns it, and where things lie in it.
+//! A node's data directory: its ownership and layout.
 //!
 //! ```text
 //! DATA/LOCK              held by the running process
 //! DATA/IDENTITY          format version, node id, cluster id (JSON)
-//! DATA/IDENTITY.old      the one from before the folder was recovered, or forced to be alone: a sign of it
-//! DATA/BALLAST           room for a start on a full disk; not always there
-//! DATA/secret            the cluster's secret, if an operator has put it here
-//! DATA/operator-token    lets who can read it do everything on this node, until it restarts
-//! DATA/promote-pending   there as long as the node is a learner that is to vote
-//! DATA/membership.json   who the members are, for a start at which the state can't say it
-//! DATA/state-unverified  there while the state is a copy of a peer's that nobody has confirmed
-//! DATA/repair.json       when and why the folder was rebuilt last, or is to be (JSON)
-//! DATA/corrupt/          what it held before, if there was room for it
-//! DATA/tls/              certificates that the node has made for itself, if it was told to
-//! DATA/revision-times    when the node had reached which revision; only notes
-//! DATA/member.restored/  etcd's restored files, until the node is a member; then `member.imported/`
+//! DATA/IDENTITY.old      identity before a recovery or a forced new cluster; marks that one happened
+//! DATA/BALLAST           optional: reserved space, released to start on a full disk
+//! DATA/secret            the cluster secret, if an operator has put it here
+//! DATA/operator-token    grants all permissions on this node until it restarts
+//! DATA/promote-pending   present while the node is a learner awaiting promotion
+//! DATA/membership.json   cached membership, for startup without a readable state
+//! DATA/state-unverified  present while the state is an unverified copy from a peer
+//! DATA/repair.json       time and cause of the last or pending repair
+//! DATA/corrupt/          the files from before the repair, if disk space allowed
+//! DATA/tls/              self-signed certificates, if enabled
+//! DATA/revision-times    when the node reached each revision; advisory
+//! DATA/member.restored/  etcd's restored files until the node is a member; then `member.imported/`
 //! DATA/log/              the Raft log (RocksDB)
-//! DATA/state/CURRENT     name of the generation that is in use
+//! DATA/state/CURRENT     name of the current generation
 //! DATA/state/gen-N/      the state machine (RocksDB)
 //! DATA/snapshots/ID/     the current snapshot (a RocksDB checkpoint)
-//! DATA/test-restore/     there while the node restores the archive to prove it
+//! DATA/test-restore/     present during a test restore of the archive
 //! ```
 //!
-//! A folder belongs to one node, and to one cluster for as long as it holds anything of it. This
-//! module refuses what it does not recognise and never deletes what it did not make.
+//! A data directory belongs to one node, and to one cluster for as long as it holds any of that cluster's
+//! data. This module rejects directories that it does not recognize, and never deletes files that it did not
+//! create.
 //!
-//! `identity.rs` has the file `IDENTITY`, `belonging.rs` the node's place in a cluster, `lock.rs` the file
-//! `LOCK`, `marker.rs` the empty files, `etcd_files.rs` those of a restored etcd, and `creation.rs` makes
-//! folders and files that survive a crash.
+//! `identity.rs` handles `IDENTITY`, `cluster_state.rs` the node's cluster membership, `lock.rs` `LOCK`,
+//! `marker.rs` the marker files, `etcd_files.rs` the files of an etcd restore, and `atomic_write.rs` the
+//! crash-safe creation of files and directories.
 
 mod atomic_write;
 mod cluster_state;
@@ -44,159 +45,160 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-pub use self::atomic_write::{create_dir, missing_folders, remove_dir, reserve, sync_dir, write_atomically};
-use self::atomic_write::{create_folders, create_root, refuse_foreign};
+pub use self::atomic_write::{create_dir, missing_dirs, remove_dir, reserve, sync_dir, write_atomically};
+use self::atomic_write::{create_root, create_subdirs, ensure_no_unrelated_files};
 pub use self::cluster_state::claim_restored;
-pub use self::identity::{Belonging, ClusterId, LogPosition, refound_at_start};
+pub use self::identity::{ClusterId, ClusterState, LogPosition, force_new_cluster_at_start};
 use self::identity::{Identity, former_cluster, read_identity, write_identity};
 use self::lock::lock;
 pub use self::marker::Marker;
 use crate::NodeId;
 use crate::error::StorageError;
 
-/// The file with the token of whoever operates the machine.
+/// Name of the file that holds the local operator's token.
 const OPERATOR_TOKEN: &str = "operator-token";
-/// The folder in which a restore makes the state of a data folder to be.
+/// Name of the staging directory in which a restore builds the state.
 pub const RESTORING: &str = "restoring";
 
-/// The version of the whole folder's layout.
+/// Version of the data directory layout.
 pub const FORMAT: u32 = 1;
 
-/// Why a data folder can't be used. Each message says what to do.
+/// Why a data directory cannot be used. Each message includes the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another process runs on the folder.
+    /// Another process holds the lock.
     #[error(
-        "the data folder {} is in use by a running process; stop that one first, or give this node a folder of its own", .0.display()
+        "data directory {} is in use by a running process; stop that process, or give this node its own directory", .0.display()
     )]
     Locked(PathBuf),
-    /// The folder belongs to another node.
+    /// The directory belongs to another node.
     #[error(
-        "the data folder {} belongs to node {found}, and this is node {wanted}; start with --id {found}, or use another folder", path.display()
+        "data directory {} belongs to node {found}, but this is node {wanted}; start with --id {found}, or use another directory", path.display()
     )]
     OtherNode {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
-        /// The node id stored there.
+        /// The node id stored in the directory.
         found: NodeId,
-        /// The node id that was asked for.
+        /// The configured node id.
         wanted: NodeId,
     },
-    /// The folder was written by a newer release.
+    /// The directory was written by a newer release.
     #[error(
-        "the data folder {} has format {found}, and this release reads up to {FORMAT}; use the newer release that wrote it", path.display()
+        "data directory {} has format {found}, but this release supports up to {FORMAT}; use the newer release that wrote it", path.display()
     )]
-    Newer {
-        /// The folder.
+    NewerFormat {
+        /// The data directory.
         path: PathBuf,
-        /// The format stored there.
+        /// The format version stored in the directory.
         found: u32,
     },
-    /// The folder holds something else.
+    /// The directory contains unrelated files.
     #[error(
-        "{} is neither empty nor a Kvorum data folder (it has no IDENTITY file, but holds {found:?}); choose another folder", path.display()
+        "{} is neither empty nor a Kvorum data directory (it has no IDENTITY file, but contains {found:?}); choose another directory", path.display()
     )]
-    Foreign {
-        /// The folder.
+    NotEmpty {
+        /// The directory.
         path: PathBuf,
-        /// One thing that lies there.
+        /// The name of one unexpected entry.
         found: String,
     },
-    /// The identity file can't be read.
+    /// The identity file cannot be read or parsed.
     #[error(
-        "{} cannot be understood ({reason}); move this node's data folder away and start it with an empty one", path.display()
+        "cannot parse {} ({reason}); move this node's data directory aside and start with an empty one", path.display()
     )]
-    Damaged {
+    Corrupt {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The read or parse error.
         reason: String,
     },
-    /// A restore into the folder has not ended.
+    /// A restore into the directory has not finished.
     #[error(
-        "a restore into {} has not ended, and there is no data folder yet; wait for it, or repeat `kvorum restore` if it was interrupted", .0.display()
+        "a restore into {} has not finished, so it is not a data directory yet; wait for it, or rerun `kvorum restore` if it was interrupted", .0.display()
     )]
-    HalfRestored(PathBuf),
-    /// A recovery of the folder has not ended.
+    RestoreIncomplete(PathBuf),
+    /// A recovery of the directory has not finished.
     #[error(
-        "the recovery of the data folder {folder} was interrupted; repeat `kvorum recover --data-dir {folder} --yes`", folder = .0.display()
+        "recovery of data directory {dir} was interrupted; rerun `kvorum recover --data-dir {dir} --yes`", dir = .0.display()
     )]
-    HalfRecovered(PathBuf),
-    /// A new data folder was to be made where one is.
-    #[error("{} is a node's data folder already; choose another folder, or move this one away", .0.display())]
-    Taken(PathBuf),
-    /// There is no data folder.
-    #[error("{} is not a data folder: it has no IDENTITY file", .0.display())]
+    RecoveryIncomplete(PathBuf),
+    /// The target for a new data directory already is one.
+    #[error("{} is already a node's data directory; choose another directory, or move this one aside", .0.display())]
+    AlreadyExists(PathBuf),
+    /// The path is not a data directory.
+    #[error("{} is not a data directory: it has no IDENTITY file", .0.display())]
     Missing(PathBuf),
-    /// The state that a new cluster was to be made of is gone.
+    /// The restored state from which to bootstrap a new cluster is missing.
     #[error(
-        "this node was restored, and its state is missing: there is none in {}; mount the disk that holds it, or restore the node into another folder", .0.display()
+        "this node was restored, but its state is missing from {}; mount the disk that holds it, or restore the node into another directory", .0.display()
     )]
-    NothingRestored(PathBuf),
-    /// The log is gone, and what was made of it is there.
+    RestoredStateMissing(PathBuf),
+    /// The Raft log is missing, but state or snapshots exist.
     #[error(
-        "the Raft log is missing: {} is empty, and what the node made of it is there; mount the disk that holds the log, or move this node's data folder away and start it with an empty one", .0.display()
+        "the Raft log is missing: {} is empty, but state or snapshots exist; mount the disk that holds the log, or move this node's data directory aside and start with an empty one", .0.display()
     )]
     LostLog(PathBuf),
-    /// The state is gone, and the log no longer has all that made it.
+    /// The state is missing, and the log has been purged too far to rebuild it.
     #[error(
-        "the state is missing: there is neither one in {} nor a snapshot, and the log begins later; mount the disk that holds it, or move this node's data folder away and start it with an empty one", .0.display()
+        "the state is missing: {} has none, there is no snapshot, and the log has been purged; mount the disk that holds the state, or move this node's data directory aside and start with an empty one", .0.display()
     )]
     LostState(PathBuf),
     /// The node belongs to another cluster.
-    #[error("this node belongs to cluster {mine} and can't join cluster {other}")]
+    #[error("this node belongs to cluster {mine} and cannot join cluster {other}")]
     OtherCluster {
-        /// The cluster it belongs to.
+        /// This node's cluster.
         mine: ClusterId,
-        /// The cluster that called.
+        /// The cluster that it was asked to join.
         other: ClusterId,
     },
-    /// The file system refused.
+    /// A file system operation failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
-/// An open, locked data folder.
+/// An open, locked data directory.
 #[derive(Debug)]
 pub struct DataDir {
     root: PathBuf,
     node_id: NodeId,
-    belonging: Mutex<Option<Belonging>>,
-    /// The last [`Belonging::vote_after`] that the log has reached since the directory was opened.
+    cluster_state: Mutex<Option<ClusterState>>,
+    /// The last [`ClusterState::vote_after`] that the log has reached since the directory was opened.
     caught_up_to: Mutex<Option<LogPosition>>,
-    /// Whether it was to be refounded when it was opened.
-    refounds: bool,
-    /// Whether its recovery had begun and not ended when it was opened.
-    recovers: bool,
-    /// The cluster that it was recovered from.
-    former: Option<ClusterId>,
+    /// Whether a new cluster was to be forced when the directory was opened.
+    force_new_cluster: bool,
+    /// Whether a recovery was in progress when the directory was opened.
+    recovery_in_progress: bool,
+    /// The cluster that the node belonged to before a recovery.
+    former_cluster: Option<ClusterId>,
     /// The lock is released when the file is closed.
     _lock: File,
 }
 
 impl DataDir {
-    /// Opens or creates the folder `root` for node `node_id` and locks it.
+    /// Opens or creates the data directory `root` for node `node_id`, and locks it.
     ///
     /// # Errors
-    /// See [`DataDirError`]: locked, foreign, another node's, newer, damaged.
+    /// [`DataDirError`] if the directory is locked, contains unrelated files, belongs to another node, has a
+    /// newer format or a corrupt identity, or is partly restored or recovered.
     pub fn open(root: &Path, node_id: NodeId) -> Result<Self, DataDirError> {
         let identity_path = root.join("IDENTITY");
         if !identity_path.exists() {
-            refuse_foreign(root, &[])?;
+            ensure_no_unrelated_files(root, &[])?;
         }
         create_root(root)?;
         let lock = lock(root)?;
-        // Looked at again: another process may have been here before the lock was ours.
+        // Check again: another process may have initialized the directory before we got the lock.
         let identity = if identity_path.exists() {
             read_identity(&identity_path)?
         } else {
-            refuse_foreign(root, &[])?;
-            let identity = Identity::of(node_id, None);
+            ensure_no_unrelated_files(root, &[])?;
+            let identity = Identity::new(node_id, None);
             write_identity(root, &identity)?;
             identity
         };
         if identity.format > FORMAT {
-            return Err(DataDirError::Newer { path: root.into(), found: identity.format });
+            return Err(DataDirError::NewerFormat { path: root.into(), found: identity.format });
         }
         if identity.node_id != node_id {
             return Err(DataDirError::OtherNode {
@@ -206,26 +208,26 @@ impl DataDir {
             });
         }
         if identity.recovery_in_progress {
-            return Err(DataDirError::HalfRecovered(root.into()));
+            return Err(DataDirError::RecoveryIncomplete(root.into()));
         }
-        // A crash leaves it, with as much in it as the state has.
-        if let Err(error) = forget_test_restore(root) {
-            tracing::warn!(%error, "what is left of a test restore can't be removed, and takes room");
+        // A crash can leave one behind, and it is as large as the state.
+        if let Err(error) = remove_test_restore(root) {
+            tracing::warn!(%error, "failed to remove a leftover test restore, which still uses disk space");
         }
-        create_folders(root)?;
+        create_subdirs(root)?;
         Self::locked(root, &identity, lock)
     }
 
-    /// Opens and locks the folder of a node that does not run, whichever node that is, and changes
-    /// nothing.
+    /// Opens and locks the data directory of any stopped node, without modifying it.
     ///
     /// # Errors
-    /// See [`DataDirError`]: missing, half restored, locked, newer, damaged.
+    /// [`DataDirError`] if the directory is missing, partly restored or locked, or has a newer format or a
+    /// corrupt identity.
     pub fn open_stopped(root: &Path) -> Result<Self, DataDirError> {
         let identity_path = root.join("IDENTITY");
         if !identity_path.exists() {
-            let is_begun = root.join(RESTORING).exists();
-            let error = if is_begun { DataDirError::HalfRestored } else { DataDirError::Missing };
+            let is_restoring = root.join(RESTORING).exists();
+            let error = if is_restoring { DataDirError::RestoreIncomplete } else { DataDirError::Missing };
             return Err(error(root.into()));
         }
         let lock = lock(root)?;
@@ -233,32 +235,32 @@ impl DataDir {
     }
 
     fn locked(root: &Path, identity: &Identity, lock: File) -> Result<Self, DataDirError> {
-        let belonging = identity.belonging(root)?;
+        let cluster_state = identity.cluster_state(root)?;
         Ok(Self {
             root: root.into(),
             node_id: identity.node_id,
-            belonging: Mutex::new(belonging),
+            cluster_state: Mutex::new(cluster_state),
             caught_up_to: Mutex::new(None),
-            refounds: identity.force_new_cluster,
-            recovers: identity.recovery_in_progress,
-            former: former_cluster(root),
+            force_new_cluster: identity.force_new_cluster,
+            recovery_in_progress: identity.recovery_in_progress,
+            former_cluster: former_cluster(root),
             _lock: lock,
         })
     }
 
-    /// The folder itself.
+    /// Returns the directory's path.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// Writes the token of whoever operates this machine, for the node's own user to read.
+    /// Writes the operator token to a file that only the node's OS user can read.
     ///
     /// # Errors
-    /// When the file can't be written.
+    /// [`StorageError`] if the file cannot be written.
     pub fn write_operator_token(&self, token: &str) -> Result<(), StorageError> {
         let path = self.root.join(OPERATOR_TOKEN);
         let failed = |error: io::Error| StorageError::file("writing", &path, &error);
-        // Anew, so that nobody has opened it before it was closed to others.
+        // Recreate the file, so that no descriptor opened under looser permissions can read the new token.
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed(error)),
             Ok(()) | Err(_) => {}
@@ -268,61 +270,60 @@ impl DataDir {
         writeln!(file, "{token}").map_err(failed)
     }
 
-    /// The folder of the certificates that the node makes for itself.
+    /// Returns the directory of the node's self-signed certificates.
     pub fn certificates(&self) -> PathBuf {
         self.root.join("tls")
     }
 
-    /// The folder of the Raft log.
+    /// Returns the directory of the Raft log.
     pub fn log(&self) -> PathBuf {
         self.root.join("log")
     }
 
-    /// Bytes of the files of the Raft log, its write-ahead log included; what
-    /// can't be read counts nothing.
+    /// Returns the size of the Raft log's files, including its WAL. Unreadable files count as zero.
     pub fn log_bytes(&self) -> u64 {
         let Ok(files) = fs::read_dir(self.log()) else { return 0 };
         files.filter_map(|file| file.ok()?.metadata().ok()).map(|metadata| metadata.len()).sum()
     }
 
-    /// The folder of the state machine's generations.
+    /// Returns the directory of the state machine's generations.
     pub fn state(&self) -> PathBuf {
         self.root.join("state")
     }
 
-    /// The folder of the snapshots.
+    /// Returns the snapshot directory.
     pub fn snapshots(&self) -> PathBuf {
         self.root.join("snapshots")
     }
 
-    /// The node that owns the folder.
+    /// Returns the id of the node that owns the directory.
     pub fn node_id(&self) -> NodeId {
         self.node_id
     }
 }
 
-/// The folder in the data folder `root` in which the archive is restored to prove it.
-pub fn test_restore(root: &Path) -> PathBuf {
+/// Returns the directory under `root` that is used for test restores of the archive.
+pub fn test_restore_dir(root: &Path) -> PathBuf {
     root.join("test-restore")
 }
 
-/// Removes that folder, if it is there.
+/// Removes the test restore directory, if it exists.
 ///
 /// # Errors
-/// When the file system refuses.
-pub fn forget_test_restore(root: &Path) -> Result<(), StorageError> {
-    remove_dir(&test_restore(root))
+/// [`StorageError`] if the removal fails.
+pub fn remove_test_restore(root: &Path) -> Result<(), StorageError> {
+    remove_dir(&test_restore_dir(root))
 }
 
 #[cfg(test)]
 mod tests {
     use std::thread;
 
-    use super::lock::LOCK_RETRY;
+    use super::lock::LOCK_RETRY_INTERVAL;
     use super::*;
 
     #[test]
-    fn a_folder_and_its_operators_token_are_for_their_owner_alone() {
+    fn data_dir_and_operator_token_are_owner_only() {
         use std::os::unix::fs::PermissionsExt as _;
 
         let tmp = tempfile::tempdir().unwrap();
@@ -333,37 +334,37 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crash_has_left_of_a_test_restore_goes_at_the_next_start() {
+    fn leftover_test_restore_is_removed_on_open() {
         let tmp = tempfile::tempdir().unwrap();
         drop(DataDir::open(tmp.path(), 1).unwrap());
-        create_dir(&test_restore(tmp.path()).join("gen-000001")).unwrap();
+        create_dir(&test_restore_dir(tmp.path()).join("gen-000001")).unwrap();
         drop(DataDir::open(tmp.path(), 1).unwrap());
-        assert!(!test_restore(tmp.path()).exists());
-        forget_test_restore(tmp.path()).unwrap();
+        assert!(!test_restore_dir(tmp.path()).exists());
+        remove_test_restore(tmp.path()).unwrap();
     }
 
     #[test]
-    fn a_folder_in_use_is_refused() {
+    fn locked_data_dir_is_rejected() {
         let tmp = tempfile::tempdir().unwrap();
         let _first = DataDir::open(tmp.path(), 1).unwrap();
         assert!(matches!(DataDir::open(tmp.path(), 1), Err(DataDirError::Locked(_))));
     }
 
     #[test]
-    fn a_folder_that_is_just_given_up_is_waited_for() {
+    fn open_waits_for_lock_release() {
         let tmp = tempfile::tempdir().unwrap();
         let first = DataDir::open(tmp.path(), 1).unwrap();
-        let ending = thread::Builder::new().spawn(move || {
-            thread::sleep(5 * LOCK_RETRY);
+        let releaser = thread::Builder::new().spawn(move || {
+            thread::sleep(5 * LOCK_RETRY_INTERVAL);
             drop(first);
         });
-        let ending = ending.unwrap();
+        let releaser = releaser.unwrap();
         DataDir::open(tmp.path(), 1).unwrap();
-        ending.join().unwrap();
+        releaser.join().unwrap();
     }
 
     #[test]
-    fn a_lock_that_was_removed_meanwhile_locks_nobody_out_and_is_not_relied_on() {
+    fn open_relocks_when_lock_file_was_unlinked() {
         let tmp = tempfile::tempdir().unwrap();
         let path = tmp.path().join("LOCK");
         let removed = reserve(tmp.path()).unwrap();
@@ -371,8 +372,8 @@ mod tests {
             let root = tmp.path().to_owned();
             thread::Builder::new().spawn(move || DataDir::open(&root, 1)).unwrap()
         };
-        // It mostly has opened the first file by now; if not, it opens the second one at once.
-        thread::sleep(2 * LOCK_RETRY);
+        // The thread has usually opened the first file by now; if not, it opens the second one directly.
+        thread::sleep(2 * LOCK_RETRY_INTERVAL);
         fs::remove_file(&path).unwrap();
         drop(removed);
         let _open = waiting.join().unwrap().unwrap();
@@ -380,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn another_nodes_folder_is_refused() {
+    fn data_dir_of_other_node_is_rejected() {
         let tmp = tempfile::tempdir().unwrap();
         drop(DataDir::open(tmp.path(), 1).unwrap());
         let error = DataDir::open(tmp.path(), 2).unwrap_err();

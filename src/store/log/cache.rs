@@ -1,25 +1,24 @@
-//! The end of the log in memory: what replication and apply read.
+//! In-memory cache of the log's tail, which serves replication and apply.
 //!
-//! Holds a run of consecutive entries that ends where the log ends. Entries that
-//! the writer has not written yet are never evicted, so whatever is below the
-//! cache can be read from disk. Knows neither locks nor the disk; what it lets
-//! go of is handed back, so that the caller can free it outside its lock.
+//! It holds consecutive entries up to the end of the log. Entries that are not yet written are never evicted,
+//! so everything below the cache can be read from disk. It does no locking or I/O. Evicted entries are
+//! returned, so that the caller can free them outside its lock.
 
 use std::collections::VecDeque;
 
 use super::codec::{Entry, entry_size};
 
-/// An entry and what it costs.
+/// A cached entry and its size in memory.
 #[derive(Debug)]
 pub(in crate::store) struct Cached {
     entry: Entry,
     bytes: usize,
-    /// The request that appends it.
+    /// Sequence number of the write request that appends it.
     seq: u64,
 }
 
 impl Cached {
-    /// Prepares an entry for [`TailCache::push`], which gives it its request.
+    /// Wraps an entry for [`TailCache::push`], which sets its sequence number.
     pub(in crate::store) fn new(entry: Entry) -> Self {
         let bytes = entry_size(&entry) + size_of::<Self>();
         Self { entry, bytes, seq: 0 }
@@ -30,32 +29,32 @@ impl Cached {
 #[derive(Debug)]
 pub(in crate::store) struct TailCache {
     entries: VecDeque<Cached>,
-    /// Index of the front, or of the entry that would be appended next.
+    /// Index of the first cached entry or, if the cache is empty, of the next one to be appended.
     first: u64,
     bytes: usize,
     limit: usize,
-    /// The last request that was written.
+    /// Sequence number of the last written request.
     written: u64,
 }
 
 impl TailCache {
-    /// An empty cache at the end of a log whose next entry has the index `next`.
+    /// Creates an empty cache for a log whose next index is `next`.
     pub(in crate::store) fn new(next: u64, limit: usize) -> Self {
         Self { entries: VecDeque::new(), first: next, bytes: 0, limit, written: 0 }
     }
 
-    /// The first index that is answered from memory.
+    /// Returns the first index that is served from memory.
     pub(in crate::store) fn first(&self) -> u64 {
         self.first
     }
 
-    /// Bytes held.
+    /// Returns the cache's size in bytes.
     pub(in crate::store) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds consecutive entries that start at `first`, which is the next index
-    /// unless the log is empty, and that the request `seq` will write.
+    /// Appends consecutive entries that request `seq` will write. `first` is their first index, which must be
+    /// the next one unless the log is empty.
     pub(in crate::store) fn push(&mut self, first: u64, entries: Vec<Cached>, seq: u64) {
         if self.entries.is_empty() {
             self.first = first;
@@ -64,24 +63,24 @@ impl TailCache {
         self.entries.extend(entries.into_iter().map(|cached| Cached { seq, ..cached }));
     }
 
-    /// Forgets the entries from `index` on.
+    /// Removes the entries from `index` on.
     pub(in crate::store) fn truncate(&mut self, index: u64) -> VecDeque<Cached> {
         let kept = usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX);
-        let gone = self.entries.split_off(kept.min(self.entries.len()));
+        let removed = self.entries.split_off(kept.min(self.entries.len()));
         self.first = self.first.min(index);
-        self.release(gone)
+        self.release(removed)
     }
 
-    /// Forgets the entries before `index`.
+    /// Removes the entries before `index`.
     pub(in crate::store) fn purge(&mut self, index: u64) -> VecDeque<Cached> {
-        let gone = usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX);
-        let gone = self.drop_front(gone);
-        // The log is empty when the purge went past its end.
+        let removed = usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX);
+        let removed = self.drop_front(removed);
+        // A purge past the end leaves the log empty.
         self.first = self.first.max(index);
-        gone
+        removed
     }
 
-    /// Learns that all requests up to `seq` are written and makes room.
+    /// Marks all requests up to `seq` as written, and evicts entries down to the size limit.
     pub(in crate::store) fn written(&mut self, seq: u64) -> VecDeque<Cached> {
         self.written = seq;
         let mut excess = self.bytes.saturating_sub(self.limit);
@@ -98,21 +97,21 @@ impl TailCache {
 
     fn drop_front(&mut self, count: usize) -> VecDeque<Cached> {
         let count = count.min(self.entries.len());
-        // Not `split_off`, which would move all that is kept.
-        let gone = self.entries.drain(..count).collect();
+        // Not `split_off`, which would move all the retained entries.
+        let removed = self.entries.drain(..count).collect();
         self.first += count as u64;
-        self.release(gone)
+        self.release(removed)
     }
 
-    fn release(&mut self, gone: VecDeque<Cached>) -> VecDeque<Cached> {
-        self.bytes -= gone.iter().map(|cached| cached.bytes).sum::<usize>();
-        gone
+    fn release(&mut self, removed: VecDeque<Cached>) -> VecDeque<Cached> {
+        self.bytes -= removed.iter().map(|cached| cached.bytes).sum::<usize>();
+        removed
     }
 
-    /// Copies entries of `start..end`, at most `count` and, past the first, at
-    /// most `budget` bytes. Stops early where the cache ends.
+    /// Copies up to `count` entries of `start..end`, limited to `budget` bytes except for the first entry.
+    /// Stops at the end of the cache.
     ///
-    /// `start` is not below [`Self::first`].
+    /// `start` must not be below [`Self::first`].
     pub(in crate::store) fn copy(
         &self,
         start: u64,
@@ -155,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn unwritten_entries_stay_whatever_the_limit() {
+    fn unwritten_entries_are_never_evicted() {
         let mut cache = TailCache::new(1, 0);
         cache.push(1, blanks(1..4), 1);
         cache.push(4, blanks(4..6), 2);
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_and_purge_keep_the_run_at_the_log_s_end() {
+    fn truncate_and_purge_keep_cache_at_log_tail() {
         let mut cache = TailCache::new(1, usize::MAX);
         cache.push(1, blanks(1..10), 1);
         cache.truncate(6);
@@ -184,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_stops_at_its_budget_but_gives_at_least_one_entry() {
+    fn copy_respects_budget_but_returns_at_least_one_entry() {
         let mut cache = TailCache::new(1, usize::MAX);
         cache.push(1, blanks(1..10), 1);
         let size = {

@@ -1,8 +1,8 @@
-//! The bytes of Raft's own vocabulary: log ids, votes, memberships, entries.
+//! Binary encoding of Raft's types: log ids, votes, memberships and entries.
 //!
-//! Their forms delimit themselves and carry no version: the peers' messages and the state machine, which
-//! embed them, put one in front. The values that this log store keeps have a version byte of their own. A
-//! proposal's bytes are passed on as they are; nothing here looks into them.
+//! The encodings are self-delimiting and unversioned: peer messages and the state machine, which embed them,
+//! prepend their own version. The values stored by the log store have their own version byte. A proposal's
+//! bytes are opaque here.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +64,7 @@ pub fn read_vote(r: &mut Reader) -> Result<Vote, DecodeError> {
 }
 
 impl Encode<RaftType> for Membership {
-    /// The voter sets, then every node with its address.
+    /// Encodes the voter sets, then every node with its address.
     fn encode_to(&self, out: &mut Vec<u8>) {
         out.length(self.get_joint_config().len());
         for voters in self.get_joint_config() {
@@ -80,8 +80,8 @@ impl Encode<RaftType> for Membership {
 /// Reads a membership.
 ///
 /// # Errors
-/// Besides undecodable input: `Invalid` for an empty voter set or a voter that
-/// has no address.
+/// [`DecodeError`] for malformed input, including `Invalid` for an empty voter set or a voter without an
+/// address.
 pub fn read_membership(r: &mut Reader) -> Result<Membership, DecodeError> {
     let configs =
         r.list("voter sets", |r| Ok(r.list("voters", |r| r.u64("voter"))?.into_iter().collect()))?;
@@ -132,7 +132,7 @@ pub fn read_entry(r: &mut Reader) -> Result<Entry, DecodeError> {
     Ok(Entry { log_id: read_log_id(r)?, payload: read_payload(r)? })
 }
 
-/// Roughly how many bytes an entry takes, in memory as on the wire.
+/// Returns an entry's approximate size, both in memory and on the wire.
 pub fn entry_size(entry: &Entry) -> usize {
     const FIXED: usize = 64;
     FIXED
@@ -145,29 +145,29 @@ pub fn entry_size(entry: &Entry) -> usize {
         }
 }
 
-/// The stored value of an entry. The index is not in it: it is the key.
+/// Encodes an entry for storage. The index is omitted because it is the key.
 pub(in crate::store) fn put_stored_entry(out: &mut Vec<u8>, entry: &Entry) {
     out.tag(ENTRY_VERSION).field(entry.log_id.committed_leader_id()).field(&entry.payload);
 }
 
-/// Reads the stored value of the entry at `index`.
+/// Decodes the stored entry at `index`.
 pub(in crate::store) fn read_stored_entry(index: u64, value: Bytes) -> Result<Entry, DecodeError> {
     read_versioned(value, "log entry", ENTRY_VERSION, |r| {
         Ok(Entry { log_id: LogId::new(read_leader_id(r)?, index), payload: read_payload(r)? })
     })
 }
 
-/// The stored value of the vote, or of a log id: the committed or the purged one.
-pub(in crate::store) fn stored_fact<K>(fact: &impl Encode<K>) -> Vec<u8> {
-    versioned(META_VERSION, fact)
+/// Encodes the vote, or the committed or purged log id, for storage.
+pub(in crate::store) fn encode_meta<K>(value: &impl Encode<K>) -> Vec<u8> {
+    versioned(META_VERSION, value)
 }
 
-/// Reads the stored value of the vote.
+/// Decodes the stored vote.
 pub(in crate::store) fn read_stored_vote(value: Bytes) -> Result<Vote, DecodeError> {
     read_versioned(value, "vote", META_VERSION, read_vote)
 }
 
-/// Reads the stored value of a log id.
+/// Decodes a stored log id.
 pub(in crate::store) fn read_stored_log_id(value: Bytes) -> Result<LogId, DecodeError> {
     read_versioned(value, "log id", META_VERSION, read_log_id)
 }
@@ -187,7 +187,7 @@ mod tests {
         (leader_ids(), any::<u64>()).prop_map(|(leader, index)| LogId::new(leader, index))
     }
 
-    /// None, one or two voter sets, and learners beside them.
+    /// Generates up to two voter sets, plus learners.
     fn memberships() -> impl Strategy<Value = Membership> {
         let nodes = || btree_map(any::<u64>(), ".{0,20}", 0..4);
         (vec(btree_set(any::<u64>(), 1..5), 0..3), nodes()).prop_map(|(configs, learners)| {
@@ -236,12 +236,12 @@ mod tests {
             let stored = StoredMembership::new(set_by, membership);
             assert_round_trip(&stored, read_stored_membership);
             assert_round_trip(&entry, read_entry);
-            prop_assert_eq!(read_stored_vote(stored_fact(&vote).into()), Ok(vote));
-            prop_assert_eq!(read_stored_log_id(stored_fact(&id).into()), Ok(id));
+            prop_assert_eq!(read_stored_vote(encode_meta(&vote).into()), Ok(vote));
+            prop_assert_eq!(read_stored_log_id(encode_meta(&id).into()), Ok(id));
         }
 
         #[test]
-        fn stored_entries_round_trip_and_their_prefixes_are_refused(entry in entries(), cut in 1_usize..40) {
+        fn stored_entry_round_trips_and_truncation_is_rejected(entry in entries(), cut in 1_usize..40) {
             let mut out = Vec::new();
             put_stored_entry(&mut out, &entry);
             let value = Bytes::from(out);
@@ -251,7 +251,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_decode_or_are_refused(input in vec(any::<u8>(), 0..200)) {
+        fn decoding_never_panics(input in vec(any::<u8>(), 0..200)) {
             let input = Bytes::from(input);
             let _ = read_entry(&mut Reader::new(input.clone()));
             let _ = read_stored_membership(&mut Reader::new(input.clone()));
@@ -262,20 +262,20 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_read_from_an_entry_shares_the_entry_s_memory() {
+    fn decoded_proposal_is_zero_copy() {
         let proposal = Proposal::from_bytes(Bytes::from(vec![7; 100]));
         let entry = Entry { log_id: LogId::new(LeaderId::new(1, 1), 1), payload: Payload::Normal(proposal) };
         let mut out = Vec::new();
         put_stored_entry(&mut out, &entry);
         let value = Bytes::from(out);
         let Payload::Normal(read) = read_stored_entry(1, value.clone()).unwrap().payload else {
-            panic!("a normal entry was written")
+            panic!("expected a normal entry")
         };
         assert!(value.as_ptr_range().contains(&read.as_bytes().as_ptr()));
     }
 
     #[test]
-    fn a_voter_without_an_address_is_refused() {
+    fn voter_without_address_is_rejected() {
         let mut out = Vec::new();
         for word in [1_u32, 1] {
             out.put_u32_le(word);

@@ -1,31 +1,30 @@
-//! Counters of the log store, written by its thread and readable at any time.
+//! Metrics of the log store, updated by the writer thread and readable at any time.
 //!
-//! Each counter is exact; together they are no consistent cut, since nothing is
-//! locked to read them.
+//! Each counter is exact, but they are read without a lock and so do not form a consistent snapshot.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::metrics::{Buckets, Counter, Histogram};
 
-/// Upper bounds in entries of the classes of [`LogMetrics::batch_counts`];
-/// a last class without bound follows.
+/// Upper bounds, in entries, of the buckets of [`LogMetrics::batch_counts`]. An unbounded bucket follows the
+/// last one.
 pub const BATCH_BOUNDS: [u64; 8] = [0, 1, 4, 16, 64, 256, 1_024, 4_096];
 
-/// The work of the log store since it was opened, and what it holds now.
+/// The log store's counters since it was opened, and its current gauges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LogMetrics {
     /// Entries written.
     pub appended_entries: u64,
     /// Encoded bytes of the entries written.
     pub appended_bytes: u64,
-    /// How long batches took to be written and synced.
+    /// Latency of writing and fsyncing a batch.
     pub syncs: Buckets,
-    /// How many batches had at most [`BATCH_BOUNDS`] entries, each counted once.
+    /// Non-cumulative histogram of entries per batch, with the buckets [`BATCH_BOUNDS`].
     pub batch_counts: [u64; BATCH_BOUNDS.len() + 1],
-    /// Requests that wait for the writer now.
+    /// Requests currently queued for the writer.
     pub queue_length: u64,
-    /// Bytes in the tail cache now.
+    /// Current size of the tail cache in bytes.
     pub cache_bytes: u64,
 }
 
@@ -39,12 +38,12 @@ pub(in crate::store) struct Counters {
 }
 
 impl Counters {
-    /// Counts one batch; `took` is how long its write and sync took.
-    pub(in crate::store) fn batch(&self, entries: u64, bytes: u64, took: Duration) {
+    /// Records one batch; `took` is the latency of its write and fsync.
+    pub(in crate::store) fn record_batch(&self, entries: u64, bytes: u64, took: Duration) {
         self.appended_entries.add(entries as usize);
         self.appended_bytes.add(bytes as usize);
-        if let Some(class) = self.batch_counts.get(BATCH_BOUNDS.partition_point(|bound| *bound < entries)) {
-            class.increment();
+        if let Some(bucket) = self.batch_counts.get(BATCH_BOUNDS.partition_point(|bound| *bound < entries)) {
+            bucket.increment();
         }
         self.syncs.observe(took);
     }
@@ -70,11 +69,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_on_a_bound_counts_in_the_class_of_that_bound() {
+    fn bucket_upper_bounds_are_inclusive() {
         let counters = Counters::default();
-        counters.batch(4, 40, Duration::from_micros(100));
-        counters.batch(5, 50, Duration::from_secs(9));
-        counters.batch(0, 0, Duration::from_micros(101));
+        counters.record_batch(4, 40, Duration::from_micros(100));
+        counters.record_batch(5, 50, Duration::from_secs(9));
+        counters.record_batch(0, 0, Duration::from_micros(101));
         let metrics = counters.read(3);
         assert_eq!((metrics.appended_entries, metrics.appended_bytes), (9, 90));
         assert_eq!((metrics.syncs.count(), metrics.queue_length), (3, 3));

@@ -1,16 +1,15 @@
-//! Raft's log and vote, kept on disk.
+//! Persistent storage for the Raft log and vote.
 //!
-//! A handle checks each request against the end of the log, makes new entries
-//! readable, and puts the request into one queue; the writer thread behind it
-//! writes, syncs and answers (group commit). Both happen under one short lock,
-//! so the order in memory is the order on disk. Reads come from the tail cache
-//! and go to disk only for what is older.
+//! A handle validates each request against the log's tail, makes new entries readable, and enqueues the
+//! request. It does so under one short lock, so the order in memory is the order on disk. A single writer
+//! thread writes, fsyncs and acknowledges the queued requests (group commit). Reads are served from the tail
+//! cache, and go to disk only for older entries.
 //!
 //! Invariants:
-//! - An entry, a vote and a truncation are confirmed only after their sync.
-//! - What is on disk is a prefix of what was requested, in the order requested.
-//! - Indexes are consecutive: a hole is refused when written and when found.
-//! - After the first failed write nothing is confirmed, and nothing is read.
+//! - An entry, vote or truncation is acknowledged only after its fsync.
+//! - The data on disk is a prefix of the requests, in request order.
+//! - Indexes are consecutive: a hole is rejected on both write and read.
+//! - After the first failed write, nothing is acknowledged or read.
 
 pub(super) mod cache;
 pub mod codec;
@@ -40,69 +39,67 @@ use self::cache::Cached;
 use self::codec::{Entry, LogId, Vote, entry_size};
 use self::metrics::LogMetrics;
 pub(super) use self::shared::Shared;
-use self::shared::{Tail, closed, refused};
+use self::shared::{Tail, closed, db_error};
 use self::writer::{NoProbe, Op, Probe, Request, WriterThread};
 use crate::TypeConfig;
 use crate::error::StorageError;
 
-/// How many requests may wait for the writer. Each is small but for its entries,
-/// whose bytes [`LogOptions::queue_bytes`] bounds.
+/// Maximum number of requests queued for the writer. Requests are small apart from their entries, whose size
+/// is limited by [`LogOptions::queue_bytes`].
 const QUEUE_LENGTH: usize = 1024;
 
-/// Room in the queue is counted in units of so many bytes.
-const ROOM_UNIT: usize = 1024;
+/// Bytes per permit of the queue's semaphore.
+const BYTES_PER_PERMIT: usize = 1024;
 
-/// Called once with the first failure of a store. It should end the process: a
-/// node that cannot write its log must not take part.
+/// Called once, with the store's first failure. It should exit the process: a node that cannot write its log
+/// must not take part in Raft.
 pub type FatalHook = Arc<dyn Fn(&StorageError) + Send + Sync>;
 
-/// The hook of production: says what happened and ends the process with code 1,
-/// at once.
+/// Returns the production hook, which logs the error and exits immediately with code 1.
 pub fn exit_on_failure() -> FatalHook {
     Arc::new(|error| {
-        tracing::error!(%error, "the Raft log cannot be written; the node stops, because going on could lose acknowledged writes");
-        exit_at_once(1);
+        tracing::error!(%error, "failed to write the Raft log; exiting, because continuing could lose acknowledged writes");
+        exit_immediately(1);
     })
 }
 
-/// Ends the process with this exit code, whatever still runs in it.
+/// Exits the process immediately with `code`, regardless of running threads.
 #[expect(unsafe_code, reason = "the standard library's exit runs the destructors of C++ statics first")]
-pub fn exit_at_once(code: u8) -> ! {
-    // Those destructors would race with the database's threads, which still run,
-    // and could hang or abort a process that must be gone with its exit code.
+pub fn exit_immediately(code: u8) -> ! {
+    // Those destructors would race with RocksDB's running threads, and could hang or abort a process that
+    // must exit with this code.
     // SAFETY: `_exit` has no preconditions and does not return.
     unsafe { libc::_exit(i32::from(code)) }
 }
 
-/// Ends the process by `signal`, as one that never caught it: who started it may look for that. The first
-/// process of a container is ended by none, and ends with 0.
-#[expect(unsafe_code, reason = "no safe call sends any signal to the own thread")]
-pub fn exit_by(signal: i32) -> ! {
-    stop_catching(signal);
+/// Terminates the process with `signal` as if it had not been caught, because the parent may check for that.
+/// PID 1 of a container ignores the signal, and exits with 0.
+#[expect(unsafe_code, reason = "no safe API sends an arbitrary signal to the current thread")]
+pub fn exit_with_signal(signal: i32) -> ! {
+    reset_signal(signal);
     // SAFETY: `raise` has no preconditions.
     unsafe { libc::raise(signal) };
-    exit_at_once(0)
+    exit_immediately(0)
 }
 
-/// Gives `signal` its own effect back.
-#[expect(unsafe_code, reason = "no safe call does")]
-pub fn stop_catching(signal: i32) {
-    // SAFETY: the handler that is replaced only notes that the signal came.
+/// Restores the default action of `signal`.
+#[expect(unsafe_code, reason = "no safe API restores a signal's default action")]
+pub fn reset_signal(signal: i32) {
+    // SAFETY: the handler being replaced only records that the signal arrived.
     unsafe { libc::signal(signal, libc::SIG_DFL) };
 }
 
-/// Sizes of the log store.
+/// Size limits of the log store.
 #[derive(Debug, Clone)]
 pub struct LogOptions {
-    /// Bytes of recent entries kept in memory. Entries not yet written are kept
-    /// in any case.
+    /// Size of the tail cache in bytes. Unwritten entries are cached even beyond it.
     pub cache_bytes: usize,
-    /// Bytes of entries that one limited read gives, past the first entry.
+    /// Maximum bytes that a limited read returns, except for the first entry.
     pub read_bytes: usize,
-    /// Bytes of entries that may wait to be written before appends wait too.
+    /// Bytes of queued entries above which appends wait (backpressure).
     pub queue_bytes: usize,
-    /// Bytes that the database collects before it writes a file; it holds up to three such
-    /// buffers, and up to four times as much in its write-ahead log.
+    /// Size of a RocksDB memtable in bytes. There are up to three of them, and the WAL holds up to four times
+    /// this size.
     pub write_buffer_bytes: usize,
 }
 
@@ -113,34 +110,34 @@ impl Default for LogOptions {
     }
 }
 
-/// The Raft log: a handle, cheap to clone, to the store behind it.
+/// A cheaply cloneable handle to the Raft log.
 ///
-/// The store closes when [`Self::close`] is called, or when the last handle goes,
-/// which waits for what is still to be written. Readers left over then keep the
-/// database open, but it is complete.
+/// The store closes on [`Self::close`], or when the last handle is dropped, which waits for the pending
+/// writes. Remaining readers then keep the database open, but it is no longer written.
 #[derive(Clone)]
 pub struct RocksLogStore {
     shared: Arc<Shared>,
     queue: mpsc::Sender<Request>,
-    room: Arc<Semaphore>,
-    /// After the queue, so that the last handle lets the thread end and waits.
+    queue_budget: Arc<Semaphore>,
+    /// Declared after the queue, so that dropping the last handle closes the queue before it joins the
+    /// thread.
     thread: Arc<WriterThread>,
 }
 
 impl RocksLogStore {
-    /// True if there is a log in the folder `dir`: opening it would not create one.
+    /// Returns whether `dir` contains a log, so that opening it would not create one.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// [`StorageError`] on I/O errors.
     pub fn exists(dir: &Path) -> Result<bool, StorageError> {
         db::exists(dir)
     }
 
-    /// Opens the log in the folder `dir`, which is created if need be. Waits for
-    /// the disk: not for an asynchronous task.
+    /// Opens the log in `dir`, creating the directory if needed. Blocks on disk I/O, so do not call it from
+    /// an async task.
     ///
     /// # Errors
-    /// If the folder cannot be used or what it holds is not a whole log.
+    /// [`StorageError`] if the directory cannot be used, or the log is corrupt or incomplete.
     pub fn open(dir: &Path, options: LogOptions, fatal: FatalHook) -> Result<Self, StorageError> {
         Self::open_with(dir, options, fatal, NoProbe)
     }
@@ -151,103 +148,103 @@ impl RocksLogStore {
         fatal: FatalHook,
         probe: P,
     ) -> Result<Self, StorageError> {
-        let room = Arc::new(Semaphore::new(options.queue_bytes.div_ceil(ROOM_UNIT).max(1)));
+        let queue_budget = Arc::new(Semaphore::new(options.queue_bytes.div_ceil(BYTES_PER_PERMIT).max(1)));
         let shared = Arc::new(Shared::open(dir, options, fatal)?);
         let (queue, requests) = mpsc::channel(QUEUE_LENGTH);
         let thread = WriterThread::start(Arc::clone(&shared), requests, probe)?;
-        Ok(Self { shared, queue, room, thread: Arc::new(thread) })
+        Ok(Self { shared, queue, queue_budget, thread: Arc::new(thread) })
     }
 
-    /// The last log id that is on disk; it goes back when entries are truncated.
+    /// Subscribes to the last durable log id, which moves back when entries are truncated.
     ///
-    /// The state machine, which makes durable what follows from an entry, waits until the entry is
-    /// at or before this, or a lost tail of the log would leave the consequence without its cause.
+    /// The state machine waits until an entry is durable before persisting its effects. Otherwise a crash
+    /// could lose the log's tail but keep the effects.
     pub fn durable(&self) -> watch::Receiver<Option<LogId>> {
         self.shared.durable.subscribe()
     }
 
-    /// The last entry, on disk or not; the purged one if there is none after it.
+    /// Returns the last log id, durable or not. That is the purged log id if no entry follows it.
     pub fn end(&self) -> Option<LogId> {
         self.shared.tail.lock().last
     }
 
-    /// The vote on disk. No later one has been told to anybody.
+    /// Returns the durable vote. No later vote has been sent to any peer.
     pub fn vote(&self) -> Option<Vote> {
         self.shared.tail.lock().vote
     }
 
-    /// The last entry that this node knows to be committed. After a start, the state may have applied more.
+    /// Returns the last log id that this node knows to be committed. After a restart, the state may have
+    /// applied more.
     pub fn committed(&self) -> Option<LogId> {
         self.shared.tail.lock().committed
     }
 
-    /// The last entry that was purged, if any was.
+    /// Returns the last purged log id, if any.
     pub fn purged(&self) -> Option<LogId> {
         self.shared.tail.lock().purged
     }
 
-    /// About how many bytes the entries after `index` take.
+    /// Returns the approximate size of the entries after `index`.
     pub fn bytes_after(&self, index: u64) -> u64 {
         self.shared.tail.lock().sizes.after(index)
     }
 
-    /// The entry up to which the log may be purged so that about `keep` bytes stay of what
-    /// it has up to `end`.
-    pub fn cut_keeping(&self, end: u64, keep: u64) -> u64 {
-        self.shared.tail.lock().sizes.cut(end, keep)
+    /// Returns the index up to which to purge, so that about `keep` bytes of the entries up to `end` remain.
+    pub fn purge_index_keeping(&self, end: u64, keep: u64) -> u64 {
+        self.shared.tail.lock().sizes.purge_index(end, keep)
     }
 
-    /// Lets the log, which has no entry yet, begin behind `end`. Durable when this returns.
+    /// Makes an empty log start after `end`. Durable on return.
     ///
     /// # Errors
-    /// When it can't be written.
-    pub async fn begin_behind(&self, end: LogId) -> Result<(), StorageError> {
+    /// [`StorageError`] if the write fails.
+    pub async fn start_after(&self, end: LogId) -> Result<(), StorageError> {
         self.purge_lazily(end).await?;
-        // There is nothing to remove, but this waits for the disk.
+        // There is nothing to truncate, but this waits for the fsync.
         self.truncate_durably(Some(end)).await
     }
 
-    /// Takes note of `error`, which a read of the log's files has met, if it tells of damage.
-    pub fn note_damage(&self, error: &StorageError) {
-        self.shared.damage.note(error);
+    /// Records `error`, from a read of the log's files, if it indicates corruption.
+    pub fn record_corruption(&self, error: &StorageError) {
+        self.shared.corruption.record(error);
     }
 
-    /// How damage of the log showed first since it was opened, if there is any.
-    pub fn damage(&self) -> Option<StorageError> {
-        self.shared.damage.first()
+    /// Returns the first corruption error since the log was opened, if any.
+    pub fn corruption(&self) -> Option<StorageError> {
+        self.shared.corruption.first()
     }
 
-    /// The figures of the store.
+    /// Returns the store's metrics.
     pub fn metrics(&self) -> LogMetrics {
         self.shared.counters.read(self.queue.max_capacity() - self.queue.capacity())
     }
 
-    /// Writes what waits, ends the writer thread and closes the database. Every
-    /// later call on any handle or reader fails. Closing again does nothing.
+    /// Writes the queued requests, stops the writer thread and closes the database. All later calls on any
+    /// handle or reader fail. Idempotent.
     ///
     /// # Errors
-    /// If the last writes fail, or an earlier one had.
+    /// [`StorageError::Poisoned`] if these or earlier writes failed.
     pub async fn close(&self) -> Result<(), StorageError> {
         self.shared.closed.store(true, Ordering::Release);
-        // An error says that the writer has ended, or is about to.
+        // An error means that the writer has exited or is about to.
         let _ = self.enqueue(|_| Ok(Op::Close)).await;
-        self.thread.ended().await;
+        self.thread.exited().await;
         self.shared.check_poison()
     }
 
-    /// Puts an operation into the queue. `prepare` sees the end of the log and
-    /// moves it; the next request sees it moved.
+    /// Enqueues an operation. `prepare` updates the log's tail under the lock, so the next request sees the
+    /// update.
     async fn enqueue(
         &self,
         prepare: impl FnOnce(&mut Tail) -> Result<Op, StorageError>,
     ) -> Result<(), StorageError> {
-        // The place first, so that nothing can come between changing the tail and
-        // queueing the change: no wait, no cancellation, no other request.
-        let place = self.queue.reserve().await.map_err(|_| closed())?;
+        // Reserve the slot first, so that no await, cancellation or other request can come between updating
+        // the tail and enqueuing the update.
+        let slot = self.queue.reserve().await.map_err(|_| closed())?;
         let mut tail = self.shared.tail.lock();
         let op = prepare(&mut tail)?;
         tail.seq += 1;
-        place.send(Request { op, seq: tail.seq, last: tail.last, committed: tail.committed });
+        slot.send(Request { op, seq: tail.seq, last: tail.last, committed: tail.committed });
         self.shared.counters.set_cache_bytes(tail.cache.bytes());
         Ok(())
     }
@@ -259,14 +256,14 @@ impl RocksLogStore {
     ) -> Result<(), StorageError> {
         self.shared.check()?;
         let bytes = entries.iter().map(entry_size).sum::<usize>();
-        let units = bytes.min(self.shared.options.queue_bytes).div_ceil(ROOM_UNIT).max(1);
+        let units = bytes.min(self.shared.options.queue_bytes).div_ceil(BYTES_PER_PERMIT).max(1);
         let units = u32::try_from(units).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.room).acquire_many_owned(units).await.map_err(|_| closed())?;
-        // Copies share the proposals' bytes; made here, not under the lock.
+        let permit = Arc::clone(&self.queue_budget).acquire_many_owned(units).await.map_err(|_| closed())?;
+        // The clones share the proposals' bytes. Make them outside the lock.
         let cached = entries.iter().cloned().map(Cached::new).collect::<Vec<_>>();
         self.enqueue(move |tail| {
             tail.append(&entries, cached, bytes as u64)?;
-            Ok(Op::Append { entries, flushed, room })
+            Ok(Op::Append { entries, flushed, permit })
         })
         .await
     }
@@ -281,23 +278,23 @@ impl RocksLogStore {
     async fn truncate_durably(&self, last: Option<LogId>) -> Result<(), StorageError> {
         self.shared.check()?;
         let (done, synced) = oneshot::channel();
-        let mut gone = None;
+        let mut removed = None;
         self.enqueue(|tail| {
             let (range, cached) = tail.truncate(last)?;
-            gone = Some(cached);
+            removed = Some(cached);
             Ok(Op::Truncate { range, done })
         })
         .await?;
-        drop(gone);
+        drop(removed);
         synced.await.map_err(|_| closed())?
     }
 
     async fn purge_lazily(&self, upto: LogId) -> Result<(), StorageError> {
         self.shared.check()?;
-        let mut gone = None;
+        let mut removed = None;
         self.enqueue(|tail| {
             let (upto, cached) = tail.purge(upto);
-            gone = Some(cached);
+            removed = Some(cached);
             Ok(Op::Purge { upto })
         })
         .await
@@ -321,7 +318,7 @@ impl RaftLogStorage<TypeConfig> for RocksLogStore {
         Ok(self.save_vote_durably(*vote).await?)
     }
 
-    /// Remembers the log id; it is written with the next batch.
+    /// Stores the log id in memory; it is written with the next batch.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.shared.check()?;
         let mut tail = self.shared.tail.lock();
@@ -337,8 +334,7 @@ impl RaftLogStorage<TypeConfig> for RocksLogStore {
     /// Makes the entries readable and queues them.
     ///
     /// # Cancel safety
-    /// If dropped before it is ready, nothing has happened and the callback is
-    /// not called.
+    /// If the future is dropped before it completes, nothing has changed and the callback is not called.
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
@@ -357,13 +353,13 @@ impl RaftLogStorage<TypeConfig> for RocksLogStore {
     }
 }
 
-/// Reads the log while it is written; as many as there are replication streams.
+/// Reads the log concurrently with writes. Each replication stream has its own reader.
 #[derive(Clone)]
 pub struct LogReader {
     shared: Arc<Shared>,
 }
 
-/// The half-open range that `range` means.
+/// Converts `range` to a half-open range.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(index) => *index,
@@ -392,8 +388,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
         Ok(self.shared.read(start, end, Some(budget)).await?)
     }
 
-    /// Reads piece by piece, so that applying a long range takes no more memory
-    /// than a short one. Fails if entries disappear before they were reached.
+    /// Reads in chunks, so that applying a long range takes no more memory than a short one. Fails if entries
+    /// are removed before they are read.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -405,10 +401,10 @@ impl RaftLogReader<TypeConfig> for LogReader {
         stream::try_unfold((self.clone(), start), move |(mut reader, next)| async move {
             let entries = reader.limited_get_log_entries(next, end).await?;
             let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(None) };
-            // The log may begin after the range, but it may have no hole.
+            // The log may start after the start of the range, but must not have a hole.
             if next != start && first.log_id.index() != next {
-                let reason = format!("entry {next} was purged while the range was read");
-                return Err(refused("reading the log", reason).into());
+                let reason = format!("entry {next} was purged while the range was being read");
+                return Err(db_error("reading the log", reason).into());
             }
             let next = last.log_id.index() + 1;
             Ok::<_, io::Error>(Some((stream::iter(entries.into_iter().map(Ok)), (reader, next))))

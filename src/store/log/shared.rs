@@ -1,6 +1,6 @@
-//! The part of the log that handles, readers and the writer share: its end in memory, and its database.
+//! State shared by the log's handles, readers and writer: the in-memory tail and the database.
 //!
-//! It knows neither the queue nor the thread.
+//! It is independent of the queue and the writer thread.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -17,37 +17,37 @@ use crate::store::log::cache::{Cached, TailCache};
 use crate::store::log::db::{Extent, LogDb};
 use crate::store::log::metrics::Counters;
 use crate::store::log::size_index::LogSizes;
-use crate::store::recovery::corruption_reports::Damage;
+use crate::store::recovery::corruption_reports::CorruptionTracker;
 use crate::{Entry, LogId, Vote, tasks};
 
-/// How many entries are copied out of the cache under one hold of its lock.
+/// Maximum number of entries copied from the cache per lock acquisition.
 const COPY_CHUNK: usize = 512;
 
-/// The log as it will be when all requests are written.
+/// The log as it will be once all queued requests are written.
 pub(in crate::store) struct Tail {
     pub(super) cache: TailCache,
     pub(super) sizes: LogSizes,
-    /// Index of the first entry; means nothing while the log is empty.
+    /// Index of the first entry; meaningless while the log is empty.
     first: u64,
     /// The last entry, or the purged log id if there is none after it.
     pub(in crate::store) last: Option<LogId>,
     pub(in crate::store) purged: Option<LogId>,
     pub(in crate::store) committed: Option<LogId>,
-    /// The vote on disk: one that is still being written is not told to anyone.
+    /// The durable vote. A vote that is still being written is not exposed.
     pub(super) vote: Option<Vote>,
-    /// The number of the last request.
+    /// Sequence number of the last request.
     pub(super) seq: u64,
-    /// Grows whenever entries disappear, so that a read can tell.
+    /// Incremented whenever entries are removed, so that a concurrent read can detect it.
     removals: u64,
 }
 
-/// The part that the handles, the readers and the writer share.
+/// State shared by the handles, the readers and the writer.
 pub(in crate::store) struct Shared {
     pub(in crate::store) tail: Mutex<Tail>,
-    /// The last log id that is on disk.
+    /// The last durable log id.
     pub(in crate::store) durable: watch::Sender<Option<LogId>>,
     pub(in crate::store) counters: Counters,
-    pub(super) damage: Damage,
+    pub(super) corruption: CorruptionTracker,
     pub(in crate::store) fatal: FatalHook,
     db: RwLock<Option<LogDb>>,
     failure: OnceLock<StorageError>,
@@ -56,10 +56,10 @@ pub(in crate::store) struct Shared {
 }
 
 pub(super) fn closed() -> StorageError {
-    StorageError::Database { action: "using the log", reason: "it is closed".to_owned() }
+    StorageError::Database { action: "using the log", reason: "the log is closed".to_owned() }
 }
 
-pub(super) fn refused(action: &'static str, reason: String) -> StorageError {
+pub(super) fn db_error(action: &'static str, reason: String) -> StorageError {
     StorageError::Database { action, reason }
 }
 
@@ -68,12 +68,12 @@ fn show(id: Option<LogId>) -> String {
 }
 
 impl Shared {
-    /// Opens the database in `dir`, and finds the end of the log there.
+    /// Opens the database in `dir` and loads the log's tail.
     pub(super) fn open(dir: &Path, options: LogOptions, fatal: FatalHook) -> Result<Self, StorageError> {
         let db = LogDb::open(dir, options.write_buffer_bytes)?;
         let Extent { vote, committed, purged, first, last } = db.load()?;
         let next = last.map_or(0, |last| last.index() + 1);
-        let (cache, sizes) = (TailCache::new(next, options.cache_bytes), LogSizes::of(db.files()?));
+        let (cache, sizes) = (TailCache::new(next, options.cache_bytes), LogSizes::from_files(db.files()?));
         let first = first.unwrap_or(next);
         Ok(Self {
             tail: Mutex::new(Tail {
@@ -89,7 +89,7 @@ impl Shared {
             }),
             durable: watch::Sender::new(last),
             counters: Counters::default(),
-            damage: Damage::none(),
+            corruption: CorruptionTracker::new(),
             fatal,
             db: RwLock::new(Some(db)),
             failure: OnceLock::new(),
@@ -98,7 +98,7 @@ impl Shared {
         })
     }
 
-    /// Refuses work after a failure.
+    /// Fails if an earlier write has failed.
     pub(in crate::store) fn check_poison(&self) -> Result<(), StorageError> {
         self.failure.get().map_or(Ok(()), |first| Err(StorageError::Poisoned(Box::new(first.clone()))))
     }
@@ -108,17 +108,17 @@ impl Shared {
         if self.closed.load(Ordering::Acquire) { Err(closed()) } else { Ok(()) }
     }
 
-    /// Remembers a failure; says whether it is the first one.
+    /// Poisons the store, and returns whether this is the first failure.
     pub(in crate::store) fn poison(&self, error: &StorageError) -> bool {
         self.failure.set(error.clone()).is_ok()
     }
 
-    /// Closes the database once nobody reads it.
+    /// Closes the database, after waiting for its readers.
     pub(in crate::store) fn drop_db(&self) {
         drop(self.db.write().take());
     }
 
-    /// Lends the database, which stays open meanwhile.
+    /// Runs `work` on the database, which stays open meanwhile.
     pub(in crate::store) fn with_db<T>(
         &self,
         work: impl FnOnce(&LogDb) -> Result<T, StorageError>,
@@ -126,7 +126,7 @@ impl Shared {
         self.db.read().as_ref().map_or_else(|| Err(closed()), work)
     }
 
-    /// Learns that all requests up to `seq` are written, `vote` among them.
+    /// Marks all requests up to `seq` as written, including `vote`.
     pub(in crate::store) fn written(&self, seq: u64, vote: Option<Vote>) {
         let mut tail = self.tail.lock();
         let evicted = tail.cache.written(seq);
@@ -136,10 +136,10 @@ impl Shared {
         drop(evicted);
     }
 
-    /// Reads the entries of `start..end` that the log has, with a `budget` only
-    /// the first ones: at least one, and no more than so many bytes.
+    /// Reads the existing entries of `start..end`. With a `budget`, reads only a prefix of at most that many
+    /// bytes, but at least one entry.
     ///
-    /// A read is of the log at one moment: it starts again when entries disappear meanwhile.
+    /// The result is consistent: the read restarts if entries are removed meanwhile.
     pub(super) async fn read(
         self: &Arc<Self>,
         start: u64,
@@ -150,7 +150,7 @@ impl Shared {
             self.check()?;
             let read = self.try_read(start, end, budget.unwrap_or(usize::MAX)).await;
             if let Err(error) = &read {
-                self.damage.note(error);
+                self.corruption.record(error);
             }
             if let Some(entries) = read? {
                 return Ok(entries);
@@ -158,7 +158,7 @@ impl Shared {
         }
     }
 
-    /// One attempt at [`Self::read`]; `None` if entries disappeared meanwhile.
+    /// Makes one attempt at [`Self::read`]. Returns `None` if entries were removed meanwhile.
     async fn try_read(
         self: &Arc<Self>,
         start: u64,
@@ -171,7 +171,7 @@ impl Shared {
             (start.max(tail.first), end, tail.removals)
         };
         let mut entries = Vec::new();
-        let mut left = budget;
+        let mut remaining = budget;
         while next < end {
             let before = entries.len();
             let below_cache = {
@@ -182,25 +182,26 @@ impl Shared {
                 if next < tail.cache.first() {
                     Some(end.min(tail.cache.first()))
                 } else {
-                    left -= tail.cache.copy(next, end, COPY_CHUNK, left, &mut entries).min(left);
+                    remaining -=
+                        tail.cache.copy(next, end, COPY_CHUNK, remaining, &mut entries).min(remaining);
                     None
                 }
             };
             if let Some(disk_end) = below_cache {
-                // Entries below the cache are written, and read without the lock: the disk may take
-                // its time.
-                let read = self.read_disk(next, disk_end, left, entries).await;
+                // Entries below the cache are on disk. Read them without the lock, because the disk may be
+                // slow.
+                let read = self.read_disk(next, disk_end, remaining, entries).await;
                 if self.tail.lock().removals != removals {
                     return Ok(None);
                 }
                 let (bytes, found) = read?;
-                left -= bytes.min(left);
+                remaining -= bytes.min(remaining);
                 entries = found;
             }
             let got = (entries.len() - before) as u64;
             let wanted = below_cache.map_or((end - next).min(COPY_CHUNK as u64), |disk_end| disk_end - next);
             next += got;
-            // Fewer than were asked for: the budget is spent.
+            // A short read means that the budget is spent.
             if got < wanted {
                 break;
             }
@@ -220,7 +221,7 @@ impl Shared {
             let bytes = shared.with_db(|db| db.read(start, end, budget, &mut entries))?;
             Ok((bytes, entries))
         };
-        tasks::spawn_blocking(read).await.map_err(|error| refused("reading the log", error.to_string()))?
+        tasks::spawn_blocking(read).await.map_err(|error| db_error("reading the log", error.to_string()))?
     }
 }
 
@@ -229,8 +230,7 @@ impl Tail {
         self.last.map(|last| last.index()) == self.purged.map(|purged| purged.index())
     }
 
-    /// Adds entries at the end. An empty log that was never purged may begin
-    /// anywhere.
+    /// Appends entries. An empty log that was never purged may start at any index.
     pub(super) fn append(
         &mut self,
         entries: &[Entry],
@@ -243,7 +243,7 @@ impl Tail {
         for (entry, index) in entries.iter().zip(next..) {
             if entry.log_id.index() != index {
                 let reason = format!("{} would follow {}", entry.log_id, show(self.last));
-                return Err(refused("appending to the log", reason));
+                return Err(db_error("appending to the log", reason));
             }
         }
         if self.is_empty() {
@@ -255,18 +255,18 @@ impl Tail {
         Ok(())
     }
 
-    /// Removes what is after `last` and returns the range of indexes, with what
-    /// the cache held of it.
+    /// Removes the entries after `last`. Returns their index range, and those that were cached.
     pub(super) fn truncate(
         &mut self,
         last: Option<LogId>,
     ) -> Result<(Range<u64>, VecDeque<Cached>), StorageError> {
-        // Raft never does this; doing it would lose what a majority relies on.
+        // Raft never does this, and it would lose entries that a quorum relies on.
         if let Some(committed) = self.committed
             && last.is_none_or(|last| last.index() < committed.index())
         {
-            let reason = format!("{committed} is committed, but all after {} was to go", show(last));
-            return Err(refused("truncating the log", reason));
+            let reason =
+                format!("{committed} is committed, so the log cannot be truncated after {}", show(last));
+            return Err(db_error("truncating the log", reason));
         }
         let end = self.last.map_or(0, |last| last.index() + 1);
         let start = if self.is_empty() { end } else { self.first };
@@ -280,11 +280,11 @@ impl Tail {
         Ok((from..end, self.cache.truncate(from)))
     }
 
-    /// Takes what is up to `upto` out of the log, or what was purged already if
-    /// that is more. Says up to where, with what the cache held of it.
+    /// Removes the entries up to `upto`, unless more have been purged already. Returns the resulting purged
+    /// log id, and the removed entries that were cached.
     pub(super) fn purge(&mut self, upto: LogId) -> (LogId, VecDeque<Cached>) {
         let upto = self.purged.filter(|purged| purged.index() >= upto.index()).unwrap_or(upto);
-        // Past the end, the purge alone says where the log ends.
+        // After a purge past the end, the purged log id is the last log id.
         if self.last.is_none_or(|last| last.index() <= upto.index()) {
             self.last = Some(upto);
         }

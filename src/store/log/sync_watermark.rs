@@ -1,12 +1,12 @@
-//! The note of how far the log was synced, by which damage at its end is told from a torn write.
+//! The sync watermark, which distinguishes corruption at the end of the log from a torn write.
 //!
-//! A batch that power loss tore and a synced one with a flipped bit look alike if nothing follows them: the
-//! database drops either without a word. Only the second one was acknowledged. So the writer notes after each
-//! sync how far the log reaches on disk.
+//! If nothing follows them, a batch torn by a power loss and an fsynced batch with a flipped bit look the
+//! same, and RocksDB silently drops both. Only the second was acknowledged. The writer therefore records
+//! after each fsync how far the log is durable.
 //!
-//! The note itself is not synced on the way, which would double the cost of a write. It survives the process,
-//! however that ends. Of a power cut it may survive as it was some seconds before: it then vouches for less
-//! than there is, and never for more.
+//! The watermark itself is not fsynced on the write path, which would double the cost of a write. It survives
+//! any process exit. After a power loss it may be a few seconds old, so it may understate what is durable but
+//! never overstates it.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -15,65 +15,66 @@ use std::path::Path;
 
 use crate::error::StorageError;
 
-/// The file in the log's folder: a sequence number of the database, and its CRC-32C, both little-endian.
-const NOTE: &str = "synced";
+/// Name of the file in the log directory. It holds a RocksDB sequence number and its CRC-32C, both
+/// little-endian.
+const FILE_NAME: &str = "synced";
 
-/// The sequence number that is noted in the log's folder `dir`. `None` if there is no whole note.
+/// Reads the watermark in the log directory `dir`. Returns `None` if it is corrupt or missing.
 ///
 /// # Errors
-/// When the file can't be read.
-pub(in crate::store) fn noted(dir: &Path) -> Result<Option<u64>, StorageError> {
-    let path = dir.join(NOTE);
+/// [`StorageError`] if the file cannot be read.
+pub(in crate::store) fn read_watermark(dir: &Path) -> Result<Option<u64>, StorageError> {
+    let path = dir.join(FILE_NAME);
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(StorageError::file("reading", path, &error)),
     };
-    let sequence = bytes.first_chunk::<8>().filter(|sequence| bytes == form(**sequence));
+    let sequence = bytes.first_chunk::<8>().filter(|sequence| bytes == encode(**sequence));
     if sequence.is_none() {
         let path = path.display();
-        tracing::warn!(%path, "the note of how far the log was synced is damaged, and is written anew");
+        tracing::warn!(%path, "Raft log sync watermark is corrupt; rewriting it");
     }
     Ok(sequence.map(|sequence| u64::from_le_bytes(*sequence)))
 }
 
-fn form(sequence: [u8; 8]) -> [u8; 12] {
-    let mut form = [0; 12];
-    let (number, sum) = form.split_at_mut(8);
+fn encode(sequence: [u8; 8]) -> [u8; 12] {
+    let mut encode = [0; 12];
+    let (number, sum) = encode.split_at_mut(8);
     number.copy_from_slice(&sequence);
     sum.copy_from_slice(&crc32c::crc32c(&sequence).to_le_bytes());
-    form
+    encode
 }
 
-/// The note, open to be renewed.
-pub(in crate::store) struct SyncedNote(File);
+/// The watermark file, open for writing.
+pub(in crate::store) struct SyncWatermark(File);
 
-impl SyncedNote {
-    /// Opens the note in `dir`, and creates it if need be.
+impl SyncWatermark {
+    /// Opens the watermark file in `dir`, creating it if needed.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// [`StorageError`] on I/O errors.
     pub(in crate::store) fn open(dir: &Path) -> Result<Self, StorageError> {
-        let path = dir.join(NOTE);
+        let path = dir.join(FILE_NAME);
         let opened = File::options().write(true).create(true).truncate(false).open(&path);
         opened.map(Self).map_err(|error| StorageError::file("opening", path, &error))
     }
 
-    /// Notes that all up to the number `sequence` is on disk.
+    /// Records that all writes up to `sequence` are durable.
     ///
     /// # Errors
-    /// When the file system refuses.
-    pub(in crate::store) fn renew(&self, sequence: u64) -> Result<(), StorageError> {
-        let written = self.0.write_all_at(&form(sequence.to_le_bytes()), 0);
-        written.map_err(|error| StorageError::file("writing", NOTE, &error))
+    /// [`StorageError`] on I/O errors.
+    pub(in crate::store) fn advance(&self, sequence: u64) -> Result<(), StorageError> {
+        let written = self.0.write_all_at(&encode(sequence.to_le_bytes()), 0);
+        written.map_err(|error| StorageError::file("writing", FILE_NAME, &error))
     }
 
-    /// Makes the note as durable as the log that it vouches for.
+    /// Fsyncs the watermark.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// [`StorageError`] on I/O errors.
     pub(in crate::store) fn sync(&self) -> Result<(), StorageError> {
-        self.0.sync_all().map_err(|error| StorageError::file("syncing", NOTE, &error))
+        self.0.sync_all().map_err(|error| StorageError::file("syncing", FILE_NAME, &error))
     }
 }
 
@@ -82,18 +83,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_is_read_back_and_a_damaged_one_counts_as_none() {
+    fn watermark_round_trips_and_corrupt_one_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(noted(dir.path()).unwrap(), None);
-        let note = SyncedNote::open(dir.path()).unwrap();
-        note.renew(700).unwrap();
-        note.renew(4).unwrap();
-        assert_eq!(noted(dir.path()).unwrap(), Some(4));
+        assert_eq!(read_watermark(dir.path()).unwrap(), None);
+        let watermark = SyncWatermark::open(dir.path()).unwrap();
+        watermark.advance(700).unwrap();
+        watermark.advance(4).unwrap();
+        assert_eq!(read_watermark(dir.path()).unwrap(), Some(4));
         for bit in 0..96 {
-            let mut bytes = form(4_u64.to_le_bytes());
+            let mut bytes = encode(4_u64.to_le_bytes());
             bytes[bit / 8] ^= 1 << (bit % 8);
-            fs::write(dir.path().join(NOTE), bytes).unwrap();
-            assert_eq!(noted(dir.path()).unwrap(), None, "bit {bit}");
+            fs::write(dir.path().join(FILE_NAME), bytes).unwrap();
+            assert_eq!(read_watermark(dir.path()).unwrap(), None, "bit {bit}");
         }
     }
 }

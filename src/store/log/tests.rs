@@ -1,7 +1,7 @@
-//! Helpers of the log store's tests: entries, probes, and a model.
+//! Test helpers for the log store: entries, probes and a reference model.
 //!
-//! The model is what the store promises, in plain memory. Random operations are
-//! drawn against it, so that each one is something Raft could ask for.
+//! The model is an in-memory specification of the store. Random operations are generated from its state, so
+//! each is one that Raft could request.
 
 mod behaviour;
 mod crash;
@@ -18,7 +18,7 @@ use openraft::type_config::TypeConfigExt as _;
 use openraft::vote::RaftLeaderId as _;
 use parking_lot::Mutex;
 
-use super::super::tests::{Dice, seed_of};
+use super::super::tests::{SplitMix64, seed_from_env};
 use super::codec::{LeaderId, Payload};
 use super::db::LogDb;
 use super::*;
@@ -32,7 +32,7 @@ fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(LeaderId::new(term, NODE), index)
 }
 
-/// A normal entry whose bytes follow from its log id and `size`.
+/// Returns a normal entry whose bytes are derived from its log id and `size`.
 fn entry(term: u64, index: u64, size: usize) -> Entry {
     let seed = term.wrapping_mul(31).wrapping_add(index);
     let bytes = (0..size as u64).map(|at| (seed ^ at.wrapping_mul(7)) as u8).collect::<Vec<_>>();
@@ -47,14 +47,14 @@ fn indexes(entries: &[Entry]) -> Vec<u64> {
     entries.iter().map(|entry| entry.log_id.index()).collect()
 }
 
-/// A hook that counts instead of ending the process.
+/// Returns a hook that records failures instead of exiting.
 fn recording() -> (FatalHook, Arc<Mutex<Vec<String>>>) {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let hook = Arc::clone(&seen);
     (Arc::new(move |error: &StorageError| hook.lock().push(error.to_string())), seen)
 }
 
-/// A hook for tests in which nothing may fail.
+/// Returns a hook for tests in which nothing may fail.
 fn panicking() -> FatalHook {
     Arc::new(|error| panic!("the store failed: {error}"))
 }
@@ -63,7 +63,7 @@ fn open(dir: &Path) -> RocksLogStore {
     RocksLogStore::open(dir, LogOptions::default(), panicking()).unwrap()
 }
 
-/// Queues entries and gives what will hear of their sync.
+/// Queues entries and returns the receiver of their flush notification.
 async fn append(store: &RocksLogStore, entries: Vec<Entry>) -> Flushed {
     let (tx, rx) = TypeConfig::oneshot();
     store.clone().append(entries, IOFlushed::signal(tx)).await.unwrap();
@@ -78,12 +78,12 @@ async fn read(store: &RocksLogStore, range: impl RangeBounds<u64> + Clone + Debu
     store.clone().get_log_reader().await.try_get_log_entries(range).await.unwrap()
 }
 
-/// A probe that lets each synced write end only when the test says how.
+/// A probe that blocks each fsync until the test supplies its result.
 struct Stepper(Receiver<Result<(), StorageError>>);
 
 impl Probe for Stepper {
     fn after_sync(&mut self) -> Result<(), StorageError> {
-        // A test that has gone, or hangs, lets everything through.
+        // If the test has finished or hangs, let every write through.
         self.0.recv_timeout(std::time::Duration::from_secs(30)).unwrap_or(Ok(()))
     }
 }
@@ -97,15 +97,19 @@ fn open_with(dir: &Path, probe: impl Probe, fatal: FatalHook) -> RocksLogStore {
     RocksLogStore::open_with(dir, LogOptions::default(), fatal, probe).unwrap()
 }
 
-impl Dice {
-    fn draw(&mut self) -> Draw {
-        Draw { kind: self.roll(256) as u8, a: self.roll(1 << 16) as u16, b: self.roll(1 << 16) as u16 }
+impl SplitMix64 {
+    fn random_input(&mut self) -> RandomInput {
+        RandomInput {
+            kind: self.below(256) as u8,
+            a: self.below(1 << 16) as u16,
+            b: self.below(1 << 16) as u16,
+        }
     }
 }
 
-/// Numbers that [`Model::choose`] turns into an operation that makes sense.
+/// Random numbers that [`Model::choose`] turns into a valid operation.
 #[derive(Debug, Clone, Copy)]
-struct Draw {
+struct RandomInput {
     kind: u8,
     a: u16,
     b: u16,
@@ -121,13 +125,13 @@ enum Step {
 }
 
 impl Step {
-    /// True if its caller hears when it is on disk.
-    fn is_confirmed(&self) -> bool {
+    /// Returns whether the caller is notified once the step is durable.
+    fn is_acknowledged(&self) -> bool {
         matches!(self, Self::Append(_) | Self::Vote(_) | Self::Truncate(_))
     }
 }
 
-/// The log as it must be after the steps so far.
+/// The expected log after the steps so far.
 #[derive(Debug, Clone, PartialEq, Default)]
 struct Model {
     entries: BTreeMap<u64, Entry>,
@@ -138,8 +142,8 @@ struct Model {
 }
 
 impl Model {
-    /// The contents of `store`, with a term that is newer than all it has seen.
-    async fn of(store: &RocksLogStore) -> Self {
+    /// Reads the contents of `store`, and picks a term higher than any in it.
+    async fn from_store(store: &RocksLogStore) -> Self {
         let mut store = store.clone();
         let entries = read(&store, ..).await;
         let state = store.get_log_state().await.unwrap();
@@ -156,13 +160,12 @@ impl Model {
         };
         assert_eq!(model.last(), state.last_log_id);
         if let (Some(first), Some(purged)) = (model.entries.keys().next(), model.purged) {
-            assert_eq!(*first, purged.index() + 1, "there is a hole after what was purged");
+            assert_eq!(*first, purged.index() + 1, "there is a hole after the purged entries");
         }
         model
     }
 
-    /// True if the entries, the purge and the vote are the same; what is known to be committed may
-    /// lag.
+    /// Returns whether the entries, purged log id and vote are equal. The committed log id may lag.
     fn agrees_with(&self, other: &Self) -> bool {
         self.entries == other.entries && self.purged == other.purged && self.vote == other.vote
     }
@@ -175,15 +178,15 @@ impl Model {
         self.last().map_or(0, |last| last.index() + 1)
     }
 
-    /// The log id at the place `pick` between the committed entry and the end.
+    /// Selects by `pick` a log id between the committed entry and the end.
     fn pick(&self, pick: u16) -> Option<LogId> {
         let floor = self.committed.max(self.purged).map_or(0, |id| id.index());
         let ids: Vec<_> = self.entries.range(floor..).map(|(_, entry)| entry.log_id).collect();
         ids.get(usize::from(pick) % ids.len().max(1)).copied()
     }
 
-    fn choose(&self, draw: Draw) -> Step {
-        let Draw { kind, a, b } = draw;
+    fn choose(&self, input: RandomInput) -> Step {
+        let RandomInput { kind, a, b } = input;
         let target = self.pick(a);
         match (kind % 12, target) {
             (0, _) => {
@@ -226,7 +229,7 @@ impl Model {
     }
 }
 
-/// Asks the store for a step; what is to be confirmed is handed back.
+/// Submits a step, and returns the flush notification of an append.
 async fn request(store: &RocksLogStore, step: &Step) -> Option<Flushed> {
     let mut store = store.clone();
     match step {
@@ -239,8 +242,8 @@ async fn request(store: &RocksLogStore, step: &Step) -> Option<Flushed> {
     None
 }
 
-/// Takes `step` and waits until it is confirmed, if it will be.
-async fn carry_out(store: &RocksLogStore, step: &Step) {
+/// Submits `step` and waits for its acknowledgment, if it has one.
+async fn execute(store: &RocksLogStore, step: &Step) {
     if let Some(flushed) = request(store, step).await {
         flushed.await.unwrap().unwrap();
     }

@@ -1,20 +1,17 @@
-//! Tells a log that is damaged from one whose last write was torn.
+//! WAL verification: distinguishes corruption of the Raft log from a torn final write.
 //!
-//! Recovery reads the write-ahead log up to the first damage and takes what
-//! follows for the remains of an older log. For the last batch of a machine that
-//! lost power that is right: it was acknowledged to nobody. After a flipped bit it
-//! silently loses what was acknowledged. So this reads the files first, and
-//! refuses a log that goes on after damage, or ends before what the writer has
-//! noted as synced (`log_synced.rs`).
+//! RocksDB's recovery reads the WAL up to the first bad record, and treats the rest as leftovers of a
+//! recycled file. That is correct for the last batch before a power loss, which was never acknowledged. After
+//! a bit flip, it silently drops acknowledged entries. This module therefore reads the files first, and
+//! rejects a WAL that continues after a bad record or ends before the writer's sync watermark
+//! (`sync_watermark.rs`).
 //!
-//! It leans on one premise: each batch is synced before the next one is written. So nothing of a
-//! log can be on disk after a batch that power loss tore. A change that breaks the premise would
-//! keep nodes down after a power cut. It must never change a file, and never refuse what a crash
-//! alone can leave.
+//! It relies on one invariant: each batch is fsynced before the next is written, so no record of the same log
+//! can follow a torn batch. Breaking that invariant would keep nodes from restarting after a power loss.
+//! Verification must never modify a file, and never reject anything that a crash alone can produce.
 //!
-//! The files are in the format of `RocksDB` for logs that are reused: blocks of
-//! 32 KiB, filled with fragments that never cross a block. Its integers are
-//! little-endian. The remains of an older log may follow the end.
+//! The files use `RocksDB`'s recyclable log format: 32 KiB blocks of fragments that never cross a block
+//! boundary. Integers are little-endian. Leftovers of an older log may follow the end.
 //!
 //! | bytes | field |
 //! |---|---|
@@ -28,32 +25,31 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use kvorum_rocksdb_manifest::{unmasked, varint};
+use kvorum_rocksdb_manifest::{unmask_crc, varint};
 
 use crate::error::StorageError;
 
 const BLOCK: usize = 32 * 1024;
 const HEADER: usize = 11;
-/// A batch begins with its sequence number (8) and the number of its operations (4).
+/// A batch starts with its sequence number (8 bytes) and its operation count (4 bytes).
 const BATCH_HEADER: usize = 12;
 
-/// The part of a database that does not need the write-ahead log any more.
+/// The part of a database that has been flushed and no longer needs the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) struct Flushed {
-    /// Number of the oldest file of the write-ahead log that is still needed. Those before it may hold
-    /// anything: even another log's batches, if power went while a file was being reused.
+    /// Number of the oldest WAL file that is still needed. Older files may contain anything, even another
+    /// log's batches if power was lost while a file was being recycled.
     pub(in crate::store) oldest: u64,
-    /// The sequence number up to which the tables have everything.
+    /// The sequence number up to which all writes are in SST files.
     pub(in crate::store) sequence: u64,
 }
 
-/// Refuses the write-ahead log in `dir` if it lost something: in the middle, or at its end of what was
-/// `synced` up to that sequence number. Without `flushed` there is no database, and so nothing was written
-/// to it.
+/// Checks that the WAL in `dir` has lost nothing, either in the middle or at its end up to the sequence
+/// number `synced`. If `flushed` is `None`, there is no database, so the WAL must be empty.
 ///
 /// # Errors
-/// If a file can't be read, and [`StorageError::DamagedLog`].
-pub(in crate::store) fn audit(
+/// [`StorageError::CorruptLog`] if data was lost, or another [`StorageError`] if a file cannot be read.
+pub(in crate::store) fn verify_wal(
     dir: &Path,
     flushed: Option<Flushed>,
     synced: Option<u64>,
@@ -63,25 +59,26 @@ pub(in crate::store) fn audit(
         if flushed.is_some_and(|flushed| number < flushed.oldest) {
             continue;
         }
-        let survey = Survey::of(&path, number)?;
-        if let Some(later) = survey.later {
-            let why = format!("a batch that was written later is whole at byte {later}");
-            return Err(StorageError::DamagedLog { path, at: survey.stop, why });
+        let scan = FileScan::from_file(&path, number)?;
+        if let Some(later) = scan.later {
+            let why = format!("a later batch is intact at byte {later}");
+            return Err(StorageError::CorruptLog { path, at: scan.stop, why });
         }
-        if let Some(first) = survey.first {
+        if let Some(first) = scan.first {
             if flushed.is_none() {
-                let why = "the file CURRENT, which belongs beside it, is missing".to_owned();
-                return Err(StorageError::DamagedLog { path, at: 0, why });
+                let why = "the accompanying file CURRENT is missing".to_owned();
+                return Err(StorageError::CorruptLog { path, at: 0, why });
             }
             if let Some(end) = before.as_ref().filter(|end| end.next.is_none_or(|next| next < first)) {
-                let why = format!("the log goes on in {number:06}.log, and what was between is missing");
-                return Err(StorageError::DamagedLog { path: end.path.clone(), at: end.stop, why });
+                let why =
+                    format!("the log continues in {number:06}.log, but the records in between are missing");
+                return Err(StorageError::CorruptLog { path: end.path.clone(), at: end.stop, why });
             }
         }
-        // An empty file was created and never written.
-        if survey.stop > 0 || survey.begun {
-            let next = survey.next.or(before.and_then(|end| end.next));
-            before = Some(End { path, stop: survey.stop, next });
+        // An empty file was created but never written.
+        if scan.stop > 0 || scan.is_nonempty {
+            let next = scan.next.or(before.and_then(|end| end.next));
+            before = Some(End { path, stop: scan.stop, next });
         }
     }
     let (Some(synced), Some(flushed)) = (synced, flushed) else { return Ok(()) };
@@ -90,33 +87,33 @@ pub(in crate::store) fn audit(
         return Ok(());
     }
     let (path, at) = before.map_or_else(|| (dir.to_owned(), 0), |end| (end.path, end.stop));
-    let why = "it ends there, and more of it was on disk".to_owned();
-    Err(StorageError::DamagedLog { path, at, why })
+    let why = "the log ends there, but later records had been fsynced".to_owned();
+    Err(StorageError::CorruptLog { path, at, why })
 }
 
-/// The receiver of puts: of key and value of each, and of `None` where something can't be read.
+/// Callback that receives the key and value of each put, or `None` for a gap of unreadable records.
 pub(in crate::store) type Visit<'a> = &'a mut dyn FnMut(Option<(&[u8], &[u8])>);
 
-/// Hands on each put in the write-ahead log in `dir` that can be read, whatever is damaged before it, and that is not
-/// among what was `flushed`. Puts that were replaced or deleted since are among them.
+/// Visits every readable put in the WAL in `dir` that is not covered by `flushed`, skipping corrupt records.
+/// This includes puts that were later overwritten or deleted.
 ///
 /// # Errors
-/// If a file can't be read.
+/// [`StorageError`] if a file cannot be read.
 pub(in crate::store) fn visit_puts(
     dir: &Path,
     flushed: Flushed,
     visit: Visit<'_>,
 ) -> Result<(), StorageError> {
-    let mut survey = Survey { next: Some(flushed.sequence + 1), ..Survey::default() };
+    let mut scan = FileScan { next: Some(flushed.sequence + 1), ..FileScan::default() };
     for (number, path) in files(dir)?.into_iter().filter(|(number, _)| *number >= flushed.oldest) {
         let (mut blocks, log) = (Blocks::open(&path)?, number as u32);
-        // The batch so far, unless a part of it is damaged.
+        // The batch being reassembled; `None` if one of its fragments is corrupt.
         let mut batch: Option<Vec<u8>> = None;
         loop {
             let mut next = Some(0);
             while let Some(at) = next.filter(|at| at + HEADER <= BLOCK) {
                 let Some((kind, payload)) = fragment(&blocks.block, at, log) else {
-                    (batch, next) = (None, after_damage(&blocks.block, at, log));
+                    (batch, next) = (None, skip_corrupt(&blocks.block, at, log));
                     continue;
                 };
                 next = Some(at + HEADER + payload.len());
@@ -127,10 +124,10 @@ pub(in crate::store) fn visit_puts(
                     batch.extend_from_slice(payload);
                 }
                 if let Some(batch) = batch.take_if(|_| kind.ends()) {
-                    if batch.first_chunk().map(|sequence| u64::from_le_bytes(*sequence)) > survey.next {
+                    if batch.first_chunk().map(|sequence| u64::from_le_bytes(*sequence)) > scan.next {
                         visit(None);
                     }
-                    survey.count(&batch);
+                    scan.count(&batch);
                     let mut rest = batch.get(BATCH_HEADER..).unwrap_or_default();
                     while next_operation(&mut rest, visit).is_some() {}
                 }
@@ -143,37 +140,38 @@ pub(in crate::store) fn visit_puts(
     Ok(())
 }
 
-/// Takes one operation off the `rest` of a batch, and hands it on if it is a put. `None` at the end.
+/// Consumes one operation from the `rest` of a batch, and visits it if it is a put. Returns `None` at the
+/// end.
 ///
-/// An operation is a tag, the number of its column family, and one or two texts behind their lengths.
+/// An operation is a tag, a column family id, and one or two length-prefixed strings.
 fn next_operation(rest: &mut &[u8], visit: Visit<'_>) -> Option<()> {
     const DELETE: u8 = 0x4;
     const PUT: u8 = 0x5;
     const DELETE_RANGE: u8 = 0xe;
-    fn text<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
+    fn length_prefixed<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
         let length = usize::try_from(varint(rest)?).ok()?;
         rest.split_off(..length)
     }
     let tag = *rest.split_off_first()?;
     varint(rest)?;
     match tag {
-        PUT => visit(Some((text(rest)?, text(rest)?))),
-        DELETE => drop(text(rest)?),
-        DELETE_RANGE => drop((text(rest)?, text(rest)?)),
+        PUT => visit(Some((length_prefixed(rest)?, length_prefixed(rest)?))),
+        DELETE => drop(length_prefixed(rest)?),
+        DELETE_RANGE => drop((length_prefixed(rest)?, length_prefixed(rest)?)),
         _ => return None,
     }
     Some(())
 }
 
-/// The end of the files so far.
+/// The end of the files read so far.
 struct End {
     path: PathBuf,
     stop: u64,
-    /// The sequence number that comes next, if it is known.
+    /// The next sequence number, if known.
     next: Option<u64>,
 }
 
-/// The write-ahead log's files, by number.
+/// Lists the WAL files, sorted by number.
 fn files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, StorageError> {
     let failed = |error: std::io::Error| StorageError::file("listing", dir, &error);
     let mut files = Vec::new();
@@ -190,23 +188,23 @@ fn files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, StorageError> {
     Ok(files)
 }
 
-/// The contents of one file.
+/// The result of scanning one WAL file.
 #[derive(Debug, Default)]
-struct Survey {
-    /// True if the file has any bytes.
-    begun: bool,
-    /// Sequence number of the first batch that is not empty. (Recovery writes an
-    /// empty one into a new log when it gave up the end of an old one.)
+struct FileScan {
+    /// Whether the file is non-empty.
+    is_nonempty: bool,
+    /// Sequence number of the first non-empty batch. (Recovery writes an empty batch to a new log after it
+    /// has dropped the tail of an old one.)
     first: Option<u64>,
-    /// The sequence number after the last whole batch.
+    /// The sequence number after the last complete batch.
     next: Option<u64>,
-    /// The end of the last whole fragment that belongs there.
+    /// Offset of the end of the last valid fragment in sequence.
     stop: u64,
-    /// The place after that at which a batch begins.
+    /// Offset of the first batch that starts after `stop`.
     later: Option<u64>,
 }
 
-/// A fragment's place within its batch.
+/// A fragment's position within its batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Full = 5,
@@ -231,7 +229,7 @@ impl Kind {
     }
 }
 
-/// The fields of a fragment, believed or not.
+/// A fragment header, not yet validated.
 struct Header {
     crc: u32,
     len: usize,
@@ -240,10 +238,10 @@ struct Header {
 }
 
 impl Header {
-    /// `None` if the block has no room for one there.
+    /// Parses the header at `at`, or returns `None` if it does not fit in the block.
     fn at(block: &[u8], at: usize) -> Option<Self> {
         let &[c0, c1, c2, c3, l0, l1, code, n0, n1, n2, n3] = block.get(at..)?.first_chunk::<HEADER>()?;
-        let crc = unmasked(u32::from_le_bytes([c0, c1, c2, c3]));
+        let crc = unmask_crc(u32::from_le_bytes([c0, c1, c2, c3]));
         let len = usize::from(u16::from_le_bytes([l0, l1]));
         Some(Self { crc, len, code, log: u32::from_le_bytes([n0, n1, n2, n3]) })
     }
@@ -253,12 +251,12 @@ impl Header {
     }
 }
 
-/// The checksum of a fragment's type and log number, to be continued.
+/// Returns the CRC of a fragment's type and log number, to be extended with the payload.
 fn seed(kind: Kind, log: u32) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&[kind.code()]), &log.to_le_bytes())
 }
 
-/// The whole fragment of the log at `at`, if there is one.
+/// Returns the fragment at `at` if it is intact and belongs to `log`.
 fn fragment(block: &[u8], at: usize, log: u32) -> Option<(Kind, &[u8])> {
     let header = Header::at(block, at)?;
     let kind = header.kind().filter(|_| header.log == log)?;
@@ -266,20 +264,20 @@ fn fragment(block: &[u8], at: usize, log: u32) -> Option<(Kind, &[u8])> {
     (crc32c::crc32c_append(seed(kind, log), payload) == header.crc).then_some((kind, payload))
 }
 
-/// The place at which the fragment after the damaged one at `at` must begin, if enough is left to
-/// tell. Payloads are never searched: a client could have stored what looks like a fragment.
-fn after_damage(block: &[u8], at: usize, log: u32) -> Option<usize> {
+/// Returns the offset of the fragment that follows the corrupt one at `at`, if it can be determined. Never
+/// searches payloads, because a client could have stored bytes that look like a fragment.
+fn skip_corrupt(block: &[u8], at: usize, log: u32) -> Option<usize> {
     let header = Header::at(block, at)?;
     let rest = block.get(at + HEADER..)?;
     let stated = rest.get(..header.len);
-    // The type or the log number is wrong, and all else is as the checksum says.
+    // Only the type or the log number is corrupt: the rest matches the checksum.
     if let Some(payload) = stated
         && Kind::ALL.into_iter().any(|kind| crc32c::crc32c_append(seed(kind, log), payload) == header.crc)
     {
         return Some(at + HEADER + header.len);
     }
     let kind = header.kind().filter(|_| header.log == log)?;
-    // The length is wrong, and with another one all is as the checksum says.
+    // Only the length is corrupt: another length matches the checksum.
     let mut crc = seed(kind, log);
     for (len, byte) in rest.iter().enumerate() {
         if crc == header.crc {
@@ -287,16 +285,16 @@ fn after_damage(block: &[u8], at: usize, log: u32) -> Option<usize> {
         }
         crc = crc32c::crc32c_append(crc, std::slice::from_ref(byte));
     }
-    // The payload or the checksum is wrong.
+    // The payload or the checksum is corrupt.
     stated.map(|payload| at + HEADER + payload.len())
 }
 
-/// A file, one block at a time.
+/// Reads a file block by block.
 struct Blocks<'a> {
     path: &'a Path,
     file: File,
     block: Vec<u8>,
-    /// The block's place in the file.
+    /// The block's offset in the file.
     start: u64,
 }
 
@@ -314,7 +312,7 @@ impl<'a> Blocks<'a> {
         read.map(drop).map_err(|error| StorageError::file("reading", self.path, &error))
     }
 
-    /// Goes to the next block; says whether there is one.
+    /// Moves to the next block, and returns whether there is one.
     fn advance(&mut self) -> Result<bool, StorageError> {
         if self.block.len() < BLOCK {
             return Ok(false);
@@ -325,24 +323,24 @@ impl<'a> Blocks<'a> {
     }
 }
 
-impl Survey {
-    fn of(path: &Path, number: u64) -> Result<Self, StorageError> {
-        // The format has room for no more.
+impl FileScan {
+    fn from_file(path: &Path, number: u64) -> Result<Self, StorageError> {
+        // The format stores only the low 32 bits.
         let log = number as u32;
         let mut blocks = Blocks::open(path)?;
-        let mut survey = Self { begun: !blocks.block.is_empty(), ..Self::default() };
-        let at = survey.read(&mut blocks, log)?;
-        survey.later = find_batch(&mut blocks, at, log)?;
-        Ok(survey)
+        let mut scan = Self { is_nonempty: !blocks.block.is_empty(), ..Self::default() };
+        let at = scan.read(&mut blocks, log)?;
+        scan.later = find_batch(&mut blocks, at, log)?;
+        Ok(scan)
     }
 
-    /// Reads as recovery does; returns where in the block that ended.
+    /// Reads records as recovery does, and returns the offset in the block at which it stopped.
     fn read(&mut self, blocks: &mut Blocks<'_>, log: u32) -> Result<usize, StorageError> {
         let mut at = 0;
-        let mut head = Vec::with_capacity(BATCH_HEADER);
-        let mut within = false;
+        let mut batch_header = Vec::with_capacity(BATCH_HEADER);
+        let mut in_batch = false;
         loop {
-            // A rest that is too short for a header is left empty.
+            // A block trailer too short for a header is padding.
             if at + HEADER > BLOCK {
                 if !blocks.advance()? {
                     return Ok(at);
@@ -350,26 +348,26 @@ impl Survey {
                 at = 0;
             }
             let Some((kind, payload)) = fragment(&blocks.block, at, log) else { return Ok(at) };
-            if kind.begins() == within {
+            if kind.begins() == in_batch {
                 return Ok(at);
             }
             if kind.begins() {
-                head.clear();
+                batch_header.clear();
             }
-            let missing = BATCH_HEADER - head.len();
-            head.extend(payload.iter().take(missing));
+            let missing = BATCH_HEADER - batch_header.len();
+            batch_header.extend(payload.iter().take(missing));
             at += HEADER + payload.len();
-            within = !kind.ends();
+            in_batch = !kind.ends();
             self.stop = blocks.start + at as u64;
-            if !within {
-                self.count(&head);
+            if !in_batch {
+                self.count(&batch_header);
             }
         }
     }
 
-    /// Takes the header of a whole batch into account.
-    fn count(&mut self, head: &[u8]) {
-        let Some((sequence, rest)) = head.split_first_chunk::<8>() else { return };
+    /// Records the header of a complete batch.
+    fn count(&mut self, batch_header: &[u8]) {
+        let Some((sequence, rest)) = batch_header.split_first_chunk::<8>() else { return };
         let Some(operations) = rest.first_chunk::<4>() else { return };
         let sequence = u64::from_le_bytes(*sequence);
         let operations = u64::from(u32::from_le_bytes(*operations));
@@ -380,7 +378,7 @@ impl Survey {
     }
 }
 
-/// The place from `at` on at which the first batch of the log begins, damage or not.
+/// Returns the offset of the first batch that starts at or after `at`, skipping corrupt fragments.
 fn find_batch(blocks: &mut Blocks<'_>, mut at: usize, log: u32) -> Result<Option<u64>, StorageError> {
     loop {
         let mut next = Some(at);
@@ -388,7 +386,7 @@ fn find_batch(blocks: &mut Blocks<'_>, mut at: usize, log: u32) -> Result<Option
             next = match fragment(&blocks.block, at, log) {
                 Some((kind, _)) if kind.begins() => return Ok(Some(blocks.start + at as u64)),
                 Some((_, payload)) => Some(at + HEADER + payload.len()),
-                None => after_damage(&blocks.block, at, log),
+                None => skip_corrupt(&blocks.block, at, log),
             };
         }
         if !blocks.advance()? {

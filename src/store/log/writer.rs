@@ -1,10 +1,8 @@
-//! The thread that owns all writes of the log.
+//! The Raft log's writer thread.
 //!
-//! It takes whatever waits in the queue, writes it as one batch with one sync,
-//! and only then tells those who wait, in the queue's order: that is group
-//! commit. The first failure is final. Nothing is retried, since after a failed
-//! sync nobody can tell what is on disk; everyone who waits learns of the failure,
-//! and so does everyone who comes later.
+//! It performs group commit: it drains the queue, writes one batch with one fsync, and then notifies the
+//! waiters in queue order. The first failure is final. Nothing is retried, because the state on disk is
+//! unknown after a failed fsync. All pending and future requests fail.
 
 use std::mem;
 use std::ops::Range;
@@ -21,71 +19,70 @@ use super::db::{LogBatch, LogDb};
 use crate::TypeConfig;
 use crate::error::StorageError;
 use crate::mutants::Mutant;
-use crate::store::slow_warning::Slow;
+use crate::store::slow_warning::SlowWarning;
 
-/// A batch takes no further request once its entries have so many bytes.
-const BATCH_BYTES: usize = 16 * 1024 * 1024;
+/// Size of entries at which a batch accepts no more requests.
+const MAX_BATCH_BYTES: usize = 16 * 1024 * 1024;
 
-/// A synced write that takes longer holds all others up, and is worth a word.
+/// An fsync slower than this delays all writes, and is logged.
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 
 pub(in crate::store) type Done = oneshot::Sender<Result<(), StorageError>>;
 
-/// One thing to write.
+/// A write operation.
 pub(in crate::store) enum Op {
-    /// Adds entries at the end.
+    /// Appends entries.
     Append {
         entries: Vec<Entry>,
         flushed: IOFlushed<TypeConfig>,
-        /// Room in the queue, given back when the entries are written.
-        room: OwnedSemaphorePermit,
+        /// The entries' share of the queue budget, released once they are written.
+        permit: OwnedSemaphorePermit,
     },
     /// Replaces the vote.
     Vote { vote: Vote, done: Done },
     /// Removes the entries of `range`, which may be empty.
     Truncate { range: Range<u64>, done: Done },
-    /// Makes the entries up to `upto` count no more. If that is past the end,
-    /// the purged log id is all the log has.
+    /// Marks the entries up to `upto` as purged. If that is past the end, only the purged log id remains.
     Purge { upto: LogId },
-    /// Writes what is left to write, closes the database and ends the thread.
+    /// Writes the remaining requests, closes the database and stops the thread.
     Close,
 }
 
-/// An operation with its place in the order of all.
+/// An operation with its sequence number.
 pub(in crate::store) struct Request {
     pub(in crate::store) op: Op,
     pub(in crate::store) seq: u64,
-    /// The end of the log after this operation.
+    /// The last log id after this operation.
     pub(in crate::store) last: Option<LogId>,
-    /// The log id that was known to be committed when it was requested.
+    /// The committed log id at the time of the request.
     pub(in crate::store) committed: Option<LogId>,
 }
 
-/// A probe stands around the writer's disk accesses: nothing in production; in tests, something
-/// that delays them, lets them fail, or looks at the disk.
+/// Test hooks around the writer's disk I/O, used to delay it, inject failures or inspect the disk. A no-op in
+/// production.
 pub(in crate::store) trait Probe: Send + 'static {
-    /// Before a batch is written.
+    /// Called before a batch is written.
     fn before_write(&mut self) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// After a write has returned, synced, and before anyone is told.
+    /// Called after a batch is fsynced, before any waiter is notified.
     fn after_sync(&mut self) -> Result<(), StorageError> {
         Ok(())
     }
 }
 
-/// The probe of production.
+/// The no-op probe used in production.
 pub(in crate::store) struct NoProbe;
 
 impl Probe for NoProbe {}
 
-/// The running thread; dropping this waits until it has ended. The last sender of its queue has to
-/// go first, or a request to close.
+/// Handle of the writer thread, which is joined on drop. First drop the queue's last sender, or send a close
+/// request.
 pub(in crate::store) struct WriterThread {
     handle: Option<thread::JoinHandle<()>>,
-    /// Fails to change once the thread has ended.
-    ended: watch::Receiver<()>,
+    /// Closes when the thread exits.
+    exited: watch::Receiver<()>,
 }
 
 impl WriterThread {
@@ -94,8 +91,8 @@ impl WriterThread {
         queue: mpsc::Receiver<Request>,
         probe: P,
     ) -> Result<Self, StorageError> {
-        let (running, ended) = watch::channel(());
-        // Here and not in the thread, which may begin after the first requests.
+        let (running, exited) = watch::channel(());
+        // Create it outside the thread, which may only start after the first requests.
         let writer = Writer::new(Arc::clone(&shared), probe);
         let guard = PanicIsFatal(shared);
         #[cfg(not(feature = "simulation"))]
@@ -117,13 +114,13 @@ impl WriterThread {
             });
             None
         };
-        Ok(Self { handle, ended })
+        Ok(Self { handle, exited })
     }
 
-    /// Waits until the thread has ended.
-    pub(in crate::store) async fn ended(&self) {
-        let mut ended = self.ended.clone();
-        while ended.changed().await.is_ok() {}
+    /// Waits until the thread has exited.
+    pub(in crate::store) async fn exited(&self) {
+        let mut exited = self.exited.clone();
+        while exited.changed().await.is_ok() {}
     }
 }
 
@@ -132,19 +129,19 @@ impl Drop for WriterThread {
         if let Some(handle) = self.handle.take()
             && handle.thread().id() != thread::current().id()
         {
-            // A panic was reported when it happened.
+            // A panic has already been reported.
             let _ = handle.join();
         }
     }
 }
 
-/// A writer that panicked would leave everyone waiting for ever.
+/// Treats a writer panic as fatal, since waiters would otherwise hang forever.
 struct PanicIsFatal(Arc<Shared>);
 
 impl Drop for PanicIsFatal {
     fn drop(&mut self) {
         if thread::panicking() {
-            let reason = "the log's thread panicked".to_owned();
+            let reason = "the log writer thread panicked".to_owned();
             let error = StorageError::Database { action: "writing the log", reason };
             self.0.poison(&error);
             (self.0.fatal)(&error);
@@ -152,28 +149,28 @@ impl Drop for PanicIsFatal {
     }
 }
 
-/// Someone to tell when a batch is written.
+/// A caller to notify when a batch is written.
 enum Waiter {
     Flushed(IOFlushed<TypeConfig>, OwnedSemaphorePermit),
     Done(Done),
 }
 
 impl Waiter {
-    fn tell(self, result: Result<(), StorageError>) {
+    fn notify(self, result: Result<(), StorageError>) {
         match self {
-            Self::Flushed(flushed, room) => {
-                drop(room);
+            Self::Flushed(flushed, permit) => {
+                drop(permit);
                 flushed.io_completed(result.map_err(Into::into));
             }
-            // The caller may have gone.
+            // The caller may have dropped the receiver.
             Self::Done(done) => drop(done.send(result)),
         }
     }
 }
 
-/// The changes of a batch, and who waits for it.
+/// A batch's effects and waiters.
 #[derive(Default)]
-struct Outcome {
+struct BatchEffects {
     waiters: Vec<Waiter>,
     vote: Option<Vote>,
     purged: Option<LogId>,
@@ -182,13 +179,13 @@ struct Outcome {
     bytes: usize,
 }
 
-/// A batch that is to be written.
+/// A batch that is ready to be written.
 struct Prepared {
     batch: LogBatch,
-    outcome: Outcome,
-    /// The last request, and where the log ends after it.
+    effects: BatchEffects,
+    /// The last request's sequence number, and the last log id after it.
     end: Option<(u64, Option<LogId>)>,
-    /// True if the batch holds all that was asked for.
+    /// Whether all requests were added to the batch.
     filled: Result<(), StorageError>,
 }
 
@@ -199,9 +196,9 @@ struct Writer<P> {
     committed: Option<LogId>,
     /// The purged log id that was last written.
     purged: Option<LogId>,
-    /// Index up to which purged files were dropped.
+    /// Index up to which purged files have been deleted.
     dropped: u64,
-    slow: Slow,
+    slow: SlowWarning,
 }
 
 impl<P: Probe> Writer<P> {
@@ -210,7 +207,7 @@ impl<P: Probe> Writer<P> {
             let tail = shared.tail.lock();
             (tail.committed, tail.purged)
         };
-        Self { shared, probe, committed, purged, dropped: 0, slow: Slow::above(SLOW_SYNC) }
+        Self { shared, probe, committed, purged, dropped: 0, slow: SlowWarning::above(SLOW_SYNC) }
     }
 
     #[cfg(not(feature = "simulation"))]
@@ -227,8 +224,8 @@ impl<P: Probe> Writer<P> {
         }
     }
 
-    /// The same as a task of a simulation, whose disk takes its time for a sync: what is
-    /// being synced meanwhile may or may not survive a crash.
+    /// Runs the writer as a simulation task. The simulated fsync takes time, and a batch in flight may or may
+    /// not survive a crash.
     #[cfg(feature = "simulation")]
     async fn run(mut self, mut queue: mpsc::Receiver<Request>) {
         let mut closing = false;
@@ -250,97 +247,97 @@ impl<P: Probe> Writer<P> {
         }
     }
 
-    /// Takes the requests that wait, as far as one batch takes them.
+    /// Dequeues as many requests as fit in one batch.
     fn take(first: Request, queue: &mut mpsc::Receiver<Request>, closing: &mut bool) -> Vec<Request> {
         let mut bytes = first.op.bytes();
         let mut requests = vec![first];
-        while bytes < BATCH_BYTES {
+        while bytes < MAX_BATCH_BYTES {
             let Ok(next) = queue.try_recv() else { break };
             bytes += next.op.bytes();
             requests.push(next);
         }
         if requests.iter().any(|request| matches!(request.op, Op::Close)) {
-            // All that is in the queue by now is still written.
+            // Requests that are already queued are still written.
             queue.close();
             *closing = true;
         }
         requests
     }
 
-    /// Writes the committed log id when no request is left to carry it.
+    /// Writes the committed log id at shutdown, when no further batch will carry it.
     fn finish(&mut self) {
         let (last, committed) = {
             let tail = self.shared.tail.lock();
             (tail.last, tail.committed)
         };
-        let mut outcome = Outcome::default();
+        let mut effects = BatchEffects::default();
         let shared = Arc::clone(&self.shared);
         let result = shared.with_db(|db| {
             let mut batch = LogBatch::default();
-            self.add_committed(db, &mut batch, &mut outcome, last, committed);
-            self.commit(db, batch, &outcome)?;
-            db.end()
+            self.add_committed(db, &mut batch, &mut effects, last, committed);
+            self.commit(db, batch, &effects)?;
+            db.sync_watermark()
         });
-        self.conclude(result, outcome, None);
+        self.complete(result, effects, None);
     }
 
     fn prepare(&self, requests: Vec<Request>) -> Prepared {
         let end = requests.last().map(|request| (request.seq, request.last));
         let committed = requests.last().and_then(|request| request.committed);
-        let mut outcome = Outcome::default();
+        let mut effects = BatchEffects::default();
         let mut batch = LogBatch::with_capacity(requests.iter().map(|request| request.op.bytes()).sum());
         let filled = self.shared.with_db(|db| {
             for request in requests {
-                Self::add(db, &mut batch, &mut outcome, request.op);
+                Self::add(db, &mut batch, &mut effects, request.op);
             }
-            self.add_committed(db, &mut batch, &mut outcome, end.and_then(|(_, last)| last), committed);
+            self.add_committed(db, &mut batch, &mut effects, end.and_then(|(_, last)| last), committed);
             Ok(())
         });
-        Prepared { batch, outcome, end, filled }
+        Prepared { batch, effects, end, filled }
     }
 
     fn write(&mut self, prepared: Prepared) {
-        let Prepared { batch, outcome, end, filled } = prepared;
+        let Prepared { batch, effects, end, filled } = prepared;
         let shared = Arc::clone(&self.shared);
-        let result = filled.and_then(|()| shared.with_db(|db| self.commit(db, batch, &outcome)));
-        self.conclude(result, outcome, end);
+        let result = filled.and_then(|()| shared.with_db(|db| self.commit(db, batch, &effects)));
+        self.complete(result, effects, end);
     }
 
-    fn add(db: &LogDb, batch: &mut LogBatch, outcome: &mut Outcome, op: Op) {
+    fn add(db: &LogDb, batch: &mut LogBatch, effects: &mut BatchEffects, op: Op) {
         match op {
-            Op::Append { entries, flushed, room } => {
+            Op::Append { entries, flushed, permit } => {
                 for entry in &entries {
-                    outcome.bytes += batch.append(db, entry);
+                    effects.bytes += batch.append(db, entry);
                 }
-                outcome.entries += entries.len() as u64;
-                outcome.waiters.push(Waiter::Flushed(flushed, room));
+                effects.entries += entries.len() as u64;
+                effects.waiters.push(Waiter::Flushed(flushed, permit));
             }
             Op::Vote { vote, done } => {
-                if !Mutant::ForgetVote.is_awake() {
+                if !Mutant::ForgetVote.is_active() {
                     batch.vote(db, &vote);
                 }
-                outcome.vote = Some(vote);
-                outcome.waiters.push(Waiter::Done(done));
+                effects.vote = Some(vote);
+                effects.waiters.push(Waiter::Done(done));
             }
             Op::Truncate { range, done } => {
                 batch.truncate(db, range);
-                outcome.waiters.push(Waiter::Done(done));
+                effects.waiters.push(Waiter::Done(done));
             }
             Op::Purge { upto } => {
                 batch.purged(db, &upto);
-                outcome.purged = Some(upto);
+                effects.purged = Some(upto);
             }
             Op::Close => {}
         }
     }
 
-    /// Lets the committed log id ride with a batch after which the log ends at
-    /// `last`. It is never written before the entry it names.
+    /// Adds the committed log id to a batch after which the log ends at `last`. It is never written before
+    /// the entry that it refers to.
     fn add_committed(
         &self,
         db: &LogDb,
         batch: &mut LogBatch,
-        outcome: &mut Outcome,
+        effects: &mut BatchEffects,
         last: Option<LogId>,
         committed: Option<LogId>,
     ) {
@@ -349,39 +346,39 @@ impl<P: Probe> Writer<P> {
             && last.is_some_and(|last| id.index() <= last.index())
         {
             batch.committed(db, &id);
-            outcome.committed = committed;
+            effects.committed = committed;
         }
     }
 
-    fn commit(&mut self, db: &LogDb, batch: LogBatch, outcome: &Outcome) -> Result<(), StorageError> {
+    fn commit(&mut self, db: &LogDb, batch: LogBatch, effects: &BatchEffects) -> Result<(), StorageError> {
         self.shared.check_poison()?;
         if batch.is_empty() {
             return Ok(());
         }
         self.probe.before_write()?;
         let started = Instant::now();
-        // Also what nobody waits for, a purge alone, is synced: see `log_audit`.
+        // Fsync even a batch without waiters, such as a lone purge: WAL verification depends on it.
         db.write(batch)?;
         let took = started.elapsed();
         self.probe.after_sync()?;
-        self.shared.counters.batch(outcome.entries, outcome.bytes as u64, took);
-        if let Some(slow) = self.slow.note(took, Instant::now()) {
-            let (count, longest, entries, bytes) = (slow.count, slow.longest, outcome.entries, outcome.bytes);
+        self.shared.counters.record_batch(effects.entries, effects.bytes as u64, took);
+        if let Some(slow) = self.slow.record(took, Instant::now()) {
+            let (count, longest, entries, bytes) = (slow.count, slow.longest, effects.entries, effects.bytes);
             tracing::warn!(
                 ?took,
                 entries,
                 bytes,
                 count,
                 ?longest,
-                "syncing the log is slow; all writes wait for it"
+                "slow Raft log fsync; all writes are delayed"
             );
         }
-        self.committed = self.committed.max(outcome.committed);
-        self.purged = outcome.purged.or(self.purged);
+        self.committed = self.committed.max(effects.committed);
+        self.purged = effects.purged.or(self.purged);
         self.drop_purged_files(db)
     }
 
-    /// Called when all that was written is synced, and so is the purge.
+    /// Deletes purged files. Called once all writes, including the purge, are fsynced.
     fn drop_purged_files(&mut self, db: &LogDb) -> Result<(), StorageError> {
         if let Some(purged) = self.purged
             && purged.index() > self.dropped
@@ -392,28 +389,28 @@ impl<P: Probe> Writer<P> {
         Ok(())
     }
 
-    fn conclude(
+    fn complete(
         &mut self,
         result: Result<(), StorageError>,
-        outcome: Outcome,
+        effects: BatchEffects,
         end: Option<(u64, Option<LogId>)>,
     ) {
         match result {
             Ok(()) => {
                 if let Some((seq, last)) = end {
-                    // Before anyone is told: whoever has heard of the end of a
-                    // write must find it in what the store says of itself.
-                    self.shared.written(seq, outcome.vote);
+                    // Update before notifying: a caller whose write is acknowledged must see it in the
+                    // store's state.
+                    self.shared.written(seq, effects.vote);
                     self.shared.durable.send_if_modified(|durable| mem::replace(durable, last) != last);
                 }
-                for waiter in outcome.waiters {
-                    waiter.tell(Ok(()));
+                for waiter in effects.waiters {
+                    waiter.notify(Ok(()));
                 }
             }
             Err(error) => {
                 let first = self.shared.poison(&error);
-                for waiter in outcome.waiters {
-                    waiter.tell(Err(error.clone()));
+                for waiter in effects.waiters {
+                    waiter.notify(Err(error.clone()));
                 }
                 if first {
                     (self.shared.fatal)(&error);

@@ -1,10 +1,10 @@
-//! Damage that a node has met in its own files since it started.
+//! Corruption that this node has detected in its own files since startup.
 //!
-//! Readers of the log and the state take note of it here, whatever else becomes of their read. The
-//! consequences are the business of `upkeep/integrity.rs`.
+//! Readers of the Raft log and the state report it here, regardless of how their read ends. The `integrity`
+//! module acts on it.
 //!
-//! `StorageError::is_damage` tells damage from a disk that refuses, from files that can't be opened, and from
-//! what a newer release wrote. If damage ends Raft or a start, the next start is the second look at it.
+//! `StorageError::is_corruption` distinguishes corruption from I/O errors, files that cannot be opened, and data
+//! written by a newer release. If corruption stops Raft or aborts startup, the next startup rechecks it.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -13,71 +13,71 @@ use tokio::sync::watch;
 
 use crate::error::StorageError;
 
-/// Reads that go wrong within this time count once: they may all have met one error on the way from the disk.
-const APART: Duration = Duration::from_secs(1);
-/// After this time without any more of it, damage was such an error, and is forgotten.
-const FORGOTTEN: Duration = Duration::from_secs(24 * 3_600);
+/// Failed reads within this window count once, because one transient I/O fault may have caused them all.
+const DEDUP_WINDOW: Duration = Duration::from_secs(1);
+/// Corruption that does not recur within this time is assumed to have been transient, and is forgotten.
+const REPORT_TTL: Duration = Duration::from_secs(24 * 3_600);
 
-/// The findings so far.
+/// The corruption reported so far.
 #[derive(Debug, Clone, Default)]
-pub struct Findings {
-    /// How often damage was met, at different times.
-    pub times: u64,
-    /// How it showed first.
+pub struct CorruptionReports {
+    /// Number of separate occurrences.
+    pub count: u64,
+    /// The first error.
     pub first: Option<StorageError>,
-    /// When it was met last, as far as that counts.
+    /// Time of the last counted occurrence.
     last: Option<Instant>,
 }
 
-impl Findings {
-    /// Counts `error`, which was met at `now`. Answers whether that says anything new.
+impl CorruptionReports {
+    /// Records `error`, seen at `now`. Returns whether it counts as a new occurrence.
     fn add(&mut self, error: &StorageError, now: Instant) -> bool {
         let since = self.last.map(|last| now.duration_since(last));
-        if since.is_some_and(|since| since < APART) {
+        if since.is_some_and(|since| since < DEDUP_WINDOW) {
             return false;
         }
-        if since.is_some_and(|since| since > FORGOTTEN) {
+        if since.is_some_and(|since| since > REPORT_TTL) {
             *self = Self::default();
         }
-        self.times += 1;
+        self.count += 1;
         self.first.get_or_insert_with(|| error.clone());
         self.last = Some(now);
         true
     }
 }
 
-/// Notes of damage; clones share them.
+/// Collects corruption reports. Clones share them.
 #[derive(Debug, Clone)]
-pub(in crate::store) struct Damage(watch::Sender<Findings>);
+pub(in crate::store) struct CorruptionTracker(watch::Sender<CorruptionReports>);
 
-impl Damage {
-    /// No damage yet.
-    pub(in crate::store) fn none() -> Self {
-        Self(watch::Sender::new(Findings::default()))
+impl CorruptionTracker {
+    /// Creates an empty tracker.
+    pub(in crate::store) fn new() -> Self {
+        Self(watch::Sender::new(CorruptionReports::default()))
     }
 
-    /// Takes note of `error` if it [tells of damage](StorageError::is_damage). Answers whether it does.
-    pub(in crate::store) fn note(&self, error: &StorageError) -> bool {
-        let is_damage = error.is_damage();
-        if is_damage {
-            self.0.send_if_modified(|found| found.add(error, Instant::now()));
+    /// Records `error` if it [indicates corruption](StorageError::is_corruption), and returns whether it does.
+    pub(in crate::store) fn record(&self, error: &StorageError) -> bool {
+        let is_corruption = error.is_corruption();
+        if is_corruption {
+            self.0.send_if_modified(|reports| reports.add(error, Instant::now()));
         }
-        is_damage
+        is_corruption
     }
 
-    /// The same for an error on its way through Raft.
-    pub(in crate::store) fn note_within(&self, error: &io::Error) -> bool {
+    /// Like [`Self::record`], for an error that is wrapped in an `io::Error` on its way through Raft.
+    pub(in crate::store) fn record_io(&self, error: &io::Error) -> bool {
         let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<StorageError>());
-        inner.is_some_and(|error| self.note(error))
+        inner.is_some_and(|error| self.record(error))
     }
 
-    /// How damage showed first, if there is any.
+    /// Returns the first corruption error, if any.
     pub(in crate::store) fn first(&self) -> Option<StorageError> {
         self.0.borrow().first.clone()
     }
 
-    /// The findings, to wait for.
-    pub(in crate::store) fn watch(&self) -> watch::Receiver<Findings> {
+    /// Subscribes to the reports.
+    pub(in crate::store) fn watch(&self) -> watch::Receiver<CorruptionReports> {
         self.0.subscribe()
     }
 }
@@ -91,49 +91,49 @@ mod tests {
         StorageError::Database { action: "reading a key", reason: reason.to_owned() }
     }
 
-    fn of_version(found: u8) -> StorageError {
-        let source = DecodeError::Version { what: "record", found, known: 2 };
+    fn version_error(reports: u8) -> StorageError {
+        let source = DecodeError::Version { what: "record", found: reports, known: 2 };
         StorageError::Corrupt { what: "a record", source }
     }
 
     #[test]
-    fn damage_is_told_from_a_disk_that_refuses_and_from_a_newer_release() {
+    fn corruption_is_distinguished_from_io_errors_and_newer_formats() {
         let unknown = DecodeError::UnknownTag { field: "kind of a change", tag: 9 };
         for harmless in [
             database("IO error: No space left on device"),
             database("Corruption: IO error: No such file or directory: while opening 000012.sst"),
             database("Corruption: VersionEdit: unknown tag"),
             StorageError::Corrupt { what: "a change", source: unknown },
-            of_version(3),
+            version_error(3),
         ] {
-            let damage = Damage::none();
-            damage.note(&harmless);
-            damage.note_within(&harmless.into());
-            damage.note_within(&io::Error::other("Corruption: of something else"));
-            assert!(damage.first().is_none() && damage.watch().borrow().times == 0);
+            let tracker = CorruptionTracker::new();
+            tracker.record(&harmless);
+            tracker.record_io(&harmless.into());
+            tracker.record_io(&io::Error::other("Corruption: of something else"));
+            assert!(tracker.first().is_none() && tracker.watch().borrow().count == 0);
         }
-        let rotten = database("Corruption: block checksum mismatch");
-        let poisoned = StorageError::Poisoned(Box::new(rotten.clone()));
-        for error in [rotten, poisoned, of_version(0)] {
-            let damage = Damage::none();
-            damage.note_within(&error.clone().into());
-            assert_eq!(damage.first().unwrap().to_string(), error.to_string());
+        let corrupt = database("Corruption: block checksum mismatch");
+        let poisoned = StorageError::Poisoned(Box::new(corrupt.clone()));
+        for error in [corrupt, poisoned, version_error(0)] {
+            let tracker = CorruptionTracker::new();
+            tracker.record_io(&error.clone().into());
+            assert_eq!(tracker.first().unwrap().to_string(), error.to_string());
         }
     }
 
     #[test]
-    fn reads_that_go_wrong_together_count_once_and_what_never_comes_again_is_forgotten() {
-        let (mut found, begun) = (Findings::default(), Instant::now());
+    fn concurrent_failures_count_once_and_old_ones_expire() {
+        let (mut reports, start) = (CorruptionReports::default(), Instant::now());
         let [first, second] = ["first", "second"].map(|block| database(&format!("Corruption: {block}")));
-        for (error, after, times) in [
+        for (error, after, count) in [
             (&first, Duration::ZERO, 1),
-            (&second, APART / 2, 1),
-            (&second, APART, 2),
-            (&second, APART + 2 * FORGOTTEN, 1),
+            (&second, DEDUP_WINDOW / 2, 1),
+            (&second, DEDUP_WINDOW, 2),
+            (&second, DEDUP_WINDOW + 2 * REPORT_TTL, 1),
         ] {
-            found.add(error, begun + after);
-            assert_eq!(found.times, times, "{after:?}");
+            reports.add(error, start + after);
+            assert_eq!(reports.count, count, "{after:?}");
         }
-        assert_eq!(found.first.unwrap().to_string(), second.to_string());
+        assert_eq!(reports.first.unwrap().to_string(), second.to_string());
     }
 }

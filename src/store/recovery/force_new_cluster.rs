@@ -1,20 +1,20 @@
-//! Refounding: a new cluster of one node begins with the state that another cluster has left.
+//! Force new cluster: bootstraps a single-node cluster from the state of a former cluster.
 //!
-//! A backup that was unpacked and the folder of a last survivor end alike: as a folder that holds a
-//! whole state and no log that counts, and whose `IDENTITY` says `force_new_cluster`. When its node starts the
-//! next time, it makes itself the only member, at the address with which it was started. Its log
-//! begins behind the state: whoever joins later has to be sent a snapshot, for no log leads there.
+//! An extracted backup and the data directory of a last surviving node end up the same: a complete state, no
+//! usable log, and `force_new_cluster` set in `IDENTITY`. At its next start, the node makes itself the only
+//! member, at its configured address. Its log starts after the state, so nodes that join later need a
+//! snapshot.
 //!
-//! The founder of a cluster that etcd's tools have restored does the same for all of its members, and names
-//! the cluster only once they have agreed (`members/founding.rs`).
+//! The bootstrap node of a cluster restored by etcd's tools does the same with all of its members, and
+//! assigns the cluster id only after they have agreed (`members/bootstrap/new_cluster.rs`).
 //!
-//! A crash may come at any moment. As long as `IDENTITY` says so, each start starts over with what lies
-//! there. It says something else only once state and log are on disk, by naming the new cluster.
-//! The new cluster has an id of its own, so that members of the former one are refused as those of any other.
+//! The procedure is crash-safe. While the flag is set, each start repeats it with whatever is in the
+//! directory. The flag is cleared, by recording the new cluster, only once state and log are durable. The new
+//! cluster has a new id, so members of the former one are rejected like those of any other cluster.
 //!
-//! The state gets a log id of term 0, as the first entry of every cluster has one, and remains of an older
-//! log are removed. Raft then finds what it finds after every purge and restart: a node with a snapshot to
-//! build, and nobody else to ask for a vote.
+//! The state gets a log id of term 0, like the first entry of every cluster, and any old log is removed. Raft
+//! then sees the same as after a purge and restart: a node that needs to build a snapshot, with no other
+//! voter to ask for a vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -26,7 +26,7 @@ use openraft::vote::RaftLeaderId as _;
 use crate::codec::{read_versioned, versioned};
 use crate::command::MAX_BUMPED_REVISION;
 use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, Meter, OLDEST_REVISION, RangeQuery, ReadError, Store};
+use crate::mvcc::{EngineOptions, OLDEST_REVISION, RangeQuery, ReadError, ScanBudget, Store};
 use crate::store::applied_state::Applied;
 use crate::store::apply;
 use crate::store::data_dir::{DataDir, DataDirError, sync_dir};
@@ -35,61 +35,60 @@ use crate::store::log::codec::LeaderId;
 use crate::store::snapshot::sync_files;
 use crate::{LogId, Member, Membership, NodeId, StoredMembership};
 
-/// The cell with the archive of the cluster whose state a new one has begun with.
-const FORMER: &str = "former";
+/// Metadata key that names the archive of the cluster whose state this one was bootstrapped from.
+const FORMER_ARCHIVE_KEY: &str = "former";
 const FORMER_VERSION: u8 = 1;
-/// Leases that get their time anew in one batch.
-const LEASES_AT_ONCE: usize = 4_096;
+/// Number of leases renewed per batch.
+const LEASES_PER_BATCH: usize = 4_096;
 
-/// Makes the state in `data` that of a cluster whose voters are `members`, this node among them, and removes
-/// what is left of the former log. Answers the log id behind which the new log is to begin. Durable when
-/// this returns, and may be repeated.
+/// Rewrites the state in `data` for a cluster whose voters are `members`, including this node, and removes
+/// the former log. Returns the log id after which the new log starts. Durable on return, and idempotent.
 ///
 /// # Errors
-/// [`DataDirError::NothingRestored`] when there is no state, and when the storage fails.
+/// [`DataDirError::RestoredStateMissing`] if there is no state, [`DataDirError::Storage`] if storage fails.
 pub fn adopt_state(
     data: &DataDir,
     members: BTreeMap<NodeId, Member>,
     options: &EngineOptions,
 ) -> Result<LogId, DataDirError> {
     if generation::current(&data.state())?.is_none() {
-        return Err(DataDirError::NothingRestored(data.state()));
+        return Err(DataDirError::RestoredStateMissing(data.state()));
     }
-    forget_log(data)?;
+    remove_log(data)?;
     let generation = generation::open_current(&data.state(), options)?;
     let store = generation.store();
     let id = data.node_id();
-    // Of term 0, as the entry with which each new cluster begins: all that leaders write comes later.
-    let log_id = LogId::new(LeaderId::new(0, id), Applied::of(store)?.index() + 1);
+    // Term 0, like the first entry of every new cluster, sorts before everything that a leader writes.
+    let log_id = LogId::new(LeaderId::new(0, id), Applied::load(store)?.index() + 1);
     let voters: BTreeSet<_> = members.keys().copied().collect();
     let membership = Membership::new(vec![voters], members).expect("each voter has an address");
     let membership = StoredMembership::new(Some(log_id), membership);
     let applied = Applied { log_id: Some(log_id), membership };
     let mut session = store.begin();
     applied.put(&mut session, true);
-    // Members that were to come would be taken in here.
-    apply::forget_cards(&mut session);
+    // Otherwise the former cluster's unstarted members would be admitted to the new one.
+    apply::clear_member_attributes(&mut session);
     session.commit()?;
     store.flush()?;
     Ok(log_id)
 }
 
-/// Removes the log and the snapshots of a folder that is to be refounded.
+/// Removes the log and the snapshots before a new cluster is forced.
 ///
 /// # Errors
-/// When the file system refuses.
-pub fn forget_log(data: &DataDir) -> Result<(), StorageError> {
+/// [`StorageError`] on I/O errors.
+pub fn remove_log(data: &DataDir) -> Result<(), StorageError> {
     clear(&data.log())?;
     clear(&data.snapshots())
 }
 
-/// Removes all that is in a folder, but not the folder: a disk may be mounted there.
+/// Deletes the contents of a directory, but not the directory itself, which may be a mount point.
 ///
 /// # Errors
-/// When the file system refuses.
-pub fn clear(folder: &Path) -> Result<(), StorageError> {
-    let failed = |error: io::Error| StorageError::file("reading the folder", folder, &error);
-    let entries = match fs::read_dir(folder) {
+/// [`StorageError`] on I/O errors.
+pub fn clear(dir: &Path) -> Result<(), StorageError> {
+    let failed = |error: io::Error| StorageError::file("reading the directory", dir, &error);
+    let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(failed(error)),
@@ -100,74 +99,75 @@ pub fn clear(folder: &Path) -> Result<(), StorageError> {
             continue;
         }
         let path = entry.path();
-        let is_folder = entry.file_type().map_err(failed)?.is_dir();
-        let removed = if is_folder { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+        let is_dir = entry.file_type().map_err(failed)?.is_dir();
+        let removed = if is_dir { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         removed.map_err(|error| StorageError::file("removing", &path, &error))?;
     }
-    sync_dir(folder)
+    sync_dir(dir)
 }
 
-/// Notes in a state, from which a new cluster is to begin, which archive its past is in: the one that has the
-/// name `former`, mostly the id of the former cluster. All members get it with the state.
+/// Records in the initial state of a new cluster that its earlier history is in the archive `former`, which
+/// is usually the former cluster's id. All members receive it with the state.
 ///
 /// # Errors
-/// When the storage fails.
-pub fn note_former(store: &Store, former: &str) -> Result<(), StorageError> {
+/// [`StorageError`] if storage fails.
+pub fn set_former_archive(store: &Store, former: &str) -> Result<(), StorageError> {
     let mut session = store.begin();
-    session.set_meta(FORMER, versioned(FORMER_VERSION, &former.to_owned()));
+    session.set_meta(FORMER_ARCHIVE_KEY, versioned(FORMER_VERSION, &former.to_owned()));
     session.commit().map(drop)
 }
 
-/// The name of that archive; `None` if the cluster began with no other one's state.
+/// Returns the name of the former archive, or `None` if the cluster was not bootstrapped from another one's
+/// state.
 ///
 /// # Errors
-/// When the storage fails, or the note can't be read.
-pub fn former_of(store: &Store) -> Result<Option<String>, StorageError> {
-    let Some(cell) = store.meta(FORMER)? else { return Ok(None) };
-    let name = read_versioned(cell, "name of the former archive", FORMER_VERSION, |r| r.string("name"));
+/// [`StorageError`] if storage fails or the value cannot be decoded.
+pub fn former_archive(store: &Store) -> Result<Option<String>, StorageError> {
+    let Some(stored) = store.meta(FORMER_ARCHIVE_KEY)? else { return Ok(None) };
+    let name = read_versioned(stored, "name of the former archive", FORMER_VERSION, |r| r.string("name"));
     let name = name.map_err(|source| StorageError::Corrupt { what: "the former archive", source })?;
     Ok(Some(name).filter(|name| !name.is_empty()))
 }
 
-/// Whether the store's history is whole and began with an empty cluster: not with the state of another one,
-/// be that an etcd.
+/// Returns whether the store's history is complete and starts from an empty cluster, rather than from the
+/// state of another Kvorum or etcd cluster.
 ///
 /// # Errors
-/// When the storage fails.
+/// [`StorageError`] if storage fails.
 pub fn began_empty(store: &Store) -> Result<bool, StorageError> {
-    Ok(store.compacted_revision() <= OLDEST_REVISION && store.meta(FORMER)?.is_none())
+    Ok(store.compacted_revision() <= OLDEST_REVISION && store.meta(FORMER_ARCHIVE_KEY)?.is_none())
 }
 
-/// The folder in which a store is to be made that becomes the state in the folder `state`.
-pub fn place_of_store(state: &Path) -> PathBuf {
-    generation::folder(state, generation::FIRST)
+/// Returns the directory in which to create the initial store of the state directory `state`.
+pub fn initial_store_dir(state: &Path) -> PathBuf {
+    generation::dir(state, generation::FIRST)
 }
 
-/// Completes the folder `state`, whose store was made and closed. Durable when this returns.
+/// Finalizes the state directory `state`, whose store has been created and closed. Durable on return.
 ///
 /// # Errors
-/// When the file system refuses.
+/// [`StorageError`] on I/O errors.
 pub fn complete_state(state: &Path) -> Result<(), StorageError> {
-    sync_files(&place_of_store(state))?;
+    sync_files(&initial_store_dir(state))?;
     generation::set_current(state, generation::FIRST)
 }
 
-/// Prepares a store for clients that remember more than it holds: revisions go on at `unseen`, which none
-/// of them can know, and all before are compacted. Leases get all of their time anew, for nobody could
-/// renew them meanwhile. With `revives_leases` those too that were being ended, because the keys that they
-/// had lost are back. Answers the revision.
+/// Prepares a restored store for clients that have seen later revisions: bumps the revision to `unseen`,
+/// which no client can know, and compacts all earlier ones. Resets every lease to its full TTL, because no
+/// client could renew it meanwhile. With `revives_leases`, this includes leases that were being revoked,
+/// because their deleted keys are back. Returns the new revision.
 ///
 /// # Errors
-/// When the storage fails.
-pub fn leap(store: &Store, unseen: i64, revives_leases: bool) -> Result<i64, StorageError> {
-    // Without the last bound, a store at the end of all revisions would repeat some.
+/// [`StorageError`] if storage fails.
+pub fn bump_revision(store: &Store, unseen: i64, revives_leases: bool) -> Result<i64, StorageError> {
+    // Without the `max`, a store already at the bump limit would reuse revisions.
     let revision = unseen.min(MAX_BUMPED_REVISION).max(store.revision() + 1);
     let mut session = store.begin();
     session.bump_revision(revision)?;
     session.commit()?;
     let (clock, mut after) = (store.lease_clock()?, i64::MIN);
     loop {
-        let leases = store.leases(after, LEASES_AT_ONCE)?;
+        let leases = store.leases(after, LEASES_PER_BATCH)?;
         let Some(last) = leases.last() else { return Ok(revision) };
         after = last.id;
         let mut session = store.begin();
@@ -178,11 +178,11 @@ pub fn leap(store: &Store, unseen: i64, revives_leases: bool) -> Result<i64, Sto
     }
 }
 
-/// How many keys a restored state has, as far as `meter` lets them be read.
+/// Counts the keys of a restored state, within the limits of `budget`.
 ///
 /// # Errors
-/// When they can't be read.
-pub fn count_keys(store: &Store, meter: &Meter<'_>) -> Result<u64, ReadError> {
+/// [`ReadError`] if the scan fails or is stopped.
+pub fn count_keys(store: &Store, budget: &ScanBudget<'_>) -> Result<u64, ReadError> {
     let all = RangeQuery { limit: 0, max_bytes: 0, keys_only: true, count_only: true, ..RangeQuery::ALL };
-    Ok(store.range(&all, meter)?.count.unwrap_or_default())
+    Ok(store.range(&all, budget)?.count.unwrap_or_default())
 }

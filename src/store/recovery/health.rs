@@ -1,6 +1,6 @@
-//! This node's findings about its own data: whether it is damaged, and whether it differs from the others'.
+//! Health of this node's storage: whether it is corrupt, and whether its hash differs from its peers'.
 //!
-//! They are made in `upkeep/integrity.rs`. Everything that answers for the data looks here first.
+//! The `integrity` module records the findings. Every code path that serves data checks here first.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,144 +11,148 @@ use tokio::time::Instant;
 
 use crate::NodeId;
 use crate::store::data_dir::DataDir;
-use crate::store::recovery::marker::{Rebuilding, Stage};
+use crate::store::recovery::marker::{RepairMarker, Stage};
 
-/// The worth of the data, as far as it is known.
+/// What this node knows about the health of its data.
 #[derive(Debug)]
-pub(crate) struct Soundness {
+pub(crate) struct StorageHealth {
     node: NodeId,
-    /// The same as whether there is damage in `found`, for a look with each request.
-    is_damaged: AtomicBool,
-    /// True while no other voter has sound data either, so that nobody could serve in the node's place.
-    is_last: AtomicBool,
-    found: Mutex<Found>,
-    /// True while copies differ and no majority says which is right.
+    /// Mirrors whether `findings` records corruption, so that requests can check it without the lock.
+    is_corrupt: AtomicBool,
+    /// True while no other voter has intact data either, so that no node could serve in this one's place.
+    is_last_resort: AtomicBool,
+    findings: Mutex<Findings>,
+    /// True while replicas differ and no majority agrees on one hash.
     is_undecided: AtomicBool,
-    /// When the others were asked last whether they suffice without the node.
-    asked: Mutex<Option<Instant>>,
-    /// When the data folder was rebuilt last, in milliseconds of Unix time.
+    /// When the peers were last asked whether they have a quorum without this node.
+    last_peer_check: Mutex<Option<Instant>>,
+    /// When the data directory was last repaired, in Unix milliseconds.
     pub(crate) last_repair_ms: Option<u64>,
-    /// True once the next start is to rebuild it.
-    pub(crate) rebuilds: watch::Sender<bool>,
-    /// Comparisons with other members.
-    pub(crate) comparisons: AtomicU64,
-    /// Bytes that were read for their checksums alone.
+    /// Set to true once a repair is scheduled for the next start.
+    pub(crate) repair_scheduled: watch::Sender<bool>,
+    /// Number of hash checks against other members.
+    pub(crate) hash_checks: AtomicU64,
+    /// Bytes read by the scrubber to verify checksums.
     pub(crate) scrubbed_bytes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct Found {
-    /// How the damage of this node's data shows.
-    damage: Option<String>,
-    /// The obstacle to rebuilding it.
-    obstacle: Option<String>,
-    /// How the data of members differs, if it does.
-    difference: Option<String>,
+struct Findings {
+    /// Description of the corruption in this node's data.
+    corruption: Option<String>,
+    /// What prevents the repair.
+    repair_blocker: Option<String>,
+    /// Description of the hash mismatch between members.
+    hash_mismatch: Option<String>,
 }
 
-impl Soundness {
-    /// The worth of `data` as it was noted there. If the node never `rebuilds` it, damage counts only once it
-    /// is met again.
-    pub(crate) fn of(data: &DataDir, rebuilds: bool) -> Self {
-        let last = Rebuilding::last(data);
-        // The others did not suffice when the node started.
-        let due = last.as_ref().filter(|last| rebuilds && last.is_due(data));
-        let damage = due.map(|last| last.corruption.clone());
-        let asked = damage.is_some().then(Instant::now);
+impl StorageHealth {
+    /// Loads the health from the repair marker in `data`. Without `auto_repair`, recorded corruption counts
+    /// only once it is detected again.
+    pub(crate) fn load(data: &DataDir, auto_repair: bool) -> Self {
+        let last = RepairMarker::load(data);
+        // A repair that is still pending means that the peers had no quorum without this node at startup.
+        let due = last.as_ref().filter(|last| auto_repair && last.is_pending(data));
+        let corruption = due.map(|last| last.corruption.clone());
+        let last_peer_check = corruption.is_some().then(Instant::now);
         Self {
             node: data.node_id(),
-            is_damaged: AtomicBool::new(damage.is_some()),
-            is_last: AtomicBool::new(false),
-            found: Mutex::new(Found { damage, ..Found::default() }),
+            is_corrupt: AtomicBool::new(corruption.is_some()),
+            is_last_resort: AtomicBool::new(false),
+            findings: Mutex::new(Findings { corruption, ..Findings::default() }),
             is_undecided: AtomicBool::new(false),
-            asked: Mutex::new(asked),
+            last_peer_check: Mutex::new(last_peer_check),
             last_repair_ms: last.filter(|last| last.stage == Stage::Repaired).map(|last| last.time_ms),
-            rebuilds: watch::Sender::new(false),
-            comparisons: AtomicU64::new(0),
+            repair_scheduled: watch::Sender::new(false),
+            hash_checks: AtomicU64::new(0),
             scrubbed_bytes: AtomicU64::new(0),
         }
     }
 
-    /// True if the data is damaged, so that nobody may count on it.
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.is_damaged.load(Ordering::Acquire)
+    /// Returns whether the data is corrupt and must not be relied on.
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.is_corrupt.load(Ordering::Acquire)
     }
 
-    /// True if the node answers for none of its data, as others serve in its place.
-    pub(crate) fn has_withdrawn(&self) -> bool {
-        self.is_damaged() && !self.is_last.load(Ordering::Acquire)
+    /// Returns whether the node is quarantined: it serves no data, and its peers serve instead.
+    pub(crate) fn is_quarantined(&self) -> bool {
+        self.is_corrupt() && !self.is_last_resort.load(Ordering::Acquire)
     }
 
-    /// Takes note of whether the data of all other voters is damaged too. Answers whether it was before.
-    pub(crate) fn note_last(&self, is_last: bool) -> bool {
-        self.is_last.swap(is_last, Ordering::AcqRel)
+    /// Records whether all other voters are corrupt too. Returns the previous value.
+    pub(crate) fn set_last_resort(&self, is_last_resort: bool) -> bool {
+        self.is_last_resort.swap(is_last_resort, Ordering::AcqRel)
     }
 
-    /// How the damage shows, if there is any.
-    pub(crate) fn damage(&self) -> Option<String> {
-        self.found.lock().damage.clone()
+    /// Returns the description of the corruption, if any.
+    pub(crate) fn corruption(&self) -> Option<String> {
+        self.findings.lock().corruption.clone()
     }
 
-    /// Takes note that the data is damaged, for as long as the node runs. Answers whether that is news.
-    pub(crate) fn note_damage(&self, damage: &str) -> bool {
-        let mut found = self.found.lock();
-        let is_news = found.damage.is_none();
-        found.damage.get_or_insert_with(|| damage.to_owned());
-        self.is_damaged.store(true, Ordering::Release);
-        is_news
+    /// Marks the data as corrupt until the node restarts. Returns `true` on the first call.
+    pub(crate) fn record_corruption(&self, corruption: &str) -> bool {
+        let mut findings = self.findings.lock();
+        let is_new = findings.corruption.is_none();
+        findings.corruption.get_or_insert_with(|| corruption.to_owned());
+        self.is_corrupt.store(true, Ordering::Release);
+        is_new
     }
 
-    /// True if it is a `pause` since the others were asked whether they suffice; they are asked now then.
-    pub(crate) fn asks_again(&self, pause: Duration) -> bool {
-        let mut asked = self.asked.lock();
-        if asked.is_some_and(|asked| asked.elapsed() < pause) {
+    /// Returns whether `interval` has passed since the last quorum check of the peers, and if so starts a new
+    /// interval.
+    pub(crate) fn peer_check_is_due(&self, interval: Duration) -> bool {
+        let mut last_peer_check = self.last_peer_check.lock();
+        if last_peer_check.is_some_and(|last_peer_check| last_peer_check.elapsed() < interval) {
             return false;
         }
-        *asked = Some(Instant::now());
+        *last_peer_check = Some(Instant::now());
         true
     }
 
-    /// Takes note of why the data can't be rebuilt. Answers whether that is news.
-    pub(crate) fn note_obstacle(&self, obstacle: &str) -> bool {
-        let mut found = self.found.lock();
-        let is_news = found.obstacle.as_deref() != Some(obstacle);
-        found.obstacle = Some(obstacle.to_owned());
-        is_news
+    /// Records what prevents the repair. Returns whether the reason changed.
+    pub(crate) fn set_repair_blocker(&self, repair_blocker: &str) -> bool {
+        let mut findings = self.findings.lock();
+        let is_new = findings.repair_blocker.as_deref() != Some(repair_blocker);
+        findings.repair_blocker = Some(repair_blocker.to_owned());
+        is_new
     }
 
-    /// Takes note of how the data of members differs, or that it does not; `is_undecided` if no majority says
-    /// which is right. Answers whether that is news.
-    pub(crate) fn note_difference(&self, difference: Option<String>, is_undecided: bool) -> bool {
+    /// Records or clears a hash mismatch between members. `is_undecided` means that no majority agrees on one
+    /// hash. Returns whether the mismatch changed.
+    pub(crate) fn set_hash_mismatch(&self, hash_mismatch: Option<String>, is_undecided: bool) -> bool {
         self.is_undecided.store(is_undecided, Ordering::Release);
-        let mut found = self.found.lock();
-        let is_news = found.difference != difference;
-        found.difference = difference;
-        is_news
+        let mut findings = self.findings.lock();
+        let is_new = findings.hash_mismatch != hash_mismatch;
+        findings.hash_mismatch = hash_mismatch;
+        is_new
     }
 
-    /// True while copies differ and no majority says which is right, so that none may go.
+    /// Returns whether replicas differ and no majority agrees on one hash. No replica may be wiped in that
+    /// state.
     pub(crate) fn is_undecided(&self) -> bool {
         self.is_undecided.load(Ordering::Acquire)
     }
 
-    /// How the data of members differs, as far as this node knows.
-    pub(crate) fn difference(&self) -> Option<String> {
-        self.found.lock().difference.clone()
+    /// Returns the description of the known hash mismatch, if any.
+    pub(crate) fn hash_mismatch(&self) -> Option<String> {
+        self.findings.lock().hash_mismatch.clone()
     }
 
-    /// Why the node serves nobody, if that is so, and what comes next.
-    pub(crate) fn trouble(&self) -> Option<String> {
-        if !self.has_withdrawn() {
+    /// Returns why the node is quarantined and what happens next, or `None` if it is not.
+    pub(crate) fn quarantine_reason(&self) -> Option<String> {
+        if !self.is_quarantined() {
             return None;
         }
-        let (node, found) = (self.node, self.found.lock());
-        let damage = found.damage.as_deref().unwrap_or_default();
-        Some(match &found.obstacle {
+        let (node, findings) = (self.node, self.findings.lock());
+        let corruption = findings.corruption.as_deref().unwrap_or_default();
+        Some(match &findings.repair_blocker {
             None => format!(
-                "node {node} serves no clients because its data is damaged: {damage}; it is fetching a new copy from the others, so ask another node"
+                "node {node} serves no clients because its data is corrupt: {corruption}; it is fetching a new copy from its peers, so use another node"
             ),
-            Some(obstacle) => {
-                format!("node {node} serves no clients because its data is damaged: {damage}; {obstacle}")
+            Some(repair_blocker) => {
+                format!(
+                    "node {node} serves no clients because its data is corrupt: {corruption}; {repair_blocker}"
+                )
             }
         })
     }

@@ -1,12 +1,11 @@
-//! Rebuilding a damaged data folder: the note that it is to be done, and the beginning of it.
+//! Repair of a corrupt data directory: the repair marker, and the first step of the repair.
 //!
-//! A node that finds itself damaged writes the note and starts again. The start reads what there is, and sets
-//! aside what has to go. Mostly that is the state alone, which is made anew out of snapshot and log
-//! (`state_recovery.rs`). If the log is damaged, all goes, and only if the others suffice then
-//! (`upkeep/integrity/others.rs`). The folder is then that of a member that has lost its log: a leader lets it
-//! in again and has it sent everything, and until then it neither votes nor stands
-//! (`openraft_network/suffrage.rs`). Every step may be repeated, so that a crash at any time only delays the
-//! rest.
+//! A node that detects corruption writes the marker and restarts. Startup inspects the directory and moves
+//! aside what must be replaced. Usually that is only the state, which is rebuilt from the snapshot and the
+//! log (`rebuild_state.rs`). If the log is corrupt, everything is replaced, but only if the other members
+//! have a quorum without this node (`integrity/safe_to_wipe.rs`). The node is then a member that has lost its
+//! log: a leader readmits it and sends it all data, and until then it neither votes nor campaigns
+//! (`openraft_network/vote_guard.rs`). Every step is idempotent, so a crash only delays the repair.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -16,76 +15,78 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::rebuild_state::{Ground, begin_anew};
+use super::rebuild_state::{RecoveryBase, reset_state};
 use crate::error::StorageError;
 use crate::store::data_dir::{DataDir, create_dir, sync_dir, write_atomically};
-use crate::store::disk_space::Space;
+use crate::store::disk_space::DiskSpace;
 use crate::store::snapshot::remove_dir;
 
-/// The file with the note. It stays as long as no other takes its place, for it says when that was.
-const NOTE: &str = "repair.json";
-/// The folder for what was damaged.
-const COPY: &str = "corrupt";
-/// How often what is set aside has to fit into the free space, so that it may stay: what comes in its
-/// place grows, and is merged by writing it anew.
-const TIMES_FREE: u64 = 2;
-/// Rebuildings count together if no more time than this lies between them.
-const TOGETHER_MS: u64 = 3_600_000;
-/// After so many together it is the hardware that is broken, and to do it again would help nobody.
-const MOST_TOGETHER: u32 = 3;
-/// The folder that a file system has for itself.
+/// Name of the marker file. It is kept until the next one replaces it, because it records the time of the
+/// last repair.
+const MARKER_FILE: &str = "repair.json";
+/// Name of the directory that keeps the corrupt files.
+const CORRUPT_DIR: &str = "corrupt";
+/// The corrupt files are kept only if the free space is this multiple of their size, because the new data
+/// grows and compaction rewrites it.
+const FREE_SPACE_FACTOR: u64 = 2;
+/// Repairs at most this far apart count as one series.
+const REPAIR_WINDOW_MS: u64 = 3_600_000;
+/// After this many repairs in a series, the hardware is assumed to be faulty and further repairs are
+/// pointless.
+const MAX_RECENT_REPAIRS: u32 = 3;
+/// A directory that belongs to the file system.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// How far a rebuilding has come.
+/// The stage of a repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
-    /// Damage has ended the node once, and the next start looks again.
+    /// Corruption has stopped the node once; the next start checks again.
     Suspected,
-    /// The damage is certain, and the folder still holds it.
+    /// The corruption is confirmed, and the corrupt data is still in place.
     Confirmed,
-    /// The folder was emptied.
+    /// The corrupt data has been cleared.
     Repaired,
 }
 
-/// The last time that damage was found in the folder.
+/// Record of the last corruption found in the data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rebuilding {
-    /// The cluster that the folder belonged to, 16 hexadecimal digits.
+pub struct RepairMarker {
+    /// The cluster that the directory belonged to, as 16 hexadecimal digits.
     pub cluster_id: String,
-    /// How the damage showed.
+    /// Description of the corruption.
     pub corruption: String,
-    /// When it was found, in milliseconds of Unix time.
+    /// When it was found, in Unix milliseconds.
     pub time_ms: u64,
-    /// The step that comes next, or that was the last.
+    /// The stage that the repair has reached.
     pub stage: Stage,
-    /// True if it is the log that lost something, whatever of it can still be read.
+    /// True if the log has lost data, even if part of it is still readable.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub log_corrupt: bool,
-    /// The snapshot that a peer has sent for it, and the only one of which the state may be made then.
+    /// The snapshot that a peer has sent for the repair. If set, the state may only be rebuilt from it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
-    /// How many rebuildings there were shortly after each other by now.
+    /// Number of repairs in the current series.
     #[serde(default)]
     pub recent_repairs: u32,
 }
 
-/// The part of the folder that is made anew.
+/// The part of the data directory to replace.
 #[derive(Debug, Clone, Copy)]
 pub enum Scope<'a> {
-    /// The state, of this and the log.
-    State(&'a Ground),
-    /// Log, state and snapshots, which the others send.
+    /// The state, rebuilt from this base and the log.
+    State(&'a RecoveryBase),
+    /// The log, state and snapshots, which peers resend.
     Everything,
 }
 
-impl Rebuilding {
-    /// The note of `damage` in the folder, which was found at `time_ms` of Unix time.
-    pub fn over(data: &DataDir, stage: Stage, damage: &str, time_ms: u64) -> Self {
-        let last = Self::last(data).filter(|last| last.time_ms.abs_diff(time_ms) < TOGETHER_MS);
+impl RepairMarker {
+    /// Creates a marker for `corruption` found at `time_ms` (Unix milliseconds).
+    pub fn new(data: &DataDir, stage: Stage, corruption: &str, time_ms: u64) -> Self {
+        let last = Self::load(data).filter(|last| last.time_ms.abs_diff(time_ms) < REPAIR_WINDOW_MS);
         Self {
             cluster_id: cluster_of(data).unwrap_or_default(),
-            corruption: damage.to_owned(),
+            corruption: corruption.to_owned(),
             time_ms,
             stage,
             log_corrupt: false,
@@ -94,92 +95,99 @@ impl Rebuilding {
         }
     }
 
-    /// True if the folder was rebuilt so often lately that its hardware must be broken.
-    pub fn is_in_vain(&self) -> bool {
-        self.recent_repairs >= MOST_TOGETHER
+    /// Returns whether there were so many recent repairs that the hardware must be faulty.
+    pub fn repair_limit_reached(&self) -> bool {
+        self.recent_repairs >= MAX_RECENT_REPAIRS
     }
 
-    /// The last one of the folder, if there ever was any.
-    pub fn last(data: &DataDir) -> Option<Self> {
-        let path = data.root().join(NOTE);
-        let understood = match fs::read(&path) {
+    /// Loads the directory's marker, if there is one.
+    pub fn load(data: &DataDir) -> Option<Self> {
+        let path = data.root().join(MARKER_FILE);
+        let parsed = match fs::read(&path) {
             Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
             Err(error) if error.kind() == ErrorKind::NotFound => return None,
             Err(error) => Err(error),
         };
-        // If it was due, the damage is found again.
-        understood
+        // If a repair was pending, the corruption will be detected again.
+        parsed
             .inspect_err(|error| {
-                tracing::warn!(%error, path = %path.display(), "a note of damage can't be read, and counts as missing");
+                tracing::warn!(%error, path = %path.display(), "ignoring unreadable repair marker");
             })
             .ok()
     }
 
-    /// Writes the note. Durable when this returns.
+    /// Saves the marker. Durable on return.
     ///
     /// # Errors
-    /// When the file system refuses.
-    pub fn note(&self, data: &DataDir) -> Result<(), StorageError> {
+    /// [`StorageError`] on I/O errors.
+    pub fn save(&self, data: &DataDir) -> Result<(), StorageError> {
         if self.stage == Stage::Confirmed {
-            // The one of now is what somebody may want to look at.
-            remove_dir(&copy_in(data))?;
+            // Delete the previous copy: an operator will want to inspect the current corruption.
+            remove_dir(&corrupt_dir(data))?;
         }
         self.write(data)
     }
 
     fn write(&self, data: &DataDir) -> Result<(), StorageError> {
-        let text = serde_json::to_string_pretty(self).expect("a note has a JSON form");
-        write_atomically(data.root(), NOTE, text.as_bytes())
+        let text = serde_json::to_string_pretty(self).expect("a repair marker serializes to JSON");
+        write_atomically(data.root(), MARKER_FILE, text.as_bytes())
     }
 
-    /// False once the folder was recovered by hand, or joined another cluster.
-    pub fn concerns(&self, data: &DataDir) -> bool {
+    /// Returns whether the marker still applies. It does not after a manual recovery, or after joining
+    /// another cluster.
+    pub fn applies_to(&self, data: &DataDir) -> bool {
         cluster_of(data).as_ref() == Some(&self.cluster_id)
     }
 
-    /// True if the data in the folder is certainly damaged, and the others are to send it anew.
-    pub fn is_due(&self, data: &DataDir) -> bool {
-        self.stage == Stage::Confirmed && self.concerns(data)
+    /// Returns whether the corruption is confirmed and has not been repaired yet.
+    pub fn is_pending(&self, data: &DataDir) -> bool {
+        self.stage == Stage::Confirmed && self.applies_to(data)
     }
 }
 
 fn cluster_of(data: &DataDir) -> Option<String> {
-    data.belonging().map(|it| it.cluster_id.to_string())
+    data.cluster_state().map(|it| it.cluster_id.to_string())
 }
 
-fn copy_in(data: &DataDir) -> PathBuf {
-    data.root().join(COPY)
+fn corrupt_dir(data: &DataDir) -> PathBuf {
+    data.root().join(CORRUPT_DIR)
 }
 
-/// True if the folder has nothing left to lose: a start that was interrupted has emptied it, or somebody.
+/// Returns whether the directory has no data left to lose, because an interrupted start or an operator has
+/// emptied it.
 pub fn is_empty(data: &DataDir) -> bool {
     let is_own = |entry: fs::DirEntry| entry.file_name() == LOST_AND_FOUND;
-    let has_nothing = |part: &Path| {
+    let is_empty_dir = |part: &Path| {
         fs::read_dir(part).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_own)))
     };
-    has_nothing(&data.log()) && has_nothing(&data.state()) && has_nothing(&data.snapshots())
+    is_empty_dir(&data.log()) && is_empty_dir(&data.state()) && is_empty_dir(&data.snapshots())
 }
 
-/// True if the log has a disk of its own, so that somebody may have mounted the wrong one.
-pub fn has_log_elsewhere(data: &DataDir) -> bool {
-    let disk = |folder: &Path| fs::metadata(folder).map(|about| about.dev()).ok();
+/// Returns whether the log is on a separate file system, so that an operator may have mounted the wrong one.
+pub fn log_is_on_separate_disk(data: &DataDir) -> bool {
+    let disk = |dir: &Path| fs::metadata(dir).map(|metadata| metadata.dev()).ok();
     disk(&data.log()) != disk(data.root())
 }
 
-/// Makes `scope` of the folder anew, as `note` says: before anything in it is opened. Of everything, it is only
-/// emptied, and the other members must suffice without the node. The old content stays beside it if there is
-/// `space` enough.
+/// Starts the repair of `scope` described by `marker`. Must run before anything in the directory is opened.
+/// [`Scope::Everything`] only empties the directory, and requires that the other members have a quorum
+/// without this node. The old files are kept if there is enough `space`.
 ///
 /// # Errors
-/// When the file system refuses; the next start tries again.
-pub fn begin(data: &DataDir, space: &Space, note: Rebuilding, scope: Scope<'_>) -> Result<(), StorageError> {
+/// [`StorageError`] on I/O errors. The next start tries again.
+pub fn begin_repair(
+    data: &DataDir,
+    space: &DiskSpace,
+    marker: RepairMarker,
+    scope: Scope<'_>,
+) -> Result<(), StorageError> {
     let parts = match scope {
         Scope::State(_) => vec![data.state()],
         Scope::Everything => vec![data.log(), data.state(), data.snapshots()],
     };
-    let copy = copy_in(data);
-    // A start that was interrupted has decided it, and moved a part.
-    let is_kept = copy.exists() || has_room(data, space);
+    let copy = corrupt_dir(data);
+    // If the copy exists, an interrupted start has already chosen to keep the files and moved some.
+    let is_kept = copy.exists() || has_space_for_copy(data, space);
     if is_kept {
         create_dir(&copy)?;
     }
@@ -192,52 +200,59 @@ pub fn begin(data: &DataDir, space: &Space, note: Rebuilding, scope: Scope<'_>) 
         sync_dir(&copy)?;
     }
     sync_dir(data.root())?;
-    let damage = &note.corruption;
-    let rest = if is_kept {
-        format!("what was damaged is set aside in {}", copy.display())
+    let corruption = &marker.corruption;
+    let disposition = if is_kept {
+        format!("moved to {}", copy.display())
     } else {
-        "what was damaged is removed, as the disk has no room for a second copy".to_owned()
+        "deleted; not enough disk space to keep a copy".to_owned()
     };
-    if let Scope::State(ground) = scope {
-        begin_anew(data, ground)?;
+    if let Scope::State(base) = scope {
+        reset_state(data, base)?;
         tracing::warn!(
-            corruption = damage,
-            "this node's state is damaged, and is rebuilt from snapshot and log; {rest}"
+            corruption = corruption,
+            corrupt_files = disposition,
+            "state is corrupt; rebuilding it from snapshot and log"
         );
     } else {
         tracing::warn!(
-            corruption = damage,
-            "this node's log is damaged, and the others are sending it a full copy; {rest}"
+            corruption = corruption,
+            corrupt_files = disposition,
+            "Raft log is corrupt; waiting for a full copy from peers"
         );
     }
-    Rebuilding { stage: Stage::Repaired, snapshot: None, recent_repairs: note.recent_repairs + 1, ..note }
-        .write(data)
+    RepairMarker {
+        stage: Stage::Repaired,
+        snapshot: None,
+        recent_repairs: marker.recent_repairs + 1,
+        ..marker
+    }
+    .write(data)
 }
 
-/// Whether what the folder holds may stay beside what is to come.
-fn has_room(data: &DataDir, space: &Space) -> bool {
-    let free = space.room().free.saturating_sub(space.reserve());
+/// Returns whether there is enough disk space to keep the old files next to the new ones.
+fn has_space_for_copy(data: &DataDir, space: &DiskSpace) -> bool {
+    let free = space.usage().free.saturating_sub(space.reserve());
     let held = bytes_in(&data.state()).saturating_add(data.log_bytes());
-    free / TIMES_FREE >= held
+    free / FREE_SPACE_FACTOR >= held
 }
 
-fn bytes_in(folder: &Path) -> u64 {
-    // Nothing that can't be read is moved either.
-    let Ok(entries) = fs::read_dir(folder) else { return 0 };
+fn bytes_in(dir: &Path) -> u64 {
+    // What cannot be read cannot be moved either.
+    let Ok(entries) = fs::read_dir(dir) else { return 0 };
     let bytes = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(about) if about.is_dir() => bytes_in(&entry.path()),
-        Ok(about) => about.len(),
+        Ok(metadata) if metadata.is_dir() => bytes_in(&entry.path()),
+        Ok(metadata) => metadata.len(),
         Err(_) => 0,
     };
     entries.filter_map(Result::ok).map(bytes).sum()
 }
 
-/// Moves the folder `part` into `copy`, and leaves an empty one in its place. Answers false if it can't be
-/// moved, for it may be a disk of its own.
+/// Moves the directory `part` into `copy` and leaves an empty one in its place. Returns `false` if it cannot
+/// be moved, for example because it is a mount point.
 fn set_aside(part: &Path, copy: &Path) -> Result<bool, StorageError> {
-    // A link leads to where its files are to stay.
-    let is_folder = fs::symlink_metadata(part).is_ok_and(|about| about.is_dir());
-    let Some(name) = part.file_name().filter(|_| is_folder) else { return Ok(false) };
+    // The target of a symlink must stay where it is.
+    let is_dir = fs::symlink_metadata(part).is_ok_and(|metadata| metadata.is_dir());
+    let Some(name) = part.file_name().filter(|_| is_dir) else { return Ok(false) };
     if fs::rename(part, copy.join(name)).is_err() {
         return Ok(false);
     }
@@ -245,51 +260,51 @@ fn set_aside(part: &Path, copy: &Path) -> Result<bool, StorageError> {
     Ok(true)
 }
 
-/// Removes all that is in a folder.
-fn empty(folder: &Path) -> Result<(), StorageError> {
-    let failed = |error: io::Error| StorageError::file("emptying the folder", folder, &error);
-    for entry in fs::read_dir(folder).map_err(failed)? {
+/// Deletes the contents of a directory.
+fn empty(dir: &Path) -> Result<(), StorageError> {
+    let failed = |error: io::Error| StorageError::file("emptying the directory", dir, &error);
+    for entry in fs::read_dir(dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         if entry.file_name() == LOST_AND_FOUND {
             continue;
         }
-        let is_folder = entry.file_type().map_err(failed)?.is_dir();
-        let removed =
-            if is_folder { fs::remove_dir_all(entry.path()) } else { fs::remove_file(entry.path()) };
+        let is_dir = entry.file_type().map_err(failed)?.is_dir();
+        let removed = if is_dir { fs::remove_dir_all(entry.path()) } else { fs::remove_file(entry.path()) };
         removed.map_err(failed)?;
     }
-    // It may be on a disk of its own, and must not come back after the note that it is gone.
-    sync_dir(folder)
+    // It may be on a separate file system, and its files must not reappear after the marker says that they
+    // are gone.
+    sync_dir(dir)
 }
 
-/// Removes the data that was set aside, if it has been there for as long as `stays` by now, which is `now_ms`
-/// of Unix time. Answers whether there is some afterwards.
+/// Deletes the copy of the corrupt data if it is older than `retention` at `now_ms` (Unix milliseconds).
+/// Returns whether a copy remains.
 ///
 /// # Errors
-/// When the file system refuses.
-pub fn remove_old_copy(data: &DataDir, now_ms: u64, stays: Duration) -> Result<bool, StorageError> {
-    let copy = copy_in(data);
+/// [`StorageError`] on I/O errors.
+pub fn remove_old_copy(data: &DataDir, now_ms: u64, retention: Duration) -> Result<bool, StorageError> {
+    let copy = corrupt_dir(data);
     if !copy.exists() {
         return Ok(false);
     }
-    let since = Rebuilding::last(data).map_or(0, |last| last.time_ms);
-    if u128::from(now_ms.abs_diff(since)) < stays.as_millis() {
+    let since = RepairMarker::load(data).map_or(0, |last| last.time_ms);
+    if u128::from(now_ms.abs_diff(since)) < retention.as_millis() {
         return Ok(true);
     }
     remove_dir(&copy)?;
-    tracing::info!(copy = %copy.display(), "the damaged data that was set aside is removed");
+    tracing::info!(copy = %copy.display(), "removed the retained copy of corrupt data");
     Ok(false)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::data_dir::{ClusterId, refound_at_start};
+    use crate::store::data_dir::{ClusterId, force_new_cluster_at_start};
 
-    /// A folder of node 3 in a cluster, which holds something.
+    /// Returns a non-empty data directory of node 3, which belongs to a cluster.
     fn used(root: &Path) -> DataDir {
         let data = DataDir::open(root, 3).unwrap();
-        data.found(ClusterId(7)).unwrap();
+        data.bootstrap(ClusterId(7)).unwrap();
         for part in [data.log(), data.state().join("gen-000001"), data.snapshots()] {
             fs::create_dir_all(&part).unwrap();
             fs::write(part.join("CURRENT"), "something").unwrap();
@@ -297,81 +312,81 @@ mod tests {
         data
     }
 
-    fn has_nothing(folder: &Path) -> bool {
-        fs::read_dir(folder).unwrap().next().is_none()
+    fn is_empty_dir(dir: &Path) -> bool {
+        fs::read_dir(dir).unwrap().next().is_none()
     }
 
     #[test]
-    fn a_damaged_folder_is_emptied_once_and_its_node_leaves_to_be_let_in_again() {
+    fn repair_empties_dir_once_and_node_rejoins() {
         let tmp = tempfile::tempdir().unwrap();
         let data = used(tmp.path());
-        let space = Space::open(tmp.path(), 0).unwrap();
-        Rebuilding::over(&data, Stage::Suspected, "a flipped bit", 4).note(&data).unwrap();
-        assert!(!Rebuilding::last(&data).unwrap().is_due(&data), "it is not certain");
+        let space = DiskSpace::open(tmp.path(), 0).unwrap();
+        RepairMarker::new(&data, Stage::Suspected, "a flipped bit", 4).save(&data).unwrap();
+        assert!(!RepairMarker::load(&data).unwrap().is_pending(&data), "the corruption is only suspected");
 
-        let due = Rebuilding::over(&data, Stage::Confirmed, "a flipped bit", 5);
-        due.note(&data).unwrap();
-        // As if the first start had ended between two of the parts.
-        let copy = copy_in(&data);
+        let pending = RepairMarker::new(&data, Stage::Confirmed, "a flipped bit", 5);
+        pending.save(&data).unwrap();
+        // Simulates a first start that crashed between two parts.
+        let copy = corrupt_dir(&data);
         fs::create_dir(&copy).unwrap();
         assert!(set_aside(&data.log(), &copy).unwrap());
-        begin(&data, &space, due, Scope::Everything).unwrap();
+        begin_repair(&data, &space, pending, Scope::Everything).unwrap();
         for part in [data.log(), data.state(), data.snapshots()] {
-            assert!(has_nothing(&part), "{}", part.display());
-            assert!(!has_nothing(&copy.join(part.file_name().unwrap())), "{}", part.display());
+            assert!(is_empty_dir(&part), "{}", part.display());
+            assert!(!is_empty_dir(&copy.join(part.file_name().unwrap())), "{}", part.display());
         }
         assert!(is_empty(&data));
-        data.has_lost_its_log().unwrap();
-        assert_eq!(data.belonging(), None);
-        let last = Rebuilding::last(&data).unwrap();
+        data.reset_after_log_loss().unwrap();
+        assert_eq!(data.cluster_state(), None);
+        let last = RepairMarker::load(&data).unwrap();
         assert_eq!(
             (last.corruption.as_str(), last.time_ms, last.stage),
             ("a flipped bit", 5, Stage::Repaired)
         );
 
-        // All that came since stays.
+        // Data written after the repair is kept.
         data.join(ClusterId(7), None).unwrap();
         fs::write(data.log().join("CURRENT"), "new").unwrap();
-        assert!(!last.is_due(&data));
+        assert!(!last.is_pending(&data));
         assert!(remove_old_copy(&data, 1_004, Duration::from_secs(1)).unwrap());
-        assert!(!has_nothing(&data.log()) && copy.exists());
+        assert!(!is_empty_dir(&data.log()) && copy.exists());
         assert!(!remove_old_copy(&data, 1_005, Duration::from_secs(1)).unwrap());
         assert!(!copy.exists());
     }
 
     #[test]
-    fn a_folder_that_was_recovered_meanwhile_is_left_alone() {
+    fn marker_is_ignored_after_manual_recovery() {
         let tmp = tempfile::tempdir().unwrap();
         let data = used(tmp.path());
-        Rebuilding::over(&data, Stage::Confirmed, "a flipped bit", 5).note(&data).unwrap();
+        RepairMarker::new(&data, Stage::Confirmed, "a flipped bit", 5).save(&data).unwrap();
         drop(data);
-        refound_at_start(tmp.path(), 3).unwrap();
+        force_new_cluster_at_start(tmp.path(), 3).unwrap();
         let data = DataDir::open(tmp.path(), 3).unwrap();
-        assert!(!Rebuilding::last(&data).unwrap().is_due(&data));
+        assert!(!RepairMarker::load(&data).unwrap().is_pending(&data));
     }
 
     #[test]
-    fn rebuildings_shortly_after_each_other_end_and_others_never_do() {
+    fn repair_limit_counts_only_recent_repairs() {
         let tmp = tempfile::tempdir().unwrap();
-        let (data, space) = (used(tmp.path()), Space::open(tmp.path(), 0).unwrap());
+        let (data, space) = (used(tmp.path()), DiskSpace::open(tmp.path(), 0).unwrap());
         let rebuild = |time_ms| {
-            let due = Rebuilding::over(&data, Stage::Confirmed, "a flipped bit", time_ms);
-            begin(&data, &space, due, Scope::Everything).unwrap();
-            Rebuilding::over(&data, Stage::Suspected, "another one", time_ms + 1).is_in_vain()
+            let pending = RepairMarker::new(&data, Stage::Confirmed, "a flipped bit", time_ms);
+            begin_repair(&data, &space, pending, Scope::Everything).unwrap();
+            RepairMarker::new(&data, Stage::Suspected, "another one", time_ms + 1).repair_limit_reached()
         };
         assert_eq!([0, 1, 2].map(rebuild), [false, false, true]);
-        let hours = [2, 4, 6, 8].map(|hours| hours * TOGETHER_MS);
+        let hours = [2, 4, 6, 8].map(|hours| hours * REPAIR_WINDOW_MS);
         assert_eq!(hours.map(rebuild), [false; 4]);
     }
 
     #[test]
-    fn without_room_for_two_copies_nothing_is_kept() {
+    fn corrupt_files_are_deleted_without_disk_space() {
         let tmp = tempfile::tempdir().unwrap();
         let data = used(tmp.path());
-        // More than there is on any disk, and no byte of it is written.
+        // A sparse file larger than any disk.
         fs::File::create(data.state().join("gen-000001/000001.sst")).unwrap().set_len(1 << 42).unwrap();
-        let due = Rebuilding::over(&data, Stage::Confirmed, "a flipped bit", 5);
-        begin(&data, &Space::open(tmp.path(), 0).unwrap(), due, Scope::Everything).unwrap();
-        assert!(has_nothing(&data.state()) && !copy_in(&data).exists());
+        let pending = RepairMarker::new(&data, Stage::Confirmed, "a flipped bit", 5);
+        begin_repair(&data, &DiskSpace::open(tmp.path(), 0).unwrap(), pending, Scope::Everything).unwrap();
+        assert!(is_empty_dir(&data.state()) && !corrupt_dir(&data).exists());
     }
 }

@@ -1,12 +1,12 @@
-//! Recovery of a damaged state out of the log and the snapshots beside it.
+//! Rebuilds a corrupt state from the local log and snapshots.
 //!
-//! The state is what the log has made (I3). So a node whose state is damaged has lost nothing as long as its
-//! log is whole and leads on from a snapshot that is whole, or from the beginning: it keeps log and vote, and
-//! asks nobody. Here that is found out, by reading all of both, and the state's folder is made anew. The rest
-//! is what each start does: the log is applied.
+//! The state is a function of the log (I3). A node with a corrupt state has therefore lost nothing if its log
+//! is intact and continues from an intact snapshot or from the first entry: it keeps its log and vote, and
+//! needs no peer. This module checks that by reading both in full, and resets the state directory. Normal
+//! startup then applies the log.
 //!
-//! Where the log was purged beyond every snapshot that can be read, a peer has to send one. It is kept beside
-//! the others until the next start, which goes on from it in the same way.
+//! If the log has been purged past every readable snapshot, a peer must send one. It is stored with the
+//! others, and the next start rebuilds from it in the same way.
 
 use std::path::Path;
 
@@ -19,22 +19,26 @@ use crate::store::generation;
 use crate::store::log::db::Extent;
 use crate::store::snapshot::{self, SnapshotDir, link_files, remove_dir};
 
-/// The place from which the log leads to the state that was lost.
+/// The starting point from which the log rebuilds the state.
 #[derive(Debug)]
-pub enum Ground {
-    /// The beginning: nothing of the log was purged.
-    Beginning,
-    /// A snapshot, all of which can be read.
+pub enum RecoveryBase {
+    /// An empty state: the log has never been purged.
+    Empty,
+    /// A fully readable snapshot.
     Snapshot(SnapshotDir),
 }
 
-/// Reads the whole log in `data`, and looks for the newest snapshot from which it leads on; only for the one
-/// called `wanted`, if that is given. `None` if there is none: only a peer has the state then.
+/// Reads the whole log in `data`, and finds the newest snapshot that it continues from. If `wanted` is given,
+/// only that snapshot is considered. Returns `None` if there is none, in which case the state must come from
+/// a peer.
 ///
 /// # Errors
-/// When the log can't be read; if [that is damage](StorageError::is_damage), the node may have forgotten what
-/// it confirmed.
-pub fn find_ground(data: &DataDir, wanted: Option<&str>) -> Result<Option<Ground>, StorageError> {
+/// [`StorageError`] if the log cannot be read. If that is [corruption](StorageError::is_corruption), the node may
+/// have lost acknowledged entries.
+pub fn find_recovery_base(
+    data: &DataDir,
+    wanted: Option<&str>,
+) -> Result<Option<RecoveryBase>, StorageError> {
     let Extent { last, purged, .. } = read_log(data)?;
     let begins_at = purged.map_or(0, |purged| purged.index);
     let mut covered = None;
@@ -48,13 +52,13 @@ pub fn find_ground(data: &DataDir, wanted: Option<&str>) -> Result<Option<Ground
                 break;
             }
             Ok(_) => break,
-            Err(error) if error.is_damage() => {
-                tracing::warn!(%error, snapshot = candidate.id(), "a snapshot is damaged too");
+            Err(error) if error.is_corruption() => {
+                tracing::warn!(%error, snapshot = candidate.id(), "snapshot is also corrupt");
             }
             Err(error) => return Err(error),
         }
     }
-    // The log must not have lost its end either. As far as the state can be read, it tells.
+    // The log must not have lost its tail either. Compare it with the state, if that is readable enough.
     let applied = applied_in(&data.state());
     let reached = covered.as_ref().and_then(|(last, _)| *last).max(last);
     if applied > reached {
@@ -62,23 +66,23 @@ pub fn find_ground(data: &DataDir, wanted: Option<&str>) -> Result<Option<Ground
         return Err(StorageError::LogBehindState { last: show(last), applied: show(applied) });
     }
     Ok(match covered {
-        Some((_, snapshot)) => Some(Ground::Snapshot(snapshot)),
-        None if purged.is_none() && wanted.is_none() => Some(Ground::Beginning),
+        Some((_, snapshot)) => Some(RecoveryBase::Snapshot(snapshot)),
+        None if purged.is_none() && wanted.is_none() => Some(RecoveryBase::Empty),
         None => None,
     })
 }
 
-/// Fills the empty folder of the state in `data` with the beginning of what the log is to make of it, and
-/// removes all other snapshots, which are damaged or of no use. Durable when this returns, and may be repeated.
+/// Initializes the empty state directory in `data` from `base`, and removes all other snapshots, which are
+/// corrupt or useless. Durable on return, and idempotent.
 ///
 /// # Errors
-/// When the file system refuses.
-pub fn begin_anew(data: &DataDir, ground: &Ground) -> Result<(), StorageError> {
+/// [`StorageError`] on I/O errors.
+pub fn reset_state(data: &DataDir, base: &RecoveryBase) -> Result<(), StorageError> {
     let state = data.state();
-    let kept = match ground {
-        Ground::Beginning => None,
-        Ground::Snapshot(snapshot) => {
-            link_files(snapshot, &generation::folder(&state, generation::FIRST))?;
+    let kept = match base {
+        RecoveryBase::Empty => None,
+        RecoveryBase::Snapshot(snapshot) => {
+            link_files(snapshot, &generation::dir(&state, generation::FIRST))?;
             sync_dir(&state)?;
             generation::set_current(&state, generation::FIRST)?;
             Some(snapshot.id())
@@ -92,9 +96,9 @@ pub fn begin_anew(data: &DataDir, ground: &Ground) -> Result<(), StorageError> {
     sync_dir(&data.snapshots())
 }
 
-/// The last entry that was applied to the state in the folder `state`, if that can still be read.
+/// Returns the last log id applied to the state in the directory `state`, if it is still readable.
 fn applied_in(state: &Path) -> Option<LogId> {
     let number = generation::current(state).ok()??;
-    let folder = SnapshotDir::kept(generation::folder(state, number));
-    Applied::of(&folder.look().ok()?).ok()?.log_id
+    let dir = SnapshotDir::kept(generation::dir(state, number));
+    Applied::load(&dir.open_read_only().ok()?).ok()?.log_id
 }

@@ -1,13 +1,13 @@
-//! Replay: the state of a moment, made of an archive.
+//! Point-in-time recovery: rebuilds the state at a given revision or time from an archive.
 //!
-//! An archive holds copies of a cluster's state and the log that was applied behind each. To get to a moment,
-//! the last copy before it is taken and the log applied by the code by which nodes do it (`entry_batch.rs`).
-//! If a part of the log is missing, because the target was away for long, the next copy is taken back by
-//! the history that it has (`Store::rewind`). `route.rs` finds the way, `ahead.rs` reads the log before it
-//! is needed, `player.rs` applies it.
+//! An archive holds base backups of a cluster's state, and the log applied after each. Replay takes the last
+//! base backup before the target and applies the log with the same code as a node (`entry_batch.rs`). If part
+//! of the log is missing, because the archive was unreachable for a long time, it rewinds the next base
+//! backup using that backup's history (`Store::rewind`). `plan.rs` selects the objects, `prefetch.rs` reads
+//! the log ahead, and `player.rs` applies it.
 //!
-//! Each segment tells the state hash at its end. So every replay proves itself: a state that differs from
-//! that of the cluster in anything is not given out.
+//! Each segment records the state hash at its end, so every replay is verified: a state that differs from the
+//! cluster's in any way is never returned.
 
 mod error;
 mod plan;
@@ -23,211 +23,214 @@ use kvorum_archive::{Archive, ArchiveError, Mark, Position};
 use kvorum_backup_format::Header;
 
 pub use self::error::{Object, ReplayError};
-use self::plan::{Route, mark_of};
-use self::player::{Finished, Laying, Player};
-use self::prefetch::Ahead;
+use self::plan::{ReplayPlan, mark_of};
+use self::player::{BaseExtractor, Finished, Player};
+use self::prefetch::Prefetcher;
 pub use self::revision_times::Times;
 use super::data_dir::create_dir;
 use super::snapshot::remove_dir;
 use crate::mvcc::{EngineOptions, OLDEST_REVISION, ReadError, Store};
 use crate::tasks;
 
-/// The moment whose state is wanted.
+/// The recovery target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Until {
     /// The end of the archive.
     Newest,
-    /// The revision.
+    /// This revision.
     Revision(i64),
-    /// The last revision that had been reached by then, in milliseconds of Unix time.
+    /// The last revision reached by this time, in Unix milliseconds.
     Time(u64),
 }
 
-/// A state that was made.
+/// The result of a replay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replayed {
-    /// The cluster that it was the state of.
+    /// The cluster whose state was recovered.
     pub cluster_id: String,
-    /// The copy of the state that it was made of.
+    /// The base backup that the replay started from.
     pub base: Position,
-    /// Its revision.
+    /// The recovered revision.
     pub revision: i64,
-    /// A time at which that had been reached, in milliseconds of Unix time; `None` if it is not known.
+    /// A time by which that revision had been reached, in Unix milliseconds, if known.
     pub time_ms: Option<u64>,
-    /// The times of this and of earlier revisions, as far as the log tells that was read.
+    /// The times of this and earlier revisions, as far as the replayed log records them.
     pub times: Times,
-    /// The end of the archive, as far as it can be read.
+    /// The last readable position of the archive.
     pub newest: Position,
-    /// Why there may be more behind that, if the end can't be read.
-    pub end_fault: Option<String>,
-    /// Its hash, over keys, users and roles.
+    /// Why the end of the archive is unreadable, in which case it may extend beyond `newest`.
+    pub end_error: Option<String>,
+    /// The state hash, over keys, users and roles.
     pub state_hash: u64,
-    /// Segments of the log whose hash was compared.
-    pub proven: u64,
-    /// Bytes that were read from the target.
+    /// Number of log segments whose state hash was verified.
+    pub verified_segments: u64,
+    /// Bytes read from the archive.
     pub bytes: u64,
-    /// Whether later changes of keys were taken back. Leases, users, roles and alarms are later ones then.
+    /// Whether later key changes were rewound. If so, leases, users, roles and alarms are newer than the
+    /// revision.
     pub is_rewound: bool,
 }
 
-/// Makes, in the empty folder `place`, the state of a moment. The store is closed and on disk when this
-/// returns.
+/// Recovers the state at `until` into the empty directory `dir`. The store is closed and durable on return.
 ///
 /// # Errors
-/// See [`ReplayError`]. The folder is of no use then.
+/// See [`ReplayError`]. The directory's contents are then unusable.
 ///
 /// # Cancel safety
-/// When dropped, work that has begun in the folder may go on for some seconds.
+/// If the future is dropped, work already started in the directory may continue for a few seconds.
 pub async fn replay(
     archive: &Archive,
     until: Until,
-    place: &Path,
+    dir: &Path,
     options: &EngineOptions,
 ) -> Result<Replayed, ReplayError> {
-    let (replayed, store) = follow(archive, until, place, options, &BTreeSet::new(), &|_, _| {}).await?;
+    let (replayed, store) =
+        replay_avoiding(archive, until, dir, options, &BTreeSet::new(), &|_, _| {}).await?;
     blocking(move || Ok(store.close()?)).await?;
     Ok(replayed)
 }
 
-/// The same, for somebody who needs the state whatever it takes: where an object is spoiled, another way
-/// is looked for, by an earlier copy of the state or by the history in a later one. Answers what
-/// was in the way too, and tells how many bytes it has read of how many. The store is open when this
-/// returns.
+/// Like [`replay`], but works around corrupt objects by using an earlier base backup or the history in a
+/// later one. Also returns the errors that it worked around, and reports the bytes read and the total to
+/// `progress`. The store is open on return.
 ///
 /// # Errors
-/// As [`replay`]; the first obstacle if there is no way around it.
+/// See [`replay`]. If there is no way around a corrupt object, returns the first such error.
 ///
 /// # Cancel safety
-/// As [`replay`].
-pub async fn replay_around(
+/// See [`replay`].
+pub async fn replay_with_fallback(
     archive: &Archive,
     until: Until,
-    place: &Path,
+    dir: &Path,
     options: &EngineOptions,
-    tell: &(dyn Fn(u64, u64) + Send + Sync),
+    progress: &(dyn Fn(u64, u64) + Send + Sync),
 ) -> Result<(Replayed, Store, Vec<ReplayError>), ReplayError> {
-    let (mut avoided, mut obstacles) = (BTreeSet::new(), Vec::new());
+    let (mut avoided, mut errors) = (BTreeSet::new(), Vec::new());
     loop {
-        let failure = match follow(archive, until, place, options, &avoided, tell).await {
-            Ok((replayed, store)) => return Ok((replayed, store, obstacles)),
+        let failure = match replay_avoiding(archive, until, dir, options, &avoided, progress).await {
+            Ok((replayed, store)) => return Ok((replayed, store, errors)),
             Err(failure) => failure,
         };
-        let spoiled = if let ReplayError::Spoiled { object, .. } = &failure { Some(*object) } else { None };
-        let has_no_way = matches!(failure, ReplayError::Outside { .. } | ReplayError::Empty(_));
-        if spoiled.is_some_and(|object| avoided.insert(object)) {
-            obstacles.push(failure);
-            let place = place.to_owned();
-            blocking(move || Ok(remove_dir(&place).and_then(|()| create_dir(&place))?)).await?;
-        } else if has_no_way && !obstacles.is_empty() {
-            return Err(obstacles.swap_remove(0));
+        let corrupt_object =
+            if let ReplayError::BadObject { object, .. } = &failure { Some(*object) } else { None };
+        let has_no_plan = matches!(failure, ReplayError::OutOfRange { .. } | ReplayError::Empty(_));
+        if corrupt_object.is_some_and(|object| avoided.insert(object)) {
+            errors.push(failure);
+            let dir = dir.to_owned();
+            blocking(move || Ok(remove_dir(&dir).and_then(|()| create_dir(&dir))?)).await?;
+        } else if has_no_plan && !errors.is_empty() {
+            return Err(errors.swap_remove(0));
         } else {
             return Err(failure);
         }
     }
 }
 
-/// How many keys hold something else at the revision `end` than at `revision`; `None` if the newest state has
-/// no history back to there. The caller names the end, because an archive grows while it is read. That state
-/// is made in the empty folder `place`.
+/// Counts the keys whose value at revision `end` differs from that at `revision`. Returns `None` if the
+/// latest state has no history back to `revision`. The caller passes `end` because an archive grows while it
+/// is read. The state at `end` is built in the empty directory `dir`.
 ///
 /// # Errors
-/// As [`replay`].
+/// See [`replay`].
 pub async fn keys_changed_between(
     archive: &Archive,
     revision: i64,
     end: i64,
-    place: &Path,
+    dir: &Path,
     options: &EngineOptions,
 ) -> Result<Option<u64>, ReplayError> {
     let bases = archive.bases().await?;
     let newest = bases.last().ok_or_else(|| ReplayError::Empty(archive.cluster_id().to_owned()))?;
-    // A revision that is compacted in a copy is compacted in all that follows from it.
-    if plan::header_of(archive, &newest.begin).await?.compacted > revision {
+    // A revision that is compacted in a base backup is compacted in every state derived from it.
+    if plan::base_header(archive, &newest.begin).await?.compacted > revision {
         return Ok(None);
     }
     let (_, store) =
-        follow(archive, Until::Revision(end), place, options, &BTreeSet::new(), &|_, _| {}).await?;
+        replay_avoiding(archive, Until::Revision(end), dir, options, &BTreeSet::new(), &|_, _| {}).await?;
     blocking(move || match store.keys_changed_since(revision) {
         Ok(keys) => Ok(Some(keys)),
         Err(ReadError::Compacted { .. }) => Ok(None),
         Err(error @ (ReadError::FutureRevision { .. } | ReadError::Stopped | ReadError::Storage(_))) => {
-            Err(error.into_trouble().into())
+            Err(error.into_storage_error().into())
         }
     })
     .await
 }
 
-/// The end of an archive, if it has begun. If its last segment is damaged, or not sealed with the key, it is
-/// the place up to which the others lead, with the reason: all before it can be restored as ever.
+/// Returns the end of an archive, or `None` if it is empty. If the last segment is corrupt or not encrypted
+/// with the configured key, returns the position before it, along with the reason. Everything up to there can
+/// still be restored.
 ///
 /// # Errors
-/// When the target can't be read.
+/// [`ArchiveError`] if the archive cannot be read.
 pub async fn end_of(archive: &Archive) -> Result<(Option<Position>, Option<String>), ArchiveError> {
-    let fault = match archive.end().await {
-        Err(error) if error.is_of_one_object() || matches!(error, ArchiveError::Sealed { .. }) => {
+    let error_text = match archive.end().await {
+        Err(error) if error.is_object_error() || matches!(error, ArchiveError::WrongKey { .. }) => {
             error.to_string()
         }
         end => return Ok((end?.map(|end| end.position), None)),
     };
-    let Some(base) = archive.bases().await?.pop() else { return Ok((None, Some(fault))) };
+    let Some(base) = archive.bases().await?.pop() else { return Ok((None, Some(error_text))) };
     let last = archive.segments(&base.begin).await?.pop().unwrap_or(base);
-    Ok((Some(last.begin), Some(fault)))
+    Ok((Some(last.begin), Some(error_text)))
 }
 
-/// The oldest revision that an archive can give back: its first copy of the state has some history. `None` if
-/// there is no copy yet.
+/// Returns the oldest restorable revision, taking the history in the first base backup into account. Returns
+/// `None` if there is no base backup yet.
 ///
 /// # Errors
-/// When the target can't be read, or that copy.
+/// [`ReplayError`] if the archive or that base backup cannot be read.
 pub async fn oldest_revision(archive: &Archive) -> Result<Option<i64>, ReplayError> {
     let bases = archive.bases().await?;
     let Some(first) = bases.first() else { return Ok(None) };
-    let compacted = plan::header_of(archive, &first.begin).await?.compacted;
+    let compacted = plan::base_header(archive, &first.begin).await?.compacted;
     Ok(Some(compacted.max(OLDEST_REVISION)))
 }
 
-/// Makes the state, past the objects that are `avoided`, and leaves its store open.
-async fn follow(
+/// Recovers the state without using the `avoided` objects, and leaves its store open.
+async fn replay_avoiding(
     archive: &Archive,
     until: Until,
-    place: &Path,
+    dir: &Path,
     options: &EngineOptions,
     avoided: &BTreeSet<Object>,
-    tell: &(dyn Fn(u64, u64) + Send + Sync),
+    progress: &(dyn Fn(u64, u64) + Send + Sync),
 ) -> Result<(Replayed, Store), ReplayError> {
     let cluster_id = archive.cluster_id().to_owned();
-    let Route { base, segments, revision: wanted, time_ms } = Route::find(archive, until, avoided).await?;
-    let of = base.bytes + segments.iter().map(|segment| segment.bytes).sum::<u64>();
-    let header = lay_base(archive, &base.begin, place, |read| tell(read, of)).await?;
+    let ReplayPlan { base, segments, revision: wanted, time_ms } =
+        ReplayPlan::find(archive, until, avoided).await?;
+    let total = base.bytes + segments.iter().map(|segment| segment.bytes).sum::<u64>();
+    let header = download_base(archive, &base.begin, dir, |read| progress(read, total)).await?;
     let mut player = {
-        let (place, options, cluster_id) = (place.to_owned(), options.clone(), cluster_id.clone());
-        blocking(move || Player::open(&place, &options, &cluster_id, base.begin, &header)).await?
+        let (dir, options, cluster_id) = (dir.to_owned(), options.clone(), cluster_id.clone());
+        blocking(move || Player::open(&dir, &options, &cluster_id, base.begin, &header)).await?
     };
-    let (mut reached, mut proven, mut read) = (base.begin, 0, base.bytes);
+    let (mut reached, mut verified_segments, mut read) = (base.begin, 0, base.bytes);
     let mut times = Times::default();
-    let mut ahead = Ahead::new(archive.clone(), segments);
-    while let Some((stored, segment, sum)) = ahead.next().await? {
+    let mut prefetcher = Prefetcher::new(archive.clone(), segments);
+    while let Some((stored, segment, checksum)) = prefetcher.next().await? {
         reached = reached.max(segment.header.end);
-        times.note(segment.header.marks.iter().copied().chain([mark_of(&segment.header.end)]));
-        let wanted = wanted.filter(|_| ahead.is_over());
-        let (next, is_proven) = blocking(move || player.play(&segment, sum, wanted)).await?;
+        times.record(segment.header.marks.iter().copied().chain([mark_of(&segment.header.end)]));
+        let wanted = wanted.filter(|_| prefetcher.is_done());
+        let (next, is_verified) = blocking(move || player.play(&segment, checksum, wanted)).await?;
         player = next;
-        proven += u64::from(is_proven);
+        verified_segments += u64::from(is_verified);
         read += stored.bytes;
-        tell(read, of);
+        progress(read, total);
     }
     let finished = {
-        let (place, options) = (place.to_owned(), options.clone());
-        blocking(move || player.finish(wanted, &place, &options)).await?
+        let (dir, options) = (dir.to_owned(), options.clone());
+        blocking(move || player.finish(wanted, &dir, &options)).await?
     };
-    let (newest, end_fault, time_ms) = if until == Until::Newest {
+    let (newest, end_error, time_ms) = if until == Until::Newest {
         (reached, None, Some(reached.time_ms))
     } else {
-        let (end, fault) = end_of(archive).await?;
-        (end.unwrap_or(reached), fault, time_ms)
+        let (end, error_text) = end_of(archive).await?;
+        (end.unwrap_or(reached), error_text, time_ms)
     };
     let Finished { store, revision, state_hash, is_rewound } = finished;
-    times.note(time_ms.map(|time_ms| Mark { time_ms, revision }));
+    times.record(time_ms.map(|time_ms| Mark { time_ms, revision }));
     let replayed = Replayed {
         cluster_id,
         base: base.begin,
@@ -235,41 +238,40 @@ async fn follow(
         time_ms,
         times,
         newest,
-        end_fault,
+        end_error,
         state_hash,
-        proven,
+        verified_segments,
         bytes: read,
         is_rewound,
     };
     Ok((replayed, store))
 }
 
-/// Writes the copy of the state that begins at `begin` into the folder `place`, and tells how many bytes of
-/// it have come.
-async fn lay_base(
+/// Downloads the base backup at `begin` into `dir`, and reports the bytes received to `progress`.
+async fn download_base(
     archive: &Archive,
     begin: &Position,
-    place: &Path,
-    tell: impl Fn(u64),
+    dir: &Path,
+    progress: impl Fn(u64),
 ) -> Result<Header, ReplayError> {
     let failed = |error| ReplayError::at(archive, Object::Base(*begin), error);
     let mut reader = archive.read_base(begin).await.map_err(failed)?;
-    let mut laying = Laying::new(archive.cluster_id(), *begin, place);
+    let mut writer = BaseExtractor::new(archive.cluster_id(), *begin, dir);
     let mut read = 0;
     let mut next = reader.next().await.map_err(failed)?;
-    while let Some(piece) = next {
-        read += piece.len() as u64;
-        // The next piece comes while this one is written.
-        let writing = blocking(move || laying.take(&piece));
-        let (written, coming) = join(writing, reader.next()).await;
-        laying = written?;
-        next = coming.map_err(failed)?;
-        tell(read);
+    while let Some(chunk) = next {
+        read += chunk.len() as u64;
+        // Fetch the next chunk while this one is written.
+        let writing = blocking(move || writer.write_chunk(&chunk));
+        let (written, fetched) = join(writing, reader.next()).await;
+        writer = written?;
+        next = fetched.map_err(failed)?;
+        progress(read);
     }
-    blocking(move || laying.finish()).await
+    blocking(move || writer.finish()).await
 }
 
-/// Runs work that blocks on a thread that may.
+/// Runs `work` on a blocking thread.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ReplayError> + Send + 'static,
 ) -> Result<T, ReplayError> {

@@ -1,88 +1,86 @@
-//! A store of its own on its way to a moment: a copy of the state is written, and the log behind it applied.
+//! Replay into a separate store: extracts a base backup, then applies the log that follows it.
 //!
-//! All of this blocks, and so it is done piece by piece on threads that may.
+//! Everything here blocks, so it runs in steps on blocking threads.
 
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
 use kvorum_archive::{Position, Segment};
-use kvorum_backup_format::{Decoder, Fault, Header, Part, Unpacker};
+use kvorum_backup_format::{Decoder, Extractor, FormatError, Header, Part};
 
 use super::{Object, ReplayError};
-use crate::auth::Rules;
+use crate::auth::AuthStore;
 use crate::codec::Reader;
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, ReadError, Store};
 use crate::store::applied_state::Applied;
-use crate::store::apply::{stored_rules, with_rules};
-use crate::store::entry_batch::{EntryBatch, commands_of};
+use crate::store::apply::{load_auth_store, with_auth_hash};
+use crate::store::entry_batch::{EntryBatch, decode_commands};
 use crate::store::log::codec::read_entry;
 
-/// Most entries in one write batch.
+/// Maximum number of entries per write batch.
 const ENTRIES_PER_BATCH: usize = 1_024;
 
-/// A copy of the state that is being written.
-pub(super) struct Laying {
+/// Extracts a base backup to disk.
+pub(super) struct BaseExtractor {
     cluster_id: String,
     begin: Position,
     decoder: Decoder,
-    unpacker: Unpacker,
+    unpacker: Extractor,
     header: Option<Header>,
 }
 
-impl Laying {
-    /// Writes the copy that begins at `begin` into the empty folder `place`.
-    pub(super) fn new(cluster_id: &str, begin: Position, place: &Path) -> Self {
+impl BaseExtractor {
+    /// Prepares to extract the base backup at `begin` into the empty directory `dir`.
+    pub(super) fn new(cluster_id: &str, begin: Position, dir: &Path) -> Self {
         Self {
             cluster_id: cluster_id.to_owned(),
             begin,
             decoder: Decoder::default(),
-            unpacker: Unpacker::new(place),
+            unpacker: Extractor::new(dir),
             header: None,
         }
     }
 
-    /// Takes the next bytes of it.
-    pub(super) fn take(mut self, mut piece: &[u8]) -> Result<Self, ReplayError> {
-        while let Some(part) = self.decoder.next(&mut piece).map_err(|fault| self.spoiled(&fault))? {
+    /// Writes the next chunk.
+    pub(super) fn write_chunk(mut self, mut chunk: &[u8]) -> Result<Self, ReplayError> {
+        while let Some(part) = self.decoder.next(&mut chunk).map_err(|fault| self.bad_object(&fault))? {
             if let Part::Header(header) = part {
                 self.header = Some(header);
             } else {
-                self.unpacker.take(part)?;
+                self.unpacker.write_part(part)?;
             }
         }
         Ok(self)
     }
 
-    /// Syncs it once all bytes have come. All of it is what was written then: the decoder has compared the
-    /// files' checksums.
+    /// Fsyncs the files after the last chunk. The decoder has already verified their checksums.
     pub(super) fn finish(self) -> Result<Header, ReplayError> {
-        self.decoder.finish().map_err(|fault| self.spoiled(&fault))?;
-        let header = self.header.clone().ok_or_else(|| self.spoiled(&Fault::NotBackup))?;
+        self.decoder.finish().map_err(|fault| self.bad_object(&fault))?;
+        let header = self.header.clone().ok_or_else(|| self.bad_object(&FormatError::NotBackup))?;
         self.unpacker.finish()?;
         Ok(header)
     }
 
-    fn spoiled(&self, fault: &Fault) -> ReplayError {
-        ReplayError::spoiled(&self.cluster_id, Object::Base(self.begin), fault)
+    fn bad_object(&self, fault: &FormatError) -> ReplayError {
+        ReplayError::bad_object(&self.cluster_id, Object::Base(self.begin), fault)
     }
 }
 
-/// A store to which an archived log is applied.
+/// Applies an archived log to a store.
 pub(super) struct Player {
     cluster_id: String,
-    /// The copy of the state that it was.
+    /// The base backup that it started from.
     begin: Position,
     store: Store,
     applied: Applied,
-    rules: Arc<Rules>,
-    /// The ends of the segments that were applied and may be followed, and the sums by which they are named
-    /// then.
+    auth_store: Arc<AuthStore>,
+    /// End position and checksum of each applied segment that a later one may follow.
     ends: Vec<(Position, String)>,
 }
 
-/// A store that has got to its moment.
+/// A store that has reached the recovery target.
 pub(super) struct Finished {
     pub(super) store: Store,
     pub(super) revision: i64,
@@ -91,140 +89,140 @@ pub(super) struct Finished {
 }
 
 impl Player {
-    /// Opens the copy of the state that begins at `begin`, and compares it with its name and its header.
+    /// Opens the base backup at `begin`, and verifies it against its name and header.
     pub(super) fn open(
-        place: &Path,
+        dir: &Path,
         options: &EngineOptions,
         cluster_id: &str,
         begin: Position,
         header: &Header,
     ) -> Result<Self, ReplayError> {
-        let store = Store::open(place, options)?;
-        let (applied, rules) = (Applied::of(&store)?, Arc::new(stored_rules(&store)?));
+        let store = Store::open(dir, options)?;
+        let (applied, auth_store) = (Applied::load(&store)?, Arc::new(load_auth_store(&store)?));
         let (cluster_id, ends) = (cluster_id.to_owned(), Vec::new());
-        let player = Self { cluster_id, begin, store, applied, rules, ends };
+        let player = Self { cluster_id, begin, store, applied, auth_store, ends };
         let (next, revision) = (next_index(&player.applied), player.store.revision());
         if (next, revision) != (begin.index, begin.revision) {
-            let reason = format!("it is the one before log entry {next}, at revision {revision}");
-            return Err(ReplayError::spoiled(&player.cluster_id, Object::Base(begin), reason));
+            let reason = format!("it actually precedes log entry {next}, at revision {revision}");
+            return Err(ReplayError::bad_object(&player.cluster_id, Object::Base(begin), reason));
         }
         player.check(Object::Base(begin), (header.revision, header.state_hash))?;
         Ok(player)
     }
 
-    /// Compares revision and state hash with those that an object names.
-    fn check(&self, object: Object, told: (i64, u64)) -> Result<(), ReplayError> {
-        let (revision, hash) = with_rules(self.store.state_hash(), self.rules.hash());
-        if (revision, hash) == told {
+    /// Verifies the revision and state hash against those recorded in `object`.
+    fn check(&self, object: Object, expected: (i64, u64)) -> Result<(), ReplayError> {
+        let (revision, hash) = with_auth_hash(self.store.state_hash(), self.auth_store.hash());
+        if (revision, hash) == expected {
             return Ok(());
         }
-        // No hash is named: every user may read why a test restore has failed.
-        let (told, _) = told;
+        // Omit the hashes, because every user may read why a test restore failed.
+        let (expected, _) = expected;
         let reason = format!(
-            "it leads to revision {revision}, and not to the state hash of the cluster at revision {told}"
+            "it produces revision {revision}, with a state hash that differs from the cluster's at revision {expected}"
         );
-        Err(ReplayError::spoiled(&self.cluster_id, object, reason))
+        Err(ReplayError::bad_object(&self.cluster_id, object, reason))
     }
 
-    /// Applies the entries of a segment with this `sum` that are new here, up to the one that reaches the
-    /// revision `wanted`. Answers whether the state at its end was compared with that of the cluster.
+    /// Applies a segment's new entries, up to the one that reaches the revision `wanted`. Also returns
+    /// whether the state at the segment's end was verified against the cluster's.
     pub(super) fn play(
         mut self,
         segment: &Segment,
-        sum: String,
+        checksum: String,
         wanted: Option<i64>,
     ) -> Result<(Self, bool), ReplayError> {
         let (header, cluster_id) = (&segment.header, self.cluster_id.clone());
         let object = Object::Segment(header.begin);
-        let spoiled = |reason: &dyn fmt::Display| ReplayError::spoiled(&cluster_id, object, reason);
+        let bad_object = |reason: &dyn fmt::Display| ReplayError::bad_object(&cluster_id, object, reason);
         let mut before = self.ends.iter().filter(|(end, _)| *end == header.begin).peekable();
         if !header.previous.is_empty()
             && before.peek().is_some()
-            && before.all(|(_, sum)| *sum != header.previous)
+            && before.all(|(_, checksum)| *checksum != header.previous)
         {
-            return Err(spoiled(&"it follows another segment than the one that is there"));
+            return Err(bad_object(&"it does not follow the preceding segment in the archive"));
         }
         let store = self.store.clone();
         let mut entries = Reader::new(segment.entries.clone());
-        let mut batch = EntryBatch::new(&store, self.applied.clone(), Arc::clone(&self.rules));
-        let mut gathered = 0;
+        let mut batch = EntryBatch::new(&store, self.applied.clone(), Arc::clone(&self.auth_store));
+        let mut batched = 0;
         let mut is_reached = false;
         while entries.remaining() > 0 && !is_reached {
-            let entry = read_entry(&mut entries).map_err(|error| spoiled(&error))?;
+            let entry = read_entry(&mut entries).map_err(|error| bad_object(&error))?;
             let (index, next) = (entry.log_id.index, next_index(&batch.applied));
             if index < next {
                 continue;
             }
             if index > next && self.ends.is_empty() {
-                // An earlier copy may lead there.
-                let reason = format!("the log behind it lacks entry {next}");
-                return Err(ReplayError::spoiled(&cluster_id, Object::Base(self.begin), reason));
+                // Blame the base backup, because an earlier one may work.
+                let reason = format!("the log after it is missing entry {next}");
+                return Err(ReplayError::bad_object(&cluster_id, Object::Base(self.begin), reason));
             }
             if index > next {
-                return Err(spoiled(&format!("it lacks the log entry {next}")));
+                return Err(bad_object(&format!("it is missing log entry {next}")));
             }
-            let commands = commands_of(&entry)?;
-            if batch.is_full_for(&commands) || gathered >= ENTRIES_PER_BATCH {
+            let commands = decode_commands(&entry)?;
+            if batch.is_full_for(&commands) || batched >= ENTRIES_PER_BATCH {
                 self.write(batch)?;
-                batch = EntryBatch::new(&store, self.applied.clone(), Arc::clone(&self.rules));
-                gathered = 0;
+                batch = EntryBatch::new(&store, self.applied.clone(), Arc::clone(&self.auth_store));
+                batched = 0;
             }
             batch.apply(&entry, &commands, false, drop)?;
-            gathered += 1;
+            batched += 1;
             is_reached = wanted.is_some_and(|wanted| batch.session.revision() >= wanted);
         }
         self.write(batch)?;
         let (next, end) = (next_index(&self.applied), header.end.index);
         if entries.remaining() == 0 && next < end {
-            return Err(spoiled(&format!("it ends before the log entry {next}, and is to reach {end}")));
+            return Err(bad_object(&format!("it ends before log entry {next}, but should reach {end}")));
         }
-        // Of two chains that overlap, a segment may hold nothing new.
-        let is_compared = entries.remaining() == 0 && next == end;
-        if is_compared {
+        // Where two chains overlap, a segment may contain nothing new.
+        let is_verified = entries.remaining() == 0 && next == end;
+        if is_verified {
             self.check(object, (header.end.revision, header.state_hash))?;
         }
         self.ends.retain(|(end, _)| *end > header.begin);
-        self.ends.push((header.end, sum));
-        Ok((self, is_compared))
+        self.ends.push((header.end, checksum));
+        Ok((self, is_verified))
     }
 
     fn write(&mut self, batch: EntryBatch<'_>) -> Result<(), StorageError> {
-        let EntryBatch { mut session, access, applied, has_membership } = batch;
+        let EntryBatch { mut session, auth, applied, has_membership } = batch;
         applied.put(&mut session, has_membership);
         session.commit()?;
-        (self.applied, self.rules) = (applied, access.rules);
+        (self.applied, self.auth_store) = (applied, auth.auth_store);
         Ok(())
     }
 
-    /// Takes back what came after the revision `wanted`, if anything did.
+    /// Rewinds any revisions after `wanted`.
     pub(super) fn finish(
         self,
         wanted: Option<i64>,
-        place: &Path,
+        dir: &Path,
         options: &EngineOptions,
     ) -> Result<Finished, ReplayError> {
         let mut store = self.store;
         let later = wanted.filter(|wanted| store.revision() > *wanted);
         if let Some(revision) = later {
             store.rewind(revision).map_err(|error| match error {
-                // The log has all revisions that there were.
+                // The log contains every revision that existed, so this one was skipped.
                 ReadError::Compacted { requested, oldest } => {
                     ReplayError::Skipped { revision: requested, next: oldest }
                 }
                 ReadError::FutureRevision { .. } | ReadError::Stopped | ReadError::Storage(_) => {
-                    error.into_trouble().into()
+                    error.into_storage_error().into()
                 }
             })?;
-            // The records in its memory are of later revisions.
+            // Reopen, because the record cache holds later revisions.
             store.close()?;
-            store = Store::open(place, options)?;
+            store = Store::open(dir, options)?;
         }
-        let (revision, state_hash) = with_rules(store.state_hash(), self.rules.hash());
+        let (revision, state_hash) = with_auth_hash(store.state_hash(), self.auth_store.hash());
         Ok(Finished { store, revision, state_hash, is_rewound: later.is_some() })
     }
 }
 
-/// The index of the entry that comes next.
+/// Returns the index of the next entry to apply.
 fn next_index(applied: &Applied) -> u64 {
     applied.log_id.map_or(0, |last| last.index + 1)
 }

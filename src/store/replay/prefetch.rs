@@ -1,100 +1,102 @@
-//! Segments of the log, read before they are needed.
+//! Prefetching of log segments.
 //!
-//! There may be tens of thousands of small ones, and a bucket takes its time for each. So many are read at a
-//! time, as long as they are small, while others are applied. They wait as they are stored: unpacked, one may
-//! have a hundred times as many bytes. So only the next one is unpacked, beside the one that is applied.
+//! There may be tens of thousands of small segments, and each request to an object store has latency. Many
+//! are therefore fetched concurrently, up to a size limit, while earlier ones are applied. They are buffered
+//! compressed, because a segment can expand a hundredfold. Only the next one is decompressed while the
+//! current one is applied.
 
 use std::collections::VecDeque;
 use std::vec;
 
-use kvorum_archive::{Archive, ArchiveError, PackedSegment, Segment, Stored};
+use kvorum_archive::{Archive, ArchiveError, RawSegment, Segment, StoredObject};
 use tokio::task::{JoinError, JoinHandle};
 
 use super::{Object, ReplayError};
 use crate::tasks;
 
-/// Segments that are being read or wait.
-const SEGMENTS: usize = 16;
-/// Their bytes as they are stored, from which on no further one is read.
-const BYTES: u64 = 4 << 20;
+/// Maximum number of segments being fetched or buffered.
+const MAX_SEGMENTS: usize = 16;
+/// Total compressed size at which no further segment is fetched.
+const MAX_BYTES: u64 = 4 << 20;
 
-type Reading = JoinHandle<Result<PackedSegment, ArchiveError>>;
-/// A segment, and its sum.
-type Unpacked = Result<(Segment, String), ArchiveError>;
+type Fetch = JoinHandle<Result<RawSegment, ArchiveError>>;
+/// A decompressed segment and its checksum.
+type Decompressed = Result<(Segment, String), ArchiveError>;
 
-/// Segments of an archive, in their order.
-pub(super) struct Ahead {
+/// Yields an archive's segments in order, fetching ahead.
+pub(super) struct Prefetcher {
     archive: Archive,
-    waiting: vec::IntoIter<Stored>,
-    reading: VecDeque<(Stored, Reading)>,
-    /// The bytes of those that are being read.
+    pending: vec::IntoIter<StoredObject>,
+    fetching: VecDeque<(StoredObject, Fetch)>,
+    /// Compressed size of the segments being fetched or buffered.
     bytes: u64,
-    /// The next one to be handed out.
-    next: Option<(Stored, JoinHandle<Result<Unpacked, JoinError>>)>,
+    /// The next segment to return.
+    next: Option<(StoredObject, JoinHandle<Result<Decompressed, JoinError>>)>,
 }
 
-impl Ahead {
-    pub(super) fn new(archive: Archive, segments: Vec<Stored>) -> Self {
-        Self { archive, waiting: segments.into_iter(), reading: VecDeque::new(), bytes: 0, next: None }
+impl Prefetcher {
+    pub(super) fn new(archive: Archive, segments: Vec<StoredObject>) -> Self {
+        Self { archive, pending: segments.into_iter(), fetching: VecDeque::new(), bytes: 0, next: None }
     }
 
-    /// Whether all were handed out.
-    pub(super) fn is_over(&self) -> bool {
-        self.next.is_none() && self.reading.is_empty() && self.waiting.as_slice().is_empty()
+    /// Returns whether all segments have been returned.
+    pub(super) fn is_done(&self) -> bool {
+        self.next.is_none() && self.fetching.is_empty() && self.pending.as_slice().is_empty()
     }
 
-    /// The next segment, with the sum by which the one behind it names it; `None` after the last one.
-    pub(super) async fn next(&mut self) -> Result<Option<(Stored, Segment, String)>, ReplayError> {
-        self.go_on();
-        let Some((stored, unpacking)) = &mut self.next else { return Ok(None) };
-        let unpacked = unpacking.await.flatten()?;
+    /// Returns the next segment and the checksum by which its successor refers to it, or `None` after the
+    /// last one.
+    pub(super) async fn next(&mut self) -> Result<Option<(StoredObject, Segment, String)>, ReplayError> {
+        self.advance();
+        let Some((stored, decompressing)) = &mut self.next else { return Ok(None) };
+        let decompressed = decompressing.await.flatten()?;
         let stored = *stored;
         self.next = None;
-        // Others come while this one is applied.
-        self.go_on();
+        // Keep fetching while this one is applied.
+        self.advance();
         let failed = |error| ReplayError::at(&self.archive, Object::Segment(stored.begin), error);
-        let (segment, sum) = unpacked.map_err(failed)?;
-        Ok(Some((stored, segment, sum)))
+        let (segment, checksum) = decompressed.map_err(failed)?;
+        Ok(Some((stored, segment, checksum)))
     }
 
-    /// Has the next one unpacked, and others read.
-    fn go_on(&mut self) {
-        self.read_on();
+    /// Starts decompressing the next segment and fetching further ones.
+    fn advance(&mut self) {
+        self.fetch_more();
         if self.next.is_none()
-            && let Some((stored, reading)) = self.reading.pop_front()
+            && let Some((stored, fetch)) = self.fetching.pop_front()
         {
             self.bytes -= stored.bytes;
-            self.next = Some((stored, tasks::spawn(unpack(reading))));
-            self.read_on();
+            self.next = Some((stored, tasks::spawn(decompress(fetch))));
+            self.fetch_more();
         }
     }
 
-    fn read_on(&mut self) {
-        while self.reading.is_empty() || (self.reading.len() < SEGMENTS && self.bytes < BYTES) {
-            let Some(stored) = self.waiting.next() else { return };
+    fn fetch_more(&mut self) {
+        while self.fetching.is_empty() || (self.fetching.len() < MAX_SEGMENTS && self.bytes < MAX_BYTES) {
+            let Some(stored) = self.pending.next() else { return };
             let archive = self.archive.clone();
-            let reading = tasks::spawn(async move { archive.fetch_segment(&stored).await });
+            let fetch = tasks::spawn(async move { archive.fetch_segment(&stored).await });
             self.bytes += stored.bytes;
-            self.reading.push_back((stored, reading));
+            self.fetching.push_back((stored, fetch));
         }
     }
 }
 
-impl Drop for Ahead {
+impl Drop for Prefetcher {
     fn drop(&mut self) {
-        for (_, reading) in &self.reading {
-            reading.abort();
+        for (_, fetch) in &self.fetching {
+            fetch.abort();
         }
-        if let Some((_, unpacking)) = &self.next {
-            unpacking.abort();
+        if let Some((_, decompressing)) = &self.next {
+            decompressing.abort();
         }
     }
 }
 
-/// Unpacks a segment once it has come.
-async fn unpack(reading: Reading) -> Result<Unpacked, JoinError> {
-    Ok(match reading.await? {
-        Ok(packed) => packed.unpack().await,
+/// Decompresses a segment once it has been fetched.
+async fn decompress(fetch: Fetch) -> Result<Decompressed, JoinError> {
+    Ok(match fetch.await? {
+        Ok(packed) => packed.decode().await,
         Err(error) => Err(error),
     })
 }

@@ -1,4 +1,4 @@
-//! Applies log entries in write batches: many at a time, and answers only what is committed.
+//! Applies log entries in write batches, and responds only after a batch has committed.
 
 use std::io;
 use std::sync::Arc;
@@ -12,95 +12,94 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::StateMachineStore;
-use crate::auth::Rules;
+use crate::auth::AuthStore;
 use crate::command::Outcomes;
 use crate::error::StorageError;
-use crate::memory_budget::InflightBytes;
+use crate::memory_budget::MemoryBudget;
 use crate::mutants::Mutant;
 use crate::mvcc::Store;
 use crate::store::applied_state::Applied;
-use crate::store::entry_batch::{EntryBatch, commands_of};
-use crate::store::slow_warning::Slow;
+use crate::store::entry_batch::{EntryBatch, decode_commands};
+use crate::store::slow_warning::SlowWarning;
 use crate::{LogId, TypeConfig};
 
-/// Most entries in one write batch. Large enough to amortise the batch, small
-/// enough that the first writer's answer isn't held up for long.
+/// Maximum entries per write batch: large enough to amortize the commit, and small enough not to delay the
+/// first writer's response for long.
 const MAX_BATCH_ENTRIES: usize = 1024;
-/// Most bytes of proposals in one write batch.
+/// Maximum bytes of proposals per write batch.
 const MAX_BATCH_BYTES: usize = 4 << 20;
-/// From this many writes on, some milliseconds of work, a batch is worth moving the other tasks away
-/// from the thread that applies it. That wakes another thread, which costs as much as many writes.
+/// Number of writes, a few milliseconds of work, from which a batch runs under `block_in_place`. Smaller ones
+/// do not, because waking another thread costs as much as many writes.
 const LARGE_BATCH_WRITES: usize = 256;
-/// From this many bytes of proposals on, it is too.
+/// Size of proposals from which a batch also counts as large.
 const LARGE_BATCH_BYTES: usize = 512 << 10;
 
-/// Applying a batch that takes longer holds all others up, and is worth a word.
+/// A batch slower than this delays all writes, and is logged.
 const SLOW_APPLY: Duration = Duration::from_secs(1);
 
-/// The surroundings of apply: the log that it waits for, and the memory that its answers count in.
+/// What apply depends on: the durable log position, and the memory budget for responses.
 #[derive(Debug)]
 pub(super) struct Applier {
-    /// The last entry that this node's own log holds on disk.
+    /// The last entry that is durable in this node's own log.
     pub(super) durable_log: watch::Receiver<Option<LogId>>,
-    /// The end of the log when the node started.
+    /// The last log index at startup.
     replayed_to: u64,
-    /// All that is in flight on this node, which answers to writes count among.
-    inflight: Arc<InflightBytes>,
-    slow: Mutex<Slow>,
-    /// True if nothing that a mutant would apply twice is to come any more.
+    /// The node's memory budget, to which write responses are charged.
+    inflight: Arc<MemoryBudget>,
+    slow: Mutex<SlowWarning>,
+    /// Set once the `ApplyTwice` mutant has nothing left to apply twice.
     has_applied: AtomicBool,
 }
 
 impl Applier {
-    /// For a node that starts with all up to the index `applied` in its state.
+    /// Creates the applier for a node whose state starts at index `applied`.
     pub(super) fn new(
         durable_log: watch::Receiver<Option<LogId>>,
-        inflight: Arc<InflightBytes>,
+        inflight: Arc<MemoryBudget>,
         applied: u64,
     ) -> Self {
         let replayed_to = durable_log.borrow().map_or(0, |end| end.index);
-        let (slow, has_applied) = (Mutex::new(Slow::above(SLOW_APPLY)), AtomicBool::new(applied == 0));
+        let (slow, has_applied) = (Mutex::new(SlowWarning::above(SLOW_APPLY)), AtomicBool::new(applied == 0));
         Self { durable_log, replayed_to, inflight, slow, has_applied }
     }
 
-    /// Waits until this node's own log holds `log_id` on disk.
+    /// Waits until `log_id` is durable in this node's own log.
     ///
-    /// Openraft commits an entry when a majority has it, which may be before
-    /// this node's disk does. Applied data may reach the disk at any time, so
-    /// without the wait a power loss could leave a state that knows more than
-    /// the log.
+    /// Openraft commits an entry once a quorum has it, which may be before this node's fsync. Applied data
+    /// can reach the disk at any time, so without the wait, a power loss could leave the state ahead of the
+    /// log.
     async fn wait_until_durable(&self, log_id: &LogId) -> io::Result<()> {
         let mut durable = self.durable_log.clone();
         durable
             .wait_for(|durable| durable.as_ref() >= Some(log_id))
             .await
             .map(|_| ())
-            .map_err(|_| io::Error::other("the log store stopped before the entry was on disk"))
+            .map_err(|_| io::Error::other("the log store stopped before the entry was durable"))
     }
 }
 
-/// A write batch in the making, and whom to answer once it is committed.
-struct Applying<'a> {
+/// A write batch under construction, and the responses to send once it commits.
+struct PendingApply<'a> {
     batch: EntryBatch<'a>,
-    answers: Vec<(ApplyResponder<TypeConfig>, Outcomes)>,
+    responses: Vec<(ApplyResponder<TypeConfig>, Outcomes)>,
     entries: u64,
-    begun: Instant,
+    started: Instant,
 }
 
-impl<'a> Applying<'a> {
-    /// A batch on `store`, where callers are judged by `rules`; its changes are collected if
-    /// somebody follows them.
-    fn new(store: &'a Store, applied: Applied, rules: Arc<Rules>, is_followed: bool) -> Self {
-        let mut batch = EntryBatch::new(store, applied, rules);
-        if is_followed {
+impl<'a> PendingApply<'a> {
+    /// Starts a batch on `store` that authorizes against `auth_store`, and collects events if there are
+    /// watchers.
+    fn new(store: &'a Store, applied: Applied, auth_store: Arc<AuthStore>, has_watchers: bool) -> Self {
+        let mut batch = EntryBatch::new(store, applied, auth_store);
+        if has_watchers {
             batch.session.collect_events();
         }
-        Self { batch, answers: Vec::new(), entries: 0, begun: Instant::now() }
+        Self { batch, responses: Vec::new(), entries: 0, started: Instant::now() }
     }
 }
 
 impl StateMachineStore {
-    /// Applies all `entries`, as many at a time as are there.
+    /// Applies all `entries`, batching those that are immediately available.
     pub(super) async fn apply_all(
         &self,
         mut entries: impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
@@ -123,89 +122,93 @@ impl StateMachineStore {
             return Ok(());
         };
         self.shared.applier.wait_until_durable(&last).await?;
-        let (entries, bytes, begun) = (batch.len(), payload_bytes(&batch), Instant::now());
-        self.pass_milestone(entries, bytes);
-        off_the_runtime(is_large(&batch), || self.commit_batch(batch))?;
-        let took = begun.elapsed();
-        if let Some(slow) = self.shared.applier.slow.lock().note(took, Instant::now()) {
+        let (entries, bytes, started) = (batch.len(), payload_bytes(&batch), Instant::now());
+        self.record_hash_point(entries, bytes);
+        run_blocking(is_large(&batch), || self.commit_batch(batch))?;
+        let took = started.elapsed();
+        if let Some(slow) = self.shared.applier.slow.lock().record(took, Instant::now()) {
             let (count, longest) = (slow.count, slow.longest);
-            tracing::warn!(%last, ?took, entries, bytes, count, ?longest, "applying is slow; all writes wait for it");
+            tracing::warn!(%last, ?took, entries, bytes, count, ?longest, "slow apply; all writes are delayed");
         }
         Ok(())
     }
 
-    /// Applies the entries as one write batch and only then answers.
+    /// Applies the entries as one write batch, and then responds.
     fn commit_batch(&self, batch: Vec<EntryResponder<TypeConfig>>) -> Result<(), StorageError> {
         let generation = self.shared.state.generation.load();
         let store = generation.store();
-        let is_followed = self.shared.recent.is_followed();
-        let mut applying =
-            Applying::new(store, self.shared.progress.applied.lock().clone(), self.rules_now(), is_followed);
+        let has_watchers = self.shared.recent.is_enabled();
+        let mut pending = PendingApply::new(
+            store,
+            self.shared.progress.applied.lock().clone(),
+            self.auth_store_arc(),
+            has_watchers,
+        );
         for (entry, responder) in batch {
-            let commands = commands_of(&entry)?;
-            if applying.batch.is_full_for(&commands) {
-                let applied = applying.batch.applied.clone();
-                self.settle(applying)?;
-                applying = Applying::new(store, applied, self.rules_now(), is_followed);
+            let commands = decode_commands(&entry)?;
+            if pending.batch.is_full_for(&commands) {
+                let applied = pending.batch.applied.clone();
+                self.commit_and_respond(pending)?;
+                pending = PendingApply::new(store, applied, self.auth_store_arc(), has_watchers);
             }
             if let Some(first) = commands.get(..1)
-                && Mutant::ApplyTwice.is_awake()
+                && Mutant::ApplyTwice.is_active()
                 && !self.shared.applier.has_applied.swap(true, Ordering::Relaxed)
             {
-                applying.batch.apply(&entry, first, false, drop)?;
+                pending.batch.apply(&entry, first, false, drop)?;
             }
             let mut outcomes = Vec::with_capacity(commands.len().max(1));
-            applying.batch.apply(&entry, &commands, responder.is_some(), |outcome| {
-                // Only here, where what is stored no longer depends on it.
-                outcomes.push(outcome.counted_in(&self.shared.applier.inflight));
+            pending.batch.apply(&entry, &commands, responder.is_some(), |outcome| {
+                // Charge the memory budget only now, so that it cannot affect the stored state.
+                outcomes.push(outcome.reserve_in(&self.shared.applier.inflight));
             })?;
             if entry.log_id.index <= self.shared.applier.replayed_to {
-                // The tokens ended with the process that knew them.
-                applying.batch.access.logins.clear();
+                // Tokens do not survive a restart, so skip the logins that are being reapplied.
+                pending.batch.auth.logins.clear();
             }
-            applying.entries += 1;
+            pending.entries += 1;
             if let Some(responder) = responder {
-                applying.answers.push((responder, Outcomes(outcomes)));
+                pending.responses.push((responder, Outcomes(outcomes)));
             }
         }
-        self.settle(applying)
+        self.commit_and_respond(pending)
     }
 
-    /// Commits what was applied, tells those who follow, and answers.
-    fn settle(&self, applying: Applying<'_>) -> Result<(), StorageError> {
-        let Applying { batch, answers, entries, begun } = applying;
-        let EntryBatch { mut session, access, applied, has_membership } = batch;
+    /// Commits the batch, notifies watchers, and sends the responses.
+    fn commit_and_respond(&self, pending: PendingApply<'_>) -> Result<(), StorageError> {
+        let PendingApply { batch, responses, entries, started } = pending;
+        let EntryBatch { mut session, auth, applied, has_membership } = batch;
         applied.put(&mut session, has_membership);
         let revision = session.revision();
-        // Before the changes that come after them can be read by anybody.
-        let must_last = access.rules.is_enabled();
-        let has_new_rules = self.shared.rules.publish(access.rules);
+        // Publish the auth store before any later change becomes readable.
+        let must_flush = auth.auth_store.is_enabled();
+        let auth_changed = self.shared.auth_store.publish(auth.auth_store);
         let committed = session.commit()?;
-        if has_new_rules && must_last {
-            // A node that crashes must not come back with rules from before, and serve by them.
+        if auth_changed && must_flush {
+            // A node that crashes must not restart with an older auth store and serve by it.
             self.shared.state.generation.load().store().flush()?;
         }
         self.shared.leases.apply(&committed.leases);
-        self.shared.tokens.add(access.logins, Instant::now());
+        self.shared.tokens.add(auth.logins, Instant::now());
         match committed.revisions {
             Some(revisions) => self.shared.recent.push(revisions),
-            // A follower that came meanwhile finds it in the store.
+            // A watcher created meanwhile reads these events from the store.
             None => self.shared.recent.reset(revision),
         }
         self.shared.progress.publish(applied);
         self.shared.counters.entries.fetch_add(entries, Ordering::Relaxed);
-        self.shared.counters.work.lock().add(committed.work);
-        self.shared.counters.batches.observe(begun.elapsed());
-        // Answer only now: whoever is told of a revision must find it.
-        for (responder, outcome) in answers {
+        self.shared.counters.ops.lock().add(committed.op_counts);
+        self.shared.counters.batches.observe(started.elapsed());
+        // Respond last: a client that receives a revision must be able to read it.
+        for (responder, outcome) in responses {
             responder.send(outcome);
         }
         Ok(())
     }
 }
 
-/// True if applying the entries may take long: unless they are few small writes. A transaction or the
-/// end of a lease may cost many reads and writes.
+/// Returns whether applying the entries may be slow, which is true unless they are a few small writes. A
+/// transaction or lease revocation may cost many reads and writes.
 pub(in crate::store) fn is_large(batch: &[EntryResponder<TypeConfig>]) -> bool {
     let writes = |(entry, _): &EntryResponder<TypeConfig>| match &entry.payload {
         EntryPayload::Normal(proposal) => proposal.small_writes().unwrap_or(LARGE_BATCH_WRITES),
@@ -214,9 +217,9 @@ pub(in crate::store) fn is_large(batch: &[EntryResponder<TypeConfig>]) -> bool {
     payload_bytes(batch) >= LARGE_BATCH_BYTES || batch.iter().map(writes).sum::<usize>() >= LARGE_BATCH_WRITES
 }
 
-/// Runs blocking work; large work first moves the thread's other tasks away, if
-/// the runtime can.
-pub(super) fn off_the_runtime<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
+/// Runs blocking work. If it is large and the runtime is multi-threaded, moves the thread's other tasks away
+/// first.
+pub(super) fn run_blocking<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     let can_move = is_large
         && Handle::try_current().is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread);

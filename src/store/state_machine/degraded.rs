@@ -1,12 +1,12 @@
-//! The standstill of a state that is damaged and can't be made anew yet.
+//! Degraded mode, for a state that is corrupt and cannot be rebuilt yet.
 //!
-//! The log beside it is whole, and the cluster may need its node for a majority. So Raft goes on. Whatever can be
-//! applied is applied. The first entry whose outcome depends on something that can't be read is not, and
-//! neither is any after it: the state stands still, and is served by others. No snapshot is built of it, so that
-//! all of the log stays for the state that takes its place at the next start.
+//! The log is intact, and the cluster may need this node for a quorum, so Raft keeps running. Entries are
+//! applied for as long as possible. Apply halts at the first entry whose outcome depends on unreadable data,
+//! and other nodes serve the clients. No snapshot is built, so the whole log is retained for the state that
+//! replaces this one at the next start.
 //!
-//! The node may even lead, if nobody else can, to hand on what only its log has: a leader that died with
-//! entries on their way has the longest log.
+//! The node may even become leader if no other node can, in order to replicate entries that only it has: a
+//! leader that crashed with entries in flight has the longest log.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,92 +21,101 @@ use crate::error::StorageError;
 use crate::store::snapshot::{self, SnapshotDir};
 use crate::{SnapshotMeta, TypeConfig};
 
-/// Whether the state may stand still, and does.
+/// Whether the state machine is degraded, and whether apply has halted.
 #[derive(Debug, Default)]
-pub(super) struct Standstill {
-    /// True if damage stops the state and not the node.
-    is_tolerated: bool,
-    stands: AtomicBool,
-    /// True if there is nothing in place of the state.
-    is_void: bool,
-    /// The state that is to come from a peer, for as long as somebody waits for it.
+pub(super) struct DegradedMode {
+    /// Whether corruption halts apply instead of stopping the node.
+    is_enabled: bool,
+    is_halted: AtomicBool,
+    /// Whether the node runs without any state.
+    has_no_state: bool,
+    /// Slot for the name of a snapshot from a peer, for as long as a task waits for one.
     awaited: Mutex<Weak<Mutex<Option<String>>>>,
 }
 
-impl Standstill {
-    /// For a state that is known to be damaged. One that `is_void` stands still from the start.
-    pub(super) fn tolerated(is_void: bool) -> Self {
-        Self { is_tolerated: true, stands: AtomicBool::new(is_void), is_void, awaited: Mutex::default() }
+impl DegradedMode {
+    /// Enables degraded mode. With `has_no_state`, apply is halted from the start.
+    pub(super) fn enabled(has_no_state: bool) -> Self {
+        Self {
+            is_enabled: true,
+            is_halted: AtomicBool::new(has_no_state),
+            has_no_state,
+            awaited: Mutex::default(),
+        }
     }
 }
 
-/// The name of a snapshot that somebody waits for, once it is there.
+/// Receives the name of an awaited snapshot once it has arrived.
 #[derive(Debug, Default)]
-pub struct Awaited(Arc<Mutex<Option<String>>>);
+pub struct AwaitedSnapshot(Arc<Mutex<Option<String>>>);
 
-impl Awaited {
-    /// The name, if it has come.
+impl AwaitedSnapshot {
+    /// Takes the name, if the snapshot has arrived.
     pub fn take(&self) -> Option<String> {
         self.0.lock().take()
     }
 }
 
 impl StateMachineStore {
-    /// True if the node has no state that anything could be read of.
-    pub fn is_void(&self) -> bool {
-        self.shared.standstill.is_void
+    /// Returns whether the node runs without any readable state.
+    pub fn has_no_state(&self) -> bool {
+        self.shared.degraded.has_no_state
     }
 
-    /// True if entries are not applied any more, as their outcome depends on what can't be read.
-    pub fn stands_still(&self) -> bool {
-        self.shared.standstill.stands.load(Ordering::Acquire)
+    /// Returns whether apply has halted at an entry that depends on unreadable data.
+    pub fn apply_halted(&self) -> bool {
+        self.shared.degraded.is_halted.load(Ordering::Acquire)
     }
 
-    /// True if damage stops the state and not the node, and no snapshot is built.
-    pub fn tolerates_damage(&self) -> bool {
-        self.shared.standstill.is_tolerated
+    /// Returns whether the state machine is degraded: corruption halts apply instead of stopping the node,
+    /// and no snapshot is built.
+    pub fn is_degraded(&self) -> bool {
+        self.shared.degraded.is_enabled
     }
 
-    /// From now on, as long as the answer lives, a snapshot from a peer is kept for the next start, which makes
-    /// the damaged state of it and of the log.
-    pub fn await_state(&self) -> Awaited {
-        let awaited = Awaited::default();
-        *self.shared.standstill.awaited.lock() = Arc::downgrade(&awaited.0);
+    /// Starts waiting for a peer's snapshot. While the result is held, an incoming snapshot is saved for the
+    /// next start, which rebuilds the state from it and the log.
+    pub fn await_repair_snapshot(&self) -> AwaitedSnapshot {
+        let awaited = AwaitedSnapshot::default();
+        *self.shared.degraded.awaited.lock() = Arc::downgrade(&awaited.0);
         awaited
     }
 
-    /// True if the next snapshot is to be [kept](Self::keep_state).
-    pub fn awaits_state(&self) -> bool {
-        self.shared.standstill.awaited.lock().strong_count() > 0
+    /// Returns whether the next incoming snapshot is to be [saved](Self::save_repair_snapshot).
+    pub fn awaits_repair_snapshot(&self) -> bool {
+        self.shared.degraded.awaited.lock().strong_count() > 0
     }
 
-    /// Keeps what a peer has sent. Waits for the disk.
+    /// Saves a snapshot from a peer for the next start. Blocks on disk I/O.
     ///
     /// # Errors
-    /// When the file system refuses.
-    pub fn keep_state(&self, meta: &SnapshotMeta, received: &SnapshotDir) -> Result<(), StorageError> {
-        let kept = snapshot::finish(received, meta, &self.shared.snapshots.folder)?;
-        if let Some(awaited) = self.shared.standstill.awaited.lock().upgrade() {
-            *awaited.lock() = Some(kept.id());
+    /// [`StorageError`] on I/O errors.
+    pub fn save_repair_snapshot(
+        &self,
+        meta: &SnapshotMeta,
+        received: &SnapshotDir,
+    ) -> Result<(), StorageError> {
+        let saved = snapshot::finish(received, meta, &self.shared.snapshots.dir)?;
+        if let Some(awaited) = self.shared.degraded.awaited.lock().upgrade() {
+            *awaited.lock() = Some(saved.id());
         }
         Ok(())
     }
 
-    /// Applies `entries`, as far as the state allows it. Those that it does not are passed over, and nobody is
-    /// told an outcome of them.
-    pub(super) async fn apply_or_stand_still(
+    /// Applies `entries` until apply halts. The remaining entries are skipped, and get no response.
+    pub(super) async fn apply_or_halt(
         &self,
         mut entries: impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
     ) -> io::Result<()> {
-        if !self.stands_still() {
+        if !self.apply_halted() {
             let Err(error) = self.apply_all(&mut entries).await else { return Ok(()) };
-            // Raft ends with it, and tells no more than its words.
-            let is_damage = self.shared.damage.note_within(&error);
-            if !is_damage || !self.tolerates_damage() {
+            // Record it here, because Raft stops on this error and keeps only its message.
+            let is_corruption = self.shared.corruption.record_io(&error);
+            if !is_corruption || !self.is_degraded() {
                 return Err(error);
             }
-            tracing::error!(%error, "applying has stopped at an entry that needs unreadable data; the log keeps growing");
-            self.shared.standstill.stands.store(true, Ordering::Release);
+            tracing::error!(%error, "apply halted at an entry that depends on unreadable data; the log keeps growing");
+            self.shared.degraded.is_halted.store(true, Ordering::Release);
         }
         while let Some(entry) = entries.next().await {
             entry?;

@@ -1,8 +1,8 @@
-//! Milestones: places in the log at which this node knows the state.
+//! Hash points: log positions at which this node knows the state hash.
 //!
-//! A part of the log can be proven by the state that it leads to, if that is known where the part ends.
-//! The state is known at present, and at the milestones that are set some megabytes apart while the log is
-//! applied. They are lost with the process.
+//! A log segment can be verified against the state that it produces, provided that the hash at its end is
+//! known. The hash is known at the current position, and at the hash points recorded every few megabytes
+//! during apply. They are kept in memory only.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,106 +12,109 @@ use parking_lot::Mutex;
 use super::StateMachineStore;
 use crate::LogId;
 use crate::error::StorageError;
-use crate::mvcc::{Moment, Store};
+use crate::mvcc::{Dump, Store};
 use crate::store::applied_state::{self, Applied};
-use crate::store::apply::{rules_at, stored_rules, with_rules};
+use crate::store::apply::{auth_store_in_dump, load_auth_store, with_auth_hash};
 
-/// Milestones are at most so many bytes of log apart, or what is applied at once if that is more.
+/// Maximum bytes of log between hash points, unless a single batch is larger.
 const STEP: u64 = 8 << 20;
-/// Bytes that count for each entry besides its proposal.
+/// Overhead counted for each entry in addition to its proposal.
 const ENTRY_BYTES: u64 = 32;
-/// The most that are kept: those of half a terabyte. The log that waits for an archive may take as much as
-/// the state.
-const MOST: usize = 65_536;
+/// Maximum number of hash points, which covers half a terabyte of log. The log waiting to be archived may be
+/// as large as the state.
+const MAX_POINTS: usize = 65_536;
 
-/// The state at a place in the log.
+/// The revision and state hash at a log position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Milestone {
-    /// Index of the log entry that comes next.
+pub struct HashPoint {
+    /// Index of the next log entry.
     pub next_index: u64,
-    /// The revision there.
+    /// The revision at that position.
     pub revision: i64,
-    /// The hash of the state there, as `/v1/status` shows it.
+    /// The state hash at that position, as shown by `/v1/status`.
     pub state_hash: u64,
 }
 
-impl Milestone {
-    /// The place of a store that nobody writes to, such as a copy.
+impl HashPoint {
+    /// Returns the position of a store with no writer, such as a checkpoint.
     ///
     /// # Errors
-    /// When the store can't be read.
-    pub fn of(store: &Store) -> Result<Self, StorageError> {
-        let keys_and_rules = with_rules(store.state_hash(), stored_rules(store)?.hash());
-        Ok(Self::behind(Applied::of(store)?.log_id, keys_and_rules))
+    /// [`StorageError`] if the store cannot be read.
+    pub fn from_store(store: &Store) -> Result<Self, StorageError> {
+        let revision_and_hash = with_auth_hash(store.state_hash(), load_auth_store(store)?.hash());
+        Ok(Self::after(Applied::load(store)?.log_id, revision_and_hash))
     }
 
-    fn of_moment(moment: &Moment<'_>) -> Result<Self, StorageError> {
-        let keys = (moment.revision(), moment.state_hash());
-        Ok(Self::behind(applied_state::log_id_at(moment)?, with_rules(keys, rules_at(moment)?.hash())))
+    fn from_dump(dump: &Dump<'_>) -> Result<Self, StorageError> {
+        let keys = (dump.revision(), dump.state_hash());
+        Ok(Self::after(
+            applied_state::log_id_at(dump)?,
+            with_auth_hash(keys, auth_store_in_dump(dump)?.hash()),
+        ))
     }
 
-    fn behind(applied: Option<LogId>, (revision, state_hash): (i64, u64)) -> Self {
+    fn after(applied: Option<LogId>, (revision, state_hash): (i64, u64)) -> Self {
         Self { next_index: applied.map_or(0, |log_id| log_id.index + 1), revision, state_hash }
     }
 }
 
-/// The milestones that were passed, in their order.
+/// The recorded hash points, in log order.
 #[derive(Debug, Default)]
-pub(super) struct Milestones {
-    /// Bytes of the log since the last one. Only who applies the log counts them.
+pub(super) struct HashPoints {
+    /// Bytes of log since the last hash point. Only the apply task updates it.
     bytes: AtomicU64,
-    passed: Mutex<VecDeque<Milestone>>,
+    points: Mutex<VecDeque<HashPoint>>,
 }
 
-impl Milestones {
-    /// Takes note of entries that are about to be applied, and the bytes of their proposals; `here` is where
-    /// the log has led before them.
-    fn pass(&self, entries: usize, bytes: usize, here: impl FnOnce() -> Milestone) {
-        let coming = bytes as u64 + entries as u64 * ENTRY_BYTES;
+impl HashPoints {
+    /// Accounts for entries about to be applied, whose proposals total `bytes`, and records a hash point if
+    /// one is due. `here` returns the position before those entries.
+    fn record(&self, entries: usize, bytes: usize, here: impl FnOnce() -> HashPoint) {
+        let incoming = bytes as u64 + entries as u64 * ENTRY_BYTES;
         let since = self.bytes.load(Ordering::Relaxed);
-        let is_due = since > 0 && since + coming > STEP;
-        self.bytes.store(if is_due { coming } else { since + coming }, Ordering::Relaxed);
+        let is_due = since > 0 && since + incoming > STEP;
+        self.bytes.store(if is_due { incoming } else { since + incoming }, Ordering::Relaxed);
         if !is_due {
             return;
         }
         let here = here();
-        let mut passed = self.passed.lock();
-        if passed.len() >= MOST {
-            passed.pop_front();
+        let mut points = self.points.lock();
+        if points.len() >= MAX_POINTS {
+            points.pop_front();
         }
-        passed.push_back(here);
+        points.push_back(here);
     }
 
-    /// The milestones behind the place before entry `index`.
-    fn behind(&self, index: u64) -> Vec<Milestone> {
-        let passed = self.passed.lock();
-        let first = passed.partition_point(|milestone| milestone.next_index <= index);
-        passed.range(first..).copied().collect()
+    /// Returns the hash points whose next index is above `index`.
+    fn after(&self, index: u64) -> Vec<HashPoint> {
+        let points = self.points.lock();
+        let first = points.partition_point(|point| point.next_index <= index);
+        points.range(first..).copied().collect()
     }
 }
 
 impl StateMachineStore {
-    /// The milestones behind the place before entry `index`, in their order, and then the present: index,
-    /// revision and hash of one moment.
+    /// Returns the hash points whose next index is above `index`, in order, followed by a consistent reading
+    /// of the current position.
     ///
     /// # Errors
-    /// When the state can't be read.
-    pub fn milestones(&self, index: u64) -> Result<Vec<Milestone>, StorageError> {
-        let mut milestones = self.shared.milestones.behind(index);
+    /// [`StorageError`] if the state cannot be read.
+    pub fn hash_points(&self, index: u64) -> Result<Vec<HashPoint>, StorageError> {
+        let mut hash_points = self.shared.hash_points.after(index);
         let store = self.store();
-        let present = Milestone::of_moment(&store.moment()?)?;
-        milestones.retain(|milestone| milestone.next_index < present.next_index);
-        milestones.push(present);
-        Ok(milestones)
+        let current = HashPoint::from_dump(&store.dump()?)?;
+        hash_points.retain(|point| point.next_index < current.next_index);
+        hash_points.push(current);
+        Ok(hash_points)
     }
 
-    /// Takes note that so many entries, with so many bytes of proposals, are about to be applied.
-    pub(super) fn pass_milestone(&self, entries: usize, bytes: usize) {
+    /// Accounts for `entries` entries, with `bytes` of proposals, that are about to be applied.
+    pub(super) fn record_hash_point(&self, entries: usize, bytes: usize) {
         let here = || {
-            let keys_and_rules = with_rules(self.store().state_hash(), self.rules().hash());
-            Milestone::behind(self.applied_log_id(), keys_and_rules)
+            let revision_and_hash = with_auth_hash(self.store().state_hash(), self.auth_store().hash());
+            HashPoint::after(self.applied_log_id(), revision_and_hash)
         };
-        self.shared.milestones.pass(entries, bytes, here);
+        self.shared.hash_points.record(entries, bytes, here);
     }
 }
 
@@ -120,20 +123,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn milestones_are_some_megabytes_apart_and_bounded() {
-        let milestones = Milestones::default();
-        let pass = |index: u64, bytes: usize| {
-            milestones.pass(1, bytes, || Milestone { next_index: index, revision: 1, state_hash: 0 });
+    fn hash_points_are_spaced_and_bounded() {
+        let hash_points = HashPoints::default();
+        let record = |index: u64, bytes: usize| {
+            hash_points.record(1, bytes, || HashPoint { next_index: index, revision: 1, state_hash: 0 });
         };
-        (1..=100).for_each(|index| pass(index, (1 << 20) - 32));
-        let passed = milestones.behind(0);
-        assert_eq!(passed.len(), 12, "{passed:?}");
-        assert!(passed.windows(2).all(|pair| pair[1].next_index - pair[0].next_index == 8), "{passed:?}");
-        let [.., before, last] = passed[..] else { panic!("{passed:?}") };
-        assert_eq!(milestones.behind(before.next_index), [last]);
-        let (most, last) = (MOST as u64, 2 * MOST as u64);
-        (101..=last).for_each(|index| pass(index, 9 << 20));
-        let passed = milestones.behind(0);
-        assert_eq!((passed.len(), passed[0].next_index), (MOST, last - most + 1));
+        (1..=100).for_each(|index| record(index, (1 << 20) - 32));
+        let points = hash_points.after(0);
+        assert_eq!(points.len(), 12, "{points:?}");
+        assert!(points.windows(2).all(|pair| pair[1].next_index - pair[0].next_index == 8), "{points:?}");
+        let [.., before, last] = points[..] else { panic!("{points:?}") };
+        assert_eq!(hash_points.after(before.next_index), [last]);
+        let (max, last) = (MAX_POINTS as u64, 2 * MAX_POINTS as u64);
+        (101..=last).for_each(|index| record(index, 9 << 20));
+        let points = hash_points.after(0);
+        assert_eq!((points.len(), points[0].next_index), (MAX_POINTS, last - max + 1));
     }
 }

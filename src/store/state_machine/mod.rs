@@ -1,19 +1,17 @@
-//! The replicated state machine: Openraft's view of the MVCC store.
+//! The replicated state machine, which adapts the MVCC store to Openraft.
 //!
-//! One write batch per apply holds the data, the applied log id and the
-//! membership, so that they become durable together (I4). The batch is not
-//! synced: the Raft log is its write-ahead log, and after a crash the node
-//! applies again from the log id that the state remembers. Two rules make that
-//! safe. An entry is applied only once this node's own log holds it on disk, so
-//! that a durable state never outruns the durable log; and the log is purged
-//! only below a snapshot, whose checkpoint has flushed the state before.
+//! Each apply writes the data, the applied log id and the membership in one batch, so they become durable
+//! together (I4). The batch is not fsynced: the Raft log serves as its WAL, and after a crash the node
+//! reapplies from the log id stored in the state. Two rules make this safe. An entry is applied only once it
+//! is durable in this node's own log, so the durable state is never ahead of the durable log. And the log is
+//! only purged up to a snapshot, whose checkpoint has flushed the state.
 //!
-//! A snapshot from a peer becomes a new generation of the state's folder, and
-//! the file `CURRENT` switches to it at once or not at all (I6).
+//! A snapshot from a peer becomes a new generation of the state directory, and the file `CURRENT` switches to
+//! it atomically (I6).
 //!
-//! Each file stands on those before it: this one has the parts, and what readers ask of them; then
-//! `milestones.rs`, `batch.rs`, `standstill.rs` and `snapshots.rs`; last `opening.rs`, and Openraft's calls
-//! in `raft.rs`.
+//! Each file depends only on those before it: this one has the shared state and its accessors; then
+//! `hash_points.rs`, `batch.rs`, `degraded.rs` and `snapshots.rs`; last `open.rs`, and the Openraft trait in
+//! `raft.rs`.
 
 pub(super) mod batch;
 mod degraded;
@@ -32,9 +30,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::batch::Applier;
-use self::degraded::Standstill;
-pub use self::hash_points::Milestone;
-use self::hash_points::Milestones;
+use self::degraded::DegradedMode;
+pub use self::hash_points::HashPoint;
+use self::hash_points::HashPoints;
 pub use self::snapshots::Snapshots;
 use super::applied_state::Applied;
 use super::apply;
@@ -43,34 +41,34 @@ use super::data_dir::Marker;
 use super::event_cache::RecentEvents;
 use super::generation::{self, Generation};
 use super::lease_table::LeaseTable;
-use super::recovery::corruption_reports::{Damage, Findings};
-use crate::auth::Rules;
+use super::recovery::corruption_reports::{CorruptionReports, CorruptionTracker};
+use crate::auth::AuthStore;
 use crate::engine::EngineOptions;
 use crate::error::StorageError;
 use crate::metrics::Histogram;
-use crate::mvcc::{Store, Work};
+use crate::mvcc::{OpCounts, Store};
 use crate::{LogId, NodeId};
 
-/// Figures of the state machine that only go up.
+/// The state machine's cumulative metrics.
 #[derive(Debug, Default)]
 pub struct ApplyCounters {
     /// Applied log entries.
     pub entries: AtomicU64,
-    /// How long write batches took to be made and committed.
+    /// Latency of building and committing a write batch.
     pub batches: Histogram,
-    /// Snapshots built here.
+    /// Snapshots built on this node.
     pub snapshots_built: AtomicU64,
-    /// Attempts to build one that failed.
+    /// Failed snapshot builds.
     pub snapshots_failed: AtomicU64,
     /// Snapshots installed from a peer.
     pub snapshots_installed: AtomicU64,
-    /// How long the files of each snapshot from a peer took to be synced.
+    /// Latency of fsyncing a snapshot received from a peer.
     pub snapshot_syncs: Histogram,
-    /// The operations of all batches.
-    pub work: Mutex<Work>,
+    /// Operation counts over all batches.
+    pub ops: Mutex<OpCounts>,
 }
 
-/// The state machine of a node; clones share it.
+/// A node's state machine. Clones share it.
 #[derive(Debug, Clone)]
 pub struct StateMachineStore {
     shared: Arc<Shared>,
@@ -81,49 +79,49 @@ struct Shared {
     state: State,
     progress: Progress,
     leases: LeaseTable,
-    rules: RulesInForce,
+    auth_store: CurrentAuthStore,
     tokens: TokenTable,
     snapshots: Snapshots,
     applier: Applier,
-    /// The newest changes, for those who follow them.
+    /// The latest events, for watchers.
     recent: RecentEvents,
     counters: ApplyCounters,
-    damage: Damage,
-    standstill: Standstill,
-    milestones: Milestones,
+    corruption: CorruptionTracker,
+    degraded: DegradedMode,
+    hash_points: HashPoints,
 }
 
-/// The state on disk: the folder of its generations, and the one that is in use.
+/// The state on disk: its directory and the current generation.
 #[derive(Debug)]
 struct State {
-    folder: PathBuf,
+    dir: PathBuf,
     options: EngineOptions,
     generation: ArcSwap<Generation>,
-    /// Set while the state is a copy of a peer's. Replicas that have applied the same log agree, unless one
-    /// of them is damaged. A copy agrees with the node that has sent it in any case, and so says nothing
-    /// against a third one until others have confirmed it.
-    copied: Marker,
+    /// Set while the state is an unverified copy of a peer's. Replicas that applied the same log agree unless
+    /// one is corrupt. A copy always agrees with its sender, so it is no evidence against a third node until
+    /// other members have verified it.
+    unverified: Marker,
 }
 
 impl State {
-    fn folder_of(&self, generation: &Generation) -> PathBuf {
-        generation::folder(&self.folder, generation.number())
+    fn dir_of(&self, generation: &Generation) -> PathBuf {
+        generation::dir(&self.dir, generation.number())
     }
 
-    /// Makes `copy`, which came from a peer, the generation that the next start opens.
+    /// Makes `copy`, received from a peer, the generation that the next start opens.
     fn switch_to(&self, copy: &Generation) -> Result<(), StorageError> {
-        self.copied.set(true)?;
-        // From here on a restart may open the new generation, even if this fails.
+        self.unverified.set(true)?;
+        // From here on, a restart may open the new generation even if the switch returns an error.
         copy.keep();
-        generation::set_current(&self.folder, copy.number())
+        generation::set_current(&self.dir, copy.number())
     }
 }
 
-/// The last applied log entry and membership, as readers are told them.
+/// The last applied log id and membership, as published to readers.
 #[derive(Debug)]
 struct Progress {
     applied: Mutex<Applied>,
-    /// Index of that entry: to look at, and to wait for.
+    /// The applied index, for lock-free reads and for waiting.
     index: AtomicU64,
     watch: watch::Sender<u64>,
 }
@@ -137,160 +135,157 @@ impl Progress {
     }
 }
 
-/// Users and roles as of the last applied entry.
+/// The auth store as of the last applied entry.
 #[derive(Debug)]
-struct RulesInForce {
-    current: ArcSwap<Rules>,
-    /// How often they were changed since the start.
+struct CurrentAuthStore {
+    current: ArcSwap<AuthStore>,
+    /// Number of changes since startup.
     changes: watch::Sender<u64>,
 }
 
-impl RulesInForce {
-    /// Puts rules into force; false if they are already.
-    fn publish(&self, rules: Arc<Rules>) -> bool {
-        let are_new = !Arc::ptr_eq(&rules, &self.current.load());
-        if are_new {
-            self.current.store(rules);
+impl CurrentAuthStore {
+    /// Publishes `auth_store`, and returns whether it differs from the current one.
+    fn publish(&self, auth_store: Arc<AuthStore>) -> bool {
+        let is_new = !Arc::ptr_eq(&auth_store, &self.current.load());
+        if is_new {
+            self.current.store(auth_store);
             self.changes.send_modify(|changes| *changes += 1);
         }
-        are_new
+        is_new
     }
 }
 
 impl StateMachineStore {
-    /// The store as it is now; a snapshot from a peer may replace it later, so
-    /// hold it for one request only.
+    /// Returns the current store. Hold it for one request only, because a snapshot from a peer may replace
+    /// it.
     pub fn store(&self) -> StoreRef {
         StoreRef { generation: self.shared.state.generation.load() }
     }
 
-    /// The last applied log entry.
+    /// Returns the last applied log id.
     pub fn applied_log_id(&self) -> Option<LogId> {
         self.shared.progress.applied.lock().log_id
     }
 
-    /// Index of the last applied log entry; zero when nothing is applied.
+    /// Returns the applied index, which is zero if nothing has been applied.
     pub fn applied_index(&self) -> &AtomicU64 {
         &self.shared.progress.index
     }
 
-    /// The same, to wait for.
+    /// Subscribes to the applied index.
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
         self.shared.progress.watch.subscribe()
     }
 
-    /// True if `id` is a member as of the last applied log entry.
+    /// Returns whether `id` is a member as of the last applied log entry.
     pub fn has_member(&self, id: NodeId) -> bool {
         self.shared.progress.applied.lock().membership.get_node(&id).is_some()
     }
 
-    /// The leases as of the last applied log entry.
+    /// Returns the leases as of the last applied log entry.
     pub fn leases(&self) -> &LeaseTable {
         &self.shared.leases
     }
 
-    /// Users and roles as of the last applied log entry, for a short look.
-    pub fn rules(&self) -> Guard<Arc<Rules>> {
-        self.shared.rules.current.load()
+    /// Borrows the auth store as of the last applied log entry. Hold the guard only briefly.
+    pub fn auth_store(&self) -> Guard<Arc<AuthStore>> {
+        self.shared.auth_store.current.load()
     }
 
-    /// The same, to keep.
-    pub fn rules_now(&self) -> Arc<Rules> {
-        self.shared.rules.current.load_full()
+    /// Returns an owned reference to the auth store as of the last applied log entry.
+    pub fn auth_store_arc(&self) -> Arc<AuthStore> {
+        self.shared.auth_store.current.load_full()
     }
 
-    /// To wait until users or roles change.
-    pub fn watch_rules(&self) -> watch::Receiver<u64> {
-        self.shared.rules.changes.subscribe()
+    /// Subscribes to changes of the auth store.
+    pub fn watch_auth_store(&self) -> watch::Receiver<u64> {
+        self.shared.auth_store.changes.subscribe()
     }
 
-    /// The tokens of those who have logged in.
+    /// Returns the auth tokens of logged-in clients.
     pub fn tokens(&self) -> &TokenTable {
         &self.shared.tokens
     }
 
-    /// The time of the clock of idempotency keys as of the last applied log entry, in milliseconds.
+    /// Returns the idempotency clock as of the last applied log entry, in milliseconds.
     ///
     /// # Errors
-    /// When the store can't be read.
-    pub fn token_clock(&self) -> Result<u64, StorageError> {
-        apply::token_clock(&self.store())
+    /// [`StorageError`] if the store cannot be read.
+    pub fn idempotency_clock(&self) -> Result<u64, StorageError> {
+        apply::idempotency_clock(&self.store())
     }
 
-    /// True if the outcome of a write with this idempotency key is remembered as of the last
-    /// applied log entry.
+    /// Returns whether an outcome is cached for this idempotency key, as of the last applied log entry.
     ///
     /// # Errors
-    /// When the store can't be read.
-    pub fn remembers(&self, token: &[u8]) -> Result<bool, StorageError> {
-        apply::remembers(&self.store(), token)
+    /// [`StorageError`] if the store cannot be read.
+    pub fn has_cached_outcome(&self, key: &[u8]) -> Result<bool, StorageError> {
+        apply::has_cached_outcome(&self.store(), key)
     }
 
-    /// The node's snapshots.
+    /// Returns the node's snapshots.
     pub fn snapshots(&self) -> &Snapshots {
         &self.shared.snapshots
     }
 
-    /// The newest changes, for those who follow them.
+    /// Returns the cache of the latest events, for watchers.
     pub fn recent(&self) -> &RecentEvents {
         &self.shared.recent
     }
 
-    /// Figures for metrics.
+    /// Returns the state machine's metrics.
     pub fn counters(&self) -> &ApplyCounters {
         &self.shared.counters
     }
 
-    /// The folder of the database that is the state now. Another one takes its place when a peer's snapshot is
-    /// installed.
+    /// Returns the directory of the current generation, which changes when a peer's snapshot is installed.
     pub fn dir(&self) -> PathBuf {
-        self.shared.state.folder_of(&self.shared.state.generation.load())
+        self.shared.state.dir_of(&self.shared.state.generation.load())
     }
 
-    /// True if the state came from a peer, and nobody has [confirmed](Self::confirm_copy) it.
-    pub fn is_copy(&self) -> bool {
-        self.shared.state.copied.is_set()
+    /// Returns whether the state came from a peer and has not been [verified](Self::mark_verified).
+    pub fn is_unverified(&self) -> bool {
+        self.shared.state.unverified.is_set()
     }
 
-    /// Notes that the state is what replicas have that applied the log themselves.
+    /// Records that the state matches that of replicas which applied the log themselves.
     ///
     /// # Errors
-    /// When the file system refuses.
-    pub fn confirm_copy(&self) -> Result<(), StorageError> {
-        self.shared.state.copied.set(false)
+    /// [`StorageError`] on I/O errors.
+    pub fn mark_verified(&self) -> Result<(), StorageError> {
+        self.shared.state.unverified.set(false)
     }
 
-    /// Takes note of `error`, which a read of the state has met, if it tells of damage.
-    pub fn note_damage(&self, error: &StorageError) {
-        self.shared.damage.note(error);
+    /// Records `error`, from a read of the state, if it indicates corruption.
+    pub fn record_corruption(&self, error: &StorageError) {
+        self.shared.corruption.record(error);
     }
 
-    /// The same for an error that has a [`StorageError`] within.
-    pub fn note_damage_within(&self, error: &io::Error) {
-        self.shared.damage.note_within(error);
+    /// Records corruption indicated by an `io::Error` that wraps a [`StorageError`].
+    pub fn record_io_corruption(&self, error: &io::Error) {
+        self.shared.corruption.record_io(error);
     }
 
-    /// How damage of the state showed first since the start, if there is any.
-    pub fn damage(&self) -> Option<StorageError> {
-        self.shared.damage.first()
+    /// Returns the state's first corruption error since startup, if any.
+    pub fn corruption(&self) -> Option<StorageError> {
+        self.shared.corruption.first()
     }
 
-    /// The known damage of the state, to wait for more.
-    pub fn watch_damage(&self) -> watch::Receiver<Findings> {
-        self.shared.damage.watch()
+    /// Subscribes to the state's corruption reports.
+    pub fn watch_corruption(&self) -> watch::Receiver<CorruptionReports> {
+        self.shared.corruption.watch()
     }
 
-    /// Writes everything applied so far to disk, so that the next start has
-    /// nothing to apply again.
+    /// Flushes everything applied so far, so that the next start has nothing to reapply.
     ///
     /// # Errors
-    /// When RocksDB fails.
+    /// [`StorageError`] if RocksDB fails.
     pub fn flush(&self) -> Result<(), StorageError> {
         self.store().flush()
     }
 }
 
-/// A loaded store; dereferences to it.
+/// A reference to the current generation, which dereferences to its store.
 pub struct StoreRef {
     generation: Guard<Arc<Generation>>,
 }

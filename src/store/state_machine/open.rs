@@ -1,4 +1,4 @@
-//! The start of the state machine: of a sound state, and of one that is known to be damaged.
+//! Opens the state machine, either normally or in degraded mode over a corrupt state.
 
 use std::sync::Arc;
 
@@ -6,123 +6,122 @@ use arc_swap::ArcSwap;
 use tokio::sync::watch;
 
 use super::{
-    Applier, ApplyCounters, Milestones, Progress, RulesInForce, Shared, Snapshots, Standstill, State,
+    Applier, ApplyCounters, CurrentAuthStore, DegradedMode, HashPoints, Progress, Shared, Snapshots, State,
     StateMachineStore,
 };
 use crate::engine::EngineOptions;
 use crate::error::StorageError;
-use crate::memory_budget::InflightBytes;
+use crate::memory_budget::MemoryBudget;
 use crate::store::applied_state::Applied;
 use crate::store::auth_tokens::TokenTable;
 use crate::store::data_dir::{DataDir, Marker};
-use crate::store::event_cache::{RECENT_BYTES, RecentEvents};
+use crate::store::event_cache::{EVENT_CACHE_BYTES, RecentEvents};
 use crate::store::generation::{self, Generation};
-use crate::store::recovery::corruption_reports::Damage;
+use crate::store::recovery::corruption_reports::CorruptionTracker;
 use crate::store::{LeaseTable, apply};
 use crate::{LogId, StoredMembership};
 
-/// The state with which a node begins.
-struct Origin {
+/// The state that a node starts with.
+struct InitialState {
     generation: Generation,
     applied: Applied,
-    standstill: Standstill,
+    degraded: DegradedMode,
 }
 
 impl StateMachineStore {
-    /// Opens the state in `data`. `durable_log` tells how far this node's own
-    /// log is on disk; what writes answer counts as `inflight`.
+    /// Opens the state in `data`. `durable_log` reports the last durable entry of this node's log, and write
+    /// responses are charged to `inflight`.
     ///
     /// # Errors
-    /// When the folder can't be read or was written by a newer release.
+    /// [`StorageError`] if the directory cannot be read or was written by a newer release.
     pub fn open(
         data: &DataDir,
         options: &EngineOptions,
         durable_log: watch::Receiver<Option<LogId>>,
-        inflight: Arc<InflightBytes>,
+        inflight: Arc<MemoryBudget>,
     ) -> Result<Self, StorageError> {
         let generation = generation::open_current(&data.state(), options)?;
-        let applied = Applied::of(generation.store())?;
-        let origin = Origin { generation, applied, standstill: Standstill::default() };
-        Self::over(data, options, origin, durable_log, inflight)
+        let applied = Applied::load(generation.store())?;
+        let initial = InitialState { generation, applied, degraded: DegradedMode::default() };
+        Self::with_state(data, options, initial, durable_log, inflight)
     }
 
-    /// Opens the state in `data`, which is damaged, so that its node can take part in Raft until it gets
-    /// another one. If nothing of it can be read, or the log does not lead on from it, the node goes on
-    /// without any, as if all up to `committed` were applied under `membership`. Other arguments are as of
-    /// [`Self::open`].
+    /// Opens the corrupt state in `data` in degraded mode, so that the node can take part in Raft until the
+    /// state is replaced. If the state is unreadable, or the log has been purged past it, the node runs
+    /// without one, as if it had applied everything up to `committed` under `membership`. See [`Self::open`]
+    /// for the other arguments.
     ///
     /// # Errors
-    /// When the folder can't be used for another reason.
-    pub fn open_damaged(
+    /// [`StorageError`] if the directory is unusable for a reason other than corruption.
+    pub fn open_degraded(
         data: &DataDir,
         options: &EngineOptions,
         durable_log: watch::Receiver<Option<LogId>>,
-        inflight: Arc<InflightBytes>,
+        inflight: Arc<MemoryBudget>,
         (purged, committed): (Option<LogId>, Option<LogId>),
         membership: StoredMembership,
     ) -> Result<Self, StorageError> {
-        let options = &EngineOptions { merges: false, ..options.clone() };
+        let options = &EngineOptions { auto_compaction: false, ..options.clone() };
         let opened = generation::open_current(&data.state(), options).and_then(|generation| {
-            let applied = Applied::of(generation.store())?;
-            let origin = Origin { generation, applied, standstill: Standstill::tolerated(false) };
-            Self::over(data, options, origin, durable_log.clone(), Arc::clone(&inflight))
+            let applied = Applied::load(generation.store())?;
+            let initial = InitialState { generation, applied, degraded: DegradedMode::enabled(false) };
+            Self::with_state(data, options, initial, durable_log.clone(), Arc::clone(&inflight))
         });
         match opened {
             Ok(store) if store.applied_log_id() >= purged => return Ok(store),
-            Err(error) if !error.is_damage() => return Err(error),
+            Err(error) if !error.is_corruption() => return Err(error),
             Ok(_) | Err(_) => {}
         }
-        let standstill = Standstill::tolerated(true);
-        let generation = generation::open_void(&data.state(), options)?;
+        let degraded = DegradedMode::enabled(true);
+        let generation = generation::open_placeholder(&data.state(), options)?;
         let applied = Applied { log_id: committed.max(purged), membership };
-        Self::over(data, options, Origin { generation, applied, standstill }, durable_log, inflight)
+        Self::with_state(data, options, InitialState { generation, applied, degraded }, durable_log, inflight)
     }
 
-    fn over(
+    fn with_state(
         data: &DataDir,
         options: &EngineOptions,
-        Origin { generation, applied, standstill }: Origin,
+        InitialState { generation, applied, degraded }: InitialState,
         durable_log: watch::Receiver<Option<LogId>>,
-        inflight: Arc<InflightBytes>,
+        inflight: Arc<MemoryBudget>,
     ) -> Result<Self, StorageError> {
         let snapshots = Snapshots::recover(data.snapshots())?;
         let leases = LeaseTable::default();
         leases.load(generation.store())?;
-        let rules = ArcSwap::from_pointee(apply::stored_rules(generation.store())?);
-        let recent = RecentEvents::new(generation.store().revision(), RECENT_BYTES);
+        let auth_store = ArcSwap::from_pointee(apply::load_auth_store(generation.store())?);
+        let recent = RecentEvents::new(generation.store().revision(), EVENT_CACHE_BYTES);
         let (index, generation) = (applied.index(), ArcSwap::from_pointee(generation));
-        let copied = Marker::of(data, "state-unverified");
+        let unverified = Marker::load(data, "state-unverified");
         let shared = Shared {
-            state: State { folder: data.state(), options: options.clone(), generation, copied },
+            state: State { dir: data.state(), options: options.clone(), generation, unverified },
             progress: Progress {
                 applied: applied.into(),
                 index: index.into(),
                 watch: watch::Sender::new(index),
             },
             leases,
-            rules: RulesInForce { current: rules, changes: watch::Sender::new(0) },
+            auth_store: CurrentAuthStore { current: auth_store, changes: watch::Sender::new(0) },
             tokens: TokenTable::default(),
             snapshots,
             applier: Applier::new(durable_log, inflight, index),
             recent,
             counters: ApplyCounters::default(),
-            damage: Damage::none(),
-            standstill,
-            milestones: Milestones::default(),
+            corruption: CorruptionTracker::new(),
+            degraded,
+            hash_points: HashPoints::default(),
         };
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Refuses, before anything is applied, a state that is ahead of the node's own
-    /// log: the log must have lost its end since.
+    /// Checks, before anything is applied, that the state is not ahead of the node's own log, which would
+    /// mean that the log has lost its tail.
     ///
-    /// Apply waits for the log, so one thing alone puts the state ahead: a
-    /// snapshot from a peer, if the node stopped before the log was purged up to
-    /// it. Then the state is what the snapshot holds, and the snapshot is on disk,
-    /// since it was before the state was replaced.
+    /// Apply waits for the log, so the state can only be legitimately ahead if the node stopped after
+    /// installing a peer's snapshot and before purging the log up to it. The state then equals the snapshot,
+    /// which was made durable before the state was replaced.
     ///
     /// # Errors
-    /// [`StorageError::LogBehindState`].
+    /// [`StorageError::LogBehindState`] if the state is ahead.
     pub fn check_log(&self) -> Result<(), StorageError> {
         let applied = self.applied_log_id();
         let last = *self.shared.applier.durable_log.borrow();

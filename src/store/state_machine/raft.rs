@@ -1,4 +1,4 @@
-//! Openraft's calls of the state machine.
+//! Implements Openraft's state machine trait.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use openraft::alias::SnapshotOf;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 
 use super::StateMachineStore;
-use super::batch::off_the_runtime;
+use super::batch::run_blocking;
 use crate::store::snapshot::SnapshotDir;
 use crate::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 
@@ -25,17 +25,16 @@ impl RaftStateMachine<TypeConfig> for StateMachineStore {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        self.apply_or_stand_still(entries).await
+        self.apply_or_halt(entries).await
     }
 
-    /// Puts a snapshot off while the current one is being sent: the log is purged
-    /// behind each new one, and a follower must find the log where the snapshot
-    /// that it receives ends, or it would need the next one, and so for ever. But not
-    /// past the bound that [`demand`](super::Snapshots::demand) tells of, for a follower that
-    /// can't take a snapshot must not fill this node's disk.
+    /// Defers a new snapshot while the current one is being sent. The log is purged after each snapshot, and
+    /// a follower needs the log that follows the one it receives, or it would need another snapshot,
+    /// indefinitely. The deferral ends once a snapshot is [requested](super::Snapshots::request) as overdue,
+    /// so that a follower that cannot install one does not fill this node's disk.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
         let is_overdue = self.snapshots().take_overdue();
-        let may_build = !self.tolerates_damage() && (is_overdue || !self.snapshots().is_sending());
+        let may_build = !self.is_degraded() && (is_overdue || !self.snapshots().is_sending());
         (force || may_build).then(|| self.clone())
     }
 
@@ -48,7 +47,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineStore {
         meta: &SnapshotMeta,
         snapshot: SnapshotDir,
     ) -> Result<(), io::Error> {
-        off_the_runtime(true, || self.install(meta, &snapshot))?;
+        run_blocking(true, || self.install(meta, &snapshot))?;
         tracing::info!(log_id = ?meta.last_log_id, "installed a snapshot from a peer");
         Ok(())
     }
@@ -57,7 +56,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineStore {
         &mut self,
     ) -> Result<Option<SnapshotOf<TypeConfig, SnapshotDir>>, io::Error> {
         let current =
-            if self.tolerates_damage() { Some(self.stand_in()?) } else { self.snapshots().newest() };
+            if self.is_degraded() { Some(self.placeholder_snapshot()?) } else { self.snapshots().newest() };
         Ok(current.map(|(meta, snapshot)| openraft::storage::Snapshot { meta, snapshot }))
     }
 }

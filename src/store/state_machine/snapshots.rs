@@ -1,4 +1,4 @@
-//! The state machine's snapshots: builds them, keeps the newest, and installs a peer's.
+//! The state machine's snapshots: building, retention, and installation from a peer.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,92 +19,92 @@ use crate::store::{apply, generation};
 use crate::tasks;
 use crate::{LogId, SnapshotMeta, TypeConfig};
 
-/// The first and the longest pause before a snapshot that could not be built is tried again.
-const BUILD_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// Initial and maximum backoff after a failed snapshot build.
+const BUILD_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// The snapshots of a node: their folder, the current one, and the demands on the next.
+/// A node's snapshots: their directory, the current one, and the flags for the next build.
 #[derive(Debug)]
 pub struct Snapshots {
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     current: Mutex<Option<(SnapshotMeta, SnapshotDir)>>,
-    /// Held while a snapshot is built, so that two builds can't cross.
+    /// Serializes snapshot builds.
     building: Mutex<()>,
-    /// Makes the names of snapshots unique within a run, and other than the name of
-    /// the one that the run found: process ids repeat.
+    /// Makes snapshot names unique within this process, and distinct from the one found at startup, since
+    /// process ids repeat.
     sequence: AtomicU64,
-    /// True if the next snapshot is to be built although the current one is being sent.
+    /// Whether to build the next snapshot even while the current one is being sent.
     is_overdue: AtomicBool,
-    /// True if it is to be built although the current one covers as much.
+    /// Whether to build it even if the current one is up to date.
     is_stale: AtomicBool,
 }
 
 impl Snapshots {
-    /// Finds the newest one in `folder`, and removes what else lies there.
-    pub(super) fn recover(folder: PathBuf) -> Result<Self, StorageError> {
-        let current = snapshot::recover(&folder)?;
+    /// Finds the newest snapshot in `dir`, and removes everything else there.
+    pub(super) fn recover(dir: PathBuf) -> Result<Self, StorageError> {
+        let current = snapshot::recover(&dir)?;
         let last = current.as_ref().and_then(|(_, dir)| dir.id().rsplit_once('-')?.1.parse::<u64>().ok());
         let sequence = AtomicU64::new(last.map_or(0, |last| last + 1));
         let (current, building) = (Mutex::new(current), Mutex::new(()));
-        Ok(Self { folder, current, building, sequence, is_overdue: false.into(), is_stale: false.into() })
+        Ok(Self { dir, current, building, sequence, is_overdue: false.into(), is_stale: false.into() })
     }
 
-    /// The current snapshot. It counts as being sent for as long as the answer lives.
+    /// Returns the current snapshot, which counts as being sent while the result is held.
     pub(super) fn newest(&self) -> Option<(SnapshotMeta, SnapshotDir)> {
         self.current.lock().clone()
     }
 
-    /// The last entry in the current snapshot.
+    /// Returns the last log id in the current snapshot.
     pub(super) fn last_log_id(&self) -> Option<LogId> {
         self.current.lock().as_ref().and_then(|(meta, _)| meta.last_log_id)
     }
 
-    /// Index of that entry; zero when there is none.
+    /// Returns the last index in the current snapshot, or zero if there is none.
     pub fn index(&self) -> u64 {
         self.last_log_id().map_or(0, |log_id| log_id.index)
     }
 
-    /// True while the current snapshot is being sent.
+    /// Returns whether the current snapshot is being sent.
     pub fn is_sending(&self) -> bool {
         self.current.lock().as_ref().is_some_and(|(_, current)| current.is_in_use())
     }
 
-    /// Bytes that the current snapshot alone keeps on disk, since the state has given them
-    /// up. Waits for the file system.
+    /// Returns the disk space that only the current snapshot holds, because the state has deleted those
+    /// files. Blocks on the file system.
     pub fn stale_bytes(&self) -> u64 {
         self.newest().map_or(0, |(_, current)| current.stale_bytes())
     }
 
-    /// Says how the next snapshot is to be built: although the current one is being sent
-    /// (`is_overdue`), and although nothing was applied since (`is_stale`).
-    pub fn demand(&self, is_overdue: bool, is_stale: bool) {
+    /// Sets whether the next snapshot is built even while the current one is being sent (`is_overdue`), and
+    /// even if nothing has been applied since (`is_stale`).
+    pub fn request(&self, is_overdue: bool, is_stale: bool) {
         self.is_overdue.store(is_overdue, Ordering::Relaxed);
         self.is_stale.store(is_stale, Ordering::Relaxed);
     }
 
-    /// Whether the next snapshot was demanded as overdue. The demand counts once.
+    /// Returns and clears the overdue flag.
     pub(super) fn take_overdue(&self) -> bool {
         self.is_overdue.swap(false, Ordering::Relaxed)
     }
 
-    /// Name and reach of the current snapshot.
+    /// Returns the current snapshot's metadata and name.
     pub fn current(&self) -> Option<(SnapshotMeta, String)> {
         self.current.lock().as_ref().map(|(meta, dir)| (meta.clone(), dir.id()))
     }
 
-    /// Their folder, in which incoming ones are collected too.
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    /// Returns the snapshot directory, which also receives incoming snapshots.
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
-    /// A name for an incoming snapshot that is unique within this run.
+    /// Returns a snapshot name that is unique within this process.
     pub fn next_name(&self) -> String {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         format!("{}-{sequence}", std::process::id())
     }
 
-    /// True if the log, of which everything up to `purged` is gone, leads on from the current snapshot, or from
-    /// the beginning. Reads the whole snapshot.
-    pub fn leads_on_from(&self, purged: Option<LogId>) -> bool {
+    /// Returns whether the state can be rebuilt from a log purged up to `purged`, starting from the current
+    /// snapshot or from nothing. Reads the whole snapshot.
+    pub fn can_rebuild_from(&self, purged: Option<LogId>) -> bool {
         let Some(purged) = purged else { return true };
         let current = self.newest();
         let reaches =
@@ -112,8 +112,8 @@ impl Snapshots {
         reaches.is_some_and(|(_, snapshot)| snapshot.read_all().is_ok())
     }
 
-    /// Makes a snapshot the current one unless a newer one came first (a peer's,
-    /// installed meanwhile), and lets the loser go.
+    /// Makes a snapshot current, unless a newer one from a peer was installed meanwhile. Retires the older of
+    /// the two.
     fn publish(&self, meta: SnapshotMeta, dir: SnapshotDir) -> (SnapshotMeta, SnapshotDir) {
         let mut current = self.current.lock();
         if let Some((newer_meta, newer_dir)) = current.as_ref()
@@ -132,30 +132,30 @@ impl Snapshots {
 }
 
 impl StateMachineStore {
-    /// A copy of the state as it is now, for a backup: Raft never hears of it. Waits for the disk.
+    /// Takes a checkpoint of the current state for a backup, without involving Raft. Blocks on disk I/O.
     ///
     /// # Errors
-    /// When it can't be made; nothing is left of it then.
+    /// [`StorageError`] if the checkpoint fails. Nothing is left behind.
     pub fn copy(&self) -> Result<StateCopy, StorageError> {
-        let Shared { state, snapshots, damage, .. } = &*self.shared;
+        let Shared { state, snapshots, corruption, .. } = &*self.shared;
         let generation = state.generation.load_full();
-        let files = snapshot::copy(generation.store(), &snapshots.folder, &snapshots.next_name())?;
-        Ok(StateCopy { files, state: state.folder_of(&generation), damage: damage.clone() })
+        let files = snapshot::copy(generation.store(), &snapshots.dir, &snapshots.next_name())?;
+        Ok(StateCopy { files, state: state.dir_of(&generation), corruption: corruption.clone() })
     }
 
-    /// Stands in for a snapshot of this state, as Raft wants one behind a log that was purged. It is empty,
-    /// and sent to nobody.
-    pub(super) fn stand_in(&self) -> Result<(SnapshotMeta, SnapshotDir), StorageError> {
-        let covers = self.shared.progress.applied.lock().clone().into_meta();
-        Ok((covers, SnapshotDir::incoming(self.snapshots().folder(), &self.snapshots().next_name())?))
+    /// Returns an empty placeholder, because Raft requires a snapshot once the log has been purged. It is
+    /// never sent.
+    pub(super) fn placeholder_snapshot(&self) -> Result<(SnapshotMeta, SnapshotDir), StorageError> {
+        let meta = self.shared.progress.applied.lock().clone().into_meta();
+        Ok((meta, SnapshotDir::incoming(self.snapshots().dir(), &self.snapshots().next_name())?))
     }
 
-    /// Builds a snapshot unless the current one already covers all that is applied.
+    /// Builds a snapshot, unless the current one already covers everything applied.
     fn build(&self) -> Result<(SnapshotMeta, SnapshotDir), StorageError> {
         let Shared { state, snapshots, counters, .. } = &*self.shared;
         let _one_at_a_time = snapshots.building.lock();
-        if self.tolerates_damage() {
-            return self.stand_in();
+        if self.is_degraded() {
+            return self.placeholder_snapshot();
         }
         let applied = self.applied_log_id();
         let is_stale = snapshots.is_stale.swap(false, Ordering::Relaxed);
@@ -166,47 +166,46 @@ impl StateMachineStore {
             return Ok((meta.clone(), dir.clone()));
         }
         let generation = state.generation.load_full();
-        let (meta, dir) = snapshot::build(generation.store(), &snapshots.folder, &snapshots.next_name())?;
+        let (meta, dir) = snapshot::build(generation.store(), &snapshots.dir, &snapshots.next_name())?;
         counters.snapshots_built.fetch_add(1, Ordering::Relaxed);
         Ok(snapshots.publish(meta, dir))
     }
 
-    /// Replaces the state by what `received` holds. Up to the switch of `CURRENT`
-    /// a failure leaves the old state as it was, and nothing else.
+    /// Replaces the state with the snapshot `received`. A failure before `CURRENT` is switched leaves the old
+    /// state intact, and no leftovers.
     pub(super) fn install(&self, meta: &SnapshotMeta, received: &SnapshotDir) -> Result<(), StorageError> {
-        let Shared { state, snapshots, progress, leases, rules, recent, counters, .. } = &*self.shared;
+        let Shared { state, snapshots, progress, leases, auth_store, recent, counters, .. } = &*self.shared;
         let previous = state.generation.load_full();
-        let number = generation::unused(&state.folder, previous.number());
-        let generation = previous.successor(&state.folder, number, received, &state.options)?;
-        let applied = Applied::of(generation.store())?;
-        let holds = applied.clone().into_meta();
-        if holds != *meta {
+        let number = generation::unused(&state.dir, previous.number());
+        let generation = previous.successor(&state.dir, number, received, &state.options)?;
+        let applied = Applied::load(generation.store())?;
+        let actual = applied.clone().into_meta();
+        if actual != *meta {
             return Err(StorageError::Database {
                 action: "installing a snapshot",
-                reason: format!("it was announced as {meta:?} but holds {holds:?}"),
+                reason: format!("its metadata was announced as {meta:?}, but is {actual:?}"),
             });
         }
-        // The node must be able to pass on what it can no longer replay: once the
-        // state is there, the log below it may be purged at any time. After a crash
-        // before the switch, Openraft finds the snapshot ahead of the state and
-        // installs it.
+        // Keep a local snapshot first: once the state is installed, the log below it may be purged at any
+        // time, and the node must still be able to serve followers. After a crash before the switch, Openraft
+        // finds the snapshot ahead of the state and installs it.
         {
             let _one_at_a_time = snapshots.building.lock();
-            let (meta, dir) = snapshot::build(generation.store(), &snapshots.folder, &snapshots.next_name())?;
+            let (meta, dir) = snapshot::build(generation.store(), &snapshots.dir, &snapshots.next_name())?;
             snapshots.publish(meta, dir);
         }
-        if Mutant::TornInstall.is_awake() {
+        if Mutant::TornInstall.is_active() {
             progress.publish(applied.clone());
             std::thread::sleep(Duration::from_millis(500));
         }
         state.switch_to(&generation)?;
-        // Before the applied index is known: who waited for it must find them.
+        // Load these before publishing the applied index, so that its waiters see them.
         leases.load(generation.store())?;
-        rules.publish(Arc::new(apply::stored_rules(generation.store())?));
+        auth_store.publish(Arc::new(apply::load_auth_store(generation.store())?));
         let revision = generation.store().revision();
         state.generation.store(Arc::new(generation));
-        // After the switch: whoever is sent to the store for what happened up to this
-        // revision must find it there.
+        // Reset only after the switch: watchers that fall back to the store must find everything up to this
+        // revision there.
         recent.reset(revision);
         progress.publish(applied);
         previous.retire();
@@ -219,13 +218,13 @@ impl StateMachineStore {
 impl RaftSnapshotBuilder<TypeConfig> for StateMachineStore {
     type SnapshotData = SnapshotDir;
 
-    /// Tries until it works: a disk without room, a folder that can't be written and the
-    /// like may pass, and neither state nor log needs the snapshot.
+    /// Retries until it succeeds. Failures such as a full disk or an unwritable directory may be transient,
+    /// and neither the state nor the log depends on the snapshot.
     ///
     /// # Errors
-    /// When the state itself can't be written any more, which must stop the node.
+    /// Returns an error if the state itself can no longer be written, which must stop the node.
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<TypeConfig, SnapshotDir>, io::Error> {
-        let (mut pause, longest) = BUILD_PAUSE;
+        let (mut backoff, max_backoff) = BUILD_BACKOFF;
         loop {
             let started = Instant::now();
             let this = self.clone();
@@ -237,17 +236,17 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachineStore {
                     return Ok(openraft::storage::Snapshot { meta, snapshot });
                 }
                 Err(error) if self.store().poison().is_some() => {
-                    // Raft ends with it, and tells no more than its words.
-                    self.shared.damage.note(&error);
+                    // Record it here, because Raft stops on this error and keeps only its message.
+                    self.shared.corruption.record(&error);
                     return Err(error.into());
                 }
                 Err(error) => {
                     self.shared.counters.snapshots_failed.fetch_add(1, Ordering::Relaxed);
-                    tracing::warn!(%error, backoff = ?pause, "a snapshot can't be built; retrying after a pause");
+                    tracing::warn!(%error, backoff = ?backoff, "failed to build a snapshot; retrying");
                 }
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(longest);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(max_backoff);
         }
     }
 }

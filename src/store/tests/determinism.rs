@@ -1,5 +1,5 @@
-//! Replicas: equal logs give equal bytes, however they are cut into batches and
-//! whatever happened in between; and no state is ahead of its own log.
+//! Replica determinism: equal logs produce equal bytes, regardless of batching, restarts and snapshots, and
+//! no state is ahead of its own log.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::auth::{Author, Grant, Right};
+use crate::auth::{Permission, PermissionType, Principal};
 use crate::command::QuotaChange;
 
 fn key() -> impl Strategy<Value = Bytes> {
@@ -27,12 +27,12 @@ fn commands() -> impl Strategy<Value = Command> {
             .prop_map(|(key, value, lease)| Write::Put { key, value: value.into(), lease }),
         1 => key().prop_map(|key| Write::Delete { key }),
         1 => (0..200_i64).prop_map(|revision| Write::BumpRevision { revision }),
-        1 => (any::<bool>(), 0..2_u64, 0..3_u8).prop_map(|(corrupt, member, dice)| {
+        1 => (any::<bool>(), 0..2_u64, 0..3_u8).prop_map(|(corrupt, member, roll)| {
             let kind = if corrupt { AlarmKind::Corrupt } else { AlarmKind::NoSpace };
-            Write::Alarm { kind, member, raised: dice == 0 }
+            Write::Alarm { kind, member, raised: roll == 0 }
         }),
-        1 => changes_of_rules().prop_map(Write::Access),
-        2 => changes_of_quotas().prop_map(Write::Quota),
+        1 => auth_changes().prop_map(Write::Access),
+        2 => quota_changes().prop_map(Write::Quota),
     ];
     let condition = proptest::option::of(prop_oneof![
         (0..20_i64).prop_map(Condition::ModRevision),
@@ -47,20 +47,17 @@ fn commands() -> impl Strategy<Value = Command> {
             stamp: (lifetime % 2 == 0).then_some(proposed_at_ms % 16),
         },
     ));
-    let author = prop_oneof![
-        6 => Just(Author::Operator),
-        1 => Just(Author::Anonymous),
-        3 => ("root|bob", 0..9_u64).prop_map(|(name, at)| Author::User { name, at }),
+    let principal = prop_oneof![
+        6 => Just(Principal::Operator),
+        1 => Just(Principal::Anonymous),
+        3 => ("root|bob", 0..9_u64).prop_map(|(name, at)| Principal::User { name, at }),
     ];
-    (write, condition, idempotency, author).prop_map(|(write, condition, idempotency, author)| Command {
-        write,
-        condition,
-        idempotency,
-        principal: author,
+    (write, condition, idempotency, principal).prop_map(|(write, condition, idempotency, principal)| {
+        Command { write, condition, idempotency, principal }
     })
 }
 
-fn changes_of_quotas() -> impl Strategy<Value = QuotaChange> {
+fn quota_changes() -> impl Strategy<Value = QuotaChange> {
     prop_oneof![
         3 => (key(), 0..200_u64).prop_map(|(prefix, limit)| QuotaChange::Set { prefix, limit }),
         1 => key().prop_map(|prefix| QuotaChange::Remove { prefix }),
@@ -68,33 +65,33 @@ fn changes_of_quotas() -> impl Strategy<Value = QuotaChange> {
     ]
 }
 
-fn changes_of_rules() -> impl Strategy<Value = AccessChange> {
+fn auth_changes() -> impl Strategy<Value = AuthChange> {
     let name = || "root|bob";
     prop_oneof![
-        Just(AccessChange::Enable),
-        Just(AccessChange::Disable),
-        name().prop_map(|name| AccessChange::AddUser { name, hash: String::new(), no_password: false }),
-        name().prop_map(|name| AccessChange::DeleteUser { name }),
-        name().prop_map(|name| AccessChange::AddRole { name }),
-        (name(), name()).prop_map(|(user, role)| AccessChange::GrantRole { user, role }),
+        Just(AuthChange::Enable),
+        Just(AuthChange::Disable),
+        name().prop_map(|name| AuthChange::AddUser { name, hash: String::new(), no_password: false }),
+        name().prop_map(|name| AuthChange::DeleteUser { name }),
+        name().prop_map(|name| AuthChange::AddRole { name }),
+        (name(), name()).prop_map(|(user, role)| AuthChange::GrantRole { user, role }),
         (name(), key()).prop_map(|(role, key)| {
-            let grant = Grant { keys: KeyRange::One(key), permission: Right::ReadWrite };
-            AccessChange::GrantKeys { role, grant }
+            let grant = Permission { keys: KeyRange::One(key), permission: PermissionType::ReadWrite };
+            AuthChange::GrantKeys { role, grant }
         }),
     ]
 }
 
-/// Commands that may share an entry.
+/// Generates commands that may be batched into one entry.
 fn small_writes() -> impl Strategy<Value = Vec<Command>> {
     let is_small = |command: &Command| matches!(command.write, Write::Put { .. } | Write::Delete { .. });
-    let small = commands().prop_filter("small writes share entries", is_small);
+    let small = commands().prop_filter("only small writes are batched", is_small);
     vec(small, 2..20)
 }
 
 #[derive(Debug, Clone)]
 enum Item {
     Command(Command),
-    Shared(Vec<Command>),
+    Batched(Vec<Command>),
     Noise(Vec<u8>),
     Blank,
     Member(u64),
@@ -104,7 +101,7 @@ fn items() -> impl Strategy<Value = Vec<Item>> {
     vec(
         prop_oneof![
             20 => commands().prop_map(Item::Command),
-            3 => small_writes().prop_map(Item::Shared),
+            3 => small_writes().prop_map(Item::Batched),
             1 => vec(any::<u8>(), 0..30).prop_map(|noise| Item::Noise([&[0], noise.as_slice()].concat())),
             1 => Just(Item::Blank),
             1 => (0..500_u64).prop_map(Item::Member),
@@ -113,8 +110,8 @@ fn items() -> impl Strategy<Value = Vec<Item>> {
     )
 }
 
-fn shared(commands: &[Command]) -> Proposal {
-    let entries = Proposal::sharing_entries(commands.iter().map(Command::encode).collect());
+fn batched(commands: &[Command]) -> Proposal {
+    let entries = Proposal::batch_entries(commands.iter().map(Command::encode).collect());
     let [(entry, _)] = entries.as_slice() else { panic!("{} entries", entries.len()) };
     entry.clone()
 }
@@ -122,7 +119,7 @@ fn shared(commands: &[Command]) -> Proposal {
 fn log_of(items: &[Item]) -> Vec<Entry> {
     let payload = |item: &Item| match item {
         Item::Command(command) => Payload::Normal(command.encode()),
-        Item::Shared(commands) => Payload::Normal(shared(commands)),
+        Item::Batched(commands) => Payload::Normal(batched(commands)),
         Item::Noise(bytes) => Payload::Normal(Proposal::from_bytes(bytes.clone().into())),
         Item::Blank => Payload::Blank,
         Item::Member(seed) => Payload::Membership(membership(*seed)),
@@ -131,8 +128,8 @@ fn log_of(items: &[Item]) -> Vec<Entry> {
     numbered.map(|(index, item)| Entry { log_id: log_id(index as u64), payload: payload(item) }).collect()
 }
 
-/// Applies `log` in pieces of the given sizes, over and over.
-async fn apply_in_pieces(mut node: Node, mut log: Vec<Entry>, sizes: &[usize], restarts: bool) -> Node {
+/// Applies `log` in batches, cycling through `sizes`.
+async fn apply_in_batches(mut node: Node, mut log: Vec<Entry>, sizes: &[usize], restarts: bool) -> Node {
     let mut sizes = sizes.iter().cycle();
     while !log.is_empty() {
         let rest = log.split_off(log.len().min(*sizes.next().unwrap()));
@@ -149,7 +146,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 100, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn equal_logs_give_equal_bytes_however_they_are_cut(
+    fn equal_logs_give_equal_bytes_regardless_of_batching(
         items in items(),
         left in vec(1..40_usize, 1..6),
         right in vec(1..40_usize, 1..6),
@@ -158,19 +155,19 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let log = log_of(&items);
-            let one = apply_in_pieces(Node::new(), log.clone(), &left, false).await;
-            let two = apply_in_pieces(Node::new(), log.clone(), &right, true).await;
+            let one = apply_in_batches(Node::new(), log.clone(), &left, false).await;
+            let two = apply_in_batches(Node::new(), log.clone(), &right, true).await;
             assert_eq!(one.hash(), two.hash());
             assert_eq!(one.membership().await, two.membership().await);
             let bytes = one.dump();
             assert_same(&bytes, &two.dump());
 
-            // A third one begins with a snapshot of a part.
+            // A third replica starts from a snapshot of a prefix.
             let rest = cut.index(log.len());
             let three = Node::new();
-            let source = apply_in_pieces(Node::new(), log[..=rest].to_vec(), &right, false).await;
+            let source = apply_in_batches(Node::new(), log[..=rest].to_vec(), &right, false).await;
             three.install(source.build().await).await.unwrap();
-            let three = apply_in_pieces(three, log[rest + 1..].to_vec(), &left, false).await;
+            let three = apply_in_batches(three, log[rest + 1..].to_vec(), &left, false).await;
             assert_same(&bytes, &three.dump());
         });
     }
@@ -180,7 +177,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 100, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn commands_mean_the_same_alone_and_in_an_entry_that_they_share(mut commands in small_writes()) {
+    fn batched_entry_equals_separate_entries(mut commands in small_writes()) {
         // A stamp is compared with log indexes, which differ between the two logs.
         for idempotency in commands.iter_mut().filter_map(|command| command.idempotency.as_mut()) {
             idempotency.stamp = None;
@@ -190,18 +187,18 @@ proptest! {
             let (alone, together) = (Node::new(), Node::new());
             let entries = commands.iter().enumerate().map(|(index, command)| normal(index as u64, command));
             apply(&alone.store, entries).await;
-            apply(&together.store, [Entry { log_id: log_id(0), payload: Payload::Normal(shared(&commands)) }]).await;
+            apply(&together.store, [Entry { log_id: log_id(0), payload: Payload::Normal(batched(&commands)) }]).await;
             assert_eq!(alone.hash(), together.hash());
         });
     }
 }
 
 #[tokio::test]
-async fn an_entry_that_reads_the_past_among_others_is_refused_by_all_alike() {
-    let past = RangeRequest { at: Some(1), ..RangeRequest::of(KeyRange::all()) };
-    let past = Command::of(Write::Txn(Txn::of(Op::Range(past)))).encode();
+async fn historical_read_in_batched_entry_is_rejected() {
+    let past = RangeRequest { at: Some(1), ..RangeRequest::new(KeyRange::all()) };
+    let past = Command::new(Write::Txn(Txn::from_op(Op::Range(past)))).encode();
     let [before, after] = ["a", "b"].map(|key| Command::put(key, "v").encode());
-    // As no leader writes it.
+    // Encode it by hand, because no leader writes such an entry.
     let mut bytes = vec![0xff, 3, 0, 0, 0];
     for command in [before, past, after] {
         crate::codec::put_bytes(&mut bytes, command.as_bytes());
@@ -209,11 +206,11 @@ async fn an_entry_that_reads_the_past_among_others_is_refused_by_all_alike() {
     let entry = Entry { log_id: log_id(0), payload: Payload::Normal(Proposal::from_bytes(bytes.into())) };
     let node = Node::new();
     apply(&node.store, [entry]).await;
-    assert_eq!(node.hash().0, 3, "the others are carried out");
+    assert_eq!(node.hash().0, 3, "the other commands are executed");
 }
 
 #[tokio::test]
-async fn nothing_is_applied_before_the_own_log_has_it_on_disk() {
+async fn apply_waits_for_durable_log() {
     let node = Node::new();
     node.durable.send_replace(Some(log_id(9)));
     node.apply_to(9).await;
@@ -221,14 +218,14 @@ async fn nothing_is_applied_before_the_own_log_has_it_on_disk() {
     let store = node.store.clone();
     let applying = tokio::spawn(async move { apply(&store, (10..=30).map(entry)).await });
 
-    // The log's end moves, but not far enough for the batch.
+    // The durable position advances, but not far enough for the batch.
     for durable in [10, 20, 29] {
         node.durable.send_replace(Some(log_id(durable)));
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert!(!applying.is_finished());
         assert_eq!((*applied.borrow(), node.store.applied_log_id()), (9, Some(log_id(9))));
-        // The state that reaches the disk meanwhile is not ahead either: a node that now lost the
-        // tail of its log, which nobody synced, would still be whole.
+        // A state flushed meanwhile is not ahead either, so a node that now lost its unsynced log tail would
+        // still be consistent.
         let (meta, _) = node.build().await;
         assert!(meta.last_log_id <= Some(log_id(durable)));
     }
@@ -238,9 +235,9 @@ async fn nothing_is_applied_before_the_own_log_has_it_on_disk() {
 }
 
 #[tokio::test]
-async fn an_older_term_s_tail_does_not_count_as_the_own_log() {
+async fn durable_tail_of_older_term_does_not_unblock_apply() {
     let node = Node::new();
-    // The log is long, but what it holds will be truncated for a newer leader.
+    // The log is long, but a newer leader will truncate it.
     let old = LogId::new(LeaderId::new(1, NODE), 1000);
     node.durable.send_replace(Some(old));
     let new = Entry { log_id: LogId::new(LeaderId::new(2, NODE), 5), payload: Payload::Blank };
@@ -253,17 +250,17 @@ async fn an_older_term_s_tail_does_not_count_as_the_own_log() {
 }
 
 #[tokio::test]
-async fn a_log_that_has_stopped_ends_the_wait_with_an_error() {
+async fn apply_fails_when_log_store_stops() {
     let Node { store, durable, data: _data, dir: _dir } = Node::new();
     durable.send_replace(None);
     drop(durable);
-    let refused = store.clone().apply(stream::iter([Ok((entry(0), None))])).await.unwrap_err();
-    assert!(refused.to_string().contains("stopped"), "{refused}");
+    let error = store.clone().apply(stream::iter([Ok((entry(0), None))])).await.unwrap_err();
+    assert!(error.to_string().contains("stopped"), "{error}");
     assert_eq!(store.applied_log_id(), None);
 }
 
 #[tokio::test]
-async fn entries_that_wait_share_a_batch_and_a_large_log_is_cut() {
+async fn available_entries_are_batched_up_to_limits() {
     let node = Node::new();
     let batches = || node.store.counters().batches.read().count();
     let small = |index| normal(index, &Command::put("small", "value"));
@@ -276,7 +273,7 @@ async fn entries_that_wait_share_a_batch_and_a_large_log_is_cut() {
     assert_eq!(batches(), 5);
     assert_eq!(node.store.counters().entries.load(std::sync::atomic::Ordering::Relaxed), 2029);
 
-    // An entry that has not come yet holds nobody up.
+    // Apply does not wait for further entries to fill a batch.
     let (entries, waiting) = tokio::sync::mpsc::channel(10);
     let mut store = node.store.clone();
     let waiting = tokio_stream::wrappers::ReceiverStream::new(waiting);
@@ -291,16 +288,16 @@ async fn entries_that_wait_share_a_batch_and_a_large_log_is_cut() {
 }
 
 #[tokio::test]
-async fn a_batch_that_has_removed_much_takes_no_further_entry() {
+async fn large_deletion_ends_batch() {
     const KEYS: u64 = 18_000;
     let node = Node::new();
     let batches = || node.store.counters().batches.read().count();
-    // Larger ones are only named by what removes them.
+    // Keep the values small: a delete only stores a reference to a larger one.
     let put = |index: u64| normal(index, &Command::put(index.to_string(), vec![0; 1_000]));
     apply(&node.store, (0..KEYS).map(put)).await;
     let before = batches();
     let all = Op::Delete(DeleteOp { keys: KeyRange::all(), want_previous: false });
-    let deletion = Command::of(Write::Txn(Txn::of(all)));
+    let deletion = Command::new(Write::Txn(Txn::from_op(all)));
     let small = |index| normal(index, &Command::put("small", "value"));
     let deletion = normal(KEYS + 1, &deletion);
     apply(&node.store, [small(KEYS), deletion, small(KEYS + 2), small(KEYS + 3)]).await;
@@ -308,14 +305,18 @@ async fn a_batch_that_has_removed_much_takes_no_further_entry() {
     let left = node
         .store
         .store()
-        .read(&RangeRequest::of(KeyRange::all()), &mut Room::of(1 << 20), &Meter::unlimited())
+        .read(
+            &RangeRequest::new(KeyRange::all()),
+            &mut ResponseBudget::new(1 << 20),
+            &ScanBudget::unlimited(),
+        )
         .unwrap()
         .1;
     assert_eq!(left.count, 1);
 }
 
 #[tokio::test]
-async fn deletions_of_large_values_take_no_room() {
+async fn deletes_of_large_values_do_not_fill_batch() {
     let put = |index: u64| normal(index, &Command::put(index.to_string(), vec![index as u8; 2 << 20]));
     let delete = |index: u64| normal(index, &Command::delete((index - 10).to_string()));
     let (node, reference) = (Node::new(), Node::new());
@@ -334,7 +335,7 @@ async fn deletions_of_large_values_take_no_room() {
 }
 
 #[test]
-fn only_few_and_small_writes_of_single_keys_are_applied_at_once() {
+fn only_few_small_single_key_writes_apply_inline() {
     use crate::store::state_machine::batch::is_large;
 
     let token = Idempotency { key: "t".into(), proposed_at_ms: 0, expires_at_ms: 1, stamp: None };
@@ -343,15 +344,15 @@ fn only_few_and_small_writes_of_single_keys_are_applied_at_once() {
         Command::put("k", "v").only_if(Condition::Absent),
         Command::put("k", "v").only_if(Condition::ModRevision(7)),
         Command::delete("k"),
-        Command::of(Write::Txn(Txn::default())),
+        Command::new(Write::Txn(Txn::default())),
         Command { idempotency: Some(token.clone()), ..Command::put("k", "v") },
         Command { idempotency: Some(token), ..Command::delete("k").only_if(Condition::ModRevision(7)) },
     ];
     let large = [
         Command::put("k", vec![0; 1 << 20]),
-        Command::of(Write::Txn(Txn::of(Op::Range(RangeRequest::of(KeyRange::From(Bytes::new())))))),
-        Command::of(Write::LeaseRevoke { id: 1 }),
-        Command::of(Write::LeaseTick { term: 1, clock: 1, expired: vec![1] }),
+        Command::new(Write::Txn(Txn::from_op(Op::Range(RangeRequest::new(KeyRange::From(Bytes::new())))))),
+        Command::new(Write::LeaseRevoke { id: 1 }),
+        Command::new(Write::LeaseTick { term: 1, clock: 1, expired: vec![1] }),
     ];
     let few: Vec<_> = small.iter().map(|command| (normal(1, command), None)).collect();
     assert!(!is_large(&few));
@@ -361,12 +362,12 @@ fn only_few_and_small_writes_of_single_keys_are_applied_at_once() {
     }
     let many: Vec<_> = (0..300).map(|index| (normal(index, &small[0]), None)).collect();
     assert!(is_large(&many));
-    let shared = Payload::Normal(shared(&vec![small[0].clone(); 300]));
-    assert!(is_large(&[(Entry { log_id: log_id(1), payload: shared }, None)]));
+    let batched = Payload::Normal(batched(&vec![small[0].clone(); 300]));
+    assert!(is_large(&[(Entry { log_id: log_id(1), payload: batched }, None)]));
 }
 
 #[tokio::test]
-async fn an_unreadable_entry_ends_the_apply_and_keeps_what_was_before() {
+async fn unreadable_entry_fails_apply_and_keeps_earlier_state() {
     let node = Node::new();
     let broken = stream::iter([Ok((entry(0), None)), Err(std::io::Error::other("bad sector"))]);
     assert!(node.store.clone().apply(broken).await.is_err());
@@ -376,11 +377,11 @@ async fn an_unreadable_entry_ends_the_apply_and_keeps_what_was_before() {
     assert_eq!(node.hash(), hash);
 }
 
-/// A node of its own, with a real log, whose answers are looked at.
+/// Uses a single-node Raft cluster with a real log, and checks its responses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_answered_finds_the_write() {
+async fn acknowledged_write_is_immediately_readable() {
     use crate::openraft_network::factory::Network;
-    use crate::openraft_network::snapshot_sender::Pace;
+    use crate::openraft_network::snapshot_sender::SnapshotRate;
     use crate::openraft_network::transport::Transport;
     use crate::openraft_network::wire::Encoding;
     use crate::store::{LogOptions, RocksLogStore};
@@ -389,10 +390,13 @@ async fn whoever_is_answered_finds_the_write() {
     let data = Arc::new(DataDir::open(&dir.path().join("data"), NODE).unwrap());
     let log = RocksLogStore::open(&data.log(), LogOptions::default(), Arc::new(|_| {})).unwrap();
     let store =
-        StateMachineStore::open(&data, &small(), log.durable(), InflightBytes::new(usize::MAX)).unwrap();
-    let transport =
-        Transport::over(crate::openraft_network::Carrier::default(), Arc::clone(&data), Encoding::Binary);
-    let network = Network::new(transport, Pace { bytes_per_second: 0 });
+        StateMachineStore::open(&data, &small(), log.durable(), MemoryBudget::new(usize::MAX)).unwrap();
+    let transport = Transport::new(
+        crate::openraft_network::PeerHttpClient::default(),
+        Arc::clone(&data),
+        Encoding::Binary,
+    );
+    let network = Network::new(transport, SnapshotRate { bytes_per_second: 0 });
     let config = Arc::new(openraft::Config::default().validate().unwrap());
     let raft = crate::Raft::new(NODE, config, network, log.clone(), store.clone()).await.unwrap();
     raft.initialize(BTreeMap::from([(NODE, Member { addr: "127.0.0.1:1".into() })])).await.unwrap();
@@ -403,21 +407,21 @@ async fn whoever_is_answered_finds_the_write() {
         tokio::spawn(async move {
             for round in 0..50_u64 {
                 let key = Bytes::from(format!("{writer}/{round}"));
-                let answer = raft.client_write(Command::put(key.clone(), "v").encode()).await.unwrap();
-                let [outcome] = answer.data.0.as_slice() else { panic!("{}", answer.data) };
+                let response = raft.client_write(Command::put(key.clone(), "v").encode()).await.unwrap();
+                let [outcome] = response.data.0.as_slice() else { panic!("{}", response.data) };
                 let found = store.store().get(&key, None).unwrap();
                 assert_eq!(found.record.unwrap().mod_revision, outcome.revision);
                 assert!(found.revision >= outcome.revision);
-                assert!(store.applied_log_id().unwrap() >= answer.log_id);
-                assert!(*durable.borrow() >= Some(answer.log_id));
+                assert!(store.applied_log_id().unwrap() >= response.log_id);
+                assert!(*durable.borrow() >= Some(response.log_id));
             }
         })
     });
     for writer in writers.collect::<Vec<_>>() {
         writer.await.unwrap();
     }
-    let refused = raft.client_write(Proposal::from_bytes(Bytes::from_static(b"\x00"))).await.unwrap();
-    assert!(matches!(refused.data.0[0].result, crate::command::OutcomeResult::Rejected(_)));
+    let rejected = raft.client_write(Proposal::from_bytes(Bytes::from_static(b"\x00"))).await.unwrap();
+    assert!(matches!(rejected.data.0[0].result, crate::command::OutcomeResult::Rejected(_)));
     raft.client_write(Command::put("after", "v").encode()).await.unwrap();
     raft.shutdown().await.unwrap();
     log.close().await.unwrap();

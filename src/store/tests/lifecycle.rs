@@ -1,10 +1,10 @@
-//! The state after a restart, and the folders that a start refuses.
+//! Tests the state after a restart, and the directories that startup rejects.
 
 use super::*;
 use crate::error::StorageError;
 
 #[tokio::test]
-async fn everything_survives_a_restart() {
+async fn state_survives_restart() {
     let node = Node::new();
     node.apply_to(700).await;
     let (hash, bytes, membership) = (node.hash(), node.dump(), node.membership().await);
@@ -14,7 +14,7 @@ async fn everything_survives_a_restart() {
     assert_eq!(*node.store.watch_applied().borrow(), 700);
     assert_eq!((node.hash(), node.membership().await), (hash, membership));
     assert_same(&node.dump(), &bytes);
-    // And the log goes on as if nothing had been.
+    // Apply continues as if there had been no restart.
     let other = Node::new();
     other.apply_to(900).await;
     node.apply_to(900).await;
@@ -22,7 +22,7 @@ async fn everything_survives_a_restart() {
 }
 
 #[tokio::test]
-async fn each_command_takes_one_revision_before_a_restart_and_after_it() {
+async fn revisions_continue_across_restart() {
     let mut node = Node::new();
     for (index, revision) in [(1, 2), (2, 3)] {
         apply(&node.store, [normal(index, &Command::put("k", "v"))]).await;
@@ -32,7 +32,7 @@ async fn each_command_takes_one_revision_before_a_restart_and_after_it() {
 }
 
 #[tokio::test]
-async fn an_empty_state_knows_nothing_and_stays_so() {
+async fn empty_state_stays_empty_after_restart() {
     let node = Node::new().restart();
     assert_eq!(node.store.applied_log_id(), None);
     assert_eq!(node.membership().await, StoredMembership::default());
@@ -67,7 +67,7 @@ async fn idempotency_keys_survive_restarts_and_snapshots() {
     assert_eq!(node.hash(), other.hash());
 }
 
-/// The folder of a stopped node that has applied something.
+/// Returns the directory of a stopped node with a non-empty state.
 async fn stopped() -> TempDir {
     let node = Node::new();
     node.apply_to(10).await;
@@ -83,7 +83,7 @@ fn reopen(dir: &TempDir) -> Result<StateMachineStore, StorageError> {
         &data,
         &small(),
         watch::Sender::new(None).subscribe(),
-        InflightBytes::new(usize::MAX),
+        MemoryBudget::new(usize::MAX),
     )
 }
 
@@ -93,20 +93,20 @@ fn check_with_log(dir: &TempDir, last: Option<LogId>) -> Result<(), StorageError
         &data,
         &small(),
         watch::Sender::new(last).subscribe(),
-        InflightBytes::new(usize::MAX),
+        MemoryBudget::new(usize::MAX),
     )
     .unwrap()
     .check_log()
 }
 
 #[tokio::test]
-async fn a_state_ahead_of_the_log_is_refused_unless_a_snapshot_explains_it() {
+async fn state_ahead_of_log_is_rejected_unless_installed_from_snapshot() {
     let installed = stopped().await;
     for last in [None, Some(log_id(10)), Some(log_id(20)), Some(log_id(21))] {
         check_with_log(&installed, last).unwrap();
     }
 
-    let node = Node::in_folder(installed);
+    let node = Node::in_dir(installed);
     node.apply_to(23).await;
     node.store.flush().unwrap();
     let applied = node.close();
@@ -114,13 +114,13 @@ async fn a_state_ahead_of_the_log_is_refused_unless_a_snapshot_explains_it() {
         check_with_log(&applied, last).unwrap();
     }
     for last in [None, Some(log_id(20)), Some(log_id(22))] {
-        let refused = check_with_log(&applied, last).unwrap_err().to_string();
-        assert!(refused.contains("lost its end") && refused.contains("23 were applied"), "{refused}");
+        let error = check_with_log(&applied, last).unwrap_err().to_string();
+        assert!(error.contains("log is truncated") && error.contains("23 were applied"), "{error}");
     }
 }
 
 #[tokio::test]
-async fn leftovers_are_removed_at_a_start() {
+async fn startup_removes_leftovers() {
     let dir = stopped().await;
     let (state, snapshots) = (dir.path().join("data/state"), dir.path().join("data/snapshots"));
     assert_eq!(names(&state), ["CURRENT", "gen-000002"]);
@@ -144,21 +144,21 @@ async fn leftovers_are_removed_at_a_start() {
 }
 
 #[tokio::test]
-async fn what_is_not_ours_in_the_folders_is_left_alone() {
+async fn startup_keeps_unrelated_files() {
     let dir = stopped().await;
-    for folder in ["state", "snapshots"] {
-        fs::create_dir(dir.path().join("data").join(folder).join("lost+found")).unwrap();
-        fs::write(dir.path().join("data").join(folder).join("notes.txt"), "mine").unwrap();
+    for subdir in ["state", "snapshots"] {
+        fs::create_dir(dir.path().join("data").join(subdir).join("lost+found")).unwrap();
+        fs::write(dir.path().join("data").join(subdir).join("notes.txt"), "mine").unwrap();
     }
     reopen(&dir).unwrap();
-    for folder in ["state", "snapshots"] {
-        let names = names(&dir.path().join("data").join(folder));
+    for subdir in ["state", "snapshots"] {
+        let names = names(&dir.path().join("data").join(subdir));
         assert!(names.contains(&"lost+found".to_owned()) && names.contains(&"notes.txt".to_owned()));
     }
 }
 
 #[tokio::test]
-async fn a_first_start_that_was_interrupted_is_begun_again() {
+async fn interrupted_first_start_is_repeated() {
     let dir = Node::new().close();
     fs::remove_file(dir.path().join("data/state/CURRENT")).unwrap();
     assert_eq!(reopen(&dir).unwrap().applied_log_id(), None);
@@ -169,24 +169,24 @@ async fn a_first_start_that_was_interrupted_is_begun_again() {
 }
 
 #[tokio::test]
-async fn a_state_that_lost_its_name_or_its_folder_is_refused_and_not_replaced() {
+async fn missing_current_or_generation_is_rejected() {
     let dir = stopped().await;
     let state = dir.path().join("data/state");
     fs::rename(state.join("CURRENT"), dir.path().join("kept")).unwrap();
-    let refused = reopen(&dir).unwrap_err().to_string();
-    assert!(refused.contains("gen-000002") && refused.contains("CURRENT"), "{refused}");
+    let error = reopen(&dir).unwrap_err().to_string();
+    assert!(error.contains("gen-000002") && error.contains("CURRENT"), "{error}");
     assert_eq!(names(&state), ["gen-000002"]);
 
-    for nonsense in ["", "gen-", "gen-x", "000002", "gen-000002/.."] {
-        fs::write(state.join("CURRENT"), nonsense).unwrap();
-        let refused = reopen(&dir).unwrap_err().to_string();
-        assert!(refused.contains("no generation"), "{refused}");
+    for invalid in ["", "gen-", "gen-x", "000002", "gen-000002/.."] {
+        fs::write(state.join("CURRENT"), invalid).unwrap();
+        let error = reopen(&dir).unwrap_err().to_string();
+        assert!(error.contains("not a generation name"), "{error}");
     }
 
     fs::rename(dir.path().join("kept"), state.join("CURRENT")).unwrap();
     fs::rename(state.join("gen-000002"), dir.path().join("kept")).unwrap();
-    let refused = reopen(&dir).unwrap_err().to_string();
-    assert!(refused.contains("missing"), "{refused}");
+    let error = reopen(&dir).unwrap_err().to_string();
+    assert!(error.contains("missing"), "{error}");
     assert_eq!(names(&state), ["CURRENT"]);
 
     fs::rename(dir.path().join("kept"), state.join("gen-000002")).unwrap();

@@ -1,10 +1,8 @@
-//! Openraft's own storage suite over the log store and the state machine.
+//! Runs Openraft's storage test suite on the log store and the state machine.
 //!
-//! Half of its cases apply entries that they never appended: in Raft's terms,
-//! the state comes from a snapshot. In production the state machine waits for
-//! the log's durable end, which such a case would never reach. Here it watches a
-//! log that is always durable instead, through the same constructor; that it
-//! waits is a matter of `replicas`.
+//! Half of its cases apply entries that they never appended, as if the state came from a snapshot. In
+//! production the state machine waits until an entry is durable, so those cases would hang. Here the same
+//! constructor is given an always-durable log instead; `replicas` tests the wait.
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -15,23 +13,23 @@ use crate::store::{LogOptions, RocksLogStore};
 
 struct Builder;
 
-/// The things that a case needs until it ends.
-struct Folder {
+/// Resources that must outlive a test case.
+struct CaseGuard {
     _durable: watch::Sender<Option<LogId>>,
     _data: DataDir,
     _dir: TempDir,
 }
 
-impl StoreBuilder<TypeConfig, RocksLogStore, StateMachineStore, Folder> for Builder {
-    async fn build(&self) -> Result<(Folder, RocksLogStore, StateMachineStore), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, RocksLogStore, StateMachineStore, CaseGuard> for Builder {
+    async fn build(&self) -> Result<(CaseGuard, RocksLogStore, StateMachineStore), StorageError<TypeConfig>> {
         let Node { store, durable, data, dir } = Node::new();
         let log =
             RocksLogStore::open(&data.log(), LogOptions::default(), std::sync::Arc::new(|_| {})).unwrap();
-        Ok((Folder { _durable: durable, _data: data, _dir: dir }, log, store))
+        Ok((CaseGuard { _durable: durable, _data: data, _dir: dir }, log, store))
     }
 }
 
 #[tokio::test]
-async fn openraft_s_storage_suite_passes() {
+async fn openraft_storage_suite_passes() {
     Suite::test_all(Builder).await.unwrap();
 }

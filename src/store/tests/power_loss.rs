@@ -1,11 +1,11 @@
-//! Lost power, as far as the state is concerned.
+//! Power loss tests for the state machine.
 //!
-//! The state is not synced on the write path: what a crash leaves of it is some earlier batch, and
-//! the log gives the rest. Here folders are copied while entries are applied, flushed and
-//! compacted, which leaves out what is in memory only. The state that opens must be the one after
-//! one of its batches, whole: log id, membership, revision, hash and every byte as a run of the
-//! same log gives them; never less than the last flush promised, never more than the own log has on
-//! disk; and the rest of the log, applied again, must lead to the same state.
+//! The state is not fsynced on the write path: a crash leaves it at some earlier batch, and the log supplies
+//! the rest. These tests copy the directory while entries are applied, flushed and compacted, which omits
+//! whatever is only in memory. The recovered state must be exactly that after one of its batches: log id,
+//! membership, revision, hash and every byte must match a reference run of the same log. It must be no older
+//! than the last flush and no newer than the durable log, and reapplying the rest of the log must produce the
+//! same final state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,8 +14,8 @@ use std::path::PathBuf;
 
 use super::*;
 
-/// Copies the data folder; again if files came or went meanwhile.
-fn picture(from: &Path, to: &Path) {
+/// Copies the data directory, and retries if its files changed meanwhile.
+fn copy_image(from: &Path, to: &Path) {
     loop {
         let _ = fs::remove_dir_all(to);
         let before = listing(from);
@@ -26,14 +26,14 @@ fn picture(from: &Path, to: &Path) {
     }
 }
 
-/// All files below a folder with their sizes.
-fn listing(folder: &Path) -> BTreeMap<PathBuf, u64> {
+/// Lists all files under a directory, with their sizes.
+fn listing(dir: &Path) -> BTreeMap<PathBuf, u64> {
     let mut files = BTreeMap::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok) {
+    let mut pending = vec![dir.to_owned()];
+    while let Some(dir) = pending.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok) {
             match entry.metadata() {
-                Ok(metadata) if metadata.is_dir() => folders.push(entry.path()),
+                Ok(metadata) if metadata.is_dir() => pending.push(entry.path()),
                 Ok(metadata) => drop(files.insert(entry.path(), metadata.len())),
                 Err(_) => {}
             }
@@ -43,24 +43,24 @@ fn listing(folder: &Path) -> BTreeMap<PathBuf, u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_crashed_state_is_one_of_its_batches_and_the_log_leads_on_from_there() {
+async fn crashed_state_is_at_batch_boundary_and_catches_up_from_log() {
     const LAST: u64 = 5_000;
-    let seed = seed_of("KVORUM_POWER_SEED");
+    let seed = seed_from_env("KVORUM_POWER_SEED");
     println!("KVORUM_POWER_SEED={seed}");
-    let mut dice = Dice(seed);
+    let mut rng = SplitMix64(seed);
     let node = Arc::new(Node::new());
     node.durable.send_replace(None);
-    let (flushed, ended) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+    let (flushed, done) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
     let writer = {
-        let (node, mut dice) = (Arc::clone(&node), Dice(dice.roll(u64::MAX)));
-        let (flushed, ended) = (Arc::clone(&flushed), Arc::clone(&ended));
+        let (node, mut rng) = (Arc::clone(&node), SplitMix64(rng.below(u64::MAX)));
+        let (flushed, done) = (Arc::clone(&flushed), Arc::clone(&done));
         tokio::spawn(async move {
             let mut index = 0;
             while index < LAST {
-                index = (index + 1 + dice.roll(60)).min(LAST);
+                index = (index + 1 + rng.below(60)).min(LAST);
                 node.durable.send_replace(Some(log_id(index)));
                 node.apply_to(index).await;
-                match dice.roll(12) {
+                match rng.below(12) {
                     0 => {
                         node.store.flush().unwrap();
                         flushed.store(index, Ordering::Release);
@@ -70,35 +70,35 @@ async fn a_crashed_state_is_one_of_its_batches_and_the_log_leads_on_from_there()
                 }
                 tokio::time::sleep(Duration::from_millis(3)).await;
             }
-            ended.store(true, Ordering::Release);
+            done.store(true, Ordering::Release);
         })
     };
     let end = Node::new();
-    let (reference, mut looks) = (Node::new(), Vec::new());
-    let pictures = tempfile::tempdir().unwrap();
+    let (reference, mut samples) = (Node::new(), Vec::new());
+    let images = tempfile::tempdir().unwrap();
     for number in 0_u64.. {
-        let is_over = ended.load(Ordering::Acquire);
-        let copy = pictures.path().join(number.to_string()).join("data");
+        let is_done = done.load(Ordering::Acquire);
+        let copy = images.path().join(number.to_string()).join("data");
         fs::create_dir_all(copy.parent().unwrap()).unwrap();
         let promised = flushed.load(Ordering::Acquire);
-        picture(&node.dir.path().join("data"), &copy);
+        copy_image(&node.dir.path().join("data"), &copy);
         let at_most = node.durable.borrow().map_or(0, |durable| durable.index);
-        looks.push((number, promised, at_most));
-        if is_over {
+        samples.push((number, promised, at_most));
+        if is_done {
             break;
         }
-        tokio::time::sleep(Duration::from_millis(dice.roll(30))).await;
+        tokio::time::sleep(Duration::from_millis(rng.below(30))).await;
     }
     writer.await.unwrap();
     end.apply_to(LAST).await;
     assert_eq!(node.hash(), end.hash());
 
     let mut found_at = BTreeSet::new();
-    for (number, promised, at_most) in looks {
-        let data = DataDir::open(&pictures.path().join(number.to_string()).join("data"), NODE).unwrap();
-        let durable = watch::Sender::new(Some(end_of_time()));
+    for (number, promised, at_most) in samples {
+        let data = DataDir::open(&images.path().join(number.to_string()).join("data"), NODE).unwrap();
+        let durable = watch::Sender::new(Some(max_log_id()));
         let store =
-            StateMachineStore::open(&data, &small(), durable.subscribe(), InflightBytes::new(usize::MAX))
+            StateMachineStore::open(&data, &small(), durable.subscribe(), MemoryBudget::new(usize::MAX))
                 .unwrap();
         let found = store.applied_log_id();
         let index = found.map_or(0, |found| found.index);
@@ -106,7 +106,7 @@ async fn a_crashed_state_is_one_of_its_batches_and_the_log_leads_on_from_there()
         if let Some((meta, _)) = store.snapshots().current() {
             assert!(
                 meta.last_log_id <= found,
-                "the log was purged below a snapshot that the state is behind"
+                "the state is behind a snapshot up to which the log may be purged"
             );
         }
         if found.is_some() {
@@ -123,13 +123,13 @@ async fn a_crashed_state_is_one_of_its_batches_and_the_log_leads_on_from_there()
         }
     }
     println!("states found at {found_at:?}");
-    assert!(found_at.len() > 1, "the run was too short to show anything");
+    assert!(found_at.len() > 1, "the run was too short to cover several states");
 }
 
-/// The first hazard of Raft over two stores: a leader commits through its
-/// followers, applies, and loses what its own log had not synced.
+/// The main hazard of keeping log and state in separate stores: a leader commits through its followers,
+/// applies, and then loses the entries that its own log had not fsynced.
 #[tokio::test]
-async fn a_lost_log_tail_never_leaves_a_state_that_knows_more() {
+async fn lost_log_tail_never_leaves_state_ahead() {
     for synced in [0, 49, 130] {
         let node = Node::new();
         node.durable.send_replace(Some(log_id(synced)));
@@ -142,11 +142,11 @@ async fn a_lost_log_tail_never_leaves_a_state_that_knows_more() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         node.store.flush().unwrap();
         let copy = tempfile::tempdir().unwrap();
-        picture(&node.dir.path().join("data"), &copy.path().join("data"));
+        copy_image(&node.dir.path().join("data"), &copy.path().join("data"));
         applying.abort();
-        let crashed = Node::in_folder(copy);
+        let crashed = Node::in_dir(copy);
         assert!(crashed.store.applied_log_id() <= Some(log_id(synced)));
-        // Another leader puts other entries in the place of what was lost.
+        // Another leader overwrites the lost entries.
         let next = crashed.store.applied_log_id().map_or(0, |applied| applied.index + 1);
         let other = |index| Entry { log_id: LogId::new(LeaderId::new(9, 2), index), payload: Payload::Blank };
         apply(&crashed.store, (next..=synced).map(entry)).await;

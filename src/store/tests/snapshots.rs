@@ -1,5 +1,5 @@
-//! Snapshots on one node: what they cover, how long they live, how they are
-//! installed, and what is left when that fails.
+//! Tests snapshots on a single node: their contents, lifetime and installation, and what a failure leaves
+//! behind.
 
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 
 use super::*;
 
-/// A snapshot of the made-up log up to `last`, and the node that keeps it.
+/// Returns a snapshot of the synthetic log up to `last`, and the node that holds it.
 async fn snapshot_at(last: u64) -> (Node, (SnapshotMeta, SnapshotDir)) {
     let node = Node::new();
     node.apply_to(last).await;
@@ -22,35 +22,36 @@ fn hash_in(dir: &SnapshotDir) -> (i64, u64) {
 }
 
 fn snapshots(node: &Node) -> Vec<String> {
-    names(node.store.snapshots().folder())
+    names(node.store.snapshots().dir())
 }
 
-fn state_folders(node: &Node) -> Vec<String> {
+fn state_dirs(node: &Node) -> Vec<String> {
     names(&node.data.state())
 }
 
-/// Waits until nothing else lies in the state's folder: superseded states go in the background.
+/// Waits until the state directory contains exactly `expected`, because old generations are deleted in the
+/// background.
 #[track_caller]
-fn assert_state_folders(node: &Node, expected: &[&str]) {
+fn assert_state_dirs(node: &Node, expected: &[&str]) {
     let until = std::time::Instant::now() + Duration::from_secs(60);
-    while state_folders(node) != expected && std::time::Instant::now() < until {
+    while state_dirs(node) != expected && std::time::Instant::now() < until {
         std::thread::sleep(Duration::from_millis(1));
     }
-    assert_eq!(state_folders(node), expected);
+    assert_eq!(state_dirs(node), expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn what_a_snapshot_says_is_what_it_holds_while_writes_go_on() {
+async fn snapshot_metadata_matches_contents_under_concurrent_writes() {
     let node = Arc::new(Node::new());
-    let (reference, ended) = (Node::new(), Arc::new(AtomicBool::new(false)));
-    // The reference has to follow, so the writer runs ahead of it only so far.
-    let bound = Arc::new(AtomicU64::new(500));
+    let (reference, done) = (Node::new(), Arc::new(AtomicBool::new(false)));
+    // Limit how far the writer runs ahead, because the reference node has to catch up.
+    let limit = Arc::new(AtomicU64::new(500));
     let writer = {
-        let (node, ended, bound) = (Arc::clone(&node), Arc::clone(&ended), Arc::clone(&bound));
+        let (node, done, limit) = (Arc::clone(&node), Arc::clone(&done), Arc::clone(&limit));
         tokio::spawn(async move {
             let mut index = 0;
-            while !ended.load(Ordering::Relaxed) {
-                if index < bound.load(Ordering::Relaxed) {
+            while !done.load(Ordering::Relaxed) {
+                if index < limit.load(Ordering::Relaxed) {
                     index += 7;
                     node.apply_to(index).await;
                 } else {
@@ -71,29 +72,28 @@ async fn what_a_snapshot_says_is_what_it_holds_while_writes_go_on() {
         assert_eq!(hash_in(&dir), reference.hash(), "at {at}");
         assert_eq!(meta.last_membership, reference.membership().await);
         assert_eq!(node.store.snapshots().current().unwrap().0, meta);
-        assert_same(&dump_folder(dir.path()), &reference.dump());
-        bound.store(at.index + 500, Ordering::Relaxed);
+        assert_same(&dump_dir(dir.path()), &reference.dump());
+        limit.store(at.index + 500, Ordering::Relaxed);
         applied.wait_for(|applied| *applied > at.index + 50).await.unwrap();
     }
-    ended.store(true, Ordering::Relaxed);
+    done.store(true, Ordering::Relaxed);
     writer.await.unwrap();
     assert!(last.is_some_and(|last| last.index > 500));
 }
 
 #[tokio::test]
-async fn a_snapshot_makes_the_state_below_it_durable() {
+async fn snapshot_flushes_state() {
     let (node, (meta, _)) = snapshot_at(100).await;
     node.apply_to(150).await;
     let durable = node.store.store().durable_meta("applied").unwrap();
     let other = snapshot_at(100).await;
-    // A crash would leave now what the snapshot covers, at least: the log may be purged up to there
-    // (I5).
+    // A crash now would keep at least what the snapshot covers, so the log may be purged up to there (I5).
     assert_eq!(durable, other.0.store.store().meta("applied").unwrap());
     assert_eq!(meta, other.1.0);
 }
 
 #[tokio::test]
-async fn nothing_new_is_no_new_snapshot() {
+async fn snapshot_is_reused_without_new_entries() {
     let (node, (meta, dir)) = snapshot_at(10).await;
     let again = node.build().await;
     assert_eq!((again.0, again.1.path()), (meta, dir.path()));
@@ -101,15 +101,15 @@ async fn nothing_new_is_no_new_snapshot() {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_put_off_while_the_current_one_is_being_sent() {
+async fn snapshot_is_deferred_while_current_one_is_being_sent() {
     let (node, (_, being_sent)) = snapshot_at(10).await;
     node.apply_to(20).await;
     let mut store = node.store.clone();
     assert!(store.try_create_snapshot_builder(false).await.is_none());
     // Openraft forces one when it has none to send.
     assert!(store.try_create_snapshot_builder(true).await.is_some());
-    // Nor does it wait for ever for a follower that never gets to the end, each time.
-    store.snapshots().demand(true, false);
+    // An overdue request overrides the deferral once, so a stuck follower cannot block snapshots forever.
+    store.snapshots().request(true, false);
     assert!(store.try_create_snapshot_builder(false).await.is_some());
     assert!(store.try_create_snapshot_builder(false).await.is_none());
     drop(being_sent);
@@ -117,7 +117,7 @@ async fn a_snapshot_is_put_off_while_the_current_one_is_being_sent() {
 }
 
 #[tokio::test]
-async fn a_superseded_snapshot_goes_with_its_last_user() {
+async fn superseded_snapshot_is_deleted_with_last_reference() {
     let (node, (_, first)) = snapshot_at(10).await;
     let also_first = first.clone();
     let path = first.path().to_owned();
@@ -133,13 +133,13 @@ async fn a_superseded_snapshot_goes_with_its_last_user() {
     assert!(!path.exists());
     assert_eq!(snapshots(&node), [second.id()]);
     drop(second);
-    assert_eq!(snapshots(&node).len(), 1, "the current one stays without users");
+    assert_eq!(snapshots(&node).len(), 1, "the current snapshot is kept without references");
     assert_eq!(node.restart().store.snapshots().current().unwrap().0.last_log_id, Some(log_id(20)));
 }
 
 #[tokio::test]
-async fn names_repeat_neither_within_a_run_nor_after_it() {
-    // Without entries, and with the entry at index zero: both names begin alike.
+async fn snapshot_names_are_unique_across_restarts() {
+    // An empty state and one at index zero have the same name prefix.
     let node = Node::new();
     let (meta, _) = node.build().await;
     assert_eq!(meta.last_log_id, None);
@@ -155,7 +155,7 @@ async fn names_repeat_neither_within_a_run_nor_after_it() {
 }
 
 #[tokio::test]
-async fn an_installation_replaces_all_of_the_state_and_can_be_passed_on() {
+async fn install_replaces_state_and_keeps_snapshot_for_followers() {
     let (source, built) = snapshot_at(400).await;
     let node = Node::new();
     node.apply_to(120).await;
@@ -167,7 +167,7 @@ async fn an_installation_replaces_all_of_the_state_and_can_be_passed_on() {
     assert_eq!((node.store.applied_log_id(), node.hash()), (Some(log_id(400)), source.hash()));
     assert_eq!(node.membership().await, source.membership().await);
     assert_same(&node.dump(), &source.dump());
-    assert_state_folders(&node, &["CURRENT", "gen-000002"]);
+    assert_state_dirs(&node, &["CURRENT", "gen-000002"]);
     let (meta, dir) = node.build().await;
     assert_eq!((&meta, snapshots(&node)), (&built.0, vec![dir.id()]));
     assert_eq!(hash_in(&dir), source.hash());
@@ -183,10 +183,10 @@ async fn an_installation_replaces_all_of_the_state_and_can_be_passed_on() {
 }
 
 #[tokio::test]
-async fn a_snapshot_carries_the_raised_alarms() {
+async fn snapshot_includes_alarms() {
     let alarm = Alarm { kind: AlarmKind::NoSpace, member: 3 };
     let Alarm { kind, member } = alarm;
-    let set = |index, raised| normal(index, &Command::of(Write::Alarm { kind, member, raised }));
+    let set = |index, raised| normal(index, &Command::new(Write::Alarm { kind, member, raised }));
     let source = Node::new();
     source.apply_to(20).await;
     apply(&source.store, [set(21, true)]).await;
@@ -197,7 +197,7 @@ async fn a_snapshot_carries_the_raised_alarms() {
     for node in [&node, &source] {
         assert_eq!(node.store.store().alarms(), [alarm]);
         apply(&node.store, [normal(22, &Command::put("k", "v"))]).await;
-        assert_eq!(node.hash(), hash, "nothing is stored");
+        assert_eq!(node.hash(), hash, "the put is rejected");
     }
     assert_same(&node.dump(), &source.dump());
 
@@ -208,7 +208,7 @@ async fn a_snapshot_carries_the_raised_alarms() {
 }
 
 #[tokio::test]
-async fn readers_keep_the_state_that_they_hold_and_its_files_go_after_them() {
+async fn old_generation_lives_until_last_reader_drops() {
     let node = Node::new();
     node.apply_to(100).await;
     let old = node.store.store();
@@ -218,13 +218,13 @@ async fn readers_keep_the_state_that_they_hold_and_its_files_go_after_them() {
     assert_ne!(node.hash(), hash);
     assert_eq!(old.state_hash(), hash);
     assert_eq!(old.changes(1, usize::MAX).unwrap(), page);
-    assert_eq!(state_folders(&node), ["CURRENT", "gen-000001", "gen-000002"]);
+    assert_eq!(state_dirs(&node), ["CURRENT", "gen-000001", "gen-000002"]);
     drop(old);
-    assert_state_folders(&node, &["CURRENT", "gen-000002"]);
+    assert_state_dirs(&node, &["CURRENT", "gen-000002"]);
 }
 
 #[tokio::test]
-async fn a_node_that_closes_leaves_no_state_half_removed() {
+async fn close_waits_for_generation_removal() {
     let (_source, built) = snapshot_at(400).await;
     let node = Node::new();
     node.apply_to(100).await;
@@ -232,11 +232,11 @@ async fn a_node_that_closes_leaves_no_state_half_removed() {
     let state = node.data.state();
     let dir = node.close();
     assert_eq!(names(&state), ["CURRENT", "gen-000002"]);
-    assert_eq!(Node::in_folder(dir).store.applied_log_id(), Some(log_id(400)));
+    assert_eq!(Node::in_dir(dir).store.applied_log_id(), Some(log_id(400)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn readers_see_one_state_or_the_other_while_it_is_replaced() {
+async fn readers_see_old_or_new_state_during_install() {
     const ENDS: [u64; 5] = [0, 100, 300, 600, 900];
     let node = Arc::new(Node::new());
     node.apply_to(ENDS[0]).await;
@@ -245,23 +245,23 @@ async fn readers_see_one_state_or_the_other_while_it_is_replaced() {
         sources.push(snapshot_at(last).await);
     }
     let known: Vec<_> = std::iter::once(node.hash()).chain(sources.iter().map(|(at, _)| at.hash())).collect();
-    let (reads, ended) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+    let (reads, done) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
     let readers: Vec<_> = (0..2)
         .map(|_| {
             let (node, known) = (Arc::clone(&node), known.clone());
-            let (reads, ended) = (Arc::clone(&reads), Arc::clone(&ended));
+            let (reads, done) = (Arc::clone(&reads), Arc::clone(&done));
             tokio::task::spawn_blocking(move || {
                 let mut seen = 0;
-                while !ended.load(Ordering::Relaxed) {
+                while !done.load(Ordering::Relaxed) {
                     let applied = node.store.applied_log_id();
                     let store = node.store.store();
                     let (revision, hash) = store.state_hash();
                     let at = known.iter().position(|state| *state == (revision, hash)).unwrap();
-                    assert!(at >= seen, "the state went back");
+                    assert!(at >= seen, "the state regressed");
                     seen = at;
                     assert!(
                         applied <= Some(log_id(ENDS[at])),
-                        "what is applied is said before it can be read"
+                        "the applied index was published before its state"
                     );
                     let oldest = store.compacted_revision().max(2);
                     let changes = store.changes(oldest, usize::MAX).unwrap();
@@ -273,25 +273,25 @@ async fn readers_see_one_state_or_the_other_while_it_is_replaced() {
         .collect();
     for (_, built) in &sources {
         let before = reads.load(Ordering::Relaxed);
-        // A reader that has ended has found something, and its panic is met below.
+        // A reader only exits early by panicking, which is propagated below.
         while reads.load(Ordering::Relaxed) < before + 4 && !readers.iter().any(JoinHandle::is_finished) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         node.install(built.clone()).await.unwrap();
     }
-    ended.store(true, Ordering::Relaxed);
+    done.store(true, Ordering::Relaxed);
     for reader in readers {
         reader.await.unwrap();
     }
-    assert_state_folders(&node, &["CURRENT", "gen-000005"]);
+    assert_state_dirs(&node, &["CURRENT", "gen-000005"]);
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_not_what_it_was_announced_as_is_refused() {
+async fn install_rejects_mismatched_metadata() {
     let (_source, (meta, dir)) = snapshot_at(400).await;
     let node = Node::new();
     node.apply_to(120).await;
-    let (hash, names_before) = (node.hash(), (state_folders(&node), snapshots(&node)));
+    let (hash, names_before) = (node.hash(), (state_dirs(&node), snapshots(&node)));
     let other_log_id = SnapshotMeta { last_log_id: Some(log_id(401)), ..meta.clone() };
     let nothing = SnapshotMeta { last_log_id: None, ..meta.clone() };
     let other_membership = SnapshotMeta {
@@ -299,11 +299,11 @@ async fn a_snapshot_that_is_not_what_it_was_announced_as_is_refused() {
         ..meta.clone()
     };
     for announced in [other_log_id, nothing, other_membership] {
-        let refused = node.install((announced, dir.clone())).await.unwrap_err();
-        assert!(refused.to_string().contains("announced"), "{refused}");
+        let error = node.install((announced, dir.clone())).await.unwrap_err();
+        assert!(error.to_string().contains("announced"), "{error}");
         assert_eq!((node.hash(), node.store.applied_log_id()), (hash, Some(log_id(120))));
-        let folders: Vec<_> = names_before.0.iter().map(String::as_str).collect();
-        assert_state_folders(&node, &folders);
+        let dirs: Vec<_> = names_before.0.iter().map(String::as_str).collect();
+        assert_state_dirs(&node, &dirs);
         assert_eq!(snapshots(&node), names_before.1);
     }
     node.apply_to(130).await;
@@ -313,36 +313,36 @@ async fn a_snapshot_that_is_not_what_it_was_announced_as_is_refused() {
 }
 
 #[tokio::test]
-async fn an_installation_that_fails_half_way_leaves_the_old_state_and_can_be_tried_again() {
+async fn failed_install_keeps_old_state_and_can_be_retried() {
     let (source, (meta, dir)) = snapshot_at(400).await;
     let node = Node::new();
     node.apply_to(120).await;
     let hash = node.hash();
 
-    // A damaged copy, as a failing disk gives it.
-    for damage in ["CURRENT", "MANIFEST", ".sst"] {
+    // An incomplete copy, as from a failing disk.
+    for corruption in ["CURRENT", "MANIFEST", ".sst"] {
         let copy = node.dir.path().join("copy");
         copy_tree(dir.path(), &copy).unwrap();
-        let damaged = names(&copy).into_iter().find(|name| name.contains(damage)).unwrap();
-        fs::remove_file(copy.join(damaged)).unwrap();
-        assert!(node.install((meta.clone(), SnapshotDir::kept(copy.clone()))).await.is_err(), "{damage}");
+        let victim = names(&copy).into_iter().find(|name| name.contains(corruption)).unwrap();
+        fs::remove_file(copy.join(victim)).unwrap();
+        assert!(node.install((meta.clone(), SnapshotDir::kept(copy.clone()))).await.is_err(), "{corruption}");
         assert_eq!(node.hash(), hash);
-        assert_state_folders(&node, &["CURRENT", "gen-000001"]);
+        assert_state_dirs(&node, &["CURRENT", "gen-000001"]);
         fs::remove_dir_all(copy).unwrap();
     }
-    // The snapshot that it must be able to pass on can't be built.
-    let path = node.store.snapshots().folder().to_owned();
+    // The local snapshot for serving followers cannot be built.
+    let path = node.store.snapshots().dir().to_owned();
     fs::rename(&path, path.with_extension("away")).unwrap();
     assert!(node.install((meta.clone(), dir.clone())).await.is_err());
     assert_eq!(node.hash(), hash);
-    assert_state_folders(&node, &["CURRENT", "gen-000001"]);
+    assert_state_dirs(&node, &["CURRENT", "gen-000001"]);
     fs::rename(path.with_extension("away"), &path).unwrap();
-    // The switch itself fails: then nobody knows what a restart will find, and the
-    // new state's folder must stay.
+    // The switch itself fails. A restart might then find either generation, so the new directory must be
+    // kept.
     fs::create_dir(node.data.state().join("CURRENT.new")).unwrap();
     assert!(node.install((meta.clone(), dir.clone())).await.is_err());
     assert_eq!(node.hash(), hash);
-    assert_state_folders(&node, &["CURRENT", "CURRENT.new", "gen-000001", "gen-000002"]);
+    assert_state_dirs(&node, &["CURRENT", "CURRENT.new", "gen-000001", "gen-000002"]);
     fs::remove_dir(node.data.state().join("CURRENT.new")).unwrap();
 
     node.install((meta.clone(), dir)).await.unwrap();
@@ -350,11 +350,11 @@ async fn an_installation_that_fails_half_way_leaves_the_old_state_and_can_be_tri
     assert_eq!(fs::read_to_string(node.data.state().join("CURRENT")).unwrap(), "gen-000003");
     let node = node.restart();
     assert_eq!((node.hash(), node.store.snapshots().current().unwrap().0), (source.hash(), meta));
-    assert_state_folders(&node, &["CURRENT", "gen-000003"]);
+    assert_state_dirs(&node, &["CURRENT", "gen-000003"]);
 }
 
 #[tokio::test]
-async fn a_crash_before_the_switch_leaves_the_old_state_and_a_snapshot_to_install() {
+async fn crash_before_switch_keeps_old_state_and_pending_snapshot() {
     let (source, (meta, dir)) = snapshot_at(400).await;
     let node = Node::new();
     node.apply_to(120).await;
@@ -365,20 +365,20 @@ async fn a_crash_before_the_switch_leaves_the_old_state_and_a_snapshot_to_instal
 
     let node = node.restart();
     assert_eq!(node.hash(), hash);
-    // As Openraft does at a start when the snapshot is ahead of the state.
+    // Openraft does this at startup if the snapshot is ahead of the state.
     let current = node.store.clone().get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(current.meta, meta);
     node.install((current.meta, current.snapshot)).await.unwrap();
     assert_eq!((node.hash(), node.store.snapshots().current().unwrap().0), (source.hash(), meta));
-    assert_state_folders(&node, &["CURRENT", "gen-000002"]);
+    assert_state_dirs(&node, &["CURRENT", "gen-000002"]);
     assert_eq!(snapshots(&node).len(), 1);
 }
 
 #[tokio::test]
-async fn a_snapshot_that_can_t_be_built_is_tried_again_while_the_node_goes_on() {
+async fn failed_snapshot_build_is_retried_while_apply_continues() {
     let node = Arc::new(Node::new());
     node.apply_to(10).await;
-    let path = node.store.snapshots().folder().to_owned();
+    let path = node.store.snapshots().dir().to_owned();
     fs::rename(&path, path.with_extension("away")).unwrap();
     let building = tokio::spawn({
         let node = Arc::clone(&node);
@@ -394,12 +394,12 @@ async fn a_snapshot_that_can_t_be_built_is_tried_again_while_the_node_goes_on() 
 }
 
 #[tokio::test]
-async fn a_snapshot_that_keeps_much_for_itself_is_built_anew_without_new_entries() {
+async fn stale_snapshot_is_rebuilt_without_new_entries() {
     let (node, (meta, first)) = snapshot_at(10).await;
-    assert_eq!(node.store.snapshots().stale_bytes(), 0, "its tables are the state's");
+    assert_eq!(node.store.snapshots().stale_bytes(), 0, "all its tables are shared with the state");
     fs::write(first.path().join("999999.sst"), [0; 1_000]).unwrap();
     assert_eq!(node.store.snapshots().stale_bytes(), 1_000);
-    node.store.snapshots().demand(false, true);
+    node.store.snapshots().request(false, true);
     let (again, second) = node.build().await;
     assert_eq!(again, meta);
     assert_ne!(first.path(), second.path());
@@ -407,7 +407,7 @@ async fn a_snapshot_that_keeps_much_for_itself_is_built_anew_without_new_entries
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn builds_and_installations_race_and_the_newest_snapshot_stays() {
+async fn newest_snapshot_wins_race_of_build_and_install() {
     let mut sources = Vec::new();
     for last in [200, 400, 600, 800] {
         sources.push(snapshot_at(last).await);
@@ -415,12 +415,12 @@ async fn builds_and_installations_race_and_the_newest_snapshot_stays() {
     for round in 0..6 {
         let node = Arc::new(Node::new());
         node.apply_to(100).await;
-        let ended = Arc::new(AtomicBool::new(false));
+        let done = Arc::new(AtomicBool::new(false));
         let builder = {
-            let (node, ended) = (Arc::clone(&node), Arc::clone(&ended));
+            let (node, done) = (Arc::clone(&node), Arc::clone(&done));
             tokio::spawn(async move {
                 let mut last = None;
-                while !ended.load(Ordering::Relaxed) {
+                while !done.load(Ordering::Relaxed) {
                     let (meta, dir) = node.build().await;
                     assert!(meta.last_log_id >= last, "an older snapshot replaced a newer one");
                     assert_eq!(dir.meta().unwrap(), meta);
@@ -435,19 +435,19 @@ async fn builds_and_installations_race_and_the_newest_snapshot_stays() {
             assert!(node.store.snapshots().current().unwrap().0.last_log_id >= built.0.last_log_id);
             node.apply_to(built.0.last_log_id.unwrap().index + 50).await;
         }
-        ended.store(true, Ordering::Relaxed);
+        done.store(true, Ordering::Relaxed);
         builder.await.unwrap();
         let (meta, dir) = node.build().await;
         assert_eq!(meta.last_log_id, Some(log_id(850)));
         assert_eq!(hash_in(&dir), node.hash());
-        assert_state_folders(&node, &["CURRENT", "gen-000005"]);
+        assert_state_dirs(&node, &["CURRENT", "gen-000005"]);
         assert_eq!(snapshots(&node).len(), 1);
     }
 }
 
 #[tokio::test]
-async fn a_snapshot_that_can_t_be_read_at_a_start_is_dropped_and_no_older_one_takes_its_place() {
-    let damages: [&dyn Fn(&Path); 4] = [
+async fn unreadable_snapshot_is_dropped_at_startup_without_fallback() {
+    let corruptions: [&dyn Fn(&Path); 4] = [
         &|dir| fs::remove_file(dir.join("CURRENT")).unwrap(),
         &|dir| fs::write(dir.join("CURRENT"), "nonsense").unwrap(),
         &|dir| {
@@ -464,7 +464,7 @@ async fn a_snapshot_that_can_t_be_read_at_a_start_is_dropped_and_no_older_one_ta
             }
         },
     ];
-    for damage in damages {
+    for corruption in corruptions {
         let (node, (_, first)) = snapshot_at(10).await;
         node.apply_to(20).await;
         let (_, second) = node.build().await;
@@ -476,8 +476,8 @@ async fn a_snapshot_that_can_t_be_read_at_a_start_is_dropped_and_no_older_one_ta
         drop((first, second));
         fs::rename(older.with_extension("kept"), &older).unwrap();
         let dir = node.close();
-        damage(&newest);
-        let node = Node::in_folder(dir);
+        corruption(&newest);
+        let node = Node::in_dir(dir);
         assert!(node.store.snapshots().current().is_none());
         assert!(snapshots(&node).is_empty());
         assert_eq!(node.hash(), hash);
@@ -486,23 +486,23 @@ async fn a_snapshot_that_can_t_be_read_at_a_start_is_dropped_and_no_older_one_ta
 }
 
 #[tokio::test]
-async fn damage_that_keeps_a_snapshot_from_being_built_is_known() {
+async fn corruption_during_snapshot_build_is_recorded() {
     let node = Node::new();
     node.apply_to(20).await;
     let store = node.store.store();
     store.flush().unwrap();
     let generation = node.data.state().join("gen-000001");
-    // In the background, a merge of tables meets it, and nothing is written from then on. One that was under way
-    // may have read them before, and removes them.
+    // A background compaction hits the corruption, after which all writes fail. Repeat, because a running
+    // compaction may already have read the files and will delete them.
     while store.flush().is_ok() {
         for table in names(&generation).into_iter().filter(|name| name.ends_with("sst")) {
             if let Ok(file) = fs::File::options().write(true).open(generation.join(table)) {
-                file.write_all_at(b"damaged", 0).unwrap();
+                file.write_all_at(b"corrupt", 0).unwrap();
             }
         }
         tokio::task::yield_now().await;
     }
     let mut builder = node.store.clone().get_snapshot_builder().await;
     RaftSnapshotBuilder::build_snapshot(&mut builder).await.unwrap_err();
-    assert!(node.store.damage().is_some_and(|damage| damage.is_damage()));
+    assert!(node.store.corruption().is_some_and(|corruption| corruption.is_corruption()));
 }

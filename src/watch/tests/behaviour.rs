@@ -1,14 +1,14 @@
-//! One promise a test.
+//! One test per watch guarantee.
 
 use super::*;
-use crate::watch::{ALL_WATCHERS, WatchRefusal};
+use crate::watch::{ALL_WATCHERS, CreateWatchError};
 
 fn fixture() -> Fixture {
     Fixture::new(WatchOptions::default())
 }
 
 #[test]
-fn a_watcher_is_created_first_and_then_told_what_comes_after() {
+fn created_precedes_events() {
     let fixture = fixture();
     fixture.put("a");
     let mut session = fixture.session();
@@ -18,13 +18,13 @@ fn a_watcher_is_created_first_and_then_told_what_comes_after() {
     fixture.put("a");
     fixture.settle();
     let messages = drain(&mut session);
-    assert_eq!(kinds(&messages), ["created 0 at 2", "2 events for 0"]);
-    assert_eq!(told(&messages), [(3, "a".to_owned()), (5, "a".to_owned())]);
+    assert_eq!(summaries(&messages), ["created 0 at 2", "2 events for 0"]);
+    assert_eq!(delivered(&messages), [(3, "a".to_owned()), (5, "a".to_owned())]);
     assert!(matches!(messages[1], WatchMessage::Events { revision: 5, .. }));
 }
 
 #[test]
-fn what_was_committed_before_a_watcher_is_not_told_even_if_dispatch_is_late() {
+fn earlier_revisions_are_not_delivered_when_dispatch_lags() {
     let fixture = fixture();
     let mut early = fixture.session();
     early.create(one("a")).unwrap();
@@ -33,13 +33,13 @@ fn what_was_committed_before_a_watcher_is_not_told_even_if_dispatch_is_late() {
     late.create(one("a")).unwrap();
     fixture.put("a");
     fixture.settle();
-    assert_eq!(told(&drain(&mut early)).len(), 2);
-    assert_eq!(told(&drain(&mut late)), [(3, "a".to_owned())]);
+    assert_eq!(delivered(&drain(&mut early)).len(), 2);
+    assert_eq!(delivered(&drain(&mut late)), [(3, "a".to_owned())]);
 }
 
 #[test]
-fn a_watcher_from_the_past_is_told_all_from_its_revision_on() {
-    let fixture = Fixture::with_ring(WatchOptions::default(), 0);
+fn old_start_revision_replays_history() {
+    let fixture = Fixture::with_cache(WatchOptions::default(), 0);
     for _ in 0..50 {
         fixture.put("a");
         fixture.put("b");
@@ -51,42 +51,43 @@ fn a_watcher_from_the_past_is_told_all_from_its_revision_on() {
     fixture.put("a");
     fixture.settle();
     assert_eq!(fixture.unsynced(), 0);
-    let revisions: Vec<_> = told(&drain(&mut session)).into_iter().map(|(revision, _)| revision).collect();
+    let revisions: Vec<_> =
+        delivered(&drain(&mut session)).into_iter().map(|(revision, _)| revision).collect();
     assert_eq!(revisions, (32..=102).filter(|revision| revision % 2 == 0).collect::<Vec<_>>());
 }
 
 #[test]
-fn changes_that_are_committed_when_a_watcher_starts_at_them_are_one_message() {
+fn committed_start_revision_is_delivered_in_one_message() {
     let fixture = fixture();
     let mut early = fixture.session();
     early.create(one("a")).unwrap();
     let first = fixture.put("a");
     fixture.put("a");
-    // Dispatch, which owes them to the early watcher, has come to neither.
+    // Dispatch, which must deliver both to the early watcher, has reached neither.
     let mut late = fixture.session();
     late.create(WatchRequest { from: Some(first), ..one("a") }).unwrap();
     while fixture.dispatch(1) {}
     fixture.settle();
-    assert_eq!(kinds(&drain(&mut late)), ["created 0 at 3", "2 events for 0"]);
-    assert_eq!(told(&drain(&mut early)).len(), 2);
+    assert_eq!(summaries(&drain(&mut late)), ["created 0 at 3", "2 events for 0"]);
+    assert_eq!(delivered(&drain(&mut early)).len(), 2);
 }
 
 #[test]
-fn a_fast_client_reads_no_half_of_what_is_added_at_once() {
+fn client_cannot_read_partial_catch_up_batch() {
     let fixture = fixture();
     let mut session = fixture.session();
     session.create(one("a")).unwrap();
     fixture.put("a");
     let queue = fixture.hub.registry.lock().any_session();
-    queue.fill();
+    queue.suspend_reads();
     while fixture.dispatch(1) {}
-    assert_eq!(kinds(&drain(&mut session)), [""; 0]);
-    queue.filled_up();
-    assert_eq!(kinds(&drain(&mut session)), ["created 0 at 1", "1 events for 0"]);
+    assert_eq!(summaries(&drain(&mut session)), [""; 0]);
+    queue.resume_reads();
+    assert_eq!(summaries(&drain(&mut session)), ["created 0 at 1", "1 events for 0"]);
 }
 
 #[test]
-fn a_start_below_the_compacted_revision_is_canceled_and_one_at_it_works() {
+fn start_below_compact_revision_is_canceled() {
     let fixture = fixture();
     for _ in 0..5 {
         fixture.put("a");
@@ -98,31 +99,31 @@ fn a_start_below_the_compacted_revision_is_canceled_and_one_at_it_works() {
     fixture.settle();
     let messages = drain(&mut session);
     assert_eq!(
-        kinds(&messages),
+        summaries(&messages),
         ["created 0 at 6", "canceled 0, compacted 4", "created 1 at 6", "3 events for 1"]
     );
     assert_eq!(session.len(), 1);
 }
 
 #[test]
-fn a_start_before_everything_is_a_start_at_the_first_change() {
-    let fixture = Fixture::with_ring(WatchOptions::default(), 0);
+fn start_before_first_revision_starts_at_first_event() {
+    let fixture = Fixture::with_cache(WatchOptions::default(), 0);
     let mut session = fixture.session();
     for from in [0, 1, 2] {
         session.create(WatchRequest { from: Some(from), ..one("a") }).unwrap();
     }
-    assert_eq!(fixture.unsynced(), 0, "there is nothing to catch up with");
+    assert_eq!(fixture.unsynced(), 0, "there is no history to catch up with");
     drain(&mut session);
     fixture.put("a");
     fixture.settle();
     session.create(WatchRequest { from: Some(1), ..one("a") }).unwrap();
     fixture.settle();
-    assert_eq!(kinds(&drain(&mut session)).len(), 5);
+    assert_eq!(summaries(&drain(&mut session)).len(), 5);
 }
 
 #[test]
-fn compaction_that_overtakes_a_watcher_cancels_it() {
-    let fixture = Fixture::with_ring(WatchOptions::default(), 0);
+fn compaction_cancels_unsynced_watcher() {
+    let fixture = Fixture::with_cache(WatchOptions::default(), 0);
     for _ in 0..5 {
         fixture.put("a");
     }
@@ -130,60 +131,60 @@ fn compaction_that_overtakes_a_watcher_cancels_it() {
     session.create(WatchRequest { from: Some(2), ..one("a") }).unwrap();
     fixture.compact(5);
     fixture.settle();
-    assert_eq!(kinds(&drain(&mut session)), ["created 0 at 6", "canceled 0, compacted 5"]);
+    assert_eq!(summaries(&drain(&mut session)), ["created 0 at 6", "canceled 0, compacted 5"]);
     assert!(session.is_empty());
     assert_eq!(fixture.hub.registry.lock().unsynced.len(), 0);
 }
 
 #[test]
-fn a_leap_of_the_revision_ends_watchers_of_what_was_before_it_and_no_others() {
+fn revision_bump_cancels_only_watchers_before_it() {
     let fixture = fixture();
     fixture.put("a");
     let mut session = fixture.session();
-    // Up to date, behind, ahead of what there is, and beyond the leap.
+    // Synced, unsynced, in the future, and after the bump.
     for from in [None, Some(2), Some(50), Some(102)] {
         session.create(WatchRequest { from, ..one("a") }).unwrap();
     }
     assert_eq!(fixture.bump(99), 101);
     session.request_progress();
     fixture.settle();
-    let messages = kinds(&drain(&mut session));
+    let messages = summaries(&drain(&mut session));
     let created = (0..4).map(|id| format!("created {id} at 2")).collect::<Vec<_>>();
     assert_eq!(messages[..4], created);
-    let mut ended = messages[4..].to_vec();
-    ended.sort();
-    assert_eq!(ended, [0, 1, 2].map(|id| format!("canceled {id}, compacted 101")));
+    let mut canceled = messages[4..].to_vec();
+    canceled.sort();
+    assert_eq!(canceled, [0, 1, 2].map(|id| format!("canceled {id}, compacted 101")));
 
     session.create(WatchRequest { from: Some(101), ..one("a") }).unwrap();
     assert_eq!(fixture.put("a"), 102);
     fixture.settle();
     let messages = drain(&mut session);
-    assert_eq!(told(&messages), [(102, "a".to_owned()), (102, "a".to_owned())]);
-    assert!(kinds(&messages).contains(&"progress of -1: 102".to_owned()));
+    assert_eq!(delivered(&messages), [(102, "a".to_owned()), (102, "a".to_owned())]);
+    assert!(summaries(&messages).contains(&"progress of -1: 102".to_owned()));
 }
 
 #[test]
-fn a_future_start_is_silent_until_it_is_reached() {
+fn future_start_revision_delivers_nothing_until_reached() {
     let fixture = fixture();
     let mut session = fixture.session();
     session.create(WatchRequest { from: Some(4), ..one("a") }).unwrap();
     fixture.put("a");
     fixture.put("a");
     fixture.settle();
-    assert_eq!(kinds(&drain(&mut session)), ["created 0 at 1"]);
+    assert_eq!(summaries(&drain(&mut session)), ["created 0 at 1"]);
     fixture.put("a");
     fixture.settle();
-    assert_eq!(told(&drain(&mut session)), [(4, "a".to_owned())]);
+    assert_eq!(delivered(&drain(&mut session)), [(4, "a".to_owned())]);
 }
 
 #[test]
-fn ranges_and_single_keys_get_what_they_contain() {
+fn watchers_receive_only_keys_in_their_range() {
     let fixture = fixture();
     let mut session = fixture.session();
     let between = KeyRange::Between { start: Bytes::from_static(b"b"), end: Bytes::from_static(b"c") };
     let empty = KeyRange::Between { start: Bytes::from_static(b"c"), end: Bytes::from_static(b"b") };
     for keys in [KeyRange::all(), KeyRange::prefix("b"), between, empty, KeyRange::From("b1".into())] {
-        session.create(WatchRequest::of(keys)).unwrap();
+        session.create(WatchRequest::new(keys)).unwrap();
     }
     drain(&mut session);
     for key in ["a", "b", "b2", "c"] {
@@ -200,7 +201,7 @@ fn ranges_and_single_keys_get_what_they_contain() {
 }
 
 #[test]
-fn filters_leave_out_one_kind_of_change() {
+fn filters_drop_puts_or_deletes() {
     let fixture = fixture();
     let mut session = fixture.session();
     session.create(WatchRequest { no_put: true, ..prefix("") }).unwrap();
@@ -210,18 +211,18 @@ fn filters_leave_out_one_kind_of_change() {
     fixture.write(&[(b"a", None), (b"b", Some(b"2"))]);
     fixture.settle();
     let messages = drain(&mut session);
-    let of = |wanted| -> Vec<_> {
-        let of_it =
+    let for_watcher = |wanted| -> Vec<_> {
+        let is_for_watcher =
             |message: &&WatchMessage| matches!(message, WatchMessage::Events { id, .. } if *id == wanted);
-        told(&messages.iter().filter(of_it).cloned().collect::<Vec<_>>())
+        delivered(&messages.iter().filter(is_for_watcher).cloned().collect::<Vec<_>>())
     };
-    assert_eq!(of(0), [(3, "a".to_owned())]);
-    assert_eq!(of(1), [(2, "a".to_owned()), (2, "b".to_owned()), (3, "b".to_owned())]);
-    assert_eq!(of(2), []);
+    assert_eq!(for_watcher(0), [(3, "a".to_owned())]);
+    assert_eq!(for_watcher(1), [(2, "a".to_owned()), (2, "b".to_owned()), (3, "b".to_owned())]);
+    assert_eq!(for_watcher(2), []);
 }
 
 #[test]
-fn the_previous_record_is_told_to_those_who_asked_for_it() {
+fn previous_record_is_included_only_on_request() {
     let fixture = fixture();
     let mut session = fixture.session();
     session.create(WatchRequest { with_previous: true, ..one("a") }).unwrap();
@@ -241,37 +242,37 @@ fn the_previous_record_is_told_to_those_who_asked_for_it() {
 }
 
 #[test]
-fn a_client_that_does_not_read_falls_behind_and_misses_nothing() {
-    for ring_bytes in [0, 1_000, usize::MAX] {
+fn slow_client_falls_behind_without_missing_events() {
+    for cache_bytes in [0, 1_000, usize::MAX] {
         let options = WatchOptions { queue_messages: 3, ..WatchOptions::default() };
-        let fixture = Fixture::with_ring(options, ring_bytes);
-        let (mut slow, mut quick) = (fixture.session(), fixture.session());
+        let fixture = Fixture::with_cache(options, cache_bytes);
+        let (mut slow, mut fast) = (fixture.session(), fixture.session());
         slow.create(prefix("")).unwrap();
-        quick.create(prefix("")).unwrap();
-        let mut quick_told = Vec::new();
+        fast.create(prefix("")).unwrap();
+        let mut fast_events = Vec::new();
         for _ in 0..40 {
             fixture.put("a");
             fixture.settle();
-            quick_told.extend(told(&drain(&mut quick)));
+            fast_events.extend(delivered(&drain(&mut fast)));
         }
-        assert_eq!((fixture.unsynced(), quick_told.len()), (1, 40));
-        let mut slow_told = Vec::new();
+        assert_eq!((fixture.unsynced(), fast_events.len()), (1, 40));
+        let mut slow_events = Vec::new();
         loop {
             let messages = drain(&mut slow);
             if messages.is_empty() {
                 break;
             }
-            slow_told.extend(told(&messages));
+            slow_events.extend(delivered(&messages));
             fixture.settle();
         }
-        assert_eq!(slow_told, quick_told);
+        assert_eq!(slow_events, fast_events);
         assert_eq!(fixture.unsynced(), 0);
         assert_eq!(fixture.hub.counters.queue_bytes.load(Ordering::Relaxed), 0);
     }
 }
 
 #[test]
-fn a_full_session_keeps_what_it_holds_and_no_more() {
+fn session_queue_stays_within_byte_limit() {
     let options = WatchOptions { queue_bytes: 10_000, ..WatchOptions::default() };
     let fixture = Fixture::new(options);
     let mut session = fixture.session();
@@ -286,11 +287,11 @@ fn a_full_session_keeps_what_it_holds_and_no_more() {
     assert!((8_000..=10_000).contains(&held), "{held}");
     drop(session);
     assert_eq!(fixture.hub.counters.queue_bytes.load(Ordering::Relaxed), 0);
-    assert_eq!(fixture.memory.recent.bytes(), 0, "nobody watches");
+    assert_eq!(fixture.memory.recent.bytes(), 0, "the cache is dropped with the last watcher");
 }
 
 #[test]
-fn a_revision_that_does_not_fit_is_not_tried_again_before_the_client_has_read() {
+fn rejected_revision_is_not_retried_until_client_reads() {
     let options = WatchOptions { queue_bytes: 10_000, ..WatchOptions::default() };
     let fixture = Fixture::new(options);
     let mut session = fixture.session();
@@ -299,13 +300,13 @@ fn a_revision_that_does_not_fit_is_not_tried_again_before_the_client_has_read() 
     fixture.write(&[(b"large", Some(&[b'v'; 9_900]))]);
     fixture.settle();
     assert_eq!((fixture.unsynced(), fixture.catch_up()), (1, false));
-    assert_eq!(told(&drain(&mut session)).len(), 1);
+    assert_eq!(delivered(&drain(&mut session)).len(), 1);
     assert!(fixture.catch_up());
-    assert_eq!(told(&drain(&mut session)).len(), 1);
+    assert_eq!(delivered(&drain(&mut session)).len(), 1);
 }
 
 #[test]
-fn all_sessions_together_hold_no_more_than_they_may_and_still_get_on() {
+fn total_queue_limit_holds_without_starving_sessions() {
     let options = WatchOptions { total_queue_bytes: 5_000, ..WatchOptions::default() };
     let fixture = Fixture::new(options);
     let mut sessions: Vec<_> = (0..4).map(|_| fixture.session()).collect();
@@ -318,18 +319,18 @@ fn all_sessions_together_hold_no_more_than_they_may_and_still_get_on() {
     }
     let held = fixture.hub.counters.queue_bytes.load(Ordering::Relaxed);
     assert!((4_000..=2 * 5_000).contains(&held), "{held}");
-    // One who reads is served although the others hold all there is.
+    // A client that reads is served although the others have used up the total limit.
     let mut late = fixture.session();
     late.create(prefix("")).unwrap();
     for _ in 0..20 {
         fixture.put("a");
     }
     fixture.settle();
-    assert!(told(&drain(&mut late)).len() >= 3);
+    assert!(delivered(&drain(&mut late)).len() >= 3);
     let mut counts = [0; 4];
     for _ in 0..100 {
         for (session, count) in sessions.iter_mut().zip(&mut counts) {
-            *count += told(&drain(session)).len();
+            *count += delivered(&drain(session)).len();
         }
         fixture.settle();
     }
@@ -337,7 +338,7 @@ fn all_sessions_together_hold_no_more_than_they_may_and_still_get_on() {
 }
 
 #[test]
-fn progress_is_told_after_everything_up_to_it() {
+fn progress_follows_all_earlier_events() {
     let options = WatchOptions { queue_messages: 2, ..WatchOptions::default() };
     let fixture = Fixture::new(options);
     let mut session = fixture.session();
@@ -352,27 +353,30 @@ fn progress_is_told_after_everything_up_to_it() {
         fixture.settle();
         messages.extend(drain(&mut session));
     }
-    assert_eq!(told(&messages).len(), 10);
+    assert_eq!(delivered(&messages).len(), 10);
     let progress: Vec<_> =
         messages.iter().enumerate().filter(|(_, it)| matches!(it, WatchMessage::Progress { .. })).collect();
-    assert_eq!(progress.len(), 1, "one answer is enough");
-    assert_eq!((progress[0].0, kind(progress[0].1)), (messages.len() - 1, "progress of -1: 11".to_owned()));
+    assert_eq!(progress.len(), 1, "progress requests are coalesced");
+    assert_eq!(
+        (progress[0].0, summary(progress[0].1)),
+        (messages.len() - 1, "progress of -1: 11".to_owned())
+    );
 }
 
 #[test]
-fn progress_waits_for_dispatch_to_reach_what_was_committed() {
+fn progress_waits_for_dispatch() {
     let fixture = fixture();
     let mut session = fixture.session();
     session.create(one("a")).unwrap();
     fixture.put("b");
     session.request_progress();
-    assert_eq!(kinds(&drain(&mut session)), ["created 0 at 1"]);
+    assert_eq!(summaries(&drain(&mut session)), ["created 0 at 1"]);
     fixture.settle();
-    assert_eq!(kinds(&drain(&mut session)), ["progress of -1: 2"]);
+    assert_eq!(summaries(&drain(&mut session)), ["progress of -1: 2"]);
 }
 
 #[test]
-fn progress_takes_no_memory_however_often_asked() {
+fn repeated_progress_requests_are_coalesced() {
     let fixture = fixture();
     let mut session = fixture.session();
     session.create(one("b")).unwrap();
@@ -381,11 +385,11 @@ fn progress_takes_no_memory_however_often_asked() {
         fixture.put("a");
         fixture.settle();
     }
-    assert_eq!(kinds(&drain(&mut session)), ["created 0 at 1", "progress of -1: 1000"]);
+    assert_eq!(summaries(&drain(&mut session)), ["created 0 at 1", "progress of -1: 1000"]);
 }
 
 #[test]
-fn canceling_the_watcher_that_is_behind_answers_progress() {
+fn canceling_unsynced_watcher_unblocks_progress() {
     let fixture = fixture();
     fixture.put("a");
     let mut session = fixture.session();
@@ -393,30 +397,30 @@ fn canceling_the_watcher_that_is_behind_answers_progress() {
     session.create(one("a")).unwrap();
     session.request_progress();
     assert!(session.cancel(0));
-    assert_eq!(kinds(&drain(&mut session))[2..], ["canceled 0", "progress of -1: 2"]);
+    assert_eq!(summaries(&drain(&mut session))[2..], ["canceled 0", "progress of -1: 2"]);
 }
 
 #[test]
-fn idle_watchers_that_asked_are_told_how_far_they_are() {
+fn idle_watchers_get_progress_notifications() {
     let fixture = fixture();
     let mut session = fixture.session();
-    let asking = |request| WatchRequest { progress: true, ..request };
-    session.create(asking(one("a"))).unwrap();
-    session.create(asking(one("b"))).unwrap();
+    let with_progress = |request| WatchRequest { progress: true, ..request };
+    session.create(with_progress(one("a"))).unwrap();
+    session.create(with_progress(one("b"))).unwrap();
     session.create(one("c")).unwrap();
-    session.create(WatchRequest { from: Some(1_000), ..asking(one("d")) }).unwrap();
+    session.create(WatchRequest { from: Some(1_000), ..with_progress(one("d")) }).unwrap();
     drain(&mut session);
     fixture.put("a");
     fixture.settle();
     let interval = fixture.hub.now_ms() + 600_000;
-    fixture.hub.tell_progress(interval);
-    assert_eq!(kinds(&drain(&mut session)), ["1 events for 0"], "something waited");
-    fixture.hub.tell_progress(interval + 599_999);
-    assert!(drain(&mut session).is_empty(), "not yet");
-    fixture.hub.tell_progress(interval + 600_000);
-    assert_eq!(kinds(&drain(&mut session)), ["progress of 1: 2"], "0 was told changes since");
-    fixture.hub.tell_progress(interval + 1_200_000);
-    assert_eq!(kinds(&drain(&mut session)), ["progress of 0: 2", "progress of 1: 2"]);
+    fixture.hub.notify_progress(interval);
+    assert_eq!(summaries(&drain(&mut session)), ["1 events for 0"], "events were queued");
+    fixture.hub.notify_progress(interval + 599_999);
+    assert!(drain(&mut session).is_empty(), "not due yet");
+    fixture.hub.notify_progress(interval + 600_000);
+    assert_eq!(summaries(&drain(&mut session)), ["progress of 1: 2"], "watcher 0 has received events since");
+    fixture.hub.notify_progress(interval + 1_200_000);
+    assert_eq!(summaries(&drain(&mut session)), ["progress of 0: 2", "progress of 1: 2"]);
     session.cancel(0);
     session.cancel(1);
     session.cancel(3);
@@ -424,7 +428,7 @@ fn idle_watchers_that_asked_are_told_how_far_they_are() {
 }
 
 #[test]
-fn a_client_that_does_not_read_is_not_told_of_progress_again_and_again() {
+fn unread_progress_notifications_do_not_accumulate() {
     let fixture = fixture();
     let mut session = fixture.session();
     for _ in 0..3 {
@@ -432,15 +436,15 @@ fn a_client_that_does_not_read_is_not_told_of_progress_again_and_again() {
     }
     drain(&mut session);
     for intervals in 1..10 {
-        fixture.hub.tell_progress(fixture.hub.now_ms() + intervals * 601_000);
+        fixture.hub.notify_progress(fixture.hub.now_ms() + intervals * 601_000);
     }
-    assert_eq!(kinds(&drain(&mut session)), ["progress of 0: 1", "progress of 1: 1", "progress of 2: 1"]);
-    fixture.hub.tell_progress(fixture.hub.now_ms() + 10 * 601_000);
+    assert_eq!(summaries(&drain(&mut session)), ["progress of 0: 1", "progress of 1: 1", "progress of 2: 1"]);
+    fixture.hub.notify_progress(fixture.hub.now_ms() + 10 * 601_000);
     assert_eq!(drain(&mut session).len(), 3);
 }
 
 #[test]
-fn a_large_revision_is_split_for_those_who_asked_and_whole_for_others() {
+fn large_revision_is_fragmented_only_on_request() {
     let options = WatchOptions { message_bytes: 300, ..WatchOptions::default() };
     let fixture = Fixture::new(options);
     let mut session = fixture.session();
@@ -457,19 +461,22 @@ fn a_large_revision_is_split_for_those_who_asked_and_whole_for_others() {
     fixture.put("k6");
     fixture.settle();
     let messages = drain(&mut session);
-    let of = |wanted| -> Vec<_> {
-        let of_it =
+    let for_watcher = |wanted| -> Vec<_> {
+        let is_for_watcher =
             |message: &&WatchMessage| matches!(message, WatchMessage::Events { id, .. } if *id == wanted);
-        messages.iter().filter(of_it).map(kind).collect()
+        messages.iter().filter(is_for_watcher).map(summary).collect()
     };
-    assert_eq!(of(0), ["1 events for 0"]);
-    assert_eq!(of(1), ["5 events for 1", "1 events for 1"]);
-    assert_eq!(of(2), ["2 events for 2, more", "2 events for 2, more", "1 events for 2", "1 events for 2"]);
+    assert_eq!(for_watcher(0), ["1 events for 0"]);
+    assert_eq!(for_watcher(1), ["5 events for 1", "1 events for 1"]);
+    assert_eq!(
+        for_watcher(2),
+        ["2 events for 2, more", "2 events for 2, more", "1 events for 2", "1 events for 2"]
+    );
     assert_eq!(fixture.hub.counters.queue_bytes.load(Ordering::Relaxed), 0);
 }
 
 #[test]
-fn a_change_larger_than_a_message_is_a_message() {
+fn oversized_event_gets_its_own_message() {
     let options = WatchOptions { message_bytes: 50, ..WatchOptions::default() };
     let fixture = Fixture::new(options);
     let mut session = fixture.session();
@@ -479,30 +486,30 @@ fn a_change_larger_than_a_message_is_a_message() {
     fixture.settle();
     let messages = drain(&mut session);
     assert_eq!(
-        kinds(&messages)[1..],
+        summaries(&messages)[1..],
         ["1 events for 0", "1 events for 0, more", "1 events for 0"].map(str::to_owned)
     );
 }
 
 #[test]
-fn chosen_ids_are_unique_and_left_out_when_ids_are_given() {
+fn assigned_ids_skip_ids_chosen_by_client() {
     let fixture = fixture();
     let mut session = fixture.session();
     let chosen = |id| WatchRequest { id: Some(id), ..one("a") };
     assert_eq!(session.create(chosen(1)), Ok(1));
-    assert_eq!(session.create(chosen(1)), Err(WatchRefusal::DuplicateId));
-    assert_eq!(session.create(chosen(ALL_WATCHERS)), Err(WatchRefusal::DuplicateId));
+    assert_eq!(session.create(chosen(1)), Err(CreateWatchError::DuplicateId));
+    assert_eq!(session.create(chosen(ALL_WATCHERS)), Err(CreateWatchError::DuplicateId));
     assert_eq!(session.create(one("a")), Ok(0));
     assert_eq!(session.create(one("a")), Ok(2));
     assert!(session.cancel(1));
     assert!(!session.cancel(1));
     assert_eq!(session.create(chosen(1)), Ok(1));
     let mut other = fixture.session();
-    assert_eq!(other.create(chosen(1)), Ok(1), "ids are the session's own");
+    assert_eq!(other.create(chosen(1)), Ok(1), "IDs are per session");
 }
 
 #[test]
-fn a_canceled_watcher_is_told_what_waited_and_then_nothing() {
+fn canceled_watcher_receives_only_queued_events() {
     let fixture = fixture();
     let mut session = fixture.session();
     session.create(one("a")).unwrap();
@@ -511,15 +518,15 @@ fn a_canceled_watcher_is_told_what_waited_and_then_nothing() {
     session.cancel(0);
     fixture.put("a");
     fixture.settle();
-    assert_eq!(kinds(&drain(&mut session)), ["created 0 at 1", "1 events for 0", "canceled 0"]);
+    assert_eq!(summaries(&drain(&mut session)), ["created 0 at 1", "1 events for 0", "canceled 0"]);
 }
 
 #[test]
-fn watchers_and_unread_answers_are_limited() {
+fn watchers_and_unread_responses_are_limited() {
     let options = WatchOptions {
         max_watchers: 5,
         max_session_watchers: 3,
-        max_unread_answers: 10,
+        max_unread_responses: 10,
         ..WatchOptions::default()
     };
     let fixture = Fixture::new(options);
@@ -527,12 +534,12 @@ fn watchers_and_unread_answers_are_limited() {
     for _ in 0..3 {
         session.create(one("a")).unwrap();
     }
-    assert_eq!(session.create(one("a")), Err(WatchRefusal::TooMany { limit: 3 }));
+    assert_eq!(session.create(one("a")), Err(CreateWatchError::TooMany { limit: 3 }));
     let mut other = fixture.session();
     for _ in 0..2 {
         other.create(one("a")).unwrap();
     }
-    assert_eq!(other.create(one("a")), Err(WatchRefusal::TooMany { limit: 5 }));
+    assert_eq!(other.create(one("a")), Err(CreateWatchError::TooMany { limit: 5 }));
     drop(session);
     let unread = std::iter::repeat_with(|| {
         let created = other.create(one("a"));
@@ -544,7 +551,7 @@ fn watchers_and_unread_answers_are_limited() {
 }
 
 #[test]
-fn a_snapshot_is_read_from_the_new_state() {
+fn events_of_installed_snapshot_are_read_from_store() {
     let fixture = fixture();
     let (mut live, mut behind) = (fixture.session(), fixture.session());
     live.create(prefix("")).unwrap();
@@ -554,12 +561,12 @@ fn a_snapshot_is_read_from_the_new_state() {
     fixture.put("e");
     fixture.settle();
     let expected: Vec<_> = (2..).zip(["a", "b", "c", "d", "e"].map(str::to_owned)).collect();
-    assert_eq!(told(&drain(&mut live)), expected);
-    assert_eq!(told(&drain(&mut behind)), expected);
+    assert_eq!(delivered(&drain(&mut live)), expected);
+    assert_eq!(delivered(&drain(&mut behind)), expected);
 }
 
 #[test]
-fn a_snapshot_that_has_lost_what_watchers_need_cancels_them() {
+fn compacted_snapshot_cancels_watchers_behind_it() {
     let fixture = fixture();
     let mut session = fixture.session();
     session.create(prefix("")).unwrap();
@@ -569,15 +576,15 @@ fn a_snapshot_that_has_lost_what_watchers_need_cancels_them() {
     fixture.settle();
     let messages = drain(&mut session);
     assert_eq!(
-        kinds(&messages),
+        summaries(&messages),
         ["created 0 at 1", "created 1 at 1", "canceled 0, compacted 4", "1 events for 1"]
     );
-    assert_eq!(told(&messages), [(5, "e".to_owned())]);
+    assert_eq!(delivered(&messages), [(5, "e".to_owned())]);
 }
 
 #[test]
-fn old_history_does_not_hold_up_others_that_catch_up() {
-    let fixture = Fixture::with_ring(WatchOptions::default(), 0);
+fn long_catch_up_does_not_starve_others() {
+    let fixture = Fixture::with_cache(WatchOptions::default(), 0);
     let mut keep = fixture.session();
     keep.create(one("none")).unwrap();
     for _ in 0..5_000 {
@@ -591,18 +598,18 @@ fn old_history_does_not_hold_up_others_that_catch_up() {
     for _ in 0..3 {
         fixture.catch_up();
     }
-    assert_eq!(told(&drain(&mut recent)).len(), 3);
-    let of_second: Vec<_> = drain(&mut old)
+    assert_eq!(delivered(&drain(&mut recent)).len(), 3);
+    let second_watcher: Vec<_> = drain(&mut old)
         .into_iter()
         .filter(|message| matches!(message, WatchMessage::Events { id: 1, .. }))
         .collect();
-    assert_eq!(told(&of_second).len(), 3, "nor others of the same session");
+    assert_eq!(delivered(&second_watcher).len(), 3, "nor watchers of the same session");
     assert_eq!(fixture.unsynced(), 1);
 }
 
 #[test]
-fn clients_that_come_back_together_read_history_once() {
-    let fixture = Fixture::with_ring(WatchOptions::default(), 0);
+fn reconnecting_clients_share_history_reads() {
+    let fixture = Fixture::with_cache(WatchOptions::default(), 0);
     for _ in 0..200 {
         fixture.put("a");
     }
@@ -612,14 +619,14 @@ fn clients_that_come_back_together_read_history_once() {
     }
     fixture.settle();
     for session in &mut sessions {
-        assert_eq!(told(&drain(session)).len(), 200);
+        assert_eq!(delivered(&drain(session)).len(), 200);
     }
     let reads = fixture.memory.reads.load(Ordering::Relaxed);
     assert!(reads <= 200 / 16 + 1, "{reads} reads");
 }
 
 #[test]
-fn a_dropped_session_leaves_nothing_behind() {
+fn dropped_session_releases_everything() {
     let fixture = fixture();
     fixture.put("a");
     let mut session = fixture.session();

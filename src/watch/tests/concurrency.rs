@@ -1,4 +1,4 @@
-//! The hub with its tasks, and clients and writers at work at the same time.
+//! The hub with its tasks running, under concurrent clients and writers.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use super::*;
 use crate::watch::WatchHub;
 
 #[tokio::test]
-async fn the_tasks_serve_sessions_until_the_hub_stops() {
-    let memory = Arc::new(Memory::new(1_000));
+async fn tasks_serve_sessions_until_hub_stops() {
+    let memory = Arc::new(MemoryHistory::new(1_000));
     let options = WatchOptions { queue_messages: 4, ..WatchOptions::default() };
     let hub = WatchHub::start(Arc::clone(&memory), options, &tokio::runtime::Handle::current());
     let mut session = hub.session();
@@ -23,7 +23,7 @@ async fn the_tasks_serve_sessions_until_the_hub_stops() {
         if matches!(message, WatchMessage::Progress { revision: 501, .. }) {
             break;
         }
-        revisions.extend(told(&[message]).into_iter().map(|(revision, _)| revision));
+        revisions.extend(delivered(&[message]).into_iter().map(|(revision, _)| revision));
     }
     assert_eq!(revisions, (2..=501).collect::<Vec<_>>());
     assert_eq!(hub.counters().events, 500);
@@ -31,22 +31,22 @@ async fn the_tasks_serve_sessions_until_the_hub_stops() {
     let waiting = tokio::spawn(async move { session.next().await });
     hub.stop().await;
     assert!(matches!(waiting.await.unwrap(), WatchMessage::Closed));
-    assert_eq!(Arc::strong_count(&memory), 2, "the tasks have ended");
+    assert_eq!(Arc::strong_count(&memory), 2, "the tasks have exited");
     let mut late = hub.session();
     assert!(matches!(late.next().await, WatchMessage::Closed));
 }
 
-/// Follows `keys` until `last` is told of, now and then coming back from where it
-/// was, and slowly enough to fall behind.
+/// Watches `keys` until revision `last` arrives, reconnecting periodically and reading slowly enough to fall
+/// behind.
 async fn follow(hub: WatchHub, keys: KeyRange, last: i64, sequence: usize) -> Vec<i64> {
     let mut revisions: Vec<i64> = Vec::new();
     loop {
         let mut session = hub.session();
         let from = revisions.last().map_or(2, |revision| revision + 1);
-        session.create(WatchRequest { from: Some(from), ..WatchRequest::of(keys.clone()) }).unwrap();
+        session.create(WatchRequest { from: Some(from), ..WatchRequest::new(keys.clone()) }).unwrap();
         for read in 0..300 + 50 * sequence {
             let message = tokio::time::timeout(Duration::from_secs(60), session.next()).await.unwrap();
-            revisions.extend(told(&[message]).into_iter().map(|(revision, _)| revision));
+            revisions.extend(delivered(&[message]).into_iter().map(|(revision, _)| revision));
             if revisions.last() == Some(&last) {
                 return revisions;
             }
@@ -58,9 +58,9 @@ async fn follow(hub: WatchHub, keys: KeyRange, last: i64, sequence: usize) -> Ve
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn writers_tasks_and_clients_in_parallel_lose_nothing() {
+async fn concurrent_writers_and_clients_lose_no_events() {
     const REVISIONS: i64 = 20_000;
-    let memory = Arc::new(Memory::new(20_000));
+    let memory = Arc::new(MemoryHistory::new(20_000));
     let options = WatchOptions {
         queue_messages: 50,
         total_queue_bytes: 60_000,

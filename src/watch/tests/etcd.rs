@@ -1,7 +1,7 @@
 //! Corner cases in which the hub behaves as etcd 3.7 does.
 
 use super::*;
-use crate::watch::WatchRefusal;
+use crate::watch::CreateWatchError;
 
 /// Returns a hub at revision 4 that is compacted at 3, and a session that keeps all events cached.
 fn compacted() -> (Fixture, WatchSession) {
@@ -17,7 +17,7 @@ fn compacted() -> (Fixture, WatchSession) {
 }
 
 #[test]
-fn progress_request_without_watchers_is_not_answered() {
+fn progress_request_without_watchers_gets_no_response() {
     let (fixture, _other) = compacted();
     let mut session = fixture.session();
     session.request_progress();
@@ -26,7 +26,7 @@ fn progress_request_without_watchers_is_not_answered() {
     session.cancel(0);
     session.create(one("a")).unwrap();
     fixture.settle();
-    assert_eq!(kinds(&drain(&mut session)), ["created 0 at 4", "canceled 0", "created 1 at 4"]);
+    assert_eq!(summaries(&drain(&mut session)), ["created 0 at 4", "canceled 0", "created 1 at 4"]);
 }
 
 #[test]
@@ -37,12 +37,12 @@ fn compacted_watcher_keeps_its_id_until_the_client_cancels_it() {
         let request = |from| WatchRequest { id: Some(7), from, ..one("a") };
         session.create(request(Some(2))).unwrap();
         let mut messages = if reads_first { drain(&mut session) } else { Vec::new() };
-        assert_eq!(session.create(request(None)), Err(WatchRefusal::DuplicateId));
+        assert_eq!(session.create(request(None)), Err(CreateWatchError::DuplicateId));
         assert!(session.cancel(7) && !session.cancel(7));
         session.create(request(None)).unwrap();
         messages.extend(drain(&mut session));
         let expected = ["created 7 at 4", "canceled 7, compacted 3", "canceled 7", "created 7 at 4"];
-        assert_eq!(kinds(&messages), expected);
+        assert_eq!(summaries(&messages), expected);
         assert_eq!(session.len(), 1);
     }
 }

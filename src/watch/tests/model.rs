@@ -1,40 +1,38 @@
-//! Random writes, compactions, snapshots, watchers and slow readers against what
-//! each watcher should have been told: exactly the changes of its range, once, in
-//! order, and those of one revision together.
+//! Model test: runs random writes, compactions, snapshots, watchers and slow readers, and checks that each
+//! watcher receives exactly the changes to its range, once, in order, and with each revision kept together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::watch::{ALL_WATCHERS, WatchRefusal};
+use crate::watch::{ALL_WATCHERS, CreateWatchError};
 
 const SESSIONS: usize = 3;
 const KEYS: [&str; 6] = ["a", "a1", "a2", "b", "b1", "c"];
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// One revision that puts or removes these keys.
+    /// One revision that puts or deletes these keys.
     Write(BTreeMap<usize, bool>),
-    /// Compacts up to so many revisions before the last one.
+    /// Compacts at this many revisions before the latest.
     Compact(i64),
-    /// Moves the revision on by so many.
+    /// Bumps the revision by this much.
     Bump(i64),
-    /// Revisions that come with a snapshot; then compacts as above, if at all.
+    /// Installs a snapshot with these revisions, then optionally compacts as `Compact` does.
     Install(Vec<usize>, Option<i64>),
-    /// A session asks for a watcher, whose start is relative to the revision after
-    /// the last one.
+    /// A session creates a watcher, whose start revision is relative to the next revision.
     Create(usize, WatchRequest),
     Cancel(usize, i64),
     RequestProgress(usize),
-    /// The interval of progress messages passes.
+    /// One progress interval elapses.
     Wait,
-    /// Reads so many messages.
+    /// A session reads this many messages.
     Read(usize, usize),
     Dispatch(usize),
-    BeginTurn,
-    EndTurn,
-    /// The client goes away and comes back without watchers.
+    BeginBatch,
+    FinishBatch,
+    /// The client reconnects without watchers.
     Reconnect(usize),
 }
 
@@ -77,56 +75,56 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Wait),
         4 => (0..SESSIONS, 1_usize..6).prop_map(|(session, count)| Step::Read(session, count)),
         5 => (1_usize..5).prop_map(Step::Dispatch),
-        4 => Just(Step::BeginTurn),
-        4 => Just(Step::EndTurn),
+        4 => Just(Step::BeginBatch),
+        4 => Just(Step::FinishBatch),
         1 => (0..SESSIONS).prop_map(Step::Reconnect),
     ]
 }
 
-/// The messages that a watcher should get, and those that it got.
+/// The model of one watcher: what it should receive, and what it has received.
 struct Expected {
     request: WatchRequest,
     start: i64,
-    /// The compacted revision when it was created.
+    /// The compact revision at its creation.
     compacted: i64,
     is_created: bool,
-    told: Vec<(i64, Event)>,
-    /// Whether the last message's revision goes on.
-    is_open: bool,
-    is_ended: bool,
+    received: Vec<(i64, Event)>,
+    /// Whether the last message's revision continues in the next.
+    is_mid_revision: bool,
+    is_canceled: bool,
 }
 
 impl Expected {
     fn wants(&self, revision: i64, event: &Event) -> bool {
-        let is_left_out = match event.kind {
+        let is_filtered = match event.kind {
             ChangeKind::Put => self.request.no_put,
             ChangeKind::Delete => self.request.no_delete,
         };
-        revision >= self.start && !is_left_out && self.request.keys.contains(&event.key)
+        revision >= self.start && !is_filtered && self.request.keys.contains(&event.key)
     }
 
-    /// All that it should be told up to `revision`.
+    /// Returns all events that it should receive up to `revision`.
     fn up_to(&self, state: &MemoryState, revision: i64) -> Vec<(i64, Event)> {
         let all = state.revisions.iter().filter(|events| events.revision <= revision);
         let all = all.flat_map(|events| events.events.iter().map(|event| (events.revision, event.clone())));
         let wanted = all.filter(|(revision, event)| self.wants(*revision, event));
-        let shown = |(revision, mut event): (i64, Event)| {
+        let as_delivered = |(revision, mut event): (i64, Event)| {
             event.previous =
                 event.previous.filter(|_| self.request.with_previous && revision > self.compacted);
             (revision, event)
         };
-        wanted.map(shown).collect()
+        wanted.map(as_delivered).collect()
     }
 }
 
 struct Client {
     session: WatchSession,
     watchers: Vec<(i64, Expected)>,
-    /// The store's revision at each request for progress that is not answered.
-    asked: Vec<i64>,
-    questions: usize,
-    answers: usize,
-    /// Ids for which it has been told `compacted`, and has not read a later message.
+    /// The store's revision at each pending progress request.
+    pending_progress: Vec<i64>,
+    progress_requests: usize,
+    progress_responses: usize,
+    /// IDs of watchers that were canceled by compaction, and that the client has not canceled yet.
     compacted: BTreeSet<i64>,
 }
 
@@ -135,20 +133,20 @@ impl Client {
         Self {
             session: fixture.session(),
             watchers: Vec::new(),
-            asked: Vec::new(),
-            questions: 0,
-            answers: 0,
+            pending_progress: Vec::new(),
+            progress_requests: 0,
+            progress_responses: 0,
             compacted: BTreeSet::new(),
         }
     }
 
-    /// The watcher that has the id now, or had it last.
+    /// Returns the oldest active watcher with this ID.
     fn watcher(&mut self, wanted: i64) -> &mut Expected {
-        let found = self.watchers.iter_mut().find(|(id, watcher)| *id == wanted && !watcher.is_ended);
-        &mut found.expect("messages are for watchers that live").1
+        let found = self.watchers.iter_mut().find(|(id, watcher)| *id == wanted && !watcher.is_canceled);
+        &mut found.expect("messages are only sent for active watchers").1
     }
 
-    /// Reads one message and holds it against what was written.
+    /// Reads one message and checks it against the history. Returns `false` if none is queued.
     fn read(&mut self, state: &MemoryState) -> bool {
         let Some(message) = self.session.try_next() else { return false };
         match message {
@@ -163,56 +161,56 @@ impl Client {
                 assert!(watcher.is_created && !events.is_empty());
                 assert!(!more || watcher.request.fragment);
                 for event in &events {
-                    let told = Event {
+                    let received = Event {
                         kind: event.kind(),
                         key: event.key().clone(),
                         record: event.record().cloned(),
                         previous: event.previous().cloned(),
                     };
-                    watcher.told.push((event.revision(), told));
+                    watcher.received.push((event.revision(), received));
                 }
-                let last = watcher.told.last().expect("there are changes").0;
+                let last = watcher.received.last().expect("there is at least one event").0;
                 assert_eq!(revision, last);
-                watcher.is_open = more;
+                watcher.is_mid_revision = more;
                 let expected = watcher.up_to(state, last);
                 if more {
-                    assert!(watcher.told.len() < expected.len(), "more is to come");
-                    assert_eq!(watcher.told, expected[..watcher.told.len()]);
+                    assert!(watcher.received.len() < expected.len(), "more fragments must follow");
+                    assert_eq!(watcher.received, expected[..watcher.received.len()]);
                 } else {
-                    assert_eq!(watcher.told, expected);
+                    assert_eq!(watcher.received, expected);
                 }
             }
             WatchMessage::Progress { id: ALL_WATCHERS, revision } => {
-                self.answers += 1;
-                assert!(self.answers <= self.questions, "nobody asked");
-                self.asked.retain(|asked| *asked > revision);
+                self.progress_responses += 1;
+                assert!(self.progress_responses <= self.progress_requests, "unrequested progress response");
+                self.pending_progress.retain(|requested| *requested > revision);
                 for (_, watcher) in
-                    self.watchers.iter().filter(|(_, watcher)| watcher.is_created && !watcher.is_ended)
+                    self.watchers.iter().filter(|(_, watcher)| watcher.is_created && !watcher.is_canceled)
                 {
-                    assert!(!watcher.is_open);
+                    assert!(!watcher.is_mid_revision);
                     assert!(revision >= watcher.request.from.unwrap_or(watcher.start - 1));
-                    assert_eq!(watcher.told, watcher.up_to(state, revision));
+                    assert_eq!(watcher.received, watcher.up_to(state, revision));
                 }
             }
             WatchMessage::Progress { id, revision } => {
                 let watcher = self.watcher(id);
-                assert!(watcher.is_created && watcher.request.progress && !watcher.is_open);
+                assert!(watcher.is_created && watcher.request.progress && !watcher.is_mid_revision);
                 assert!(revision + 1 >= watcher.start);
-                assert_eq!(watcher.told, watcher.up_to(state, revision));
+                assert_eq!(watcher.received, watcher.up_to(state, revision));
             }
             WatchMessage::Canceled { id, reason: CancelReason::ByClient, .. }
                 if self.compacted.remove(&id) => {}
             WatchMessage::Canceled { id, reason, .. } => {
                 let watcher = self.watcher(id);
-                assert!(watcher.is_created && !watcher.is_open);
-                watcher.is_ended = true;
+                assert!(watcher.is_created && !watcher.is_mid_revision);
+                watcher.is_canceled = true;
                 if let CancelReason::Compacted { compacted } = reason {
                     assert!(compacted <= state.compacted && watcher.start < compacted);
                     self.compacted.insert(id);
                 }
                 // A progress request is dropped with the last watcher; those created since don't revive it.
-                if self.watchers.iter().all(|(_, watcher)| watcher.is_ended || !watcher.is_created) {
-                    self.asked.clear();
+                if self.watchers.iter().all(|(_, watcher)| watcher.is_canceled || !watcher.is_created) {
+                    self.pending_progress.clear();
                 }
             }
             WatchMessage::Closed => panic!("the hub is open"),
@@ -224,17 +222,17 @@ impl Client {
 struct World {
     fixture: Fixture,
     clients: Vec<Client>,
-    /// A turn of catch-up whose read is done and that is to be ended.
-    turn: Option<(Turn, Read)>,
+    /// A catch-up batch that has been read but not delivered yet.
+    batch: Option<(CatchUpBatch, Read)>,
     now_ms: u64,
 }
 
 impl World {
-    fn new(options: WatchOptions, ring_bytes: usize) -> Self {
-        let fixture = Fixture::with_ring(options, ring_bytes);
+    fn new(options: WatchOptions, cache_bytes: usize) -> Self {
+        let fixture = Fixture::with_cache(options, cache_bytes);
         let clients = (0..SESSIONS).map(|_| Client::new(&fixture)).collect();
         let now_ms = fixture.hub.now_ms();
-        Self { fixture, clients, turn: None, now_ms }
+        Self { fixture, clients, batch: None, now_ms }
     }
 
     fn read(&mut self, client: usize, count: usize) -> usize {
@@ -255,7 +253,7 @@ impl World {
         state.compacted = state.compacted.max(state.revision() - before_last);
     }
 
-    fn take(&mut self, step: Step) {
+    fn apply(&mut self, step: Step) {
         match step {
             Step::Write(keys) => {
                 let changes: Vec<_> = keys
@@ -275,35 +273,35 @@ impl World {
                     self.compact(before_last);
                 }
             }
-            Step::Create(session, asked) => {
+            Step::Create(session, requested) => {
                 let next = self.fixture.memory.state.lock().revision() + 1;
-                let from = asked.from.map(|from| next + from);
-                let request = WatchRequest { from, ..asked };
+                let from = requested.from.map(|from| next + from);
+                let request = WatchRequest { from, ..requested };
                 let compacted = self.fixture.memory.state.lock().compacted;
                 let client = &mut self.clients[session];
                 let is_used = |id| {
                     client.compacted.contains(&id)
-                        || client.watchers.iter().any(|(other, it)| *other == id && !it.is_ended)
+                        || client.watchers.iter().any(|(other, it)| *other == id && !it.is_canceled)
                 };
                 match client.session.create(request.clone()) {
                     Ok(given) => {
                         assert!(request.id.is_none_or(|id| id == given));
                         let start = from.unwrap_or(next).max(OLDEST_REVISION);
-                        let (told, is_created) = (Vec::new(), false);
+                        let (received, is_created) = (Vec::new(), false);
                         let expected = Expected {
                             request,
                             start,
                             compacted,
                             is_created,
-                            told,
-                            is_open: false,
-                            is_ended: false,
+                            received,
+                            is_mid_revision: false,
+                            is_canceled: false,
                         };
                         client.watchers.push((given, expected));
                     }
-                    Err(refusal) => {
-                        assert_eq!(refusal, WatchRefusal::DuplicateId);
-                        assert!(is_used(request.id.expect("only chosen ids can be in use")));
+                    Err(error) => {
+                        assert_eq!(error, CreateWatchError::DuplicateId);
+                        assert!(is_used(request.id.expect("only IDs chosen by the client can be in use")));
                     }
                 }
             }
@@ -314,14 +312,14 @@ impl World {
                 let revision = self.fixture.memory.state.lock().revision();
                 let client = &mut self.clients[session];
                 client.session.request_progress();
-                client.questions += 1;
-                if client.watchers.iter().any(|(_, watcher)| !watcher.is_ended) {
-                    client.asked.push(revision);
+                client.progress_requests += 1;
+                if client.watchers.iter().any(|(_, watcher)| !watcher.is_canceled) {
+                    client.pending_progress.push(revision);
                 }
             }
             Step::Wait => {
                 self.now_ms += 600_000;
-                self.fixture.hub.tell_progress(self.now_ms);
+                self.fixture.hub.notify_progress(self.now_ms);
             }
             Step::Read(session, count) => {
                 self.read(session, count);
@@ -329,26 +327,26 @@ impl World {
             Step::Dispatch(revisions) => {
                 self.fixture.dispatch(revisions);
             }
-            Step::BeginTurn => {
-                if self.turn.is_none()
-                    && let Some(turn) = self.fixture.hub.begin_turn()
+            Step::BeginBatch => {
+                if self.batch.is_none()
+                    && let Some(batch) = self.fixture.hub.begin_batch()
                 {
-                    let read = self.fixture.read(&turn);
-                    self.turn = Some((turn, read));
+                    let read = self.fixture.read(&batch);
+                    self.batch = Some((batch, read));
                 }
             }
-            Step::EndTurn => {
-                if let Some((turn, read)) = self.turn.take() {
-                    self.fixture.end_turn(&turn, read);
+            Step::FinishBatch => {
+                if let Some((batch, read)) = self.batch.take() {
+                    self.fixture.finish_batch(&batch, read);
                 }
             }
             Step::Reconnect(session) => self.clients[session] = Client::new(&self.fixture),
         }
     }
 
-    /// Lets everything come to rest, and asks whether anybody misses anything.
+    /// Runs the hub until it is idle, and checks that no watcher has missed anything.
     fn finish(mut self) {
-        self.take(Step::EndTurn);
+        self.apply(Step::FinishBatch);
         // Progress requests wait for watchers that start in the future.
         for _ in 0..5 {
             self.fixture.put("z");
@@ -362,11 +360,11 @@ impl World {
         assert_eq!(self.fixture.unsynced(), 0);
         let state = self.fixture.memory.state.lock();
         for client in &self.clients {
-            assert!(client.asked.is_empty(), "each question is answered");
+            assert!(client.pending_progress.is_empty(), "every progress request gets a response");
             for (_, watcher) in &client.watchers {
-                assert!(watcher.is_created && !watcher.is_open);
-                if !watcher.is_ended {
-                    assert_eq!(watcher.told, watcher.up_to(&state, state.revision()));
+                assert!(watcher.is_created && !watcher.is_mid_revision);
+                if !watcher.is_canceled {
+                    assert_eq!(watcher.received, watcher.up_to(&state, state.revision()));
                 }
             }
         }
@@ -379,13 +377,13 @@ impl World {
 
 proptest! {
     #[test]
-    fn every_watcher_is_told_exactly_the_changes_of_its_range(
+    fn watchers_receive_exactly_the_changes_to_their_range(
         steps in proptest::collection::vec(step(), 1..120),
         queue_messages in 1_usize..8,
         queue_bytes in prop_oneof![Just(400_usize), Just(2_000), Just(usize::MAX)],
         total_queue_bytes in prop_oneof![Just(1_000_usize), Just(usize::MAX)],
         message_bytes in prop_oneof![Just(90_usize), Just(300), Just(usize::MAX)],
-        ring_bytes in prop_oneof![Just(0_usize), Just(1_500), Just(usize::MAX)],
+        cache_bytes in prop_oneof![Just(0_usize), Just(1_500), Just(usize::MAX)],
     ) {
         let options = WatchOptions {
             queue_messages,
@@ -394,9 +392,9 @@ proptest! {
             message_bytes,
             ..WatchOptions::default()
         };
-        let mut world = World::new(options, ring_bytes);
+        let mut world = World::new(options, cache_bytes);
         for step in steps {
-            world.take(step);
+            world.apply(step);
         }
         world.finish();
     }

@@ -1,4 +1,4 @@
-//! Resume points: the revisions after which a client watches again when it reconnects.
+//! Resume points: the revisions after which a reconnecting client watches again.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn headers(messages: &[WatchMessage]) -> Vec<(i64, i64)> {
 
 #[test]
 fn backlog_headers_are_the_revisions_of_their_last_events() {
-    let fixture = Fixture::with_ring(WatchOptions::default(), 0);
+    let fixture = Fixture::with_cache(WatchOptions::default(), 0);
     for _ in 0..900 {
         fixture.put("a");
     }
@@ -23,8 +23,8 @@ fn backlog_headers_are_the_revisions_of_their_last_events() {
     while fixture.catch_up() {
         messages.extend(drain(&mut session));
     }
-    assert_eq!(kind(&messages[0]), "created 0 at 901");
-    assert_eq!(told(&messages).len(), 900);
+    assert_eq!(summary(&messages[0]), "created 0 at 901");
+    assert_eq!(delivered(&messages).len(), 900);
     let headers = headers(&messages);
     assert!(headers.len() > 1 && headers.iter().all(|(header, last)| header == last), "{headers:?}");
 }
@@ -37,7 +37,7 @@ fn live_header_ignores_later_revisions_and_canceled_has_the_stores() {
     fixture.put("a");
     fixture.write(&[(b"a", None)]);
     fixture.settle();
-    // Committed, and not dispatched yet.
+    // Committed, but not dispatched yet.
     fixture.put("a");
     session.cancel(0);
     let messages = drain(&mut session);
@@ -55,7 +55,7 @@ fn fragments_of_one_response_share_its_header() {
     fixture.put("d");
     fixture.settle();
     let messages = drain(&mut session);
-    assert_eq!(kinds(&messages)[1..], ["2 events for 0, more", "1 events for 0", "1 events for 0"]);
+    assert_eq!(summaries(&messages)[1..], ["2 events for 0, more", "1 events for 0", "1 events for 0"]);
     assert_eq!(headers(&messages), [(2, 2), (2, 2), (3, 3)]);
 }
 
@@ -70,17 +70,17 @@ fn progress_request_waits_for_start_revision_of_every_watcher() {
     drain(&mut session);
     session.request_progress();
     other.request_progress();
-    assert_eq!(kinds(&drain(&mut other)), ["created 0 at 1", "progress of -1: 1"]);
+    assert_eq!(summaries(&drain(&mut other)), ["created 0 at 1", "progress of -1: 1"]);
     while fixture.put("b") < 4 {
         fixture.settle();
-        assert_eq!(kinds(&drain(&mut session)), [""; 0]);
+        assert_eq!(summaries(&drain(&mut session)), [""; 0]);
     }
     fixture.settle();
-    assert_eq!(kinds(&drain(&mut session)), ["progress of -1: 4"]);
+    assert_eq!(summaries(&drain(&mut session)), ["progress of -1: 4"]);
 }
 
 #[test]
-fn progress_request_is_answered_when_the_future_watcher_is_canceled() {
+fn progress_request_completes_when_future_watcher_is_canceled() {
     let fixture = Fixture::new(WatchOptions::default());
     let mut session = fixture.session();
     session.create(one("a")).unwrap();
@@ -88,7 +88,7 @@ fn progress_request_is_answered_when_the_future_watcher_is_canceled() {
     drain(&mut session);
     session.request_progress();
     assert!(session.cancel(1));
-    assert_eq!(kinds(&drain(&mut session)), ["canceled 1", "progress of -1: 1"]);
+    assert_eq!(summaries(&drain(&mut session)), ["canceled 1", "progress of -1: 1"]);
 }
 
 #[test]
@@ -101,12 +101,12 @@ fn pending_progress_is_not_older_than_a_later_created_response() {
     fixture.put("b");
     session.create(one("b")).unwrap();
     while fixture.dispatch(1) {}
-    assert_eq!(kinds(&drain(&mut session)), ["created 0 at 1", "created 1 at 3", "progress of -1: 3"]);
+    assert_eq!(summaries(&drain(&mut session)), ["created 0 at 1", "created 1 at 3", "progress of -1: 3"]);
 }
 
 #[test]
 fn pending_progress_is_not_older_than_events_that_catch_up_has_sent() {
-    let fixture = Fixture::with_ring(WatchOptions::default(), 0);
+    let fixture = Fixture::with_cache(WatchOptions::default(), 0);
     // Another client keeps dispatch from skipping ahead.
     let (mut other, mut session) = (fixture.session(), fixture.session());
     other.create(one("b")).unwrap();
@@ -117,5 +117,5 @@ fn pending_progress_is_not_older_than_events_that_catch_up_has_sent() {
     fixture.put("a");
     assert!(fixture.catch_up());
     fixture.settle();
-    assert_eq!(kinds(&drain(&mut session)), ["created 0 at 2", "2 events for 0", "progress of -1: 3"]);
+    assert_eq!(summaries(&drain(&mut session)), ["created 0 at 2", "2 events for 0", "progress of -1: 3"]);
 }

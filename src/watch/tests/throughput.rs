@@ -1,4 +1,4 @@
-//! Latencies and memory, by `cargo test --release -- --ignored --nocapture watch::`.
+//! Latency and memory benchmarks. Run with `cargo test --release -- --ignored --nocapture watch::`.
 
 use std::time::{Duration, Instant};
 
@@ -16,36 +16,36 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
 }
 
-fn write(memory: &Memory, key: &[u8]) {
+fn write(memory: &MemoryHistory, key: &[u8]) {
     let events = memory.state.lock().change(&[(key, Some(&[b'v'; 100]))]);
     memory.recent.push(vec![events]);
 }
 
-/// Opens `sessions` with `watchers` each, puts ten times, and reports how long it
-/// takes until all of them were told.
+/// Opens `sessions` sessions with `watchers` watchers each, puts ten times, and prints the time until all
+/// watchers have the event.
 fn fan_out(sessions: usize, watchers: usize) {
     let runtime = runtime();
-    let memory = Arc::new(Memory::new(16 << 20));
+    let memory = Arc::new(MemoryHistory::new(16 << 20));
     let hub = WatchHub::start(Arc::clone(&memory), WatchOptions::default(), runtime.handle());
-    let (told, mut all_told) = tokio::sync::mpsc::channel::<Instant>(1024);
+    let (done_tx, mut done_rx) = tokio::sync::mpsc::channel::<Instant>(1024);
     let mut readers = Vec::new();
     for _ in 0..sessions {
         let mut session = hub.session();
         for _ in 0..watchers {
             session.create(one("hot")).unwrap();
         }
-        let told = told.clone();
+        let done_tx = done_tx.clone();
         readers.push(runtime.spawn(async move {
-            let mut left = watchers;
+            let mut remaining = watchers;
             loop {
                 let message = session.next().await;
                 if matches!(message, WatchMessage::Closed) {
                     return;
                 }
-                left -= usize::from(matches!(message, WatchMessage::Events { .. }));
-                if left == 0 {
-                    left = watchers;
-                    told.send(Instant::now()).await.unwrap();
+                remaining -= usize::from(matches!(message, WatchMessage::Events { .. }));
+                if remaining == 0 {
+                    remaining = watchers;
+                    done_tx.send(Instant::now()).await.unwrap();
                 }
             }
         }));
@@ -55,20 +55,20 @@ fn fan_out(sessions: usize, watchers: usize) {
         std::thread::sleep(Duration::from_millis(20));
         let start = Instant::now();
         write(&memory, b"hot");
-        let last = (0..sessions).map(|_| all_told.blocking_recv().unwrap()).max().unwrap();
+        let last = (0..sessions).map(|_| done_rx.blocking_recv().unwrap()).max().unwrap();
         took.push(last - start);
     }
     took.sort();
     println!(
-        "{sessions} sessions of {watchers} watchers of one key: {:?} median, {:?} most",
+        "{sessions} sessions with {watchers} watchers of one key: {:?} median, {:?} max",
         took[5], took[9]
     );
     runtime.block_on(hub.stop());
 }
 
 #[test]
-#[ignore = "a measurement, not a check"]
-fn rates_of_fan_out() {
+#[ignore = "benchmark"]
+fn bench_fan_out() {
     fan_out(1, 1);
     fan_out(1_000, 1);
     fan_out(1, 10_000);
@@ -77,15 +77,15 @@ fn rates_of_fan_out() {
 }
 
 #[test]
-#[ignore = "a measurement, not a check"]
-fn rates_of_idle_watchers() {
+#[ignore = "benchmark"]
+fn bench_idle_watchers() {
     let count = 100_000;
-    // All are kept until the end, so that none lives in memory that another gave back.
+    // Keep everything until the end, so that no run reuses memory that another has freed.
     let mut kept = Vec::new();
     for (what, per_session, is_range) in [
         ("keys, one session", count, false),
         ("prefixes, one session", count, true),
-        ("keys, each a session", 1, false),
+        ("keys, one session each", 1, false),
     ] {
         let fixture = Fixture::new(WatchOptions::default());
         let before = resident_bytes();
@@ -113,20 +113,20 @@ fn rates_of_idle_watchers() {
         for revision in 2..100_002 {
             fixture.hub.dispatch(&Arc::new(RevisionEvents { revision, ..events.clone() }));
         }
-        println!("  {:?} for a revision that one of them or none wants", start.elapsed() / 100_000);
+        println!("  {:?} to dispatch a revision that matches at most one of them", start.elapsed() / 100_000);
         kept.push((fixture, sessions));
     }
     for (_fixture, sessions) in kept {
         let start = Instant::now();
         drop(sessions);
-        println!("  {:?} to end {count} of them", start.elapsed());
+        println!("  {:?} to drop {count} of them", start.elapsed());
     }
 }
 
 #[test]
-#[ignore = "a measurement, not a check"]
-fn rates_of_catching_up() {
-    let fixture = Fixture::with_ring(WatchOptions::default(), 0);
+#[ignore = "benchmark"]
+fn bench_catch_up() {
+    let fixture = Fixture::with_cache(WatchOptions::default(), 0);
     for number in 0..100_000 {
         fixture.put(&format!("{number}"));
     }
@@ -136,10 +136,10 @@ fn rates_of_catching_up() {
     let mut count = 0;
     while count < 100_000 {
         fixture.catch_up();
-        count += told(&drain(&mut session)).len();
+        count += delivered(&drain(&mut session)).len();
     }
     println!(
-        "catching up without a disk: {:.0} changes/s",
+        "catch-up without disk I/O: {:.0} changes/s",
         f64::from(100_000) / start.elapsed().as_secs_f64()
     );
 }

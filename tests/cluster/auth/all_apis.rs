@@ -1,22 +1,25 @@
-//! Rights to ranges of keys behind all fronts but etcd's simple calls, held against the same model:
-//! `/v1` and the calls beside it, which name ranges in their own ways, and the streams of gRPC.
+//! Checks key range permissions against the model for everything except etcd's unary RPCs: `/v1` and the base
+//! API, which have their own range syntax, and gRPC streams.
 
 use futures_util::future::join_all;
 use serde_json::{Map, Value, json};
 
-use super::ranges::{RANGES, askers};
-use super::{Call, Callers, attach_a_key, channel, fast, guard, stream_of, watch_of};
+use super::ranges::{RANGES, expected_outcomes};
+use super::{
+    Callers, HttpCall, channel, enable_auth, fast_auth_cluster, grant_lease_with_key, range_stream_outcome,
+    watch_outcome,
+};
 use crate::support::cluster::TestCluster;
 
-/// A revision that is not written yet: a watch from there is refused to those whom it is allowed, so
-/// that nobody has to wait for a silent stream.
-const FUTURE: i64 = 1 << 40;
+/// A future revision. An authorized watch from it fails immediately, so the test never waits on a silent
+/// stream.
+const FUTURE_REVISION: i64 = 1 << 40;
 
-/// The fields by which `/v1` names a range, and the key and the end that etcd has for it.
-type Named = (&'static [(&'static str, &'static str)], (&'static str, &'static str));
+/// The `/v1` fields that specify a range, and the equivalent etcd key and range end.
+type RangeSpec = (&'static [(&'static str, &'static str)], (&'static str, &'static str));
 
-/// Ranges in each of the ways in which `/v1` names them.
-const NAMED: [Named; 11] = [
+/// Ranges in every syntax that `/v1` supports.
+const RANGE_SPECS: [RangeSpec; 11] = [
     (&[("key", "b/1")], ("b/1", "")),
     (&[("key", "b")], ("b", "")),
     (&[("key", "b0")], ("b0", "")),
@@ -30,15 +33,15 @@ const NAMED: [Named; 11] = [
     (&[("prefix", "")], ("\0", "\0")),
 ];
 
-/// The fields that name a range, and further ones.
-fn object(named: &[(&str, &str)], more: &[(&str, Value)]) -> Value {
-    let named = named.iter().map(|(name, value)| ((*name).to_owned(), json!(value)));
-    let more = more.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
-    Value::Object(named.chain(more).collect::<Map<_, _>>())
+/// Builds a JSON object from range fields and extra fields.
+fn object(fields: &[(&str, &str)], extra: &[(&str, Value)]) -> Value {
+    let fields = fields.iter().map(|(name, value)| ((*name).to_owned(), json!(value)));
+    let extra = extra.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
+    Value::Object(fields.chain(extra).collect::<Map<_, _>>())
 }
 
-/// The calls that touch one key and nothing else.
-fn calls_of_a_key(key: &str) -> Vec<Call> {
+/// Returns the requests that access exactly one key.
+fn single_key_requests(key: &str) -> Vec<HttpCall> {
     let path = format!("/v1/kv/{key}");
     vec![
         ("GET", path.clone(), String::new()),
@@ -52,82 +55,83 @@ fn calls_of_a_key(key: &str) -> Vec<Call> {
     ]
 }
 
-/// All that can be done with a range: alone, in a transaction, nested in one, as a compare, in a batch.
-fn calls(named: &[(&str, &str)]) -> Vec<Call> {
+/// Returns every request on a range: standalone, in a transaction, nested, as a compare, and in a batch.
+fn requests(fields: &[(&str, &str)]) -> Vec<HttpCall> {
     let query: Vec<_> =
-        named.iter().map(|(name, value)| format!("{name}={}", value.replace('\0', "%00"))).collect();
+        fields.iter().map(|(name, value)| format!("{name}={}", value.replace('\0', "%00"))).collect();
     let query = query.join("&");
-    let mut calls = vec![("GET", format!("/v1/watch?{query}&from_revision={FUTURE}"), String::new())];
-    let delete = json!({"delete": object(named, &[])});
+    let mut requests =
+        vec![("GET", format!("/v1/watch?{query}&from_revision={FUTURE_REVISION}"), String::new())];
+    let delete = json!({"delete": object(fields, &[])});
     let mut writes = vec![delete];
     let mut operations = vec![
-        json!({"get": object(named, &[])}),
-        json!({"delete": object(named, &[("previous", json!(true))])}),
+        json!({"get": object(fields, &[])}),
+        json!({"delete": object(fields, &[("previous", json!(true))])}),
     ];
-    if let [("key", key)] = named {
-        calls.extend(calls_of_a_key(key));
+    if let [("key", key)] = fields {
+        requests.extend(single_key_requests(key));
         let put = json!({"put": {"key": key, "value": "v"}});
         writes.push(put.clone());
         operations.push(put);
     } else {
-        calls.push(("GET", format!("/v1/kv?{query}"), String::new()));
-        calls.push(("GET", format!("/v1/kv?{query}&count_only=true"), String::new()));
+        requests.push(("GET", format!("/v1/kv?{query}"), String::new()));
+        requests.push(("GET", format!("/v1/kv?{query}&count_only=true"), String::new()));
     }
     if query == "prefix=" {
-        calls.push(("GET", "/read-all".to_owned(), String::new()));
+        requests.push(("GET", "/read-all".to_owned(), String::new()));
     }
     let compare = [("target", json!("version")), ("relation", json!("=")), ("number", json!(0))];
-    let mut transactions = vec![json!({"compare": [object(named, &compare)]})];
+    let mut transactions = vec![json!({"compare": [object(fields, &compare)]})];
     for operation in operations {
         transactions.push(json!({"then": [operation]}));
         transactions.push(json!({"else": [{"txn": {"then": [operation]}}]}));
     }
-    calls.extend(transactions.iter().map(|body| ("POST", "/v1/txn".to_owned(), body.to_string())));
+    requests.extend(transactions.iter().map(|body| ("POST", "/v1/txn".to_owned(), body.to_string())));
     let bodies = writes.iter().map(|operation| json!({"operations": [operation]}).to_string());
-    calls.extend(bodies.map(|body| ("POST", "/v1/batch".to_owned(), body)));
-    calls
+    requests.extend(bodies.map(|body| ("POST", "/v1/batch".to_owned(), body)));
+    requests
 }
 
-/// Compares every call over HTTP with the model, by everybody side by side.
-pub(super) async fn check_calls(cluster: &TestCluster, callers: &Callers, while_: &str) {
-    for (named, range) in NAMED {
-        let (calls, askers) = (calls(named), askers(callers, range));
-        let asked = calls.iter().flat_map(|call| askers.iter().map(move |asker| (call, asker)));
-        let answers = asked.map(|(call, (who, expected))| async move {
-            let told = callers.told(cluster, *who, call).await;
-            assert_eq!(told, *expected, "{while_}: {who:?}, {call:?}");
+/// Checks every HTTP request against the model, for all users concurrently.
+pub(super) async fn check_http_requests(cluster: &TestCluster, callers: &Callers, context: &str) {
+    for (fields, range) in RANGE_SPECS {
+        let (requests, cases) = (requests(fields), expected_outcomes(callers, range));
+        let pairs = requests.iter().flat_map(|request| cases.iter().map(move |case| (request, case)));
+        let checks = pairs.map(|(request, (token, expected))| async move {
+            let outcome = callers.auth_outcome(cluster, *token, request).await;
+            assert_eq!(outcome, *expected, "{context}: {token:?}, {request:?}");
         });
-        join_all(answers).await;
+        join_all(checks).await;
     }
 }
 
-/// Compares the streams of gRPC with the model.
-pub(super) async fn check_streams(cluster: &TestCluster, callers: &Callers, while_: &str) {
+/// Checks the gRPC streams against the model.
+pub(super) async fn check_streams(cluster: &TestCluster, callers: &Callers, context: &str) {
     let channel = &channel(cluster).await;
     for range in RANGES {
-        let askers = askers(callers, range);
-        let answers = askers.iter().map(|(who, expected)| async move {
-            let told = stream_of(channel.clone(), *who, range).await;
-            assert_eq!(told, *expected, "{while_}: a stream of {range:?} for {who:?}");
-            // A watcher of no key is refused whoever asks.
+        let cases = expected_outcomes(callers, range);
+        let checks = cases.iter().map(|(token, expected)| async move {
+            let outcome = range_stream_outcome(channel.clone(), *token, range).await;
+            assert_eq!(outcome, *expected, "{context}: a stream of {range:?} for {token:?}");
+            // A watch on an empty range is rejected for every user.
             let (key, end) = range;
             if end.is_empty() || end == "\0" || key < end {
-                let told = watch_of(channel.clone(), *who, range).await;
-                assert_eq!(told, *expected, "{while_}: a watch of {range:?} for {who:?}");
+                let outcome = watch_outcome(channel.clone(), *token, range).await;
+                assert_eq!(outcome, *expected, "{context}: a watch of {range:?} for {token:?}");
             }
         });
-        join_all(answers).await;
+        join_all(checks).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_whose_last_operation_is_forbidden_changes_nothing() {
-    let cluster = fast().form(1).await;
-    attach_a_key(&cluster).await;
-    let callers = guard(&cluster).await.patient();
+async fn batch_with_denied_last_operation_changes_nothing() {
+    let cluster = fast_auth_cluster().bootstrap(1).await;
+    grant_lease_with_key(&cluster).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
     let bearer = format!("Bearer {}", callers.bob);
     let as_bob = [("authorization", bearer.as_str())];
-    // More than three transactions take.
+    // More operations than fit in three transactions.
     let put = |number: usize| json!({"put": {"key": format!("b/{number}"), "value": "v"}});
     let allowed: Vec<_> = (0..400).map(put).collect();
     let send = async |operations: Vec<Value>| {
@@ -138,7 +142,7 @@ async fn a_batch_whose_last_operation_is_forbidden_changes_nothing() {
     for forbidden in [
         json!({"put": {"key": "a", "value": "v"}}),
         json!({"delete": {"prefix": "b"}}),
-        // The lease has a key that is not his.
+        // The lease has a key that `bob` cannot write.
         json!({"put": {"key": "b/last", "value": "v", "lease": 7}}),
     ] {
         let mut operations = allowed.clone();

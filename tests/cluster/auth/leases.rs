@@ -1,5 +1,5 @@
-//! Rights to the keys of leases: who ends a lease removes them all, and who attaches a key to one ties it
-//! to them.
+//! Tests permissions on a lease's keys. Revoking a lease deletes all of them, and attaching a key ties it to
+//! their lifetime.
 
 use futures_util::stream;
 use kvorum_etcd_proto::etcdserverpb::LeaseKeepAliveRequest;
@@ -9,18 +9,21 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use super::{Call, Told, attach_a_key, base64, channel, fast, guard, request_by};
+use super::{
+    AuthOutcome, HttpCall, base64, channel, enable_auth, fast_auth_cluster, grant_lease_with_key,
+    request_with_token,
+};
 
-/// Keys that a lease has.
+/// The sets of keys attached to the test leases.
 const ATTACHED: [&[&str]; 5] = [&[], &["b/1"], &["b/1", "b/2"], &["b/1", "c"], &["a"]];
 
-/// A call whose body is JSON.
-fn post(path: &str, body: &Value) -> Call {
+/// Builds a POST request with a JSON body.
+fn post(path: &str, body: &Value) -> HttpCall {
     ("POST", path.to_owned(), body.to_string())
 }
 
-/// The calls that tell the keys of a lease, list it, or keep it alive.
-fn looks(id: usize) -> Vec<Call> {
+/// Returns the requests that read a lease's keys, list leases, or renew the lease.
+fn reads_and_renewals(id: usize) -> Vec<HttpCall> {
     vec![
         post("/v3/lease/timetolive", &json!({"ID": id.to_string(), "keys": true})),
         ("GET", format!("/v1/leases/{id}?keys=true"), String::new()),
@@ -31,24 +34,24 @@ fn looks(id: usize) -> Vec<Call> {
     ]
 }
 
-/// The calls that attach the key `b/new` to a lease: alone, in a transaction, nested in one, in a batch.
-fn puts(id: usize) -> Vec<Call> {
-    let etcds = json!({"key": base64("b/new"), "lease": id.to_string()});
-    let ours = json!({"put": {"key": "b/new", "value": "v", "lease": id}});
-    let operation = json!({"request_put": etcds});
+/// Returns the requests that attach `b/new` to a lease: standalone, in a transaction, nested, and in a batch.
+fn puts(id: usize) -> Vec<HttpCall> {
+    let etcd_put = json!({"key": base64("b/new"), "lease": id.to_string()});
+    let v1_put = json!({"put": {"key": "b/new", "value": "v", "lease": id}});
+    let operation = json!({"request_put": etcd_put});
     vec![
-        post("/v3/kv/put", &etcds),
+        post("/v3/kv/put", &etcd_put),
         post("/v3/kv/txn", &json!({"success": [operation]})),
         post("/v3/kv/txn", &json!({"failure": [{"request_txn": {"success": [operation]}}]})),
         ("PUT", format!("/v1/kv/b/new?lease={id}"), "v".to_owned()),
-        post("/v1/txn", &json!({"then": [ours]})),
-        post("/v1/txn", &json!({"else": [{"txn": {"then": [ours]}}]})),
-        post("/v1/batch", &json!({"operations": [ours]})),
+        post("/v1/txn", &json!({"then": [v1_put]})),
+        post("/v1/txn", &json!({"else": [{"txn": {"then": [v1_put]}}]})),
+        post("/v1/batch", &json!({"operations": [v1_put]})),
     ]
 }
 
-/// The calls that end a lease.
-fn ends(id: usize) -> Vec<Call> {
+/// Returns the requests that revoke a lease.
+fn revocations(id: usize) -> Vec<HttpCall> {
     vec![
         post("/v3/lease/revoke", &json!({"ID": id.to_string()})),
         ("DELETE", format!("/v1/leases/{id}"), String::new()),
@@ -56,9 +59,9 @@ fn ends(id: usize) -> Vec<Call> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_is_looked_at_renewed_joined_and_ended_by_the_rights_to_all_of_its_keys() {
-    let cluster = fast().form(1).await;
-    let callers = guard(&cluster).await.patient();
+async fn lease_operations_require_permission_on_all_attached_keys() {
+    let cluster = fast_auth_cluster().bootstrap(1).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
     for (id, keys) in (100_usize..).zip(ATTACHED) {
         let grant = json!({"ID": id.to_string(), "TTL": "600"});
         cluster.http.post(cluster.addr(1), "/v3/lease/grant", &grant).await.ok();
@@ -66,22 +69,25 @@ async fn a_lease_is_looked_at_renewed_joined_and_ended_by_the_rights_to_all_of_i
             let put = json!({"key": base64(key), "lease": id.to_string()});
             cluster.http.post(cluster.addr(1), "/v3/kv/put", &put).await.ok();
         }
-        let allowed = |is_allowed: bool| if is_allowed { Told::Allowed } else { Told::Denied };
-        let bobs = allowed(keys.iter().all(|key| key.starts_with("b/")));
-        // In the order of what they may do: once the lease has ended, nobody is refused any more. It has
-        // the new key too by then.
-        let askers = [
-            (None, [Told::Anonymous; 3]),
-            (Some("bad"), [Told::BadToken; 3]),
-            (Some(callers.nobody.as_str()), [allowed(keys.is_empty()), Told::Denied, Told::Denied]),
-            (Some(callers.bob.as_str()), [bobs; 3]),
-            (Some(callers.root.as_str()), [Told::Allowed; 3]),
+        let allowed = |is_allowed: bool| if is_allowed { AuthOutcome::Allowed } else { AuthOutcome::Denied };
+        let bob_outcome = allowed(keys.iter().all(|key| key.starts_with("b/")));
+        // Least privileged first, because nothing is denied once the lease is revoked. By then `b/new` is
+        // attached too.
+        let cases = [
+            (None, [AuthOutcome::Anonymous; 3]),
+            (Some("bad"), [AuthOutcome::BadToken; 3]),
+            (
+                Some(callers.unprivileged.as_str()),
+                [allowed(keys.is_empty()), AuthOutcome::Denied, AuthOutcome::Denied],
+            ),
+            (Some(callers.bob.as_str()), [bob_outcome; 3]),
+            (Some(callers.root.as_str()), [AuthOutcome::Allowed; 3]),
         ];
-        for (step, calls) in [looks(id), puts(id), ends(id)].iter().enumerate() {
-            for (who, expected) in &askers {
-                for call in calls {
-                    let told = callers.told(&cluster, *who, call).await;
-                    assert_eq!(told, expected[step], "{who:?}, a lease of {keys:?}, {call:?}");
+        for (step, requests) in [reads_and_renewals(id), puts(id), revocations(id)].iter().enumerate() {
+            for (token, expected) in &cases {
+                for request in requests {
+                    let outcome = callers.auth_outcome(&cluster, *token, request).await;
+                    assert_eq!(outcome, expected[step], "{token:?}, lease with keys {keys:?}, {request:?}");
                 }
             }
         }
@@ -89,30 +95,31 @@ async fn a_lease_is_looked_at_renewed_joined_and_ended_by_the_rights_to_all_of_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_renewal_on_an_open_stream_needs_the_right_to_write_the_keys() {
-    let cluster = fast().form(1).await;
-    attach_a_key(&cluster).await;
-    let (addr, bob) = (cluster.addr(1), guard(&cluster).await.bob);
+async fn lease_keepalive_stream_checks_write_permission_on_each_renewal() {
+    let cluster = fast_auth_cluster().bootstrap(1).await;
+    grant_lease_with_key(&cluster).await;
+    let (addr, bob) = (cluster.addr(1), enable_auth(&cluster).await.bob);
     cluster.http.post(addr, "/v3/lease/grant", &json!({"ID": "8", "TTL": "600"})).await.ok();
     cluster.http.post(addr, "/v3/kv/put", &json!({"key": base64("b/lock"), "lease": "8"})).await.ok();
     let mut leases = LeaseClient::new(channel(&cluster).await);
 
-    // Renewals that arrive together are answered up to the first that is not allowed.
-    let together = stream::iter([8, 8, 7].map(|id| LeaseKeepAliveRequest { id }));
-    let mut answers = leases.lease_keep_alive(request_by(Some(&bob), together)).await.unwrap().into_inner();
+    // Pipelined renewals succeed up to the first denied one.
+    let pipelined = stream::iter([8, 8, 7].map(|id| LeaseKeepAliveRequest { id }));
+    let mut responses =
+        leases.lease_keep_alive(request_with_token(Some(&bob), pipelined)).await.unwrap().into_inner();
     for _ in 0..2 {
-        assert_eq!(answers.message().await.unwrap().unwrap().ttl, 600);
+        assert_eq!(responses.message().await.unwrap().unwrap().ttl, 600);
     }
-    assert_eq!(answers.message().await.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(responses.message().await.unwrap_err().code(), Code::PermissionDenied);
 
     let (renew, requests) = mpsc::channel(1);
-    let requests = request_by(Some(&bob), ReceiverStream::new(requests));
-    let mut answers = leases.lease_keep_alive(requests).await.unwrap().into_inner();
+    let requests = request_with_token(Some(&bob), ReceiverStream::new(requests));
+    let mut responses = leases.lease_keep_alive(requests).await.unwrap().into_inner();
     renew.send(LeaseKeepAliveRequest { id: 8 }).await.unwrap();
-    assert_eq!(answers.message().await.unwrap().unwrap().ttl, 600);
-    // The right to read them is not enough.
-    let right = json!({"key": base64("b/"), "range_end": base64("b0"), "permType": "READ"});
-    cluster.http.post(addr, "/v3/auth/role/grant", &json!({"name": "r", "perm": right})).await.ok();
+    assert_eq!(responses.message().await.unwrap().unwrap().ttl, 600);
+    // Read permission is not enough.
+    let permission = json!({"key": base64("b/"), "range_end": base64("b0"), "permType": "READ"});
+    cluster.http.post(addr, "/v3/auth/role/grant", &json!({"name": "r", "perm": permission})).await.ok();
     renew.send(LeaseKeepAliveRequest { id: 8 }).await.unwrap();
-    assert_eq!(answers.message().await.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(responses.message().await.unwrap_err().code(), Code::PermissionDenied);
 }

@@ -1,20 +1,20 @@
-//! Rights on several nodes: logins and changes that all of them know, one that is behind, and members
-//! that others can't pass for.
+//! Tests auth across nodes: replication of logins and permission changes, lagging nodes, and peer
+//! authentication.
 
 use std::fs;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{Told, base64, fast, guard, log_in};
+use super::{AuthOutcome, base64, enable_auth, fast_auth_cluster, log_in};
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 use crate::support::http::Http;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_is_valid_on_all_members_at_once_and_a_right_is_taken_away_on_all() {
-    let mut cluster = fast().form(3).await;
-    let callers = guard(&cluster).await.patient();
+async fn tokens_and_revocations_take_effect_on_all_members_immediately() {
+    let mut cluster = fast_auth_cluster().bootstrap(3).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
     let as_bob = [("authorization", callers.bob.as_str())];
     for round in 0..20 {
         let token = log_in(&cluster, "bob").await;
@@ -28,64 +28,64 @@ async fn a_token_is_valid_on_all_members_at_once_and_a_right_is_taken_away_on_al
     }
     let revoke = json!({"name": "bob", "role": "r"});
     callers.etcd(&cluster, Some(&callers.root), "/v3/auth/user/revoke", &revoke).await.unwrap().ok();
-    // Acknowledged by one node, and true on all: for writes, and for reads that want the latest.
+    // Once one node acknowledges the revocation, all enforce it for writes and linearizable reads.
     for id in 1..=3 {
         for (method, body) in [("PUT", "v"), ("GET", "")] {
-            let answer = callers.http.call(method, cluster.addr(id), "/v1/kv/b%2F1", &as_bob, body).await;
-            answer.error(403, "permission_denied");
+            let response = callers.http.call(method, cluster.addr(id), "/v1/kv/b%2F1", &as_bob, body).await;
+            response.error(403, "permission_denied");
         }
     }
-    // A node that restarts forgets who has logged in, and the others do not.
+    // A restarted node forgets its tokens, but the other nodes keep them.
     let leader = cluster.leader().await;
     let restarted = cluster.other_than(leader);
     cluster.node(restarted).kill();
     cluster.node(restarted).start().await;
-    cluster.settle().await;
+    cluster.converge().await;
     for id in cluster.ids() {
-        let answer = callers.http.call("GET", cluster.addr(id), "/v1/status", &as_bob, "").await;
+        let response = callers.http.call("GET", cluster.addr(id), "/v1/status", &as_bob, "").await;
         if id == restarted {
-            answer.error(401, "invalid_token");
+            response.error(401, "invalid_token");
         } else {
-            answer.ok();
+            response.ok();
         }
     }
 }
 
-/// The node is cut off before the right is taken away, so that it can't hear of that.
+/// The node is partitioned before the revocation, so it cannot learn of it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_local_read_goes_by_the_rules_that_its_node_has() {
-    let cluster = fast().with_links().form(3).await;
-    let callers = guard(&cluster).await.patient();
+async fn local_read_is_authorized_by_local_auth_store() {
+    let cluster = fast_auth_cluster().with_links().bootstrap(3).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
     cluster.put(1, "b%2F1", "v").await.ok();
-    cluster.settle().await;
+    cluster.converge().await;
     let leader = cluster.leader().await;
-    let behind = [2, 3].into_iter().find(|id| *id != leader).unwrap();
+    let lagging = [2, 3].into_iter().find(|id| *id != leader).unwrap();
     let as_bob = [("authorization", callers.bob.as_str())];
     let read = async |id, consistency: &str| {
         let path = format!("/v1/kv/b%2F1?consistency={consistency}");
         callers.http.call("GET", cluster.addr(id), &path, &as_bob, "").await
     };
-    // It knows the login.
-    read(behind, "linearizable").await.ok();
-    cluster.links.isolate(behind, cluster.ids());
+    // Make sure that the node has applied the login.
+    read(lagging, "linearizable").await.ok();
+    cluster.links.isolate(lagging, cluster.ids());
     let revoke = json!({"name": "bob", "role": "r"});
     callers.etcd(&cluster, Some(&callers.root), "/v3/auth/user/revoke", &revoke).await.unwrap().ok();
     for consistency in ["linearizable", "local"] {
         read(1, consistency).await.error(403, "permission_denied");
     }
-    assert_eq!(read(behind, "local").await.ok().text(), "v");
+    assert_eq!(read(lagging, "local").await.ok().text(), "v");
     cluster.links.heal();
-    eventually("the node has heard of the change", async || {
-        let answer = read(behind, "local").await;
-        if answer.code() == "permission_denied" { Ok(()) } else { Err(answer.text()) }
+    eventually("the node has applied the revocation", async || {
+        let response = read(lagging, "local").await;
+        if response.code() == "permission_denied" { Ok(()) } else { Err(response.text()) }
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_an_operators_token_can_make_a_user_with_the_role_root() {
-    let cluster = fast().form(1).await;
-    let callers = guard(&cluster).await.patient();
+async fn operator_token_can_create_root_user() {
+    let cluster = fast_auth_cluster().bootstrap(1).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
     let token = fs::read_to_string(cluster.nodes[&1].data_dir().join("operator-token")).unwrap();
     for (path, body) in [
         ("user/add", json!({"name": "mallory", "password": "mallory"})),
@@ -96,12 +96,12 @@ async fn who_has_an_operators_token_can_make_a_user_with_the_role_root() {
     }
     let mallory = log_in(&cluster, "mallory").await;
     let list = ("POST", "/v3/auth/user/list".to_owned(), "{}".to_owned());
-    for (who, expected) in [(&callers.bob, Told::Denied), (&mallory, Told::Allowed)] {
-        assert_eq!(callers.told(&cluster, Some(who), &list).await, expected);
+    for (token, expected) in [(&callers.bob, AuthOutcome::Denied), (&mallory, AuthOutcome::Allowed)] {
+        assert_eq!(callers.auth_outcome(&cluster, Some(token), &list).await, expected);
     }
 }
 
-/// Writes as `bob` through one of `nodes`, for as long as it takes.
+/// Writes as `bob` through one of `nodes`, retrying until it succeeds.
 async fn write_as_bob(cluster: &TestCluster, nodes: &[u64]) {
     let headers = [("authorization", format!("Basic {}", base64("bob:bob")))];
     let headers = headers.each_ref().map(|(name, value)| (*name, value.as_str()));
@@ -112,16 +112,16 @@ async fn write_as_bob(cluster: &TestCluster, nodes: &[u64]) {
         if put.is_ok_and(|put| put.status / 100 == 2) {
             return;
         }
-        assert!(attempt < 600, "no node writes for bob");
+        assert!(attempt < 600, "no node accepted bob's write");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_passes_for_a_member_and_members_go_on_where_there_is_no_secret() {
-    let mut cluster = Builder::new().options(|options| options.bcrypt_cost = Some(4)).form(3).await;
+async fn peer_auth_without_cluster_secret_rejects_clients_and_survives_restarts() {
+    let mut cluster = Builder::new().options(|options| options.bcrypt_cost = Some(4)).bootstrap(3).await;
     let leader = cluster.leader().await;
-    let callers = guard(&cluster).await;
+    let callers = enable_auth(&cluster).await;
     for path in [
         "/append",
         "/vote",
@@ -133,11 +133,11 @@ async fn nobody_passes_for_a_member_and_members_go_on_where_there_is_no_secret()
         "/join",
         "/peer-status",
     ] {
-        for who in [None, Some("bad"), Some(callers.root.as_str())] {
-            let bearer = who.map(|who| format!("Bearer {who}"));
+        for token in [None, Some("bad"), Some(callers.root.as_str())] {
+            let bearer = token.map(|token| format!("Bearer {token}"));
             let headers: Vec<_> = bearer.iter().map(|bearer| ("authorization", bearer.as_str())).collect();
-            let answer = callers.http.call("POST", cluster.addr(leader), path, &headers, "{}").await;
-            answer.error(401, "invalid_cluster_secret");
+            let response = callers.http.call("POST", cluster.addr(leader), path, &headers, "{}").await;
+            response.error(401, "invalid_cluster_secret");
         }
     }
     let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
@@ -145,7 +145,7 @@ async fn nobody_passes_for_a_member_and_members_go_on_where_there_is_no_secret()
     write_as_bob(&cluster, &others).await;
     cluster.node(leader).start().await;
     write_as_bob(&cluster, &[leader]).await;
-    // All of them, from nothing but what they have on disk.
+    // Restart all nodes, so that they have only their on-disk state.
     for id in cluster.ids() {
         cluster.node(id).kill();
     }
@@ -153,37 +153,37 @@ async fn nobody_passes_for_a_member_and_members_go_on_where_there_is_no_secret()
         cluster.node(id).start().await;
     }
     write_as_bob(&cluster, &[1, 2, 3]).await;
-    let stranger = callers.http.call("GET", cluster.addr(1), "/read-all", &[], "").await;
-    stranger.error(401, "unauthenticated");
+    let anonymous = callers.http.call("GET", cluster.addr(1), "/read-all", &[], "").await;
+    anonymous.error(401, "unauthenticated");
 }
 
-/// The leader believes a node that carries a call to it, and that one has not heard yet that callers are
-/// asked who they are.
+/// The leader trusts a node that forwards a request, but this node has not yet learned that authentication is
+/// enabled.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_missed_the_rules_changes_no_members_for_strangers() {
+async fn lagging_node_does_not_forward_unauthenticated_membership_changes() {
     let builder = Builder::new().options(|options| options.bcrypt_cost = Some(4));
-    let cluster = builder.with_links().form(3).await;
+    let cluster = builder.with_links().bootstrap(3).await;
     let leader = cluster.leader().await;
-    let behind = cluster.other_than(leader);
-    let third = cluster.ids().into_iter().find(|id| ![leader, behind].contains(id)).unwrap();
+    let lagging = cluster.other_than(leader);
+    let third = cluster.ids().into_iter().find(|id| ![leader, lagging].contains(id)).unwrap();
     let change = async |path: &str, body: Value| {
         cluster.http.post(cluster.addr(leader), &format!("/v3/auth/{path}"), &body).await.ok();
     };
-    // With the first user comes the key by which members know each other.
+    // Adding the first user also creates the peer key.
     change("user/add", json!({"name": "root", "password": "root"})).await;
     change("user/grant", json!({"user": "root", "role": "root"})).await;
-    cluster.settle().await;
+    cluster.converge().await;
     for other in [leader, third] {
-        cluster.links.refuse(other, behind);
+        cluster.links.block_requests(other, lagging);
     }
     change("enable", json!({})).await;
 
-    let application = json!({"id": 9, "addr": "127.0.0.1:1", "votes": true}).to_string();
+    let join_request = json!({"id": 9, "addr": "127.0.0.1:1", "votes": true}).to_string();
     let removal = format!("/v1/members/{third}");
-    for (method, path, body) in [("DELETE", removal.as_str(), String::new()), ("POST", "/join", application)]
+    for (method, path, body) in [("DELETE", removal.as_str(), String::new()), ("POST", "/join", join_request)]
     {
-        let answer = cluster.http.call(method, cluster.addr(behind), path, &[], body).await;
-        assert_ne!(answer.status, 200, "{path}: {}", answer.text());
+        let response = cluster.http.call(method, cluster.addr(lagging), path, &[], body).await;
+        assert_ne!(response.status, 200, "{path}: {}", response.text());
     }
     let root = format!("Basic {}", base64("root:root"));
     let as_root = [("authorization", root.as_str())];

@@ -1,15 +1,18 @@
-//! Rights to ranges of keys, held against a naive model of them, whatever else is going on.
+//! Checks key range permissions against a naive model, under alarms, restarts and membership changes.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::{ALARMS, Callers, Told, all_apis, base64, fast, guard, set_alarm, told, told_by};
+use super::{
+    ALARMS, AuthOutcome, Callers, all_apis, base64, classify_response, classify_text, enable_auth,
+    fast_auth_cluster, set_alarm,
+};
 use crate::support::cluster::TestCluster;
 
-/// Ways to name keys, by key and end as etcd has them: one, a range, a prefix, an open end, all, and
-/// those that name none.
+/// Key ranges as etcd's key and range end: a single key, a range, a prefix, an open end, all keys, and empty
+/// ranges.
 pub(super) const RANGES: [(&str, &str); 12] = [
     ("b/1", ""),
     ("b", ""),
@@ -25,24 +28,24 @@ pub(super) const RANGES: [(&str, &str); 12] = [
     ("b0", ""),
 ];
 
-/// Whether every key that a range can have begins with `b/`: by looking at enough of them.
-fn is_bobs((start, end): (&str, &str)) -> bool {
+/// Returns whether every key in the range starts with `b/`, by enumerating short keys.
+fn is_within_bob_prefix((start, end): (&str, &str)) -> bool {
     let letters = ["", "\0", "/", "0", "1", "2", "a", "b", "c"];
-    let longer = |keys: &[String]| -> Vec<String> {
+    let extend = |keys: &[String]| -> Vec<String> {
         keys.iter().flat_map(|key| letters.iter().map(move |letter| format!("{key}{letter}"))).collect()
     };
-    let keys = longer(&longer(&longer(&[String::new()])));
-    let is_meant = |key: &str| match end {
+    let keys = extend(&extend(&extend(&[String::new()])));
+    let in_range = |key: &str| match end {
         "" => key == start,
         "\0" => key >= start,
-        // Without any key it stands for its start.
+        // An empty range is authorized as its start key.
         end if end <= start => key == start,
         end => (start..end).contains(&key),
     };
-    keys.iter().all(|key| key.is_empty() || !is_meant(key) || key.starts_with("b/"))
+    keys.iter().all(|key| key.is_empty() || !in_range(key) || key.starts_with("b/"))
 }
 
-/// The use of a range by an operation of a transaction.
+/// Returns the transaction operations that can use a range.
 fn operations((key, end): (&str, &str)) -> Vec<(&'static str, Value)> {
     let (key, range_end) = (base64(key), base64(end));
     let mut operations = vec![
@@ -58,52 +61,58 @@ fn operations((key, end): (&str, &str)) -> Vec<(&'static str, Value)> {
     operations
 }
 
-/// Those who ask, and what the model has each of them told about a range.
-pub(super) fn askers<'a>(callers: &'a Callers, range: (&str, &str)) -> [(Option<&'a str>, Told); 5] {
+/// Returns each test user's token and the outcome that the model predicts for `range`.
+pub(super) fn expected_outcomes<'a>(
+    callers: &'a Callers,
+    range: (&str, &str),
+) -> [(Option<&'a str>, AuthOutcome); 5] {
     [
-        (None, Told::Anonymous),
-        (Some("bad"), Told::BadToken),
-        (Some(&callers.nobody), Told::Denied),
-        (Some(&callers.bob), if is_bobs(range) { Told::Allowed } else { Told::Denied }),
-        (Some(&callers.root), Told::Allowed),
+        (None, AuthOutcome::Anonymous),
+        (Some("bad"), AuthOutcome::BadToken),
+        (Some(&callers.unprivileged), AuthOutcome::Denied),
+        (
+            Some(&callers.bob),
+            if is_within_bob_prefix(range) { AuthOutcome::Allowed } else { AuthOutcome::Denied },
+        ),
+        (Some(&callers.root), AuthOutcome::Allowed),
     ]
 }
 
-/// Compares all of it with the model, by everybody side by side: alone, in a transaction, nested in one,
-/// and as a compare, and then the same over every other front.
-pub(super) async fn check_ranges(cluster: &TestCluster, callers: &Callers, while_: &str) {
-    // No answer is one of those that are waited for here.
-    let callers = &callers.patient();
+/// Checks every range against the model, for all users concurrently: standalone, in a transaction, nested and
+/// as a compare. Then does the same for the other APIs.
+pub(super) async fn check_ranges(cluster: &TestCluster, callers: &Callers, context: &str) {
+    // Every request here must get a response, so use the long timeout.
+    let callers = &callers.with_long_timeout();
     for range in RANGES {
-        let askers = askers(callers, range);
+        let cases = expected_outcomes(callers, range);
         for (name, operation) in operations(range) {
-            let alone = operation.as_object().unwrap().values().next().unwrap().clone();
+            let standalone = operation.as_object().unwrap().values().next().unwrap().clone();
             let path = if name == "delete_range" { "deleterange" } else { name };
             let compare = json!({"key": base64(range.0), "range_end": base64(range.1), "target": "VERSION", "version": "0"});
-            let calls = [
-                (path, alone),
+            let requests = [
+                (path, standalone),
                 ("txn", json!({"success": [operation]})),
                 ("txn", json!({"failure": [{"request_txn": {"success": [operation]}}]})),
                 ("txn", json!({"compare": [compare]})),
             ];
-            let asked = calls.iter().flat_map(|call| askers.iter().map(move |asker| (call, asker)));
-            let answers = asked.map(|((path, body), (who, expected))| async move {
-                let at = format!("/v3/kv/{path}");
-                let answer = callers.etcd(cluster, *who, &at, body).await.unwrap();
-                let told = told_by(&answer.text());
-                assert_eq!(told, *expected, "{while_}: {who:?}, {range:?}, {at} {body}");
+            let pairs = requests.iter().flat_map(|request| cases.iter().map(move |case| (request, case)));
+            let checks = pairs.map(|((path, body), (token, expected))| async move {
+                let url_path = format!("/v3/kv/{path}");
+                let response = callers.etcd(cluster, *token, &url_path, body).await.unwrap();
+                let outcome = classify_text(&response.text());
+                assert_eq!(outcome, *expected, "{context}: {token:?}, {range:?}, {url_path} {body}");
             });
-            join_all(answers).await;
+            join_all(checks).await;
         }
     }
-    all_apis::check_calls(cluster, callers, while_).await;
-    all_apis::check_streams(cluster, callers, while_).await;
+    all_apis::check_http_requests(cluster, callers, context).await;
+    all_apis::check_streams(cluster, callers, context).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ranges_are_read_alike_by_rules_and_keys_under_every_alarm_and_after_a_restart() {
-    let mut cluster = fast().form(1).await;
-    let callers = guard(&cluster).await;
+async fn range_permissions_hold_under_alarms_and_after_restart() {
+    let mut cluster = fast_auth_cluster().bootstrap(1).await;
+    let callers = enable_auth(&cluster).await;
     for alarm in ALARMS {
         set_alarm(&cluster, "ACTIVATE", alarm).await;
         check_ranges(&cluster, &callers, alarm).await;
@@ -115,15 +124,15 @@ async fn ranges_are_read_alike_by_rules_and_keys_under_every_alarm_and_after_a_r
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let read = json!({"key": base64("b/1")});
-    let old = callers.patient().etcd(&cluster, Some(&callers.bob), "/v3/kv/range", &read).await;
-    assert_eq!(told(old), Told::BadToken);
-    check_ranges(&cluster, &Callers::of(&cluster).await, "after a restart").await;
+    let old = callers.with_long_timeout().etcd(&cluster, Some(&callers.bob), "/v3/kv/range", &read).await;
+    assert_eq!(classify_response(old), AuthOutcome::BadToken);
+    check_ranges(&cluster, &Callers::log_in_all(&cluster).await, "after a restart").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ranges_are_judged_alike_while_a_member_joins() {
-    let mut cluster = fast().form(1).await;
-    let callers = guard(&cluster).await;
+async fn range_permissions_hold_while_member_joins() {
+    let mut cluster = fast_auth_cluster().bootstrap(1).await;
+    let callers = enable_auth(&cluster).await;
     cluster.add_node(2).await;
     let joining = async {
         cluster.add_learner(1, 2).await.ok();

@@ -1,15 +1,17 @@
-//! Every route over HTTP, by strangers, users and `root`.
+//! Tests the authorization of every HTTP route, for unauthenticated clients, users and `root`.
 
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::{ALARMS, Callers, SECRET, attach_a_key, base64, fast, guard, set_alarm};
+use super::{
+    ALARMS, Callers, SECRET, base64, enable_auth, fast_auth_cluster, grant_lease_with_key, set_alarm,
+};
 use crate::support::cluster::TestCluster;
 
-/// The calls over HTTP that everybody may make: they tell of no key.
-const OPEN: [&str; 9] = [
+/// Routes that need no authentication. They reveal nothing about keys.
+const PUBLIC_ROUTES: [&str; 9] = [
     "GET /health",
     "GET /ready",
     "GET /version",
@@ -21,8 +23,8 @@ const OPEN: [&str; 9] = [
     "GET /console/{file}",
 ];
 
-/// The calls that each user may make, whatever its rights.
-const KNOWN: [&str; 16] = [
+/// Routes open to any authenticated user.
+const AUTHENTICATED_ROUTES: [&str; 16] = [
     "GET /openapi.json",
     "GET /docs",
     "GET /docs/{file}",
@@ -41,8 +43,8 @@ const KNOWN: [&str; 16] = [
     "POST /v1/batch",
 ];
 
-/// The calls that need rights to keys and nothing else.
-const KEYED: [&str; 16] = [
+/// Routes that need only key permissions.
+const KEY_ROUTES: [&str; 16] = [
     "POST /write",
     "POST /read",
     "GET /read-all",
@@ -61,8 +63,8 @@ const KEYED: [&str; 16] = [
     "DELETE /v1/leases/{id}",
 ];
 
-/// The calls that need the role `root`.
-const ROOT: [&str; 16] = [
+/// Routes that need the `root` role.
+const ROOT_ROUTES: [&str; 16] = [
     "POST /init",
     "POST /add-learner",
     "POST /change-membership",
@@ -78,12 +80,12 @@ const ROOT: [&str; 16] = [
     "DELETE /v1/quotas/{prefix}",
     "POST /v1/compact",
     "POST /v1/bump-revision",
-    // Of another user.
+    // When asking about another user.
     "GET /v1/auth/can",
 ];
 
-fn body(call: &str) -> Value {
-    match call {
+fn body(route_name: &str) -> Value {
+    match route_name {
         "POST /write" => json!({"Put": {"key": "a", "value": "v"}}),
         "POST /read" => json!("a"),
         "POST /v1/txn" => json!({"then": [{"get": {"key": "a"}}]}),
@@ -101,16 +103,16 @@ fn body(call: &str) -> Value {
     }
 }
 
-/// A call over HTTP, ready to be made.
+/// A request to one route.
 struct Route {
-    /// As the lists name it.
+    /// The route as it appears in the lists above.
     name: String,
     method: String,
     target: String,
     body: String,
 }
 
-/// Every route that the server has, by its own account.
+/// Returns every route in the server's OpenAPI document.
 async fn routes(cluster: &TestCluster) -> Vec<Route> {
     let document = cluster.http.get(cluster.addr(1), "/openapi.json").await.ok().json();
     let mut routes = Vec::new();
@@ -131,112 +133,118 @@ async fn routes(cluster: &TestCluster) -> Vec<Route> {
     routes
 }
 
-/// Those who ask, by what they may do.
+/// A client's privilege level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Rank {
-    /// Nobody that the node knows.
-    Stranger,
-    /// A user without rights.
+enum Privilege {
+    /// Sends no credentials, or invalid ones.
+    Unauthenticated,
+    /// A user without permissions.
     User,
-    /// A user with all rights to keys, and no other.
-    Keeper,
+    /// A non-root user with access to all keys.
+    AllKeys,
     Root,
 }
 
-/// The ways to show who one is, each with the rank that it gives.
-fn askers(callers: &Callers) -> Vec<(Rank, Option<String>)> {
+/// Returns every kind of credential with its privilege level.
+fn credentials(callers: &Callers) -> Vec<(Privilege, Option<String>)> {
     let basic = |name: &str, password: &str| Some(format!("Basic {}", base64(&format!("{name}:{password}"))));
     let bearer = |token: &str| Some(format!("Bearer {token}"));
     vec![
-        (Rank::Stranger, None),
-        (Rank::Stranger, bearer("bad")),
-        (Rank::Stranger, basic("bob", "wrong")),
-        (Rank::User, bearer(&callers.nobody)),
-        (Rank::User, basic("nobody", "nobody")),
-        (Rank::Keeper, bearer(&callers.keeper)),
-        (Rank::Keeper, basic("keeper", "keeper")),
-        (Rank::Root, bearer(&callers.root)),
-        (Rank::Root, basic("root", "root")),
-        (Rank::Root, bearer(SECRET)),
+        (Privilege::Unauthenticated, None),
+        (Privilege::Unauthenticated, bearer("bad")),
+        (Privilege::Unauthenticated, basic("bob", "wrong")),
+        (Privilege::User, bearer(&callers.unprivileged)),
+        (Privilege::User, basic("nobody", "nobody")),
+        (Privilege::AllKeys, bearer(&callers.all_keys)),
+        (Privilege::AllKeys, basic("keeper", "keeper")),
+        (Privilege::Root, bearer(&callers.root)),
+        (Privilege::Root, basic("root", "root")),
+        (Privilege::Root, bearer(SECRET)),
     ]
 }
 
-/// The status by which somebody of this rank is refused, by the lists; `None` if it may make the call.
-fn refusal(call: &str, rank: Rank) -> Option<u16> {
-    match rank {
-        Rank::Stranger => (!OPEN.contains(&call)).then_some(401),
-        Rank::User => (KEYED.contains(&call) || ROOT.contains(&call)).then_some(403),
-        Rank::Keeper => ROOT.contains(&call).then_some(403),
-        Rank::Root => None,
+/// Returns the status that the lists predict for this privilege level, or `None` if the request is allowed.
+fn expected_denial(route_name: &str, privilege: Privilege) -> Option<u16> {
+    match privilege {
+        Privilege::Unauthenticated => (!PUBLIC_ROUTES.contains(&route_name)).then_some(401),
+        Privilege::User => {
+            (KEY_ROUTES.contains(&route_name) || ROOT_ROUTES.contains(&route_name)).then_some(403)
+        }
+        Privilege::AllKeys => ROOT_ROUTES.contains(&route_name).then_some(403),
+        Privilege::Root => None,
     }
 }
 
-/// Makes a call as somebody with this `Authorization`, and compares the status with the lists.
+/// Sends a request with the given `Authorization` header and checks the status against the lists.
 async fn check(
     cluster: &TestCluster,
     callers: &Callers,
     route: &Route,
-    (rank, who): &(Rank, Option<String>),
+    (privilege, authorization): &(Privilege, Option<String>),
     state: &str,
 ) {
     let Route { name, method, target, body } = route;
-    let refusal = refusal(name, *rank);
-    // Only a stream that lets its caller in may stay silent.
-    let by = if refusal.is_none() { callers.clone() } else { callers.patient() };
-    let headers: Vec<_> = who.iter().map(|who| ("authorization", who.as_str())).collect();
-    let answer = by.http.send(method, cluster.addr(1), target, &headers, body.clone()).await;
-    let status = answer.map_or(200, |answer| answer.status);
-    // All else that may be wrong with a call is told by other words.
-    let refused = Some(status).filter(|status| [401, 403].contains(status));
-    assert_eq!(refused, refusal, "{state}: {name} by {rank:?} ({who:?}): {status}");
+    let expected = expected_denial(name, *privilege);
+    // Only an accepted stream may stay silent.
+    let client = if expected.is_none() { callers.clone() } else { callers.with_long_timeout() };
+    let headers: Vec<_> =
+        authorization.iter().map(|authorization| ("authorization", authorization.as_str())).collect();
+    let response = client.http.send(method, cluster.addr(1), target, &headers, body.clone()).await;
+    let status = response.map_or(200, |response| response.status);
+    // Errors unrelated to auth use other status codes.
+    let denial = Some(status).filter(|status| [401, 403].contains(status));
+    assert_eq!(denial, expected, "{state}: {name} by {privilege:?} ({authorization:?}): {status}");
 }
 
-/// Compares the lists with the answers to strangers and to users without the right.
-pub(super) async fn check_refusals(cluster: &TestCluster, callers: &Callers, state: &str) {
-    let askers = askers(callers);
+/// Checks the lists against the responses to unauthenticated and unauthorized clients.
+pub(super) async fn check_denied(cluster: &TestCluster, callers: &Callers, state: &str) {
+    let cases = credentials(callers);
     for route in &routes(cluster).await {
-        let is_lesser = |rank| matches!(rank, Rank::Stranger | Rank::User);
-        let asked =
-            askers.iter().filter(|(rank, _)| is_lesser(*rank) || refusal(&route.name, *rank).is_some());
-        join_all(asked.map(|asker| check(cluster, callers, route, asker, state))).await;
+        let is_unprivileged = |privilege| matches!(privilege, Privilege::Unauthenticated | Privilege::User);
+        let selected = cases.iter().filter(|(privilege, _)| {
+            is_unprivileged(*privilege) || expected_denial(&route.name, *privilege).is_some()
+        });
+        join_all(selected.map(|case| check(cluster, callers, route, case, state))).await;
     }
 }
 
-/// Compares the lists with the answers to those who may make each call. Only after the refusals, for
-/// these calls leave nothing to be refused.
-pub(super) async fn check_admissions(cluster: &TestCluster, callers: &Callers, state: &str) {
-    let (askers, routes) = (askers(callers), routes(cluster).await);
-    // The call that disarms the alarm comes after all others.
+/// Checks that authorized users may call each route. Must run after the denial checks, because these requests
+/// remove the state that those depend on.
+pub(super) async fn check_allowed(cluster: &TestCluster, callers: &Callers, state: &str) {
+    let (cases, routes) = (credentials(callers), routes(cluster).await);
+    // Disarm the alarm only after all other requests.
     let (last, first): (Vec<_>, Vec<_>) = routes.iter().partition(|route| route.name == "DELETE /v1/alarms");
-    for together in [first, last] {
-        let asked = together.into_iter().flat_map(|route| askers.iter().map(move |asker| (route, asker)));
-        let admitted = asked.filter(|(route, (rank, _))| refusal(&route.name, *rank).is_none());
-        join_all(admitted.map(|(route, asker)| check(cluster, callers, route, asker, state))).await;
+    for batch in [first, last] {
+        let selected = batch.into_iter().flat_map(|route| cases.iter().map(move |case| (route, case)));
+        let allowed =
+            selected.filter(|(route, (privilege, _))| expected_denial(&route.name, *privilege).is_none());
+        join_all(allowed.map(|(route, case)| check(cluster, callers, route, case, state))).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_route_answers_401_to_strangers_and_403_without_the_right() {
-    let cluster = fast().form(1).await;
-    attach_a_key(&cluster).await;
-    let callers = guard(&cluster).await;
+async fn routes_return_401_without_credentials_and_403_without_permission() {
+    let cluster = fast_auth_cluster().bootstrap(1).await;
+    grant_lease_with_key(&cluster).await;
+    let callers = enable_auth(&cluster).await;
     let served: Vec<_> = routes(&cluster).await.into_iter().map(|route| route.name).collect();
     let served: BTreeSet<_> = served.iter().map(String::as_str).collect();
-    let listed: Vec<_> = OPEN.into_iter().chain(KNOWN).chain(KEYED).chain(ROOT).collect();
-    assert_eq!(listed.iter().copied().collect::<BTreeSet<_>>(), served, "each route is in a list");
+    let listed: Vec<_> =
+        PUBLIC_ROUTES.into_iter().chain(AUTHENTICATED_ROUTES).chain(KEY_ROUTES).chain(ROOT_ROUTES).collect();
+    assert_eq!(listed.iter().copied().collect::<BTreeSet<_>>(), served, "every route is listed");
     assert_eq!(listed.len(), served.len(), "no route is in two lists");
 
     let before = cluster.scan(1, "", "linearizable").await;
     assert_eq!(before.len(), 1);
     for alarm in ALARMS {
         set_alarm(&cluster, "ACTIVATE", alarm).await;
-        check_refusals(&cluster, &callers, alarm).await;
+        check_denied(&cluster, &callers, alarm).await;
         set_alarm(&cluster, "DEACTIVATE", alarm).await;
     }
-    assert_eq!(cluster.scan(1, "", "linearizable").await, before, "nothing was changed by anybody");
+    assert_eq!(cluster.scan(1, "", "linearizable").await, before, "denied requests changed nothing");
     for alarm in ALARMS {
         set_alarm(&cluster, "ACTIVATE", alarm).await;
-        check_admissions(&cluster, &callers, alarm).await;
+        check_allowed(&cluster, &callers, alarm).await;
         set_alarm(&cluster, "DEACTIVATE", alarm).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Strangers at a node that requires a login: they are told how it does, and nothing of what it holds.
+//! Tests that, with authentication enabled, unauthenticated clients see a node's health but none of its data.
 
 use futures_util::future::join_all;
 use futures_util::stream;
@@ -10,12 +10,13 @@ use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
-use super::{base64, channel, fast, guard, log_in};
+use super::{base64, channel, enable_auth, fast_auth_cluster, log_in};
 
-/// The figures that tell of keys.
-const CONTENTS: [&str; 5] = ["revision", "compacted_revision", "keys_estimate", "leases", "store_puts_total"];
-/// The same at etcd's port.
-const ETCDS_CONTENTS: [&str; 6] = [
+/// Metrics that reveal information about the keyspace.
+const KEYSPACE_METRICS: [&str; 5] =
+    ["revision", "compacted_revision", "keys_estimate", "leases", "store_puts_total"];
+/// Metrics on the etcd port that reveal information about the keyspace.
+const ETCD_KEYSPACE_METRICS: [&str; 6] = [
     "etcd_debugging_mvcc_keys_total",
     "etcd_debugging_mvcc_current_revision",
     "etcd_debugging_mvcc_db_compaction_keys_total",
@@ -25,9 +26,9 @@ const ETCDS_CONTENTS: [&str; 6] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_are_told_how_a_node_does_and_neither_its_keys_nor_its_members() {
-    let cluster = fast().form(1).await;
-    let callers = guard(&cluster).await.patient();
+async fn unauthenticated_metrics_hide_keyspace_and_members() {
+    let cluster = fast_auth_cluster().bootstrap(1).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
     let addr = cluster.addr(1);
     for (path, body) in [
         ("user/add", json!({"name": "prom", "password": "prom"})),
@@ -37,27 +38,35 @@ async fn strangers_are_told_how_a_node_does_and_neither_its_keys_nor_its_members
     }
     let prom = log_in(&cluster, "prom").await;
     let etcd = cluster.status(1).await.grpc_addr.unwrap();
-    for (who, is_known) in [(None, false), (Some("bad"), false), (Some(prom.as_str()), true)] {
-        let bearer = who.map(|who| format!("Bearer {who}"));
+    for (token, is_authenticated) in [(None, false), (Some("bad"), false), (Some(prom.as_str()), true)] {
+        let bearer = token.map(|token| format!("Bearer {token}"));
         let metrics = async |addr: &str, accept: &str| {
             let mut headers = vec![("accept", accept)];
             headers.extend(bearer.iter().map(|bearer| ("authorization", bearer.as_str())));
             callers.http.call("GET", addr, "/metrics", &headers, "").await.ok().text()
         };
-        let figures = metrics(addr, "text/plain").await;
-        assert!(figures.contains("\nkvorum_raft_term "), "{figures}");
-        for name in CONTENTS {
-            assert_eq!(figures.contains(&format!("\nkvorum_{name} ")), is_known, "{name} for {who:?}");
+        let metrics_text = metrics(addr, "text/plain").await;
+        assert!(metrics_text.contains("\nkvorum_raft_term "), "{metrics_text}");
+        for name in KEYSPACE_METRICS {
+            assert_eq!(
+                metrics_text.contains(&format!("\nkvorum_{name} ")),
+                is_authenticated,
+                "{name} for {token:?}"
+            );
         }
-        let figures = metrics(&etcd, "text/plain").await;
-        for name in ETCDS_CONTENTS {
-            assert_eq!(figures.contains(&format!("\n{name} ")), is_known, "{name} for {who:?}");
+        let metrics_text = metrics(&etcd, "text/plain").await;
+        for name in ETCD_KEYSPACE_METRICS {
+            assert_eq!(
+                metrics_text.contains(&format!("\n{name} ")),
+                is_authenticated,
+                "{name} for {token:?}"
+            );
         }
         let raft = metrics(addr, "application/json").await;
-        assert_eq!(raft.contains(addr), is_known, "{who:?}: {raft}");
+        assert_eq!(raft.contains(addr), is_authenticated, "{token:?}: {raft}");
     }
 
-    // Probes, scrapers and tools for gRPC have no user at etcd's port either.
+    // Probes, scrapers and gRPC tools need no credentials on the etcd port either.
     for path in ["/version", "/health", "/livez", "/readyz", "/metrics"] {
         callers.http.get(&etcd, path).await.ok();
     }
@@ -71,66 +80,66 @@ async fn strangers_are_told_how_a_node_does_and_neither_its_keys_nor_its_members
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn figures_that_are_made_of_keys_are_told_to_those_who_may_read_them() {
-    let cluster = fast().form(1).await;
-    let callers = guard(&cluster).await.patient();
+async fn key_derived_metrics_require_read_permission() {
+    let cluster = fast_auth_cluster().bootstrap(1).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
     let addr = cluster.addr(1);
     for path in ["/v1/quotas/b/", "/v1/quotas/s/"] {
         cluster.http.call("PUT", addr, path, &[], json!({"limit_bytes": 100}).to_string()).await.ok();
     }
-    for (who, prefixes, has_hash) in [
-        (&callers.nobody, [false, false], false),
+    for (token, prefixes, has_hash) in [
+        (&callers.unprivileged, [false, false], false),
         (&callers.bob, [true, false], false),
-        (&callers.keeper, [true, true], true),
+        (&callers.all_keys, [true, true], true),
         (&callers.root, [true, true], true),
     ] {
-        let headers = [("accept", "text/plain"), ("authorization", who.as_str())];
-        let told = async |path| callers.http.call("GET", addr, path, &headers, "").await.ok().text();
+        let headers = [("accept", "text/plain"), ("authorization", token.as_str())];
+        let fetch = async |path| callers.http.call("GET", addr, path, &headers, "").await.ok().text();
         for path in ["/v1/status", "/v1/members"] {
-            assert_eq!(told(path).await.contains("state_hash"), has_hash, "{path}");
+            assert_eq!(fetch(path).await.contains("state_hash"), has_hash, "{path}");
         }
         for path in ["/metrics", "/v1/quotas"] {
-            let text = told(path).await;
+            let text = fetch(path).await;
             assert_eq!(["\"b/\"", "\"s/\""].map(|prefix| text.contains(prefix)), prefixes, "{path}");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_learn_that_there_is_no_leader_and_not_why() {
-    let mut cluster = fast().form(2).await;
-    let callers = guard(&cluster).await.patient();
-    cluster.settle().await;
-    // A follower names the leader that it can't reach.
+async fn no_leader_error_hides_cause_from_unauthenticated_clients() {
+    let mut cluster = fast_auth_cluster().bootstrap(2).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
+    cluster.converge().await;
+    // A follower's detailed error names the unreachable leader.
     let leader = cluster.leader().await;
-    let left = cluster.other_than(leader);
-    let etcd = cluster.status(left).await.grpc_addr.unwrap();
+    let survivor = cluster.other_than(leader);
+    let etcd = cluster.status(survivor).await.grpc_addr.unwrap();
     cluster.node(leader).kill();
 
-    let addr = cluster.addr(left);
-    let ask = async |at: &str, path: &str, who: Option<&str>| {
-        let headers: Vec<_> = who.map(|who| ("authorization", who)).into_iter().collect();
-        let answer = callers.http.call("GET", at, path, &headers, "").await;
-        assert_eq!(answer.status, 503, "{path}: {}", answer.text());
-        answer.text()
+    let addr = cluster.addr(survivor);
+    let get_unavailable = async |at: &str, path: &str, token: Option<&str>| {
+        let headers: Vec<_> = token.map(|token| ("authorization", token)).into_iter().collect();
+        let response = callers.http.call("GET", at, path, &headers, "").await;
+        assert_eq!(response.status, 503, "{path}: {}", response.text());
+        response.text()
     };
-    let (guess, early) = (format!("Basic {}", base64("bob:wrong")), "token.999999");
-    let asked = [
-        ask(addr, "/ready", None),
-        ask(addr, "/ready", Some("bad")),
-        ask(addr, "/v1/kv/b/1", Some(&guess)),
-        ask(addr, "/v1/status", Some(early)),
-        ask(&etcd, "/readyz", None),
+    let (wrong_password, future_token) = (format!("Basic {}", base64("bob:wrong")), "token.999999");
+    let requests = [
+        get_unavailable(addr, "/ready", None),
+        get_unavailable(addr, "/ready", Some("bad")),
+        get_unavailable(addr, "/v1/kv/b/1", Some(&wrong_password)),
+        get_unavailable(addr, "/v1/status", Some(future_token)),
+        get_unavailable(&etcd, "/readyz", None),
     ];
-    let words = "no leader; `kvorum status` tells a user why";
-    for told in join_all(asked).await {
-        assert!(told.contains(words) && !told.contains("node "), "{told}");
+    let redacted_message = "no leader; run `kvorum status` as an authenticated user for details";
+    for body in join_all(requests).await {
+        assert!(body.contains(redacted_message) && !body.contains("node "), "{body}");
     }
-    let told = ask(&etcd, "/health", None).await;
+    let body = get_unavailable(&etcd, "/health", None).await;
     assert!(
-        told.contains("\"RAFT NO LEADER\"") || told.contains(&format!("\"RANGE ERROR:{words}\"")),
-        "{told}"
+        body.contains("\"RAFT NO LEADER\"") || body.contains(&format!("\"RANGE ERROR:{redacted_message}\"")),
+        "{body}"
     );
-    let told = ask(addr, "/ready", Some(&callers.nobody)).await;
-    assert!(!told.contains(words), "{told}");
+    let body = get_unavailable(addr, "/ready", Some(&callers.unprivileged)).await;
+    assert!(!body.contains(redacted_message), "{body}");
 }

@@ -1,4 +1,4 @@
-//! Sealed objects as they are written and read, and as disks and strangers would spoil them.
+//! Encryption round trips, and detection of corruption and tampering.
 
 use proptest::prelude::*;
 
@@ -6,23 +6,23 @@ use super::*;
 
 const NAME: &str = "00000000000000ab/log/7";
 
-/// Writes an object in pieces of this size.
-fn seal(key: Option<&Key>, content: &[u8], piece: usize) -> BytesMut {
+/// Encrypts an object in chunks of the given size.
+fn encrypt(key: Option<&Key>, content: &[u8], chunk: usize) -> BytesMut {
     let mut stored = BytesMut::new();
-    let mut sealer = Sealer::new(key, NAME, &mut stored);
-    content.chunks(piece).for_each(|piece| sealer.push(piece, &mut stored));
-    sealer.finish(&mut stored);
+    let mut encryptor = Encryptor::new(key, NAME, &mut stored);
+    content.chunks(chunk).for_each(|chunk| encryptor.push(chunk, &mut stored));
+    encryptor.finish(&mut stored);
     stored
 }
 
-/// Reads an object in pieces of this size.
-fn unseal(key: Option<&Key>, name: &str, stored: &[u8], piece: usize) -> Result<BytesMut, Fault> {
+/// Decrypts an object in chunks of the given size.
+fn decrypt(key: Option<&Key>, name: &str, stored: &[u8], chunk: usize) -> Result<BytesMut, ContentError> {
     let mut content = BytesMut::new();
-    let mut opener = Opener::new(key, name);
-    for piece in stored.chunks(piece) {
-        opener.push(piece, &mut content)?;
+    let mut decryptor = Decryptor::new(key, name);
+    for chunk in stored.chunks(chunk) {
+        decryptor.push(chunk, &mut content)?;
     }
-    opener.finish(&mut content)?;
+    decryptor.finish(&mut content)?;
     Ok(content)
 }
 
@@ -30,7 +30,7 @@ fn content(length: usize) -> Vec<u8> {
     (0..length).map(|at| (at * 7 / 3) as u8).collect()
 }
 
-/// Lengths near the ends of chunks, and short ones.
+/// Generates short lengths, and lengths near chunk boundaries.
 fn lengths() -> impl Strategy<Value = usize> {
     let near_ends = (1..4_usize, 0..3_usize).prop_map(|(chunks, more)| chunks * CHUNK_BYTES + more - 1);
     prop_oneof![0..300_usize, near_ends]
@@ -38,72 +38,75 @@ fn lengths() -> impl Strategy<Value = usize> {
 
 proptest! {
     #[test]
-    fn an_object_comes_back_however_it_is_cut(
+    fn object_round_trips_with_any_chunking(
         length in lengths(),
         written in 1_000..200_000_usize,
         read in 1_000..200_000_usize,
-        is_sealed in any::<bool>(),
+        is_encrypted in any::<bool>(),
     ) {
-        let key = is_sealed.then(|| Key::of(1));
+        let key = is_encrypted.then(|| Key::repeating(1));
         let content = content(length);
-        let stored = seal(key.as_ref(), &content, written);
-        let opened = unseal(key.as_ref(), NAME, &stored, read).unwrap();
-        prop_assert_eq!(&opened[..], &content[..]);
+        let stored = encrypt(key.as_ref(), &content, written);
+        let decrypted = decrypt(key.as_ref(), NAME, &stored, read).unwrap();
+        prop_assert_eq!(&decrypted[..], &content[..]);
         let chunks = length.div_ceil(CHUNK_BYTES).max(1);
-        let added = if is_sealed { HEAD_BYTES + chunks * TAG_BYTES } else { 0 };
+        let added = if is_encrypted { HEADER_BYTES + chunks * TAG_BYTES } else { 0 };
         prop_assert_eq!(stored.len(), length + added);
     }
 }
 
 #[test]
-fn the_first_bytes_can_be_opened_without_the_rest() {
-    let (key, content) = (Key::of(1), content(3 * CHUNK_BYTES));
-    let stored = seal(Some(&key), &content, 1 << 20);
+fn prefix_decrypts_without_the_rest() {
+    let (key, content) = (Key::repeating(1), content(3 * CHUNK_BYTES));
+    let stored = encrypt(Some(&key), &content, 1 << 20);
     let mut begin = BytesMut::new();
-    Opener::new(Some(&key), NAME).push(&stored[..72 << 10], &mut begin).unwrap();
+    Decryptor::new(Some(&key), NAME).push(&stored[..72 << 10], &mut begin).unwrap();
     assert_eq!(begin, content[..CHUNK_BYTES]);
 }
 
 #[test]
-fn another_key_or_none_is_told_from_damage() {
-    let stored = seal(Some(&Key::of(1)), b"secret", 100);
-    for key in [None, Some(Key::of(2))] {
-        assert!(matches!(unseal(key.as_ref(), NAME, &stored, 100), Err(Fault::Sealed(_))));
+fn wrong_or_missing_key_is_distinguished_from_corruption() {
+    let stored = encrypt(Some(&Key::repeating(1)), b"secret", 100);
+    for key in [None, Some(Key::repeating(2))] {
+        assert!(matches!(decrypt(key.as_ref(), NAME, &stored, 100), Err(ContentError::WrongKey(_))));
     }
-    assert_ne!(stored, seal(Some(&Key::of(1)), b"secret", 100), "each object has a key of its own");
+    assert_ne!(stored, encrypt(Some(&Key::repeating(1)), b"secret", 100), "each object has its own key");
 }
 
 #[test]
-fn nothing_without_a_seal_comes_out_with_a_key_however_short_it_is() {
+fn plaintext_of_any_length_is_rejected_with_a_key() {
     for stored in [&b""[..], b"K", b"KVSEALE", b"KVSEGMNT", &content(CHUNK_BYTES)] {
-        assert_eq!(unseal(Some(&Key::of(1)), NAME, stored, 3), Err(Fault::Unsealed));
+        assert_eq!(decrypt(Some(&Key::repeating(1)), NAME, stored, 3), Err(ContentError::Unencrypted));
     }
 }
 
 #[test]
-fn whatever_is_done_to_a_sealed_object_is_found() {
-    let key = Key::of(1);
-    let stored = seal(Some(&key), &content(3 * CHUNK_BYTES), 1 << 20);
-    let (head, chunks) = stored.split_at(HEAD_BYTES);
+fn tampering_is_detected() {
+    let key = Key::repeating(1);
+    let stored = encrypt(Some(&key), &content(3 * CHUNK_BYTES), 1 << 20);
+    let (header, chunks) = stored.split_at(HEADER_BYTES);
     let chunks: Vec<_> = chunks.chunks(CHUNK_BYTES + TAG_BYTES).collect();
     let [one, two, three] = chunks[..] else { panic!("{} chunks", chunks.len()) };
     let mut changed = stored.to_vec();
-    changed[HEAD_BYTES + CHUNK_BYTES + 100] ^= 1;
-    let spoiled = [
-        ("a bit is turned", changed),
-        ("chunks have changed places", [head, two, one, three].concat()),
-        ("one is there twice", [head, one, one, two, three].concat()),
-        ("one is missing", [head, one, three].concat()),
-        ("the last one is missing", [head, one, two].concat()),
-        ("the last byte is missing", stored[..stored.len() - 1].to_vec()),
-        ("there is a byte more", [&stored[..], &[0]].concat()),
-        ("only the head is there", head.to_vec()),
-        ("not even that is", head[..20].to_vec()),
+    changed[HEADER_BYTES + CHUNK_BYTES + 100] ^= 1;
+    let tampered = [
+        ("flipped bit", changed),
+        ("swapped chunks", [header, two, one, three].concat()),
+        ("duplicated chunk", [header, one, one, two, three].concat()),
+        ("missing chunk", [header, one, three].concat()),
+        ("missing last chunk", [header, one, two].concat()),
+        ("missing last byte", stored[..stored.len() - 1].to_vec()),
+        ("trailing byte", [&stored[..], &[0]].concat()),
+        ("header only", header.to_vec()),
+        ("truncated header", header[..20].to_vec()),
     ];
-    for (spoil, stored) in spoiled {
-        assert!(matches!(unseal(Some(&key), NAME, &stored, 9_999), Err(Fault::Damaged(_))), "{spoil}");
+    for (case, stored) in tampered {
+        assert!(matches!(decrypt(Some(&key), NAME, &stored, 9_999), Err(ContentError::Corrupt(_))), "{case}");
     }
     for other in ["00000000000000ab/log/8", "00000000000000cd/log/7", "00000000000000ab-0123abcd/log/7"] {
-        assert!(matches!(unseal(Some(&key), other, &stored, 9_999), Err(Fault::Damaged(_))), "{other}");
+        assert!(
+            matches!(decrypt(Some(&key), other, &stored, 9_999), Err(ContentError::Corrupt(_))),
+            "{other}"
+        );
     }
 }

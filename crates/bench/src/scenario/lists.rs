@@ -1,5 +1,5 @@
-//! Lists of many keys: their number, the keys alone, and pages with values; and the bytes that a
-//! server writes to its disk for the keys.
+//! List scenario: latency of count-only, keys-only and paginated ranges over many keys, and the write
+//! amplification of loading them.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use pb::kv_client::KvClient;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 
-use super::{Figures, ScenarioError, Servers, all_keys, at_least_one};
+use super::{Results, ScenarioError, Servers, all_keys, at_least_one};
 use crate::plan::seconds;
 use crate::process;
 
@@ -17,56 +17,63 @@ use crate::process;
 pub struct Lists {
     #[command(flatten)]
     pub(super) servers: Servers,
-    /// Keys to write first.
+    /// Number of keys to write first.
     #[arg(long, default_value_t = 40_000, value_name = "N")]
     keys: u64,
     /// Bytes per value.
     #[arg(long, default_value_t = 10_000, value_name = "BYTES", value_parser = kvorum_units::size::<usize>)]
     value_size: usize,
-    /// How often every key is written.
+    /// Number of times each key is written.
     #[arg(long, default_value_t = 3, value_name = "N")]
     writes: u32,
-    /// How often each list is asked for.
+    /// Number of times each list is requested.
     #[arg(long, default_value_t = 5, value_name = "N")]
     rounds: usize,
-    /// Keys on a page.
+    /// Keys per page.
     #[arg(long, default_value_t = 500, value_name = "N")]
     page: i64,
-    /// How long the servers are left alone after the writes.
+    /// How long to let the servers settle after the writes.
     #[arg(long, default_value = "3", value_name = "SECONDS", value_parser = seconds)]
     settle: Duration,
 }
 
 impl Lists {
-    /// The first endpoint is the one that is asked.
-    pub(super) async fn carry_out(&self) -> Result<Figures, ScenarioError> {
+    /// Runs the scenario. Lists are read from the first endpoint.
+    pub(super) async fn execute(&self) -> Result<Results, ScenarioError> {
         let page = u64::try_from(self.page).unwrap_or_default();
-        let wanted = [("--keys", self.keys), ("--writes", self.writes.into()), ("--page", page)];
-        at_least_one(&wanted)?;
+        let options = [("--keys", self.keys), ("--writes", self.writes.into()), ("--page", page)];
+        at_least_one(&options)?;
         at_least_one(&[("--rounds", self.rounds as u64)])?;
-        let mut figures = Figures::new("lists");
-        figures.add("keys", self.keys);
-        figures.add("value_bytes", self.value_size);
-        self.fill(&mut figures).await?;
+        let mut results = Results::new("lists");
+        results.add("keys", self.keys);
+        results.add("value_bytes", self.value_size);
+        self.fill(&mut results).await?;
 
         let channel = self.servers.channel(0).await?;
         let mut client = KvClient::new(channel).max_decoding_message_size(usize::MAX);
         let all = all_keys();
         let (mut count, mut keys, mut pages) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..self.rounds {
-            count.push(self.time(&mut client, pb::RangeRequest { count_only: true, ..all.clone() }).await?);
-            keys.push(self.time(&mut client, pb::RangeRequest { keys_only: true, ..all.clone() }).await?);
-            pages.push(self.time(&mut client, pb::RangeRequest { limit: self.page, ..all.clone() }).await?);
+            count.push(
+                self.time_range(&mut client, pb::RangeRequest { count_only: true, ..all.clone() }).await?,
+            );
+            keys.push(
+                self.time_range(&mut client, pb::RangeRequest { keys_only: true, ..all.clone() }).await?,
+            );
+            pages.push(
+                self.time_range(&mut client, pb::RangeRequest { limit: self.page, ..all.clone() }).await?,
+            );
         }
-        figures.add_times("count_only", count);
-        figures.add_times("keys_only", keys);
-        figures.add_times("all_by_page", pages);
-        Ok(figures)
+        results.add_times("count_only", count);
+        results.add_times("keys_only", keys);
+        results.add_times("all_by_page", pages);
+        Ok(results)
     }
 
-    /// Writes the keys, and tells what that took of disk and memory.
-    async fn fill(&self, figures: &mut Figures) -> Result<(), ScenarioError> {
-        let written = || self.servers.pids.iter().map(|pid| process::written(*pid)).sum::<Option<u64>>();
+    /// Writes the keys, and records the disk writes and peak memory that took.
+    async fn fill(&self, results: &mut Results) -> Result<(), ScenarioError> {
+        let written =
+            || self.servers.pids.iter().map(|pid| process::bytes_written(*pid)).sum::<Option<u64>>();
         let before = written();
         for _ in 0..self.writes {
             self.servers.fill(self.keys, self.value_size).await?;
@@ -75,19 +82,19 @@ impl Lists {
         if let (Some(before), Some(after)) = (before, written())
             && !self.servers.pids.is_empty()
         {
-            let wanted = self.keys as f64 * f64::from(self.writes) * self.value_size as f64;
+            let payload_bytes = self.keys as f64 * f64::from(self.writes) * self.value_size as f64;
             let nodes = self.servers.pids.len() as f64;
-            let each = after.saturating_sub(before) as f64 / nodes / wanted;
-            figures.add("disk_bytes_for_each_byte", (each * 100.0).round() / 100.0);
+            let amplification = after.saturating_sub(before) as f64 / nodes / payload_bytes;
+            results.add("disk_bytes_for_each_byte", (amplification * 100.0).round() / 100.0);
         }
         if let Some(peak) = self.servers.pids.iter().filter_map(|pid| process::peak(*pid)).max() {
-            figures.add("resident_bytes_peak", peak);
+            results.add("resident_bytes_peak", peak);
         }
         Ok(())
     }
 
-    /// The time until all of a range is here, page by page if it is asked for so.
-    async fn time(
+    /// Returns the time to read a whole range, paginating if the request has a limit.
+    async fn time_range(
         &self,
         client: &mut KvClient<Channel>,
         mut request: pb::RangeRequest,
@@ -95,11 +102,11 @@ impl Lists {
         let began = Instant::now();
         let mut seen = 0;
         loop {
-            let answer = timeout(self.servers.timeout, client.range(request.clone())).await;
-            let answer = answer.map_err(|_| ScenarioError::TooLate("for a list"))??.into_inner();
-            seen += if request.count_only { answer.count as u64 } else { answer.kvs.len() as u64 };
-            match answer.kvs.last().filter(|_| answer.more) {
-                // The least key after the last one.
+            let response = timeout(self.servers.timeout, client.range(request.clone())).await;
+            let response = response.map_err(|_| ScenarioError::Timeout("for a list"))??.into_inner();
+            seen += if request.count_only { response.count as u64 } else { response.kvs.len() as u64 };
+            match response.kvs.last().filter(|_| response.more) {
+                // The smallest key after the last one.
                 Some(last) => request.key = [&last.key[..], b"\0"].concat().into(),
                 None => break,
             }

@@ -1,9 +1,7 @@
-//! Measurements that a rate of puts and gets does not show: watches, long answers,
-//! leases.
+//! Benchmark scenarios for what put and get throughput does not show: watches, large responses and leases.
 //!
-//! Each scenario sets servers of etcd's API up, does one thing to them, and
-//! gives a few figures. They are meant for servers that were started for it:
-//! keys and leases are left behind.
+//! Each scenario prepares servers through etcd's API, exercises one feature, and reports a few results. Run
+//! them against dedicated servers, because they leave keys and leases behind.
 
 mod lease;
 mod lists;
@@ -23,86 +21,86 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::connect::Connector;
 use crate::exchange::Failure;
-use crate::grpc::{CallError, Connection};
+use crate::grpc::{Connection, RpcError};
 use crate::login::LoginOptions;
-use crate::plan::{Api, Args, Invalid, Output, Plan, endpoint, seconds};
-use crate::process::Watched;
-use crate::run::{RunError, carry_out};
+use crate::plan::{Api, Args, InvalidOptions, Output, Plan, endpoint, seconds};
+use crate::process::ProcessMonitor;
+use crate::run::{RunError, execute};
 use crate::workload::Workload;
 
-pub(crate) use results::Figures;
+pub(crate) use results::Results;
 
-/// What is measured besides rates.
+/// A benchmark scenario.
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum Scenario {
-    /// Transactions, pages, watched puts, renewals or locks, as fast as they are answered.
-    Requests(requests::Calls),
-    /// Many watchers of one key: time from a put until the last of them has it.
+    /// Throughput of transactions, paginated reads, watched puts, lease renewals or locks.
+    Requests(requests::Requests),
+    /// Many watchers on one key: latency from a put until the last watcher receives it.
     WatchFanout(watch::Fanout),
-    /// Many watchers of keys that do not change: memory of the servers.
+    /// Many watchers on keys that never change: server memory.
     WatchIdle(watch::Idle),
-    /// An answer with every key in it: memory of the server that gives it.
+    /// One response that contains every key: server memory.
     RangeStream(range::Stream),
-    /// Lists of many keys with large values: how long they take, and the bytes on disk for them.
+    /// Listing many keys with large values: latency, and bytes on disk.
     Lists(lists::Lists),
-    /// Many leases that are kept alive: CPU time of the servers.
+    /// Many leases kept alive: server CPU time.
     LeaseKeepAlive(lease::KeepAlive),
-    /// Many leases that expire at once while puts go on.
+    /// Many leases that expire at once, under concurrent puts.
     LeaseExpiry(lease::Expiry),
-    /// One lease with many keys that is revoked while puts go on.
+    /// Revoking one lease with many keys, under concurrent puts.
     LeaseRevoke(lease::Revoke),
 }
 
-/// The servers of a scenario.
+/// The servers that a scenario runs against.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Servers {
-    /// Servers of etcd's API, as HOST:PORT; connections are spread over them in turn.
+    /// Servers with etcd's API, as HOST:PORT; connections are distributed round-robin.
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379", value_name = "A,B,C")]
     pub(crate) endpoints: Vec<String>,
-    /// The servers' process ids; adds their CPU time and memory (Linux).
+    /// Process ids of the servers; adds their CPU time and memory (Linux).
     #[arg(long, value_delimiter = ',', value_name = "A,B,C")]
     pub(crate) pids: Vec<u32>,
-    /// How long to wait for any single thing.
+    /// Timeout for each request or step.
     #[arg(long, default_value = "60", value_name = "SECONDS", value_parser = seconds)]
     pub(crate) timeout: Duration,
-    /// Form of the figures on standard output.
+    /// Format of the results on standard output.
     #[arg(short, long, value_enum, default_value = "text")]
     pub(crate) output: Output,
     #[command(flatten)]
     pub(crate) tls: TlsOptions,
 }
 
-/// Why there are no figures.
+/// Why a scenario produced no results.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ScenarioError {
     #[error("{0}")]
     Invalid(String),
     #[error("cannot connect to {endpoint}: {source}")]
     Connect { endpoint: String, source: tonic::transport::Error },
-    #[error("a stream ended: {:?}: {}", .0.code(), .0.message())]
+    #[error("stream failed: {:?}: {}", .0.code(), .0.message())]
     Stream(#[from] Status),
-    #[error("a call failed: {0}")]
-    Call(#[from] CallError),
-    #[error("waited too long {0}")]
-    TooLate(&'static str),
-    #[error("a server does not keep its promise: {0}")]
+    #[error("request failed: {0}")]
+    Rpc(#[from] RpcError),
+    #[error("timed out waiting {0}")]
+    Timeout(&'static str),
+    #[error("unexpected server behavior: {0}")]
     Wrong(String),
-    #[error("the memory of process {0} cannot be read, or its peak not be reset")]
+    #[error("cannot read the memory usage of process {0}, or reset its peak")]
     Memory(u32),
     #[error(transparent)]
     Run(#[from] RunError),
-    #[error("a task of the load generator ended before its work")]
+    #[error("a load generator task exited unexpectedly")]
     TaskLost,
 }
 
 impl From<Failure> for ScenarioError {
     fn from(failure: Failure) -> Self {
-        Self::Call(failure.into())
+        Self::Rpc(failure.into())
     }
 }
 
-impl From<Invalid> for ScenarioError {
-    fn from(invalid: Invalid) -> Self {
+impl From<InvalidOptions> for ScenarioError {
+    fn from(invalid: InvalidOptions) -> Self {
         Self::Invalid(invalid.to_string())
     }
 }
@@ -110,7 +108,7 @@ impl From<Invalid> for ScenarioError {
 impl Scenario {
     pub(crate) fn servers(&self) -> &Servers {
         match self {
-            Self::Requests(requests::Calls { servers, .. })
+            Self::Requests(requests::Requests { servers, .. })
             | Self::WatchFanout(watch::Fanout { servers, .. })
             | Self::WatchIdle(watch::Idle { servers, .. })
             | Self::RangeStream(range::Stream { servers, .. })
@@ -121,29 +119,30 @@ impl Scenario {
         }
     }
 
-    /// Carries the scenario out.
+    /// Runs the scenario.
     ///
     /// # Errors
-    /// When a server cannot be reached, refuses, or gives a wrong answer.
-    pub(crate) async fn carry_out(&self) -> Result<Figures, ScenarioError> {
+    /// [`ScenarioError`] if the options are invalid, or a server is unreachable, rejects a request, times out
+    /// or sends a wrong response.
+    pub(crate) async fn execute(&self) -> Result<Results, ScenarioError> {
         match self {
-            Self::Requests(calls) => calls.carry_out().await,
-            Self::WatchFanout(fanout) => fanout.carry_out().await,
-            Self::WatchIdle(idle) => idle.carry_out().await,
-            Self::RangeStream(stream) => stream.carry_out().await,
-            Self::Lists(lists) => lists.carry_out().await,
-            Self::LeaseKeepAlive(keep_alive) => keep_alive.carry_out().await,
-            Self::LeaseExpiry(expiry) => expiry.carry_out().await,
-            Self::LeaseRevoke(revoke) => revoke.carry_out().await,
+            Self::Requests(calls) => calls.execute().await,
+            Self::WatchFanout(fanout) => fanout.execute().await,
+            Self::WatchIdle(idle) => idle.execute().await,
+            Self::RangeStream(stream) => stream.execute().await,
+            Self::Lists(lists) => lists.execute().await,
+            Self::LeaseKeepAlive(keep_alive) => keep_alive.execute().await,
+            Self::LeaseExpiry(expiry) => expiry.execute().await,
+            Self::LeaseRevoke(revoke) => revoke.execute().await,
         }
     }
 }
 
 impl Servers {
-    /// The `host:port` of the connection `number`.
+    /// Returns the `host:port` for connection `number`.
     fn endpoint(&self, number: usize) -> Result<String, ScenarioError> {
         let at = number.checked_rem(self.endpoints.len()).unwrap_or_default();
-        let text = self.endpoints.get(at).ok_or_else(|| refused("--endpoints must name a server"))?;
+        let text = self.endpoints.get(at).ok_or_else(|| invalid("--endpoints must name a server"))?;
         Ok(endpoint(text)?)
     }
 
@@ -151,26 +150,26 @@ impl Servers {
         Ok(Connector::new(&self.endpoints, &self.tls, Api::Grpc)?)
     }
 
-    /// The connection `number`, for single calls.
+    /// Opens connection `number`, for unary RPCs.
     async fn connection(&self, number: usize) -> Result<Connection, ScenarioError> {
         Ok(Connection::open(&self.connector()?, &self.endpoint(number)?, None).await?)
     }
 
-    /// A channel for streams: the connection `number`.
+    /// Opens connection `number` as a channel, for streaming RPCs.
     async fn channel(&self, number: usize) -> Result<Channel, ScenarioError> {
         let (endpoint, connector) = (self.endpoint(number)?, self.connector()?);
-        let connecting = |source| ScenarioError::Connect { endpoint: endpoint.clone(), source };
+        let connect_error = |source| ScenarioError::Connect { endpoint: endpoint.clone(), source };
         let address = format!("{}://{endpoint}", connector.scheme());
-        let address = Endpoint::from_shared(address).map_err(connecting)?.connect_timeout(self.timeout);
+        let address = Endpoint::from_shared(address).map_err(connect_error)?.connect_timeout(self.timeout);
         let server = endpoint.clone();
         let connector = tower::service_fn(move |_| {
             let (connector, server) = (connector.clone(), server.clone());
             async move { connector.connect(&server).await.map(TokioIo::new) }
         });
-        address.connect_with_connector(connector).await.map_err(connecting)
+        address.connect_with_connector(connector).await.map_err(connect_error)
     }
 
-    /// A channel for each of `streams`, which are spread over `connections` as evenly as they go.
+    /// Returns a channel for each of `streams`, spread evenly over `connections`.
     async fn channels(&self, connections: usize, streams: usize) -> Result<Vec<Channel>, ScenarioError> {
         let mut channels = Vec::with_capacity(connections);
         for number in 0..connections.min(streams) {
@@ -179,24 +178,24 @@ impl Servers {
         Ok(channels.into_iter().cycle().take(streams).collect())
     }
 
-    /// Writes each of the load generator's first `keys` once.
+    /// Writes each of the load generator's first `keys` keys once.
     async fn fill(&self, keys: u64, value_size: usize) -> Result<(), ScenarioError> {
         let mut plan = self.plan(Workload::Load, 64, keys)?;
         plan.args.value_size = value_size;
-        let filled = carry_out(plan).await?.stats.operations();
+        let filled = execute(plan).await?.stats.operations();
         if filled < keys {
             return Err(ScenarioError::Wrong(format!("only {filled} keys were written")));
         }
         Ok(())
     }
 
-    /// The servers' processes, watched from now on.
-    fn processes(&self) -> Result<Vec<Watched>, ScenarioError> {
-        let watched = |&pid| Watched::start(pid).ok_or(ScenarioError::Run(RunError::NoProcess(pid)));
+    /// Starts monitoring the servers' processes.
+    fn processes(&self) -> Result<Vec<ProcessMonitor>, ScenarioError> {
+        let watched = |&pid| ProcessMonitor::start(pid).ok_or(ScenarioError::Run(RunError::NoProcess(pid)));
         self.pids.iter().map(watched).collect()
     }
 
-    /// A run of the load generator against these servers.
+    /// Builds a load generator plan for these servers.
     fn plan(&self, workload: Workload, clients: usize, keys: u64) -> Result<Plan, ScenarioError> {
         let args = Args {
             endpoints: self.endpoints.clone(),
@@ -215,19 +214,19 @@ impl Servers {
     }
 }
 
-fn refused(message: &str) -> ScenarioError {
+fn invalid(message: &str) -> ScenarioError {
     ScenarioError::Invalid(message.to_owned())
 }
 
-/// Refuses the value 0 of an option.
+/// Rejects any of the named options whose value is 0.
 fn at_least_one(values: &[(&str, u64)]) -> Result<(), ScenarioError> {
     match values.iter().find(|(_, value)| *value == 0) {
-        Some((option, _)) => Err(refused(&format!("{option} must be at least 1"))),
+        Some((option, _)) => Err(invalid(&format!("{option} must be at least 1"))),
         None => Ok(()),
     }
 }
 
-/// Asks for all keys of the load generator: they begin with `b`.
+/// Builds a range request for all of the load generator's keys, which start with `b`.
 fn all_keys() -> pb::RangeRequest {
     pb::RangeRequest { key: "b".into(), range_end: "c".into(), ..Default::default() }
 }

@@ -1,5 +1,5 @@
-//! Calls that programs make besides single puts and gets, each kind in closed loops: transactions, pages,
-//! watched puts, renewals and locks.
+//! Closed-loop benchmarks of requests other than single puts and gets: transactions, paginated reads, watched
+//! puts, lease renewals and locks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -20,39 +20,39 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::watch::Watchers;
-use super::{Figures, ScenarioError, Servers, all_keys, at_least_one};
+use super::{Results, ScenarioError, Servers, all_keys, at_least_one};
 use crate::grpc::Connection;
 use crate::plan::{KEY_SIZE, seconds};
-use crate::process::Watched;
+use crate::process::ProcessMonitor;
 use crate::stats::{latency_histogram, nanos};
 use crate::workload::{Values, write_key};
 
-/// Keys in a page, as Kubernetes asks for them.
-const PAGE: i64 = 500;
-/// Time to live of the leases that are renewed, in seconds.
+/// Keys per page, matching Kubernetes' page size.
+const PAGE_SIZE: i64 = 500;
+/// TTL of the renewed leases, in seconds.
 const TTL: i64 = 600;
 
-/// Options of `calls`.
+/// Options of `requests`.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Calls {
-    /// The call that each client makes again and again.
+pub struct Requests {
+    /// The request that each client repeats.
     #[arg(value_enum)]
     kind: Kind,
     #[command(flatten)]
     pub(super) servers: Servers,
-    /// Closed-loop clients.
+    /// Number of closed-loop clients.
     #[arg(long, default_value_t = 64, value_name = "N")]
     clients: usize,
-    /// Connections that clients and watchers are spread over.
+    /// Number of connections to spread clients and watchers over.
     #[arg(long, default_value_t = 16, value_name = "N")]
     connections: usize,
     /// Bytes per value.
     #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = kvorum_units::size::<usize>)]
     value_size: usize,
-    /// Keys that `page` begins at; `--workload load` has written them.
+    /// Number of keys that `page` can start at; write them first with `--workload load`.
     #[arg(long, default_value_t = 100_000, value_name = "N")]
     keys: u64,
-    /// Watchers of `watched-put`, each on a stream of its own.
+    /// Number of watchers for `watched-put`, each on its own stream.
     #[arg(long, default_value_t = 200, value_name = "N")]
     watchers: usize,
     /// How long to measure.
@@ -67,42 +67,42 @@ pub struct Calls {
 enum Kind {
     /// A transaction that writes a new key if it is absent.
     Create,
-    /// A transaction that writes the client's key if it has the last known revision.
+    /// A transaction that writes the client's key if its revision is unchanged.
     Update,
-    /// A linearizable read of 500 keys from a random place.
+    /// A linearizable read of 500 keys, starting at a random key.
     Page,
-    /// A put that all watchers are told of.
+    /// A put that is delivered to all watchers.
     WatchedPut,
-    /// A keep-alive of the client's lease, on its own stream.
+    /// A keep-alive for the client's lease, on its own stream.
     Renew,
-    /// A lock by the client's name, without a lease, and its release.
+    /// Acquiring and releasing the client's own lock, without a lease.
     Lock,
 }
 
 struct Client {
-    options: Arc<Calls>,
+    options: Arc<Requests>,
     connection: Connection,
-    /// A key that no other client or run has.
+    /// A key that is unique to this client and run.
     name: String,
     values: Arc<Values>,
     rng: StdRng,
-    /// The revision of its last transaction.
+    /// The revision of this client's last transaction.
     revision: i64,
-    renewals: Option<Renewals>,
+    keep_alive: Option<KeepAliveStream>,
 }
 
-/// A lease with its stream of keep-alives.
-struct Renewals {
+/// A lease and its keep-alive stream.
+struct KeepAliveStream {
     id: i64,
     requests: mpsc::Sender<pb::LeaseKeepAliveRequest>,
-    answers: Streaming<pb::LeaseKeepAliveResponse>,
+    responses: Streaming<pb::LeaseKeepAliveResponse>,
 }
 
-impl Calls {
-    pub(super) async fn carry_out(&self) -> Result<Figures, ScenarioError> {
+impl Requests {
+    pub(super) async fn execute(&self) -> Result<Results, ScenarioError> {
         let (clients, connections) = (self.clients as u64, self.connections as u64);
         at_least_one(&[("--clients", clients), ("--connections", connections), ("--keys", self.keys)])?;
-        // The store's revision tells this run's keys from those of earlier ones.
+        // The store's revision distinguishes this run's keys from those of earlier runs.
         let one_key = pb::RangeRequest { key: "calls".into(), ..Default::default() };
         let header = self.servers.connection(0).await?.call(&one_key).await?.header;
         let prefix = format!("calls/{}/", header.unwrap_or_default().revision);
@@ -116,38 +116,38 @@ impl Calls {
         sleep_until(from).await;
         let (mut processes, events_before) = (self.servers.processes()?, events.load(Relaxed));
         sleep_until(until).await;
-        processes.iter_mut().for_each(Watched::sample);
+        processes.iter_mut().for_each(ProcessMonitor::sample);
         let events = events.load(Relaxed) - events_before;
         let mut latencies = latency_histogram();
-        while let Some(ended) = running.join_next().await {
-            latencies += ended.map_err(|_| ScenarioError::TaskLost)??;
+        while let Some(joined) = running.join_next().await {
+            latencies += joined.map_err(|_| ScenarioError::TaskLost)??;
         }
-        if let Some(ended) = watchers.try_join_next() {
-            return Err(ended.unwrap_or(ScenarioError::TaskLost));
+        if let Some(joined) = watchers.try_join_next() {
+            return Err(joined.unwrap_or(ScenarioError::TaskLost));
         }
         if latencies.is_empty() {
-            return Err(ScenarioError::TooLate("for the first answer"));
+            return Err(ScenarioError::Timeout("for the first response"));
         }
 
-        let mut figures = Figures::new("requests");
+        let mut results = Results::new("requests");
         let per_second = |count: u64| (count as f64 / self.duration.as_secs_f64()).round();
-        figures.add("operations_per_second", per_second(latencies.len()));
+        results.add("operations_per_second", per_second(latencies.len()));
         if self.kind == Kind::WatchedPut {
-            figures.add("events_per_second", per_second(events));
+            results.add("events_per_second", per_second(events));
         }
-        figures.add_ms("ms_p50", Duration::from_nanos(latencies.value_at_quantile(0.5)));
-        figures.add_ms("ms_p99", Duration::from_nanos(latencies.value_at_quantile(0.99)));
+        results.add_ms("ms_p50", Duration::from_nanos(latencies.value_at_quantile(0.5)));
+        results.add_ms("ms_p99", Duration::from_nanos(latencies.value_at_quantile(0.99)));
         if !processes.is_empty() {
-            let cpu: Duration = processes.iter().map(Watched::cpu).sum();
-            figures.add(
+            let cpu: Duration = processes.iter().map(ProcessMonitor::cpu).sum();
+            results.add(
                 "servers_cpu_us_per_operation",
                 (cpu.as_secs_f64() * 1e6 / latencies.len() as f64).round(),
             );
         }
-        Ok(figures)
+        Ok(results)
     }
 
-    /// Tasks that count the changes under `prefix` in `events`, and end only with an error.
+    /// Spawns watchers that count the changes under `prefix` in `events`. They finish only on error.
     async fn watchers(
         &self,
         prefix: &str,
@@ -156,14 +156,14 @@ impl Calls {
         let mut tasks = JoinSet::new();
         let count = if self.kind == Kind::WatchedPut { self.watchers } else { 0 };
         for channel in self.servers.channels(self.connections, count).await? {
-            // Names under the prefix are digits.
+            // Key suffixes under the prefix are digits, which sort before `:`.
             let keys = std::iter::once(Bytes::from(prefix.to_owned())..Bytes::from(format!("{prefix}:")));
             let (mut watchers, events) =
                 (Watchers::open(channel, keys, self.servers.timeout).await?, Arc::clone(events));
             tasks.spawn(async move {
                 loop {
                     match watchers.next().await {
-                        Ok(answer) => events.fetch_add(answer.events.len() as u64, Relaxed),
+                        Ok(response) => events.fetch_add(response.events.len() as u64, Relaxed),
                         Err(error) => return error,
                     };
                 }
@@ -182,8 +182,8 @@ impl Calls {
         let mut channels = self.servers.channels(self.connections, streams).await?.into_iter();
         let mut clients = Vec::with_capacity(self.clients);
         for (number, mut connection) in connections.into_iter().cycle().take(self.clients).enumerate() {
-            let renewals = match channels.next() {
-                Some(channel) => Some(Renewals::open(&mut connection, channel).await?),
+            let keep_alive = match channels.next() {
+                Some(channel) => Some(KeepAliveStream::open(&mut connection, channel).await?),
                 None => None,
             };
             clients.push(Client {
@@ -193,7 +193,7 @@ impl Calls {
                 values: Arc::clone(&values),
                 rng: StdRng::seed_from_u64(number as u64),
                 revision: 0,
-                renewals,
+                keep_alive,
             });
         }
         Ok(clients)
@@ -201,13 +201,14 @@ impl Calls {
 }
 
 impl Client {
-    /// Calls until `until`; answers the nanoseconds of each call that ended from `from` on and before then.
+    /// Sends requests until `until`. Returns the latencies, in nanoseconds, of those that completed in
+    /// `from..until`.
     async fn run(mut self, from: Instant, until: Instant) -> Result<Histogram<u64>, ScenarioError> {
-        let (mut latencies, latest) = (latency_histogram(), until + self.options.servers.timeout);
-        let calling = async {
+        let (mut latencies, deadline) = (latency_histogram(), until + self.options.servers.timeout);
+        let request_loop = async {
             let mut began = Instant::now();
             while began < until {
-                self.call().await?;
+                self.send_request().await?;
                 let now = Instant::now();
                 if (from..until).contains(&now) {
                     latencies.saturating_record(nanos(now - began));
@@ -216,10 +217,10 @@ impl Client {
             }
             Ok(latencies)
         };
-        timeout_at(latest, calling).await.map_err(|_| ScenarioError::TooLate("for the answer to a call"))?
+        timeout_at(deadline, request_loop).await.map_err(|_| ScenarioError::Timeout("for a response"))?
     }
 
-    async fn call(&mut self) -> Result<(), ScenarioError> {
+    async fn send_request(&mut self) -> Result<(), ScenarioError> {
         let name = Bytes::from(self.name.clone());
         match self.options.kind {
             Kind::Create => self.write_if(format!("{}/{}", self.name, self.revision).into(), 0).await,
@@ -227,15 +228,15 @@ impl Client {
             Kind::Page => {
                 let mut key = vec![0; KEY_SIZE];
                 write_key(&mut key, self.rng.random_range(0..self.options.keys));
-                let request = pb::RangeRequest { key: key.into(), limit: PAGE, ..all_keys() };
+                let request = pb::RangeRequest { key: key.into(), limit: PAGE_SIZE, ..all_keys() };
                 let page = self.connection.call(&request).await?;
-                promised(!page.kvs.is_empty(), "a page is empty; are the keys loaded?")
+                ensure(!page.kvs.is_empty(), "a page is empty; are the keys loaded?")
             }
             Kind::WatchedPut => {
                 let put = self.put(name);
                 Ok(self.connection.call(&put).await.map(drop)?)
             }
-            Kind::Renew => self.renewals.as_mut().ok_or(ScenarioError::TaskLost)?.renew().await,
+            Kind::Renew => self.keep_alive.as_mut().ok_or(ScenarioError::TaskLost)?.renew().await,
             Kind::Lock => {
                 let key = self.connection.call(&v3lockpb::LockRequest { name, lease: 0 }).await?.key;
                 Ok(self.connection.call(&v3lockpb::UnlockRequest { key }).await.map(drop)?)
@@ -247,7 +248,7 @@ impl Client {
         pb::PutRequest { key, value: self.values.pick_shared(&mut self.rng), ..Default::default() }
     }
 
-    /// Writes `key` if it was last written at `revision`, and would read it otherwise, as Kubernetes does.
+    /// Writes `key` if its `mod_revision` is `revision`, and reads it otherwise, as Kubernetes does.
     async fn write_if(&mut self, key: Bytes, revision: i64) -> Result<(), ScenarioError> {
         use pb::request_op::Request::{RequestPut, RequestRange};
         let compare = pb::Compare {
@@ -260,32 +261,36 @@ impl Client {
         let only = |request| vec![pb::RequestOp { request: Some(request) }];
         let success = only(RequestPut(self.put(key.clone())));
         let failure = only(RequestRange(pb::RangeRequest { key, ..Default::default() }));
-        let done = self.connection.call(&pb::TxnRequest { compare: vec![compare], success, failure }).await?;
-        self.revision = done.header.unwrap_or_default().revision;
-        promised(done.succeeded, "a key has changed that only one client writes")
+        let response =
+            self.connection.call(&pb::TxnRequest { compare: vec![compare], success, failure }).await?;
+        self.revision = response.header.unwrap_or_default().revision;
+        ensure(response.succeeded, "a key changed although only one client writes it")
     }
 }
 
-impl Renewals {
+impl KeepAliveStream {
     async fn open(connection: &mut Connection, channel: Channel) -> Result<Self, ScenarioError> {
         let id = connection.call(&pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id;
         let (requests, queue) = mpsc::channel(1);
-        // A server may wait for the first request before it answers at all.
+        // A server may wait for the first request before it sends response headers.
         requests.send(pb::LeaseKeepAliveRequest { id }).await.map_err(|_| ScenarioError::TaskLost)?;
-        let mut answers =
+        let mut responses =
             LeaseClient::new(channel).lease_keep_alive(ReceiverStream::new(queue)).await?.into_inner();
-        answers.message().await?;
-        Ok(Self { id, requests, answers })
+        responses.message().await?;
+        Ok(Self { id, requests, responses })
     }
 
     async fn renew(&mut self) -> Result<(), ScenarioError> {
-        // A stream that has ended shows in its answers.
+        // If the stream is closed, reading the response reports it.
         let _ = self.requests.send(pb::LeaseKeepAliveRequest { id: self.id }).await;
-        let answer = self.answers.message().await?;
-        promised(answer.is_some_and(|answer| answer.ttl > 0), "a lease or its stream has ended")
+        let response = self.responses.message().await?;
+        ensure(
+            response.is_some_and(|response| response.ttl > 0),
+            "a lease expired or its keep-alive stream closed",
+        )
     }
 }
 
-fn promised(is_kept: bool, otherwise: &str) -> Result<(), ScenarioError> {
-    if is_kept { Ok(()) } else { Err(ScenarioError::Wrong(otherwise.to_owned())) }
+fn ensure(condition: bool, message: &str) -> Result<(), ScenarioError> {
+    if condition { Ok(()) } else { Err(ScenarioError::Wrong(message.to_owned())) }
 }

@@ -1,48 +1,47 @@
-//! Named figures, in the order in which they were found.
+//! Named scenario results, in insertion order.
 
 use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::process::Watched;
+use crate::process::ProcessMonitor;
 
-/// The results of a scenario. Names carry their unit and are stable.
+/// The results of a scenario. Names include their unit and are stable.
 #[derive(Debug, Default)]
-pub(crate) struct Figures(Vec<(String, Value)>);
+pub(crate) struct Results(Vec<(String, Value)>);
 
-impl Figures {
+impl Results {
     pub(crate) fn new(scenario: &str) -> Self {
-        let mut figures = Self::default();
-        figures.add("scenario", scenario);
-        figures
+        let mut results = Self::default();
+        results.add("scenario", scenario);
+        results
     }
 
     pub(crate) fn add(&mut self, name: &str, value: impl Into<Value>) {
         self.0.push((name.to_owned(), value.into()));
     }
 
-    /// A time, in milliseconds.
+    /// Adds a duration in milliseconds.
     pub(crate) fn add_ms(&mut self, name: &str, time: Duration) {
         self.add(name, (time.as_secs_f64() * 1e6).round() / 1e3);
     }
 
-    /// The median, least and greatest of several times, in milliseconds; nothing of none.
+    /// Adds the median, minimum and maximum of `times` in milliseconds. Adds nothing if it is empty.
     pub(crate) fn add_times(&mut self, name: &str, mut times: Vec<Duration>) {
         times.sort_unstable();
         let middle = times.len() / 2;
-        let (Some(least), Some(median), Some(greatest)) = (times.first(), times.get(middle), times.last())
-        else {
+        let (Some(min), Some(median), Some(max)) = (times.first(), times.get(middle), times.last()) else {
             return;
         };
         self.add_ms(&format!("{name}_ms_median"), *median);
-        self.add_ms(&format!("{name}_ms_min"), *least);
-        self.add_ms(&format!("{name}_ms_max"), *greatest);
+        self.add_ms(&format!("{name}_ms_min"), *min);
+        self.add_ms(&format!("{name}_ms_max"), *max);
     }
 
-    /// CPU time that the processes used per second, in cores.
-    pub(crate) fn add_cores(&mut self, name: &str, processes: &[Watched], time: Duration) {
+    /// Adds the processes' average CPU usage over `time`, in cores.
+    pub(crate) fn add_cores(&mut self, name: &str, processes: &[ProcessMonitor], time: Duration) {
         if !processes.is_empty() && !time.is_zero() {
-            let used: Duration = processes.iter().map(Watched::cpu).sum();
+            let used: Duration = processes.iter().map(ProcessMonitor::cpu).sum();
             self.add(name, (used.as_secs_f64() / time.as_secs_f64() * 1e3).round() / 1e3);
         }
     }
@@ -51,7 +50,7 @@ impl Figures {
         Value::Object(self.0.iter().cloned().collect::<Map<_, _>>())
     }
 
-    /// One figure a line.
+    /// Formats the results, one per line.
     pub(crate) fn text(&self) -> String {
         let width = self.0.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
         let line = |(name, value): &(String, Value)| match value.as_str() {

@@ -1,4 +1,4 @@
-//! The same call, many times, from many clients at once.
+//! Helper that sends many requests of one kind from concurrent clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -8,16 +8,15 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::{ScenarioError, Servers};
-use crate::grpc::{Call, CallError, Connection};
+use crate::grpc::{Call, Connection, RpcError};
 
-/// Clients of a set-up, and the connections that they share.
+/// Number of clients used for setup, and of the connections they share.
 const CLIENTS: usize = 256;
 const CONNECTIONS: usize = 16;
-/// How often a refused call is tried again.
-const ATTEMPTS: u32 = 20;
+/// Maximum retries of a rejected request.
+const MAX_RETRIES: u32 = 20;
 
-/// Makes the calls that `request` gives for the numbers below `count`; each is
-/// tried again when the servers refuse it for the moment.
+/// Sends `request(n)` for every `n` below `count`, retrying requests that the servers reject.
 pub(super) async fn spread<C: Call + 'static>(
     servers: &Servers,
     count: u64,
@@ -28,7 +27,7 @@ pub(super) async fn spread<C: Call + 'static>(
         connections.push(servers.connection(number).await?);
     }
     let (next, request) = (Arc::new(AtomicU64::new(0)), Arc::new(request));
-    let patience = servers.timeout;
+    let request_timeout = servers.timeout;
     let mut clients: JoinSet<Result<(), ScenarioError>> = JoinSet::new();
     for connection in connections.iter().cycle().take(CLIENTS) {
         let (mut connection, next, request) = (connection.clone(), Arc::clone(&next), Arc::clone(&request));
@@ -38,28 +37,28 @@ pub(super) async fn spread<C: Call + 'static>(
                 if number >= count {
                     return Ok(());
                 }
-                patiently(&mut connection, &request(number), patience).await?;
+                call_with_retry(&mut connection, &request(number), request_timeout).await?;
             }
         });
     }
-    while let Some(ended) = clients.join_next().await {
-        ended.map_err(|_| ScenarioError::TaskLost)??;
+    while let Some(joined) = clients.join_next().await {
+        joined.map_err(|_| ScenarioError::TaskLost)??;
     }
     Ok(())
 }
 
-async fn patiently<C: Call>(
+async fn call_with_retry<C: Call>(
     connection: &mut Connection,
     request: &C,
-    patience: Duration,
+    request_timeout: Duration,
 ) -> Result<(), ScenarioError> {
-    let mut left = ATTEMPTS;
+    let mut retries_left = MAX_RETRIES;
     loop {
-        let answered = timeout(patience, connection.call(request)).await;
-        match answered.map_err(|_| ScenarioError::TooLate("for the answer to a call"))? {
+        let result = timeout(request_timeout, connection.call(request)).await;
+        match result.map_err(|_| ScenarioError::Timeout("for a response"))? {
             Ok(_) => return Ok(()),
-            Err(CallError::Refused { .. }) if left > 0 => {
-                left = left.saturating_sub(1);
+            Err(RpcError::Rejected { .. }) if retries_left > 0 => {
+                retries_left = retries_left.saturating_sub(1);
                 sleep(Duration::from_millis(100)).await;
             }
             Err(error) => return Err(error.into()),

@@ -1,5 +1,5 @@
-//! Scenarios and gRPC runs against a small etcd in this process, which keeps keys,
-//! leases and watches in memory and breaks promises on demand.
+//! Tests of scenarios and gRPC runs against an in-process fake etcd, which keeps keys, leases and watches in
+//! memory and misbehaves on demand.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Parser as _;
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
-use kvorum_mock_server::{Secured, Terms};
+use kvorum_mock_server::{TlsProxy, TlsSettings};
 use pb::kv_server::{Kv, KvServer};
 use pb::lease_server::{Lease, LeaseServer};
 use pb::watch_request::RequestUnion;
@@ -26,19 +26,19 @@ use tower::Service as _;
 use super::{Scenario, ScenarioError};
 use crate::plan::Plan;
 use crate::plan::tests::args;
-use crate::run::{Outcome, carry_out};
+use crate::run::{Outcome, execute};
 
 type Watchers = Vec<(i64, Bytes, mpsc::Sender<Result<pb::WatchResponse, Status>>)>;
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The faults of the server.
+/// Faults that the server can inject.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Fault {
     #[default]
     None,
-    RefuseEvery(u64),
-    AnswerNothing,
-    TellTwice,
+    RejectEvery(u64),
+    EmptyResponse,
+    DuplicateEvents,
 }
 
 #[derive(Default)]
@@ -46,13 +46,13 @@ struct Fake {
     keys: Mutex<BTreeMap<Bytes, (Bytes, i64)>>,
     leases: Mutex<HashMap<i64, (Instant, Duration)>>,
     watchers: Mutex<Watchers>,
-    calls: AtomicU64,
+    puts: AtomicU64,
     fault: Fault,
 }
 
 impl Fake {
     fn header(&self) -> pb::ResponseHeader {
-        pb::ResponseHeader { revision: self.calls.load(SeqCst) as i64 + 1, ..Default::default() }
+        pb::ResponseHeader { revision: self.puts.load(SeqCst) as i64 + 1, ..Default::default() }
     }
 
     fn expire(&self) {
@@ -63,7 +63,7 @@ impl Fake {
     }
 }
 
-/// The server as its services share it.
+/// Handle to the fake, shared by its gRPC services.
 #[derive(Clone)]
 struct Server(Arc<Fake>);
 
@@ -71,26 +71,26 @@ struct Server(Arc<Fake>);
 impl Kv for Server {
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
         let fake = &self.0;
-        let number = fake.calls.fetch_add(1, SeqCst) + 1;
+        let number = fake.puts.fetch_add(1, SeqCst) + 1;
         match fake.fault {
-            Fault::RefuseEvery(every) if number.is_multiple_of(every) => {
+            Fault::RejectEvery(every) if number.is_multiple_of(every) => {
                 return Err(Status::unavailable("no leader"));
             }
-            Fault::AnswerNothing => return Ok(Response::new(pb::PutResponse::default())),
-            Fault::None | Fault::RefuseEvery(_) | Fault::TellTwice => {}
+            Fault::EmptyResponse => return Ok(Response::new(pb::PutResponse::default())),
+            Fault::None | Fault::RejectEvery(_) | Fault::DuplicateEvents => {}
         }
         let put = request.into_inner();
         fake.keys.lock().unwrap().insert(put.key.clone(), (put.value.clone(), put.lease));
-        let told: Vec<_> = {
+        let matching: Vec<_> = {
             let watchers = fake.watchers.lock().unwrap();
             watchers.iter().filter(|(_, key, _)| *key == put.key).cloned().collect()
         };
         let kv = mvccpb::KeyValue { key: put.key, value: put.value, ..Default::default() };
-        for (watch_id, _, stream) in told {
+        for (watch_id, _, stream) in matching {
             let event = mvccpb::Event { kv: Some(kv.clone()), ..Default::default() };
-            let answer = pb::WatchResponse { watch_id, events: vec![event], ..Default::default() };
-            for _ in 0..if fake.fault == Fault::TellTwice { 2 } else { 1 } {
-                let _ = stream.send(Ok(answer.clone())).await;
+            let response = pb::WatchResponse { watch_id, events: vec![event], ..Default::default() };
+            for _ in 0..if fake.fault == Fault::DuplicateEvents { 2 } else { 1 } {
+                let _ = stream.send(Ok(response.clone())).await;
             }
         }
         Ok(Response::new(pb::PutResponse { header: Some(fake.header()), prev_kv: None }))
@@ -124,7 +124,7 @@ impl Kv for Server {
         Ok(Response::new(pb::RangeResponse { header: Some(self.0.header()), kvs, count, more }))
     }
 
-    type RangeStreamStream = Answers<pb::RangeStreamResponse>;
+    type RangeStreamStream = ResponseStream<pb::RangeStreamResponse>;
 
     async fn range_stream(
         &self,
@@ -163,21 +163,21 @@ impl Kv for Server {
 
 #[tonic::async_trait]
 impl Watch for Server {
-    type WatchStream = Answers<pb::WatchResponse>;
+    type WatchStream = ResponseStream<pb::WatchResponse>;
 
     async fn watch(
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (answers, queue) = mpsc::channel(1024);
+        let (responses, queue) = mpsc::channel(1024);
         let (fake, mut requests) = (Arc::clone(&self.0), request.into_inner());
         tokio::spawn(async move {
             let mut watch_id = 0;
             while let Ok(Some(request)) = requests.message().await {
                 let Some(RequestUnion::CreateRequest(create)) = request.request_union else { continue };
-                fake.watchers.lock().unwrap().push((watch_id, create.key, answers.clone()));
+                fake.watchers.lock().unwrap().push((watch_id, create.key, responses.clone()));
                 let created = pb::WatchResponse { watch_id, created: true, ..Default::default() };
-                let _ = answers.send(Ok(created)).await;
+                let _ = responses.send(Ok(created)).await;
                 watch_id += 1;
             }
         });
@@ -192,8 +192,8 @@ impl Lease for Server {
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         let pb::LeaseGrantRequest { id, ttl } = request.into_inner();
-        let lives = (Instant::now(), Duration::from_secs(ttl.unsigned_abs()));
-        self.0.leases.lock().unwrap().insert(id, lives);
+        let lifetime = (Instant::now(), Duration::from_secs(ttl.unsigned_abs()));
+        self.0.leases.lock().unwrap().insert(id, lifetime);
         Ok(Response::new(pb::LeaseGrantResponse {
             header: Some(self.0.header()),
             id,
@@ -210,14 +210,14 @@ impl Lease for Server {
         Ok(Response::new(pb::LeaseRevokeResponse { header: Some(self.0.header()) }))
     }
 
-    type LeaseKeepAliveStream = Answers<pb::LeaseKeepAliveResponse>;
+    type LeaseKeepAliveStream = ResponseStream<pb::LeaseKeepAliveResponse>;
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let fake = Arc::clone(&self.0);
-        let answers = request.into_inner().map(move |request| {
+        let responses = request.into_inner().map(move |request| {
             let id = request?.id;
             let mut leases = fake.leases.lock().unwrap();
             let ttl = leases.get_mut(&id).map(|(since, ttl)| {
@@ -226,7 +226,7 @@ impl Lease for Server {
             });
             Ok(pb::LeaseKeepAliveResponse { header: None, id, ttl: ttl.unwrap_or(0) })
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn lease_time_to_live(
@@ -250,17 +250,17 @@ impl Lease for Server {
     }
 }
 
-/// Serves at a free port until the test's runtime ends.
+/// Serves on a free port until the test's runtime shuts down.
 async fn serve(fault: Fault) -> (Arc<Fake>, SocketAddr) {
     let fake = Arc::new(Fake { fault, ..Fake::default() });
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let server = Server(Arc::clone(&fake));
-    let services = tower::service_fn(move |call: http::Request<tonic::body::Body>| {
-        match call.uri().path().split('/').nth(1) {
-            Some("etcdserverpb.KV") => KvServer::new(server.clone()).call(call),
-            Some("etcdserverpb.Watch") => WatchServer::new(server.clone()).call(call),
-            _ => LeaseServer::new(server.clone()).call(call),
+    let services = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
+        match request.uri().path().split('/').nth(1) {
+            Some("etcdserverpb.KV") => KvServer::new(server.clone()).call(request),
+            Some("etcdserverpb.Watch") => WatchServer::new(server.clone()).call(request),
+            _ => LeaseServer::new(server.clone()).call(request),
         }
     });
     let connections = TcpListenerStream::new(listener);
@@ -273,7 +273,7 @@ async fn bench(addrs: &[SocketAddr], words: &[&str]) -> Outcome {
     let endpoints = endpoints.join(",");
     let words =
         [&["--api", "grpc", "--endpoints", &endpoints, "--interval", "0", "--keys", "100"], words].concat();
-    carry_out(Plan::new(args(&words)).unwrap()).await.unwrap()
+    execute(Plan::new(args(&words)).unwrap()).await.unwrap()
 }
 
 #[derive(clap::Parser)]
@@ -287,7 +287,7 @@ async fn scenario(addr: SocketAddr, words: &[&str]) -> Result<serde_json::Value,
     let endpoint = addr.to_string();
     let common = ["--endpoints", &endpoint, "--pids", &pid, "--timeout", "20"];
     let cli = Cli::try_parse_from([&["bench"], words, &common].concat()).unwrap();
-    cli.scenario.carry_out().await.map(|figures| figures.json())
+    cli.scenario.execute().await.map(|results| results.json())
 }
 
 #[tokio::test]
@@ -303,15 +303,15 @@ async fn load_writes_every_key_and_reads_find_them() {
     }
     let words = ["--workload", "get", "--ops", "10", "--clients", "5", "--value-size", "9"];
     let wrong = bench(&[addr], &words).await;
-    assert_eq!(wrong.stats.wrong, 10, "values of another size are wrong");
+    assert_eq!(wrong.stats.wrong, 10, "values of a different size count as wrong");
 }
 
 #[tokio::test]
-async fn calls_and_streams_go_by_tls_too() {
+async fn unary_and_streaming_rpcs_work_over_tls() {
     let (fake, plain) = serve(Fault::None).await;
-    let server = Secured::start(&plain.to_string(), Terms::default()).await;
-    let (authority, addr) = (server.authority(), server.addr().parse().unwrap());
-    let trusted = ["--cacert", authority.to_str().unwrap()];
+    let server = TlsProxy::start(&plain.to_string(), TlsSettings::default()).await;
+    let (ca, addr) = (server.ca(), server.addr().parse().unwrap());
+    let trusted = ["--cacert", ca.to_str().unwrap()];
     let words = [&["--workload", "load", "--clients", "7", "--connections", "2"], &trusted[..]].concat();
     let loaded = bench(&[addr], &words).await;
     assert_eq!((loaded.stats.operations(), fake.keys.lock().unwrap().len()), (100, 100));
@@ -321,8 +321,8 @@ async fn calls_and_streams_go_by_tls_too() {
 }
 
 #[tokio::test]
-async fn refused_puts_are_counted_and_tried_again() {
-    let (fake, addr) = serve(Fault::RefuseEvery(10)).await;
+async fn rejected_puts_are_counted_and_retried() {
+    let (fake, addr) = serve(Fault::RejectEvery(10)).await;
     let run = bench(&[addr], &["--workload", "load", "--clients", "3", "--connections", "1"]).await;
     assert_eq!(run.stats.operations(), 100);
     assert_eq!(run.stats.errors.get("gRPC Unavailable"), Some(&11), "{:?}", run.stats.errors);
@@ -331,14 +331,14 @@ async fn refused_puts_are_counted_and_tried_again() {
 }
 
 #[tokio::test]
-async fn an_answer_without_a_revision_is_wrong() {
-    let (_, addr) = serve(Fault::AnswerNothing).await;
+async fn response_without_revision_is_wrong() {
+    let (_, addr) = serve(Fault::EmptyResponse).await;
     let run = bench(&[addr], &["--ops", "10", "--clients", "2"]).await;
     assert_eq!((run.stats.operations(), run.stats.wrong), (0, 10));
 }
 
 #[tokio::test]
-async fn clients_of_a_broken_connection_go_on_together_at_the_next_server() {
+async fn shared_connection_fails_over_to_next_endpoint() {
     let dead = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dead_addr = dead.local_addr().unwrap();
     drop(dead);
@@ -346,41 +346,41 @@ async fn clients_of_a_broken_connection_go_on_together_at_the_next_server() {
     let words = ["--workload", "load", "--clients", "6", "--connections", "1"];
     let run = bench(&[dead_addr, addr], &words).await;
     assert_eq!((run.stats.operations(), fake.keys.lock().unwrap().len()), (100, 100));
-    let broke = run.stats.errors.get("connect: connection refused").copied().unwrap_or_default();
-    assert!((1..=6).contains(&broke), "{:?}", run.stats.errors);
+    let connect_errors = run.stats.errors.get("connect: connection refused").copied().unwrap_or_default();
+    assert!((1..=6).contains(&connect_errors), "{:?}", run.stats.errors);
 }
 
 #[tokio::test]
-async fn a_fan_out_ends_when_every_watcher_was_told_each_change_once() {
+async fn watch_fanout_requires_exactly_once_delivery() {
     let (_, addr) = serve(Fault::None).await;
     let words = ["watch-fanout", "--watchers", "50", "--streams", "7", "--connections", "2", "--rounds", "3"];
-    let figures = scenario(addr, &words).await.unwrap();
+    let results = scenario(addr, &words).await.unwrap();
     for name in ["last_watcher_ms_median", "first_watcher_ms_min", "put_acknowledged_ms_max"] {
-        assert!(figures[name].as_f64().is_some_and(|ms| ms > 0.0), "{name} in {figures}");
+        assert!(results[name].as_f64().is_some_and(|ms| ms > 0.0), "{name} in {results}");
     }
-    assert!(figures["last_watcher_ms_min"].as_f64() >= figures["first_watcher_ms_min"].as_f64());
+    assert!(results["last_watcher_ms_min"].as_f64() >= results["first_watcher_ms_min"].as_f64());
 
-    let (_, addr) = serve(Fault::TellTwice).await;
+    let (_, addr) = serve(Fault::DuplicateEvents).await;
     let doubled = scenario(addr, &["watch-fanout", "--watchers", "5", "--rounds", "3"]).await;
     assert!(matches!(doubled, Err(ScenarioError::Wrong(_))), "{doubled:?}");
 }
 
 #[tokio::test]
-async fn idle_watchers_are_there_and_their_memory_is_told() {
+async fn watch_idle_creates_watchers_and_reports_memory() {
     let (fake, addr) = serve(Fault::None).await;
     let words = ["watch-idle", "--watchers", "100", "--streams", "4", "--settle", "0.1"];
-    let figures = scenario(addr, &words).await.unwrap();
+    let results = scenario(addr, &words).await.unwrap();
     assert_eq!(fake.watchers.lock().unwrap().len(), 100);
-    assert!(figures["resident_bytes_grown"].is_u64(), "{figures}");
+    assert!(results["resident_bytes_grown"].is_u64(), "{results}");
 }
 
 #[tokio::test]
-async fn a_range_brings_every_key_in_pieces_or_at_once() {
+async fn range_stream_reads_every_key_streamed_or_unary() {
     let (fake, addr) = serve(Fault::None).await;
     let words = ["range-stream", "--keys", "95", "--rounds", "2", "--settle", "0"];
-    let pieces = scenario(addr, &words).await.unwrap();
-    assert_eq!((&pieces["keys"], &pieces["messages"]), (&95.into(), &10.into()));
-    assert!(pieces["resident_bytes_peak"].as_u64().is_some_and(|bytes| bytes > 0));
+    let streamed = scenario(addr, &words).await.unwrap();
+    assert_eq!((&streamed["keys"], &streamed["messages"]), (&95.into(), &10.into()));
+    assert!(streamed["resident_bytes_peak"].as_u64().is_some_and(|bytes| bytes > 0));
     let whole = scenario(addr, &[&words[..], &["--unary", "--no-fill"]].concat()).await.unwrap();
     assert_eq!((&whole["keys"], &whole["messages"]), (&95.into(), &1.into()));
     fake.keys.lock().unwrap().pop_first();
@@ -389,43 +389,43 @@ async fn a_range_brings_every_key_in_pieces_or_at_once() {
 }
 
 #[tokio::test]
-async fn lists_have_every_key_by_number_alone_and_by_page() {
+async fn lists_reports_count_keys_only_and_paginated() {
     let (fake, addr) = serve(Fault::None).await;
     let words =
         ["lists", "--keys", "95", "--value-size", "20", "--page", "10", "--rounds", "2", "--settle", "0"];
-    let figures = scenario(addr, &words).await.unwrap();
+    let results = scenario(addr, &words).await.unwrap();
     for name in ["count_only_ms_median", "keys_only_ms_min", "all_by_page_ms_max"] {
-        assert!(figures[name].as_f64().is_some_and(|ms| ms > 0.0), "{name} in {figures}");
+        assert!(results[name].as_f64().is_some_and(|ms| ms > 0.0), "{name} in {results}");
     }
-    assert!(figures["disk_bytes_for_each_byte"].is_number() && figures["resident_bytes_peak"].is_u64());
+    assert!(results["disk_bytes_for_each_byte"].is_number() && results["resident_bytes_peak"].is_u64());
     assert_eq!(fake.keys.lock().unwrap().len(), 95);
-    let (_, addr) = serve(Fault::AnswerNothing).await;
+    let (_, addr) = serve(Fault::EmptyResponse).await;
     assert!(scenario(addr, &words).await.is_err());
 }
 
 #[tokio::test]
-async fn leases_are_kept_alive_at_the_pace_asked_for() {
+async fn lease_keep_alive_runs_at_requested_rate() {
     let (fake, addr) = serve(Fault::None).await;
     let words =
         ["lease-keep-alive", "--leases", "100", "--every", "0.5", "--duration", "1", "--streams", "3"];
-    let figures = scenario(addr, &words).await.unwrap();
+    let results = scenario(addr, &words).await.unwrap();
     assert_eq!(fake.leases.lock().unwrap().len(), 100);
-    let pace = figures["keep_alives_per_second"].as_f64().unwrap();
-    assert!((100.0..=300.0).contains(&pace), "{figures}");
-    assert_eq!(figures["leases_lost"], 0);
+    let rate = results["keep_alives_per_second"].as_f64().unwrap();
+    assert!((100.0..=300.0).contains(&rate), "{results}");
+    assert_eq!(results["leases_lost"], 0);
     let often = scenario(addr, &["lease-keep-alive", "--every", "60"]).await;
     assert!(matches!(often, Err(ScenarioError::Invalid(_))));
 }
 
-/// Writers noticed something before the event and meanwhile.
-fn assert_writers(figures: &serde_json::Value) {
+/// Asserts that the writers have results from before and during the event.
+fn assert_writers(results: &serde_json::Value) {
     for name in ["longest_write_gap_ms_before", "longest_write_gap_ms_during", "put_ms_p99_during"] {
-        assert!(figures[name].as_f64().is_some_and(|ms| ms > 0.0), "{name} in {figures}");
+        assert!(results[name].as_f64().is_some_and(|ms| ms > 0.0), "{name} in {results}");
     }
 }
 
 #[tokio::test]
-async fn leases_that_expire_take_their_keys_while_writers_go_on() {
+async fn lease_expiry_deletes_keys_under_writes() {
     let (fake, addr) = serve(Fault::None).await;
     let words = [
         "lease-expiry",
@@ -447,7 +447,7 @@ async fn leases_that_expire_take_their_keys_while_writers_go_on() {
 }
 
 #[tokio::test]
-async fn a_revoked_lease_takes_its_keys_while_writers_go_on() {
+async fn lease_revoke_deletes_keys_under_writes() {
     let (fake, addr) = serve(Fault::None).await;
     let revoked = scenario(addr, &["lease-revoke", "--keys", "50", "--clients", "2", "--baseline", "0.3"])
         .await

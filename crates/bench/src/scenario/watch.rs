@@ -1,4 +1,4 @@
-//! Watches: how fast a change reaches many, and what waiting costs.
+//! Watch scenarios: fan-out latency, and the cost of idle watchers.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,34 +16,34 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::{Figures, ScenarioError, Servers, at_least_one};
+use super::{Results, ScenarioError, Servers, at_least_one};
 use crate::plan::seconds;
-use crate::process::Watched;
-use crate::run::share;
+use crate::process::ProcessMonitor;
+use crate::run::clients_on_connection;
 use crate::stats::nanos;
 
-/// Streams that share a connection unless the options say otherwise.
+/// Default number of streams per connection.
 const STREAMS_PER_CONNECTION: usize = 100;
-/// The key that all watchers of a fan-out watch.
+/// The key that all fan-out watchers watch.
 const KEY: &[u8] = b"watched";
-/// How many of the idle watchers are tried at the end.
-const TRIED: usize = 100;
+/// Number of idle watchers to test at the end.
+const SAMPLED_WATCHERS: usize = 100;
 
 /// Options of `watch-fanout`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Fanout {
     #[command(flatten)]
     pub(super) servers: Servers,
-    /// Watchers of the key.
+    /// Number of watchers on the key.
     #[arg(long, default_value_t = 10_000, value_name = "N")]
     watchers: usize,
-    /// Streams that the watchers are spread over.
+    /// Number of streams to spread the watchers over.
     #[arg(long, default_value_t = 1, value_name = "N")]
     streams: usize,
-    /// Connections that the streams are spread over [default: one for 100 streams].
+    /// Number of connections to spread the streams over [default: one per 100 streams].
     #[arg(long, value_name = "N")]
     connections: Option<usize>,
-    /// Puts, one after the other; each waits until every watcher has the one before.
+    /// Number of sequential puts; each waits until every watcher has received the previous one.
     #[arg(long, default_value_t = 21, value_name = "N")]
     rounds: u64,
     /// Bytes per value, at least 8.
@@ -56,92 +56,92 @@ pub struct Fanout {
 pub struct Idle {
     #[command(flatten)]
     pub(super) servers: Servers,
-    /// Watchers, each of a key of its own.
+    /// Number of watchers, each on its own key.
     #[arg(long, default_value_t = 100_000, value_name = "N")]
     watchers: usize,
-    /// Streams that the watchers are spread over.
+    /// Number of streams to spread the watchers over.
     #[arg(long, default_value_t = 100, value_name = "N")]
     streams: usize,
-    /// Connections that the streams are spread over [default: one for 100 streams].
+    /// Number of connections to spread the streams over [default: one per 100 streams].
     #[arg(long, value_name = "N")]
     connections: Option<usize>,
-    /// How long the servers are left alone before their memory is read.
+    /// How long to let the servers settle before reading their memory usage.
     #[arg(long, default_value = "5", value_name = "SECONDS", value_parser = seconds)]
     settle: Duration,
 }
 
-/// A stream with its watchers, all of them created.
+/// A watch stream whose watchers have all been created.
 pub(super) struct Watchers {
-    answers: Streaming<pb::WatchResponse>,
+    responses: Streaming<pb::WatchResponse>,
     /// Keeps the stream open.
     _requests: mpsc::Sender<pb::WatchRequest>,
     count: usize,
 }
 
 impl Watchers {
-    /// Opens a stream and creates a watcher for each range of keys; one with an empty end is a single key.
+    /// Opens a stream and creates a watcher for each key range. An empty range end means a single key.
     pub(super) async fn open(
         channel: Channel,
         keys: impl ExactSizeIterator<Item = Range<Bytes>> + Send + 'static,
-        patience: Duration,
+        create_timeout: Duration,
     ) -> Result<Self, ScenarioError> {
         let count = keys.len();
         let (requests, queue) = mpsc::channel(64);
         let mut client = WatchClient::new(channel);
-        let asking = requests.clone();
-        let asker = tokio::spawn(async move {
+        let request_sender = requests.clone();
+        let sender_task = tokio::spawn(async move {
             for Range { start: key, end: range_end } in keys {
                 let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
                 let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-                // The stream's end shows in its answers.
-                if asking.send(request).await.is_err() {
+                // If the stream is closed, reading the responses reports it.
+                if request_sender.send(request).await.is_err() {
                     return;
                 }
             }
         });
         let created = async {
-            let mut answers = client.watch(ReceiverStream::new(queue)).await?.into_inner();
+            let mut responses = client.watch(ReceiverStream::new(queue)).await?.into_inner();
             let mut left = count;
             while left > 0 {
-                left -= usize::from(next_response(&mut answers).await?.created);
+                left -= usize::from(next_response(&mut responses).await?.created);
             }
-            Ok::<_, ScenarioError>(answers)
+            Ok::<_, ScenarioError>(responses)
         };
-        let answers = timeout(patience, created)
+        let responses = timeout(create_timeout, created)
             .await
-            .map_err(|_| ScenarioError::TooLate("until watchers were made"))??;
-        asker.await.map_err(|_| ScenarioError::TaskLost)?;
-        Ok(Self { answers, _requests: requests, count })
+            .map_err(|_| ScenarioError::Timeout("for watchers to be created"))??;
+        sender_task.await.map_err(|_| ScenarioError::TaskLost)?;
+        Ok(Self { responses, _requests: requests, count })
     }
 
-    /// The next answer with events.
+    /// Returns the next response that has events.
     pub(super) async fn next(&mut self) -> Result<pb::WatchResponse, ScenarioError> {
         loop {
-            let answer = next_response(&mut self.answers).await?;
-            if !answer.events.is_empty() {
-                return Ok(answer);
+            let response = next_response(&mut self.responses).await?;
+            if !response.events.is_empty() {
+                return Ok(response);
             }
         }
     }
 }
 
-fn ended() -> ScenarioError {
-    ScenarioError::Wrong("a stream of watches ended".to_owned())
+fn stream_closed() -> ScenarioError {
+    ScenarioError::Wrong("a watch stream closed".to_owned())
 }
 
-/// The next message of a stream on which no watcher may be cancelled.
+/// Returns the next response, and fails if the stream closes or a watcher is cancelled.
 async fn next_response(
-    answers: &mut Streaming<pb::WatchResponse>,
+    responses: &mut Streaming<pb::WatchResponse>,
 ) -> Result<pb::WatchResponse, ScenarioError> {
-    let answer = answers.message().await?.ok_or_else(ended)?;
-    if answer.canceled {
-        let message = format!("watcher {} was cancelled: {}", answer.watch_id, answer.cancel_reason);
+    let response = responses.message().await?.ok_or_else(stream_closed)?;
+    if response.canceled {
+        let message = format!("watcher {} was cancelled: {}", response.watch_id, response.cancel_reason);
         return Err(ScenarioError::Wrong(message));
     }
-    Ok(answer)
+    Ok(response)
 }
 
-/// How far the round is that all streams wait for.
+/// Delivery progress of the current round, shared by all streams.
 #[derive(Debug)]
 struct Round {
     began: Instant,
@@ -169,7 +169,7 @@ impl Round {
         }
     }
 
-    /// From `sent` to the first and to the last delivery.
+    /// Returns the time from `sent` to the first and to the last delivery.
     fn times(&self, sent: Instant) -> (Duration, Duration) {
         let since = |at: &AtomicU64| {
             (self.began + Duration::from_nanos(at.load(SeqCst))).saturating_duration_since(sent)
@@ -179,7 +179,7 @@ impl Round {
 }
 
 impl Fanout {
-    pub(super) async fn carry_out(&self) -> Result<Figures, ScenarioError> {
+    pub(super) async fn execute(&self) -> Result<Results, ScenarioError> {
         let streams = self.streams.min(self.watchers);
         at_least_one(&[("--watchers", self.watchers as u64), ("--streams", streams as u64)])?;
         at_least_one(&[("--rounds", self.rounds)])?;
@@ -197,17 +197,20 @@ impl Fanout {
         let mut processes = self.servers.processes()?;
         let mut readers: JoinSet<Result<(), ScenarioError>> = JoinSet::new();
         for (number, channel) in channels.into_iter().enumerate() {
-            let keys = std::iter::repeat_n(Bytes::from_static(KEY), share(self.watchers, streams, number));
+            let keys = std::iter::repeat_n(
+                Bytes::from_static(KEY),
+                clients_on_connection(self.watchers, streams, number),
+            );
             let watchers =
                 Watchers::open(channel, keys.map(|key| key..Bytes::new()), self.servers.timeout).await?;
             readers.spawn(read_rounds(watchers, Arc::clone(&round)));
         }
-        processes.iter_mut().for_each(Watched::rebase);
+        processes.iter_mut().for_each(ProcessMonitor::reset_baseline);
 
         let (mut first, mut last, mut acknowledged) = (Vec::new(), Vec::new(), Vec::new());
         for number in 1..=self.rounds {
             let mut value = vec![b'v'; self.value_size.max(8)];
-            value.iter_mut().zip(number.to_be_bytes()).for_each(|(place, byte)| *place = byte);
+            value.iter_mut().zip(number.to_be_bytes()).for_each(|(slot, byte)| *slot = byte);
             let request =
                 pb::PutRequest { key: Bytes::from_static(KEY), value: value.into(), ..Default::default() };
             round.start();
@@ -220,49 +223,50 @@ impl Fanout {
             let all = tokio::select! {
                 all = timeout(self.servers.timeout, waiting) => all,
                 Some(reader) = readers.join_next() => {
-                    return Err(reader.map_err(|_| ScenarioError::TaskLost)?.err().unwrap_or_else(ended));
+                    return Err(reader.map_err(|_| ScenarioError::TaskLost)?.err().unwrap_or_else(stream_closed));
                 }
             };
-            let (put, ()) = all.map_err(|_| ScenarioError::TooLate("until every watcher had the change"))?;
+            let (put, ()) =
+                all.map_err(|_| ScenarioError::Timeout("for every watcher to receive the change"))?;
             acknowledged.push(put?);
             let (first_at, last_at) = round.times(sent);
             first.push(first_at);
             last.push(last_at);
         }
-        processes.iter_mut().for_each(Watched::sample);
+        processes.iter_mut().for_each(ProcessMonitor::sample);
 
-        let mut figures = Figures::new("watch-fanout");
-        figures.add("watchers", self.watchers);
-        figures.add("streams", streams);
-        figures.add("connections", connections);
-        figures.add("rounds", self.rounds);
-        figures.add_times("last_watcher", last);
-        figures.add_times("first_watcher", first);
-        figures.add_times("put_acknowledged", acknowledged);
+        let mut results = Results::new("watch-fanout");
+        results.add("watchers", self.watchers);
+        results.add("streams", streams);
+        results.add("connections", connections);
+        results.add("rounds", self.rounds);
+        results.add_times("last_watcher", last);
+        results.add_times("first_watcher", first);
+        results.add_times("put_acknowledged", acknowledged);
         if !processes.is_empty() {
-            let cpu: Duration = processes.iter().map(Watched::cpu).sum();
-            figures.add("servers_cpu_ms_per_round", cpu.as_secs_f64() * 1e3 / self.rounds as f64);
+            let cpu: Duration = processes.iter().map(ProcessMonitor::cpu).sum();
+            results.add("servers_cpu_ms_per_round", cpu.as_secs_f64() * 1e3 / self.rounds as f64);
         }
-        Ok(figures)
+        Ok(results)
     }
 }
 
-/// Reports each watcher's delivery of each round, and refuses any that is missing
-/// before the next, doubled or out of turn.
+/// Records every watcher's delivery in each round. Fails on an event that is skipped, duplicated or out of
+/// order.
 async fn read_rounds(mut watchers: Watchers, round: Arc<Round>) -> Result<(), ScenarioError> {
     let mut seen = vec![0_u64; watchers.count];
     loop {
-        let answer = watchers.next().await?;
-        let id = answer.watch_id;
-        for event in &answer.events {
+        let response = watchers.next().await?;
+        let id = response.watch_id;
+        for event in &response.events {
             let value = event.kv.as_ref().map(|kv| &kv.value[..]).unwrap_or_default();
             let number = value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
-            let place = usize::try_from(id).ok().and_then(|at| seen.get_mut(at));
-            match (place, number) {
+            let slot = usize::try_from(id).ok().and_then(|at| seen.get_mut(at));
+            match (slot, number) {
                 (Some(before), Some(number)) if number == before.saturating_add(1) => *before = number,
                 _ => {
                     return Err(ScenarioError::Wrong(format!(
-                        "watcher {id} was told {number:?} out of turn"
+                        "watcher {id} received {number:?} out of order"
                     )));
                 }
             }
@@ -272,7 +276,7 @@ async fn read_rounds(mut watchers: Watchers, round: Arc<Round>) -> Result<(), Sc
 }
 
 impl Idle {
-    pub(super) async fn carry_out(&self) -> Result<Figures, ScenarioError> {
+    pub(super) async fn execute(&self) -> Result<Results, ScenarioError> {
         let streams = self.streams.min(self.watchers);
         at_least_one(&[("--watchers", self.watchers as u64), ("--streams", streams as u64)])?;
         let connections = connections(self.connections, streams)?;
@@ -282,7 +286,8 @@ impl Idle {
         let began = Instant::now();
         let mut open = Vec::with_capacity(streams);
         for (number, channel) in channels.into_iter().enumerate() {
-            let keys = (0..share(self.watchers, streams, number)).map(move |at| idle_key(number, at));
+            let keys = (0..clients_on_connection(self.watchers, streams, number))
+                .map(move |at| idle_key(number, at));
             open.push(
                 Watchers::open(channel, keys.map(|key| key..Bytes::new()), self.servers.timeout).await?,
             );
@@ -290,42 +295,45 @@ impl Idle {
         let creating = began.elapsed();
         sleep(self.settle / 2).await;
         let before: Vec<_> = processes.iter().map(|process| process.before.resident_bytes).collect();
-        processes.iter_mut().for_each(Watched::rebase);
-        let left_alone = Instant::now();
+        processes.iter_mut().for_each(ProcessMonitor::reset_baseline);
+        let idle_time = Instant::now();
         sleep(self.settle / 2).await;
-        processes.iter_mut().for_each(Watched::sample);
-        let left_alone = left_alone.elapsed();
+        processes.iter_mut().for_each(ProcessMonitor::sample);
+        let idle_time = idle_time.elapsed();
 
-        // They have to be what memory was paid for.
-        let step = (streams / TRIED).max(1);
+        // Check that the watchers work, or the memory measurement means nothing.
+        let step = (streams / SAMPLED_WATCHERS).max(1);
         for (number, watchers) in open.iter_mut().enumerate().step_by(step) {
             let key = idle_key(number, watchers.count.saturating_sub(1));
             putter.call(&pb::PutRequest { key: key.clone(), ..Default::default() }).await?;
-            let told = timeout(self.servers.timeout, watchers.next()).await;
-            let told = told.map_err(|_| ScenarioError::TooLate("until a watcher had its change"))??;
-            if told.events.iter().filter_map(|event| event.kv.as_ref()).any(|kv| kv.key != key) {
-                return Err(ScenarioError::Wrong("a watcher was told of another's key".to_owned()));
+            let received = timeout(self.servers.timeout, watchers.next()).await;
+            let received =
+                received.map_err(|_| ScenarioError::Timeout("for a watcher to receive its change"))??;
+            if received.events.iter().filter_map(|event| event.kv.as_ref()).any(|kv| kv.key != key) {
+                return Err(ScenarioError::Wrong(
+                    "a watcher received an event for a different key".to_owned(),
+                ));
             }
         }
 
-        let mut figures = Figures::new("watch-idle");
-        figures.add("watchers", self.watchers);
-        figures.add("streams", streams);
-        figures.add("connections", connections);
-        figures.add("watchers_made_per_second", (self.watchers as f64 / creating.as_secs_f64()).round());
+        let mut results = Results::new("watch-idle");
+        results.add("watchers", self.watchers);
+        results.add("streams", streams);
+        results.add("connections", connections);
+        results.add("watchers_made_per_second", (self.watchers as f64 / creating.as_secs_f64()).round());
         let mut grown = 0_u64;
         for (process, before) in processes.iter().zip(before) {
             let pid = process.pid;
-            figures.add(&format!("resident_bytes_before_{pid}"), before);
-            figures.add(&format!("resident_bytes_after_{pid}"), process.last.resident_bytes);
+            results.add(&format!("resident_bytes_before_{pid}"), before);
+            results.add(&format!("resident_bytes_after_{pid}"), process.last.resident_bytes);
             grown = grown.saturating_add(process.last.resident_bytes.saturating_sub(before));
         }
         if !processes.is_empty() {
-            figures.add("resident_bytes_grown", grown);
-            figures.add("resident_bytes_per_watcher", (grown as f64 / self.watchers as f64).round());
-            figures.add_cores("servers_cpu_cores_idle", &processes, left_alone);
+            results.add("resident_bytes_grown", grown);
+            results.add("resident_bytes_per_watcher", (grown as f64 / self.watchers as f64).round());
+            results.add_cores("servers_cpu_cores_idle", &processes, idle_time);
         }
-        Ok(figures)
+        Ok(results)
     }
 }
 
@@ -333,8 +341,8 @@ fn idle_key(stream: usize, at: usize) -> Bytes {
     format!("idle/{stream:05}/{at:07}").into()
 }
 
-fn connections(asked: Option<usize>, streams: usize) -> Result<usize, ScenarioError> {
-    let connections = asked.unwrap_or_else(|| streams.div_ceil(STREAMS_PER_CONNECTION));
+fn connections(requested: Option<usize>, streams: usize) -> Result<usize, ScenarioError> {
+    let connections = requested.unwrap_or_else(|| streams.div_ceil(STREAMS_PER_CONNECTION));
     at_least_one(&[("--connections", connections as u64)])?;
     Ok(connections.min(streams))
 }

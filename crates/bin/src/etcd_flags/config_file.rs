@@ -8,9 +8,10 @@ use serde_json::{Number, Value};
 
 use super::flags::{self, Flag, Kind};
 use super::yaml::{self, Node};
-use super::{Given, Refusal};
+use super::{FlagError, FlagValues};
 
-/// The keys of both tables of certificates. Each is its flag, with `peer-` in front for the peers' table.
+/// The keys of both TLS mappings. Each has the name of its flag, which has a `peer-` prefix for the peer
+/// mapping.
 const CERTIFICATE_KEYS: [&str; 7] = [
     "cert-file",
     "key-file",
@@ -23,25 +24,26 @@ const CERTIFICATE_KEYS: [&str; 7] = [
 const CLIENT_TABLE: &str = "client-transport-security";
 const PEER_TABLE: &str = "peer-transport-security";
 
-/// Reads the file at `path`. What etcd ignores is ignored here too, with a line for the log in `notes`.
+/// Reads the file at `path`. Anything that etcd ignores is ignored here too, with a message added to
+/// `warnings`.
 ///
 /// Keys match regardless of case. Of several spellings, the last in byte order has precedence, as in etcd.
 ///
 /// # Errors
 /// Exit code 1 if the file is unreadable or not valid YAML, or if a value has the wrong type.
-pub(super) fn read(path: &Path, notes: &mut Vec<String>) -> Result<Given, Refusal> {
-    let failed = |reason: String| Refusal::failure(format!("{}: {reason}", path.display()));
+pub(super) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<FlagValues, FlagError> {
+    let failed = |reason: String| FlagError::failure(format!("{}: {reason}", path.display()));
     let file = File::open(path).map_err(|error| failed(error.to_string()))?;
     let (document, has_more) = yaml::first_document(file).map_err(failed)?;
     if has_more {
-        notes.push(format!("ignored all YAML documents after the first in {}", path.display()));
+        warnings.push(format!("ignored all YAML documents after the first in {}", path.display()));
     }
-    let mut given = Given::new();
+    let mut values = FlagValues::new();
     let mut set = |key: &str, name: Option<&str>, node: &Node| {
         // A file cannot include another file, or ask for the version.
         match name.and_then(flags::find).filter(|flag| !matches!(flag.name, "config-file" | "version")) {
-            Some(flag) => add(&mut given, flag, node).map_err(failed)?,
-            None => notes.push(format!("unrecognized key in the configuration file: {key}")),
+            Some(flag) => add(&mut values, flag, node).map_err(failed)?,
+            None => warnings.push(format!("unrecognized key in the configuration file: {key}")),
         }
         Ok(())
     };
@@ -60,12 +62,12 @@ pub(super) fn read(path: &Path, notes: &mut Vec<String>) -> Result<Given, Refusa
             _ => set(key, Some(&name), node)?,
         }
     }
-    // A file need not name them, whatever the node listens at.
-    given.entry("advertise-client-urls").or_insert_with(|| "http://localhost:2379".to_owned());
-    Ok(given)
+    // A file may omit the advertised URLs, whatever the listen addresses are.
+    values.entry("advertise-client-urls").or_insert_with(|| "http://localhost:2379".to_owned());
+    Ok(values)
 }
 
-/// The flag that `key` of a table of certificates stands for.
+/// Returns the flag for `key` in a TLS mapping.
 fn certificate_flag(table: &str, key: &str) -> Option<String> {
     match (table, key) {
         (CLIENT_TABLE, "allowed-hostname") => Some(format!("client-cert-{key}")),
@@ -77,27 +79,28 @@ fn certificate_flag(table: &str, key: &str) -> Option<String> {
 }
 
 /// Sets `flag` to the value of `node`. A null changes nothing, and an empty value restores the default.
-fn add(given: &mut Given, flag: &'static Flag, node: &Node) -> Result<(), String> {
+fn add(values: &mut FlagValues, flag: &'static Flag, node: &Node) -> Result<(), String> {
     let text = match (node, flag.kind) {
         (Node::Scalar(Value::Null), _) => return Ok(()),
         (Node::Scalar(Value::String(text)), _) => Some(text.clone()),
-        (Node::Scalar(Value::Bool(on)), Kind::Switch) => Some(on.to_string()),
+        (Node::Scalar(Value::Bool(on)), Kind::Bool) => Some(on.to_string()),
         (Node::Scalar(Value::Number(number)), Kind::Number | Kind::Signed) => Some(decimal(number)),
-        (Node::Scalar(Value::Number(number)), Kind::Time) => Some(format!("{}ns", decimal(number))),
+        (Node::Scalar(Value::Number(number)), Kind::Duration) => Some(format!("{}ns", decimal(number))),
         (Node::Sequence(items), Kind::Text) => {
             items.iter().map(string).collect::<Option<Vec<_>>>().map(|items| items.join(","))
         }
-        // A number is no string: its spelling is lost, so `data-dir: 1.10` would name another directory.
+        // Do not accept a number as a string: its spelling is lost, so `data-dir: 1.10` would name another
+        // directory.
         _ => None,
     };
     let name = flag.name;
     let text = text.ok_or_else(|| format!("{name} must be {}", expected(flag.kind)))?;
     if text.is_empty() {
-        given.remove(name);
+        values.remove(name);
     } else {
         let value =
-            flag.read(&text).map_err(|fault| format!("invalid value {text:?} for {name}: {fault}"))?;
-        given.insert(name, value);
+            flag.read(&text).map_err(|error| format!("invalid value {text:?} for {name}: {error}"))?;
+        values.insert(name, value);
     }
     Ok(())
 }
@@ -113,10 +116,10 @@ fn decimal(number: &Number) -> String {
 
 fn expected(kind: Kind) -> &'static str {
     match kind {
-        Kind::Switch => "true or false",
+        Kind::Bool => "true or false",
         Kind::Number | Kind::Signed => "an integer",
-        Kind::Time => "a number of nanoseconds, or a duration such as 10s",
-        Kind::Text | Kind::Urls | Kind::Choice(_) | Kind::Gates => "a string; put the value in quotes",
+        Kind::Duration => "a number of nanoseconds, or a duration such as 10s",
+        Kind::Text | Kind::Urls | Kind::Choice(_) | Kind::FeatureGates => "a string; put the value in quotes",
     }
 }
 

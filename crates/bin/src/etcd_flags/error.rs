@@ -1,16 +1,16 @@
-//! The refusal of options by which no node can be started.
+//! The error for options with which no node can start.
 
-/// Why no node can be started.
+/// Why the options were rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct Refusal {
-    /// The exit code of the process: 2 for flags that can't be read, 1 for all else.
+pub(crate) struct FlagError {
+    /// The process exit code: 2 for flags that cannot be parsed, 1 for everything else.
     pub code: u8,
-    /// The fault. Programs compare these texts, so they are etcd's where etcd has one.
+    /// The error message. Programs compare these, so they match etcd's wherever etcd has one.
     pub message: String,
 }
 
-impl Refusal {
+impl FlagError {
     pub(super) fn usage(message: impl Into<String>) -> Self {
         Self { code: 2, message: message.into() }
     }

@@ -1,14 +1,14 @@
-//! The text of `etcd --help`: every flag, and what it does here.
+//! The text of `etcd --help`: every flag, and its effect in Kvorum.
 
-use super::flags::{FLAGS, Fate};
+use super::flags::{FLAGS, FlagSupport};
 
 pub(super) const USAGE: &str = "Usage:
 
   etcd [flags]
-    Run a node by etcd's options.
+    Run a node with etcd's options.
 
   etcd gateway start [flags]
-    Pass clients' connections on to the members; --help lists its flags.
+    Forward client connections to the members; --help lists its flags.
 
   etcd --version
     Print the version.
@@ -17,96 +17,96 @@ pub(super) const USAGE: &str = "Usage:
     List the flags.
 
   etcd --config-file FILE
-    Take all options from a file; other flags and environment variables are ignored then.
+    Read all options from a file; other flags and environment variables are ignored.
 ";
 
-/// The flags that are heeded, by topic, and their meanings.
-const MEANINGS: &[(&str, &str)] = &[
+/// The supported flags and their descriptions, grouped by topic.
+const DESCRIPTIONS: &[(&str, &str)] = &[
     ("name", "this member's name"),
-    ("data-dir", "the data folder; NAME.etcd by default"),
+    ("data-dir", "the data directory; NAME.etcd by default"),
     ("config-file", "a file with all options, in YAML or JSON"),
     ("version", "print the version"),
-    ("listen-client-urls", "where clients are served"),
-    ("listen-client-http-urls", "more URLs for clients"),
-    ("listen-metrics-urls", "where only metrics and probes are served"),
-    ("listen-peer-urls", "where other members are served"),
-    ("advertise-client-urls", "the URLs that clients are told"),
-    ("initial-advertise-peer-urls", "the URLs that other members call"),
-    ("initial-cluster", "the first members, as NAME=URL,…"),
+    ("listen-client-urls", "URLs to listen on for client traffic"),
+    ("listen-client-http-urls", "additional URLs to listen on for clients"),
+    ("listen-metrics-urls", "URLs that serve only metrics and health probes"),
+    ("listen-peer-urls", "URLs to listen on for peer traffic"),
+    ("advertise-client-urls", "client URLs to advertise"),
+    ("initial-advertise-peer-urls", "peer URLs to advertise to the cluster"),
+    ("initial-cluster", "the initial members, as NAME=URL,…"),
     ("initial-cluster-state", "new, or existing to join a cluster"),
-    ("initial-cluster-token", "keeps clusters with the same members apart"),
-    ("force-new-cluster", "continue alone with this member's data"),
-    ("cert-file", "the certificate shown to clients"),
-    ("key-file", "its key"),
-    ("trusted-ca-file", "the authorities that sign clients' certificates"),
-    ("client-cert-auth", "a client's certificate names its user"),
-    ("client-crl-file", "revoked certificates of clients"),
-    ("client-cert-allowed-hostname", "a name that clients' certificates must have"),
+    ("initial-cluster-token", "distinguishes clusters with the same members"),
+    ("force-new-cluster", "force a one-member cluster from this member's data"),
+    ("cert-file", "the TLS certificate presented to clients"),
+    ("key-file", "its private key"),
+    ("trusted-ca-file", "the CAs that sign client certificates"),
+    ("client-cert-auth", "authenticate clients by their certificates"),
+    ("client-crl-file", "the revocation list for client certificates"),
+    ("client-cert-allowed-hostname", "a host name that client certificates must have"),
     ("auto-tls", "use a self-signed certificate for clients"),
-    ("peer-cert-file", "the certificate shown to members"),
-    ("peer-key-file", "its key"),
-    ("peer-trusted-ca-file", "the authorities that sign members' certificates"),
-    ("peer-client-cert-auth", "require a certificate of members"),
-    ("peer-crl-file", "revoked certificates of members"),
-    ("peer-cert-allowed-cn", "a common name that members' certificates must have"),
-    ("peer-cert-allowed-hostname", "a name that members' certificates must have"),
-    ("peer-auto-tls", "use a self-signed certificate for members"),
-    ("self-signed-cert-validity", "years that a self-signed certificate lasts"),
+    ("peer-cert-file", "the TLS certificate presented to peers"),
+    ("peer-key-file", "its private key"),
+    ("peer-trusted-ca-file", "the CAs that sign peer certificates"),
+    ("peer-client-cert-auth", "require peers to present a certificate"),
+    ("peer-crl-file", "the revocation list for peer certificates"),
+    ("peer-cert-allowed-cn", "a common name that peer certificates must have"),
+    ("peer-cert-allowed-hostname", "a host name that peer certificates must have"),
+    ("peer-auto-tls", "use a self-signed certificate for peers"),
+    ("self-signed-cert-validity", "validity of self-signed certificates, in years"),
     ("tls-min-version", "TLS1.2 or TLS1.3"),
-    ("tls-max-version", "checked, but has no effect"),
-    ("cipher-suites", "checked, but has no effect"),
-    ("auth-token", "the kind of login tokens: simple, or jwt,…"),
-    ("auth-token-ttl", "seconds that an unused token lasts"),
-    ("bcrypt-cost", "the cost of password hashes"),
-    ("cors", "origins whose pages may call"),
-    ("host-whitelist", "host names by which it may be called"),
+    ("tls-max-version", "validated, but has no effect"),
+    ("cipher-suites", "validated, but has no effect"),
+    ("auth-token", "the type of auth tokens: simple, or jwt,…"),
+    ("auth-token-ttl", "idle timeout of an auth token, in seconds"),
+    ("bcrypt-cost", "the bcrypt cost of password hashes"),
+    ("cors", "origins allowed to send cross-origin requests"),
+    ("host-whitelist", "host names accepted in the Host header"),
     ("heartbeat-interval", "milliseconds between heartbeats"),
     ("election-timeout", "milliseconds without a leader before an election"),
     ("snapshot-count", "log entries between snapshots"),
-    ("snapshot-catchup-entries", "log entries kept for slow members"),
-    ("quota-backend-bytes", "the most data to store; no limit by default"),
-    ("max-txn-ops", "the most operations in a transaction"),
-    ("max-request-bytes", "the largest value"),
+    ("snapshot-catchup-entries", "log entries kept for slow followers"),
+    ("quota-backend-bytes", "storage quota in bytes; no limit by default"),
+    ("max-txn-ops", "maximum number of operations in a transaction"),
+    ("max-request-bytes", "maximum request size in bytes"),
     ("auto-compaction-mode", "periodic or revision"),
     ("auto-compaction-retention", "how much history is kept"),
-    ("watch-progress-notify-interval", "time between progress notices of idle watches"),
+    ("watch-progress-notify-interval", "interval of progress notifications on idle watches"),
     ("logger", "zap, or capnslog for plain text"),
     ("log-outputs", "stderr, stdout or files"),
     ("log-level", "debug, info, warn or error"),
     ("log-format", "json or console"),
-    ("metrics", "basic, or extensive for the times of calls"),
-    ("warning-apply-duration", "reads and writes that take longer are logged; 100ms"),
-    ("warning-unary-request-duration", "the same for the line `request stats`; 300ms"),
+    ("metrics", "basic, or extensive to add latency histograms"),
+    ("warning-apply-duration", "log reads and writes slower than this; default 100ms"),
+    ("warning-unary-request-duration", "threshold for the `request stats` line; default 300ms"),
 ];
 
-/// The whole help.
+/// Returns the full help text.
 pub(super) fn text() -> String {
-    let line = |name: &str, meaning: &str| format!("  --{name:32} {meaning}");
-    let heeded: Vec<_> = MEANINGS.iter().map(|(name, meaning)| line(name, meaning)).collect();
+    let line = |name: &str, description: &str| format!("  --{name:32} {description}");
+    let supported: Vec<_> = DESCRIPTIONS.iter().map(|(name, description)| line(name, description)).collect();
     let others = FLAGS.iter().filter_map(|flag| {
-        let meaning = match flag.fate {
-            Fate::Heeded => return None,
-            Fate::Needless => "not needed".to_owned(),
-            Fate::Told(why) | Fate::ToldUnless(_, why) => format!("no effect: {why}"),
-            Fate::Renamed(name) => format!("the same as --{name}"),
-            Fate::Refused(why) => format!("refused: {why}"),
-            Fate::Gone(value, why) => format!("refused unless it is {value:?}: {why}"),
+        let description = match flag.support {
+            FlagSupport::Supported => return None,
+            FlagSupport::Ignored => "not needed".to_owned(),
+            FlagSupport::Warn(why) | FlagSupport::WarnUnless(_, why) => format!("no effect: {why}"),
+            FlagSupport::Renamed(name) => format!("alias of --{name}"),
+            FlagSupport::Rejected(why) => format!("rejected: {why}"),
+            FlagSupport::Removed(value, why) => format!("rejected unless it is {value:?}: {why}"),
         };
-        Some(line(flag.name, &meaning))
+        Some(line(flag.name, &description))
     });
     format!(
         "{USAGE}
-Each flag has an environment variable too: ETCD_DATA_DIR stands for --data-dir.
+Each flag also has an environment variable, such as ETCD_DATA_DIR for --data-dir.
 Options that etcd lacks are set by the variables of `kvorum serve`, such as
-KVORUM_ARCHIVE_URL. The manual (docs/reference/etcd-compatibility.md) has the details.
+KVORUM_ARCHIVE_URL. See docs/reference/etcd-compatibility.md for details.
 
 Flags:
 {}
 
-Flags that are accepted so that unit files need no change, or refused with a reason:
+Flags that are accepted so that unit files need no change, or rejected with a reason:
 {}
 ",
-        heeded.join("\n"),
+        supported.join("\n"),
         others.collect::<Vec<_>>().join("\n")
     )
 }
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_flag_is_explained_once() {
+    fn help_lists_every_flag_once() {
         let text = text();
         let explained = text.lines().filter_map(|line| line.strip_prefix("  --")?.trim_end().split_once(' '));
         let mut explained: Vec<_> = explained.map(|(name, _)| name).collect();

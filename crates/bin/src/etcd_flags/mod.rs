@@ -1,13 +1,13 @@
-//! etcd's command line, its environment variables and its configuration file, read as etcd reads them and
-//! made a [`Config`](kvorum::config::Config) of this node.
+//! etcd-compatible configuration: parses etcd's flags, environment variables and configuration file as etcd
+//! does, and converts them to this node's [`Config`](crate::config::Config).
 //!
-//! A flag wins over the default, and so does a variable; both at once are refused. A configuration file takes
-//! the place of all of them. Options that etcd lacks can be set by Kvorum's own variables, whose names begin
-//! with `KVORUM_`, and by the file that `KVORUM_CONFIG` names.
+//! A flag or an environment variable overrides the default, and setting both is an error. A configuration
+//! file replaces all flags and variables. Options that etcd lacks can be set through Kvorum's own `KVORUM_*`
+//! variables, and through the file named by `KVORUM_CONFIG`.
 //!
-//! `flags.rs` has the table of all flags and how a value is written, `file.rs` the configuration file over
-//! `yaml.rs`, and `settings.rs` says what the values mean together. `restored.rs` looks at files of etcd in
-//! the data folder, which count before the options. Nothing here opens a socket.
+//! `flags.rs` has the flag table and value syntax, `config_file.rs` reads the configuration file using `yaml.rs`,
+//! and `settings.rs` interprets the values together. `restored_dir.rs` inspects etcd files in the data directory,
+//! which take precedence over the options. Nothing here opens a socket.
 
 mod config_file;
 mod error;
@@ -25,84 +25,84 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
-pub(crate) use self::error::Refusal;
-use self::flags::{FLAGS, Fate, Flag, Kind};
+pub(crate) use self::error::FlagError;
+use self::flags::{FLAGS, Flag, FlagSupport, Kind};
 pub(crate) use self::gateway::GatewayOptions;
 pub(crate) use self::settings::Launch;
-use kvorum::config::{LEVEL, ServeArgs};
+use kvorum::config::{ETCD_VERSION, ServeArgs};
 
-/// A variable that many images set for themselves, and that would be one for the flag `--version`.
+/// A variable that many container images set for their own use, and that would otherwise map to `--version`.
 const VERSION_VARIABLE: &str = "ETCD_VERSION";
 
-/// The values that were given, by the names of their flags.
-type Given = BTreeMap<&'static str, String>;
+/// The configured values, by flag name.
+type FlagValues = BTreeMap<&'static str, String>;
 
-/// Something to do, as the options say it.
+/// What the options ask the program to do.
 #[derive(Debug)]
-pub(crate) enum Told {
-    /// A node is to run.
+pub(crate) enum Action {
+    /// Run a node.
     Run(Box<Launch>),
-    /// A gateway is to run, and no node.
+    /// Run a TCP gateway instead of a node.
     Gateway(GatewayOptions),
-    /// This is to be printed, and nothing else happens.
+    /// Print this text and exit.
     Print(String),
 }
 
-/// Reads the options in `arguments`, without the name of the program, and in the variables of `environment`;
-/// `own` are Kvorum's, for what etcd lacks.
+/// Parses `arguments` (without the program name) and `environment`. `own` holds Kvorum's options, for
+/// settings that etcd lacks.
 ///
 /// # Errors
-/// The first fault.
+/// [`FlagError`] for the first invalid option.
 pub(crate) fn read(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     own: &ServeArgs,
-) -> Result<Told, Refusal> {
+) -> Result<Action, FlagError> {
     let mut arguments = arguments.into_iter().peekable();
     if arguments.next_if(|first| first == "gateway").is_some() {
         return match gateway::read(arguments) {
-            Err(Refusal { code: 0, message }) => Ok(Told::Print(message)),
-            read => read.map(Told::Gateway),
+            Err(FlagError { code: 0, message }) => Ok(Action::Print(message)),
+            read => read.map(Action::Gateway),
         };
     }
-    let Some(mut given) = parse(arguments)? else { return Ok(Told::Print(help::text())) };
-    if given.get("version").is_some_and(|version| version == "true") {
+    let Some(mut values) = parse(arguments)? else { return Ok(Action::Print(help::text())) };
+    if values.get("version").is_some_and(|version| version == "true") {
         let version = env!("CARGO_PKG_VERSION");
-        return Ok(Told::Print(format!("etcd Version: {LEVEL}\nKvorum Version: {version}\n")));
+        return Ok(Action::Print(format!("etcd Version: {ETCD_VERSION}\nKvorum Version: {version}\n")));
     }
     let environment: Vec<_> = environment
         .into_iter()
         .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()))
         .filter(|(name, _)| name.starts_with("ETCD_") && name != VERSION_VARIABLE)
         .collect();
-    let mut notes = Vec::new();
-    let file = given.remove("config-file").filter(|path| !path.is_empty());
+    let mut warnings = Vec::new();
+    let file = values.remove("config-file").filter(|path| !path.is_empty());
     let named = environment.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE");
     if let Some(path) = file.or_else(|| named.map(|(_, path)| path.clone())).filter(|path| !path.is_empty()) {
-        notes.push(format!(
+        warnings.push(format!(
             "loaded server configuration from {path}, other configuration command line flags and environment variables will be ignored if provided"
         ));
-        given = config_file::read(Path::new(&path), &mut notes)?;
+        values = config_file::read(Path::new(&path), &mut warnings)?;
     } else {
-        add_variables(&mut given, &environment, &mut notes)?;
+        add_variables(&mut values, &environment, &mut warnings)?;
     }
-    let given = settle(&given, &mut notes)?;
-    settings::launch(&given, own, notes).map(|launch| Told::Run(Box::new(launch)))
+    let values = resolve(&values, &mut warnings)?;
+    settings::launch(&values, own, warnings).map(|launch| Action::Run(Box::new(launch)))
 }
 
-/// Reads the command line; `None` if it asks for help.
-fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Option<Given>, Refusal> {
-    let mut given = Given::new();
+/// Parses the command line. Returns `None` if it asks for help.
+fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Option<FlagValues>, FlagError> {
+    let mut values = FlagValues::new();
     let mut arguments = arguments.into_iter().map(|argument| argument.to_string_lossy().into_owned());
     while let Some(argument) = arguments.next() {
         let Some(text) = argument.strip_prefix('-').filter(|text| !text.is_empty()) else {
-            return Err(stray(&argument));
+            return Err(unexpected_argument(&argument));
         };
         let text = text.strip_prefix('-').unwrap_or(text);
         if text.is_empty() {
-            // Nothing that follows is a flag.
+            // Nothing after `--` is a flag.
             match arguments.next() {
-                Some(argument) => return Err(stray(&argument)),
+                Some(argument) => return Err(unexpected_argument(&argument)),
                 None => break,
             }
         }
@@ -121,116 +121,121 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Option<Given>,
         };
         let value = match value {
             Some(value) => value,
-            None if flag.kind == Kind::Switch => "true".to_owned(),
+            None if flag.kind == Kind::Bool => "true".to_owned(),
             None => {
                 let next = arguments.next();
                 next.ok_or_else(|| with_usage(&format!("flag needs an argument: -{name}")))?
             }
         };
-        let read = flag.read(&value).map_err(|fault| {
-            let (kind, place) =
-                if flag.kind == Kind::Switch { ("boolean value", "") } else { ("value", "flag ") };
-            with_usage(&format!("invalid {kind} {value:?} for {place}-{name}: {fault}"))
+        let read = flag.read(&value).map_err(|error| {
+            let (kind, label) =
+                if flag.kind == Kind::Bool { ("boolean value", "") } else { ("value", "flag ") };
+            with_usage(&format!("invalid {kind} {value:?} for {label}-{name}: {error}"))
         })?;
-        given.insert(flag.name, read);
+        values.insert(flag.name, read);
     }
-    Ok(Some(given))
+    Ok(Some(values))
 }
 
-fn stray(argument: &str) -> Refusal {
+fn unexpected_argument(argument: &str) -> FlagError {
     let advice = match argument {
-        "gateway" => "; write it first, as in `etcd gateway start`",
+        "gateway" => "; it must come first, as in `etcd gateway start`",
         "grpc-proxy" => {
-            "; Kvorum has no gRPC proxy. Run this same command with etcd's own program, which works in \
-             front of Kvorum, or use `etcd gateway start --endpoints=…` if clients need just one address"
+            "; Kvorum has no gRPC proxy. Run the same command with etcd's own binary, which works in \
+             front of Kvorum, or use `etcd gateway start --endpoints=…` if clients only need a single \
+             address"
         }
-        "restore" | "migrate" | "recover" => "; the program has this command where it is called `kvorum`",
+        "restore" | "migrate" | "recover" => {
+            "; this command is available when the binary is invoked as `kvorum`"
+        }
         _ => "",
     };
-    Refusal::failure(format!("{argument:?} is not a valid flag{advice}"))
+    FlagError::failure(format!("{argument:?} is not a valid flag{advice}"))
 }
 
-fn with_usage(fault: &str) -> Refusal {
-    Refusal::usage(format!("{fault}\n{}", help::USAGE))
+fn with_usage(error: &str) -> FlagError {
+    FlagError::usage(format!("{error}\n{}", help::USAGE))
 }
 
-/// Adds what the variables of the environment say.
+/// Adds the values from environment variables.
 fn add_variables(
-    given: &mut Given,
+    values: &mut FlagValues,
     environment: &[(String, String)],
-    notes: &mut Vec<String>,
-) -> Result<(), Refusal> {
-    let flag_of = |name: &str| FLAGS.iter().find(|flag| flag.variable() == name);
-    let mut from_variables = Given::new();
+    warnings: &mut Vec<String>,
+) -> Result<(), FlagError> {
+    let flag_for_variable = |name: &str| FLAGS.iter().find(|flag| flag.variable() == name);
+    let mut from_variables = FlagValues::new();
     for (name, value) in environment.iter().filter(|(_, value)| !value.is_empty()) {
-        if let Some(flag) = flag_of(name).filter(|flag| !given.contains_key(flag.name)) {
+        if let Some(flag) = flag_for_variable(name).filter(|flag| !values.contains_key(flag.name)) {
             let read = flag.read(value);
-            let read = read
-                .map_err(|fault| Refusal::failure(format!("invalid value {value:?} for {name}: {fault}")))?;
+            let read = read.map_err(|error| {
+                FlagError::failure(format!("invalid value {value:?} for {name}: {error}"))
+            })?;
             from_variables.insert(flag.name, read);
         }
     }
     for (name, value) in environment {
-        match flag_of(name) {
-            // Also if both say the same, or the variable nothing.
-            Some(flag) if given.contains_key(flag.name) => {
-                return Err(Refusal::failure(format!(
+        match flag_for_variable(name) {
+            // This applies even if both have the same value or the variable is empty.
+            Some(flag) if values.contains_key(flag.name) => {
+                return Err(FlagError::failure(format!(
                     "conflicting environment variable is shadowed by corresponding command-line flag (either unset environment variable or disable flag): {name}"
                 )));
             }
             Some(_) if !value.is_empty() => {}
-            // Not with its value, which may be a secret of somebody else's.
-            Some(_) | None => notes.push(format!("unrecognized environment variable: {name}")),
+            // Omit the value, which may be another program's secret.
+            Some(_) | None => warnings.push(format!("unrecognized environment variable: {name}")),
         }
     }
-    given.append(&mut from_variables);
+    values.append(&mut from_variables);
     Ok(())
 }
 
-/// Leaves the values that mean something here, under the present names of their flags.
+/// Returns the values that have an effect, under the current names of their flags.
 ///
 /// # Errors
-/// When one asks for what a node can't do.
-fn settle(given: &Given, notes: &mut Vec<String>) -> Result<Given, Refusal> {
-    let mut settled = Given::new();
-    for (&name, value) in given {
+/// [`FlagError`] if a flag requests an unsupported feature, or is set under both of its names.
+fn resolve(values: &FlagValues, warnings: &mut Vec<String>) -> Result<FlagValues, FlagError> {
+    let mut resolved = FlagValues::new();
+    for (&name, value) in values {
         let Some(mut flag) = flags::find(name) else { continue };
-        if let Fate::Renamed(present) = flag.fate {
-            // The releases of etcd that know both names refuse that too.
-            if name.starts_with("experimental-") && given.contains_key(present) {
-                let both = format!("both --{name} and --{present} flags are set. Use only --{present}");
-                return Err(Refusal::failure(both));
+        if let FlagSupport::Renamed(current) = flag.support {
+            // The etcd releases that know both names reject this too.
+            if name.starts_with("experimental-") && values.contains_key(current) {
+                let both = format!("both --{name} and --{current} flags are set. Use only --{current}");
+                return Err(FlagError::failure(both));
             }
-            notes.push(format!("--{name} is the former name of --{present}"));
-            let Some(renamed) = flags::find(present) else { continue };
+            warnings.push(format!("--{name} is the former name of --{current}"));
+            let Some(renamed) = flags::find(current) else { continue };
             flag = renamed;
         }
-        let Flag { name: present, fate, .. } = flag;
+        let Flag { name: current, support: fate, .. } = flag;
         match *fate {
-            Fate::Heeded => {
-                // The present name wins.
-                if *present == name || !settled.contains_key(present) {
-                    settled.insert(*present, value.clone());
+            FlagSupport::Supported => {
+                // The current name takes precedence.
+                if *current == name || !resolved.contains_key(current) {
+                    resolved.insert(*current, value.clone());
                 }
             }
-            Fate::ToldUnless(usual, why) if value != usual => {
-                notes.push(format!("--{name}={value} has no effect: {why}"));
+            FlagSupport::WarnUnless(default, why) if value != default => {
+                warnings.push(format!("--{name}={value} has no effect: {why}"));
             }
-            Fate::Needless | Fate::Renamed(_) | Fate::ToldUnless(..) => {}
-            Fate::Told(_) | Fate::Refused(_) | Fate::Gone(..) if value.is_empty() => {}
-            Fate::Told(why) => {
-                notes.push(format!("--{name} has no effect: {why}"));
-                // The log of a restored folder is still looked for at `--wal-dir`.
-                settled.insert(*present, value.clone());
+            FlagSupport::Ignored | FlagSupport::Renamed(_) | FlagSupport::WarnUnless(..) => {}
+            FlagSupport::Warn(_) | FlagSupport::Rejected(_) | FlagSupport::Removed(..)
+                if value.is_empty() => {}
+            FlagSupport::Warn(why) => {
+                warnings.push(format!("--{name} has no effect: {why}"));
+                // The WAL of a restored directory is still looked up at `--wal-dir`.
+                resolved.insert(*current, value.clone());
             }
-            Fate::Refused(why) => {
-                return Err(Refusal::failure(format!("--{name}={value} can't be followed: {why}")));
+            FlagSupport::Rejected(why) => {
+                return Err(FlagError::failure(format!("--{name}={value} is not supported: {why}")));
             }
-            Fate::Gone(harmless, _) if value == harmless => {}
-            Fate::Gone(_, why) => {
+            FlagSupport::Removed(harmless, _) if value == harmless => {}
+            FlagSupport::Removed(_, why) => {
                 return Err(with_usage(&format!("flag provided but not supported: -{name}: {why}")));
             }
         }
     }
-    Ok(settled)
+    Ok(resolved)
 }

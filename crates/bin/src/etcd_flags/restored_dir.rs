@@ -1,37 +1,38 @@
-//! Files of etcd in the data folder: those of a restore are taken, and all others refused. Nothing is changed
-//! here.
+//! Detects etcd files in the data directory: the output of a snapshot restore is accepted, and anything else
+//! is rejected. Nothing is modified here.
 
 use std::path::Path;
 
-use kvorum::config::{ETCD_FILES, ETCD_FILES_KEPT, ETCD_FILES_TAKEN};
+use kvorum::config::{ETCD_IMPORTED_DIR, ETCD_MEMBER_DIR, ETCD_RESTORED_DIR};
 use kvorum_etcd_snapshot::Restored;
 
-use super::Refusal;
+use super::FlagError;
 
-/// Names in a data folder by which it is known that a node has run there.
-const OWN: [&str; 6] = ["IDENTITY", "log", "state", "snapshots", ETCD_FILES_TAKEN, ETCD_FILES_KEPT];
+/// Entries of a data directory that show that a Kvorum node has run there.
+const KVORUM_FILES: [&str; 6] =
+    ["IDENTITY", "log", "state", "snapshots", ETCD_RESTORED_DIR, ETCD_IMPORTED_DIR];
 
-/// The restore that has made `folder`, if one has and its node is no member yet. `log` is `--wal-dir`.
+/// Returns the etcd restore in `dir`, if there is one and its node is not yet a member. `log` is `--wal-dir`.
 ///
 /// # Errors
-/// When an etcd has run there, or etcd's files were put beside those of a node.
-pub(super) fn look(folder: &Path, log: Option<&Path>) -> Result<Option<Restored>, Refusal> {
-    let (shown, mut files) = (folder.display(), folder.join(ETCD_FILES));
-    if let Some(own) = OWN.into_iter().find(|name| folder.join(name).exists()) {
-        // To pass over them would be to lose a restore without a word.
+/// [`FlagError`] if etcd has run in the directory, or etcd's files were placed beside a node's own.
+pub(super) fn inspect(dir: &Path, log: Option<&Path>) -> Result<Option<Restored>, FlagError> {
+    let (path, mut files) = (dir.display(), dir.join(ETCD_MEMBER_DIR));
+    if let Some(own) = KVORUM_FILES.into_iter().find(|name| dir.join(name).exists()) {
+        // Ignoring them would silently lose a restore.
         if Restored::database(&files).exists() {
-            return Err(Refusal::failure(format!(
-                "{shown} holds both etcd's `{ETCD_FILES}` and a node's own `{own}`. To begin with restored data, move everything but `{ETCD_FILES}` out of it; to go on as before, move `{ETCD_FILES}` out"
+            return Err(FlagError::failure(format!(
+                "{path} contains both etcd's `{ETCD_MEMBER_DIR}` and Kvorum's `{own}`. To start from the restored data, move everything but `{ETCD_MEMBER_DIR}` out of it; to continue as before, move `{ETCD_MEMBER_DIR}` out"
             )));
         }
-        files = folder.join(ETCD_FILES_TAKEN);
+        files = dir.join(ETCD_RESTORED_DIR);
     }
     if !files.exists() {
         return Ok(None);
     }
     Restored::read(&files, log).map(Some).map_err(|why| {
-        Refusal::failure(format!(
-            "{shown} holds the data of an etcd, which is taken only as `etcdutl snapshot restore` leaves it, but {why}. Nothing was changed. Save a snapshot of the running etcd by `etcdctl snapshot save FILE`, and restore that into a new folder on every member; if the restore had --wal-dir, give it here too. If no etcd runs any more, restore {} of the member that stopped last, with --skip-hash-check. To copy a cluster while it runs, see `kvorum migrate --help`",
+        FlagError::failure(format!(
+            "{path} contains etcd data, which is accepted only as written by `etcdutl snapshot restore`, but {why}. Nothing was changed. Save a snapshot of the running etcd with `etcdctl snapshot save FILE`, and restore it into a new directory on every member; if the restore used --wal-dir, pass it here too. If etcd is no longer running, restore {} from the member that stopped last, with --skip-hash-check. To copy a running cluster, see `kvorum migrate --help`",
             Restored::database(&files).display()
         ))
     })

@@ -1,4 +1,4 @@
-//! The values of etcd's options together: what is refused, and the configuration that they make.
+//! Validates etcd's flags as a whole and converts them to a [`Config`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,52 +7,52 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kvorum::NodeId;
-use kvorum::command::{MemberCard, member_id};
+use kvorum::command::{MemberAttributes, member_id};
 use kvorum::config::{
-    ByteSize, CompactionMode, Config, ConfigError, EtcdNode, Founder, LEAST_QUOTA_BYTES, ListenAddr,
-    LogFormat, MOST_VALUE_BYTES, Millis, Options, Plan, Seconds, ServeArgs, TlsVersion, Years,
+    ByteSize, CompactionMode, Config, ConfigError, EtcdNode, InitialCluster, InitialMember, ListenAddr,
+    LogFormat, MIN_QUOTA_BYTES, Millis, Options, Seconds, ServeArgs, TlsVersion, VALUE_BYTES_CEILING, Years,
 };
 use kvorum_etcd_snapshot::Restored;
 use kvorum_units::go_duration_nanos;
 use sha2::{Digest as _, Sha256};
 
 use super::urls::{Scheme, Url, parse_urls};
-use super::{Given, Refusal, restored_dir};
+use super::{FlagError, FlagValues, restored_dir};
 use crate::logging::Output;
 
-/// The longest time without a leader that etcd allows, in milliseconds.
-const MOST_ELECTION_MS: u64 = 50_000;
-/// The address that is told of a member which nobody can call.
-const NOBODY_CALLS: &str = "127.0.0.1:2380";
-/// The shortest time between two messages to idle watchers.
-const LEAST_PROGRESS: Duration = Duration::from_millis(100);
+/// Largest election timeout that etcd accepts, in milliseconds.
+const MAX_ELECTION_TIMEOUT_MS: u64 = 50_000;
+/// Placeholder advertise address for a member that has no dialable peer URL.
+const PLACEHOLDER_PEER_ADDR: &str = "127.0.0.1:2380";
+/// Minimum interval between progress notifications to idle watchers.
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// etcd's default for `--warning-unary-request-duration`.
-const SLOW_CALL: Duration = Duration::from_millis(300);
-/// Options that have a few values, and what etcd says of any other.
+const SLOW_REQUEST_THRESHOLD: Duration = Duration::from_millis(300);
+/// Flags with a fixed set of values, each with etcd's error message for any other value.
 const CHOICES: [(&str, [&str; 2], &str); 3] = [
     ("auto-compaction-mode", ["periodic", "revision"], "unknown auto-compaction-mode"),
     ("logger", ["zap", "capnslog"], "unknown logger option"),
     ("log-format", ["json", "console"], "unknown log format"),
 ];
 
-/// A node that is to run.
+/// Everything needed to start a node.
 #[derive(Debug)]
 pub(crate) struct Launch {
-    /// Its configuration.
+    /// The node's configuration.
     pub config: Config,
-    /// The places for its log lines.
+    /// Log destinations.
     pub outputs: Vec<Output>,
-    /// The first lines of its log: options without an effect, and the like.
+    /// Warnings to log at startup, such as flags that have no effect.
     pub notes: Vec<String>,
-    /// Whether it goes on alone with its data, and leaves its cluster.
+    /// Whether the node leaves its cluster and forms a new single-member cluster from its data.
     pub forces_new_cluster: bool,
 }
 
-/// The options that were given, with their types.
-struct Values<'a>(&'a Given);
+/// Typed access to the flags that were set.
+struct Values<'a>(&'a FlagValues);
 
 impl Values<'_> {
-    /// A value that is not empty.
+    /// Returns the flag's value, unless it is empty.
     fn text(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
@@ -65,44 +65,44 @@ impl Values<'_> {
         self.text(name).map(|list| list.split(',').map(|item| item.trim().to_owned()).collect())
     }
 
-    fn switch(&self, name: &str) -> Option<bool> {
+    fn boolean(&self, name: &str) -> Option<bool> {
         self.text(name).map(|value| value == "true")
     }
 
-    /// A number above zero, which stands for etcd's default.
+    /// Returns the flag's value if it is a positive number. Zero selects the default, as in etcd.
     fn number(&self, name: &str) -> Option<u64> {
         self.text(name)?.parse::<u64>().ok().filter(|number| *number > 0)
     }
 
-    /// A time above zero, which stands for etcd's default.
-    fn time(&self, name: &str) -> Option<Duration> {
+    /// Returns the flag's value if it is a positive duration. Zero selects the default, as in etcd.
+    fn duration(&self, name: &str) -> Option<Duration> {
         let nanos = u64::try_from(go_duration_nanos(self.text(name)?)?).ok()?;
         (nanos > 0).then(|| Duration::from_nanos(nanos))
     }
 
-    fn urls(&self, name: &str, default: &str) -> Result<Vec<Url>, Refusal> {
+    fn urls(&self, name: &str, default: &str) -> Result<Vec<Url>, FlagError> {
         parse_urls(self.text(name).unwrap_or(default))
     }
 }
 
-/// The URLs of a node.
+/// A node's listen and advertise URLs.
 struct Urls {
     clients: Vec<Url>,
     probes: Vec<Url>,
     peers: Vec<Url>,
-    told_to_clients: Vec<Url>,
-    told_to_peers: Vec<Url>,
+    advertise_clients: Vec<Url>,
+    advertise_peers: Vec<Url>,
 }
 
 impl Urls {
-    fn of(values: &Values<'_>) -> Result<Self, Refusal> {
+    fn from_values(values: &Values<'_>) -> Result<Self, FlagError> {
         let mut clients = values.urls("listen-client-urls", "http://localhost:2379")?;
-        let told_to_clients = values.urls("advertise-client-urls", "http://localhost:2379")?;
+        let advertise_clients = values.urls("advertise-client-urls", "http://localhost:2379")?;
         if values.text("listen-client-urls").is_some() && values.text("advertise-client-urls").is_none() {
             let missing = "--advertise-client-urls is required when --listen-client-urls is set explicitly";
-            return Err(Refusal::failure(missing));
+            return Err(FlagError::failure(missing));
         }
-        // They serve everything too, so that nothing is missed at either.
+        // Both kinds of listener serve the full API, so a client can use either.
         for url in values.urls("listen-client-http-urls", "")? {
             if !clients.contains(&url) {
                 clients.push(url);
@@ -112,41 +112,45 @@ impl Urls {
             clients,
             probes: values.urls("listen-metrics-urls", "")?,
             peers: values.urls("listen-peer-urls", "http://localhost:2380")?,
-            told_to_clients,
-            told_to_peers: values.urls("initial-advertise-peer-urls", "http://localhost:2380")?,
+            advertise_clients,
+            advertise_peers: values.urls("initial-advertise-peer-urls", "http://localhost:2380")?,
         })
     }
 }
 
-/// Makes a node of the options that were `given`. `own` are those that Kvorum has besides, and `notes` what
-/// is to be said already.
+/// Builds a [`Launch`] from the etcd flags in `given` and Kvorum's options in `own`. `notes` holds the
+/// startup warnings collected so far.
 ///
 /// # Errors
-/// The first thing that can't be, with 1 as the exit code.
-pub(super) fn launch(given: &Given, own: &ServeArgs, mut notes: Vec<String>) -> Result<Launch, Refusal> {
+/// The first invalid setting, with exit code 1.
+pub(super) fn launch(
+    given: &FlagValues,
+    own: &ServeArgs,
+    mut notes: Vec<String>,
+) -> Result<Launch, FlagError> {
     let values = Values(given);
-    refuse_unknown_choices(&values)?;
+    validate_choices(&values)?;
     let name = values.text("name").unwrap_or("default");
-    let folder = values.path("data-dir").unwrap_or_else(|| PathBuf::from(format!("{name}.etcd")));
-    let urls = Urls::of(&values)?;
-    let entrances = |urls: &[Url]| urls.iter().map(Url::entrance).collect::<Result<Vec<_>, _>>();
-    let (clients, probes) = (entrances(&urls.clients)?, entrances(&urls.probes)?);
+    let dir = values.path("data-dir").unwrap_or_else(|| PathBuf::from(format!("{name}.etcd")));
+    let urls = Urls::from_values(&values)?;
+    let listeners = |urls: &[Url]| urls.iter().map(Url::client_listener).collect::<Result<Vec<_>, _>>();
+    let (clients, probes) = (listeners(&urls.clients)?, listeners(&urls.probes)?);
     let peers = peer_addrs(&urls.peers)?;
 
-    let forces_new_cluster = values.switch("force-new-cluster") == Some(true);
-    let (own_urls, plan) = match restored_dir::look(&folder, values.path("wal-dir").as_deref())? {
-        Some(restored) => cluster_of_folder(&values, &restored, &urls.told_to_peers, &mut notes)?,
-        None => cluster_of_options(&values, &folder, name, &urls.told_to_peers)?,
+    let forces_new_cluster = values.boolean("force-new-cluster") == Some(true);
+    let (own_urls, initial_cluster) = match restored_dir::inspect(&dir, values.path("wal-dir").as_deref())? {
+        Some(restored) => cluster_from_restored_dir(&values, &restored, &urls.advertise_peers, &mut notes)?,
+        None => cluster_from_flags(&values, &dir, name, &urls.advertise_peers)?,
     };
-    let derived = member_id(&texts(&own_urls));
+    let derived = member_id(&url_strings(&own_urls));
 
     let mut options = Options {
-        // The other members know this one by it, and not by the id that a restore has chosen.
-        id: is_restored(&folder).then_some(derived),
-        data_dir: Some(folder),
+        // Peers know this member by the derived id, not by the id that the restore chose.
+        id: is_restored(&dir).then_some(derived),
+        data_dir: Some(dir),
         peer_addr: peers.first().cloned(),
-        advertise_addr: Some(addr_of(&own_urls)),
-        grpc_addr: clients.iter().find_map(|client| match &client.place {
+        advertise_addr: Some(advertise_addr(&own_urls)),
+        grpc_addr: clients.iter().find_map(|client| match &client.addr {
             ListenAddr::Port(addr) => Some(addr.clone()),
             ListenAddr::Socket(_) => None,
         }),
@@ -162,40 +166,46 @@ pub(super) fn launch(given: &Given, own: &ServeArgs, mut notes: Vec<String>) -> 
 
     let mut config = load(options, own, derived)?;
     let logging = &mut config.logging;
-    logging.slow_request = values.time("warning-apply-duration").unwrap_or(logging.slow_request);
-    logging.slow_call = values.time("warning-unary-request-duration").or(Some(SLOW_CALL));
-    // Its address is set, or it is no more than a default.
+    logging.slow_request = values.duration("warning-apply-duration").unwrap_or(logging.slow_request);
+    logging.slow_unary_request =
+        values.duration("warning-unary-request-duration").or(Some(SLOW_REQUEST_THRESHOLD));
+    // The HTTP API is served only if its address was set explicitly.
     let is_default = Options::defaults().http_addr.as_ref() == Some(&config.network.http_addr);
     config.etcd = Some(EtcdNode {
-        card: MemberCard {
+        attributes: MemberAttributes {
             name: name.to_owned(),
-            peer_urls: texts(&own_urls),
-            client_urls: texts(&urls.told_to_clients),
+            peer_urls: url_strings(&own_urls),
+            client_urls: url_strings(&urls.advertise_clients),
             will_vote: None,
         },
-        plan,
+        initial_cluster,
         clients,
         probes,
         peers,
         serves_http: own.options.http_addr.is_some() || !is_default,
-        progress_interval: values.time("watch-progress-notify-interval").map(|time| time.max(LEAST_PROGRESS)),
+        progress_interval: values
+            .duration("watch-progress-notify-interval")
+            .map(|time| time.max(MIN_PROGRESS_INTERVAL)),
     });
     Ok(Launch { config, outputs: outputs(&values), notes, forces_new_cluster })
 }
 
-fn refuse_unknown_choices(values: &Values<'_>) -> Result<(), Refusal> {
-    for (name, choices, fault) in CHOICES {
+fn validate_choices(values: &Values<'_>) -> Result<(), FlagError> {
+    for (name, choices, message) in CHOICES {
         if let Some(value) = values.text(name).filter(|value| !choices.contains(value)) {
-            return Err(Refusal::failure(format!("{fault} {value:?}: it must be {}", choices.join(" or "))));
+            return Err(FlagError::failure(format!(
+                "{message} {value:?}: it must be {}",
+                choices.join(" or ")
+            )));
         }
     }
     Ok(())
 }
 
-/// Makes a configuration of `options`, and of Kvorum's `own` where they are silent. A node that has no folder
-/// yet gets the id `derived`.
-fn load(options: Options, own: &ServeArgs, derived: NodeId) -> Result<Config, Refusal> {
-    // Those have their place in etcd's options.
+/// Builds the configuration from `options`, falling back to Kvorum's `own` options. A node without a data
+/// directory gets the id `derived`.
+fn load(options: Options, own: &ServeArgs, derived: NodeId) -> Result<Config, FlagError> {
+    // These are determined by etcd's flags.
     let rest = Options { id: None, data_dir: None, join: None, ..own.options.clone() };
     let mut args = ServeArgs { options: options.or(rest), ..own.clone() };
     let loaded = match Config::load(args.clone()) {
@@ -205,133 +215,143 @@ fn load(options: Options, own: &ServeArgs, derived: NodeId) -> Result<Config, Re
         }
         loaded => loaded,
     };
-    loaded.map_err(|error| Refusal::failure(error.to_string()))
+    loaded.map_err(|error| FlagError::failure(error.to_string()))
 }
 
-/// The peer URLs of this member and the cluster that it is to form, as the options tell them.
-fn cluster_of_options(
+/// Returns this member's peer URLs and the initial cluster, as given by the flags.
+fn cluster_from_flags(
     values: &Values<'_>,
-    folder: &Path,
+    dir: &Path,
     name: &str,
-    told: &[Url],
-) -> Result<(Vec<Url>, Option<Plan>), Refusal> {
-    let members = members(values, name, told);
+    advertised: &[Url],
+) -> Result<(Vec<Url>, Option<InitialCluster>), FlagError> {
+    let members = members(values, name, advertised);
     let own_urls = match &members {
         Ok(members) => members.get(name).cloned().unwrap_or_default(),
-        // Only the first start forms or joins a cluster. Later ones go by what the folder says.
-        Err(_) if folder.join("IDENTITY").exists() => told.to_vec(),
-        Err(refusal) => return Err(refusal.clone()),
+        // Only the first start bootstraps or joins a cluster. Later starts use the data directory.
+        Err(_) if dir.join("IDENTITY").exists() => advertised.to_vec(),
+        Err(error) => return Err(error.clone()),
     };
     let is_new = values.text("initial-cluster-state") != Some("existing");
-    let plan = members.ok().filter(|_| is_new);
-    let plan = plan.map(|members| plan_of(&members, values.text("initial-cluster-token"))).transpose()?;
-    // Each folder of `kvorum restore` makes a cluster of its own, and only one member may: the first by name,
-    // which an operator would choose too.
-    let first = plan.as_ref().and_then(|plan| plan.members.values().map(|it| it.name.as_str()).min());
-    if is_restored(folder) && values.switch("force-new-cluster") != Some(true) && first != Some(name) {
-        return Err(second_copy(folder, first));
+    let initial_cluster = members.ok().filter(|_| is_new);
+    let initial_cluster = initial_cluster
+        .map(|members| build_initial_cluster(&members, values.text("initial-cluster-token")))
+        .transpose()?;
+    // Every directory created by `kvorum restore` bootstraps its own cluster, so only one member may start
+    // from one. Pick the first by name, as an operator would.
+    let first = initial_cluster
+        .as_ref()
+        .and_then(|initial_cluster| initial_cluster.members.values().map(|it| it.name.as_str()).min());
+    if is_restored(dir) && values.boolean("force-new-cluster") != Some(true) && first != Some(name) {
+        return Err(duplicate_restore_error(dir, first));
     }
-    Ok((own_urls, plan))
+    Ok((own_urls, initial_cluster))
 }
 
-/// The same as a folder tells them that etcd's tools have restored. As in etcd, `--initial-cluster` and its
-/// state and token do not count then.
-fn cluster_of_folder(
+/// Returns this member's peer URLs and the initial cluster, as recorded in a data directory restored by
+/// etcd's tools. As in etcd, `--initial-cluster` and its state and token are then ignored.
+fn cluster_from_restored_dir(
     values: &Values<'_>,
     restored: &Restored,
-    told: &[Url],
+    advertised: &[Url],
     notes: &mut Vec<String>,
-) -> Result<(Vec<Url>, Option<Plan>), Refusal> {
+) -> Result<(Vec<Url>, Option<InitialCluster>), FlagError> {
     let Restored { own, members: listed, cluster_id, revision, digest } = restored;
     let mut own_urls = parse_urls(&own.peer_urls.join(","))?;
     let mut members = BTreeMap::new();
-    if listed.len() > 1 && values.switch("force-new-cluster") != Some(true) {
+    if listed.len() > 1 && values.boolean("force-new-cluster") != Some(true) {
         for member in listed {
             members.insert(member.name.clone(), parse_urls(&member.peer_urls.join(","))?);
         }
     } else {
-        // A restore without options names localhost, where no member that is added later would find it.
+        // A restore with default flags records localhost, which members added later could not reach.
         if values.text("initial-advertise-peer-urls").is_some() {
-            own_urls = told.to_vec();
+            own_urls = advertised.to_vec();
         }
         members.insert(own.name.clone(), own_urls.clone());
     }
-    let list = members.iter().map(|(name, urls)| format!("{name}={}", texts(urls).join(",")));
+    let list = members.iter().map(|(name, urls)| format!("{name}={}", url_strings(urls).join(",")));
     let list: BTreeSet<_> = list.collect();
     if values.list("initial-cluster").is_some_and(|given| BTreeSet::from_iter(given) != list) {
         notes.push(format!(
-            "the data folder was restored, so the cluster's members are {}, whatever --initial-cluster says",
+            "ignoring --initial-cluster: the restored data directory defines the members as {}",
             Vec::from_iter(list).join(",")
         ));
     }
     let data = format!("revision {revision} with digest {digest:016x}");
-    let plan = plan_of(&members, Some(&format!("{cluster_id:x} {data}")))?;
-    Ok((own_urls, Some(Plan { restored: Some(data), ..plan })))
+    let initial_cluster = build_initial_cluster(&members, Some(&format!("{cluster_id:x} {data}")))?;
+    Ok((own_urls, Some(InitialCluster { restored: Some(data), ..initial_cluster })))
 }
 
-/// Whether a folder was restored, and has not been started since. One that `kvorum recover` made is none: it
-/// was chosen among all that were left.
-fn is_restored(folder: &Path) -> bool {
+/// Returns whether `dir` was restored and has not been started since. A directory from `kvorum recover` does
+/// not count, because it was already chosen from among the surviving nodes.
+fn is_restored(dir: &Path) -> bool {
     #[derive(serde::Deserialize)]
     struct Identity {
         #[serde(default)]
         force_new_cluster: bool,
     }
-    // One that can't be read is told of by the next step.
-    let identity = fs::read(folder.join("IDENTITY")).ok();
+    // An unreadable file is reported by the next step.
+    let identity = fs::read(dir.join("IDENTITY")).ok();
     let identity = identity.and_then(|text| serde_json::from_slice::<Identity>(&text).ok());
-    identity.is_some_and(|it| it.force_new_cluster) && !folder.join("IDENTITY.old").exists()
+    identity.is_some_and(|it| it.force_new_cluster) && !dir.join("IDENTITY.old").exists()
 }
 
-/// Refuses a folder that was restored to any member but `first`: with such folders each of them would make a
-/// cluster of its own.
-fn second_copy(folder: &Path, first: Option<&str>) -> Refusal {
-    let first = first.map_or_else(String::new, |first| format!(" and {first} runs with what was restored"));
-    Refusal::failure(format!(
-        "{} was restored, and a restored node makes a new cluster of itself alone. Move it away, and start this member without any: it is sent everything once `etcdctl member add` has named it{first}. If this member is the one to begin with, name it alone in --initial-cluster",
-        folder.display()
+/// Returns the error for a restored data directory on any member other than `first`. Each such member would
+/// otherwise bootstrap a separate cluster.
+fn duplicate_restore_error(dir: &Path, first: Option<&str>) -> FlagError {
+    let first =
+        first.map_or_else(String::new, |first| format!(" and {first} is running with the restored data"));
+    FlagError::failure(format!(
+        "{} was restored from a backup, and a restored node bootstraps a new single-member cluster. Move the directory away and start this member without one: it receives all data once `etcdctl member add` has added it{first}. To bootstrap from this member instead, list only this member in --initial-cluster",
+        dir.display()
     ))
 }
 
-fn texts(urls: &[Url]) -> Vec<String> {
+fn url_strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(|url| url.text().to_owned()).collect()
 }
 
-/// The addresses at which other members are served.
-fn peer_addrs(urls: &[Url]) -> Result<Vec<String>, Refusal> {
+/// Returns the addresses to listen on for peer traffic.
+fn peer_addrs(urls: &[Url]) -> Result<Vec<String>, FlagError> {
     let ports = urls.iter().filter(|url| !url.is_socket());
     let mut addrs = ports.map(Url::listen_addr).collect::<Result<Vec<_>, _>>()?;
     if addrs.is_empty() {
-        // Members call each other over ports alone, and a node needs one to be a member.
+        // Peers communicate only over TCP, so every member needs a TCP listener.
         addrs.push("127.0.0.1:0".to_owned());
     }
     Ok(addrs)
 }
 
-/// The address at which the member with these URLs is called. One that can't be called is alone.
-fn addr_of(urls: &[Url]) -> String {
-    let port = urls.iter().find(|url| url.is_callable());
-    port.map_or_else(|| NOBODY_CALLS.to_owned(), |url| url.place.clone())
+/// Returns the address that peers dial for a member with these URLs. A member without a dialable URL can only
+/// run alone.
+fn advertise_addr(urls: &[Url]) -> String {
+    let port = urls.iter().find(|url| url.is_dialable());
+    port.map_or_else(|| PLACEHOLDER_PEER_ADDR.to_owned(), |url| url.addr.clone())
 }
 
-/// The members of the initial cluster by their names, this one among them.
-fn members(values: &Values<'_>, name: &str, told: &[Url]) -> Result<BTreeMap<String, Vec<Url>>, Refusal> {
+/// Returns the members of the initial cluster by name, including this one.
+fn members(
+    values: &Values<'_>,
+    name: &str,
+    advertised: &[Url],
+) -> Result<BTreeMap<String, Vec<Url>>, FlagError> {
     let Some(list) = values.text("initial-cluster") else {
-        return Ok(BTreeMap::from([(name.to_owned(), told.to_vec())]));
+        return Ok(BTreeMap::from([(name.to_owned(), advertised.to_vec())]));
     };
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     let mut known = BTreeSet::new();
     for member in list.split(',').map(str::trim).filter(|member| !member.is_empty()) {
         let (member, url) = member.split_once('=').unwrap_or((member, ""));
         if url.is_empty() {
-            return Err(Refusal::failure(format!("empty URL given for {member:?}")));
+            return Err(FlagError::failure(format!("empty URL given for {member:?}")));
         }
-        let url = Url::parse(url).map_err(|refusal| Refusal::failure(refusal.message))?;
-        if !known.insert(url.place.clone()) {
+        let url = Url::parse(url).map_err(|error| FlagError::failure(error.message))?;
+        if !known.insert(url.addr.clone()) {
             let mut all: Vec<_> = list.split(',').collect();
             all.sort_unstable();
             let all = all.join(",");
-            return Err(Refusal::failure(format!("initial cluster {all} has duplicate url")));
+            return Err(FlagError::failure(format!("initial cluster {all} has duplicate url")));
         }
         members.entry(member.to_owned()).or_default().push(url);
     }
@@ -340,38 +360,41 @@ fn members(values: &Values<'_>, name: &str, told: &[Url]) -> Result<BTreeMap<Str
     }
     let Some(own) = members.get(name) else {
         let missing = format!("couldn't find local name {name:?} in the initial cluster configuration");
-        return Err(Refusal::failure(missing));
+        return Err(FlagError::failure(missing));
     };
-    // Names and addresses may stand for the same.
-    if texts(own) != texts(told) && !lead_to_the_same(own, told) {
-        let (own, told) = (texts(own).join(","), texts(told).join(","));
-        return Err(Refusal::failure(format!(
-            "--initial-cluster has {name}={own} but missing from --initial-advertise-peer-urls={told} (resolved urls: {told:?} != {own:?})"
+    // A host name and an IP address may refer to the same endpoint.
+    if url_strings(own) != url_strings(advertised) && !resolve_to_same_addrs(own, advertised) {
+        let (own, advertised) = (url_strings(own).join(","), url_strings(advertised).join(","));
+        return Err(FlagError::failure(format!(
+            "--initial-cluster has {name}={own} but missing from --initial-advertise-peer-urls={advertised} (resolved urls: {advertised:?} != {own:?})"
         )));
     }
     Ok(members)
 }
 
-fn lead_to_the_same(one: &[Url], other: &[Url]) -> bool {
+fn resolve_to_same_addrs(one: &[Url], other: &[Url]) -> bool {
     let resolved = |urls: &[Url]| -> BTreeSet<SocketAddr> {
-        urls.iter().filter_map(|url| url.place.to_socket_addrs().ok()).flatten().collect()
+        urls.iter().filter_map(|url| url.addr.to_socket_addrs().ok()).flatten().collect()
     };
     let first = resolved(one);
     !first.is_empty() && first == resolved(other)
 }
 
-/// The cluster that `members` form together.
-fn plan_of(members: &BTreeMap<String, Vec<Url>>, token: Option<&str>) -> Result<Plan, Refusal> {
-    let silent = members.values().find(|urls| !urls.iter().any(Url::is_callable));
-    if let Some(urls) = silent.filter(|_| members.len() > 1) {
-        let url = texts(urls).join(",");
-        let why = "members reach each other by http:// or https:// URLs, at names or single addresses";
-        return Err(Refusal::failure(format!("nobody can call the member at {url}: {why}")));
+/// Builds the initial cluster that `members` bootstrap together.
+fn build_initial_cluster(
+    members: &BTreeMap<String, Vec<Url>>,
+    token: Option<&str>,
+) -> Result<InitialCluster, FlagError> {
+    let undialable = members.values().find(|urls| !urls.iter().any(Url::is_dialable));
+    if let Some(urls) = undialable.filter(|_| members.len() > 1) {
+        let url = url_strings(urls).join(",");
+        let reason = "peer URLs must use http:// or https:// with a host name or a specific IP address";
+        return Err(FlagError::failure(format!("peers cannot connect to the member at {url}: {reason}")));
     }
-    let founder = |(name, urls): (&String, &Vec<Url>)| {
-        (member_id(&texts(urls)), Founder { name: name.clone(), addr: addr_of(urls) })
+    let initial_member = |(name, urls): (&String, &Vec<Url>)| {
+        (member_id(&url_strings(urls)), InitialMember { name: name.clone(), addr: advertise_addr(urls) })
     };
-    let members: BTreeMap<_, _> = members.iter().map(founder).collect();
+    let members: BTreeMap<_, _> = members.iter().map(initial_member).collect();
     let mut digest = Sha256::new();
     digest.update(token.unwrap_or("etcd-cluster").as_bytes());
     for id in members.keys() {
@@ -379,10 +402,10 @@ fn plan_of(members: &BTreeMap<String, Vec<Url>>, token: Option<&str>) -> Result<
     }
     let digest: [u8; 32] = digest.finalize().into();
     let key = digest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
-    Ok(Plan { members, key: format!("{key:016x}"), restored: None })
+    Ok(InitialCluster { members, key: format!("{key:016x}"), restored: None })
 }
 
-fn add_timing(values: &Values<'_>, options: &mut Options) -> Result<(), Refusal> {
+fn add_timing(values: &Values<'_>, options: &mut Options) -> Result<(), FlagError> {
     let given = |name| values.text(name).and_then(|value| value.parse::<u64>().ok());
     let (heartbeat, election) = (given("heartbeat-interval"), given("election-timeout"));
     if heartbeat.is_none() && election.is_none() {
@@ -391,31 +414,31 @@ fn add_timing(values: &Values<'_>, options: &mut Options) -> Result<(), Refusal>
     let (heartbeat, election) = (heartbeat.unwrap_or(100), election.unwrap_or(1_000));
     for (name, value) in [("heartbeat-interval", heartbeat), ("election-timeout", election)] {
         if value == 0 {
-            return Err(Refusal::failure(format!("--{name} must be >0 (set to {value}ms)")));
+            return Err(FlagError::failure(format!("--{name} must be >0 (set to {value}ms)")));
         }
     }
     if heartbeat.saturating_mul(5) > election {
-        return Err(Refusal::failure(format!(
+        return Err(FlagError::failure(format!(
             "--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]"
         )));
     }
-    if election > MOST_ELECTION_MS {
-        return Err(Refusal::failure(format!(
-            "--election-timeout[{election}ms] is too long, and should be set less than {MOST_ELECTION_MS}ms"
+    if election > MAX_ELECTION_TIMEOUT_MS {
+        return Err(FlagError::failure(format!(
+            "--election-timeout[{election}ms] is too long, and should be set less than {MAX_ELECTION_TIMEOUT_MS}ms"
         )));
     }
     options.heartbeat_interval_ms = Some(Millis(heartbeat));
-    // As etcd does it, each election picks a time between these.
+    // As in etcd, each election picks a random timeout in this range.
     (options.election_timeout_min_ms, options.election_timeout_max_ms) =
         (Some(Millis(election)), Some(Millis(2 * election)));
     Ok(())
 }
 
 /// Rejects a retention that only Kvorum's duration syntax allows, such as `7d`, as etcd does.
-fn check_retention(values: &Values<'_>) -> Result<(), Refusal> {
+fn check_retention(values: &Values<'_>) -> Result<(), FlagError> {
     match values.text("auto-compaction-retention") {
         Some(text) if text.parse::<i64>().is_err() && go_duration_nanos(text).is_none() => {
-            Err(Refusal::failure(format!(
+            Err(FlagError::failure(format!(
                 "--auto-compaction-retention={text} is neither a whole number nor a duration such as 1h30m"
             )))
         }
@@ -428,21 +451,21 @@ fn add_limits(values: &Values<'_>, options: &mut Options, notes: &mut Vec<String
     options.raft_log_entries_to_keep = values.number("snapshot-catchup-entries");
     options.max_txn_ops = values.number("max-txn-ops");
     if let Some(bytes) = values.number("max-request-bytes") {
-        let value = bytes.min(MOST_VALUE_BYTES as u64);
+        let value = bytes.min(VALUE_BYTES_CEILING as u64);
         if value < bytes {
-            notes.push(format!("--max-request-bytes={bytes} is more than a value may have here: {value}"));
+            notes.push(format!("--max-request-bytes={bytes} exceeds the maximum value size; using {value}"));
         }
         options.max_value_bytes = Some(ByteSize(value));
-        // A request holds keys besides, and may hold several values.
+        // A request also contains keys, and may contain several values.
         options.max_request_bytes = Some(ByteSize((value + (1 << 20)).max(8 << 20)));
     }
-    // Zero and less are no bound but the disk.
+    // Zero or a negative value means no quota.
     if let Some(bytes) = values.number("quota-backend-bytes") {
-        if bytes < LEAST_QUOTA_BYTES {
-            let least = ByteSize(LEAST_QUOTA_BYTES);
-            notes.push(format!("--quota-backend-bytes={bytes} is less than a quota can be: {least}"));
+        if bytes < MIN_QUOTA_BYTES {
+            let min = ByteSize(MIN_QUOTA_BYTES);
+            notes.push(format!("--quota-backend-bytes={bytes} is below the minimum quota; using {min}"));
         }
-        options.quota_bytes = Some(ByteSize(bytes.max(LEAST_QUOTA_BYTES)));
+        options.quota_bytes = Some(ByteSize(bytes.max(MIN_QUOTA_BYTES)));
     }
     if let Some(retention) = values.text("auto-compaction-retention") {
         let is_number = values.text("auto-compaction-mode") == Some("revision");
@@ -455,7 +478,7 @@ fn add_limits(values: &Values<'_>, options: &mut Options, notes: &mut Vec<String
     if let Some(cost) = values.number("bcrypt-cost") {
         options.bcrypt_cost = u32::try_from(cost).ok().filter(|cost| (4..=31).contains(cost));
         if options.bcrypt_cost.is_none() {
-            notes.push(format!("--bcrypt-cost={cost} is outside of 4 to 31, and the default counts"));
+            notes.push(format!("--bcrypt-cost={cost} is not between 4 and 31; using the default"));
         }
     }
     options.allowed_hosts = values.list("host-whitelist").map(|hosts| {
@@ -465,16 +488,16 @@ fn add_limits(values: &Values<'_>, options: &mut Options, notes: &mut Vec<String
     options.allowed_origins = values.list("cors");
 }
 
-/// A certificate and its key, if both were given.
-fn certificate(values: &Values<'_>, cert: &str, key: &str) -> Result<Option<(PathBuf, PathBuf)>, Refusal> {
+/// Returns the certificate and key paths, if both were given.
+fn certificate(values: &Values<'_>, cert: &str, key: &str) -> Result<Option<(PathBuf, PathBuf)>, FlagError> {
     match (values.path(cert), values.path(key)) {
         (Some(cert), Some(key)) => Ok(Some((cert, key))),
         (None, None) => Ok(None),
         (cert, key) => {
-            let shown = |path: Option<PathBuf>| path.unwrap_or_default().display().to_string();
-            let (cert, key) = (shown(cert), shown(key));
+            let display = |path: Option<PathBuf>| path.unwrap_or_default().display().to_string();
+            let (cert, key) = (display(cert), display(key));
             let missing = format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]");
-            Err(Refusal::failure(missing))
+            Err(FlagError::failure(missing))
         }
     }
 }
@@ -484,26 +507,25 @@ fn add_client_tls(
     urls: &Urls,
     options: &mut Options,
     notes: &mut Vec<String>,
-) -> Result<(), Refusal> {
-    let makes_one = values.switch("auto-tls") == Some(true);
-    let Some(secure) = urls.clients.iter().chain(&urls.probes).find(|url| url.speaks_tls()) else {
-        if makes_one || values.text("cert-file").is_some() {
-            notes
-                .push("clients are served in plain text, as no URL for them begins with https://".to_owned());
+) -> Result<(), FlagError> {
+    let auto_tls = values.boolean("auto-tls") == Some(true);
+    let Some(secure) = urls.clients.iter().chain(&urls.probes).find(|url| url.uses_tls()) else {
+        if auto_tls || values.text("cert-file").is_some() {
+            notes.push("serving clients in plain text: no client URL starts with https://".to_owned());
         }
         return Ok(());
     };
     let certificate = certificate(values, "cert-file", "key-file")?;
-    if certificate.is_none() && !makes_one {
-        return Err(Refusal::failure(format!(
+    if certificate.is_none() && !auto_tls {
+        return Err(FlagError::failure(format!(
             "TLS key/cert (--cert-file, --key-file) must be provided for client url {} with HTTPS scheme",
             secure.text()
         )));
     }
     (options.cert_file, options.key_file) = certificate.unzip();
-    options.auto_tls = Some(makes_one);
+    options.auto_tls = Some(auto_tls);
     options.trusted_ca_file = values.path("trusted-ca-file");
-    options.client_cert_auth = values.switch("client-cert-auth");
+    options.client_cert_auth = values.boolean("client-cert-auth");
     options.client_crl_file = values.path("client-crl-file");
     options.client_cert_allowed_hostname = values.list("client-cert-allowed-hostname");
     Ok(())
@@ -514,36 +536,38 @@ fn add_peer_tls(
     urls: &Urls,
     options: &mut Options,
     notes: &mut Vec<String>,
-) -> Result<(), Refusal> {
-    let makes_one = values.switch("peer-auto-tls") == Some(true);
+) -> Result<(), FlagError> {
+    let auto_tls = values.boolean("peer-auto-tls") == Some(true);
     let Some(secure) = urls.peers.iter().find(|url| url.scheme == Scheme::Https) else {
-        if makes_one || values.text("peer-cert-file").is_some() {
-            notes.push("members speak plain text, as no --listen-peer-urls begins with https://".to_owned());
+        if auto_tls || values.text("peer-cert-file").is_some() {
+            notes.push(
+                "peer traffic is in plain text: no URL in --listen-peer-urls starts with https://".to_owned(),
+            );
         }
         return Ok(());
     };
     let certificate = certificate(values, "peer-cert-file", "peer-key-file")?;
-    if certificate.is_none() && !makes_one {
-        return Err(Refusal::failure(format!(
+    if certificate.is_none() && !auto_tls {
+        return Err(FlagError::failure(format!(
             "cannot listen on TLS for {}: KeyFile and CertFile are not presented (--peer-cert-file, --peer-key-file)",
             secure.text()
         )));
     }
     if urls.peers.iter().any(|url| url.scheme == Scheme::Http) {
         let mixed =
-            "--listen-peer-urls has http:// and https:// URLs; members speak TLS everywhere or nowhere";
-        return Err(Refusal::failure(mixed));
+            "--listen-peer-urls mixes http:// and https:// URLs; use TLS for all peer URLs or for none";
+        return Err(FlagError::failure(mixed));
     }
     let (names, hosts) = (values.list("peer-cert-allowed-cn"), values.list("peer-cert-allowed-hostname"));
     if let (Some(names), Some(hosts)) = (&names, &hosts) {
-        return Err(Refusal::failure(format!(
+        return Err(FlagError::failure(format!(
             "AllowedCNs and AllowedHostnames are mutually exclusive (cns={names:?}, hostnames={hosts:?})"
         )));
     }
     (options.peer_cert_file, options.peer_key_file) = certificate.unzip();
-    options.peer_auto_tls = Some(makes_one);
+    options.peer_auto_tls = Some(auto_tls);
     options.peer_trusted_ca_file = values.path("peer-trusted-ca-file");
-    options.peer_client_cert_auth = values.switch("peer-client-cert-auth");
+    options.peer_client_cert_auth = values.boolean("peer-client-cert-auth");
     options.peer_crl_file = values.path("peer-crl-file");
     (options.peer_cert_allowed_cn, options.peer_cert_allowed_hostname) = (names, hosts);
     Ok(())
@@ -553,63 +577,63 @@ fn add_tls_versions(
     values: &Values<'_>,
     options: &mut Options,
     notes: &mut Vec<String>,
-) -> Result<(), Refusal> {
+) -> Result<(), FlagError> {
     let version = |name| match values.text(name) {
         None => Ok(None),
         Some("TLS1.2") => Ok(Some(TlsVersion::Tls12)),
         Some("TLS1.3") => Ok(Some(TlsVersion::Tls13)),
         Some(other) => {
-            let refusal = format!("unexpected TLS version {other:?} (must be one of: TLS1.2, TLS1.3)");
-            Err(Refusal::failure(refusal))
+            let error = format!("unexpected TLS version {other:?} (must be one of: TLS1.2, TLS1.3)");
+            Err(FlagError::failure(error))
         }
     };
-    let (least, most) = (version("tls-min-version")?, version("tls-max-version")?);
-    if (least, most) == (Some(TlsVersion::Tls13), Some(TlsVersion::Tls12)) {
-        return Err(Refusal::failure("min version (TLS1.3) is greater than max version (TLS1.2)"));
+    let (min, max) = (version("tls-min-version")?, version("tls-max-version")?);
+    if (min, max) == (Some(TlsVersion::Tls13), Some(TlsVersion::Tls12)) {
+        return Err(FlagError::failure("min version (TLS1.3) is greater than max version (TLS1.2)"));
     }
-    if most == Some(TlsVersion::Tls12) {
-        let why = "TLS 1.3 is spoken with those who know it";
-        notes.push(format!("--tls-max-version=TLS1.2 has no effect: {why}"));
+    if max == Some(TlsVersion::Tls12) {
+        let reason = "TLS 1.3 is always used with clients and peers that support it";
+        notes.push(format!("--tls-max-version=TLS1.2 has no effect: {reason}"));
     }
     if let Some(suites) = values.list("cipher-suites") {
         if let Some(unknown) = suites.iter().find(|suite| !suite.starts_with("TLS_")) {
-            return Err(Refusal::failure(format!("unexpected TLS cipher suite {unknown:?}")));
+            return Err(FlagError::failure(format!("unexpected TLS cipher suite {unknown:?}")));
         }
-        if least == Some(TlsVersion::Tls13) {
-            return Err(Refusal::failure("cipher suites cannot be configured when only TLS1.3 is enabled"));
+        if min == Some(TlsVersion::Tls13) {
+            return Err(FlagError::failure("cipher suites cannot be configured when only TLS1.3 is enabled"));
         }
-        notes.push("--cipher-suites has no effect: only suites that are safe are spoken at all".to_owned());
+        notes.push("--cipher-suites has no effect: only secure cipher suites are supported".to_owned());
     }
-    options.tls_min_version = least;
+    options.tls_min_version = min;
     options.self_signed_cert_validity = values.number("self-signed-cert-validity").map(Years);
     Ok(())
 }
 
-fn add_logging(values: &Values<'_>, own: &ServeArgs, options: &mut Options) -> Result<(), Refusal> {
+fn add_logging(values: &Values<'_>, own: &ServeArgs, options: &mut Options) -> Result<(), FlagError> {
     let is_text = values.text("log-format") == Some("console") || values.text("logger") == Some("capnslog");
     let is_chosen = values.text("log-format").is_some() || own.options.log_format.is_none();
     options.log_format = is_chosen.then_some(if is_text { LogFormat::Text } else { LogFormat::Etcd });
     options.extensive_metrics = values.text("metrics").map(|detail| detail == "extensive");
     let Some(level) = values.text("log-level") else { return Ok(()) };
-    let least = match level {
-        // Of the node itself: the libraries below it would tell of each frame on each connection.
+    let min = match level {
+        // Debug level for Kvorum only: its dependencies would log every frame on every connection.
         "debug" => "info,kvorum=debug",
         "info" | "warn" | "error" => level,
         "dpanic" | "panic" | "fatal" => "error",
-        _ => return Err(Refusal::failure(format!("unrecognized level: {level:?}"))),
+        _ => return Err(FlagError::failure(format!("unrecognized level: {level:?}"))),
     };
-    // The filter's parts for single targets stay: the operator's, or those that keep libraries quiet.
-    let usual = own.options.log_filter.clone().or(Options::defaults().log_filter).unwrap_or_default();
-    let parts = usual.split(',').filter(|part| part.contains('='));
-    options.log_filter = Some([least].into_iter().chain(parts).collect::<Vec<_>>().join(","));
+    // Keep the per-target directives: the operator's, or the defaults that silence dependencies.
+    let base_filter = own.options.log_filter.clone().or(Options::defaults().log_filter).unwrap_or_default();
+    let parts = base_filter.split(',').filter(|part| part.contains('='));
+    options.log_filter = Some([min].into_iter().chain(parts).collect::<Vec<_>>().join(","));
     Ok(())
 }
 
 fn outputs(values: &Values<'_>) -> Vec<Output> {
     let named = values.list("log-outputs").unwrap_or_else(|| vec!["default".to_owned()]);
     let output = |name: &String| match name.as_str() {
-        "default" | "stderr" | "systemd/journal" => Output::Errors,
-        "stdout" => Output::Standard,
+        "default" | "stderr" | "systemd/journal" => Output::Stderr,
+        "stdout" => Output::Stdout,
         path => Output::File(PathBuf::from(path)),
     };
     let mut outputs: Vec<Output> = named.iter().map(output).collect();

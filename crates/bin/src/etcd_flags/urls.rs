@@ -1,38 +1,38 @@
-//! URLs as etcd's options have them: a scheme and a place, and nothing else.
+//! Parses the URLs in etcd's flags: a scheme and an address, without a path.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use kvorum::config::{Entrance, ListenAddr};
+use kvorum::config::{ClientListener, ListenAddr};
 
-use super::error::Refusal;
+use super::error::FlagError;
 
-/// How a place is spoken to.
+/// A URL's scheme.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scheme {
     Http,
     Https,
-    /// A Unix socket, in plain text.
+    /// A Unix socket without TLS.
     Unix,
     /// A Unix socket with TLS.
     Unixs,
 }
 
-/// A URL that was checked.
+/// A validated URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Url {
     text: String,
     pub(super) scheme: Scheme,
     /// `host:port`, or the path of a socket.
-    pub(super) place: String,
+    pub(super) addr: String,
 }
 
-/// The URLs in a list that is separated by commas, each once and in the order of their letters, as etcd tells
-/// them; none if it is empty.
+/// Parses a comma-separated list of URLs, sorted and deduplicated as etcd reports them. An empty list yields
+/// no URLs.
 ///
 /// # Errors
-/// The first that is none, with 2 as the exit code.
-pub(super) fn parse_urls(list: &str) -> Result<Vec<Url>, Refusal> {
+/// The first invalid URL, with exit code 2.
+pub(super) fn parse_urls(list: &str) -> Result<Vec<Url>, FlagError> {
     if list.trim().is_empty() {
         return Ok(Vec::new());
     }
@@ -43,46 +43,46 @@ pub(super) fn parse_urls(list: &str) -> Result<Vec<Url>, Refusal> {
 }
 
 impl Url {
-    /// Reads one URL.
+    /// Parses one URL.
     ///
     /// # Errors
-    /// When it is none, with 2 as the exit code.
-    pub(super) fn parse(text: &str) -> Result<Self, Refusal> {
-        let refused = |reason: &str| Refusal::usage(format!("{reason}: {text}"));
-        let (scheme, place) = text.split_once("://").unwrap_or(("", text));
+    /// If the URL is invalid, with exit code 2.
+    pub(super) fn parse(text: &str) -> Result<Self, FlagError> {
+        let invalid = |reason: &str| FlagError::usage(format!("{reason}: {text}"));
+        let (scheme, addr) = text.split_once("://").unwrap_or(("", text));
         let scheme = match scheme {
             "http" => Scheme::Http,
             "https" => Scheme::Https,
             "unix" => Scheme::Unix,
             "unixs" => Scheme::Unixs,
-            _ => return Err(refused("URL scheme must be http, https, unix, or unixs")),
+            _ => return Err(invalid("URL scheme must be http, https, unix, or unixs")),
         };
         if matches!(scheme, Scheme::Unix | Scheme::Unixs) {
-            let is_path = !place.is_empty();
-            let url = Self { text: text.to_owned(), scheme, place: place.to_owned() };
-            return if is_path { Ok(url) } else { Err(refused("URL names no socket")) };
+            let is_path = !addr.is_empty();
+            let url = Self { text: text.to_owned(), scheme, addr: addr.to_owned() };
+            return if is_path { Ok(url) } else { Err(invalid("URL has no socket path")) };
         }
-        let (place, path) = place.split_at(place.find(['/', '?', '#']).unwrap_or(place.len()));
+        let (addr, path) = addr.split_at(addr.find(['/', '?', '#']).unwrap_or(addr.len()));
         if !matches!(path, "" | "/") {
-            return Err(refused("URL must not contain a path"));
+            return Err(invalid("URL must not contain a path"));
         }
         let is_host = |host: &str| {
             let is_bracketed = host.starts_with('[') && host.ends_with(']');
             !host.contains('@') && (is_bracketed || !host.contains(':'))
         };
-        let port = place.rsplit_once(':').filter(|(host, _)| is_host(host));
+        let port = addr.rsplit_once(':').filter(|(host, _)| is_host(host));
         if port.is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
-            return Err(refused(r#"URL address does not have the form "host:port""#));
+            return Err(invalid(r#"URL address does not have the form "host:port""#));
         }
-        Ok(Self { text: text.trim_end_matches('/').to_owned(), scheme, place: place.to_owned() })
+        Ok(Self { text: text.trim_end_matches('/').to_owned(), scheme, addr: addr.to_owned() })
     }
 
-    /// The URL as it was given.
+    /// Returns the URL as it was given.
     pub(super) fn text(&self) -> &str {
         &self.text
     }
 
-    pub(super) fn speaks_tls(&self) -> bool {
+    pub(super) fn uses_tls(&self) -> bool {
         matches!(self.scheme, Scheme::Https | Scheme::Unixs)
     }
 
@@ -90,44 +90,44 @@ impl Url {
         matches!(self.scheme, Scheme::Unix | Scheme::Unixs)
     }
 
-    /// Whether others can call it: neither a socket nor all addresses of a machine.
-    pub(super) fn is_callable(&self) -> bool {
+    /// Returns whether peers can dial this URL: it is neither a Unix socket nor a wildcard address.
+    pub(super) fn is_dialable(&self) -> bool {
         !self.is_socket() && !self.host().parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
     }
 
-    /// The host of a port, without brackets.
+    /// Returns the host of a TCP URL, without brackets.
     pub(super) fn host(&self) -> &str {
-        let host = self.place.rsplit_once(':').map_or("", |(host, _)| host);
+        let host = self.addr.rsplit_once(':').map_or("", |(host, _)| host);
         host.trim_start_matches('[').trim_end_matches(']')
     }
 
-    /// The address to listen at.
+    /// Returns the address to listen on.
     ///
     /// # Errors
-    /// When it is no address of a machine: names may lead anywhere, `localhost` alone does not.
-    pub(super) fn listen_addr(&self) -> Result<String, Refusal> {
-        let port = self.place.rsplit_once(':').map_or("", |(_, port)| port);
+    /// If the host is neither an IP address nor `localhost`. Any other name could resolve to another machine.
+    pub(super) fn listen_addr(&self) -> Result<String, FlagError> {
+        let port = self.addr.rsplit_once(':').map_or("", |(_, port)| port);
         match self.host() {
             "localhost" => Ok(format!("127.0.0.1:{port}")),
-            host if host.parse::<IpAddr>().is_ok() => Ok(self.place.clone()),
-            _ => Err(Refusal::failure(format!("expected IP in URL for binding ({})", self.text))),
+            host if host.parse::<IpAddr>().is_ok() => Ok(self.addr.clone()),
+            _ => Err(FlagError::failure(format!("expected IP in URL for binding ({})", self.text))),
         }
     }
 
-    /// The place at which clients are to be met.
+    /// Returns the client listener for this URL.
     ///
     /// # Errors
-    /// As [`Self::listen_addr`], and for TLS on a socket.
-    pub(super) fn entrance(&self) -> Result<Entrance, Refusal> {
+    /// As for [`Self::listen_addr`], and if the URL asks for TLS on a Unix socket.
+    pub(super) fn client_listener(&self) -> Result<ClientListener, FlagError> {
         if self.scheme == Scheme::Unixs {
-            let why = "nothing is encrypted on a socket of this machine; use unix:// instead of unixs://";
-            return Err(Refusal::failure(format!("{}: {why}", self.text)));
+            let reason = "TLS is not supported on Unix sockets; use unix:// instead of unixs://";
+            return Err(FlagError::failure(format!("{}: {reason}", self.text)));
         }
-        let place = if self.is_socket() {
-            ListenAddr::Socket(PathBuf::from(&self.place))
+        let addr = if self.is_socket() {
+            ListenAddr::Socket(PathBuf::from(&self.addr))
         } else {
             ListenAddr::Port(self.listen_addr()?)
         };
-        Ok(Entrance { place, speaks_tls: self.speaks_tls() })
+        Ok(ClientListener { addr, uses_tls: self.uses_tls() })
     }
 }

@@ -1,7 +1,8 @@
-//! Log lines as JSON objects, with Kvorum's names for their parts or with etcd's.
+//! JSON log format, with either Kvorum's or etcd's field names.
 //!
-//! No key appears twice in an object, whatever an event or a span calls its fields: strict readers drop such
-//! a line, and log stores find two types under one name. A field whose name is taken gets `_` appended.
+//! Keys are unique within an object, whatever an event or span names its fields. Strict parsers drop lines
+//! with duplicate keys, and log stores would see two types under one name. A field whose name is taken gets
+//! `_` appended.
 
 use std::fmt::{self, Debug};
 
@@ -13,11 +14,11 @@ use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormattedFields};
 use tracing_subscriber::registry::{LookupSpan, SpanRef};
 
-/// The names of a line's parts.
+/// The field names of a log line.
 pub(super) enum JsonLines {
     /// `timestamp`, `level`, `message` and `target`, and `span` and `spans` within a span.
     Own,
-    /// `level`, `ts`, `caller` and `msg`, for scripts and collectors that were made for etcd.
+    /// `level`, `ts`, `caller` and `msg`, for scripts and collectors written for etcd.
     Etcd,
 }
 
@@ -33,7 +34,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Json
         let mut time = String::new();
         SystemTime.format_time(&mut Writer::new(&mut time))?;
         let (level, message) = (event.metadata().level().as_str(), fields.message.unwrap_or_default());
-        // Libraries that use the crate `log` name their target in a field.
+        // Libraries that use the `log` crate pass their target in a field.
         let target = fields.others.iter().find(|(name, _)| *name == "log.target");
         let target = target.map_or_else(|| event.metadata().target().into(), |(_, target)| target.clone());
         let mut parts: Vec<(&str, Value)> = match self {
@@ -51,30 +52,30 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Json
             ],
         };
         if let (Self::Own, Some(scope)) = (self, context.event_scope()) {
-            let spans: Vec<_> = scope.from_root().map(|span| object_of(&span)).collect();
+            let spans: Vec<_> = scope.from_root().map(|span| span_object(&span)).collect();
             parts.extend([("span", spans.last().cloned().into()), ("spans", spans.into())]);
         }
         let mut taken = Vec::new();
         for (name, value) in parts.into_iter().chain(fields.others) {
             let before = if taken.is_empty() { '{' } else { ',' };
-            write!(writer, "{before}{}:{value}", Value::from(unused(name, &mut taken)))?;
+            write!(writer, "{before}{}:{value}", Value::from(unique_key(name, &mut taken)))?;
         }
         writeln!(writer, "}}")
     }
 }
 
-/// The name and the fields of a span.
-fn object_of<S: for<'a> LookupSpan<'a>>(span: &SpanRef<'_, S>) -> Value {
+/// Returns a span's name and fields as a JSON object.
+fn span_object<S: for<'a> LookupSpan<'a>>(span: &SpanRef<'_, S>) -> Value {
     let extensions = span.extensions();
     let fields = extensions.get::<FormattedFields<JsonFields>>();
     let fields: Map<_, _> = fields.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
     let mut taken = Vec::new();
     let all = [("name".to_owned(), span.name().into())].into_iter().chain(fields);
-    all.map(|(name, value)| (unused(&name, &mut taken), value)).collect::<Map<_, _>>().into()
+    all.map(|(name, value)| (unique_key(&name, &mut taken), value)).collect::<Map<_, _>>().into()
 }
 
-/// Takes a key for the field `name`. Case doesn't count, because Go's readers ignore it.
-fn unused(name: &str, taken: &mut Vec<String>) -> String {
+/// Reserves a unique key for the field `name`. The comparison ignores case, as Go's JSON decoder does.
+fn unique_key(name: &str, taken: &mut Vec<String>) -> String {
     let mut key = name.to_owned();
     while taken.iter().any(|other| other.eq_ignore_ascii_case(&key)) {
         key.push('_');

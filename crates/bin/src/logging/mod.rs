@@ -1,7 +1,6 @@
-//! Where log lines go: standard error, as text or as JSON, unless etcd's options name other places.
+//! Logging setup: text or JSON on standard error, unless etcd's flags name other outputs.
 //!
-//! Logging never stops the node: when nobody reads standard error any more, lines
-//! are lost and nothing else happens.
+//! Logging never stops the node: if standard error is closed, lines are dropped and nothing else happens.
 
 mod json;
 
@@ -16,14 +15,14 @@ use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
 use self::json::JsonLines;
 
-/// A place for log lines.
+/// A log destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Output {
     /// Standard error.
-    Errors,
+    Stderr,
     /// Standard output.
-    Standard,
-    /// The end of a file.
+    Stdout,
+    /// A file, opened for appending.
     File(PathBuf),
 }
 
@@ -38,44 +37,49 @@ pub(crate) enum TelemetryError {
         /// What is wrong with it.
         source: tracing_subscriber::filter::ParseError,
     },
-    /// A file can't be written.
-    #[error("log lines can't go to {path}: {source}", path = path.display())]
+    /// A log file cannot be opened.
+    #[error("cannot open log file {path}: {source}", path = path.display())]
     File {
         /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The I/O error.
         source: io::Error,
     },
-    /// The process logs elsewhere already.
+    /// A global subscriber is already installed.
     #[error("logging is already set up: {0}")]
     AlreadySet(#[from] TryInitError),
 }
 
-/// Sends the process's log lines to standard error from here on.
+/// Initializes logging to standard error.
 ///
-/// Text is coloured on a terminal only, and not when `NO_COLOR` is set.
+/// Text is colored only on a terminal, and only if `NO_COLOR` is not set.
 ///
 /// # Errors
-/// If `filter` does not parse, or if logging is already set up.
+/// [`TelemetryError::Filter`] if `filter` does not parse, [`TelemetryError::AlreadySet`] if logging is
+/// already initialized.
 pub(crate) fn init(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
-    init_at(&[Output::Errors], format, filter)
+    init_with_outputs(&[Output::Stderr], format, filter)
 }
 
-/// Sends them to all of `outputs`.
+/// Initializes logging to all of `outputs`.
 ///
 /// # Errors
-/// As [`init`], and if a file can't be written.
-pub(crate) fn init_at(outputs: &[Output], format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
+/// [`TelemetryError::File`] if a file cannot be opened, or any error of [`init`].
+pub(crate) fn init_with_outputs(
+    outputs: &[Output],
+    format: LogFormat,
+    filter: &str,
+) -> Result<(), TelemetryError> {
     let parsed = EnvFilter::builder().parse(filter);
     let parsed = parsed.map_err(|source| TelemetryError::Filter { filter: filter.to_owned(), source })?;
-    let colour = outputs == [Output::Errors]
+    let colour = outputs == [Output::Stderr]
         && io::stderr().is_terminal()
         && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let lines = tracing_subscriber::fmt()
         .with_env_filter(parsed)
         .with_writer(writer_to(outputs)?)
         .with_ansi(colour && format == LogFormat::Text)
-        // It would report a failed write to standard error with `eprintln!`, which panics when that fails too.
+        // Otherwise a failed write is reported with `eprintln!`, which panics if standard error fails too.
         .log_internal_errors(false);
     match format {
         LogFormat::Text => lines.finish().try_init()?,
@@ -89,8 +93,8 @@ fn writer_to(outputs: &[Output]) -> Result<BoxMakeWriter, TelemetryError> {
     let mut all: Option<BoxMakeWriter> = None;
     for output in outputs {
         let one = match output {
-            Output::Errors => BoxMakeWriter::new(io::stderr),
-            Output::Standard => BoxMakeWriter::new(io::stdout),
+            Output::Stderr => BoxMakeWriter::new(io::stderr),
+            Output::Stdout => BoxMakeWriter::new(io::stdout),
             Output::File(path) => {
                 let file = File::options().create(true).append(true).open(path);
                 let failed = |source| TelemetryError::File { path: path.clone(), source };
@@ -114,7 +118,7 @@ mod tests {
 
     const FORMAT: &str = "TELEMETRY_TEST_FORMAT";
 
-    /// Starts [`log_in_child`] alone in a process of its own, since a process sets logging up once.
+    /// Runs [`log_in_child`] in its own process, because logging can only be initialized once per process.
     fn child(format: &str) -> Child {
         Command::new(std::env::current_exe().expect("the test binary has a path"))
             .args(["--exact", "--ignored", "--nocapture", "logging::tests::log_in_child"])
@@ -143,7 +147,7 @@ mod tests {
             Ok("etcd") => LogFormat::Etcd,
             _ => LogFormat::Text,
         };
-        // The parent has closed its end of standard error once standard input ends.
+        // Wait for EOF on standard input, by which time the parent has closed standard error.
         io::stdin().read_to_end(&mut Vec::new()).expect("standard input ends");
         init(format, "info").expect("logging is set up");
         for number in 0..100 {
@@ -153,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_standard_error_loses_lines_and_nothing_else() {
+    fn closed_stderr_does_not_crash_process() {
         for format in ["text", "json"] {
             let mut child = child(format);
             drop(child.stderr.take());
@@ -174,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_etcds_form_have_its_names() {
+    fn etcd_format_uses_etcd_field_names() {
         let lines = logged("etcd");
         assert_eq!(lines.lines().count(), 100, "{lines}");
         let event: serde_json::Value = serde_json::from_str(lines.lines().nth(7).unwrap()).expect(&lines);
@@ -183,11 +187,11 @@ mod tests {
     }
 
     #[test]
-    fn no_key_appears_twice_whatever_fields_are_called() {
-        let line_of = |form: JsonLines| {
+    fn json_keys_are_unique_despite_field_name_clashes() {
+        let line_of = |format: JsonLines| {
             let file = tempfile::NamedTempFile::new().unwrap();
             let lines = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
-            tracing::subscriber::with_default(lines.json().event_format(form).finish(), || {
+            tracing::subscriber::with_default(lines.json().event_format(format).finish(), || {
                 let _span = tracing::info_span!("outer", name = 1, level = 2).entered();
                 tracing::info!(
                     level = 3,
@@ -209,14 +213,17 @@ mod tests {
         assert!(own.contains(begin) && own.trim_end().ends_with(fields), "{own}");
         let read: serde_json::Value = serde_json::from_str(&own).unwrap();
         assert_eq!((&read["span"], &read["spans"][0]), (&span, &span));
-        let etcds = line_of(JsonLines::Etcd);
+        let etcd_line = line_of(JsonLines::Etcd);
         let end = r#""msg":"said","level_":3,"Level__":4,"ts_":5,"msg_":6,"caller_":7,"target":8,"span":9}"#;
-        assert!(etcds.starts_with(r#"{"level":"info","ts":""#) && etcds.trim_end().ends_with(end), "{etcds}");
+        assert!(
+            etcd_line.starts_with(r#"{"level":"info","ts":""#) && etcd_line.trim_end().ends_with(end),
+            "{etcd_line}"
+        );
     }
 
     #[test]
     fn lines_go_to_each_output() {
-        let dir = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let paths = ["a", "b"].map(|name| dir.path().join(name));
         let writer = writer_to(&paths.clone().map(Output::File)).expect("both can be written");
         let mut lines = tracing_subscriber::fmt::MakeWriter::make_writer(&writer);
@@ -224,18 +231,19 @@ mod tests {
         for path in paths {
             assert_eq!(std::fs::read(path).expect("it is there"), b"line\n");
         }
-        let refusal = writer_to(&[Output::File(dir.path().to_owned())]).expect_err("it is a folder");
-        assert!(refusal.to_string().starts_with("log lines can't go to "), "{refusal}");
+        let error = writer_to(&[Output::File(dir.path().to_owned())])
+            .expect_err("a directory cannot be opened for writing");
+        assert!(error.to_string().starts_with("cannot open log file "), "{error}");
     }
 
     #[test]
-    fn text_off_a_terminal_has_no_colours() {
+    fn text_is_uncolored_off_terminal() {
         let lines = logged("text");
         assert!(lines.contains("a \"quoted\" event number=7") && !lines.contains('\u{1b}'), "{lines}");
     }
 
     #[test]
-    fn unknown_level_is_refused() {
+    fn unknown_level_is_rejected() {
         let error = init(LogFormat::Text, "kvorum=loud").expect_err("no such level");
         assert!(error.to_string().starts_with("log_filter is \"kvorum=loud\""), "{error}");
     }

@@ -1,37 +1,37 @@
-//! Stored states as the client's commands read them.
+//! Read access to stored states for client commands.
 //!
-//! `kvorum history`, `diff` and `undo` with `--archive` read a backup, a snapshot of etcd or an archive. The
-//! client knows none of these formats: the wanted state is made among temporary files here, and handed to it
-//! open.
+//! With `--archive`, `kvorum history`, `diff` and `undo` read a backup, an etcd snapshot or an archive. The
+//! client knows none of these formats, so this module restores the requested state into a temporary directory
+//! and hands it over open.
 
 use bytes::Bytes;
 use kvorum::keyspace::KeyRange;
-use kvorum::mvcc::{KeyValue, Meter, RangeQuery, ReadError, Record, Store, Versions, VersionsQuery};
-use kvorum::store::recovery::force_new_cluster::place_of_store;
+use kvorum::mvcc::{KeyValue, RangeQuery, ReadError, Record, ScanBudget, Store, Versions, VersionsQuery};
+use kvorum::store::recovery::force_new_cluster::initial_store_dir;
 use kvorum::store::replay::Times;
-use kvorum_cli::history::{ArchiveArgs, History, Item, KeyVersion, Past, Stored};
-use kvorum_cli::time_spec::Moment;
+use kvorum_cli::history::{ArchiveArgs, History, HistorySource, Item, KeyVersion, StoredState};
+use kvorum_cli::time_spec::PointInTime;
 
 use super::report::Failure;
-use super::source::{Laid, Origin, SourceArgs};
-use super::staging_dir::Site;
+use super::source::{Origin, RestoredState, SourceArgs};
+use super::staging_dir::StagingDir;
 
-/// Bytes of keys and values that are read at once.
+/// Maximum bytes of keys and values per page.
 const PAGE_BYTES: usize = 4 << 20;
-/// Bytes of the versions of a key that are read at once.
+/// Maximum bytes per page of a key's versions.
 const HISTORY_BYTES: usize = 64 << 20;
 
-/// Makes the state that `source` names, for a command to read. Its folder goes with it.
-pub(super) fn open(source: &SourceArgs) -> Result<Stored, Failure> {
-    Opened::of(source).map(Stored::new)
+/// Restores the state that `source` names for reading. Its directory is removed on drop.
+pub(super) fn open(source: &SourceArgs) -> Result<StoredState, Failure> {
+    ArchiveReader::open(source).map(StoredState::new)
 }
 
-/// The source that a client's command names, at a moment, or else as it was last.
-pub(super) fn source_of(archive: &ArchiveArgs, moment: Option<Moment>) -> SourceArgs {
-    let (at, to_revision) = match moment {
+/// Returns the source that a client command names, at `point` or else at its latest state.
+pub(super) fn source_args(archive: &ArchiveArgs, point: Option<PointInTime>) -> SourceArgs {
+    let (at, to_revision) = match point {
         None => (None, None),
-        Some(Moment::Time(time_ms)) => (Some(time_ms), None),
-        Some(Moment::Revision(revision)) => (None, Some(revision)),
+        Some(PointInTime::Time(time_ms)) => (Some(time_ms), None),
+        Some(PointInTime::Revision(revision)) => (None, Some(revision)),
     };
     SourceArgs {
         from: archive.archive.clone(),
@@ -47,42 +47,44 @@ pub(super) fn source_of(archive: &ArchiveArgs, moment: Option<Moment>) -> Source
     }
 }
 
-/// A state of the past, in a folder that goes when this is dropped.
-pub(super) struct Opened {
-    /// Open, and at the wanted moment. First, so that it is closed before its folder goes.
+/// A historical state in a temporary directory, which is removed on drop.
+pub(super) struct ArchiveReader {
+    /// The store at the requested point. Declared first, so that it closes before its directory is removed.
     pub(super) store: Store,
-    /// A time at which its revision had been reached, in milliseconds of Unix time, if it is known.
+    /// A time by which its revision had been reached, in Unix milliseconds, if known.
     time_ms: Option<u64>,
-    /// The times of this and of earlier revisions, as far as they are known.
+    /// The known times of this and earlier revisions.
     pub(super) times: Times,
-    /// The place that it comes from, for people.
+    /// Human-readable description of the source.
     origin: String,
-    _site: Site,
+    _staging: StagingDir,
 }
 
-impl Opened {
-    /// Makes the state that `source` names in a folder among temporary files, and opens it. Blocks until it
-    /// is there, and must not be called by an asynchronous task.
+impl ArchiveReader {
+    /// Restores the state that `source` names into a temporary directory and opens it. Blocks, so it must not
+    /// be called from an async task.
     ///
     /// # Errors
-    /// When there is no such state, or it can't be read or written.
-    pub(super) fn of(source: &SourceArgs) -> Result<Self, Failure> {
-        let source = source.look()?;
-        let site = Site::temporary()?;
-        let Laid { store, origin, .. } = source.lay(&place_of_store(&site.state()), false)?;
+    /// [`Failure`] if the state does not exist or cannot be read or written.
+    pub(super) fn open(source: &SourceArgs) -> Result<Self, Failure> {
+        let source = source.inspect()?;
+        let staging = StagingDir::temporary()?;
+        let RestoredState { store, origin, .. } =
+            source.stage(&initial_store_dir(&staging.state()), false)?;
         let revision = store.revision();
-        let age = if let Origin::Archive(replay) = &origin { replay.age() } else { None };
-        let from = age.map_or_else(|| source.to_string(), |age| format!("{source} ({age})"));
+        let staleness = if let Origin::Archive(replay) = &origin { replay.staleness_warning() } else { None };
+        let from =
+            staleness.map_or_else(|| source.to_string(), |staleness| format!("{source} ({staleness})"));
         let (time_ms, times) = (origin.time_ms(revision), origin.into_times(revision));
-        Ok(Self { store, time_ms, times, origin: from, _site: site })
+        Ok(Self { store, time_ms, times, origin: from, _staging: staging })
     }
 
-    fn failed(&self, error: &ReadError) -> String {
+    fn read_error(&self, error: &ReadError) -> String {
         format!("cannot read the state of {}: {error}", self.origin)
     }
 }
 
-impl Past for Opened {
+impl HistorySource for ArchiveReader {
     fn origin(&self) -> &str {
         &self.origin
     }
@@ -98,13 +100,14 @@ impl Past for Opened {
     fn items(&self, prefix: &[u8], after: Option<&[u8]>) -> Result<Vec<Item>, String> {
         let keys = KeyRange::prefix(Bytes::copy_from_slice(prefix));
         let query = RangeQuery {
-            // The least key after the last one.
+            // The smallest key after the last one returned.
             start: after.map_or_else(|| keys.start().clone(), |after| [after, b"\0"].concat().into()),
             end: keys.end(),
             max_bytes: PAGE_BYTES,
             ..RangeQuery::ALL
         };
-        let page = self.store.range(&query, &Meter::unlimited()).map_err(|error| self.failed(&error))?;
+        let page =
+            self.store.range(&query, &ScanBudget::unlimited()).map_err(|error| self.read_error(&error))?;
         Ok(page.items.into_iter().map(|KeyValue { key, record }| item(key, record)).collect())
     }
 
@@ -117,12 +120,13 @@ impl Past for Opened {
             max_bytes: HISTORY_BYTES,
             without_values: false,
         };
-        let found = self.store.versions(&query, &Meter::unlimited()).map_err(|error| self.failed(&error))?;
+        let found =
+            self.store.versions(&query, &ScanBudget::unlimited()).map_err(|error| self.read_error(&error))?;
         let Versions { revision, compacted, items, more } = found;
         let versions = items.into_iter().map(|version| KeyVersion {
             revision: version.revision,
             item: version.record.map(|record| item(key.clone(), record)),
-            time_ms: self.times.of(version.revision),
+            time_ms: self.times.time_of(version.revision),
         });
         Ok(History { revision, compacted_revision: compacted, versions: versions.collect(), more })
     }

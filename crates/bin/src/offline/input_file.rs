@@ -1,53 +1,54 @@
-//! The single file from which a state is restored. One that gzip has packed is unpacked among temporary
-//! files, because snapshots are not read from front to back. Other formats are refused with their command.
+//! The input file of a restore. A gzip file is decompressed into a temporary directory, because snapshots
+//! need random access. Other compression formats are rejected, with the command that decompresses them.
 
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 
 use flate2::read::MultiGzDecoder;
-use kvorum_etcd_snapshot::Packing;
+use kvorum_etcd_snapshot::CompressionFormat;
 
-use super::report::{Failure, unusable};
-use super::staging_dir::Site;
+use super::report::{Failure, source_error};
+use super::staging_dir::StagingDir;
 
-/// A file that is not packed, or no longer. It shows itself by the name that was given.
+/// An uncompressed input file. It displays as the name that the user gave.
 #[derive(derive_more::Display)]
 #[display("{name}")]
 pub(super) struct Input {
     name: String,
     /// The file to read.
     pub(super) path: PathBuf,
-    /// Holds the unpacked file, which goes with it.
-    _site: Option<Site>,
+    /// Holds the decompressed file, which is deleted on drop.
+    _staging: Option<StagingDir>,
 }
 
 impl Input {
-    /// Opens the file `name`, and unpacks it if gzip has packed it.
+    /// Opens the file `name`, decompressing it if it is gzipped.
     ///
     /// # Errors
-    /// When it can't be read or unpacked, or is packed in another way.
+    /// [`Failure`] if it cannot be read or decompressed, or uses another compression format.
     pub(super) fn open(name: &str) -> Result<Self, Failure> {
         let open = |path: &PathBuf| {
-            File::open(path).map_err(|error| unusable(format!("cannot read {name}: {error}")))
+            File::open(path).map_err(|error| source_error(format!("cannot read {name}: {error}")))
         };
-        let (mut path, mut site) = (PathBuf::from(name), None);
+        let (mut path, mut staging) = (PathBuf::from(name), None);
         let mut file = open(&path)?;
-        if Packing::of(&file) == Some(Packing::GZIP) {
-            path = site.insert(Site::temporary()?).state().join(path.file_stem().unwrap_or_default());
+        if CompressionFormat::detect(&file) == Some(CompressionFormat::GZIP) {
+            path =
+                staging.insert(StagingDir::temporary()?).state().join(path.file_stem().unwrap_or_default());
             let copied =
                 File::create(&path).and_then(|mut to| io::copy(&mut MultiGzDecoder::new(&file), &mut to));
             copied.map_err(|error| {
-                unusable(format!("cannot unpack {name} into {}: {error}", path.display())).hint(
-                    "take another copy if it is damaged; if room is short, name another folder in TMPDIR",
+                source_error(format!("cannot decompress {name} into {}: {error}", path.display())).hint(
+                    "use another copy if it is corrupt; if the disk is full, set TMPDIR to another directory",
                 )
             })?;
             file = open(&path)?;
         }
-        let Some(Packing { name: format, command, .. }) = Packing::of(&file) else {
-            return Ok(Self { name: name.to_owned(), path, _site: site });
+        let Some(CompressionFormat { name: format, command, .. }) = CompressionFormat::detect(&file) else {
+            return Ok(Self { name: name.to_owned(), path, _staging: staging });
         };
-        let hint = format!("unpack it first: `{command} {name}`");
-        Err(unusable(format!("{name} is packed by {format}")).hint(hint))
+        let hint = format!("decompress it first: `{command} {name}`");
+        Err(source_error(format!("{name} is compressed with {format}")).hint(hint))
     }
 }

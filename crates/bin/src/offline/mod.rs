@@ -1,24 +1,25 @@
-//! Work on data folders while no node runs on them: `kvorum restore` and `kvorum recover`.
+//! Offline disaster recovery on data directories: `kvorum restore` and `kvorum recover`.
 //!
-//! Both end with a folder that holds a state and no log that counts. At its next start the node makes a new
-//! cluster of that, with itself as the only member (`store/refounding.rs`), and others are added as
-//! to any cluster. So neither command has to know addresses, and no folder is ever copied to make
-//! members of the copies.
+//! Both produce a directory with a state and no usable log. At its next start, the node bootstraps a new
+//! single-member cluster from it (`store/recovery/force_new_cluster.rs`), and other members are then added as usual. So
+//! neither command needs to know addresses, and members are never created by copying a directory.
 //!
-//! - `restore.rs` makes the state of a source (`source.rs`): of a backup, which is a copy of a node's state
-//!   with all of its history, of a snapshot of etcd (`etcd.rs`), or of an archive, which has every moment
-//!   (`archived.rs`) of each cluster (`choice.rs`). With an earlier revision it takes back what came later.
-//! - `recover.rs` takes the folder of the best survivor, when a majority of the voters is gone for good,
-//!   and applies what its log still holds. `loss.rs` tells whether acknowledged writes may be missing from it.
-//! - `take_over.rs` runs at the start of a node, on a folder that etcd's own tools have restored.
-//! - `past.rs` makes no lasting folder: it opens stored states for `kvorum undo`, `diff` and `history`.
-//! - Of new clusters, revisions go on far above all that clients can have seen, and everything before is
-//!   compacted. Otherwise revisions would repeat: programs that watch from one they remember would miss
-//!   changes and not know it. So they would if a backup was restored for the second time, after the first
-//!   cluster made of it has served clients; therefore the time has a part in the new revision.
+//! - `restore.rs` builds the state from a source (`source.rs`): a backup, which is a copy of a node's state
+//!   with its full history; an etcd snapshot (`backups/etcd_import/mod.rs`); or an archive, which offers point-in-time recovery
+//!   (`from_archive.rs`) for each cluster in it (`select_cluster.rs`). Given an earlier revision, it rolls back later
+//!   changes.
+//! - `recover.rs` handles permanent quorum loss. It takes the directory of the most advanced surviving node
+//!   and applies the rest of its log. `data_loss.rs` decides whether acknowledged writes may be missing.
+//! - `backups/etcd_import/restored_dir.rs` runs at node startup, on a directory restored by etcd's own tools.
+//! - `archive_reader.rs` opens stored states in a temporary directory for `kvorum undo`, `diff` and `history`.
+//! - A new cluster's revision is bumped far above any that clients can have seen, and everything before it is
+//!   compacted. Otherwise revisions would be reused, and a watcher resuming from a remembered revision would
+//!   silently miss changes. The same would happen if a backup were restored a second time after the first
+//!   restored cluster had served clients, so the new revision is derived from the clock.
 //!
-//! A folder changes from one whole state to the other or not at all: what is unfinished is refused by a
-//! start, which says what to repeat. The lock of the folder keeps nodes and other commands out meanwhile.
+//! A directory switches atomically from one complete state to another. A node refuses to start on an
+//! unfinished one, and says which command to rerun. Meanwhile the directory lock keeps out nodes and other
+//! commands.
 
 mod archive_reader;
 mod data_loss;
@@ -35,52 +36,52 @@ mod staging_dir;
 #[cfg(test)]
 mod tests;
 
-use kvorum::backups::etcd_import::OPTIONS;
+use kvorum::backups::etcd_import::ENGINE_OPTIONS;
 use kvorum::backups::etcd_import::restored_dir::take_over_restored;
 use kvorum::config::Config;
 
-use self::report::{FAILED, Failure, USAGE, tell};
+use self::report::{FAILED, Failure, USAGE, report};
 
 pub(crate) use recover::{HELP as RECOVER_HELP, RecoverArgs};
 pub(crate) use restore::{HELP as RESTORE_HELP, RestoreArgs};
 
-/// Carries out `kvorum restore`, prints what came of it and gives the exit code.
+/// Runs `kvorum restore`, prints the result and returns the exit code.
 pub(crate) fn restore(args: &RestoreArgs) -> u8 {
     if let Err(failure) = args.check() {
-        return failure.tell(args.form(), USAGE);
+        return failure.report(args.form(), USAGE);
     }
-    tell(args.form(), restore::restore(args))
+    report(args.form(), restore::restore(args))
 }
 
-/// Opens the archive that a client's command reads, if it names one. Blocks until that is there.
+/// Opens the archive that a client command names, if any. Blocks until it is ready.
 ///
 /// # Errors
-/// The exit code, when that fails; the reason is printed.
+/// The exit code, after printing the reason for the failure.
 pub(crate) fn open_archive(command: &mut kvorum_cli::Command) -> Result<(), u8> {
     let form = command.format();
     command.open_stored(|archive, moment| {
-        archive_reader::open(&archive_reader::source_of(archive, moment))
-            .map_err(|failure| failure.tell(form, FAILED))
+        archive_reader::open(&archive_reader::source_args(archive, moment))
+            .map_err(|failure| failure.report(form, FAILED))
     })
 }
 
-/// Carries out `kvorum recover`, prints what came of it and gives the exit code.
+/// Runs `kvorum recover`, prints the result and returns the exit code.
 pub(crate) fn recover(args: &RecoverArgs) -> u8 {
-    tell(args.form(), recover::recover(args))
+    report(args.form(), recover::recover(args))
 }
 
-/// Makes a stopped node go on alone with its data, as etcd's `--force-new-cluster` does: at its next start it
-/// is the only member of a new cluster. That counts once: a node that was alone then, or belonged to no
-/// cluster, stays with those who join it later. The folder is made if there is none.
+/// Turns a stopped node into a single-member cluster at its next start, keeping its data, like etcd's
+/// `--force-new-cluster`. It takes effect only once: a node that was already alone, or in no cluster, keeps
+/// the members that join later. Creates the data directory if it is missing.
 ///
 /// # Errors
-/// Why not, and what to do.
+/// A message with the cause and what to do.
 pub(crate) fn force_new_cluster(config: &Config) -> Result<(), String> {
     take_over_restored(config)?;
-    recover::make_alone(&config.data_dir, config.id).map_err(in_one_line)
+    recover::force_single_member(&config.data_dir, config.id).map_err(one_line_message)
 }
 
-fn in_one_line(Failure { message, hint, .. }: Failure) -> String {
+fn one_line_message(Failure { message, hint, .. }: Failure) -> String {
     match hint {
         Some(hint) => format!("{message}; {hint}"),
         None => message,

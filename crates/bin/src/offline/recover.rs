@@ -1,63 +1,64 @@
-//! `kvorum recover`: a cluster of one node, made of the folder of the best survivor.
+//! `kvorum recover`: after quorum loss, forces a new single-member cluster from the most advanced surviving
+//! node.
 //!
-//! Raft commits what a majority has. Of several logs, the one whose last entry is the latest, by term,
-//! leader and index, therefore has all that was committed of what any of them has, and it is the one that
-//! is taken. A node that had lost its folder and was still catching up is no exception: its log is as
-//! whole as others up to where it ends. Writes that only lost nodes had confirmed are gone, and nothing that
-//! is left can tell how many there were; `loss.rs` tells whether there can be any.
+//! Raft commits an entry once a quorum has it. Among several logs, the one with the latest last entry (by
+//! term, leader and index) therefore contains every committed entry that any of them has, and it is chosen.
+//! That also holds for a node that had lost its data directory and was still catching up: its log is complete
+//! as far as it goes. Writes that only the lost nodes had acknowledged are gone, and their number cannot be
+//! determined; `data_loss.rs` decides whether there can be any.
 //!
-//! All that is said rests on what was read: log and state of each folder, to the last byte. Of the node that
-//! is taken, a state that can't be read is made anew (`store/salvage.rs`), and gets what only damaged logs
-//! still have, before its folder changes.
+//! The report is based on reading the log and state of every directory in full. If the chosen node's state is
+//! unreadable, it is rebuilt (`store/recovery/salvage.rs`) and extended with entries that only corrupt logs still
+//! have, before its directory is modified.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use kvorum::error::StorageError;
-use kvorum::store::apply::stored_rules;
+use kvorum::store::apply::load_auth_store;
 use kvorum::store::data_dir::{
-    Belonging, DataDir, DataDirError, LogPosition, claim_restored, refound_at_start,
+    ClusterState, DataDir, DataDirError, LogPosition, claim_restored, force_new_cluster_at_start,
 };
-use kvorum::store::recovery::force_new_cluster::{forget_log, leap, note_former};
-use kvorum::store::recovery::inspect::{Part, Survivor, finish_log};
-use kvorum::store::recovery::marker::{Rebuilding, Stage};
-use kvorum::store::recovery::salvage::{Laid, Way, beyond_log};
+use kvorum::store::recovery::force_new_cluster::{bump_revision, remove_log, set_former_archive};
+use kvorum::store::recovery::inspect::{DataDirReport, Readability, finish_log};
+use kvorum::store::recovery::marker::{RepairMarker, Stage};
+use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
 use kvorum::{Entry, NodeId};
-use kvorum_cli::{Format, OutputArgs, counted};
+use kvorum_cli::{Format, OutputArgs, pluralize};
 use serde_json::{Value, json};
 
-use super::OPTIONS;
-use super::data_loss::{Risk, risk_of};
+use super::ENGINE_OPTIONS;
+use super::data_loss::{Risk, assess_risk};
 use super::report::{Failure, Report};
 use super::restore::next_steps;
 use super::revision_bump::unseen_revision;
 
-/// The end of the command's help.
+/// Text at the end of the command's help.
 pub(crate) const HELP: &str = "Examples:
-  kvorum recover --data-dir /var/lib/kvorum                  look, and change nothing
-  kvorum recover --data-dir kv1 --data-dir kv2               which of two is to be taken
+  kvorum recover --data-dir /var/lib/kvorum                  inspect only
+  kvorum recover --data-dir kv1 --data-dir kv2               show which one would be chosen
   kvorum recover --data-dir kv1 --data-dir kv2 --yes
 
-For a cluster that has lost the folders of half its voters or more, for good. As long as
-they may come back, wait: nothing is lost then. The nodes whose folders are given must be
-stopped. All of each is read, which takes its time. With --yes the most advanced folder
-becomes that of the only member of a new cluster; copy it before. The others stay as they are,
-and are of no more use, but for a state or log that is damaged: then other copies help out.
+Recovers from permanent quorum loss: half or more of the voters have lost their data directories.
+If they may come back, wait instead, and nothing is lost. The given nodes must be stopped. Each
+directory is read in full, which can take a while. With --yes, the most advanced one becomes the
+only member of a new cluster; copy it first. The others are left unchanged, and are only used to
+repair a corrupt state or log.
 
 Exit codes:
-  0  done
-  1  failed; repeat it as it was
-  2  the command line is wrong
-  141  whoever read the output has gone
+  0  success
+  1  failure; rerun the same command
+  2  invalid command line
+  141  output pipe closed
 ";
 
 /// Arguments of `recover`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RecoverArgs {
-    /// The data folder of a node that is left, and is stopped; repeat it for each
+    /// Data directory of a stopped surviving node; repeat for each node
     #[arg(long = "data-dir", value_name = "DIR", required = true)]
     data_dirs: Vec<PathBuf>,
-    /// Make the new cluster; without it nothing changes
+    /// Create the new cluster; without this, nothing is changed
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -70,418 +71,438 @@ impl RecoverArgs {
     }
 }
 
-/// The folder of a node that is left.
-struct Left {
+/// The data directory of a surviving node.
+struct SurvivingNode {
     data: DataDir,
-    belonging: Belonging,
-    holds: Survivor,
+    cluster_state: ClusterState,
+    report: DataDirReport,
 }
 
-/// Looks at all folders, and makes a new cluster of the best one if that is wanted.
+/// Inspects all directories and, with `--yes`, forces a new cluster from the best one.
 pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
-    refuse_repeated(&args.data_dirs)?;
+    ensure_no_duplicates(&args.data_dirs)?;
     let (mut all, mut lines) = (Vec::new(), Vec::new());
-    for folder in &args.data_dirs {
-        let data = DataDir::open_stopped(folder)?;
-        if data.refounds() {
-            return finish_again(&data, args.yes);
+    for dir in &args.data_dirs {
+        let data = DataDir::open_stopped(dir)?;
+        if data.needs_force_new_cluster() {
+            return finish_interrupted(&data, args.yes);
         }
-        let Some(belonging) = data.belonging() else {
-            lines.push(format!("the node of {} belongs to no cluster, and has nothing", folder.display()));
+        let Some(cluster_state) = data.cluster_state() else {
+            lines.push(format!("the node in {} belongs to no cluster and has no data", dir.display()));
             continue;
         };
-        let mut holds = Survivor::look(&data)?;
-        holds.read_all(&data)?;
-        holds.flip_back(&data)?;
-        all.push(Left { data, belonging, holds });
+        let mut report = DataDirReport::inspect(&data)?;
+        report.read_all(&data)?;
+        report.correct_single_bit(&data)?;
+        all.push(SurvivingNode { data, cluster_state, report });
     }
     if all.is_empty() {
-        return Err(Failure::new("data_dir", lines.join("; ")).hint("give the folders of other nodes"));
+        return Err(
+            Failure::new("data_dir", lines.join("; ")).hint("pass the data directories of other nodes")
+        );
     }
-    let Plan { chosen, way, beyond } = Plan::best(&all)?;
+    let RecoveryPlan { chosen, source, beyond } = RecoveryPlan::best(&all)?;
     let root = chosen.data.root().to_owned();
-    for left in all.iter_mut().filter(|left| left.data.root() == root) {
-        left.holds.learn_members(&beyond);
+    for node in all.iter_mut().filter(|node| node.data.root() == root) {
+        node.report.record_memberships(&beyond);
     }
-    let chosen = all.iter().find(|left| left.data.root() == root).expect("it is one of them");
-    let directories: Vec<_> = all.iter().map(|left| (&left.data, &left.holds)).collect();
-    let end = beyond.last().map(|last| last.log_id).or(chosen.holds.end);
-    let risk = risk_of((&chosen.data, &chosen.holds), end, &directories)?;
-    let sound = all.iter().filter(|left| left.is_sound()).map(|left| left.data.node_id());
-    let is_majority = chosen.holds.is_majority(&sound.collect());
+    let chosen = all.iter().find(|node| node.data.root() == root).expect("the chosen node is in the list");
+    let directories: Vec<_> = all.iter().map(|node| (&node.data, &node.report)).collect();
+    let end = beyond.last().map(|last| last.log_id).or(chosen.report.end);
+    let risk = assess_risk((&chosen.data, &chosen.report), end, &directories)?;
+    let healthy = all.iter().filter(|node| node.is_healthy()).map(|node| node.data.node_id());
+    let has_quorum = chosen.report.has_quorum(&healthy.collect());
     let others = chosen.others_of(&all);
-    let interrupted = all.iter().find(|left| left.data.is_half_recovered());
+    let interrupted = all.iter().find(|node| node.data.is_recovery_incomplete());
 
-    let folder = chosen.data.root().display().to_string();
-    lines.extend(all.iter().flat_map(Left::lines));
+    let dir = chosen.data.root().display().to_string();
+    lines.extend(all.iter().flat_map(SurvivingNode::lines));
     lines.push(String::new());
     lines.push(match beyond.last().map(|last| last.log_id.index) {
         Some(last) => {
-            format!("{folder} is taken, and all that can be read of the logs leads it on to entry {last}.")
+            format!("{dir} is chosen; the readable parts of all logs extend it to entry {last}.")
         }
-        None => format!("The most advanced is {folder}."),
+        None => format!("The most advanced is {dir}."),
     });
-    lines.extend(way.as_ref().map(|way| told(way, &others)));
+    lines.extend(source.as_ref().map(|source| describe_source(source, &others)));
     lines.extend(chosen.warnings(risk, beyond.last()));
-    // An operator who has begun, or insists, can't start them as they were.
-    if is_majority && interrupted.is_none() && !args.yes {
-        lines.push(instead(risk).to_owned());
+    // Skip this advice if a recovery has begun or --yes was given: the nodes can no longer start as they
+    // were.
+    if has_quorum && interrupted.is_none() && !args.yes {
+        lines.push(quorum_advice(risk).to_owned());
     }
     let mut json = json!({
-        "data_dirs": all.iter().map(Left::json).collect::<Vec<_>>(),
-        "chosen": folder,
+        "data_dirs": all.iter().map(SurvivingNode::json).collect::<Vec<_>>(),
+        "chosen": dir,
         "may_lack_writes": risk.is_some(),
-        "has_quorum": is_majority,
+        "has_quorum": has_quorum,
         "is_interrupted": interrupted.is_some(),
-        "state_from": way.as_ref().map(name_of),
+        "state_from": source.as_ref().map(source_name),
         "last_log_id": beyond.last().map(|last| LogPosition::from(last.log_id)),
         "recovered": args.yes,
     });
     if !args.yes {
-        lines.extend(way_on(interrupted));
+        lines.extend(closing_lines(interrupted));
         return Ok(Report { lines, json });
     }
-    let laid = chosen.lay(way, &beyond).map_err(|error| {
-        let unchanged = "nothing has changed. A folder that has less can be taken by naming it alone; `kvorum \
-                         restore` takes a backup or an archive";
+    let staged = chosen.stage(source, &beyond).map_err(|error| {
+        let unchanged = "nothing has changed. To use a less advanced directory, pass it alone; to use a \
+                         backup or an archive, run `kvorum restore`";
         Failure::from(error).hint(unchanged)
     })?;
-    let Recovered { revision, bumped, asks_callers, proven } =
-        chosen.recover(laid, &beyond).map_err(|failure| {
+    let Recovered { revision, bumped, auth_enabled, verified } =
+        chosen.recover(staged, &beyond).map_err(|failure| {
             failure
-                .hint("the node does not start before this has ended: fix the cause, and repeat the command")
+                .hint("the node will not start until recovery completes: fix the cause and rerun the command")
         })?;
-    if let (Some(Laid { mended, .. }), Some(proven)) = (laid, proven) {
-        let taken = if mended == 0 {
+    if let (Some(StagedState { repaired, .. }), Some(verified)) = (staged, verified) {
+        let repaired_parts = if repaired == 0 {
             String::new()
         } else {
-            format!(", {} of it from other copies", counted(mended, "part"))
+            format!(", {} of it from other copies", pluralize(repaired, "part"))
         };
-        lines.push(format!("made anew: the state{taken}; the chain of hashes proves its {proven} changes"));
+        lines.push(format!(
+            "rebuilt: the state{repaired_parts}; the hash chain verifies its {verified} changes"
+        ));
     }
-    lines.push(format!("recovered: revision {revision}, which goes on at {bumped}"));
-    lines.extend(chosen.farewell());
-    lines.extend(next_steps(chosen.data.root(), chosen.data.node_id(), asks_callers, false));
-    if let Some(told) = json.as_object_mut() {
-        told.insert("revision".to_owned(), revision.into());
-        told.insert("bumped_revision".to_owned(), bumped.into());
+    lines.push(format!("recovered: revision {revision}, bumped to {bumped}"));
+    lines.extend(chosen.former_member_warnings());
+    lines.extend(next_steps(chosen.data.root(), chosen.data.node_id(), auth_enabled, false));
+    if let Some(object) = json.as_object_mut() {
+        object.insert("revision".to_owned(), revision.into());
+        object.insert("bumped_revision".to_owned(), bumped.into());
     }
     Ok(Report { lines, json })
 }
 
-/// Makes `folder`, which is that of node `id` if there is none yet, that of the only member of a new cluster.
-/// Only notes that it was asked for if the node is alone already or belongs to none, and does nothing if it
-/// was asked for before.
-pub(super) fn make_alone(folder: &Path, id: NodeId) -> Result<(), Failure> {
-    // Before the note, by which a folder that was restored would stay that of another node.
-    claim_restored(folder, id)?;
-    let data = match DataDir::open_stopped(folder) {
-        Err(DataDirError::Missing(_)) => DataDir::open(folder, id)?,
+/// Makes the node in `dir` the only member of a new cluster, creating the directory for node `id` if it is
+/// missing. If the node is already alone or in no cluster, only records the request. Does nothing if the
+/// request was recorded before.
+pub(super) fn force_single_member(dir: &Path, id: NodeId) -> Result<(), Failure> {
+    // Claim it before recording the request, which would leave a restored directory bound to another node id.
+    claim_restored(dir, id)?;
+    let data = match DataDir::open_stopped(dir) {
+        Err(DataDirError::Missing(_)) => DataDir::open(dir, id)?,
         opened => opened?,
     };
-    // The option may stay where the node is started from, and others may join before the next start.
-    let Some(belonging) = data.belonging() else { return Ok(data.note_alone()?) };
-    let mut holds = Survivor::look(&data)?;
-    holds.flip_back(&data)?;
-    if holds.members().len() < 2 && !data.is_half_recovered() {
-        return Ok(data.note_alone()?);
+    // The flag may stay in the node's start command, and other members may join before the next start.
+    let Some(cluster_state) = data.cluster_state() else { return Ok(data.mark_sole_member()?) };
+    let mut report = DataDirReport::inspect(&data)?;
+    report.correct_single_bit(&data)?;
+    if report.members().len() < 2 && !data.is_recovery_incomplete() {
+        return Ok(data.mark_sole_member()?);
     }
-    // It would leave those behind that have joined since, also when the node starts again by itself.
+    // Applying it again would abandon the members that have joined since, even on an automatic restart.
     if data.was_recovered() {
-        let advice = "remove --force-new-cluster; if it is to leave its cluster now, see `kvorum recover`";
-        tracing::warn!("this node was told so at an earlier start, and stays with its members: {advice}");
+        let advice = "remove the flag; to leave the cluster now, see `kvorum recover`";
+        tracing::warn!(advice, "ignoring --force-new-cluster: already applied at an earlier start");
         return Ok(());
     }
-    let left = Left { data, belonging, holds };
-    let Plan { way, beyond, .. } = Plan::best(std::slice::from_ref(&left))?;
-    let laid = left.lay(way, &beyond)?;
-    let Recovered { revision, bumped, .. } = left.recover(laid, &beyond)?;
-    tracing::warn!(revision, bumped_revision = bumped, "this node left its cluster, and is a new one alone");
-    for line in left.farewell() {
-        tracing::warn!("{line}");
+    let node = SurvivingNode { data, cluster_state, report };
+    let RecoveryPlan { source, beyond, .. } = RecoveryPlan::best(std::slice::from_ref(&node))?;
+    let staged = node.stage(source, &beyond)?;
+    let Recovered { revision, bumped, .. } = node.recover(staged, &beyond)?;
+    tracing::warn!(
+        revision,
+        bumped_revision = bumped,
+        "forced a new cluster with this node as its only member"
+    );
+    for line in node.former_member_warnings() {
+        tracing::warn!(advice = %line, "former members must stay stopped");
     }
     Ok(())
 }
 
-/// Returns the advice for directories that are a quorum.
-fn instead(risk: Option<Risk>) -> &'static str {
+/// Returns the advice for directories that form a quorum.
+fn quorum_advice(risk: Option<Risk>) -> &'static str {
     match risk {
-        None => "This is a majority of the voters. Start the nodes instead: nothing is lost then.",
-        Some(_) => "This is a majority of the voters, but starting the nodes instead may lose writes too.",
+        None => "These nodes are a quorum of the voters. Start the nodes instead: nothing is lost then.",
+        Some(_) => {
+            "These nodes are a quorum of the voters, but starting the nodes instead may lose writes too."
+        }
     }
 }
 
-/// The end of a look, with the folder whose recovery was interrupted if there is one.
-fn way_on(interrupted: Option<&Left>) -> [String; 2] {
-    let (known, advice) = if let Some(left) = interrupted {
-        let folder = left.data.root().display();
-        let known = format!("A recovery of {folder} has begun and not ended. Its node does not start");
-        (known, "before that: run the command again with --yes.")
+/// Returns the closing lines of an inspection, naming the directory whose recovery was interrupted, if any.
+fn closing_lines(interrupted: Option<&SurvivingNode>) -> [String; 2] {
+    let (status, advice) = if let Some(node) = interrupted {
+        let dir = node.data.root().display();
+        let status = format!("The recovery of {dir} was interrupted, and its node will not start until it");
+        (status, "completes: run the command again with --yes.")
     } else {
-        let known = "Nothing was changed. If the others never come back, copy that folder, and";
-        (known.to_owned(), "repeat the command with --yes.")
+        let status = "Nothing was changed. If the other nodes are gone for good, copy that directory and";
+        (status.to_owned(), "repeat the command with --yes.")
     };
-    [known, advice.to_owned()]
+    [status, advice.to_owned()]
 }
 
-/// Refuses a folder that is named twice: it would seem to be in use by somebody else.
-fn refuse_repeated(folders: &[PathBuf]) -> Result<(), Failure> {
-    let mut places = BTreeSet::new();
-    for folder in folders {
-        // Several names may lead to one place. A folder that is not there is told of later.
-        if !places.insert(folder.canonicalize().unwrap_or_else(|_| folder.clone())) {
-            let message = format!("{} is given twice", folder.display());
-            return Err(Failure::new("data_dir", message).hint("name each folder once"));
+/// Rejects a directory that is given twice, which would otherwise appear locked by another process.
+fn ensure_no_duplicates(dirs: &[PathBuf]) -> Result<(), Failure> {
+    let mut seen = BTreeSet::new();
+    for dir in dirs {
+        // Different paths may refer to one directory. A missing one is reported later.
+        if !seen.insert(dir.canonicalize().unwrap_or_else(|_| dir.clone())) {
+            let message = format!("{} is given twice", dir.display());
+            return Err(Failure::new("data_dir", message).hint("pass each directory once"));
         }
     }
     Ok(())
 }
 
-/// Ends a recovery that was interrupted on its last steps, which the start of the node would take too.
-fn finish_again(data: &DataDir, is_wanted: bool) -> Result<Report, Failure> {
-    if is_wanted {
-        forget_log(data)?;
+/// Completes a recovery that was interrupted in its last steps, which the node would also perform at startup.
+fn finish_interrupted(data: &DataDir, confirmed: bool) -> Result<Report, Failure> {
+    if confirmed {
+        remove_log(data)?;
     }
-    let folder = data.root().display().to_string();
-    let mut lines = vec![format!("{folder} is recovered or restored already.")];
+    let dir = data.root().display().to_string();
+    let mut lines = vec![format!("{dir} has already been recovered or restored.")];
     lines.extend(next_steps(data.root(), data.node_id(), false, false));
-    Ok(Report { lines, json: json!({ "data_dirs": [], "chosen": folder, "recovered": true }) })
+    Ok(Report { lines, json: json!({ "data_dirs": [], "chosen": dir, "recovered": true }) })
 }
 
-/// The folder that is taken, and how it comes by all that any folder has.
-struct Plan<'a> {
-    chosen: &'a Left,
-    /// The way to its state, if its own can't be read.
-    way: Option<Way>,
-    /// The entries by which other logs lead further than its own.
+/// The chosen directory, and how to complete it from the others.
+struct RecoveryPlan<'a> {
+    chosen: &'a SurvivingNode,
+    /// Where to rebuild its state from, if its own is unreadable.
+    source: Option<SalvageSource>,
+    /// Entries from other logs that extend its own.
     beyond: Vec<Entry>,
 }
 
-impl<'a> Plan<'a> {
-    /// The plan for the folder that has the most. If no way leads to its state, that for one with a whole
-    /// state from which the logs lead as far.
-    fn best(all: &'a [Left]) -> Result<Self, Failure> {
-        let most = choose(all)?;
-        let others = most.others_of(all);
-        let failure = match most.way(&others) {
-            Ok(way) => {
-                let has_remains = all.iter().any(|left| left.holds.log.damage().is_some());
-                let beyond = if has_remains { most.beyond_log(&others)? } else { Vec::new() };
-                return Ok(Self { chosen: most, way, beyond });
+impl<'a> RecoveryPlan<'a> {
+    /// Plans recovery from the most advanced directory. If its state cannot be rebuilt, falls back to one
+    /// with an intact state that the logs can advance equally far.
+    fn best(all: &'a [SurvivingNode]) -> Result<Self, Failure> {
+        let most_advanced = choose(all)?;
+        let others = most_advanced.others_of(all);
+        let failure = match most_advanced.salvage_source(&others) {
+            Ok(source) => {
+                let has_corrupt_log = all.iter().any(|node| node.report.log.corruption().is_some());
+                let beyond = if has_corrupt_log { most_advanced.beyond_log(&others)? } else { Vec::new() };
+                return Ok(Self { chosen: most_advanced, source, beyond });
             }
             Err(failure) => failure,
         };
-        for chosen in all.iter().filter(|left| left.holds.state == Part::Whole) {
+        for chosen in all.iter().filter(|node| node.report.state == Readability::Intact) {
             let beyond = chosen.beyond_log(&chosen.others_of(all))?;
-            if beyond.last().map(|last| last.log_id) >= most.holds.end {
-                return Ok(Self { chosen, way: None, beyond });
+            if beyond.last().map(|last| last.log_id) >= most_advanced.report.end {
+                return Ok(Self { chosen, source: None, beyond });
             }
         }
         Err(failure)
     }
 }
 
-/// The folder that has the most.
-fn choose(all: &[Left]) -> Result<&Left, Failure> {
-    // Of two that end alike, the one that an interrupted recovery has begun with.
-    let most = |left: &&Left| (left.holds.end, left.holds.applied);
-    let Some(chosen) = all.iter().max_by_key(most) else {
-        return Err(Failure::new("data_dir", "no folder is given"));
+/// Returns the most advanced directory.
+fn choose(all: &[SurvivingNode]) -> Result<&SurvivingNode, Failure> {
+    // If the logs end alike, prefer the one that an interrupted recovery has already advanced.
+    let progress = |node: &&SurvivingNode| (node.report.end, node.report.applied);
+    let Some(chosen) = all.iter().max_by_key(progress) else {
+        return Err(Failure::new("data_dir", "no data directory was given"));
     };
-    let cluster = chosen.belonging.cluster_id;
-    if let Some(other) = all.iter().find(|left| left.belonging.cluster_id != cluster) {
-        let (one, other, theirs) = (chosen.data.root(), other.data.root(), other.belonging.cluster_id);
+    let cluster = chosen.cluster_state.cluster_id;
+    if let Some(other) = all.iter().find(|node| node.cluster_state.cluster_id != cluster) {
+        let (one, other, theirs) = (chosen.data.root(), other.data.root(), other.cluster_state.cluster_id);
         let message =
-            format!("{} is of cluster {cluster}, and {} of {theirs}", one.display(), other.display());
-        return Err(Failure::new("data_dir", message).hint("give the folders of one cluster"));
+            format!("{} belongs to cluster {cluster}, but {} to {theirs}", one.display(), other.display());
+        return Err(Failure::new("data_dir", message).hint("pass the data directories of one cluster"));
     }
-    if chosen.holds.members().is_empty() {
-        let message = format!("{} knows no members yet", chosen.data.root().display());
+    if chosen.report.members().is_empty() {
+        let message = format!("{} has no membership yet", chosen.data.root().display());
         return Err(Failure::new("data_dir", message).hint("there is nothing to recover"));
     }
     Ok(chosen)
 }
 
-/// A folder that was recovered.
+/// The result of a recovery.
 struct Recovered {
     revision: i64,
     bumped: i64,
-    asks_callers: bool,
-    /// How many changes were proven, if the state was made anew.
-    proven: Option<u64>,
+    auth_enabled: bool,
+    /// Number of changes verified, if the state was rebuilt.
+    verified: Option<u64>,
 }
 
-/// The source of a state that is made anew, for programs.
-fn name_of(way: &Way) -> &'static str {
-    match way {
-        Way::Log => "log",
-        Way::Copy(_) => "copy",
-        Way::Mended(_) => "repaired_copy",
-        Way::Together(_) => "merged_copies",
+/// Returns the JSON name of the source of a rebuilt state.
+fn source_name(source: &SalvageSource) -> &'static str {
+    match source {
+        SalvageSource::Log => "log",
+        SalvageSource::Copy(_) => "copy",
+        SalvageSource::BitCorrected(_) => "repaired_copy",
+        SalvageSource::Merged(_) => "merged_copies",
     }
 }
 
-/// Says how the state of the folder that is taken is made anew.
-fn told(way: &Way, others: &[&Left]) -> String {
-    match way {
-        Way::Log => "Its state is rebuilt from its log.".to_owned(),
-        Way::Copy(from) => match others.iter().find(|other| from.starts_with(other.data.root())) {
+/// Describes how the chosen directory's state is rebuilt.
+fn describe_source(source: &SalvageSource, others: &[&SurvivingNode]) -> String {
+    match source {
+        SalvageSource::Log => "Its state is rebuilt from its log.".to_owned(),
+        SalvageSource::Copy(from) => match others.iter().find(|other| from.starts_with(other.data.root())) {
             Some(other) => {
                 format!("Its state is rebuilt from the one in {} and its log.", other.data.root().display())
             }
             None => "Its state is rebuilt from its snapshot and its log.".to_owned(),
         },
-        Way::Mended(_) => {
-            "Its state is rebuilt from a copy in which single bits had flipped: the checksums tell which."
+        SalvageSource::BitCorrected(_) => {
+            "Its state is rebuilt from a copy whose single-bit errors were corrected using the checksums."
                 .to_owned()
         }
-        Way::Together(_) => {
-            "All copies of the state are damaged. What one can't read is taken from the others; \
-                             whether that is enough shows with --yes, and nothing changes if it is not."
+        SalvageSource::Merged(_) => {
+            "All copies of the state are corrupt. Their readable parts are merged; --yes \
+                             shows whether that is enough, and changes nothing if it is not."
                 .to_owned()
         }
     }
 }
 
-impl Left {
-    /// Whether it has all that its node ever confirmed.
-    fn has_all(&self) -> bool {
-        self.holds.log == Part::Whole && self.belonging.vote_after.is_none()
+impl SurvivingNode {
+    /// Returns whether the directory has every entry that its node ever acknowledged.
+    fn has_all_acknowledged(&self) -> bool {
+        self.report.log == Readability::Intact && self.cluster_state.vote_after.is_none()
     }
 
-    /// Whether its node can simply start.
-    fn is_sound(&self) -> bool {
-        let note = Rebuilding::last(&self.data);
-        let is_noted = note.is_some_and(|note| note.stage != Stage::Repaired && note.concerns(&self.data));
-        self.has_all() && self.holds.state.damage().is_none() && !is_noted
+    /// Returns whether the node could start normally.
+    fn is_healthy(&self) -> bool {
+        let marker = RepairMarker::load(&self.data);
+        let needs_repair =
+            marker.is_some_and(|marker| marker.stage != Stage::Repaired && marker.applies_to(&self.data));
+        self.has_all_acknowledged() && self.report.state.corruption().is_none() && !needs_repair
     }
 
-    /// The way to a state, if its own can't be read.
-    fn way(&self, others: &[&Self]) -> Result<Option<Way>, Failure> {
-        let damage = match &self.holds.state {
-            Part::Whole => return Ok(None),
-            Part::Missing => "it is missing",
-            Part::Damaged(reason) => reason,
+    /// Finds a source to rebuild the state from, or `None` if its own is intact.
+    fn salvage_source(&self, others: &[&Self]) -> Result<Option<SalvageSource>, Failure> {
+        let corruption = match &self.report.state {
+            Readability::Intact => return Ok(None),
+            Readability::Missing => "it is missing",
+            Readability::Corrupt(reason) => reason,
         };
-        let others: Vec<_> = others.iter().map(|other| &other.holds).collect();
-        if let Some(way) = Way::find(&self.data, &self.holds, &others)? {
-            return Ok(Some(way));
+        let others: Vec<_> = others.iter().map(|other| &other.report).collect();
+        if let Some(source) = SalvageSource::find(&self.data, &self.report, &others)? {
+            return Ok(Some(source));
         }
-        let folder = self.data.root().display();
+        let dir = self.data.root().display();
         let message = format!(
-            "{folder} has the most, but not its state ({damage}), and neither its log nor another folder that was given leads there"
+            "{dir} is the most advanced, but its state is unusable ({corruption}) and cannot be rebuilt from its log or the other given directories"
         );
         Err(Failure::new("storage", message).hint(
-            "give the folders of all nodes that are left, damaged ones too; or the one that is to be taken \
-             alone, and what it lacks is lost; or restore a backup or an archive (`kvorum restore`). `kvorum \
-             export` keeps what a running node can still read",
+            "pass the data directories of all surviving nodes, including corrupt ones; or pass only the \
+             one to use, losing what it lacks; or restore a backup or an archive (`kvorum restore`). \
+             `kvorum export` saves what a running node can still read",
         ))
     }
 
     fn others_of<'a>(&self, all: &'a [Self]) -> Vec<&'a Self> {
-        all.iter().filter(|left| !std::ptr::eq(*left, self)).collect()
+        all.iter().filter(|node| !std::ptr::eq(*node, self)).collect()
     }
 
-    /// The entries by which all that can be read of its log and those of `others` leads further than it has
-    /// come.
+    /// Returns the entries past this node's position that can be salvaged from its own log and those of
+    /// `others`.
     fn beyond_log(&self, others: &[&Self]) -> Result<Vec<Entry>, StorageError> {
         let others: Vec<_> = others.iter().map(|other| &other.data).collect();
-        beyond_log(&self.data, &self.holds, &others)
+        beyond_log(&self.data, &self.report, &others)
     }
 
-    /// Makes a state beside its own, if there is a `way` to one or there are entries `beyond` its log.
-    fn lay(&self, way: Option<Way>, beyond: &[Entry]) -> Result<Option<Laid>, StorageError> {
-        let way = way.or_else(|| Way::of_whole(&self.holds).filter(|_| !beyond.is_empty()));
-        way.map(|way| way.lay(&self.data, beyond, &OPTIONS)).transpose()
+    /// Stages a new state next to the node's own, if there is a `source` for one or there are entries
+    /// `beyond` its log.
+    fn stage(
+        &self,
+        source: Option<SalvageSource>,
+        beyond: &[Entry],
+    ) -> Result<Option<StagedState>, StorageError> {
+        let source =
+            source.or_else(|| SalvageSource::from_intact(&self.report).filter(|_| !beyond.is_empty()));
+        source.map(|source| source.stage(&self.data, beyond, &ENGINE_OPTIONS)).transpose()
     }
 
-    /// Warnings about the members that are left behind.
-    fn farewell(&self) -> Vec<String> {
-        let (mine, cluster) = (self.data.node_id(), self.belonging.cluster_id);
-        let others = self.holds.members().into_iter().filter(|(id, ..)| *id != mine);
+    /// Returns warnings about the former members.
+    fn former_member_warnings(&self) -> Vec<String> {
+        let (mine, cluster) = (self.data.node_id(), self.cluster_state.cluster_id);
+        let others = self.report.members().into_iter().filter(|(id, ..)| *id != mine);
         let others: Vec<_> = others.map(|(id, addr, _)| format!("{id} at {addr}")).collect();
         if others.is_empty() {
             return Vec::new();
         }
         vec![
             format!("The other members of cluster {cluster} must not start again: {}.", others.join(", ")),
-            "Switch off what would start them, or remove their data folders: clients would find both clusters."
+            "Disable whatever starts them, or remove their data directories: otherwise clients would see two clusters (split brain)."
                 .to_owned(),
         ]
     }
 
-    /// Makes it the folder of the only member of a new cluster. It may be interrupted at any place and
-    /// repeated.
-    fn recover(&self, laid: Option<Laid>, beyond: &[Entry]) -> Result<Recovered, Failure> {
+    /// Makes this node the only member of a new cluster. It is safe to interrupt at any point and rerun.
+    fn recover(&self, staged: Option<StagedState>, beyond: &[Entry]) -> Result<Recovered, Failure> {
         let data = &self.data;
         data.begin_recovery()?;
-        laid.map_or(Ok(()), |laid| laid.take(data))?;
+        staged.map_or(Ok(()), |staged| staged.install(data))?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| Failure::new("storage", error))?;
-        let store = runtime.block_on(finish_log(data, self.holds.log == Part::Whole, &OPTIONS))?;
-        // The log goes below, so this is the last moment at which nothing is lost.
+        let store =
+            runtime.block_on(finish_log(data, self.report.log == Readability::Intact, &ENGINE_OPTIONS))?;
+        // The log is deleted below, so this is the last chance to stop without losing anything.
         let (reached, end) =
-            (store.applied_log_id(), beyond.last().map(|last| last.log_id).or(self.holds.end));
+            (store.applied_log_id(), beyond.last().map(|last| last.log_id).or(self.report.end));
         if let Some(end) = end.filter(|end| reached < Some(*end)) {
             return Err(Failure::new(
                 "storage",
-                format!("the state has not come to {}", LogPosition::from(end)),
+                format!("the state has not reached {}", LogPosition::from(end)),
             ));
         }
         let revision = store.store().revision();
-        let proven = laid.map(|_| store.store().prove()).transpose()?;
-        let bumped = leap(&store.store(), unseen_revision(revision), false)?;
-        let asks_callers = stored_rules(&store.store())?.is_enabled();
-        note_former(&store.store(), &self.belonging.cluster_id.to_string())?;
+        let verified = staged.map(|_| store.store().verify_hash_chain()).transpose()?;
+        let bumped = bump_revision(&store.store(), unseen_revision(revision), false)?;
+        let auth_enabled = load_auth_store(&store.store())?.is_enabled();
+        set_former_archive(&store.store(), &self.cluster_state.cluster_id.to_string())?;
         store.flush()?;
         drop(store);
-        // From here on the next start of the node does the rest, if need be.
-        refound_at_start(data.root(), data.node_id())?;
-        forget_log(data)?;
-        Ok(Recovered { revision, bumped, asks_callers, proven })
+        // From here on, the node can finish the recovery at its next start.
+        force_new_cluster_at_start(data.root(), data.node_id())?;
+        remove_log(data)?;
+        Ok(Recovered { revision, bumped, auth_enabled, verified })
     }
 
     fn lines(&self) -> Vec<String> {
-        let Self { data, belonging, holds } = self;
-        let (folder, id, cluster) = (data.root().display(), data.node_id(), belonging.cluster_id);
-        let end = holds.end.map_or_else(|| "none".to_owned(), |end| LogPosition::from(end).to_string());
-        let (applied, revision) = (holds.applied, holds.revision);
+        let Self { data, cluster_state, report } = self;
+        let (dir, id, cluster) = (data.root().display(), data.node_id(), cluster_state.cluster_id);
+        let end = report.end.map_or_else(|| "none".to_owned(), |end| LogPosition::from(end).to_string());
+        let (applied, revision) = (report.applied, report.revision);
         let mut lines = vec![
-            format!("{folder}: node {id} of cluster {cluster}"),
+            format!("{dir}: node {id} of cluster {cluster}"),
             format!("  last: {end}; applied: entry {applied}, revision {revision}"),
         ];
-        let members = holds.members().into_iter().map(|(id, addr, votes)| {
+        let members = report.members().into_iter().map(|(id, addr, votes)| {
             if votes { format!("{id} at {addr}") } else { format!("{id} at {addr} (learner)") }
         });
         lines.push(format!("  members: {}", members.collect::<Vec<_>>().join(", ")));
-        if holds.log == Part::Missing {
-            lines.push("  its log is missing: it has no more than what was applied".to_owned());
+        if report.log == Readability::Missing {
+            lines.push("  its log is missing: it has only what was applied".to_owned());
         }
-        if let Some(damage) = holds.log.damage() {
-            lines.push(format!("  its log is damaged ({damage})"));
+        if let Some(corruption) = report.log.corruption() {
+            lines.push(format!("  its log is corrupt ({corruption})"));
             lines.push(
-                "  the rest of it may hold writes that no other folder has, so do not leave it out"
+                "  the rest of it may hold writes that no other directory has, so do not leave it out"
                     .to_owned(),
             );
         }
-        lines.extend(holds.state.damage().map(|damage| format!("  its state is damaged ({damage})")));
-        if let Some(end) = belonging.vote_after {
-            lines.push(format!("  it had lost its folder, and was to get everything back up to {end}"));
+        lines.extend(
+            report.state.corruption().map(|corruption| format!("  its state is corrupt ({corruption})")),
+        );
+        if let Some(end) = cluster_state.vote_after {
+            lines.push(format!("  it had lost its data directory and was still catching up to {end}"));
         }
         lines
     }
 
-    /// Warnings before this folder is taken, with the last entry that the logs add together if they
-    /// do.
+    /// Returns the data loss warnings for choosing this directory. `beyond` is the last entry added from the
+    /// merged logs, if any.
     fn warnings(&self, risk: Option<Risk>, beyond: Option<&Entry>) -> Vec<String> {
-        let end = beyond.map(|last| last.log_id).or(self.holds.end);
-        let (last, committed) = (end.map_or(0, |end| end.index), self.holds.committed);
+        let end = beyond.map(|last| last.log_id).or(self.report.end);
+        let (last, committed) = (end.map_or(0, |end| end.index), self.report.committed);
         let mut lines = match risk {
-            Some(Risk::MissingQuorum) if self.holds.log != Part::Whole || beyond.is_some() => vec![
-                "Writes that only missing nodes or damaged parts of logs had are lost. There is no way to tell whether there are any.".to_owned(),
+            Some(Risk::MissingQuorum) if self.report.log != Readability::Intact || beyond.is_some() => vec![
+                "Writes that only missing nodes or corrupt parts of logs had are lost. There is no way to tell whether there are any.".to_owned(),
             ],
             Some(Risk::MissingQuorum) => vec![
-                "Writes that only missing nodes had confirmed are lost. There is no way to tell whether there are any.".to_owned(),
+                "Writes that only missing nodes had acknowledged are lost. There is no way to tell whether there are any.".to_owned(),
             ],
             Some(Risk::OlderCopies) => vec![
                 "These directories are from different times. Writes that were acknowledged after they were copied may be lost.".to_owned(),
@@ -495,29 +516,29 @@ impl Left {
         };
         if last > committed {
             let range = format!("{} to {last}", committed + 1);
-            lines.push(format!("Entries {range} may never have been committed, and count all the same."));
+            lines.push(format!("Entries {range} may never have been committed, but are applied anyway."));
         }
         lines
     }
 
     fn json(&self) -> Value {
-        let Self { data, belonging, holds } = self;
-        let members = holds.members().into_iter().map(|(id, addr, votes)| {
+        let Self { data, cluster_state, report } = self;
+        let members = report.members().into_iter().map(|(id, addr, votes)| {
             json!({ "id": id, "addr": addr, "role": if votes { "voter" } else { "learner" } })
         });
         json!({
             "data_dir": data.root().to_string_lossy(),
             "node_id": data.node_id(),
-            "cluster_id": belonging.cluster_id.to_string(),
-            "last": holds.end.map(LogPosition::from),
-            "committed_index": holds.committed,
-            "applied_index": holds.applied,
-            "revision": holds.revision,
+            "cluster_id": cluster_state.cluster_id.to_string(),
+            "last": report.end.map(LogPosition::from),
+            "committed_index": report.committed,
+            "applied_index": report.applied,
+            "revision": report.revision,
             "members": members.collect::<Vec<_>>(),
-            "has_log": holds.log == Part::Whole,
-            "log_corruption": holds.log.damage(),
-            "state_corruption": holds.state.damage(),
-            "vote_after": belonging.vote_after,
+            "has_log": report.log == Readability::Intact,
+            "log_corruption": report.log.corruption(),
+            "state_corruption": report.state.corruption(),
+            "vote_after": cluster_state.vote_after,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The outcome of a command that works offline: a report or a failure, printed, and an exit code.
+//! Output of offline commands: prints a report or a failure, and returns the exit code.
 
 use std::io::Write;
 use std::{fmt, io};
@@ -9,24 +9,24 @@ use kvorum::store::data_dir::DataDirError;
 use kvorum_cli::Format;
 use serde_json::Value;
 
-const DONE: u8 = 0;
+const SUCCESS: u8 = 0;
 pub(super) const FAILED: u8 = 1;
-/// The command line is wrong.
+/// Invalid command line.
 pub(super) const USAGE: u8 = 2;
-/// The reader of the output has gone.
+/// Standard output was closed by its reader.
 const BROKEN_PIPE: u8 = 141;
 
-/// The words of a command when it has done its work.
+/// The output of a successful command.
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) lines: Vec<String>,
     pub(super) json: Value,
 }
 
-/// Why a command did not do what was asked.
+/// Why a command failed.
 #[derive(Debug)]
 pub(super) struct Failure {
-    /// Stable, for programs.
+    /// Stable, machine-readable error code.
     pub(super) code: &'static str,
     pub(super) message: String,
     pub(super) hint: Option<String>,
@@ -37,13 +37,13 @@ impl Failure {
         Self { code, message: message.to_string(), hint: None }
     }
 
-    /// The same failure, with what to do about it.
+    /// Adds a hint on what to do.
     pub(super) fn hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(hint.into()), ..self }
     }
 
-    /// Prints it on standard error, and gives the exit code `code` back.
-    pub(super) fn tell(&self, form: Format, code: u8) -> u8 {
+    /// Prints the failure to standard error and returns `code`.
+    pub(super) fn report(&self, form: Format, code: u8) -> u8 {
         kvorum_cli::print_error(form, self.code, &self.message, self.hint.as_deref());
         code
     }
@@ -67,11 +67,11 @@ impl From<ReadError> for Failure {
     }
 }
 
-/// Prints the outcome and gives the exit code.
-pub(super) fn tell(form: Format, outcome: Result<Report, Failure>) -> u8 {
+/// Prints the outcome and returns the exit code.
+pub(super) fn report(form: Format, outcome: Result<Report, Failure>) -> u8 {
     let Report { lines, json } = match outcome {
         Ok(report) => report,
-        Err(failure) => return failure.tell(form, FAILED),
+        Err(failure) => return failure.report(form, FAILED),
     };
     let text = match form {
         Format::Json => json.to_string(),
@@ -79,13 +79,13 @@ pub(super) fn tell(form: Format, outcome: Result<Report, Failure>) -> u8 {
     };
     let mut out = io::stdout();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {
-        Ok(()) => DONE,
+        Ok(()) => SUCCESS,
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => BROKEN_PIPE,
         Err(_) => FAILED,
     }
 }
 
-/// A failure with the source of a state.
-pub(super) fn unusable(error: impl fmt::Display) -> Failure {
+/// Wraps an error about the restore source.
+pub(super) fn source_error(error: impl fmt::Display) -> Failure {
     Failure::new("backup", error)
 }

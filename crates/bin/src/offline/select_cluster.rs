@@ -1,11 +1,11 @@
-//! The cluster that is meant, where an archive has several.
+//! Selects the cluster to restore when a target holds several.
 //!
-//! One that was restored or recovered notes in the archive whose place it has taken, and is the one that is
-//! meant then. Nothing else tells: where all disks are lost and the nodes start with empty ones, they make a
-//! new, empty cluster beside the lost one, whose archive is the newest. So somebody has to say which it is,
-//! unless only one of them had the moment that is wanted.
+//! A restored or recovered cluster records in the archive which cluster it replaces, and is then selected. No
+//! other evidence is safe: if all disks are lost and the nodes start on empty ones, they bootstrap a new,
+//! empty cluster whose archive is the newest. So the operator must choose, unless only one cluster covers the
+//! requested point in time.
 //!
-//! Two clusters with one id are told from each other in the same way, once somebody has confirmed one of
+//! Two timelines with the same cluster id are resolved the same way, once an operator has confirmed one of
 //! them.
 
 use std::collections::BTreeSet;
@@ -13,90 +13,101 @@ use std::fmt::Write as _;
 
 use kvorum::store::replay::{self, Until};
 use kvorum_archive::{Archive, Position, Target};
-use kvorum_cli::counted;
-use kvorum_cli::time_spec::written_time;
+use kvorum_cli::pluralize;
+use kvorum_cli::time_spec::format_time;
 
-use super::report::{Failure, unusable};
+use super::report::{Failure, source_error};
 use super::source::SourceArgs;
 
-/// The way past a cluster that can't be read, if it is another one that is meant.
-const THE_ONE_ALONE: &str = "if another cluster is meant, name it with --cluster, and only that one is read";
-/// How long a cluster may go on beside the one that was restored from it, in milliseconds.
-const LONGEST_HANDOVER_MS: u64 = 3_600_000;
+/// Hint for an unreadable archive, which may not be the one wanted.
+const SELECT_CLUSTER_HINT: &str =
+    "to restore a different cluster, name it with --cluster; only that one is then read";
+/// How long a cluster may keep running after its successor was restored from it, in milliseconds.
+const MAX_OVERLAP_MS: u64 = 3_600_000;
 
-/// The archive of a cluster, of which there are several.
+/// One of several cluster archives in the target.
 struct Candidate {
     archive: Archive,
-    /// The first moment that it has.
-    begun: Position,
+    /// Its earliest restorable position.
+    begin: Position,
     end: Position,
-    /// The archives whose place it has taken, by what it says itself.
-    formers: Vec<String>,
+    /// The archives that it claims to replace.
+    replaced: Vec<String>,
 }
 
-/// Finds the cluster that is meant.
-pub(super) async fn choose(target: &Target, args: &SourceArgs, until: Until) -> Result<Archive, Failure> {
-    let (location, clusters) = (target.location(), target.clusters().await.map_err(unusable)?);
+/// Selects the archive to restore from.
+pub(super) async fn select_cluster(
+    target: &Target,
+    args: &SourceArgs,
+    until: Until,
+) -> Result<Archive, Failure> {
+    let (location, clusters) = (target.location(), target.clusters().await.map_err(source_error)?);
     let Some(first) = clusters.first() else {
-        let hint = "name the target that the nodes have as --archive-url, or a single backup in that folder";
-        return Err(unusable(format!("there is no archive in {location}")).hint(hint));
+        let hint = "pass the nodes' --archive-url, or a single backup file in that directory";
+        return Err(source_error(format!("there is no archive in {location}")).hint(hint));
     };
     if let Some(named) = &args.cluster {
         if clusters.contains(named) {
             return Ok(target.archive(named));
         }
-        let message = format!("{location} has no archive of cluster {named}, but of {}", clusters.join(", "));
-        return Err(unusable(message).hint("name one of them with --cluster"));
+        let message = format!("{location} has no archive of cluster {named}; it has {}", clusters.join(", "));
+        return Err(source_error(message).hint("name one of them with --cluster"));
     }
     if clusters.len() == 1 {
         return Ok(target.archive(first));
     }
     let mut all = Vec::new();
     for cluster in &clusters {
-        all.extend(Candidate::of(target.archive(cluster)).await?);
+        all.extend(Candidate::load(target.archive(cluster)).await?);
     }
     all.sort_by_key(|candidate| candidate.end.time_ms);
     if all.is_empty() {
-        // It says by itself that it is.
+        // All are empty, which the restore itself will report.
         return Ok(target.archive(first));
     }
-    if let Some(chosen) = choose_of(&all, args.running.as_deref(), until).await {
+    if let Some(chosen) = select_unambiguous(&all, args.running.as_deref(), until).await {
         return Ok(chosen.archive.clone());
     }
-    Err(refusal(&all, args, location).await)
+    Err(ambiguity_error(&all, args, location).await)
 }
 
-/// The one that is meant, if nobody has to be asked. Of a cluster that is `running`, keys of its own past
-/// come back, unless it may have been made by mistake in the place of a lost one.
-async fn choose_of<'a>(all: &'a [Candidate], running: Option<&str>, until: Until) -> Option<&'a Candidate> {
-    let succeeded: BTreeSet<_> = all.iter().flat_map(|it| it.succeeded(all)).map(Candidate::id).collect();
-    // Of two with its id, the one that was not confirmed is another cluster.
-    let is_copy =
-        |it: &Candidate| all.iter().any(|other| other.archive.has_id_of(it.id()) && other.names(it));
-    let is_running =
-        |it: &&Candidate| running.is_some_and(|running| it.archive.has_id_of(running)) && !is_copy(it);
-    let of_its_id: Vec<_> = all.iter().filter(is_running).collect();
-    if let [running] = of_its_id[..] {
-        let line = running.line(all);
+/// Selects a cluster if that is unambiguous. A `running` cluster's own history is preferred, unless it may
+/// have been bootstrapped by mistake in place of a lost cluster.
+async fn select_unambiguous<'a>(
+    all: &'a [Candidate],
+    running: Option<&str>,
+    until: Until,
+) -> Option<&'a Candidate> {
+    let superseded: BTreeSet<_> = all.iter().flat_map(|it| it.superseded(all)).map(Candidate::id).collect();
+    // Of two timelines with one id, the unconfirmed one counts as a different cluster.
+    let is_fork = |it: &Candidate| {
+        all.iter().any(|other| other.archive.has_same_cluster_id(it.id()) && other.replaces(it))
+    };
+    let is_running = |it: &&Candidate| {
+        running.is_some_and(|running| it.archive.has_same_cluster_id(running)) && !is_fork(it)
+    };
+    let same_id: Vec<_> = all.iter().filter(is_running).collect();
+    if let [running] = same_id[..] {
+        let lineage = running.lineage(all);
         let is_lost = |other: &&Candidate| {
-            !succeeded.contains(other.id()) && other.end.time_ms <= running.begun.time_ms
+            !superseded.contains(other.id()) && other.end.time_ms <= running.begin.time_ms
         };
         if !all.iter().any(|other| is_lost(&other))
-            && let Some(chosen) = at(&line, until)
-            && chosen.had(until).await
+            && let Some(chosen) = covering(&lineage, until)
+            && chosen.covers(until).await
         {
             return Some(chosen);
         }
     }
-    let last: Vec<_> = all.iter().filter(|it| !succeeded.contains(it.id())).collect();
+    let last: Vec<_> = all.iter().filter(|it| !superseded.contains(it.id())).collect();
     if let [last] = last[..] {
-        let chosen = at(&last.line(all), until)?;
-        if chosen.had(until).await {
+        let chosen = covering(&last.lineage(all), until)?;
+        if chosen.covers(until).await {
             return Some(chosen);
         }
-        // Of two with one id, the other one may have begun earlier, before both went their own ways.
-        for other in all.iter().filter(|it| is_copy(it)) {
-            if other.had(until).await {
+        // Another timeline with the same id may reach back to before the fork.
+        for other in all.iter().filter(|it| is_fork(it)) {
+            if other.covers(until).await {
                 return None;
             }
         }
@@ -104,128 +115,129 @@ async fn choose_of<'a>(all: &'a [Candidate], running: Option<&str>, until: Until
     }
     let mut found = Vec::new();
     for last in last {
-        // One that had the time twice is as good as two.
-        let chosen = at(&last.line(all), until)?;
-        if until != Until::Newest && chosen.had(until).await {
+        // Overlapping clusters within one lineage are ambiguous too.
+        let chosen = covering(&last.lineage(all), until)?;
+        if until != Until::Newest && chosen.covers(until).await {
             found.push(chosen);
         }
     }
     if let [chosen] = found[..] { Some(chosen) } else { None }
 }
 
-/// Of a `line` of clusters that have followed each other, the last one first, the one that had the moment;
-/// `None` if two had it.
-fn at<'a>(line: &[&'a Candidate], until: Until) -> Option<&'a Candidate> {
-    let is_begun = |it: &&&Candidate| match until {
+/// Returns the cluster of `lineage` (newest first) that covers the requested point, or `None` if two do.
+fn covering<'a>(lineage: &[&'a Candidate], until: Until) -> Option<&'a Candidate> {
+    let has_begun = |it: &&&Candidate| match until {
         Until::Newest => true,
-        Until::Revision(revision) => it.begun.revision <= revision,
-        Until::Time(time_ms) => it.begun.time_ms <= time_ms,
+        Until::Revision(revision) => it.begin.revision <= revision,
+        Until::Time(time_ms) => it.begin.time_ms <= time_ms,
     };
-    let nth = line.iter().position(|it| is_begun(&it)).unwrap_or(line.len().saturating_sub(1));
-    let (chosen, before) = line.get(nth..)?.split_first()?;
-    let is_double = |it: &&Candidate| matches!(until, Until::Time(time_ms) if it.end.time_ms >= time_ms);
-    (!before.iter().any(is_double)).then_some(*chosen)
+    let nth = lineage.iter().position(|it| has_begun(&it)).unwrap_or(lineage.len().saturating_sub(1));
+    let (chosen, before) = lineage.get(nth..)?.split_first()?;
+    let overlaps = |it: &&Candidate| matches!(until, Until::Time(time_ms) if it.end.time_ms >= time_ms);
+    (!before.iter().any(overlaps)).then_some(*chosen)
 }
 
 impl Candidate {
-    /// `None` if there is nothing in the archive yet.
-    async fn of(archive: Archive) -> Result<Option<Self>, Failure> {
-        let failed = |error| unusable(error).hint(THE_ONE_ALONE);
-        let begun = archive.begin().await.map_err(failed)?;
-        // An end that is damaged must not be in the way: another cluster may be meant.
+    /// Reads an archive's extent; `None` if it is still empty.
+    async fn load(archive: Archive) -> Result<Option<Self>, Failure> {
+        let failed = |error| source_error(error).hint(SELECT_CLUSTER_HINT);
+        let begin = archive.earliest_position().await.map_err(failed)?;
+        // Tolerate a corrupt end, since the operator may want a different cluster.
         let (end, _) = replay::end_of(&archive).await.map_err(failed)?;
-        let formers = archive.formers().await.map_err(failed)?;
-        Ok(begun.zip(end).map(|(begun, end)| Self { archive, begun, end, formers }))
+        let replaced = archive.predecessors().await.map_err(failed)?;
+        Ok(begin.zip(end).map(|(begin, end)| Self { archive, begin, end, replaced }))
     }
 
     fn id(&self) -> &str {
         self.archive.cluster_id()
     }
 
-    /// The ones of `all` that are not meant, if this one may be: those before it, and others with its id.
-    fn succeeded<'a>(&self, all: &'a [Self]) -> Vec<&'a Self> {
-        let mut succeeded = self.predecessors(all);
-        let is_copy = |it: &&Self| self.archive.has_id_of(it.id()) && self.names(it);
-        succeeded.extend(all.iter().filter(is_copy));
-        succeeded
+    /// Returns the candidates that this one supersedes: its predecessors, and timelines over which it was
+    /// confirmed.
+    fn superseded<'a>(&self, all: &'a [Self]) -> Vec<&'a Self> {
+        let mut superseded = self.predecessors(all);
+        let is_fork = |it: &&Self| self.archive.has_same_cluster_id(it.id()) && self.replaces(it);
+        superseded.extend(all.iter().filter(is_fork));
+        superseded
     }
 
-    /// Whether it says that it has taken the place of another one.
-    fn names(&self, other: &Self) -> bool {
-        self.formers.iter().any(|former| former == other.id())
+    /// Returns whether this cluster claims to replace `other`.
+    fn replaces(&self, other: &Self) -> bool {
+        self.replaced.iter().any(|predecessor| predecessor == other.id())
     }
 
-    /// The ones of `all` whose past is its own too. One that went on for long is no former cluster: somebody
-    /// has tried out what was restored.
+    /// Returns the candidates whose history this one continues. A cluster that kept running long afterwards
+    /// is not a predecessor: the restore was only a trial.
     fn predecessors<'a>(&self, all: &'a [Self]) -> Vec<&'a Self> {
-        let handed_over_ms = self.begun.time_ms.saturating_add(LONGEST_HANDOVER_MS);
-        let is_former = |it: &&Self| {
-            self.names(it) && !self.archive.has_id_of(it.id()) && it.end.time_ms <= handed_over_ms
+        let cutoff_ms = self.begin.time_ms.saturating_add(MAX_OVERLAP_MS);
+        let is_predecessor = |it: &&Self| {
+            self.replaces(it) && !self.archive.has_same_cluster_id(it.id()) && it.end.time_ms <= cutoff_ms
         };
-        all.iter().filter(is_former).collect()
+        all.iter().filter(is_predecessor).collect()
     }
 
-    /// This one and all that it has come from, the last one first.
-    fn line<'a>(&'a self, all: &'a [Self]) -> Vec<&'a Self> {
-        let mut line = vec![self];
+    /// Returns this cluster and all its ancestors, newest first.
+    fn lineage<'a>(&'a self, all: &'a [Self]) -> Vec<&'a Self> {
+        let mut lineage = vec![self];
         let mut next = 0;
-        while let Some(it) = line.get(next).copied() {
+        while let Some(it) = lineage.get(next).copied() {
             next += 1;
-            for former in it.predecessors(all) {
-                if line.iter().all(|known| known.id() != former.id()) {
-                    line.push(former);
+            for predecessor in it.predecessors(all) {
+                if lineage.iter().all(|known| known.id() != predecessor.id()) {
+                    lineage.push(predecessor);
                 }
             }
         }
-        if let Some(formers) = line.get_mut(1..) {
-            formers.sort_by_key(|it| std::cmp::Reverse(it.begun.time_ms));
+        if let Some(replaced) = lineage.get_mut(1..) {
+            replaced.sort_by_key(|it| std::cmp::Reverse(it.begin.time_ms));
         }
-        line
+        lineage
     }
 
-    /// Whether the moment is one of this cluster, or comes after its last one.
-    async fn had(&self, until: Until) -> bool {
+    /// Returns whether the requested point is within this cluster's history or, for a time, after its end.
+    async fn covers(&self, until: Until) -> bool {
         match until {
             Until::Newest => true,
-            Until::Time(time_ms) => self.begun.time_ms <= time_ms,
+            Until::Time(time_ms) => self.begin.time_ms <= time_ms,
             Until::Revision(revision) => {
                 let oldest = replay::oldest_revision(&self.archive).await.ok().flatten();
-                (oldest.unwrap_or(self.begun.revision)..=self.end.revision).contains(&revision)
+                (oldest.unwrap_or(self.begin.revision)..=self.end.revision).contains(&revision)
             }
         }
     }
 
-    /// Its contents, in a line.
-    async fn described(&self) -> String {
-        let mut line = format!(
+    /// Returns a one-line summary.
+    async fn describe(&self) -> String {
+        let mut summary = format!(
             "{}: from {} to {}, revision {}",
             self.id(),
-            written_time(self.begun.time_ms),
-            written_time(self.end.time_ms),
+            format_time(self.begin.time_ms),
+            format_time(self.end.time_ms),
             self.end.revision
         );
-        if let Ok(Some(check)) = self.archive.last_check().await
+        if let Ok(Some(check)) = self.archive.last_test_restore().await
             && check.error.is_none()
         {
-            let _ = write!(line, ", {} at its last test restore", counted(check.keys, "key"));
+            let _ = write!(summary, ", {} at its last test restore", pluralize(check.keys, "key"));
         }
-        line
+        summary
     }
 }
 
-/// The question which one is meant, with all that there are and a command that shows one of them.
-async fn refusal(all: &[Candidate], args: &SourceArgs, location: &str) -> Failure {
+/// Builds the error that asks the operator to choose, listing the candidates and a command to inspect one.
+async fn ambiguity_error(all: &[Candidate], args: &SourceArgs, location: &str) -> Failure {
     let mut message = format!("{location} has several clusters, and none was chosen:");
     for candidate in all {
-        let _ = write!(message, "\n  {}", candidate.described().await);
+        let _ = write!(message, "\n  {}", candidate.describe().await);
     }
-    // The one that ended first is mostly the one that was lost.
+    // The cluster that ended first is usually the lost one.
     let id = all.first().map(Candidate::id).unwrap_or_default();
-    let mut look = format!("kvorum restore --from {location} --cluster {id} --dry-run");
+    let mut dry_run = format!("kvorum restore --from {location} --cluster {id} --dry-run");
     if let Some(key_file) = &args.key_file {
-        let _ = write!(look, " --key-file {}", key_file.display());
+        let _ = write!(dry_run, " --key-file {}", key_file.display());
     }
-    let hint =
-        format!("repeat the command with --cluster ID; `{look}` shows what is in one, and keeps nothing");
-    unusable(message).hint(hint)
+    let hint = format!(
+        "repeat the command with --cluster ID; `{dry_run}` shows a cluster's contents without restoring it"
+    );
+    source_error(message).hint(hint)
 }

@@ -1,9 +1,9 @@
-//! The place where a data folder is made: it becomes one at once, or is again as it was.
+//! Staging directory for a restore: it either becomes a data directory atomically or is rolled back.
 //!
-//! The state is made in a folder of its own within the new data folder, and not beside that: the data folder
-//! is often the root of a disk, into which nothing can be moved from elsewhere. The state is moved to
-//! its place when it is whole, and then the file `IDENTITY` makes a data folder of all. Until then every
-//! start of a node refuses the folder, and the next restore clears it.
+//! The state is built in a subdirectory of the new data directory rather than next to it, because the data
+//! directory is often a mount point, and files cannot be renamed across file systems. Once complete, the
+//! state is moved into place, and writing `IDENTITY` turns the whole into a data directory. Until then a node
+//! refuses to start on it, and the next restore clears it.
 
 use std::env;
 use std::fs::{self, File, Metadata};
@@ -14,122 +14,125 @@ use std::path::{Path, PathBuf};
 use kvorum::NodeId;
 use kvorum::error::StorageError;
 use kvorum::store::data_dir::{
-    RESTORING, create_dir, missing_folders, refound_at_start, remove_dir, reserve, sync_dir,
+    RESTORING, create_dir, force_new_cluster_at_start, missing_dirs, remove_dir, reserve, sync_dir,
 };
 
 use super::report::Failure;
 
-/// The folder of the state, here and in a data folder.
+/// Name of the state directory, both while staging and in a data directory.
 const STATE: &str = "state";
-/// The begin of the names of folders among temporary files.
-const TEMPORARY: &str = "kvorum-restore-";
+/// Name prefix of temporary staging directories.
+const TEMP_PREFIX: &str = "kvorum-restore-";
 
-/// A folder that is to become a data folder; dropping it takes back what was made there.
-pub(super) struct Site {
+/// A directory that is becoming a data directory. Dropping it unfinished removes what was created.
+pub(super) struct StagingDir {
     root: PathBuf,
-    /// The folders that were made for it, the lowest one first.
-    made: Vec<PathBuf>,
+    /// The directories created for it, deepest first.
+    created: Vec<PathBuf>,
     had_lock: bool,
-    /// Keeps nodes out, and others who want to make something here.
+    /// Keeps out nodes and other commands.
     _lock: File,
 }
 
-impl Site {
-    /// Takes the folder `root`, which is empty or not there yet.
+impl StagingDir {
+    /// Locks and prepares `root`, which must be empty or not exist.
     pub(super) fn open(root: &Path) -> Result<Self, Failure> {
-        let made = missing_folders(root).map(Path::to_owned).collect();
+        let created = missing_dirs(root).map(Path::to_owned).collect();
         let had_lock = root.join("LOCK").exists();
         let lock = reserve(root)?;
-        let site = Self { root: root.to_owned(), made, had_lock, _lock: lock };
-        // A restore that was interrupted may have left something.
-        site.clear()?;
-        create_dir(&site.state())?;
-        // After a power loss the state must not lie there without the folder that tells whose it is.
+        let staging = Self { root: root.to_owned(), created, had_lock, _lock: lock };
+        // An interrupted restore may have left files.
+        staging.clear()?;
+        create_dir(&staging.state())?;
+        // fsync, so that a power loss cannot leave the state without the directory that marks it as a
+        // restore.
         sync_dir(root)?;
-        Ok(site)
+        Ok(staging)
     }
 
-    /// Takes a new folder among temporary files, and clears what commands that were killed have left there.
+    /// Creates a temporary staging directory, and removes any left behind by killed commands.
     pub(super) fn temporary() -> Result<Self, Failure> {
-        // Nobody else can have made it before, for it is to hold everything.
+        // Use a random name, so that no other user can create it first: it will hold all the data.
         let name = getrandom::u64().unwrap_or_else(|_| u64::from(std::process::id()));
-        let site = Self::open(&env::temp_dir().join(format!("{TEMPORARY}{name:016x}")))?;
-        site.remove_abandoned();
-        Ok(site)
+        let staging = Self::open(&env::temp_dir().join(format!("{TEMP_PREFIX}{name:016x}")))?;
+        staging.remove_abandoned();
+        Ok(staging)
     }
 
-    /// Removes the folders beside this one that are like it, of the same user, and locked by nobody.
+    /// Removes other temporary staging directories that belong to this user and are not locked.
     fn remove_abandoned(&self) {
         let Ok(owner) = self.root.symlink_metadata().map(|metadata| metadata.uid()) else { return };
         let Ok(entries) = fs::read_dir(env::temp_dir()) else { return };
         for entry in entries.filter_map(Result::ok) {
-            let is_alike = entry.file_name().to_str().is_some_and(|name| name.starts_with(TEMPORARY));
-            let is_own = entry.metadata().is_ok_and(|found| found.is_dir() && found.uid() == owner);
-            let folder = entry.path();
-            // It is made under the lock, so that a command which has just begun has none yet.
-            if !is_alike || !is_own || !folder.join(RESTORING).exists() {
+            let has_prefix = entry.file_name().to_str().is_some_and(|name| name.starts_with(TEMP_PREFIX));
+            let is_own = entry.metadata().is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == owner);
+            let dir = entry.path();
+            // The subdirectory is created under the lock, so a command that has not locked yet has none.
+            if !has_prefix || !is_own || !dir.join(RESTORING).exists() {
                 continue;
             }
-            let lock = File::options().write(true).open(folder.join("LOCK"));
+            let lock = File::options().write(true).open(dir.join("LOCK"));
             if lock.is_ok_and(|lock| lock.try_lock().is_ok()) {
-                // A courtesy: if it can't be removed, the next command tries.
-                let _ = fs::remove_dir_all(&folder);
+                // Best effort: the next command tries again.
+                let _ = fs::remove_dir_all(&dir);
             }
         }
     }
 
-    /// The folder in which the state is to be made.
+    /// Returns the directory in which to build the state.
     pub(super) fn state(&self) -> PathBuf {
         self.root.join(RESTORING).join(STATE)
     }
 
-    /// Makes it the data folder of node `id`, which makes a new cluster of the state when it starts.
+    /// Turns this into the data directory of node `id`, which bootstraps a new cluster from the state when it
+    /// starts.
     pub(super) fn finish(self, id: NodeId) -> Result<(), Failure> {
         let state = self.state();
         fs::rename(&state, self.root.join(STATE))
             .map_err(|error| StorageError::file("moving", &state, &error))?;
         sync_dir(&self.root)?;
-        refound_at_start(&self.root, id)?;
-        // Empty by now, and in nobody's way.
+        force_new_cluster_at_start(&self.root, id)?;
+        // It is empty by now, and harmless if it stays.
         let _ = fs::remove_dir(self.root.join(RESTORING));
         if let Ok(owner) = fs::metadata(&self.root) {
-            // Root may do it, and whoever owns the folder need not.
-            let _ =
-                ["LOCK", "IDENTITY", STATE].iter().try_for_each(|name| give(&self.root.join(name), &owner));
+            // Root can change the owner, and the directory's owner does not need to.
+            let _ = ["LOCK", "IDENTITY", STATE]
+                .iter()
+                .try_for_each(|name| chown_recursive(&self.root.join(name), &owner));
         }
         Ok(())
     }
 
     fn clear(&self) -> Result<(), StorageError> {
-        // The one that says whose the other is goes last.
+        // Remove the marker directory last, since it identifies the state as a restore's.
         [STATE, RESTORING].iter().try_for_each(|name| remove_dir(&self.root.join(name)))
     }
 }
 
-/// Gives what is at `path`, and all below it, to the `owner` of the data folder: the node runs as a user of
-/// its own, and an operator restores as root.
-fn give(path: &Path, owner: &Metadata) -> io::Result<()> {
-    let found = fs::symlink_metadata(path)?;
-    if found.is_dir() {
+/// Recursively changes the owner of `path` to that of the data directory, because operators restore as root
+/// while the node runs as its own user.
+fn chown_recursive(path: &Path, owner: &Metadata) -> io::Result<()> {
+    let metadata = fs::symlink_metadata(path)?;
+    if metadata.is_dir() {
         for entry in fs::read_dir(path)? {
-            give(&entry?.path(), owner)?;
+            chown_recursive(&entry?.path(), owner)?;
         }
     }
-    if found.uid() == owner.uid() { Ok(()) } else { lchown(path, Some(owner.uid()), Some(owner.gid())) }
+    if metadata.uid() == owner.uid() { Ok(()) } else { lchown(path, Some(owner.uid()), Some(owner.gid())) }
 }
 
-impl Drop for Site {
+impl Drop for StagingDir {
     fn drop(&mut self) {
         if self.root.join("IDENTITY").exists() {
             return;
         }
-        // The next restore knows what can't be removed.
+        // The next restore clears whatever remains.
         let _ = self.clear();
         if !self.had_lock {
             let _ = fs::remove_file(self.root.join("LOCK"));
         }
-        for folder in &self.made {
-            let _ = fs::remove_dir(folder);
+        for dir in &self.created {
+            let _ = fs::remove_dir(dir);
         }
     }
 }
@@ -139,17 +142,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_that_root_restores_belongs_to_the_owner_of_the_folder() {
+    fn restored_files_belong_to_data_dir_owner() {
         let dir = tempfile::tempdir().unwrap();
-        // Only root may give anything away.
+        // Only root may change ownership.
         let owner = if lchown(dir.path(), Some(1), Some(1)).is_ok() {
             1
         } else {
             dir.path().metadata().unwrap().uid()
         };
-        let site = Site::open(dir.path()).unwrap();
-        fs::write(site.state().join("file"), "").unwrap();
-        site.finish(7).unwrap();
+        let staging = StagingDir::open(dir.path()).unwrap();
+        fs::write(staging.state().join("file"), "").unwrap();
+        staging.finish(7).unwrap();
         for name in ["LOCK", "IDENTITY", "state", "state/file"] {
             assert_eq!(dir.path().join(name).metadata().unwrap().uid(), owner, "{name}");
         }

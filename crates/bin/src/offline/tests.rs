@@ -1,4 +1,4 @@
-//! The commands on folders and files of their own, and nodes that start with what they have made.
+//! Tests of the offline commands on temporary directories, and of nodes started from their output.
 
 mod archives;
 mod node;
@@ -13,9 +13,9 @@ use clap::Command as Line;
 use kvorum::command::Command;
 use kvorum::mvcc::{Lease, Store};
 use kvorum::service::Consistency;
-use kvorum::store::data_dir::{ClusterId, DataDir, LogPosition, refound_at_start};
+use kvorum::store::data_dir::{ClusterId, DataDir, LogPosition, force_new_cluster_at_start};
 use kvorum::store::log::codec::{LeaderId, Payload};
-use kvorum::store::recovery::force_new_cluster::{adopt_state, former_of, place_of_store};
+use kvorum::store::recovery::force_new_cluster::{adopt_state, former_archive, initial_store_dir};
 use kvorum::store::{FatalHook, LogOptions, RocksLogStore};
 use kvorum::{Entry, LogId, Member, Membership, NodeId};
 use kvorum_backup_format::Header;
@@ -27,9 +27,9 @@ use self::node::{NOWHERE, Node};
 use super::report::Report;
 use super::*;
 
-/// Reads arguments as the binary does.
-fn parsed<A: clap::Args>(words: &[&str]) -> A {
-    let matches = A::augment_args(Line::new("kvorum")).get_matches_from([&["kvorum"], words].concat());
+/// Parses arguments as the binary does.
+fn parsed<A: clap::Args>(args: &[&str]) -> A {
+    let matches = A::augment_args(Line::new("kvorum")).get_matches_from([&["kvorum"], args].concat());
     A::from_arg_matches(&matches).unwrap()
 }
 
@@ -37,25 +37,25 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-fn restored(words: &[&str]) -> Result<Report, Failure> {
-    restore::restore(&parsed(words))
+fn restored(args: &[&str]) -> Result<Report, Failure> {
+    restore::restore(&parsed(args))
 }
 
-fn recovered(words: &[&str]) -> Result<Report, Failure> {
-    recover::recover(&parsed(words))
+fn recovered(args: &[&str]) -> Result<Report, Failure> {
+    recover::recover(&parsed(args))
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name());
+fn names(data_dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(data_dir).unwrap().map(|entry| entry.unwrap().file_name());
     let mut names: Vec<_> = entries.map(|name| name.into_string().unwrap()).collect();
     names.sort();
     names
 }
 
-/// Writes a backup into `dir`: of the keys `a` and `b`, set in turn at the revisions 2 to 11.
+/// Writes a backup into `dir`, with the keys `a` and `b` set alternately at revisions 2 to 11.
 fn write_backup(dir: &Path) -> std::path::PathBuf {
     let (copy, path) = (dir.join("copy"), dir.join("kv.backup"));
-    let store = Store::open(&dir.join("store"), &OPTIONS).unwrap();
+    let store = Store::open(&dir.join("store"), &ENGINE_OPTIONS).unwrap();
     for number in 2..12 {
         let mut session = store.begin();
         let key = if number % 2 == 0 { "a" } else { "b" };
@@ -78,20 +78,20 @@ fn write_backup(dir: &Path) -> std::path::PathBuf {
     path
 }
 
-/// Makes a backup of the files in `folder`.
-fn pack(folder: &Path, header: &Header, path: &Path) {
+/// Writes the files in `dir` to a backup file.
+fn pack(data_dir: &Path, header: &Header, path: &Path) {
     let mut file = Vec::new();
-    let packed = kvorum_backup_format::pack(folder, header, |piece| {
-        file.extend_from_slice(&piece);
+    let packed = kvorum_backup_format::pack(data_dir, header, |chunk| {
+        file.extend_from_slice(&chunk);
         Ok(())
     });
     packed.unwrap();
     fs::write(path, file).unwrap();
 }
 
-/// The state in a data folder that was restored.
-fn state_of(folder: &Path) -> Store {
-    Store::open(&place_of_store(&folder.join("state")), &OPTIONS).unwrap()
+/// Opens the state of a restored data directory.
+fn state_of(data_dir: &Path) -> Store {
+    Store::open(&initial_store_dir(&data_dir.join("state")), &ENGINE_OPTIONS).unwrap()
 }
 
 fn value(store: &Store, key: &str) -> String {
@@ -100,7 +100,7 @@ fn value(store: &Store, key: &str) -> String {
 }
 
 #[test]
-fn gzip_is_unpacked_and_another_packing_is_refused_with_its_command() {
+fn gzip_is_decompressed_and_other_formats_get_a_hint() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("kv.gz");
     let gzip = |bytes: &[u8]| {
@@ -114,77 +114,77 @@ fn gzip_is_unpacked_and_another_packing_is_refused_with_its_command() {
 
     let whole = fs::read(&file).unwrap();
     fs::write(&file, &whole[..whole.len() - 1]).unwrap();
-    assert!(tried().unwrap_err().message.starts_with("cannot unpack "));
+    assert!(tried().unwrap_err().message.starts_with("cannot decompress "));
 
     gzip(&[&[0; 257][..], b"ustar"].concat());
-    assert_eq!(tried().unwrap_err().hint.unwrap(), format!("unpack it first: `tar -xf {}`", text(&file)));
+    assert_eq!(tried().unwrap_err().hint.unwrap(), format!("decompress it first: `tar -xf {}`", text(&file)));
 }
 
 #[test]
-fn a_backup_is_restored_to_its_end_or_to_an_earlier_revision() {
+fn backup_restores_to_latest_or_earlier_revision() {
     let dir = tempfile::tempdir().unwrap();
     let file = write_backup(dir.path());
     let mut reached = 1_000_000_010;
     for (wanted, revision, a, b, left_out) in [(None, 11, "10", "11", 0), (Some("4"), 4, "4", "3", 2)] {
-        let folder = dir.path().join(format!("data-{revision}"));
-        let mut words = vec!["--from", text(&file), "--data-dir", text(&folder), "--id", "5"];
-        words.extend(wanted.iter().flat_map(|wanted| ["--to-revision", *wanted]));
-        let Report { lines, json } = restored(&words).unwrap();
+        let data_dir = dir.path().join(format!("data-{revision}"));
+        let mut args = vec!["--from", text(&file), "--data-dir", text(&data_dir), "--id", "5"];
+        args.extend(wanted.iter().flat_map(|wanted| ["--to-revision", *wanted]));
+        let Report { lines, json } = restored(&args).unwrap();
         let made = "revision 11, made 2030-01-01 03:00:07 UTC by node 2 of cluster 00000000000000ab";
         assert!(lines[0].contains(made), "{lines:?}");
         let left_out = json!({ "revisions": 11 - revision, "keys": left_out });
-        let told = json!({ "revisions": json["revisions_omitted"], "keys": json["keys_omitted"] });
-        assert_eq!((&json["revision"], &json["keys"], told), (&json!(revision), &json!(2), left_out));
+        let reported = json!({ "revisions": json["revisions_omitted"], "keys": json["keys_omitted"] });
+        assert_eq!((&json["revision"], &json["keys"], reported), (&json!(revision), &json!(2), left_out));
 
-        assert_eq!(names(&folder), ["IDENTITY", "LOCK", "state"]);
-        let data = DataDir::open(&folder, 5).unwrap();
-        assert!(data.refounds());
-        let store = state_of(&folder);
-        // Above all that was in the file, whichever revision was wanted, and above what clients have seen
-        // of an earlier restore.
+        assert_eq!(names(&data_dir), ["IDENTITY", "LOCK", "state"]);
+        let data = DataDir::open(&data_dir, 5).unwrap();
+        assert!(data.needs_force_new_cluster());
+        let store = state_of(&data_dir);
+        // The revision exceeds all in the file, whichever was requested, and all that clients saw after an
+        // earlier restore.
         assert!(store.revision() > reached && store.compacted_revision() == store.revision());
         assert_eq!(json["bumped_revision"], store.revision());
         reached = store.revision();
         assert_eq!([value(&store, "a"), value(&store, "b")], [a, b]);
-        // A lease that was ending has lost keys, which are back only if their removal was taken back.
+        // An expiring lease has lost keys, which return only if their deletion was rolled back.
         assert_eq!(store.lease(7).unwrap().unwrap().ending, wanted.is_none());
     }
 }
 
 #[test]
-fn a_command_line_that_leaves_out_what_or_where_is_refused_with_the_way_on() {
-    let check = |words: &[&str]| parsed::<RestoreArgs>(words).check();
-    for words in [&["--at", "10m ago"][..], &["--at", "10m ago", "--from", "s3://backups/kvorum"]] {
-        let hint = check(words).unwrap_err().hint.unwrap();
+fn incomplete_command_line_is_rejected_with_hint() {
+    let check = |args: &[&str]| parsed::<RestoreArgs>(args).check();
+    for args in [&["--at", "10m ago"][..], &["--at", "10m ago", "--from", "s3://backups/kvorum"]] {
+        let hint = check(args).unwrap_err().hint.unwrap();
         assert!(hint.contains("--data-dir") && hint.contains("kvorum undo"), "{hint}");
     }
-    for (words, line) in [
+    for (args, line) in [
         (&["--prefix", "a b", "--to-revision", "7", "--yes"][..], "`kvorum undo 'a b' --since 7`"),
         (&["--prefix", "a", "--from", "kv.backup"], "`kvorum undo a --archive kv.backup`"),
     ] {
-        assert!(check(words).unwrap_err().hint.unwrap().ends_with(line), "{line}");
+        assert!(check(args).unwrap_err().hint.unwrap().ends_with(line), "{line}");
     }
-    for words in [&["--from", "a", "--data-dir", "b"][..], &["--from", "a", "--dry-run"]] {
-        check(words).unwrap();
+    for args in [&["--from", "a", "--data-dir", "b"][..], &["--from", "a", "--dry-run"]] {
+        check(args).unwrap();
     }
 }
 
 #[test]
-fn a_dry_run_proves_the_backup_and_leaves_nothing() {
+fn dry_run_verifies_backup_and_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let file = write_backup(dir.path());
-    let folder = dir.path().join("new/data");
+    let data_dir = dir.path().join("new/data");
     let before = names(dir.path());
-    for more in [&["--data-dir", text(&folder)][..], &["--to-revision", "1"]] {
-        let words = [&["--from", text(&file), "--dry-run"], more].concat();
-        let Report { json, .. } = restored(&words).unwrap();
+    for more in [&["--data-dir", text(&data_dir)][..], &["--to-revision", "1"]] {
+        let args = [&["--from", text(&file), "--dry-run"], more].concat();
+        let Report { json, .. } = restored(&args).unwrap();
         assert_eq!((&json["verified_changes"], &json["dry_run"]), (&json!(10), &json!(true)));
         assert_eq!(names(dir.path()), before);
     }
 }
 
 #[test]
-fn revisions_stay_as_they_are_for_a_cluster_that_follows_an_etcd_alone() {
+fn keep_revisions_works_only_for_etcd_snapshots() {
     use kvorum_etcd_snapshot::{Event, KeyValue, Revision, SnapshotInfo, Writer};
 
     let dir = tempfile::tempdir().unwrap();
@@ -210,85 +210,85 @@ fn revisions_stay_as_they_are_for_a_cluster_that_follows_an_etcd_alone() {
         writer.push(Revision { main, sub: 0 }, &Event::Put(put)).unwrap();
     }
     writer.finish().unwrap();
-    let folder = dir.path().join("data");
+    let data_dir = dir.path().join("data");
     let keep =
-        |file: &Path| restored(&["--from", text(file), "--data-dir", text(&folder), "--keep-revisions"]);
+        |file: &Path| restored(&["--from", text(file), "--data-dir", text(&data_dir), "--keep-revisions"]);
     let Report { lines, json } = keep(&file).unwrap();
     assert_eq!((&json["revision"], &json["bumped_revision"]), (&json!(4), &json!(4)));
     assert!(lines.iter().any(|line| line.contains("kvorum migrate")), "{lines:?}");
-    let store = state_of(&folder);
+    let store = state_of(&data_dir);
     assert_eq!((store.revision(), value(&store, "a").as_str()), (4, "4"));
     assert_eq!(store.get(b"a", Some(3)).unwrap().record.unwrap().value, "3");
 
-    let refused = keep(&write_backup(dir.path())).unwrap_err();
-    assert!(refused.message.contains("not an etcd snapshot"), "{refused:?}");
+    let error = keep(&write_backup(dir.path())).unwrap_err();
+    assert!(error.message.contains("not an etcd snapshot"), "{error:?}");
 }
 
 #[test]
-fn what_can_t_be_restored_leaves_the_folder_as_it_was() {
+fn failed_restore_leaves_directory_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let file = write_backup(dir.path());
-    let folder = dir.path().join("data");
-    fs::create_dir(&folder).unwrap();
-    fs::write(folder.join("secret"), "horse").unwrap();
-    let refusal = |file: &Path, more: &[&str]| {
-        let words = [&["--from", text(file), "--data-dir", text(&folder)], more].concat();
-        let refused = restored(&words).unwrap_err().message;
-        assert_eq!(names(&folder), ["secret"], "{refused}");
-        refused
+    let data_dir = dir.path().join("data");
+    fs::create_dir(&data_dir).unwrap();
+    fs::write(data_dir.join("secret"), "horse").unwrap();
+    let restore_error = |file: &Path, more: &[&str]| {
+        let args = [&["--from", text(file), "--data-dir", text(&data_dir)], more].concat();
+        let error = restored(&args).unwrap_err().message;
+        assert_eq!(names(&data_dir), ["secret"], "{error}");
+        error
     };
-    let later = refusal(&file, &["--to-revision", "12"]);
-    assert!(later.contains("has those from 1 to 11"), "{later}");
-    assert!(refusal(&dir.path().join("none"), &[]).contains("cannot read"));
+    let later = restore_error(&file, &["--to-revision", "12"]);
+    assert!(later.contains("has revisions from 1 to 11"), "{later}");
+    assert!(restore_error(&dir.path().join("none"), &[]).contains("cannot read"));
     let whole = fs::read(&file).unwrap();
     let cut = dir.path().join("cut.backup");
     fs::write(&cut, &whole[..whole.len() - 9]).unwrap();
-    refusal(&cut, &[]);
+    restore_error(&cut, &[]);
     fs::write(&cut, "neither of the two").unwrap();
-    assert!(refusal(&cut, &[]).contains("neither a backup of Kvorum nor a snapshot of etcd"));
-    // A whole file, but of another state than it says.
+    assert!(restore_error(&cut, &[]).contains("neither a Kvorum backup nor an etcd snapshot"));
+    // An intact file whose header does not match its state.
     let header = Header { revision: 12, ..kvorum_backup_format::read_header(&file).unwrap() };
     pack(&dir.path().join("copy"), &header, &cut);
-    let another = refusal(&cut, &[]);
-    assert!(another.contains("says that it has revision 12, and has 11"), "{another}");
+    let another = restore_error(&cut, &[]);
+    assert!(another.contains("claims revision 12, but the data has 11"), "{another}");
 
-    // One that was killed has left its work, which the next one clears.
-    fs::create_dir_all(folder.join("restoring/state/gen-000001")).unwrap();
-    fs::create_dir_all(folder.join("state/gen-000001")).unwrap();
-    let words = ["--from", text(&file), "--data-dir", text(&folder)];
-    restored(&words).unwrap();
-    assert_eq!(names(&folder), ["IDENTITY", "LOCK", "secret", "state"]);
-    let again = restored(&words).unwrap_err().message;
-    assert!(again.contains("is a node's data folder already"), "{again}");
+    // A killed restore has left files, which the next one clears.
+    fs::create_dir_all(data_dir.join("restoring/state/gen-000001")).unwrap();
+    fs::create_dir_all(data_dir.join("state/gen-000001")).unwrap();
+    let args = ["--from", text(&file), "--data-dir", text(&data_dir)];
+    restored(&args).unwrap();
+    assert_eq!(names(&data_dir), ["IDENTITY", "LOCK", "secret", "state"]);
+    let again = restored(&args).unwrap_err().message;
+    assert!(again.contains("is already a node's data directory"), "{again}");
 }
 
 #[test]
-fn a_temporary_folder_of_a_killed_command_goes_and_that_of_a_living_one_stays() {
-    let living = staging_dir::Site::temporary().unwrap();
+fn only_abandoned_temp_dirs_are_removed() {
+    let active = staging_dir::StagingDir::temporary().unwrap();
     let killed = std::env::temp_dir().join(format!("kvorum-restore-{}", std::process::id()));
     fs::create_dir_all(killed.join("restoring/state")).unwrap();
     fs::write(killed.join("LOCK"), "").unwrap();
-    drop(staging_dir::Site::temporary().unwrap());
-    // Another test may be about to remove it.
+    drop(staging_dir::StagingDir::temporary().unwrap());
+    // A concurrent test may be in the middle of removing it.
     let until = Instant::now() + Duration::from_secs(60);
     while killed.exists() {
-        assert!(Instant::now() < until, "{} stays", killed.display());
+        assert!(Instant::now() < until, "{} was not removed", killed.display());
         std::thread::sleep(Duration::from_millis(10));
     }
-    assert!(living.state().exists());
+    assert!(active.state().exists());
 }
 
-/// Waits until the node leads, which nobody has told it to.
-fn until_it_leads(node: &Node) {
+/// Waits until the node elects itself leader.
+fn wait_for_leadership(node: &Node) {
     let until = Instant::now() + Duration::from_secs(60);
     while !node.replica.service.is_leader() {
-        assert!(Instant::now() < until, "it does not elect itself");
+        assert!(Instant::now() < until, "the node did not elect itself");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 #[test]
-fn a_recovered_node_leads_a_new_cluster_however_often_it_was_interrupted() {
+fn recovered_node_leads_new_cluster_despite_interruptions() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let node = Node::start_alone(NOWHERE, |config| config.data_dir.clone_from(&data));
@@ -300,33 +300,36 @@ fn a_recovered_node_leads_a_new_cluster_however_often_it_was_interrupted() {
     let Report { json, .. } = recovered(&["--data-dir", text(&data)]).unwrap();
     assert_eq!((&json["has_quorum"], &json["may_lack_writes"]), (&json!(true), &json!(false)));
     assert_eq!(json["data_dirs"][0]["members"][0]["role"], "voter");
-    assert_eq!(fs::read(data.join("IDENTITY")).unwrap(), identity, "it only looks");
+    assert_eq!(fs::read(data.join("IDENTITY")).unwrap(), identity, "inspection changes nothing");
 
     let begun = DataDir::open_stopped(&data).unwrap();
     begun.begin_recovery().unwrap();
     drop(begun);
-    let look = recovered(&["--data-dir", text(&data)]).unwrap();
-    let said = look.lines.join("\n");
-    assert!(said.ends_with("run the command again with --yes."), "{said}");
-    assert!(!said.contains("Start the nodes"), "{said}");
-    assert_eq!((&look.json["is_interrupted"], &look.json["recovered"]), (&json!(true), &json!(false)));
+    let inspection = recovered(&["--data-dir", text(&data)]).unwrap();
+    let output = inspection.lines.join("\n");
+    assert!(output.ends_with("run the command again with --yes."), "{output}");
+    assert!(!output.contains("Start the nodes"), "{output}");
+    assert_eq!(
+        (&inspection.json["is_interrupted"], &inspection.json["recovered"]),
+        (&json!(true), &json!(false))
+    );
     let Report { json, .. } = recovered(&["--data-dir", text(&data), "--yes"]).unwrap();
     assert_eq!((&json["revision"], &json["recovered"]), (&json!(revision), &json!(true)));
     assert_eq!(fs::read(data.join("IDENTITY.old")).unwrap(), identity);
     recovered(&["--data-dir", text(&data), "--yes"]).unwrap();
 
-    // The first start ends before the new cluster has its id.
-    let folder = DataDir::open(&data, 1).unwrap();
+    // Interrupt the first start before the new cluster has an id.
+    let data_dir = DataDir::open(&data, 1).unwrap();
     let end = adopt_state(
-        &folder,
-        [(folder.node_id(), Member { addr: "elsewhere:1".to_owned() })].into(),
-        &OPTIONS,
+        &data_dir,
+        [(data_dir.node_id(), Member { addr: "elsewhere:1".to_owned() })].into(),
+        &ENGINE_OPTIONS,
     )
     .unwrap();
-    drop(folder);
+    drop(data_dir);
     for _ in 0..2 {
         let node = Node::start(NOWHERE, |config| config.data_dir.clone_from(&data));
-        until_it_leads(&node);
+        wait_for_leadership(&node);
         let read = node.run(node.anyone().get(b"k", None, Consistency::Linearizable)).unwrap();
         assert_eq!(read.record.unwrap().value, "v");
         assert!(read.revision > 1_000_000_000);
@@ -335,13 +338,13 @@ fn a_recovered_node_leads_a_new_cluster_however_often_it_was_interrupted() {
         assert!(cluster.is_some() && cluster != former);
         assert!(node.replica.service.status().last_log_index > Some(end.index));
         assert!(node.replica.store.has_member(1));
-        assert_eq!(former_of(&node.replica.store.store()).unwrap(), former);
+        assert_eq!(former_archive(&node.replica.store.store()).unwrap(), former);
     }
 }
 
-/// Makes the folder of a member of a cluster of two, whose log has so many entries.
-fn make_member(folder: &Path, id: NodeId, length: u64, vote_after: Option<LogPosition>) {
-    let data = DataDir::open(folder, id).unwrap();
+/// Creates the data directory of one member of a two-node cluster, with `length` log entries.
+fn make_member(data_dir: &Path, id: NodeId, length: u64, vote_after: Option<LogPosition>) {
+    let data = DataDir::open(data_dir, id).unwrap();
     data.join(ClusterId(7), vote_after).unwrap();
     let entry = |index| {
         let members = [1, 2].map(|id| (id, Member { addr: format!("10.0.0.{id}:21001") }));
@@ -359,53 +362,53 @@ fn make_member(folder: &Path, id: NodeId, length: u64, vote_after: Option<LogPos
 }
 
 #[test]
-fn the_folder_with_the_longest_log_is_taken_even_if_its_node_was_still_catching_up() {
+fn longest_log_is_chosen_even_if_node_was_catching_up() {
     let dir = tempfile::tempdir().unwrap();
-    let folders = [dir.path().join("whole"), dir.path().join("catching-up")];
-    make_member(&folders[0], 1, 5, None);
-    make_member(&folders[1], 2, 8, Some(LogPosition { term: 1, index: 9 }));
-    let words = ["--data-dir", text(&folders[0]), "--data-dir", text(&folders[1])];
-    let Report { json, .. } = recovered(&words).unwrap();
-    assert_eq!(json["chosen"], text(&folders[1]));
+    let data_dirs = [dir.path().join("whole"), dir.path().join("catching-up")];
+    make_member(&data_dirs[0], 1, 5, None);
+    make_member(&data_dirs[1], 2, 8, Some(LogPosition { term: 1, index: 9 }));
+    let args = ["--data-dir", text(&data_dirs[0]), "--data-dir", text(&data_dirs[1])];
+    let Report { json, .. } = recovered(&args).unwrap();
+    assert_eq!(json["chosen"], text(&data_dirs[1]));
     assert_eq!(json["data_dirs"][1]["last"], json!({ "term": 1, "index": 7 }));
 }
 
 #[test]
-fn a_node_that_was_to_leave_its_cluster_when_it_was_alone_stays_with_those_who_join_later() {
+fn force_new_cluster_on_single_node_keeps_later_members() {
     let dir = tempfile::tempdir().unwrap();
-    let [missing, laid, alone] = ["missing", "laid", "alone"].map(|name| dir.path().join(name));
-    fs::create_dir(&laid).unwrap();
-    refound_at_start(&laid, 1).unwrap();
+    let [missing, staged, alone] = ["missing", "laid", "alone"].map(|name| dir.path().join(name));
+    fs::create_dir(&staged).unwrap();
+    force_new_cluster_at_start(&staged, 1).unwrap();
     drop(Node::start_alone(NOWHERE, |config| config.data_dir.clone_from(&alone)));
     force_new_cluster(&Config::with_defaults(1, &alone)).unwrap();
     let data = DataDir::open(&alone, 1).unwrap();
-    assert!(data.was_recovered() && data.belonging().is_some());
+    assert!(data.was_recovered() && data.cluster_state().is_some());
 
-    for folder in [&missing, &laid] {
-        force_new_cluster(&Config::with_defaults(2, folder)).unwrap();
-        let data = DataDir::open(folder, 2).unwrap();
-        assert_eq!((data.refounds(), data.belonging()), (folder == &laid, None));
+    for data_dir in [&missing, &staged] {
+        force_new_cluster(&Config::with_defaults(2, data_dir)).unwrap();
+        let data = DataDir::open(data_dir, 2).unwrap();
+        assert_eq!((data.needs_force_new_cluster(), data.cluster_state()), (data_dir == &staged, None));
         drop(data);
-        make_member(folder, 2, 5, None);
-        // The option is still there when the node starts again.
-        force_new_cluster(&Config::with_defaults(2, folder)).unwrap();
-        let belonging = DataDir::open(folder, 2).unwrap().belonging();
-        assert_eq!(belonging.map(|it| it.cluster_id), Some(ClusterId(7)));
+        make_member(data_dir, 2, 5, None);
+        // The flag is still set when the node restarts.
+        force_new_cluster(&Config::with_defaults(2, data_dir)).unwrap();
+        let cluster_state = DataDir::open(data_dir, 2).unwrap().cluster_state();
+        assert_eq!(cluster_state.map(|it| it.cluster_id), Some(ClusterId(7)));
     }
 }
 
 #[test]
-fn folders_of_two_clusters_are_not_recovered_together() {
+fn recover_rejects_directories_of_different_clusters() {
     let dir = tempfile::tempdir().unwrap();
-    let folders = [dir.path().join("one"), dir.path().join("two")];
-    for data in &folders {
+    let data_dirs = [dir.path().join("one"), dir.path().join("two")];
+    for data in &data_dirs {
         drop(Node::start_alone(NOWHERE, |config| config.data_dir.clone_from(data)));
     }
-    let words = ["--data-dir", text(&folders[0]), "--data-dir", text(&folders[1]), "--yes"];
-    assert_eq!(recovered(&words).unwrap_err().hint.unwrap(), "give the folders of one cluster");
+    let args = ["--data-dir", text(&data_dirs[0]), "--data-dir", text(&data_dirs[1]), "--yes"];
+    assert_eq!(recovered(&args).unwrap_err().hint.unwrap(), "pass the data directories of one cluster");
     let missing = recovered(&["--data-dir", text(dir.path())]).unwrap_err().message;
     assert!(missing.contains("no IDENTITY file"), "{missing}");
-    let roundabout = folders[0].join("../one");
-    let twice = recovered(&["--data-dir", text(&folders[0]), "--data-dir", text(&roundabout)]).unwrap_err();
+    let indirect = data_dirs[0].join("../one");
+    let twice = recovered(&["--data-dir", text(&data_dirs[0]), "--data-dir", text(&indirect)]).unwrap_err();
     assert!(twice.message.ends_with("is given twice"), "{}", twice.message);
 }

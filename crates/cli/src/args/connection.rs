@@ -1,6 +1,6 @@
-//! The options that lead to a cluster, and the saved cluster that fills in what they leave open.
+//! Connection options, with defaults from a saved cluster.
 //!
-//! Options win over variables, and both win over what `login` has saved.
+//! Precedence: flags, then environment variables, then what `login` has saved.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -14,30 +14,30 @@ use kvorum_client_tls::Options as TlsOptions;
 use tokio::task::JoinSet;
 
 use super::{SecretArgs, parse_duration};
-use crate::contexts::{Context, Contexts, Reception};
+use crate::contexts::{Context, Contexts, TokenCheck};
 use crate::credential_args::{Credentials, LoginArgs};
 use crate::failure::Failure;
 use crate::local::found_secret;
-use crate::output::{Io, quoted};
+use crate::output::{Io, shell_quote};
 
-/// How long a command goes on when nobody listens at any endpoint: enough for a
-/// node that is being restarted, short enough for a mistyped address.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a command retries while no endpoint is reachable: long enough for a node restart, short enough
+/// for a mistyped address.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a command tries to renew a login before it does without.
-const RENEWAL: Duration = Duration::from_secs(3);
+/// Timeout for renewing a login, after which the command falls back to password authentication.
+const LOGIN_RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The pause between two reminders of a saved token. Nodes don't tell how soon they forget one.
-const REMINDER: Duration = Duration::from_secs(2);
+/// Interval between keep-alive requests for a saved token. Nodes do not advertise their token TTL.
+const TOKEN_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The port of a node's HTTP API unless another one is named.
+/// Default port of a node's HTTP API.
 const DEFAULT_PORT: u16 = 21001;
 
-/// Where the cluster is and how to speak to it.
+/// Options for connecting to the cluster.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Connection and output")]
 pub struct ConnectionArgs {
-    /// Nodes to talk to; any node takes any call [default: those of the last login, or 127.0.0.1:21001]
+    /// Nodes to connect to; any node accepts any request [default: from the last login, or 127.0.0.1:21001]
     #[arg(
         long,
         value_name = "HOST:PORT,…",
@@ -46,10 +46,10 @@ pub struct ConnectionArgs {
         value_parser = StringValueParser::new().map(|text| with_port(&text))
     )]
     pub(crate) endpoints: Vec<String>,
-    /// A cluster that `kvorum login` has saved [default: that of the last login]
+    /// A cluster saved by `kvorum login` [default: that of the last login]
     #[arg(long, value_name = "NAME", env = "KVORUM_CONTEXT")]
     pub(crate) context: Option<String>,
-    /// How long the command may take: 500ms, 10s, 2m [default: 10s]
+    /// Timeout of the command: 500ms, 10s, 2m [default: 10s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub(super) timeout: Option<Duration>,
     #[command(flatten)]
@@ -62,13 +62,13 @@ pub struct ConnectionArgs {
     saved: OnceLock<Saved>,
 }
 
-/// The saved cluster that a command uses. Debug output has its name alone.
+/// The saved cluster that a command uses. Its `Debug` output shows only the name.
 #[derive(Clone)]
 struct Saved {
     name: String,
-    /// With the endpoints that are to be tried, in their order.
+    /// Its settings, with the endpoints in the order in which to try them.
     context: Context,
-    /// For commands that name no user of their own.
+    /// Used by commands that specify no user.
     credentials: Credentials,
 }
 
@@ -78,18 +78,18 @@ impl std::fmt::Debug for Saved {
     }
 }
 
-/// The way to a cluster, for a command with a client of its own.
-pub struct Way {
+/// Connection settings for a command that has its own client.
+pub struct ClusterAccess {
     /// The nodes, as `host:port`; empty for the default.
     pub endpoints: Vec<String>,
-    /// The files for TLS.
+    /// The TLS options.
     pub tls: TlsOptions,
-    /// The token of a saved login, which all nodes that answer know.
+    /// The token of a saved login, valid on all reachable nodes.
     pub token: Option<String>,
 }
 
 impl ConnectionArgs {
-    /// The endpoints that were given. An empty variable is how one unsets it for a single command.
+    /// Returns the endpoints given by flag or variable. An empty variable unsets them for a single command.
     pub(crate) fn given_endpoints(&self) -> Vec<String> {
         self.endpoints.iter().filter(|endpoint| !endpoint.is_empty()).cloned().collect()
     }
@@ -98,28 +98,28 @@ impl ConnectionArgs {
         self.context.as_deref().filter(|name| !name.is_empty())
     }
 
-    /// `saved`, with all that options and variables say in its place.
-    pub(crate) fn over(&self, saved: Context) -> Context {
+    /// Returns `saved`, overridden by flags and environment variables.
+    pub(crate) fn merge_into(&self, saved: Context) -> Context {
         let given = |file: &Option<OsString>| file.clone().filter(|file| !file.is_empty()).map(PathBuf::from);
         let (endpoints, pair) =
             (self.given_endpoints(), (given(&self.tls.certificate), given(&self.tls.key)));
         let (cert, key) = if pair == (None, None) { (saved.cert, saved.key) } else { pair };
-        let authority = given(&self.tls.ca);
-        // An authority is named in order to be checked.
-        let still_trusts_anybody = saved.insecure_skip_tls_verify && authority.is_none();
+        let ca = given(&self.tls.ca);
+        // Passing a CA implies that the server's certificate should be verified.
+        let still_skips_verify = saved.insecure_skip_tls_verify && ca.is_none();
         Context {
             endpoints: if endpoints.is_empty() { saved.endpoints } else { endpoints },
-            cacert: authority.or(saved.cacert),
+            cacert: ca.or(saved.cacert),
             cert,
             key,
-            insecure_skip_tls_verify: self.tls.skip_verify || still_trusts_anybody,
+            insecure_skip_tls_verify: self.tls.skip_verify || still_skips_verify,
             cluster_secret_file: self.secret.cluster_secret_file.clone().or(saved.cluster_secret_file),
             ..saved
         }
     }
 
-    /// A client for `context` that shows no credentials yet.
-    pub(crate) fn stranger(
+    /// Returns a client builder for `context` without credentials.
+    pub(crate) fn anonymous_builder(
         &self,
         context: &Context,
         timeout: Duration,
@@ -127,35 +127,36 @@ impl ConnectionArgs {
         let builder = Client::builder()
             .endpoints(&context.endpoints)
             .timeout(self.timeout.unwrap_or(timeout))
-            .patience_when_unreachable(PATIENCE);
-        let tls = tls_of(context).tls().map_err(Failure::usage)?;
+            .unreachable_timeout(UNREACHABLE_TIMEOUT);
+        let tls = tls_options(context).tls().map_err(Failure::usage)?;
         Ok(if let Some(tls) = tls { builder.tls(tls) } else { builder })
     }
 
-    /// Finds out what the command line leaves open: the saved cluster, and a password that is missing.
+    /// Resolves what the command line leaves open: loads the saved cluster, and prompts for a missing
+    /// password.
     pub(crate) async fn prepare(&self, io: &mut Io<'_>) -> Result<(), Failure> {
-        self.login.ask(io)?;
+        self.login.prompt_for_password(io)?;
         if self.saved.get().is_none() {
-            self.take_up(self.login.is_given(), false, io).await?;
+            self.load_saved(self.login.is_given(), false, io).await?;
         }
         Ok(())
     }
 
-    async fn take_up(&self, has_user: bool, needs_all: bool, io: &mut Io<'_>) -> Result<(), Failure> {
+    async fn load_saved(&self, has_user: bool, needs_all: bool, io: &mut Io<'_>) -> Result<(), Failure> {
         let chosen = Contexts::choose(&io.environment, self.given_context(), &self.given_endpoints())?;
         let Some((name, saved)) = chosen else { return Ok(()) };
-        let mut context = self.over(saved);
+        let mut context = self.merge_into(saved);
         let credentials = if has_user {
-            Credentials::Nobody
+            Credentials::Anonymous
         } else {
-            self.resume(&name, &mut context, needs_all, io).await?
+            self.resume_login(&name, &mut context, needs_all, io).await?
         };
         self.saved.get_or_init(|| Saved { name, context, credentials });
         Ok(())
     }
 
-    /// Goes on with the saved login, or renews it. Endpoints that know its token come first afterwards.
-    async fn resume(
+    /// Reuses the saved login, or renews it. Moves the endpoints that accept its token to the front.
+    async fn resume_login(
         &self,
         name: &str,
         context: &mut Context,
@@ -163,52 +164,53 @@ impl ConnectionArgs {
         io: &mut Io<'_>,
     ) -> Result<Credentials, Failure> {
         let (Some(user), Some(token)) = (context.user.clone(), context.token.clone()) else {
-            return Ok(Credentials::Nobody);
+            return Ok(Credentials::Anonymous);
         };
-        let stranger = self.stranger(context, kvorum_client::DEFAULT_TIMEOUT)?;
-        let heard = Reception::of(&stranger.clone().token(&token).build()?, needs_all).await;
-        if !heard.is_refused || !(needs_all || heard.known_at.is_empty()) {
-            let mut places: Vec<_> = context.endpoints.drain(..).enumerate().collect();
-            places.sort_by_key(|(place, _)| !heard.known_at.contains(place));
-            context.endpoints = places.into_iter().map(|(_, endpoint)| endpoint).collect();
+        let anonymous = self.anonymous_builder(context, kvorum_client::DEFAULT_TIMEOUT)?;
+        let check = TokenCheck::run(&anonymous.clone().token(&token).build()?, needs_all).await;
+        if !check.is_rejected || !(needs_all || check.accepted_by.is_empty()) {
+            let mut indexed: Vec<_> = context.endpoints.drain(..).enumerate().collect();
+            indexed.sort_by_key(|(index, _)| !check.accepted_by.contains(index));
+            context.endpoints = indexed.into_iter().map(|(_, endpoint)| endpoint).collect();
             return Ok(Credentials::Token(token));
         }
-        let question = format!("Your login to {name} has expired. Password of {user}: ");
-        let password = self.login.password(&question, io)?.ok_or_else(|| {
+        let prompt = format!("Your login to {name} has expired. Password for {user}: ");
+        let password = self.login.password(&prompt, io)?.ok_or_else(|| {
             Failure::failed("invalid_token", format!("your login to {name} has expired")).hint(format!(
                 "log in again with `kvorum login {}`, or add --user {}, which also works in an outage",
-                quoted(name),
-                quoted(&user)
+                shell_quote(name),
+                shell_quote(&user)
             ))
         })?;
-        let token = match stranger.timeout(RENEWAL).build()?.log_in(&user, &password).await {
-            // A login needs a majority, and an outage is no time to be locked out.
+        let token = match anonymous.timeout(LOGIN_RENEWAL_TIMEOUT).build()?.log_in(&user, &password).await {
+            // Login needs a quorum, and operators must not be locked out during an outage.
             Err(Error::Unavailable { .. } | Error::Timeout { .. }) => {
                 return Ok(Credentials::User { name: user, password });
             }
             token => token?,
         };
-        Contexts::change(&io.environment, |all| {
-            // It may have been saved anew meanwhile, for other hosts.
-            if let Some(saved) = all.clusters.get_mut(name).filter(|it| it.has(&context.endpoints)) {
+        Contexts::update(&io.environment, |all| {
+            // The context may have been saved again since, for other hosts.
+            if let Some(saved) = all.clusters.get_mut(name).filter(|it| it.has_endpoints(&context.endpoints))
+            {
                 saved.token = Some(token.clone());
             }
         })?;
         Ok(Credentials::Token(token))
     }
 
-    /// Keeps showing the saved token to all nodes until the result is dropped, so that the others still know
-    /// it when the node that serves a long command fails.
+    /// Keeps sending the saved token to all nodes until the result is dropped, so that it is still valid on
+    /// the others if a long command has to fail over.
     pub(crate) fn keep_login_alive(&self) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
-        if let (context, Credentials::Token(token)) = self.settled()
-            && let Ok(stranger) = self.stranger(&context, REMINDER)
-            && let Ok(client) = stranger.token(token).build()
+        if let (context, Credentials::Token(token)) = self.effective()
+            && let Ok(anonymous) = self.anonymous_builder(&context, TOKEN_KEEP_ALIVE_INTERVAL)
+            && let Ok(client) = anonymous.token(token).build()
         {
             for node in client.endpoints().filter_map(|endpoint| client.only(endpoint).ok()) {
                 tasks.spawn(async move {
                     loop {
-                        tokio::time::sleep(REMINDER).await;
+                        tokio::time::sleep(TOKEN_KEEP_ALIVE_INTERVAL).await;
                         let _ = node.status().await;
                     }
                 });
@@ -217,64 +219,65 @@ impl ConnectionArgs {
         tasks
     }
 
-    /// The way to the cluster for a command that has `context`, `endpoints` and `tls` as options of its own.
-    /// It puts load on the cluster, so it never follows the last login unasked.
-    pub(crate) async fn way(
+    /// Resolves the connection settings of a command that has its own `context`, `endpoints` and `tls`
+    /// options. Such a command generates load, so it never defaults to the last login.
+    pub(crate) async fn resolve_access(
         context: Option<String>,
-        given: Way,
+        given: ClusterAccess,
         has_user: bool,
         io: &mut Io<'_>,
-    ) -> Result<Way, Failure> {
+    ) -> Result<ClusterAccess, Failure> {
         let endpoints = given.endpoints.iter().map(|endpoint| with_port(endpoint)).collect();
         let args = Self { endpoints, context, tls: given.tls, ..Self::default() };
         if args.given_context().is_some() || !args.given_endpoints().is_empty() {
-            args.take_up(has_user, true, io).await?;
+            args.load_saved(has_user, true, io).await?;
         }
-        let (context, credentials) = args.settled();
+        let (context, credentials) = args.effective();
         let token = if let Credentials::Token(token) = credentials { Some(token) } else { None };
-        Ok(Way { tls: tls_of(&context), endpoints: context.endpoints, token })
+        Ok(ClusterAccess { tls: tls_options(&context), endpoints: context.endpoints, token })
     }
 
-    /// The endpoint at which `client` was last answered, as it was written.
-    pub(crate) fn answering(&self, client: &Client) -> String {
-        let answering = client.preferred_endpoint();
-        let mut written = self.settled().0.endpoints.into_iter();
-        written.find(|it| it.rsplit("://").next() == Some(answering)).unwrap_or_else(|| answering.to_owned())
+    /// Returns the endpoint that last responded to `client`, as the user wrote it.
+    pub(crate) fn last_endpoint(&self, client: &Client) -> String {
+        let preferred = client.preferred_endpoint();
+        let mut written = self.effective().0.endpoints.into_iter();
+        written.find(|it| it.rsplit("://").next() == Some(preferred)).unwrap_or_else(|| preferred.to_owned())
     }
 
-    /// An option and its value that lead to the cluster of `client` from any terminal and after any login:
-    /// the saved name, or else one endpoint.
-    pub(crate) fn place(&self, client: &Client) -> (&'static str, String) {
+    /// Returns an option and value that select this cluster from any terminal and after any login: the saved
+    /// context, or else one endpoint.
+    pub(crate) fn cluster_option(&self, client: &Client) -> (&'static str, String) {
         match self.saved.get() {
             Some(saved) => ("context", saved.name.clone()),
-            None => ("endpoints", self.answering(client)),
+            None => ("endpoints", self.last_endpoint(client)),
         }
     }
 
-    /// The cluster, and the credentials of its saved login.
-    pub(super) fn settled(&self) -> (Context, Credentials) {
+    /// Returns the effective cluster settings, and the credentials of the saved login.
+    pub(super) fn effective(&self) -> (Context, Credentials) {
         match self.saved.get() {
             Some(saved) => (saved.context.clone(), saved.credentials.clone()),
-            None => (self.over(Context::default()), Credentials::Nobody),
+            None => (self.merge_into(Context::default()), Credentials::Anonymous),
         }
     }
 
     pub(super) fn secret(&self, context: &Context) -> Result<Option<String>, Failure> {
         let cluster_secret_file = context.cluster_secret_file.clone();
         let given = SecretArgs { cluster_secret_file, ..self.secret.clone() }.read()?;
-        // The secret of a local cluster is not that of a saved one, which may be behind a tunnel.
-        let is_anonymous = matches!(self.settled().1, Credentials::Nobody);
+        // A saved cluster may be behind a tunnel on localhost, and must not get a local cluster's secret.
+        let is_anonymous = matches!(self.effective().1, Credentials::Anonymous);
         Ok(given.or_else(|| found_secret(&context.endpoints).filter(|_| is_anonymous)))
     }
 
-    /// Says which of the credentials a node has refused: nodes take a secret for one more token.
+    /// Rewrites an authentication error to name the credential that was rejected, since nodes treat a secret
+    /// as just another token.
     pub(crate) fn explain(&self, failure: Failure) -> Failure {
-        let (context, credentials) = self.settled();
-        let has_user = self.login.is_given() || !matches!(credentials, Credentials::Nobody);
+        let (context, credentials) = self.effective();
+        let has_user = self.login.is_given() || !matches!(credentials, Credentials::Anonymous);
         let has_secret = || self.secret(&context).is_ok_and(|secret| secret.is_some());
         let wrong_secret = |failure: Failure| {
             failure
-                .saying("the cluster does not accept this secret")
+                .with_message("the cluster rejected this secret")
                 .hint("check --cluster-secret-file and KVORUM_CLUSTER_SECRET, or log in as root")
         };
         match (failure.code(), self.saved.get()) {
@@ -283,17 +286,17 @@ impl ConnectionArgs {
             ("invalid_token" | "old_auth_revision" | "unauthenticated", Some(Saved { name, .. }))
                 if context.user.is_some() && !self.login.is_given() =>
             {
-                failure.hint(format!("log in again with `kvorum login {}`", quoted(name)))
+                failure.hint(format!("log in again with `kvorum login {}`", shell_quote(name)))
             }
-            ("unreachable", Some(Saved { name, .. })) if failure.has_not_running_hint() => {
-                failure.hint(format!("is the cluster {name} running? `kvorum login --list` shows all"))
-            }
+            ("unreachable", Some(Saved { name, .. })) if failure.has_not_running_hint() => failure.hint(
+                format!("is the cluster {name} running? `kvorum login --list` shows the saved clusters"),
+            ),
             _ => failure,
         }
     }
 }
 
-fn tls_of(context: &Context) -> TlsOptions {
+fn tls_options(context: &Context) -> TlsOptions {
     let file = |path: &Option<PathBuf>| path.clone().map(PathBuf::into_os_string);
     TlsOptions {
         ca: file(&context.cacert),
@@ -303,7 +306,7 @@ fn tls_of(context: &Context) -> TlsOptions {
     }
 }
 
-/// The endpoint with the usual port if it names none.
+/// Appends the default port if `endpoint` has none.
 pub(crate) fn with_port(endpoint: &str) -> String {
     let endpoint = endpoint.trim().trim_end_matches('/');
     let host = endpoint.split_once("://").map_or(endpoint, |(_, host)| host);

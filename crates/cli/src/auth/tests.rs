@@ -1,6 +1,6 @@
-//! `auth` as an administrator sees it, against a scripted node.
+//! Tests of `auth` against a mock node.
 
-use kvorum_mock_server::{Request, Scripted, Step};
+use kvorum_mock_server::{MockServer, Request, Step};
 use serde_json::{Value, json};
 
 use crate::failure::Exit;
@@ -11,23 +11,23 @@ const DISABLED: &str = r#"{"authRevision":"1"}"#;
 /// A cluster before `auth enable`.
 #[derive(Clone, Copy, Default)]
 struct Cluster {
-    /// All users but `bob` have the role root.
+    /// All users except `bob` have the root role.
     users: &'static [&'static str],
-    /// The users once `root` asks with its password, if they are others then.
+    /// The users listed once `root` authenticates, if they differ.
     users_later: Option<&'static [&'static str]>,
     root_has_no_password: bool,
-    has_an_open_member: bool,
+    has_unsecured_member: bool,
 }
 
 impl Cluster {
-    fn answer(self, request: &Request) -> Value {
-        let member = |id: u64, is_proven: bool| {
+    fn respond(self, request: &Request) -> Value {
+        let member = |id: u64, is_authenticated: bool| {
             let status = json!({ "node_id": id, "version": "0.1.0", "addr": "a", "role": "follower",
-                "term": 1, "revision": 1, "peers_authenticated": is_proven });
+                "term": 1, "revision": 1, "peers_authenticated": is_authenticated });
             json!({ "id": id, "addr": "a", "role": "voter", "status": status })
         };
         match request.target.as_str() {
-            "/v1/members" => json!({ "members": [member(1, true), member(2, !self.has_an_open_member)] }),
+            "/v1/members" => json!({ "members": [member(1, true), member(2, !self.has_unsecured_member)] }),
             "/v3/auth/user/list" => {
                 let is_root = request.header("authorization") == Some("Basic cm9vdDpw");
                 json!({ "users": self.users_later.filter(|_| is_root).unwrap_or(self.users) })
@@ -40,9 +40,10 @@ impl Cluster {
         }
     }
 
-    /// Runs `auth enable`; gives the changes that it has sent, too.
+    /// Runs `auth enable`, and also returns the changes that it sent.
     async fn enable(self, line: &[&str], typed: &[&'static str]) -> (Exit, Captured, Vec<String>) {
-        let node = Scripted::start(move |request| Step::reply(200, self.answer(request).to_string())).await;
+        let node =
+            MockServer::start(move |request| Step::reply(200, self.respond(request).to_string())).await;
         let mut captured = Captured { typed: typed.to_vec(), ..Captured::default() };
         let exit = captured.run(&node, &[&["auth", "enable"], line].concat()).await;
         let sent = node.requests().into_iter().filter_map(|request| {
@@ -60,23 +61,23 @@ const GRANT: &str = r#"user/grant {"role":"root","user":"root"}"#;
 const ENABLE: &str = "enable {}";
 
 #[tokio::test]
-async fn enable_makes_the_first_administrator() {
+async fn enable_creates_root_user() {
     let cluster = Cluster { users: &["bob"], ..Cluster::default() };
     let (exit, captured, sent) = cluster.enable(&[], &["p", "p"]).await;
     assert_eq!((exit, sent), (Exit::Done, [ADD, GRANT, ENABLE].map(str::to_owned).to_vec()));
     assert!(captured.out().contains("kvorum login --user root"), "{}", captured.out());
     let (_, captured, sent) = cluster.enable(&["--new-password", "p", "--json"], &[]).await;
-    let told: Value = serde_json::from_str(captured.out()).unwrap();
-    assert_eq!((told, sent.len()), (json!({ "enabled": true, "administrators": ["root"] }), 3));
+    let output: Value = serde_json::from_str(captured.out()).unwrap();
+    assert_eq!((output, sent.len()), (json!({ "enabled": true, "administrators": ["root"] }), 3));
 }
 
 #[tokio::test]
-async fn root_always_gets_a_new_password_and_nothing_is_changed_without_one() {
-    let there = Cluster { users: &["root"], ..Cluster::default() };
+async fn enable_requires_and_resets_root_password() {
+    let existing = Cluster { users: &["root"], ..Cluster::default() };
     for (cluster, changes) in [
         (Cluster::default(), &[ADD][..]),
-        (there, &[r#"user/changepw {"name":"root","password":"p"}"#]),
-        (Cluster { root_has_no_password: true, ..there }, &[r#"user/delete {"name":"root"}"#, ADD]),
+        (existing, &[r#"user/changepw {"name":"root","password":"p"}"#]),
+        (Cluster { root_has_no_password: true, ..existing }, &[r#"user/delete {"name":"root"}"#, ADD]),
     ] {
         let (exit, _, sent) = cluster.enable(&GIVEN, &[]).await;
         assert_eq!(exit, Exit::Done);
@@ -88,7 +89,7 @@ async fn root_always_gets_a_new_password_and_nothing_is_changed_without_one() {
 }
 
 #[tokio::test]
-async fn others_with_the_role_root_are_shown_and_asked_about() {
+async fn enable_asks_about_other_root_users() {
     let cluster = Cluster { users: &["bob", "mallory"], ..Cluster::default() };
     for (option, typed, expected, changes) in [
         (&[][..], &[][..], Exit::Usage, 0),
@@ -98,42 +99,42 @@ async fn others_with_the_role_root_are_shown_and_asked_about() {
     ] {
         let (exit, captured, sent) = cluster.enable(&[&GIVEN, option].concat(), typed).await;
         assert_eq!((exit, sent.len()), (expected, changes), "{option:?} {typed:?}");
-        let told = [captured.out(), captured.err()].concat();
-        assert!(told.contains("mallory") && !told.contains("bob"), "{told}");
+        let output = [captured.out(), captured.err()].concat();
+        assert!(output.contains("mallory") && !output.contains("bob"), "{output}");
     }
     let late = Cluster { users_later: Some(&["mallory", "root"]), ..Cluster::default() };
     let (exit, captured, _) = late.enable(&GIVEN, &[]).await;
-    assert!(exit == Exit::Failed && captured.err().contains("meanwhile: \"mallory\""), "{}", captured.err());
+    assert!(exit == Exit::Failed && captured.err().contains("meantime: \"mallory\""), "{}", captured.err());
 }
 
 #[tokio::test]
-async fn enable_needs_an_option_where_any_member_could_not_know_the_others() {
-    let cluster = Cluster { has_an_open_member: true, ..Cluster::default() };
+async fn enable_requires_flag_if_peers_are_unauthenticated() {
+    let cluster = Cluster { has_unsecured_member: true, ..Cluster::default() };
     let (exit, captured, sent) = cluster.enable(&GIVEN, &[]).await;
     assert_eq!((exit, sent.len()), (Exit::Failed, 0));
-    assert!(captured.err().contains("nodes [2] can't tell"), "{}", captured.err());
+    assert!(captured.err().contains("nodes [2] do not authenticate"), "{}", captured.err());
     let (exit, _, sent) =
         cluster.enable(&["--new-password", "p", "--allow-unauthenticated-peers"], &[]).await;
     assert_eq!((exit, sent.len()), (Exit::Done, 3));
 }
 
 #[tokio::test]
-async fn a_password_that_comes_too_late_is_refused() {
-    let node = Scripted::steps([Step::reply(200, r#"{"enabled":true}"#)]).await;
+async fn enable_rejects_password_if_already_enabled() {
+    let node = MockServer::steps([Step::reply(200, r#"{"enabled":true}"#)]).await;
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["auth", "enable", "--new-password", "p"]).await, Exit::Failed);
     assert!(captured.err().contains("kvorum user passwd root"), "{}", captured.err());
 }
 
 #[tokio::test]
-async fn status_and_disable_say_how_it_is() {
-    for (line, answer, shown) in [
+async fn status_and_disable_print_current_state() {
+    for (line, response, shown) in [
         (&["auth", "status"][..], r#"{"enabled":true,"authRevision":"5"}"#, "enabled\n"),
         (&["auth", "status", "--json"], DISABLED, "{\"enabled\":false,\"revision\":1}\n"),
         (&["auth", "disable", "--json"], "{}", "{\"enabled\":false}\n"),
-        (&["auth", "enable"], r#"{"enabled":true}"#, "authentication is enabled already\n"),
+        (&["auth", "enable"], r#"{"enabled":true}"#, "authentication is already enabled\n"),
     ] {
-        let node = Scripted::steps([Step::reply(200, answer)]).await;
+        let node = MockServer::steps([Step::reply(200, response)]).await;
         let mut captured = Captured::default();
         assert_eq!(captured.run(&node, line).await, Exit::Done, "{line:?}");
         assert_eq!((captured.out(), node.requests().len()), (shown, 1), "{line:?}");
@@ -141,20 +142,20 @@ async fn status_and_disable_say_how_it_is() {
 }
 
 #[tokio::test]
-async fn can_answers_in_words_and_by_its_exit_code() {
-    for (line, answer, target, shown, expected) in [
+async fn can_reports_by_text_and_exit_code() {
+    for (line, response, target, shown, expected) in [
         (
             &["auth", "can", "bob", "read", "a/", "--prefix"][..],
             r#"{"allowed":true,"roles":["app"]}"#,
             "prefix=a%2F",
-            "yes, by the role app\n",
+            "yes, through role app\n",
             Exit::Done,
         ),
         (
             &["auth", "can", "bob", "read", "k"],
             r#"{"allowed":true,"roles":["a","b"]}"#,
             "key=k",
-            "yes, by the roles a, b together\n",
+            "yes, through roles a, b combined\n",
             Exit::Done,
         ),
         (
@@ -165,7 +166,7 @@ async fn can_answers_in_words_and_by_its_exit_code() {
             Exit::ConditionFailed,
         ),
     ] {
-        let node = Scripted::steps([Step::reply(200, answer)]).await;
+        let node = MockServer::steps([Step::reply(200, response)]).await;
         let mut captured = Captured::default();
         let exit = captured.run(&node, line).await;
         assert_eq!((exit, captured.out(), captured.err()), (expected, shown, ""));

@@ -1,4 +1,4 @@
-//! `backup confirm`: says which of several clusters with one id is meant.
+//! `backup confirm`: selects the current timeline among archives with the same cluster ID.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use clap::Args;
 use kvorum_archive::Target;
 use serde_json::json;
 
-use super::UNUSABLE;
+use super::BACKUP_ERROR;
 use super::status::open;
 use crate::args::OutputArgs;
 use crate::failure::{Exit, Failure};
@@ -15,13 +15,13 @@ use crate::output::Io;
 /// Arguments of `backup confirm`.
 #[derive(Debug, Args)]
 pub struct ConfirmArgs {
-    /// The archive of the right one, as `backup status` calls it: an id, mostly with a dash and more digits
+    /// The archive to confirm, as named by `backup status`: a cluster ID, usually with a timeline suffix
     #[arg(value_name = "CLUSTER")]
     cluster: String,
-    /// The target: a folder or `s3://BUCKET/PREFIX`
+    /// The archive location: a directory or `s3://BUCKET/PREFIX`
     #[arg(long, value_name = "TARGET")]
     from: String,
-    /// The file with the key with which the archive is sealed
+    /// The file with the archive's encryption key
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
     #[command(flatten)]
@@ -30,19 +30,19 @@ pub struct ConfirmArgs {
 
 pub(super) async fn confirm(args: &ConfirmArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let ConfirmArgs { cluster, from, key_file, .. } = args;
-    let failed = |error| Failure::failed(UNUSABLE, format!("{error}"));
+    let failed = |error| Failure::failed(BACKUP_ERROR, format!("{error}"));
     let target: Target = open(from, key_file.as_deref(), None)?;
     let clusters = target.clusters().await.map_err(failed)?;
     if !clusters.contains(cluster) {
-        let message = format!("{from} has no archive of cluster {cluster}, but of {}", clusters.join(", "));
-        return Err(Failure::new(Exit::NotFound, UNUSABLE, message)
-            .hint("`kvorum backup status` names that of the running cluster"));
+        let message = format!("{from} has no archive of cluster {cluster}; it has: {}", clusters.join(", "));
+        return Err(Failure::new(Exit::NotFound, BACKUP_ERROR, message)
+            .hint("`kvorum backup status` shows the archive of the running cluster"));
     }
     let others = target.archive(cluster).confirm().await.map_err(failed)?;
     let text = if others.is_empty() {
-        format!("{cluster} is the only one with its id, and there is nothing to confirm")
+        format!("{cluster} is the only archive with its cluster ID; nothing to confirm")
     } else {
-        format!("{cluster} is the right one, and {} no longer in question", others.join(", "))
+        format!("confirmed {cluster}, which supersedes {}", others.join(", "))
     };
     io.done(&text, &json!({ "cluster_id": cluster, "others": others }))
 }

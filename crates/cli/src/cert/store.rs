@@ -1,198 +1,198 @@
-//! A folder with an authority and the certificates that it has signed.
+//! A directory with a CA and the certificates that it has issued.
 //!
-//! The authority is `ca.crt` and `ca.key`, its list of revoked certificates `ca.crl`, and every other
-//! name has a certificate and a key beside them. Files appear whole, keys for their owner alone.
+//! The CA is `ca.crt` and `ca.key`, its CRL is `ca.crl`, and every other name has its certificate and key
+//! next to them. Files are written atomically, and keys are readable only by their owner.
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use kvorum_certs::{Authority, Certified, Error, Facts, Role, Subject};
+use kvorum_certs::{CertAndKey, CertInfo, CertificateAuthority, Error, Role, Subject};
 
-use super::FAILED;
+use super::CERT_ERROR;
 use crate::atomic_file::{PRIVATE, replace};
 use crate::failure::Failure;
 
-/// The name of the authority's files.
-pub(super) const AUTHORITY: &str = "ca";
+/// Base name of the CA's files.
+pub(super) const CA_NAME: &str = "ca";
 
-/// How long an authority is valid, and its lists: whoever renews them does so by hand.
-const AUTHORITY_DAYS: u32 = 3_650;
+/// Validity of the CA and its CRLs. It is long because renewal is manual.
+const CA_DAYS: u32 = 3_650;
 
-/// Somebody who gets a certificate.
+/// The node or client that a certificate is issued to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Owner {
     pub(crate) name: String,
-    /// Other names and addresses; clients have none.
+    /// Host names and IP addresses; empty for clients.
     pub(crate) hosts: Vec<String>,
     pub(crate) role: Role,
 }
 
-/// A certificate and its key in their files.
+/// The files of an issued certificate and its key.
 #[derive(Debug)]
-pub(crate) struct Signed {
+pub(crate) struct Issued {
     pub(crate) owner: Owner,
     pub(crate) certificate: PathBuf,
     pub(crate) key: PathBuf,
-    /// Whole days for which it is valid.
+    /// Validity in whole days.
     pub(crate) days: i64,
 }
 
-/// The folder.
-pub(crate) struct Store {
-    folder: PathBuf,
-    authority: Authority,
-    /// True until it is written.
+/// The certificate directory.
+pub(crate) struct CertDir {
+    dir: PathBuf,
+    ca: CertificateAuthority,
+    /// Whether the CA has not been written to disk yet.
     pub(crate) is_new: bool,
-    /// The whole days for which the authority is valid.
+    /// Remaining validity of the CA, in whole days.
     pub(super) days: i64,
 }
 
-impl Store {
-    /// The folder's authority, or a new one that is written with the first certificate.
-    pub(crate) fn open(folder: &Path) -> Result<Self, Failure> {
-        let (certificate, key) = files(folder, AUTHORITY);
-        let (authority, is_new) = match (read(&certificate)?, read(&key)?) {
-            (None, None) => (new_authority()?, true),
+impl CertDir {
+    /// Loads the directory's CA, or generates one that is written with the first certificate.
+    pub(crate) fn open(dir: &Path) -> Result<Self, Failure> {
+        let (certificate, key) = files(dir, CA_NAME);
+        let (ca, is_new) = match (read(&certificate)?, read(&key)?) {
+            (None, None) => (new_ca()?, true),
             (Some(certificate), Some(key)) => {
-                let authority = Authority::load(&Certified { certificate, key }).map_err(|error| {
-                    let message = format!("the authority in {} can't be used: {error}", folder.display());
+                let ca = CertificateAuthority::load(&CertAndKey { certificate, key }).map_err(|error| {
+                    let message = format!("the CA in {} is unusable: {error}", dir.display());
                     failure(message)
                 })?;
-                (authority, false)
+                (ca, false)
             }
             (found, _) => {
                 let missing = if found.is_some() { &key } else { &certificate };
-                let message =
-                    format!("{} is missing, without which nothing can be signed", missing.display());
-                return Err(failure(message).hint("put it back, or name an empty folder with --out"));
+                let message = format!("{} is missing, so no certificate can be signed", missing.display());
+                return Err(failure(message).hint("restore it, or specify an empty directory with --out"));
             }
         };
-        let facts = Facts::read(&authority.certified().certificate).map_err(|error| unusable(&error))?;
-        let days = facts.first().and_then(Facts::days).unwrap_or_default();
+        let info = CertInfo::read(&ca.cert_and_key().certificate).map_err(|error| unusable(&error))?;
+        let days = info.first().and_then(CertInfo::days_remaining).unwrap_or_default();
         if days <= 0 {
-            let message = format!("the authority in {} has expired", folder.display());
-            return Err(failure(message).hint("make a new one in another folder, and give it to everybody"));
+            let message = format!("the CA in {} has expired", dir.display());
+            return Err(failure(message)
+                .hint("create a new one in another directory, and distribute it to all nodes and clients"));
         }
-        Ok(Self { folder: folder.to_owned(), authority, is_new, days })
+        Ok(Self { dir: dir.to_owned(), ca, is_new, days })
     }
 
-    /// The certificate by which everybody knows what the authority has signed.
-    pub(crate) fn authority_file(&self) -> PathBuf {
-        files(&self.folder, AUTHORITY).0
+    /// Returns the path of the CA certificate.
+    pub(crate) fn ca_file(&self) -> PathBuf {
+        files(&self.dir, CA_NAME).0
     }
 
     pub(crate) fn key_file(&self) -> PathBuf {
-        files(&self.folder, AUTHORITY).1
+        files(&self.dir, CA_NAME).1
     }
 
-    /// The list of revoked certificates, which nodes are given from the start: they take up a longer
-    /// one without a restart.
-    pub(crate) fn list_file(&self) -> PathBuf {
-        self.folder.join(AUTHORITY).with_extension("crl")
+    /// Returns the path of the CRL. Nodes are given it from the start, so that they can reload it without a
+    /// restart.
+    pub(crate) fn crl_file(&self) -> PathBuf {
+        self.dir.join(CA_NAME).with_extension("crl")
     }
 
-    /// Makes keys, and certificates for them that are valid for so many days, but no longer than the
-    /// authority. Nothing is written unless everything can be.
+    /// Generates keys and certificates valid for `days` days, but no longer than the CA. Writes nothing
+    /// unless all can be issued.
     pub(crate) fn sign(
         &mut self,
         owners: Vec<Owner>,
         days: u32,
-        overwrites: bool,
-    ) -> Result<Vec<Signed>, Failure> {
-        let there = owners.iter().flat_map(|owner| <[PathBuf; 2]>::from(files(&self.folder, &owner.name)));
-        if let Some(there) = there.into_iter().find(|path| !overwrites && path.exists()) {
-            let message = format!("{} is there already; nothing was written", there.display());
+        overwrite: bool,
+    ) -> Result<Vec<Issued>, Failure> {
+        let existing = owners.iter().flat_map(|owner| <[PathBuf; 2]>::from(files(&self.dir, &owner.name)));
+        if let Some(existing) = existing.into_iter().find(|path| !overwrite && path.exists()) {
+            let message = format!("{} already exists; nothing was written", existing.display());
             return Err(failure(message).hint("replace it with --overwrite, or choose another name"));
         }
-        let made = owners.into_iter().map(|owner| Ok((self.issue(&owner, days)?, owner)));
-        let made = made.collect::<Result<Vec<_>, Failure>>()?;
+        let issued = owners.into_iter().map(|owner| Ok((self.issue(&owner, days)?, owner)));
+        let issued = issued.collect::<Result<Vec<_>, Failure>>()?;
         self.save()?;
-        let signed = made.into_iter().map(|((certified, days), owner)| {
-            let (certificate, key) = self.keep(&owner.name, &certified)?;
-            Ok(Signed { owner, certificate, key, days })
+        let signed = issued.into_iter().map(|((pair, days), owner)| {
+            let (certificate, key) = self.write_pair(&owner.name, &pair)?;
+            Ok(Issued { owner, certificate, key, days })
         });
         signed.collect()
     }
 
-    /// Makes a key and its certificate, and writes nothing. Also gives the days for which that is valid.
-    pub(crate) fn issue(&self, owner: &Owner, days: u32) -> Result<(Certified, i64), Failure> {
+    /// Generates a key and certificate without writing them. Also returns the validity in days.
+    pub(crate) fn issue(&self, owner: &Owner, days: u32) -> Result<(CertAndKey, i64), Failure> {
         let days = i64::from(days).min(self.days);
         let subject = Subject {
             name: &owner.name,
             hosts: &owner.hosts,
-            days: u32::try_from(days).unwrap_or(AUTHORITY_DAYS),
+            days: u32::try_from(days).unwrap_or(CA_DAYS),
             ..Subject::default()
         };
-        Ok((self.authority.issue(&subject, owner.role).map_err(|error| unusable(&error))?, days))
+        Ok((self.ca.issue(&subject, owner.role).map_err(|error| unusable(&error))?, days))
     }
 
-    /// Writes the authority and its list of revoked certificates, unless they are there.
+    /// Writes the CA and its CRL, unless they exist.
     pub(crate) fn save(&mut self) -> Result<(), Failure> {
-        fs::create_dir_all(&self.folder).map_err(|error| cannot("create", &self.folder, &error))?;
+        fs::create_dir_all(&self.dir).map_err(|error| io_failure("create", &self.dir, &error))?;
         if self.is_new {
-            self.keep(AUTHORITY, &self.authority.certified())?;
+            self.write_pair(CA_NAME, &self.ca.cert_and_key())?;
             self.is_new = false;
         }
-        if !self.list_file().exists() {
+        if !self.crl_file().exists() {
             self.revoke(&[])?;
         }
         Ok(())
     }
 
-    /// Adds these certificates to the list of revoked ones, which is written anew.
+    /// Adds `certificates` to the CRL and rewrites it.
     pub(crate) fn revoke(&self, certificates: &[String]) -> Result<PathBuf, Failure> {
-        let path = self.list_file();
+        let path = self.crl_file();
         let certificates = certificates.iter().map(String::as_str);
-        let list = match read(&path)? {
-            Some(earlier) => self.authority.revoke_more(&earlier, certificates, AUTHORITY_DAYS),
-            None => self.authority.revoke(certificates, AUTHORITY_DAYS),
+        let crl = match read(&path)? {
+            Some(earlier) => self.ca.extend_crl(&earlier, certificates, CA_DAYS),
+            None => self.ca.revoke(certificates, CA_DAYS),
         };
-        let list = list.map_err(|error| failure(error.to_string()))?;
-        write(&path, &list, 0o644)?;
+        let crl = crl.map_err(|error| failure(error.to_string()))?;
+        write(&path, &crl, 0o644)?;
         Ok(path)
     }
 
-    fn keep(&self, name: &str, certified: &Certified) -> Result<(PathBuf, PathBuf), Failure> {
-        let (certificate, key) = files(&self.folder, name);
-        write(&key, &certified.key, PRIVATE)?;
-        write(&certificate, &certified.certificate, 0o644)?;
+    fn write_pair(&self, name: &str, pair: &CertAndKey) -> Result<(PathBuf, PathBuf), Failure> {
+        let (certificate, key) = files(&self.dir, name);
+        write(&key, &pair.key, PRIVATE)?;
+        write(&certificate, &pair.certificate, 0o644)?;
         Ok((certificate, key))
     }
 }
 
-/// Its name is its own, so that certificates tell which authority has signed them.
-fn new_authority() -> Result<Authority, Failure> {
+/// Generates a CA with a unique name, so that certificates identify their issuer.
+fn new_ca() -> Result<CertificateAuthority, Failure> {
     let mut random = [0; 4];
-    getrandom::fill(&mut random).map_err(|error| failure(format!("cannot make a name: {error}")))?;
-    let name = format!("Kvorum authority {:08x}", u32::from_be_bytes(random));
-    Authority::new(&name, AUTHORITY_DAYS).map_err(|error| unusable(&error))
+    getrandom::fill(&mut random).map_err(|error| failure(format!("cannot generate a CA name: {error}")))?;
+    let name = format!("Kvorum CA {:08x}", u32::from_be_bytes(random));
+    CertificateAuthority::new(&name, CA_DAYS).map_err(|error| unusable(&error))
 }
 
-/// The files of a certificate and of its key.
-fn files(folder: &Path, name: &str) -> (PathBuf, PathBuf) {
-    // Names may have dots of their own.
-    (folder.join(format!("{name}.crt")), folder.join(format!("{name}.key")))
+/// Returns the paths of a certificate and its key.
+fn files(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
+    // Not `with_extension`: names may contain dots.
+    (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")))
 }
 
-/// A file's text; `None` if there is no such file.
+/// Reads a file, or returns `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<String>, Failure> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(cannot("read", path, &error)),
+        Err(error) => Err(io_failure("read", path, &error)),
     }
 }
 
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
-    replace(path, text, mode).map_err(|error| cannot("write", path, &error))
+    replace(path, text, mode).map_err(|error| io_failure("write", path, &error))
 }
 
 pub(super) fn failure(message: impl Into<String>) -> Failure {
-    Failure::failed(FAILED, message)
+    Failure::failed(CERT_ERROR, message)
 }
 
-pub(crate) fn cannot(what: &str, path: &Path, error: &io::Error) -> Failure {
+pub(crate) fn io_failure(what: &str, path: &Path, error: &io::Error) -> Failure {
     failure(format!("cannot {what} {}: {error}", path.display()))
 }
 

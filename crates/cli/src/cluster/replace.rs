@@ -1,11 +1,10 @@
-//! `member replace`: a new node takes the place of a dead one.
+//! `member replace`: replaces a dead member with a new node.
 //!
-//! It looks at the members and does what is still missing, so that it can be broken off anywhere and
-//! run again. First the new node becomes a learner, which counts for no majority. Once that has
-//! everything, the cluster takes the dead member out and gives its vote to the new one in a single
-//! change, during which the same nodes can decide as before. To promote the new one first, or to
-//! remove the dead one first, would leave the cluster with another number of voters in between, for
-//! good if the command ended there.
+//! It inspects the membership and performs only the remaining steps, so it can be interrupted anywhere and
+//! run again. First the new node joins as a learner, which does not count towards the quorum. Once it has
+//! caught up, a single membership change removes the dead member and promotes the new one, during which the
+//! same live nodes form a quorum as before. Promoting first or removing first would change the number of
+//! voters in between, permanently if the command stopped there.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use kvorum_client::{Client, MemberRole, Members};
 use serde_json::json;
 
-use super::{ADD_TIMEOUT, LAG_INTERVAL, Newcomer, add, is_under_way};
+use super::{ADD_TIMEOUT, LAG_INTERVAL, NewMember, add, is_in_progress};
 use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
@@ -24,72 +23,71 @@ pub(super) const HELP: &str = help!(
     "  kvorum serve --id 4 --http-addr 10.0.0.4:21001 --data-dir /var/lib/kvorum   (on the new machine)
   kvorum member replace 3 10.0.0.4:21001
 
-The new node needs an id and an address that no member has. It receives everything
-while it has no vote, and then gets that of the dead one in a single change, so that no
-majority waits for either of them meanwhile. If the command is interrupted, run it again:
-it goes on from there."
+The new node needs an ID and an address that no member has. It catches up as a learner, and
+then takes over the dead member's vote in a single membership change, so that the quorum
+never depends on either of them. If the command is interrupted, run it again to resume."
 );
 
-/// How long the cluster may be without a leader, which the dead member may have been.
-const ELECTION: Duration = Duration::from_secs(10);
+/// How long to wait for a leader, since the dead member may have been the leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `member replace`.
 #[derive(Debug, Args)]
 pub struct ReplaceArgs {
-    /// The id of the dead member
+    /// The ID of the dead member
     dead: u64,
-    /// The peer address of the new node, which runs already: port 21002 for one from `kvorum setup`
+    /// The peer address of the new node, which must be running: port 21002 for one from `kvorum setup`
     #[arg(value_name = "HOST:PORT")]
     addr: String,
-    /// The id that the new node must have; it is asked for its id unless given
+    /// The ID that the new node must have [default: the ID that it reports]
     #[arg(long, value_name = "ID")]
     id: Option<u64>,
-    /// Even if the member that goes is still running
+    /// Replace the member even if it is still running
     #[arg(long)]
     force: bool,
     #[command(flatten)]
     pub(super) client: ClientArgs,
 }
 
-/// How far the replacement has come, by the members.
+/// The progress of a replacement, derived from the membership.
 #[derive(Debug, PartialEq, Eq)]
-enum Standing {
-    /// The new node has not everything yet, or is no member at all.
+enum Stage {
+    /// The new node is not a member yet, or is still a learner.
     Joining,
-    /// The new node votes, and the dead one is still a member.
-    Votes(u64),
-    /// The dead one is no member, and the new one is.
-    Over { id: u64, role: MemberRole },
+    /// The new node is a voter, and the dead one is still a member.
+    Promoted(u64),
+    /// The dead node has been removed, and the new one is a member.
+    Done { id: u64, role: MemberRole },
 }
 
 pub(super) async fn replace(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let outcome = carry_out(args, io).await;
+    let outcome = execute(args, io).await;
     io.clear_progress();
     let (id, role) = outcome?;
     let role = if role == MemberRole::Voter { "voter" } else { "learner" };
-    let text = format!("node {} is no member now, and node {id} at {} is a {role}", args.dead, args.addr);
+    let text = format!("node {} was removed, and node {id} at {} is a {role}", args.dead, args.addr);
     io.done(&text, &json!({ "removed": args.dead, "id": id, "role": role }))
 }
 
-/// Does what is missing; answers the new node's id and role.
-async fn carry_out(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(u64, MemberRole), Failure> {
+/// Performs the remaining steps, and returns the new node's ID and role.
+async fn execute(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(u64, MemberRole), Failure> {
     let ReplaceArgs { dead, addr, .. } = args;
-    let client = args.client.client_within(ADD_TIMEOUT)?;
+    let client = args.client.client_with_timeout(ADD_TIMEOUT)?;
     let deadline = Instant::now() + args.client.timeout_or(ADD_TIMEOUT);
-    // JSON on standard error is an error's alone.
-    let is_shown = io.err_is_terminal || !io.is_json();
+    // In JSON mode, stderr is reserved for errors.
+    let shows_progress = io.err_is_terminal || !io.is_json();
     let mut has_joined = false;
     loop {
-        let members = led_members(&client).await?;
-        let id = match standing(args, &members)? {
-            Standing::Over { id, role } => return Ok((id, role)),
-            Standing::Votes(id) => id,
-            Standing::Joining => {
-                if is_shown {
-                    io.stage(&format!("adding the node at {addr}, which has to catch up"));
+        let members = members_with_leader(&client).await?;
+        let id = match current_stage(args, &members)? {
+            Stage::Done { id, role } => return Ok((id, role)),
+            Stage::Promoted(id) => id,
+            Stage::Joining => {
+                if shows_progress {
+                    io.stage(&format!("adding the node at {addr} and waiting for it to catch up"));
                 }
-                let newcomer = Newcomer { id: args.id, addr, votes: false };
-                let id = add(&client, &newcomer, deadline, io).await?;
+                let new_member = NewMember { id: args.id, addr, promote: false };
+                let id = add(&client, &new_member, deadline, io).await?;
                 if !std::mem::replace(&mut has_joined, true) && !io.is_json() {
                     io.clear_progress();
                     io.line(&format!("node {id} at {addr} is a learner and has caught up"))?;
@@ -98,19 +96,21 @@ async fn carry_out(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(u64, MemberRo
                 id
             }
         };
-        if is_shown {
-            io.stage(&format!("removing node {dead}, and giving its place to node {id}"));
+        if shows_progress {
+            io.stage(&format!("replacing node {dead} with node {id}"));
         }
-        let left = deadline.saturating_duration_since(Instant::now());
-        match client.with_timeout(left).replace(*dead, id).await {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        match client.with_timeout(remaining).replace(*dead, id).await {
             Ok(()) => {
                 let mut voters = members.members.iter().filter(|member| member.role == MemberRole::Voter);
                 let is_voter = voters.any(|member| member.id == *dead || member.id == id);
                 return Ok((id, if is_voter { MemberRole::Voter } else { MemberRole::Learner }));
             }
-            // An attempt before this one may have done it; the members tell, as soon as the node
-            // that is asked has heard of it.
-            Err(error) if left > LAG_INTERVAL && (is_under_way(&error) || error.code() == "not_found") => {
+            // An earlier attempt may have succeeded. The membership will show that once the queried node has
+            // applied it.
+            Err(error)
+                if remaining > LAG_INTERVAL && (is_in_progress(&error) || error.code() == "not_found") =>
+            {
                 tokio::time::sleep(LAG_INTERVAL).await;
             }
             Err(error) => return Err(error.into()),
@@ -118,87 +118,90 @@ async fn carry_out(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(u64, MemberRo
     }
 }
 
-/// The members as the first node tells them that has a leader. The endpoints may include the dead
-/// one and the new one, neither of which speaks for the cluster.
-async fn led_members(client: &Client) -> Result<Members, Failure> {
-    let until = Instant::now() + ELECTION;
+/// Returns the membership from the first node that has a leader. The endpoints may include the dead and the
+/// new node, and neither has an authoritative view.
+async fn members_with_leader(client: &Client) -> Result<Members, Failure> {
+    let deadline = Instant::now() + LEADER_TIMEOUT;
     loop {
-        let asked = client
-            .endpoints()
-            .map(|endpoint| async move { client.only(endpoint)?.with_timeout(ELECTION).members().await });
-        let mut answers: FuturesUnordered<_> = asked.collect();
-        let (mut is_answered, mut failure) = (false, None);
-        while let Some(answer) = answers.next().await {
-            match answer {
+        let requests = client.endpoints().map(|endpoint| async move {
+            client.only(endpoint)?.with_timeout(LEADER_TIMEOUT).members().await
+        });
+        let mut responses: FuturesUnordered<_> = requests.collect();
+        let (mut any_responded, mut failure) = (false, None);
+        while let Some(response) = responses.next().await {
+            match response {
                 Ok(members) if members.leader_id.is_some() => return Ok(members),
-                Ok(_) => is_answered = true,
+                Ok(_) => any_responded = true,
                 Err(error) => failure = Some(error),
             }
         }
-        if let Some(error) = failure.filter(|_| !is_answered) {
+        if let Some(error) = failure.filter(|_| !any_responded) {
             return Err(error.into());
         }
-        if Instant::now() >= until {
-            let message = "the cluster has no leader, and without one no member can be replaced";
-            let hint = "a majority of the voters must be running: start more of them; if they are gone for \
-                        good, `kvorum recover` makes a cluster of what is left";
+        if Instant::now() >= deadline {
+            let message = "the cluster has no leader, so no member can be replaced";
+            let hint = "a quorum of voters must be running: start more of them; if they are permanently \
+                        lost, `kvorum recover` builds a cluster from the surviving nodes";
             return Err(Failure::new(Exit::Unavailable, "unavailable", message).hint(hint));
         }
         tokio::time::sleep(LAG_INTERVAL).await;
     }
 }
 
-/// How far the replacement has come.
+/// Determines how far the replacement has progressed.
 ///
 /// # Errors
-/// When it makes no sense: nothing was done for it yet.
-fn standing(args: &ReplaceArgs, members: &Members) -> Result<Standing, Failure> {
+/// A [`Failure`] if the arguments do not fit the membership. Nothing has been changed then.
+fn current_stage(args: &ReplaceArgs, members: &Members) -> Result<Stage, Failure> {
     let ReplaceArgs { dead, addr, id, force, .. } = args;
-    let leaving = members.members.iter().find(|member| member.id == *dead);
-    let there = members.members.iter().find(|member| member.addr == *addr);
-    if let (Some(id), Some(there)) = (id, there)
-        && there.id != *id
+    let old_member = members.members.iter().find(|member| member.id == *dead);
+    let at_addr = members.members.iter().find(|member| member.addr == *addr);
+    if let (Some(id), Some(at_addr)) = (id, at_addr)
+        && at_addr.id != *id
     {
-        let message = format!("the address {addr} belongs to member {}, and not to node {id}", there.id);
+        let message = format!("the address {addr} belongs to member {}, not to node {id}", at_addr.id);
         return Err(Failure::failed("node_id_in_use", message));
     }
-    match (leaving, there) {
+    match (old_member, at_addr) {
         (None, None) => {
             let message = format!("node {dead} is not a member");
-            let hint = "`kvorum member list` shows the members; `kvorum member add` adds one to them";
+            let hint = "`kvorum member list` shows the members; `kvorum member add` adds one";
             Err(Failure::new(Exit::NotFound, "not_found", message).hint(hint))
         }
-        (None, Some(there)) => Ok(Standing::Over { id: there.id, role: there.role }),
-        (Some(_), Some(there)) if there.id == *dead => {
+        (None, Some(at_addr)) => Ok(Stage::Done { id: at_addr.id, role: at_addr.role }),
+        (Some(_), Some(at_addr)) if at_addr.id == *dead => {
             let message = format!("{addr} is the address of node {dead} itself");
             let hint = format!(
-                "a new machine at the old address needs no replacement: start it with --id {dead} and an empty data folder, and it is sent everything"
+                "a new machine at the old address needs no replacement: start it with --id {dead} and an empty data directory, and it receives a full copy"
             );
             Err(Failure::failed("node_id_in_use", message).hint(hint))
         }
-        (Some(leaving), _) if leaving.reachable && !force => {
-            let message = format!("node {dead} at {} is not dead: it answers", leaving.addr);
+        (Some(old_member), _) if old_member.reachable && !force => {
+            let message = format!("node {dead} at {} is not dead: it is reachable", old_member.addr);
             let hint = format!(
-                "stop it first (SIGTERM, or `systemctl stop`), or replace it while it runs with --force; `kvorum member remove {dead}` takes it out without a successor"
+                "stop it first (SIGTERM, or `systemctl stop`), or replace it while it runs with --force; `kvorum member remove {dead}` removes it without a replacement"
             );
             Err(Failure::failed("member_alive", message).hint(hint))
         }
-        // A change that was broken off has the dead one and the new one among the voters: one more than
-        // before. If there is none more, somebody has named the address of another member.
-        (Some(_), Some(there)) if there.role == MemberRole::Voter && !force && !has_one_more(members) => {
-            let message = format!("node {} at {addr} votes already, and can take nobody's place", there.id);
+        // An interrupted change leaves both nodes as voters, one more than before. Without that extra voter,
+        // the address must be that of another member.
+        (Some(_), Some(at_addr))
+            if at_addr.role == MemberRole::Voter && !force && !has_extra_voter(members) =>
+        {
+            let message =
+                format!("node {} at {addr} is already a voter, and cannot replace another", at_addr.id);
             let hint = format!(
-                "name the address of the new node; `kvorum member remove {dead}` takes the dead one out without a successor"
+                "specify the address of the new node; `kvorum member remove {dead}` removes the dead one without a replacement"
             );
             Err(Failure::failed("node_id_in_use", message).hint(hint))
         }
-        (Some(_), Some(there)) if there.role == MemberRole::Voter => Ok(Standing::Votes(there.id)),
-        (Some(_), Some(_) | None) => Ok(Standing::Joining),
+        (Some(_), Some(at_addr)) if at_addr.role == MemberRole::Voter => Ok(Stage::Promoted(at_addr.id)),
+        (Some(_), Some(_) | None) => Ok(Stage::Joining),
     }
 }
 
-/// Whether there is a voter more than a cluster usually has, whose voters are an odd number.
-fn has_one_more(members: &Members) -> bool {
+/// Returns whether the number of voters is even, one more than in a usual cluster.
+fn has_extra_voter(members: &Members) -> bool {
     members.members.iter().filter(|member| member.role == MemberRole::Voter).count().is_multiple_of(2)
 }
 

@@ -1,10 +1,10 @@
-//! `export` over several pages, to the output and into a file.
+//! Tests of multi-page exports, to stdout and to a file.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kvorum_mock_server::{Request, Scripted, Step};
+use kvorum_mock_server::{MockServer, Request, Step};
 use serde_json::json;
 
 use super::*;
@@ -31,37 +31,38 @@ fn two_pages() -> [Step; 2] {
 const LINES: &str = "{\"key\":\"a\",\"value_base64\":\"/w==\"}\n{\"key\":\"b\\n\",\"value_base64\":\"/w==\"}\n\
                      {\"key\":\"c\",\"value_base64\":\"/w==\"}\n";
 
-/// An empty folder of a test's own.
-fn folder(name: &str) -> PathBuf {
+/// Creates an empty directory for one test.
+fn path(name: &str) -> PathBuf {
     let path = std::env::temp_dir().join(format!("kvorum-export-{name}-{}", std::process::id()));
     let _ = std::fs::remove_dir_all(&path);
     std::fs::create_dir(&path).unwrap();
     path
 }
 
-/// The names in a folder.
-fn names(folder: &Path) -> Vec<String> {
-    let entries = std::fs::read_dir(folder).unwrap();
+/// Lists the file names in a directory.
+fn names(dir: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(dir).unwrap();
     let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
     names
 }
 
 #[tokio::test]
-async fn each_key_is_a_line_and_leases_are_warned_of() {
-    let node = Scripted::steps(two_pages()).await;
+async fn export_writes_one_line_per_key_and_warns_of_leases() {
+    let node = MockServer::steps(two_pages()).await;
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["export", "--prefix", "p/"]).await, Exit::Done);
     assert_eq!(captured.out(), LINES);
-    let said = "exported 3 keys at revision 5\nwarning: 1 of the keys have a lease, which is not exported\n";
-    assert_eq!(captured.err(), said);
+    let message =
+        "exported 3 keys at revision 5\nwarning: 1 of the keys have a lease, which is not exported\n";
+    assert_eq!(captured.err(), message);
     assert_eq!(node.requests()[0].target, "/v1/kv?prefix=p%2F");
 }
 
 #[tokio::test]
 async fn export_skips_keys_of_locks() {
     let items = [("lock/1f", Some(31)), ("lock/20", Some(32)), ("node/1f", Some(7)), ("plain/1f", None)];
-    let node = Scripted::steps([page(&items, None)]).await;
+    let node = MockServer::steps([page(&items, None)]).await;
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["export"]).await, Exit::Done);
     let key = |line| serde_json::from_str::<Value>(line).unwrap()["key"].clone();
@@ -70,33 +71,33 @@ async fn export_skips_keys_of_locks() {
 }
 
 #[tokio::test]
-async fn a_file_is_there_when_it_is_whole_and_not_before() {
-    let folder = folder("whole");
-    let path = folder.join("f");
+async fn file_appears_only_when_complete() {
+    let dir = path("whole");
+    let path = dir.join("f");
     let line = ["export", "--out", path.to_str().unwrap(), "--json"];
-    let failing = Scripted::steps([two_pages()[0].clone(), Step::error(410, "compacted")]).await;
+    let failing = MockServer::steps([two_pages()[0].clone(), Step::error(410, "compacted")]).await;
     let mut captured = Captured::default();
     assert_eq!(captured.run(&failing, &line).await, Exit::Failed);
-    assert!(names(&folder).is_empty());
+    assert!(names(&dir).is_empty());
 
-    let node = Scripted::steps(two_pages()).await;
+    let node = MockServer::steps(two_pages()).await;
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &line).await, Exit::Done);
     assert_eq!(std::fs::read_to_string(&path).unwrap(), LINES);
     assert_eq!(captured.out(), "{\"exported\":3,\"leased\":1,\"revision\":5}\n");
-    assert_eq!(names(&folder), ["f"]);
-    std::fs::remove_dir_all(&folder).unwrap();
+    assert_eq!(names(&dir), ["f"]);
+    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[tokio::test]
-async fn exports_that_overlap_do_not_write_into_each_others_file() {
-    let folder = folder("overlap");
-    let path = folder.join("f");
+async fn concurrent_exports_use_separate_temp_files() {
+    let dir = path("overlap");
+    let path = dir.join("f");
     let line = ["export", "--out", path.to_str().unwrap()];
     let overtaken = Arc::new(AtomicBool::new(false));
     let may_end = Arc::clone(&overtaken);
     let [first_page, last_page] = two_pages();
-    let slow = Scripted::start(move |request: &Request| {
+    let slow = MockServer::start(move |request: &Request| {
         if !request.target.contains("cursor=") {
             first_page.clone()
         } else if may_end.load(Ordering::Relaxed) {
@@ -106,7 +107,7 @@ async fn exports_that_overlap_do_not_write_into_each_others_file() {
         }
     })
     .await;
-    let quick = Scripted::steps([page(&[("z", None)], None)]).await;
+    let quick = MockServer::steps([page(&[("z", None)], None)]).await;
     let (mut first, mut second) = (Captured::default(), Captured::default());
     let overtaking = async {
         while slow.requests().len() < 2 {
@@ -121,40 +122,40 @@ async fn exports_that_overlap_do_not_write_into_each_others_file() {
     assert_eq!((slow_exit, quick_exit), (Exit::Done, Exit::Done));
     assert_eq!(quick_file, "{\"key\":\"z\",\"value_base64\":\"/w==\"}\n");
     assert_eq!(std::fs::read_to_string(&path).unwrap(), LINES);
-    assert_eq!(names(&folder), ["f"]);
-    std::fs::remove_dir_all(&folder).unwrap();
+    assert_eq!(names(&dir), ["f"]);
+    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[tokio::test]
-async fn what_a_killed_export_left_behind_goes_and_what_another_one_writes_stays() {
-    let folder = folder("leftover");
-    let path = folder.join("f");
-    std::fs::write(folder.join("f.unfinished-1"), "left").unwrap();
-    // Containers have the same ids of processes.
+async fn export_removes_only_abandoned_temp_files() {
+    let dir = path("leftover");
+    let path = dir.join("f");
+    std::fs::write(dir.join("f.unfinished-1"), "left").unwrap();
+    // PIDs repeat across containers.
     let leftover = format!("f.unfinished-{}", std::process::id());
-    std::fs::write(folder.join(&leftover), "left").unwrap();
-    let other = std::fs::File::open(folder.join(&leftover)).unwrap();
+    std::fs::write(dir.join(&leftover), "left").unwrap();
+    let other = std::fs::File::open(dir.join(&leftover)).unwrap();
     other.lock().unwrap();
-    let node = Scripted::steps(two_pages()).await;
+    let node = MockServer::steps(two_pages()).await;
     let line = ["export", "--out", path.to_str().unwrap()];
     assert_eq!(Captured::default().run(&node, &line).await, Exit::Done);
     assert_eq!(std::fs::read_to_string(&path).unwrap(), LINES);
-    assert_eq!(std::fs::read_to_string(folder.join(&leftover)).unwrap(), "left");
-    assert_eq!(names(&folder), ["f", leftover.as_str()]);
-    std::fs::remove_dir_all(&folder).unwrap();
+    assert_eq!(std::fs::read_to_string(dir.join(&leftover)).unwrap(), "left");
+    assert_eq!(names(&dir), ["f", leftover.as_str()]);
+    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[tokio::test]
-async fn a_folder_that_is_not_there_is_named() {
-    let node = Scripted::steps(two_pages()).await;
+async fn missing_directory_error_names_path() {
+    let node = MockServer::steps(two_pages()).await;
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["export", "--out", "/nowhere/at/all"]).await, Exit::Failed);
     assert!(captured.err().contains("cannot write /nowhere/at/all"), "{}", captured.err());
 }
 
 #[tokio::test]
-async fn an_export_whose_reader_has_gone_does_not_seem_complete() {
-    let node = Scripted::steps(two_pages()).await;
+async fn closed_pipe_is_not_reported_as_success() {
+    let node = MockServer::steps(two_pages()).await;
     let mut captured = Captured::default();
     let mut io = captured.io();
     let mut closed = crate::testing::ClosedPipe;
@@ -165,18 +166,18 @@ async fn an_export_whose_reader_has_gone_does_not_seem_complete() {
 }
 
 #[tokio::test]
-async fn what_no_node_can_read_is_left_out_and_named_and_the_rest_is_kept() {
-    let damaged = |cursor: Option<&str>| {
+async fn corrupt_ranges_are_omitted_and_reported() {
+    let corrupt = |cursor: Option<&str>| {
         let error = json!({ "code": "storage_corrupt", "message": "m", "details": { "cursor": cursor } });
         Step::reply(500, json!({ "error": error }).to_string())
     };
-    let folder = folder("damaged");
-    let path = folder.join("f");
-    let node = Scripted::steps([
+    let dir = path("corrupt");
+    let path = dir.join("f");
+    let node = MockServer::steps([
         page(&[("a", None)], Some("c1")),
-        damaged(Some("c2")),
+        corrupt(Some("c2")),
         page(&[("c", None), ("d", None)], Some("c3")),
-        damaged(None),
+        corrupt(None),
     ])
     .await;
     let mut captured = Captured::default();
@@ -184,15 +185,15 @@ async fn what_no_node_can_read_is_left_out_and_named_and_the_rest_is_kept() {
     assert_eq!(captured.run(&node, &line).await, Exit::ConditionFailed);
     assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), 3);
     assert_eq!(captured.out(), "exported 3 keys at revision 5\n");
-    let told = "these are left out: those between a and c; all keys after d\n";
-    assert!(captured.err().contains(told), "{}", captured.err());
+    let output = "were omitted: keys between a and c; all keys after d\n";
+    assert!(captured.err().contains(output), "{}", captured.err());
     let targets: Vec<_> = node.requests().into_iter().map(|request| request.target).collect();
     assert_eq!(targets, ["/v1/kv", "/v1/kv?cursor=c1", "/v1/kv?cursor=c2", "/v1/kv?cursor=c3"]);
-    std::fs::remove_dir_all(&folder).unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
 
-    let node = Scripted::steps([damaged(Some("c1")), page(&[("b", None)], None)]).await;
+    let node = MockServer::steps([corrupt(Some("c1")), page(&[("b", None)], None)]).await;
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["export", "--json"]).await, Exit::ConditionFailed);
-    let told: Value = serde_json::from_str(captured.err()).unwrap();
-    assert_eq!(told["error"]["details"], json!({ "omitted": [{ "before": "b" }] }));
+    let output: Value = serde_json::from_str(captured.err()).unwrap();
+    assert_eq!(output["error"]["details"], json!({ "omitted": [{ "before": "b" }] }));
 }

@@ -1,8 +1,8 @@
-//! Two states side by side, in the order of their keys.
+//! Compares two states by merging their keys in order.
 //!
-//! Of two revisions of one cluster, keys are listed without their values, and values are read only where a
-//! key was written in between. States of different origins are compared by values alone: their revisions
-//! may mean different things.
+//! For two revisions of the same cluster, keys are listed without values, and a value is fetched only if the
+//! key was written in between. States from different sources are compared by value only, because their
+//! revisions may be unrelated.
 
 use std::cmp::Ordering;
 use std::mem;
@@ -13,10 +13,10 @@ use kvorum_client::Item;
 use super::state::{Reader, State};
 use crate::failure::Failure;
 
-/// Keys whose values are read and held together.
-const AT_ONCE: usize = 64;
+/// Number of keys whose values are fetched and held per batch.
+const BATCH_KEYS: usize = 64;
 
-/// A key that two states do not have alike; one of them may not have it at all.
+/// A key that differs between two states, or exists in only one of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Difference {
     pub(super) key: Bytes,
@@ -25,13 +25,13 @@ pub(super) struct Difference {
 }
 
 impl Difference {
-    /// Whether the key holds the same in both states.
-    pub(super) fn is_of_lease_alone(&self) -> bool {
+    /// Returns whether the value is the same in both states, so that only the lease differs.
+    pub(super) fn is_lease_only(&self) -> bool {
         is_same(self.from.as_ref(), self.to.as_ref())
     }
 
-    /// Returns whether going to `to` could change who holds a lock: it would create, delete or replace a leased
-    /// key, or take a key from its present lease. A change of the value alone does not.
+    /// Returns whether reverting to `to` could change who holds a lock: it would create, delete or replace a
+    /// leased key, or detach a key from its current lease. Changing only the value does not.
     pub(super) fn changes_lease_holder(&self) -> bool {
         let created = |item: Option<&Item>| item.map(|item| item.create_revision);
         let (now, past) =
@@ -40,31 +40,31 @@ impl Difference {
         (now.is_some() && now != past) || (is_other_key && now.or(past).is_some())
     }
 
-    /// Returns the original create revision if going to `to` would create a key that had a lease. Locks and
-    /// elections order their contenders by it.
+    /// Returns the original create revision if reverting to `to` would create a key that had a lease. Locks
+    /// and elections order their waiters by it.
     pub(super) fn queue_position(&self) -> Option<i64> {
         let created = self.to.as_ref().filter(|item| self.from.is_none() && item.lease.is_some());
         created.map(|item| item.create_revision)
     }
 }
 
-/// The differences between two states, in the order of keys.
+/// Iterates over the differences between two states in key order.
 pub(super) struct Comparison<'a> {
-    from: Side<'a>,
-    to: Side<'a>,
-    /// Leaves values out: a key that was written counts then, whatever it holds. For states of one history.
+    from: Cursor<'a>,
+    to: Cursor<'a>,
+    /// Skips values, so any written key counts as changed. Only valid for states of the same history.
     keys_only: bool,
-    /// A key that holds the same with another lease counts too.
-    pub(super) heeds_leases: bool,
+    /// Also reports keys with the same value but a different lease.
+    pub(super) compares_leases: bool,
 }
 
-struct Side<'a> {
+struct Cursor<'a> {
     state: &'a State,
     reader: Reader,
     next: Option<Item>,
 }
 
-impl<'a> Side<'a> {
+impl<'a> Cursor<'a> {
     async fn open(state: &'a State, prefix: &Bytes, keys_only: bool) -> Result<Self, Failure> {
         let mut reader = state.read(prefix, keys_only);
         let next = reader.next().await?;
@@ -78,27 +78,27 @@ impl<'a> Side<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    /// Compares the keys that begin with `prefix`.
+    /// Starts comparing the keys under `prefix`.
     pub(super) async fn open(
         from: &'a State,
         to: &'a State,
         prefix: &Bytes,
         keys_only: bool,
     ) -> Result<Self, Failure> {
-        let is_one_history = from.is_running() && to.is_running();
+        let is_same_history = from.is_live() && to.is_live();
         Ok(Self {
-            from: Side::open(from, prefix, is_one_history).await?,
-            to: Side::open(to, prefix, is_one_history).await?,
+            from: Cursor::open(from, prefix, is_same_history).await?,
+            to: Cursor::open(to, prefix, is_same_history).await?,
             keys_only,
-            heeds_leases: false,
+            compares_leases: false,
         })
     }
 
-    /// Some more differences; `None` at the end.
+    /// Returns the next batch of differences, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Difference>>, Failure> {
         loop {
             let mut found = Vec::new();
-            while found.len() < AT_ONCE
+            while found.len() < BATCH_KEYS
                 && let Some(difference) = self.next_candidate().await?
             {
                 found.push(difference);
@@ -119,10 +119,10 @@ impl<'a> Comparison<'a> {
 
     fn is_same(&self, from: Option<&Item>, to: Option<&Item>) -> bool {
         let lease = |item: Option<&Item>| item.and_then(|item| item.lease);
-        is_same(from, to) && (!self.heeds_leases || lease(from) == lease(to))
+        is_same(from, to) && (!self.compares_leases || lease(from) == lease(to))
     }
 
-    /// The next key that may differ, as far as is known before all values are read.
+    /// Returns the next key that may differ, based on what is known before values are fetched.
     async fn next_candidate(&mut self) -> Result<Option<Difference>, Failure> {
         loop {
             let (order, key) = match (&self.from.next, &self.to.next) {
@@ -134,26 +134,26 @@ impl<'a> Comparison<'a> {
             let from = if order.is_le() { self.from.take().await? } else { None };
             let to = if order.is_ge() { self.to.take().await? } else { None };
             let (before, after) = (from.as_ref(), to.as_ref());
-            let is_alike =
-                if self.keys_only { is_unwritten(before, after) } else { self.is_same(before, after) };
-            if !is_alike {
+            let is_equal =
+                if self.keys_only { is_unmodified(before, after) } else { self.is_same(before, after) };
+            if !is_equal {
                 return Ok(Some(Difference { key, from, to }));
             }
         }
     }
 }
 
-/// Whether a key was not written between two states of one history.
-fn is_unwritten(from: Option<&Item>, to: Option<&Item>) -> bool {
+/// Returns whether a key was unmodified between two states of the same history.
+fn is_unmodified(from: Option<&Item>, to: Option<&Item>) -> bool {
     from.zip(to).is_some_and(|(from, to)| from.mod_revision == to.mod_revision)
 }
 
-/// Whether a key holds the same in both states. Without values, which only those of one cluster may lack,
-/// their revisions tell.
+/// Returns whether a key has the same value in both states. Falls back to revisions if a value is missing,
+/// which happens only for states of the same cluster.
 fn is_same(from: Option<&Item>, to: Option<&Item>) -> bool {
     let Some((from, to)) = from.zip(to) else { return false };
     match (&from.value, &to.value) {
         (Some(from), Some(to)) => from == to,
-        (None, _) | (_, None) => is_unwritten(Some(from), Some(to)),
+        (None, _) | (_, None) => is_unmodified(Some(from), Some(to)),
     }
 }

@@ -1,8 +1,8 @@
 //! Finds keys that were put and then deleted after a given revision.
 //!
-//! Such a key is absent before and after, so neither a comparison of two states nor a transaction's guard
-//! can tell it from a key that no client touched. Only the history can. The list of changes names the
-//! deleted keys; where it is truncated, or too long to hold, the history of each key in question is read.
+//! Such a key is absent both before and after, so neither a comparison of two states nor a transaction guard
+//! can distinguish it from an untouched key. Only the history can. The change list names the deleted keys; if
+//! it is truncated or too large to hold in memory, each candidate key's history is read instead.
 
 use std::collections::HashSet;
 
@@ -12,13 +12,13 @@ use kvorum_client::{ChangedKeys, ChangesOptions, Client, Error, HistoryOptions};
 
 use crate::failure::Failure;
 
-/// The server's limit on revisions in a page, and on keys listed for a revision.
-const PAGE: u64 = 1_000;
-/// Memory for deleted keys, approximately.
+/// The server's limit on revisions per page, and on keys listed per revision.
+const PAGE_LIMIT: u64 = 1_000;
+/// Approximate memory limit for deleted keys.
 const MAX_BYTES: usize = 8 << 20;
-/// Memory that a key takes in the set, besides its bytes.
+/// Memory overhead of each key in the set.
 const KEY_OVERHEAD: usize = 64;
-/// Concurrent reads of a key's history.
+/// Maximum number of concurrent history reads.
 const CONCURRENT_READS: usize = 8;
 
 /// The keys under a prefix that clients deleted in the revisions after `after`, up to `checked`.
@@ -29,11 +29,11 @@ pub(super) struct Deletions<'a> {
     checked: i64,
     keys: HashSet<Bytes>,
     bytes: usize,
-    /// A prefix of all deleted keys that are missing from `keys`, if there are any.
+    /// Common prefix of the deleted keys that are missing from `keys`, if any.
     unlisted: Option<Bytes>,
-    /// Some of the revisions were compacted before they were checked.
+    /// Set if some revisions were compacted before they were checked.
     has_gap: bool,
-    /// A key was reported as not deleted although a compaction may hide its deletion.
+    /// Set if a key was reported as not deleted although a compaction may hide its deletion.
     pub(super) is_uncertain: bool,
 }
 
@@ -59,8 +59,8 @@ impl<'a> Deletions<'a> {
             after: Some(self.checked),
             before: (revision > self.checked).then(|| revision.saturating_add(1)),
             only_deletions: true,
-            limit: Some(PAGE),
-            names: Some(PAGE),
+            limit: Some(PAGE_LIMIT),
+            names: Some(PAGE_LIMIT),
         };
         let mut found = false;
         while options.before.is_some() {
@@ -76,7 +76,7 @@ impl<'a> Deletions<'a> {
         Ok(found)
     }
 
-    /// Counts the revision after the last checked one as checked, because the undo itself wrote it.
+    /// Marks `revision`, which follows the last checked one, as checked because the undo itself wrote it.
     pub(super) fn skip_own(&mut self, revision: i64) {
         self.checked = self.checked.max(revision);
     }
@@ -104,9 +104,9 @@ impl<'a> Deletions<'a> {
 
     /// Returns those of `keys` that were written in the checked revisions. Each must have been absent at
     /// `after`.
-    pub(super) async fn among(&mut self, keys: &[Bytes]) -> Result<HashSet<Bytes>, Failure> {
+    pub(super) async fn find_deleted(&mut self, keys: &[Bytes]) -> Result<HashSet<Bytes>, Failure> {
         let mut found: HashSet<_> = keys.iter().filter(|key| self.keys.contains(*key)).cloned().collect();
-        let is_open = |key: &&Bytes| {
+        let needs_lookup = |key: &&Bytes| {
             !self.keys.contains(*key) && self.unlisted.as_ref().is_some_and(|prefix| key.starts_with(prefix))
         };
         let options = HistoryOptions {
@@ -116,7 +116,7 @@ impl<'a> Deletions<'a> {
             ..HistoryOptions::default()
         };
         let client = self.client;
-        let mut histories = stream::iter(keys.iter().filter(is_open))
+        let mut histories = stream::iter(keys.iter().filter(needs_lookup))
             .map(|key| async move { (key, client.history(key, options).await) })
             .buffer_unordered(CONCURRENT_READS);
         while let Some((key, history)) = histories.next().await {
@@ -125,7 +125,7 @@ impl<'a> Deletions<'a> {
                     self.has_gap |= history.compacted_revision > self.after;
                     history.versions.first().is_some_and(|version| version.revision > self.after)
                 }
-                // A URL cannot name the keys `.` and `..`. Leaving them alone is the safe choice.
+                // A URL cannot name the keys `.` and `..`. Skipping them is the safe choice.
                 Err(Error::InvalidInput(_)) => true,
                 Err(error) => return Err(error.into()),
             };

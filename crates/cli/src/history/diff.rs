@@ -1,4 +1,4 @@
-//! `diff`: two states of the past, or one and the present, key by key.
+//! `diff`: compares two past states, or a past state and the current one, key by key.
 
 use std::ffi::OsString;
 
@@ -7,11 +7,11 @@ use clap::Args;
 use super::compare::Comparison;
 use super::render::Printer;
 use super::state::State;
-use super::{ArchiveArgs, Stored};
+use super::{ArchiveArgs, StoredState};
 use crate::args::{ClientArgs, bytes, help};
 use crate::failure::Failure;
 use crate::output::{Io, Object};
-use crate::time_spec::{Moment, parse_point};
+use crate::time_spec::{PointInTime, parse_point_in_time};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum diff --from '10m ago'
@@ -19,51 +19,51 @@ pub(crate) const HELP: &str = help!(
   kvorum diff --from 1204 --keys-only
   kvorum diff --from '3d ago' --archive s3://backups/kvorum
 
-A REV|TIME is a revision, as a plain number, or a time: '2026-12-12 14:03' (UTC, or with an offset
-such as +01:00), '10m ago', or @ and seconds of Unix time. Lines with - are of the earlier state,
-lines with + of the later one. Of a long text the part around the first difference is shown, and
-what is no text by its size and the begin of its SHA-256. The exit code is 0 whether anything
-differs or not.
+REV is a revision, as a plain number. TIME is '2026-12-12 14:03' (UTC, or with an offset such as
++01:00), '10m ago', or @ followed by Unix seconds. Lines starting with - show the earlier state,
+lines starting with + the later one. Long text is shortened to the part around the first difference,
+and binary values are shown as their size and a SHA-256 prefix. The exit code is 0 whether or not
+the states differ.
 
-The cluster's own past reaches back for 24 hours, unless it is configured otherwise. With --archive
-both states are of a backup, a snapshot of etcd or an archive, and no node is needed."
+The cluster keeps 24 hours of history by default. With --archive, both states are read from a
+backup, an etcd snapshot or an archive, and no running node is needed."
 );
 
 /// Arguments of `diff`.
 #[derive(Debug, Args)]
 pub struct DiffArgs {
     /// The earlier state
-    #[arg(long, value_name = "REV|TIME", value_parser = parse_point)]
-    from: Moment,
-    /// The later state [default: now, or the last one in the archive]
-    #[arg(long, value_name = "REV|TIME", value_parser = parse_point)]
-    to: Option<Moment>,
-    /// Only keys that begin with this
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time)]
+    from: PointInTime,
+    /// The later state [default: now, or the latest in the archive]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time)]
+    to: Option<PointInTime>,
+    /// Compare only keys with this prefix
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<OsString>,
-    /// Leave the values out, and name keys that were written but hold the same again, too
+    /// Omit values, and also list keys that were rewritten with the same value
     #[arg(long)]
     keys_only: bool,
     #[command(flatten)]
     archive: ArchiveArgs,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
-    /// The two states, if they are stored ones.
+    /// The two states, if they are read from an archive.
     #[arg(skip)]
-    stored: Option<(Stored, Stored)>,
+    stored: Option<(StoredState, StoredState)>,
 }
 
 impl DiffArgs {
-    /// Whether it speaks to the cluster.
-    pub(crate) fn asks_nodes(&self) -> bool {
+    /// Returns whether the command connects to the cluster.
+    pub(crate) fn needs_cluster(&self) -> bool {
         self.archive.archive.is_none()
     }
 
     pub(super) fn open_stored<E>(
         &mut self,
-        mut open: impl FnMut(&ArchiveArgs, Option<Moment>) -> Result<Stored, E>,
+        mut open: impl FnMut(&ArchiveArgs, Option<PointInTime>) -> Result<StoredState, E>,
     ) -> Result<(), E> {
-        if !self.asks_nodes() {
+        if !self.needs_cluster() {
             self.stored = Some((open(&self.archive, Some(self.from))?, open(&self.archive, self.to)?));
         }
         Ok(())
@@ -76,15 +76,15 @@ pub(crate) async fn diff(args: DiffArgs, io: &mut Io<'_>) -> Result<(), Failure>
         (State::Stored(from), State::Stored(to))
     } else {
         let client = args.client.client()?;
-        // The later one first, so that nothing that is written meanwhile is between them.
+        // Pin the later state first, so that the diff excludes writes made while the command runs.
         let to = match args.to {
-            Some(moment) => State::seen_at(&client, moment).await?,
+            Some(point) => State::at_or_initial(&client, point).await?,
             None => State::now(&client, &prefix).await?,
         };
-        (State::seen_at(&client, args.from).await?, to)
+        (State::at_or_initial(&client, args.from).await?, to)
     };
     let mut printer = Printer::new(args.keys_only);
-    // A state that can't be read fails before anything is printed.
+    // Fail on an unreadable state before printing anything.
     let mut comparison = Comparison::open(&from, &to, &prefix, args.keys_only).await?;
     Printer::begin(io, &from, &to)?;
     while let Some(found) = comparison.next().await? {
@@ -93,8 +93,8 @@ pub(crate) async fn diff(args: DiffArgs, io: &mut Io<'_>) -> Result<(), Failure>
     printer.end(io, Object::default())?;
     if !io.is_json() {
         io.out.flush()?;
-        // The output holds differences alone, so that it can be piped on.
-        io.note(&printer.summary());
+        // The summary goes to stderr, so that piped output contains only the differences.
+        io.notice(&printer.summary());
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! The past of keys: read, compared, and put back.
+//! Commands that read, compare and restore old versions of keys.
 //!
-//! `history` and `diff` read the running cluster's own past, or a stored one: that of a backup, a snapshot
-//! of etcd or an archive. `undo` puts keys of either back into the running cluster. The formats
-//! of stored pasts are not known here: whoever runs a command hands them in as a [`Past`].
+//! `history` and `diff` read either the live cluster's history or a stored one: a backup, an etcd snapshot or
+//! an archive. `undo` restores keys from either into the live cluster. This module does not know the stored
+//! formats; the caller supplies them as a [`HistorySource`].
 
 mod compare;
 mod deletions;
@@ -24,89 +24,90 @@ pub use kvorum_client::{History, Item, KeyVersion};
 
 pub use self::diff::DiffArgs;
 pub(crate) use self::diff::{HELP as DIFF_HELP, diff};
-pub(crate) use self::shell_hint::Repeated;
-pub use self::shell_hint::undo_line;
+pub(crate) use self::shell_hint::ReusableOptions;
+pub use self::shell_hint::undo_command;
 pub use self::undo::UndoArgs;
 pub(crate) use self::undo::{HELP as UNDO_HELP, undo};
 pub use self::versions::HistoryArgs;
 pub(crate) use self::versions::{HELP as HISTORY_HELP, history};
 use crate::Command;
-use crate::time_spec::Moment;
+use crate::time_spec::PointInTime;
 
-/// A state that is stored outside of the running cluster, with the history that it has. Reading blocks.
+/// A state stored outside the live cluster, with its history. Reads are blocking.
 ///
-/// Errors are sentences that say what failed and where.
-pub trait Past: Send + Sync {
-    /// The place that it comes from, for people.
+/// Errors are messages that say what failed and where.
+pub trait HistorySource: Send + Sync {
+    /// Returns the source's location, for display.
     fn origin(&self) -> &str;
 
-    /// Its revision.
+    /// Returns the revision of the state.
     fn revision(&self) -> i64;
 
-    /// When it was there, in milliseconds of Unix time, if that is known.
+    /// Returns the time of the state in Unix milliseconds, if known.
     fn time_ms(&self) -> Option<u64>;
 
-    /// The keys that begin with `prefix`, in their order and with their values: the first ones after the
-    /// key `after`, as many as fit into a few megabytes, and none at the end.
+    /// Returns the next page of keys and values under `prefix`, in key order, starting after the key `after`.
+    /// A page holds at most a few megabytes; an empty page marks the end.
     ///
     /// # Errors
-    /// When they can't be read.
+    /// A message if the keys cannot be read.
     fn items(&self, prefix: &[u8], after: Option<&[u8]>) -> Result<Vec<Item>, String>;
 
-    /// Versions of a key, the newest first: those of earlier revisions than `before`, and at most `limit`.
+    /// Returns up to `limit` versions of a key with revisions below `before`, newest first.
     ///
     /// # Errors
-    /// When they can't be read.
+    /// A message if the versions cannot be read.
     fn versions(&self, key: &[u8], before: Option<i64>, limit: u64) -> Result<History, String>;
 }
 
-/// A stored state; clones share it.
+/// Shared handle to a stored state.
 #[derive(Clone)]
-pub struct Stored(Arc<dyn Past>);
+pub struct StoredState(Arc<dyn HistorySource>);
 
-impl Stored {
-    /// For commands to read.
-    pub fn new(past: impl Past + 'static) -> Self {
-        Self(Arc::new(past))
+impl StoredState {
+    /// Wraps a source for use by the commands.
+    pub fn new(source: impl HistorySource + 'static) -> Self {
+        Self(Arc::new(source))
     }
 }
 
-impl fmt::Debug for Stored {
+impl fmt::Debug for StoredState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Stored").field(&self.0.origin()).finish()
     }
 }
 
-/// The stored past that a command reads in place of the running cluster's own.
+/// Options that select a stored history instead of the live cluster's.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct ArchiveArgs {
-    /// Read a backup, a snapshot of etcd or an archive (a folder or `s3://BUCKET/PREFIX`), not the
-    /// cluster's own past
+    /// Read from a backup, an etcd snapshot or an archive (a directory or `s3://BUCKET/PREFIX`) instead of
+    /// the cluster's history
     #[arg(long, value_name = "FILE-OR-TARGET")]
     pub archive: Option<String>,
-    /// The cluster, if the archive has several
+    /// Cluster to read, if the archive contains several
     #[arg(long, value_name = "ID", requires = "archive")]
     pub cluster: Option<String>,
-    /// The file with the key with which the archive is sealed
+    /// File with the archive's encryption key
     #[arg(long, value_name = "FILE", requires = "archive")]
     pub key_file: Option<PathBuf>,
-    /// Take what that archive has from before this time without a seal: it had no key until then
-    #[arg(long, value_name = "TIME", value_parser = crate::time_spec::parse_moment, requires = "key_file")]
+    /// Accept unencrypted archive data from before this time, when encryption was enabled
+    #[arg(long, value_name = "TIME", value_parser = crate::time_spec::parse_time, requires = "key_file")]
     pub unencrypted_until: Option<u64>,
-    /// The id of the running cluster, if keys come back into that.
+    /// ID of the live cluster, if keys are being restored into it.
     #[arg(skip)]
     pub running: Option<String>,
 }
 
 impl Command {
-    /// Has `open` open the stored states that the command is to read, if it names an archive: each at a
-    /// moment, or else as it was last. Do this before the command is run, and not in an asynchronous task.
+    /// Calls `open` for each stored state that the command reads, if it names an archive: at the requested
+    /// point in time, or else the latest. Call this before running the command, and not from an async task.
     ///
     /// # Errors
-    /// The exit code of `open`, or of a cluster that had to be asked for its id; the reason is printed.
+    /// The exit code from `open`, or from a failed request for the cluster ID. The error has already been
+    /// printed.
     pub fn open_stored(
         &mut self,
-        mut open: impl FnMut(&ArchiveArgs, Option<Moment>) -> Result<Stored, u8>,
+        mut open: impl FnMut(&ArchiveArgs, Option<PointInTime>) -> Result<StoredState, u8>,
     ) -> Result<(), u8> {
         if let Self::History(args) = self {
             args.open_stored(&mut open)

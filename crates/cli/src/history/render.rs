@@ -1,4 +1,4 @@
-//! Differences as people and programs read them.
+//! Renders differences as text or JSON.
 
 use kvorum_client::Item;
 use serde_json::json;
@@ -10,11 +10,11 @@ use crate::args::Format;
 use crate::failure::Failure;
 use crate::output::{BAD, GOOD, Io, Object, WARNING, escape, human_size, item_json, key_json};
 
-/// The most characters of a text that a line shows.
-const WIDEST: usize = 160;
-/// Bytes of a long text that are shown before the first that differs.
-const LEAD: usize = 40;
-/// Bytes of a hash that are shown.
+/// Maximum characters of a value shown on one line.
+const MAX_VALUE_CHARS: usize = 160;
+/// Bytes of context shown before the first difference in a long value.
+const CONTEXT_BYTES: usize = 40;
+/// Length of the displayed hash prefix, in bytes.
 const HASH_BYTES: usize = 8;
 
 /// Prints differences as they are found, and counts them.
@@ -31,12 +31,12 @@ impl Printer {
         Self { keys_only, separator: "\n", added: 0, removed: 0, changed: 0 }
     }
 
-    /// How many keys differ.
+    /// Returns the number of keys that differ.
     pub(super) fn count(&self) -> u64 {
         self.added + self.removed + self.changed
     }
 
-    /// Names the two states.
+    /// Prints the header that identifies the two states.
     pub(super) fn begin(io: &mut Io<'_>, from: &State, to: &State) -> Result<(), Failure> {
         match io.format {
             Format::Json => {
@@ -44,8 +44,8 @@ impl Printer {
                 Ok(write!(io.out, "{{\"from\":{from},\"to\":{to},\"changes\":[")?)
             }
             Format::Text | Format::Table => {
-                io.line(&format!("--- {}", from.shown()))?;
-                io.line(&format!("+++ {}", to.shown()))
+                io.line(&format!("--- {}", from.describe()))?;
+                io.line(&format!("+++ {}", to.describe()))
             }
         }
     }
@@ -65,18 +65,18 @@ impl Printer {
                 Format::Text | Format::Table => self.text(io, difference)?,
             }
         }
-        // A reader of the pipe sees them as they are found.
+        // Flush so that a pipe's reader sees each batch immediately.
         Ok(io.out.flush()?)
     }
 
-    /// Lists keys that an undo skips because of their lease. JSON has them in fields of their own.
+    /// Lists keys that an undo skips because of their lease. JSON output reports them in separate fields.
     pub(super) fn print_leased(io: &mut Io<'_>, skipped: &[Difference]) -> Result<(), Failure> {
         if io.is_json() {
             return Ok(());
         }
         for Difference { key, from, to } in skipped {
             let lease = to.iter().chain(from).find_map(|item| item.lease).unwrap_or_default();
-            io.line_in(WARNING, &format!("! {}\t(skipped: lease {lease})", escape(key)))?;
+            io.styled_line(WARNING, &format!("! {}\t(skipped: lease {lease})", escape(key)))?;
         }
         Ok(())
     }
@@ -90,19 +90,19 @@ impl Printer {
                 (_, None) => ('-', BAD),
                 (Some(_), Some(_)) => ('~', WARNING),
             };
-            return io.line_in(style, &format!("{sign} {key}"));
+            return io.styled_line(style, &format!("{sign} {key}"));
         }
         let (before, after) = (value(from.as_ref()), value(to.as_ref()));
         let lease = |item: &Item| match item.lease {
-            _ if !difference.is_of_lease_alone() => String::new(),
+            _ if !difference.is_lease_only() => String::new(),
             Some(lease) => format!("\t(lease {lease})"),
             None => "\t(no lease)".to_owned(),
         };
         if let Some(from) = from {
-            io.line_in(BAD, &format!("- {key}\t{}{}", shown_value(before, after), lease(from)))?;
+            io.styled_line(BAD, &format!("- {key}\t{}{}", render_value(before, after), lease(from)))?;
         }
         if let Some(to) = to {
-            io.line_in(GOOD, &format!("+ {key}\t{}{}", shown_value(after, before), lease(to)))?;
+            io.styled_line(GOOD, &format!("+ {key}\t{}{}", render_value(after, before), lease(to)))?;
         }
         Ok(())
     }
@@ -113,29 +113,29 @@ impl Printer {
             (_, None) => "removed",
             (Some(_), Some(_)) => "changed",
         };
-        let left_out: &[&str] = if self.keys_only { &["key", "value"] } else { &["key"] };
-        let state = |item: &Option<Item>| item.as_ref().map(|item| item_json(item).without(left_out));
+        let omitted: &[&str] = if self.keys_only { &["key", "value"] } else { &["key"] };
+        let state = |item: &Option<Item>| item.as_ref().map(|item| item_json(item).without(omitted));
         key_json(key).with("type", kind).with("from", state(from)).with("to", state(to))
     }
 
-    /// Ends the output, in JSON with `more` fields.
-    pub(super) fn end(&self, io: &mut Io<'_>, more: Object) -> Result<(), Failure> {
+    /// Finishes the output. In JSON, appends the counts and the `extra` fields.
+    pub(super) fn end(&self, io: &mut Io<'_>, extra: Object) -> Result<(), Failure> {
         if !io.is_json() {
             return Ok(());
         }
         let counts =
-            more.with("added", self.added).with("removed", self.removed).with("changed", self.changed);
+            extra.with("added", self.added).with("removed", self.removed).with("changed", self.changed);
         let end = if self.separator == "\n" { "" } else { "\n" };
-        // The object that has begun goes on with the fields of this one.
+        // Splice these fields into the object that `begin` opened.
         let counts = json!(counts).to_string();
         io.line(&format!("{end}],{}", counts.strip_prefix('{').unwrap_or(&counts)))
     }
 
-    /// How many keys differ, in words.
+    /// Returns a one-line summary of the counts.
     pub(super) fn summary(&self) -> String {
         let Self { added, removed, changed, .. } = self;
         match self.count() {
-            0 => "no key differs".to_owned(),
+            0 => "no keys differ".to_owned(),
             1 => format!("1 key differs: {added} added, {removed} removed, {changed} changed"),
             count => format!("{count} keys differ: {added} added, {removed} removed, {changed} changed"),
         }
@@ -146,27 +146,27 @@ fn value(item: Option<&Item>) -> &[u8] {
     item.and_then(|item| item.value.as_deref()).unwrap_or_default()
 }
 
-/// A value on a line: text as it is, a part of it around the first byte that differs from `other` if it is
-/// long, and anything else by its size and its hash.
-pub(super) fn shown_value(value: &[u8], other: &[u8]) -> String {
+/// Renders a value on one line. Short text is shown in full, long text as an excerpt around its first
+/// difference from `other`, and binary data as its size and hash.
+pub(super) fn render_value(value: &[u8], other: &[u8]) -> String {
     let is_text = |text: &&str| !text.chars().any(|c| c.is_control() && !matches!(c, '\t' | '\n' | '\r'));
     let Some(text) = std::str::from_utf8(value).ok().filter(is_text) else {
         let mut hash = String::new();
         hash.extend(Sha256::digest(value).iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")));
         return format!("({}, sha256 {hash}…)", human_size(value.len() as u64));
     };
-    if text.len() <= WIDEST {
+    if text.len() <= MAX_VALUE_CHARS {
         return escape(value);
     }
     let same = value.iter().zip(other).take_while(|(one, other)| one == other).count();
-    let mut start = same.saturating_sub(LEAD);
+    let mut start = same.saturating_sub(CONTEXT_BYTES);
     while !text.is_char_boundary(start) {
         start -= 1;
     }
-    let part: String = text.get(start..).unwrap_or_default().chars().take(WIDEST).collect();
+    let excerpt: String = text.get(start..).unwrap_or_default().chars().take(MAX_VALUE_CHARS).collect();
     let before = if start > 0 { "…" } else { "" };
-    let after = if start + part.len() < text.len() { "…" } else { "" };
-    format!("{before}{}{after} ({})", escape(part.as_bytes()), human_size(value.len() as u64))
+    let after = if start + excerpt.len() < text.len() { "…" } else { "" };
+    format!("{before}{}{after} ({})", escape(excerpt.as_bytes()), human_size(value.len() as u64))
 }
 
 #[cfg(test)]
@@ -174,24 +174,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_shown_as_text_and_anything_else_by_its_hash() {
-        assert_eq!(shown_value("a\tkäse\n".as_bytes(), b""), "a\\tkäse\\n");
-        assert_eq!(shown_value(b"", b"x"), "");
-        // The first digits are those of sha256sum.
-        assert_eq!(shown_value(b"\0", b""), "(1 B, sha256 6e340b9cffb37a98…)");
-        assert!(shown_value(b"\xff", b"").starts_with("(1 B, sha256 "));
+    fn binary_value_renders_as_size_and_hash() {
+        assert_eq!(render_value("a\tkäse\n".as_bytes(), b""), "a\\tkäse\\n");
+        assert_eq!(render_value(b"", b"x"), "");
+        // The prefix matches the output of `sha256sum`.
+        assert_eq!(render_value(b"\0", b""), "(1 B, sha256 6e340b9cffb37a98…)");
+        assert!(render_value(b"\xff", b"").starts_with("(1 B, sha256 "));
     }
 
     #[test]
-    fn long_text_is_shown_around_the_first_difference() {
+    fn long_text_renders_around_first_difference() {
         let same = "ü".repeat(500);
         let (one, two) = (format!("{same}one{}", "x".repeat(500)), format!("{same}two"));
-        let shown = shown_value(one.as_bytes(), two.as_bytes());
-        assert!(shown.starts_with("…üüü") && shown.contains("üonexxx"), "{shown}");
-        assert!(shown.ends_with("x… (1.5 KiB)"), "{shown}");
-        let shown = shown_value(two.as_bytes(), one.as_bytes());
-        assert!(shown.contains("ütwo (1003 B)"), "{shown}");
-        let shown = shown_value("y".repeat(161).as_bytes(), b"");
-        assert_eq!(shown, format!("{}… (161 B)", "y".repeat(160)));
+        let rendered = render_value(one.as_bytes(), two.as_bytes());
+        assert!(rendered.starts_with("…üüü") && rendered.contains("üonexxx"), "{rendered}");
+        assert!(rendered.ends_with("x… (1.5 KiB)"), "{rendered}");
+        let rendered = render_value(two.as_bytes(), one.as_bytes());
+        assert!(rendered.contains("ütwo (1003 B)"), "{rendered}");
+        let rendered = render_value("y".repeat(161).as_bytes(), b"");
+        assert_eq!(rendered, format!("{}… (161 B)", "y".repeat(160)));
     }
 }

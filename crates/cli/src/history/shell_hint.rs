@@ -1,6 +1,6 @@
-//! Command lines that are ready to paste into a shell, such as the one that undoes a revision.
+//! Ready-to-paste shell commands, such as the one that undoes a revision.
 //!
-//! Each names its cluster: revisions and ids of members are valid in any other one too.
+//! Each command names its cluster, because revisions and member IDs are also valid in other clusters.
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
@@ -9,20 +9,21 @@ use serde_json::json;
 
 use crate::args::ConnectionArgs;
 use crate::failure::Failure;
-use crate::output::{Io, quoted};
+use crate::output::{Io, shell_quote};
 
-/// The connection options that were typed, without passwords, secrets and those that say where the cluster
-/// is. Put it before the options themselves, because reading those uses them up.
+/// The connection options given on the command line, except passwords, secrets and those that select the
+/// cluster. Declare it before the options themselves, because parsing them consumes the matches.
 #[derive(Debug, Default)]
-pub(crate) struct Repeated(Vec<String>);
+pub(crate) struct ReusableOptions(Vec<String>);
 
-impl FromArgMatches for Repeated {
+impl FromArgMatches for ReusableOptions {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut words = Vec::new();
         for option in ConnectionArgs::augment_args(Command::new("")).get_arguments() {
             let id = option.get_id().as_str();
-            let is_typed = matches.value_source(id) == Some(ValueSource::CommandLine);
-            let (Some(name), Some(values), true) = (option.get_long(), matches.get_raw(id), is_typed) else {
+            let is_explicit = matches.value_source(id) == Some(ValueSource::CommandLine);
+            let (Some(name), Some(values), true) = (option.get_long(), matches.get_raw(id), is_explicit)
+            else {
                 continue;
             };
             let value = values.map(|value| value.to_string_lossy()).collect::<Vec<_>>().join(",");
@@ -46,7 +47,7 @@ impl FromArgMatches for Repeated {
     }
 }
 
-impl Args for Repeated {
+impl Args for ReusableOptions {
     fn augment_args(command: Command) -> Command {
         command
     }
@@ -64,52 +65,57 @@ fn option_words(name: &str, value: &str) -> Vec<String> {
     }
 }
 
-impl Repeated {
-    /// These options behind the one that leads to the cluster of `client`.
-    pub(crate) fn bound(&self, connection: &ConnectionArgs, client: &Client) -> Self {
-        let (name, value) = connection.place(client);
-        self.at(name, &value)
+impl ReusableOptions {
+    /// Returns these options, preceded by the one that selects the cluster of `client`.
+    pub(crate) fn with_cluster(&self, connection: &ConnectionArgs, client: &Client) -> Self {
+        let (name, value) = connection.cluster_option(client);
+        self.with_option(name, &value)
     }
 
-    /// These options behind the option `name`.
-    pub(crate) fn at(&self, name: &str, value: &str) -> Self {
+    /// Returns these options, preceded by the option `name`.
+    pub(crate) fn with_option(&self, name: &str, value: &str) -> Self {
         Self([option_words(name, value), self.0.clone()].concat())
     }
 
-    /// The options as a part of a line.
+    /// Returns the options, quoted for a shell.
     pub(crate) fn text(&self) -> String {
-        self.0.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
+        self.0.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
     }
 
-    /// Prints, on standard error, the line that undoes `revision` and nothing else. All keys that it has
-    /// changed begin with `prefix`, and it may have created some if it `has_put`.
-    pub(crate) fn tell_undo(
+    /// Prints to stderr the command that undoes exactly `revision`. All keys that the revision changed start
+    /// with `prefix`; `has_put` says whether it may have created some.
+    pub(crate) fn print_undo_hint(
         &self,
         prefix: &[u8],
         revision: i64,
         has_put: bool,
         io: &mut Io<'_>,
     ) -> Result<(), Failure> {
-        // Any shorter prefix does the same for one revision, so it ends before what can't be pasted.
+        // A shorter prefix is equivalent for a single revision, so cut it before any character that cannot be
+        // pasted.
         let text = prefix.utf8_chunks().next().map(|chunk| chunk.valid()).unwrap_or_default();
         let prefix = text.split(char::is_control).next().unwrap_or_default();
-        let moments =
+        let range =
             ["--since", &(revision - 1).to_string(), "--until", &revision.to_string()].map(String::from);
         let exact = has_put.then(|| "--exact".to_owned());
-        let line = undo_line(prefix, moments.into_iter().chain(exact).chain(self.0.clone()));
+        let line = undo_command(prefix, range.into_iter().chain(exact).chain(self.0.clone()));
         io.out.flush()?;
-        io.note(&if io.is_json() { json!({ "undo": line }).to_string() } else { format!("to undo: {line}") });
+        io.notice(&if io.is_json() {
+            json!({ "undo": line }).to_string()
+        } else {
+            format!("to undo: {line}")
+        });
         Ok(())
     }
 }
 
-/// The line that runs `kvorum undo` for `prefix` with the words `options`, quoted for a shell.
-pub fn undo_line(prefix: &str, options: impl Iterator<Item = String>) -> String {
-    let mut words: Vec<_> = options.map(|word| quoted(&word)).collect();
+/// Returns the `kvorum undo` command for `prefix` and `options`, quoted for a shell.
+pub fn undo_command(prefix: &str, options: impl Iterator<Item = String>) -> String {
+    let mut words: Vec<_> = options.map(|word| shell_quote(&word)).collect();
     if prefix.starts_with('-') {
-        words.extend(["--".to_owned(), quoted(prefix)]);
+        words.extend(["--".to_owned(), shell_quote(prefix)]);
     } else {
-        words.insert(0, quoted(prefix));
+        words.insert(0, shell_quote(prefix));
     }
     format!("kvorum undo {}", words.join(" "))
 }
@@ -119,8 +125,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_backslash_stands_inside_quotes() {
-        let line = undo_line(r"a\'b c", ["=x".to_owned()].into_iter());
+    fn undo_command_keeps_backslashes_outside_quotes() {
+        let line = undo_command(r"a\'b c", ["=x".to_owned()].into_iter());
         assert_eq!(line, r"kvorum undo 'a'\\''\''b c' '=x'");
     }
 }

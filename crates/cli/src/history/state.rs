@@ -1,109 +1,111 @@
-//! States to read keys of, each at one revision.
+//! Readable states of the key space, each at a fixed revision.
 
 use std::vec;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use kvorum_client::{
-    Agreement, Client, Error, Get, Item, ListOptions, Operation, OperationResult, Range, Scan, Txn,
+    Client, Error, Get, Item, ListOptions, Operation, OperationResult, Range, RevisionLookup, Scan, Txn,
 };
 use serde_json::{Value, json};
 
-use super::Stored;
+use super::StoredState;
 use crate::failure::{Exit, Failure};
-use crate::time_spec::{Moment, now_ms, written_time};
+use crate::time_spec::{PointInTime, format_time, now_ms};
 
-/// How far the clocks of this machine and the nodes may differ before a time counts as one to come.
-const CLOCK_DIFFERENCE_MS: u64 = 60_000;
+/// Clock skew tolerated between this machine and the nodes before a time counts as being in the future.
+const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 /// The revision of an empty cluster.
 const FIRST_REVISION: i64 = 1;
 
-/// Refusals of a read for its size.
-const TOO_MUCH: [&str; 2] = ["response_too_large", "too_many_operations"];
+/// Error codes of reads rejected for their size.
+const SIZE_LIMIT_CODES: [&str; 2] = ["response_too_large", "too_many_operations"];
 
 /// A state that can be read.
 #[derive(Debug)]
 pub(super) enum State {
-    /// One that the running cluster has, or had.
-    Running(Box<Running>),
-    /// One that is stored elsewhere.
-    Stored(Stored),
+    /// A current or past state of the live cluster.
+    Live(Box<Live>),
+    /// A state from a backup, snapshot or archive.
+    Stored(StoredState),
 }
 
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct Live {
     client: Client,
     revision: i64,
     time_ms: Option<u64>,
-    /// A word on it, in place of its time.
+    /// Description shown instead of the time.
     label: Option<&'static str>,
 }
 
 impl State {
-    /// The running cluster as it is now.
+    /// Returns the live cluster's current state.
     pub(super) async fn now(client: &Client, prefix: &Bytes) -> Result<Self, Failure> {
         let revision = current_revision(client, prefix).await?;
         let client = client.clone();
-        Ok(Self::Running(Box::new(Running { client, revision, time_ms: None, label: Some("now") })))
+        Ok(Self::Live(Box::new(Live { client, revision, time_ms: None, label: Some("now") })))
     }
 
-    /// The running cluster as it was at `moment`, to go back to. A time before its birth is refused: going
-    /// back to that would delete everything.
-    pub(super) async fn at(client: &Client, moment: Moment) -> Result<Self, Failure> {
-        Self::find(client, moment, false).await
+    /// Returns the live cluster's state at `point`, as an undo target. Rejects a time before the cluster was
+    /// created, because reverting to it would delete everything.
+    pub(super) async fn at(client: &Client, point: PointInTime) -> Result<Self, Failure> {
+        Self::find(client, point, false).await
     }
 
-    /// The same, to look at. Before its birth, a cluster that began empty is as it began.
-    pub(super) async fn seen_at(client: &Client, moment: Moment) -> Result<Self, Failure> {
-        Self::find(client, moment, true).await
+    /// Returns the live cluster's state at `point`, for display. If the cluster started empty, a time before
+    /// its creation yields the empty initial state.
+    pub(super) async fn at_or_initial(client: &Client, point: PointInTime) -> Result<Self, Failure> {
+        Self::find(client, point, true).await
     }
 
-    async fn find(client: &Client, moment: Moment, may_be_unborn: bool) -> Result<Self, Failure> {
+    async fn find(client: &Client, point: PointInTime, allows_initial_state: bool) -> Result<Self, Failure> {
         let mut label = None;
-        let revision = match moment {
-            Moment::Revision(revision) => revision,
-            Moment::Time(time_ms) if time_ms > now_ms() + CLOCK_DIFFERENCE_MS => {
-                let message = format!("{} is still to come", written_time(time_ms));
-                return Err(Failure::usage(message)
-                    .hint("times are UTC, unless an offset such as +01:00 stands behind them"));
+        let revision = match point {
+            PointInTime::Revision(revision) => revision,
+            PointInTime::Time(time_ms) if time_ms > now_ms() + MAX_CLOCK_SKEW_MS => {
+                let message = format!("{} is in the future", format_time(time_ms));
+                return Err(
+                    Failure::usage(message).hint("times are UTC unless followed by an offset such as +01:00")
+                );
             }
-            Moment::Time(time_ms) => match client.revision_at(time_ms).await? {
-                Agreement::Revision(revision) => revision,
-                Agreement::Unknown { began_empty: true, .. } if may_be_unborn => {
-                    label = Some("the cluster's empty beginning");
+            PointInTime::Time(time_ms) => match client.revision_at(time_ms).await? {
+                RevisionLookup::Revision(revision) => revision,
+                RevisionLookup::Unknown { began_empty: true, .. } if allows_initial_state => {
+                    label = Some("the cluster's empty initial state");
                     FIRST_REVISION
                 }
-                Agreement::Unknown { oldest, .. } => return Err(unknown(time_ms, oldest)),
-                Agreement::Disputed(told) => return Err(disputed(time_ms, &told)),
+                RevisionLookup::Unknown { oldest, .. } => return Err(time_not_found(time_ms, oldest)),
+                RevisionLookup::Ambiguous(reports) => return Err(ambiguous_time(time_ms, &reports)),
             },
         };
-        // It is told to people, and found out by nothing that has to work.
+        // The time is only for display, so errors are ignored.
         let time_ms = client.time_of(revision).await.unwrap_or_default();
         let client = client.clone();
-        Ok(Self::Running(Box::new(Running { client, revision, time_ms, label })))
+        Ok(Self::Live(Box::new(Live { client, revision, time_ms, label })))
     }
 
     pub(super) fn revision(&self) -> i64 {
         match self {
-            Self::Running(running) => running.revision,
+            Self::Live(live) => live.revision,
             Self::Stored(past) => past.0.revision(),
         }
     }
 
     fn time_ms(&self) -> Option<u64> {
         match self {
-            Self::Running(running) => running.time_ms,
+            Self::Live(live) => live.time_ms,
             Self::Stored(past) => past.0.time_ms(),
         }
     }
 
-    /// The name of the state, for people.
-    pub(super) fn shown(&self) -> String {
+    /// Returns a human-readable description of the state.
+    pub(super) fn describe(&self) -> String {
         let revision = format!("revision {}", self.revision());
-        let time = self.time_ms().map(|time_ms| format!(" ({})", written_time(time_ms))).unwrap_or_default();
+        let time = self.time_ms().map(|time_ms| format!(" ({})", format_time(time_ms))).unwrap_or_default();
         match self {
-            Self::Running(running) => match running.label {
+            Self::Live(live) => match live.label {
                 Some(label) => format!("{revision} ({label})"),
                 None => format!("{revision}{time}"),
             },
@@ -114,28 +116,28 @@ impl State {
     /// Returns where a stored state comes from; `None` for the running cluster.
     pub(super) fn origin(&self) -> Option<&str> {
         match self {
-            Self::Running(_) => None,
+            Self::Live(_) => None,
             Self::Stored(past) => Some(past.0.origin()),
         }
     }
 
-    /// The name of the state, for programs.
+    /// Returns a JSON description of the state.
     pub(super) fn json(&self) -> Value {
         json!({ "revision": self.revision(), "time_ms": self.time_ms(), "origin": self.origin() })
     }
 
-    /// Whether the values of its keys can be read apart.
-    pub(super) fn is_running(&self) -> bool {
-        matches!(self, Self::Running(_))
+    /// Returns whether this is a state of the live cluster, whose values can be fetched separately.
+    pub(super) fn is_live(&self) -> bool {
+        matches!(self, Self::Live(_))
     }
 
-    /// The keys that begin with `prefix`, without their values if it can do without.
+    /// Returns a reader for the keys under `prefix`. With `keys_only`, it may omit values.
     pub(super) fn read(&self, prefix: &Bytes, keys_only: bool) -> Reader {
         match self {
-            Self::Running(running) => {
-                let (range, revision) = (Range::Prefix(prefix.clone()), Some(running.revision));
+            Self::Live(live) => {
+                let (range, revision) = (Range::Prefix(prefix.clone()), Some(live.revision));
                 let options = ListOptions { range, revision, keys_only, ..ListOptions::default() };
-                Reader::Running(Box::new(running.client.scan(options)))
+                Reader::Live(Box::new(live.client.scan(options)))
             }
             Self::Stored(past) => Reader::Stored {
                 past: past.clone(),
@@ -146,21 +148,20 @@ impl State {
         }
     }
 
-    /// Reads the values that items of it lack, some dozens at most.
+    /// Fetches the missing values of `items`, of which there should be at most a few dozen.
     pub(super) async fn read_values<'i>(
         &self,
         items: impl Iterator<Item = &'i mut Item>,
     ) -> Result<(), Failure> {
-        let Self::Running(running) = self else { return Ok(()) };
-        let lacking: Vec<_> = items.filter(|item| item.value.is_none()).collect();
-        let keys: Vec<_> = lacking.iter().map(|item| item.key.clone()).collect();
-        let mut found = read_items(&running.client, running.revision, &keys).await?.into_iter();
-        for item in lacking {
+        let Self::Live(live) = self else { return Ok(()) };
+        let missing: Vec<_> = items.filter(|item| item.value.is_none()).collect();
+        let keys: Vec<_> = missing.iter().map(|item| item.key.clone()).collect();
+        let mut found = read_items(&live.client, live.revision, &keys).await?.into_iter();
+        for item in missing {
             item.value = found.next().flatten().and_then(|found| found.value);
-            // An empty value must never stand for one that is missing.
+            // A missing value must never be mistaken for an empty one.
             if item.value.is_none() {
-                let message =
-                    format!("the cluster does not tell the values of revision {}", running.revision);
+                let message = format!("the cluster did not return the values at revision {}", live.revision);
                 return Err(Failure::failed("protocol", message));
             }
         }
@@ -168,7 +169,7 @@ impl State {
     }
 }
 
-/// Reads a few dozen keys at `revision`. The result has one element for each key, `None` if it is absent.
+/// Reads a few dozen keys at `revision`. Returns one element per key, `None` if the key is absent.
 pub(super) async fn read_items(
     client: &Client,
     revision: i64,
@@ -181,37 +182,40 @@ pub(super) async fn read_items(
         OperationResult::Get { items, .. } => items.into_iter().next(),
         OperationResult::Put { .. } | OperationResult::Delete { .. } | OperationResult::Txn { .. } => None,
     };
-    let (mut items, mut at_once) = (Vec::new(), keys.len());
+    let (mut items, mut batch_size) = (Vec::new(), keys.len());
     while let Some(rest) = keys.get(items.len()..).filter(|rest| !rest.is_empty()) {
-        let txn = rest.iter().take(at_once).fold(Txn::new(), |txn, key| txn.then(read(key)));
+        let txn = rest.iter().take(batch_size).fold(Txn::new(), |txn, key| txn.then(read(key)));
         match client.txn(&txn).await {
-            Ok(answer) if answer.results.len() == rest.len().min(at_once) => {
-                items.extend(answer.results.into_iter().map(item));
+            Ok(response) if response.results.len() == rest.len().min(batch_size) => {
+                items.extend(response.results.into_iter().map(item));
             }
             Ok(_) => return Err(Failure::failed("protocol", "the response has the wrong number of results")),
-            // One by one they fit into any response.
-            Err(Error::Api { code, .. }) if at_once > 1 && TOO_MUCH.contains(&code.as_str()) => at_once = 1,
-            Err(error) => return Err(unreadable(error)),
+            // A single key always fits in a response.
+            Err(Error::Api { code, .. }) if batch_size > 1 && SIZE_LIMIT_CODES.contains(&code.as_str()) => {
+                batch_size = 1
+            }
+            Err(error) => return Err(read_failure(error)),
         }
     }
     Ok(items)
 }
 
-/// Gives the keys of a state in their order. Holds one page of them at a time.
+/// Yields a state's keys in order, holding one page at a time.
 #[derive(Debug)]
 pub(super) enum Reader {
-    Running(Box<Scan>),
-    Stored { past: Stored, prefix: Bytes, last: Option<Bytes>, page: vec::IntoIter<Item> },
+    Live(Box<Scan>),
+    Stored { past: StoredState, prefix: Bytes, last: Option<Bytes>, page: vec::IntoIter<Item> },
 }
 
 impl Reader {
-    /// The next one; `None` at the end.
+    /// Returns the next item, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Item>, Failure> {
         match self {
-            Self::Running(scan) => scan.try_next().await.map_err(unreadable),
+            Self::Live(scan) => scan.try_next().await.map_err(read_failure),
             Self::Stored { past, prefix, last, page } => {
                 if page.as_slice().is_empty() {
-                    let found = past.0.items(prefix, last.as_deref()).map_err(|message| stored(&message))?;
+                    let found =
+                        past.0.items(prefix, last.as_deref()).map_err(|message| storage_failure(&message))?;
                     *page = found.into_iter();
                 }
                 let item = page.next();
@@ -224,18 +228,18 @@ impl Reader {
     }
 }
 
-/// Reads the store's revision, with no other permission than to read the keys under `prefix`.
+/// Reads the store's revision. Needs only read permission on the keys under `prefix`.
 pub(super) async fn current_revision(client: &Client, prefix: &Bytes) -> Result<i64, Failure> {
     let range = Range::Prefix(prefix.clone());
     let options = ListOptions { range, limit: Some(1), keys_only: true, ..ListOptions::default() };
     Ok(client.list(&options, None).await?.revision)
 }
 
-/// The failure to read a state of the running cluster, with the way to one that can be read.
-pub(super) fn unreadable(error: Error) -> Failure {
+/// Converts an error from reading the live cluster into a failure, with a hint on choosing a readable state.
+pub(super) fn read_failure(error: Error) -> Failure {
     let hint = match error.code() {
         "compacted" => {
-            "the cluster has given up what is older; `kvorum backup status` tells whether an archive has it"
+            "older revisions have been compacted; `kvorum backup status` shows whether an archive has them"
         }
         "future_revision" => {
             "a plain number is a revision; a time is written as '2026-12-12 14:03' or '10m ago'"
@@ -245,33 +249,34 @@ pub(super) fn unreadable(error: Error) -> Failure {
     Failure::from(error).hint(hint)
 }
 
-/// The failure to read a stored state.
-pub(super) fn stored(message: &str) -> Failure {
+/// Builds the failure for an unreadable stored state.
+pub(super) fn storage_failure(message: &str) -> Failure {
     Failure::failed("storage", message)
 }
 
-fn unknown(time_ms: u64, oldest: Option<(i64, u64)>) -> Failure {
-    let message = format!("the cluster's history does not go back to {}", written_time(time_ms));
+fn time_not_found(time_ms: u64, oldest: Option<(i64, u64)>) -> Failure {
+    let message = format!("the cluster's history does not go back to {}", format_time(time_ms));
     let message = match oldest {
-        // Rounded up, so that the time can be asked for as it is written.
+        // Round up, so that the printed time is itself a valid argument.
         Some((revision, time_ms)) => {
-            let time = written_time(time_ms.saturating_add(999));
-            format!("{message}; its oldest known moment is revision {revision}, at {time}")
+            let time = format_time(time_ms.saturating_add(999));
+            format!("{message}; the oldest known point in time is revision {revision}, at {time}")
         }
-        None => format!("{message}; it knows no times yet, as in a cluster's first seconds"),
+        None => format!("{message}; it has not recorded any times yet, which is normal in its first seconds"),
     };
     Failure::new(Exit::NotFound, "not_found", message).hint(
-        "name a later time, or a revision: `kvorum history KEY` lists them; an archive (--archive) may reach \
-         back further",
+        "specify a later time or a revision (`kvorum history KEY` lists revisions); an archive \
+         (--archive) may have older history",
     )
 }
 
-fn disputed(time_ms: u64, told: &[(u64, i64)]) -> Failure {
-    let told: Vec<_> = told.iter().map(|(id, revision)| format!("{revision} says node {id}")).collect();
-    let (time, told) = (written_time(time_ms), told.join(", "));
-    let message = format!("the nodes don't agree on which revision there was at {time}: {told}");
+fn ambiguous_time(time_ms: u64, reports: &[(u64, i64)]) -> Failure {
+    let reports: Vec<_> =
+        reports.iter().map(|(id, revision)| format!("node {id} reports {revision}")).collect();
+    let (time, reports) = (format_time(time_ms), reports.join(", "));
+    let message = format!("the nodes disagree on the revision at {time}: {reports}");
     Failure::new(Exit::NotFound, "ambiguous_time", message).hint(
-        "the clock of one was wrong, or it was down then: name a revision instead of the time \
-         (`undo --since N`, `diff --from N`); `kvorum history KEY` tells those of a key",
+        "a node had a wrong clock or was down at that time: specify a revision instead (`undo --since N`, \
+         `diff --from N`); `kvorum history KEY` lists a key's revisions",
     )
 }

@@ -1,8 +1,8 @@
-//! Two states of a cluster that is played by a script, and what the commands make of them.
+//! Tests of `history`, `diff` and `undo` against a mock cluster with two states.
 
 use std::collections::BTreeMap;
 
-use kvorum_mock_server::{Request, Scripted, Step};
+use kvorum_mock_server::{MockServer, Request, Step};
 use serde_json::{Value, json};
 
 use super::*;
@@ -10,13 +10,13 @@ use crate::failure::Exit;
 use crate::output::Environment;
 use crate::testing::{Captured, parse};
 
-/// A key with its value, its modification revision and its lease.
+/// A key, its value, its `mod_revision` and its lease.
 type Key = (&'static str, &'static str, i64, i64);
 
-/// As it was once: `same` was written since and holds the same again, `a` was not written at all.
+/// The past state. Since then, `same` was rewritten with the same value and `a` was not written.
 const THEN: (i64, &[Key]) =
     (5, &[("a", "1", 2, 0), ("b", "old", 3, 7), ("c", "gone", 4, 0), ("same", "s", 5, 0)]);
-/// As it is now.
+/// The current state.
 const NOW: (i64, &[Key]) =
     (9, &[("a", "1", 2, 0), ("b", "new", 8, 0), ("d", "more", 9, 0), ("same", "s", 7, 0)]);
 
@@ -41,7 +41,7 @@ fn keys_at(revision: Option<i64>) -> (i64, &'static [Key]) {
     if revision == Some(THEN.0) { THEN } else { NOW }
 }
 
-/// The results of a transaction's operations, for whose compares `holds` speaks.
+/// Returns the results of a transaction's operations, evaluating compares with `holds`.
 fn results(operations: &Value, holds: &dyn Fn(&Value) -> bool) -> Value {
     let result = |operation: &Value| {
         if let Some(get) = operation.get("get") {
@@ -62,12 +62,12 @@ fn results(operations: &Value, holds: &dyn Fn(&Value) -> bool) -> Value {
     operations.as_array().unwrap().iter().map(result).collect()
 }
 
-/// Answers as a cluster in which somebody has written the key `meanwhile` since it was listed.
-fn cluster(request: &Request, meanwhile: &str) -> Step {
+/// Responds like a cluster in which another client has written `conflicting_key` since it was listed.
+fn cluster(request: &Request, conflicting_key: &str) -> Step {
     let (path, query) = request.target.split_once('?').unwrap_or((request.target.as_str(), ""));
     let query: BTreeMap<_, _> = query.split('&').filter_map(|pair| pair.split_once('=')).collect();
     let number = |name: &str| query.get(name).and_then(|text| text.parse::<i64>().ok());
-    let answer = match path {
+    let response = match path {
         "/v1/kv" => {
             let (revision, keys) = keys_at(number("revision"));
             let keys = keys.iter().filter(|(key, ..)| key.starts_with(query["prefix"]));
@@ -78,7 +78,7 @@ fn cluster(request: &Request, meanwhile: &str) -> Step {
         }
         "/v1/txn" => {
             let body: Value = serde_json::from_slice(&request.body).unwrap();
-            let holds = |compare: &Value| compare["key"] != meanwhile;
+            let holds = |compare: &Value| compare["key"] != conflicting_key;
             json!({ "revision": 11, "succeeded": true, "results": results(&body["then"], &holds) })
         }
         "/v1/revision" => json!({ "revision": 5, "time_ms": 1_577_934_245_000_u64 }),
@@ -89,22 +89,22 @@ fn cluster(request: &Request, meanwhile: &str) -> Step {
         "/v1/leases/7" => return Step::error(404, "lease_not_found"),
         _ => return Step::error(404, "not_found"),
     };
-    Step::reply(200, answer.to_string())
+    Step::reply(200, response.to_string())
 }
 
-async fn playing(meanwhile: &'static str) -> Scripted {
-    Scripted::start(move |request| cluster(request, meanwhile)).await
+async fn mock_cluster(conflicting_key: &'static str) -> MockServer {
+    MockServer::start(move |request| cluster(request, conflicting_key)).await
 }
 
-/// The bodies of all transactions that write.
-fn writes(node: &Scripted) -> Vec<String> {
+/// Returns the bodies of all write transactions.
+fn writes(node: &MockServer) -> Vec<String> {
     let bodies = node.requests().into_iter().map(|request| String::from_utf8(request.body).unwrap());
     bodies.filter(|body| body.contains("mod_revision")).collect()
 }
 
 #[tokio::test]
-async fn a_diff_tells_what_differs_and_reads_no_value_that_was_not_written() {
-    let node = playing("").await;
+async fn diff_lists_changes_and_fetches_only_modified_values() {
+    let node = mock_cluster("").await;
     let mut captured = Captured::default();
     let line = ["diff", "--from", "2020-01-02 03:05", "--to", "9"];
     assert_eq!(captured.run(&node, &line).await, Exit::Done, "{}", captured.err());
@@ -123,42 +123,42 @@ async fn a_diff_tells_what_differs_and_reads_no_value_that_was_not_written() {
 
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["diff", "--from", "5", "--prefix", "b", "--json"]).await, Exit::Done);
-    let told: Value = serde_json::from_str(captured.out()).unwrap();
-    assert_eq!((&told["from"]["revision"], &told["to"]["revision"]), (&json!(5), &json!(9)));
+    let output: Value = serde_json::from_str(captured.out()).unwrap();
+    assert_eq!((&output["from"]["revision"], &output["to"]["revision"]), (&json!(5), &json!(9)));
     let before = json!({ "value": "old", "create_revision": 2, "mod_revision": 3, "version": 1, "lease": 7 });
     let after = json!({ "value": "new", "create_revision": 2, "mod_revision": 8, "version": 1 });
     let change = json!({ "type": "changed", "key": "b", "from": before, "to": after });
-    assert_eq!((&told["changes"], &told["changed"]), (&json!([change]), &json!(1)));
+    assert_eq!((&output["changes"], &output["changed"]), (&json!([change]), &json!(1)));
 }
 
-/// Puts all keys back as they were at revision 5.
-async fn put_back(node: &Scripted, captured: &mut Captured, more: &[&str]) -> Exit {
-    captured.run(node, &[&["undo", "", "--since", "5", "--exact", "--include-expired"], more].concat()).await
+/// Runs an undo that restores all keys to revision 5.
+async fn undo_all(node: &MockServer, captured: &mut Captured, extra: &[&str]) -> Exit {
+    captured.run(node, &[&["undo", "", "--since", "5", "--exact", "--include-expired"], extra].concat()).await
 }
 
 #[tokio::test]
-async fn keys_out_of_an_archive_are_those_of_the_running_cluster() {
-    let node = Scripted::steps([Step::reply(200, STATUS)]).await;
-    // A folder is an archive, which may have several clusters.
+async fn undo_from_archive_selects_live_cluster_id() {
+    let node = MockServer::steps([Step::reply(200, STATUS)]).await;
+    // A directory is an archive, which may contain several clusters.
     let line = ["undo", "k", "--archive", env!("CARGO_MANIFEST_DIR"), "--endpoints", node.addr()];
     let mut command = parse(&line).unwrap();
-    let opening = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
         let mut running = None;
         let opened = command.open_stored(|archive, _| {
             running.clone_from(&archive.running);
-            Ok(Stored::new(Archived))
+            Ok(StoredState::new(Archived))
         });
         opened.map(|()| running)
     });
-    assert_eq!(opening.await.unwrap(), Ok(Some("00000000000000ab".to_owned())));
+    assert_eq!(task.await.unwrap(), Ok(Some("00000000000000ab".to_owned())));
 }
 
 #[tokio::test]
-async fn a_time_before_the_cluster_began_is_its_empty_beginning_to_look_at_and_never_to_go_back_to() {
+async fn time_before_cluster_creation_is_valid_for_diff_but_not_undo() {
     for began_empty in [true, false] {
         let oldest = json!({ "revision": 3, "time_ms": 1_577_934_245_001_u64, "began_empty": began_empty });
         let unknown = json!({ "revision": null, "time_ms": null, "oldest": oldest }).to_string();
-        let node = Scripted::start(move |request| {
+        let node = MockServer::start(move |request| {
             let is_time = request.target.starts_with("/v1/revision?at=");
             if is_time { Step::reply(200, unknown.as_str()) } else { cluster(request, "") }
         });
@@ -168,7 +168,7 @@ async fn a_time_before_the_cluster_began_is_its_empty_beginning_to_look_at_and_n
             let mut captured = Captured::default();
             let exit = captured.run(&node, line).await;
             if began_empty && line == diff {
-                assert!(captured.out().starts_with("--- revision 1 (the cluster's empty beginning)\n"));
+                assert!(captured.out().starts_with("--- revision 1 (the cluster's empty initial state)\n"));
             } else {
                 assert_eq!((exit, captured.out()), (Exit::NotFound, ""), "{line:?}");
                 assert!(
@@ -182,16 +182,16 @@ async fn a_time_before_the_cluster_began_is_its_empty_beginning_to_look_at_and_n
 }
 
 #[tokio::test]
-async fn keys_come_back_at_one_revision_but_for_those_that_somebody_has_written_meanwhile() {
-    let node = playing("d").await;
+async fn undo_restores_at_one_revision_and_skips_concurrent_writes() {
+    let node = mock_cluster("d").await;
     let mut captured = Captured { typed: vec!["y"], ..Captured::default() };
-    assert_eq!(put_back(&node, &mut captured, &[]).await, Exit::ConditionFailed);
+    assert_eq!(undo_all(&node, &mut captured, &[]).await, Exit::ConditionFailed);
     let out = captured.out();
     assert!(out.starts_with("--- revision 9 (now)\n+++ revision 5 "), "{out}");
     assert!(out.contains("\n- b\tnew\n+ b\told\n+ c\tgone\n- d\tmore\n3 keys differ: "), "{out}");
-    assert!(out.ends_with("put back 2 keys at revision 11\n"), "{out}");
-    assert!(captured.err().contains("left alone: d\n"), "{}", captured.err());
-    assert!(captured.err().contains("1 of the keys had a lease that has ended"), "{}", captured.err());
+    assert!(out.ends_with("restored 2 keys at revision 11\n"), "{out}");
+    assert!(captured.err().contains("were skipped: d\n"), "{}", captured.err());
+    assert!(captured.err().contains("1 of the keys had an expired lease"), "{}", captured.err());
 
     let [write] = <[String; 1]>::try_from(writes(&node)).unwrap();
     let write: Value = serde_json::from_str(&write).unwrap();
@@ -210,49 +210,52 @@ async fn keys_come_back_at_one_revision_but_for_those_that_somebody_has_written_
 }
 
 #[tokio::test]
-async fn nothing_is_written_unless_that_is_wanted() {
-    let node = playing("").await;
+async fn undo_writes_only_after_confirmation() {
+    let node = mock_cluster("").await;
     let mut captured = Captured::default();
-    assert_eq!(put_back(&node, &mut captured, &[]).await, Exit::Usage);
+    assert_eq!(undo_all(&node, &mut captured, &[]).await, Exit::Usage);
     assert!(captured.err().contains("--yes"), "{}", captured.err());
     let mut captured = Captured { typed: vec!["no"], ..Captured::default() };
-    assert_eq!(put_back(&node, &mut captured, &[]).await, Exit::Done);
+    assert_eq!(undo_all(&node, &mut captured, &[]).await, Exit::Done);
     assert!(captured.out().ends_with("nothing was changed\n"), "{}", captured.out());
     let mut captured = Captured::default();
     let dry_run = &["--dry-run", "--yes", "--json"];
-    assert_eq!(put_back(&node, &mut captured, dry_run).await, Exit::Done);
-    let told: Value = serde_json::from_str(captured.out()).unwrap();
-    assert_eq!((&told["written"], &told["dry_run"], &told["removed"]), (&json!(0), &json!(true), &json!(1)));
+    assert_eq!(undo_all(&node, &mut captured, dry_run).await, Exit::Done);
+    let output: Value = serde_json::from_str(captured.out()).unwrap();
+    assert_eq!(
+        (&output["written"], &output["dry_run"], &output["removed"]),
+        (&json!(0), &json!(true), &json!(1))
+    );
     assert!(writes(&node).is_empty());
 
     let mut captured = Captured::default();
-    assert_eq!(put_back(&node, &mut captured, &["--yes", "--json"]).await, Exit::Done);
-    let told: Value = serde_json::from_str(captured.out()).unwrap();
-    assert_eq!((&told["written"], &told["parts"]), (&json!(3), &json!([{ "revision": 11, "keys": 3 }])));
+    assert_eq!(undo_all(&node, &mut captured, &["--yes", "--json"]).await, Exit::Done);
+    let output: Value = serde_json::from_str(captured.out()).unwrap();
+    assert_eq!((&output["written"], &output["parts"]), (&json!(3), &json!([{ "revision": 11, "keys": 3 }])));
 }
 
 #[tokio::test]
-async fn what_is_too_much_at_once_is_written_in_parts() {
-    let mut tried = 0;
-    let node = Scripted::start(move |request| {
+async fn undo_splits_oversized_txn() {
+    let mut attempts = 0;
+    let node = MockServer::start(move |request| {
         let is_write = String::from_utf8_lossy(&request.body).contains("mod_revision");
-        tried += i32::from(is_write);
-        if is_write && tried == 1 { Step::error(400, "too_many_operations") } else { cluster(request, "") }
+        attempts += i32::from(is_write);
+        if is_write && attempts == 1 { Step::error(400, "too_many_operations") } else { cluster(request, "") }
     });
     let node = node.await;
     let mut captured = Captured::default();
-    assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::Done, "{}", captured.err());
-    let parts = "put back 3 keys in parts:\n  revision 11: 1 key\n  revision 11: 2 keys\n";
+    assert_eq!(undo_all(&node, &mut captured, &["--yes"]).await, Exit::Done, "{}", captured.err());
+    let parts = "restored 3 keys in batches:\n  revision 11: 1 key\n  revision 11: 2 keys\n";
     assert!(captured.out().ends_with(parts), "{}", captured.out());
 }
 
 #[tokio::test]
-async fn a_run_that_breaks_off_says_how_to_go_on() {
-    let mut tried = 0;
-    let node = Scripted::start(move |request| {
+async fn failed_undo_reports_progress_and_how_to_resume() {
+    let mut attempts = 0;
+    let node = MockServer::start(move |request| {
         let is_write = String::from_utf8_lossy(&request.body).contains("mod_revision");
-        tried += i32::from(is_write);
-        match tried {
+        attempts += i32::from(is_write);
+        match attempts {
             1 if is_write => Step::error(413, "too_large"),
             3 if is_write => Step::error(507, "no_space"),
             _ => cluster(request, ""),
@@ -260,15 +263,15 @@ async fn a_run_that_breaks_off_says_how_to_go_on() {
     });
     let node = node.await;
     let mut captured = Captured::default();
-    assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::Failed);
+    assert_eq!(undo_all(&node, &mut captured, &["--yes"]).await, Exit::Failed);
     let err = captured.err();
-    assert!(err.contains("1 of 3 keys are back") && err.contains("--since 5"), "{err}");
+    assert!(err.contains("1 of 3 keys were restored") && err.contains("--since 5"), "{err}");
 }
 
-/// The state of revision 5, stored elsewhere.
+/// The state at revision 5, as a stored source.
 struct Archived;
 
-impl Past for Archived {
+impl HistorySource for Archived {
     fn origin(&self) -> &'static str {
         "an archive"
     }
@@ -293,28 +296,28 @@ impl Past for Archived {
             version: 1,
             lease: None,
         };
-        // Two at a time, so that there are pages.
+        // Return two items at a time to exercise paging.
         Ok(THEN.1.iter().filter(is_wanted).take(2).map(item).collect())
     }
 
     fn versions(&self, key: &[u8], _before: Option<i64>, limit: u64) -> Result<History, String> {
         let found = self.items(key, None)?.into_iter().next();
         let version = |revision, item| KeyVersion { revision, item, time_ms: None };
-        let made = found.map(|item| version(item.mod_revision, Some(item)));
+        let created = found.map(|item| version(item.mod_revision, Some(item)));
         let deletion = version(4, None);
-        let versions = made.into_iter().chain([deletion]).take(limit as usize).collect();
+        let versions = created.into_iter().chain([deletion]).take(limit as usize).collect();
         Ok(History { revision: 5, compacted_revision: 0, versions, more: false })
     }
 }
 
 #[tokio::test]
-async fn an_archive_is_read_without_a_node_and_opened_at_each_moment() {
+async fn archive_is_read_offline_at_each_point_in_time() {
     let run = async |line: &[&str]| {
         let mut command = parse(line).unwrap();
         let mut opened = Vec::new();
-        let done: Result<(), u8> = command.open_stored(|archive, moment| {
-            opened.push((archive.archive.clone(), moment));
-            Ok(Stored::new(Archived))
+        let done: Result<(), u8> = command.open_stored(|archive, point| {
+            opened.push((archive.archive.clone(), point));
+            Ok(StoredState::new(Archived))
         });
         done.unwrap();
         let mut captured = Captured::default();
@@ -323,7 +326,10 @@ async fn an_archive_is_read_without_a_node_and_opened_at_each_moment() {
         (opened, captured)
     };
     let (opened, captured) = run(&["diff", "--from", "3", "--archive", "x"]).await;
-    assert_eq!(opened, [(Some("x".to_owned()), Some(Moment::Revision(3))), (Some("x".to_owned()), None)]);
+    assert_eq!(
+        opened,
+        [(Some("x".to_owned()), Some(PointInTime::Revision(3))), (Some("x".to_owned()), None)]
+    );
     assert_eq!(captured.out(), "--- an archive, revision 5\n+++ an archive, revision 5\n");
     let (opened, captured) = run(&["history", "b", "--archive", "x"]).await;
     assert_eq!(opened, [(Some("x".to_owned()), None)]);
@@ -332,10 +338,10 @@ async fn an_archive_is_read_without_a_node_and_opened_at_each_moment() {
 }
 
 #[tokio::test]
-async fn the_versions_of_a_key_are_read_in_pages_up_to_the_limit() {
-    let node = Scripted::start(|request| {
-        let page = |versions: Value, more: bool| {
-            json!({ "revision": 9, "compacted_revision": 2, "versions": versions, "more": more }).to_string()
+async fn history_pages_up_to_limit() {
+    let node = MockServer::start(|request| {
+        let page = |versions: Value, extra: bool| {
+            json!({ "revision": 9, "compacted_revision": 2, "versions": versions, "more": extra }).to_string()
         };
         let put = |revision: i64, version: i64, value: &str| json!({ "revision": revision, "type": "put", "value": value, "version": version });
         Step::reply(
@@ -357,20 +363,20 @@ async fn the_versions_of_a_key_are_read_in_pages_up_to_the_limit() {
     let lines: Vec<_> = captured.out().lines().map(|line| line.split_whitespace().last().unwrap()).collect();
     assert_eq!(lines, ["VALUE", "deleted", "new", "old"]);
     assert!(captured.out().contains("2020-01-02 03:04:05 UTC  deleted"), "{}", captured.out());
-    assert!(captured.err().starts_with("earlier versions are given up"), "{}", captured.err());
+    assert!(captured.err().starts_with("earlier versions have been compacted"), "{}", captured.err());
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["history", "never"]).await, Exit::NotFound);
 }
 
 #[tokio::test]
-async fn a_time_on_which_the_nodes_do_not_agree_is_no_moment() {
+async fn time_is_rejected_when_nodes_disagree() {
     let revisions = [3_i64, 5, 9];
-    let noted = |revision: i64| {
-        Scripted::start(move |_: &Request| {
+    let node_at = |revision: i64| {
+        MockServer::start(move |_: &Request| {
             Step::reply(200, json!({ "revision": revision, "time_ms": null }).to_string())
         })
     };
-    let nodes = [noted(revisions[0]).await, noted(revisions[1]).await, noted(revisions[2]).await];
+    let nodes = [node_at(revisions[0]).await, node_at(revisions[1]).await, node_at(revisions[2]).await];
     let members: Vec<_> = (1..)
         .zip(&nodes)
         .map(|(id, node)| {
@@ -380,7 +386,7 @@ async fn a_time_on_which_the_nodes_do_not_agree_is_no_moment() {
         })
         .collect();
     let members = json!({ "members": members }).to_string();
-    let node = Scripted::start(move |request: &Request| match request.target.as_str() {
+    let node = MockServer::start(move |request: &Request| match request.target.as_str() {
         "/v1/members" => Step::reply(200, members.as_str()),
         _ => cluster(request, ""),
     })
@@ -388,43 +394,43 @@ async fn a_time_on_which_the_nodes_do_not_agree_is_no_moment() {
     let mut captured = Captured::default();
     let exit = captured.run(&node, &["diff", "--from", "2020-01-02 03:05"]).await;
     assert_eq!(exit, Exit::NotFound);
-    let told = "2020-01-02 03:05:00 UTC: 3 says node 1, 5 says node 2, 9 says node 3\nhint: ";
-    assert!(captured.err().contains(told), "{}", captured.err());
+    let output = "2020-01-02 03:05:00 UTC: node 1 reports 3, node 2 reports 5, node 3 reports 9\nhint: ";
+    assert!(captured.err().contains(output), "{}", captured.err());
 }
 
 #[tokio::test]
-async fn a_key_whose_lease_has_ended_is_left_alone_and_named_before_anything_is_written() {
-    for ends_late in [false, true] {
-        let node = Scripted::start(move |request| {
-            if ends_late && request.target == "/v1/leases/7" {
+async fn undo_skips_and_lists_key_with_expired_lease() {
+    for expires_late in [false, true] {
+        let node = MockServer::start(move |request| {
+            if expires_late && request.target == "/v1/leases/7" {
                 Step::reply(200, r#"{"revision":9,"id":7,"ttl":1,"granted_ttl":10}"#)
             } else if String::from_utf8_lossy(&request.body).contains(r#""lease":7"#) {
                 Step::reply(
                     404,
                     r#"{"error":{"code":"lease_not_found","message":"m","details":{"lease":7}}}"#,
                 )
-                .with("x-kvorum-error", "lease_not_found")
+                .with_header("x-kvorum-error", "lease_not_found")
             } else {
                 cluster(request, "")
             }
         });
         let (node, mut captured) = (node.await, Captured::default());
         let exit = captured.run(&node, &["undo", "", "--since", "5", "--yes"]).await;
-        assert_eq!(exit, if ends_late { Exit::ConditionFailed } else { Exit::Done }, "{}", captured.err());
-        assert_eq!(captured.out().contains("never released): b\nput back 1 key"), !ends_late);
+        assert_eq!(exit, if expires_late { Exit::ConditionFailed } else { Exit::Done }, "{}", captured.err());
+        assert_eq!(captured.out().contains("never released): b\nrestored 1 key"), !expires_late);
         let write = writes(&node).pop().unwrap();
         assert!(write.contains("gone") && !write.contains("old"), "{write}");
     }
 }
 
 #[tokio::test]
-async fn a_change_of_the_lease_alone_is_undone_unless_the_old_lease_has_ended() {
-    for (old, shown) in [(0, Some("(no lease)")), (8, Some("(lease 8)")), (7, None)] {
-        let node = Scripted::start(move |request| {
+async fn undo_reverts_lease_change_unless_old_lease_expired() {
+    for (old, label) in [(0, Some("(no lease)")), (8, Some("(lease 8)")), (7, None)] {
+        let node = MockServer::start(move |request| {
             let body = String::from_utf8_lossy(&request.body);
             let is_past = request.target.contains("revision=5") || body.contains(r#""revision":5"#);
             let key = if is_past { ("k", "v", 3, old) } else { ("k", "v", 8, 9) };
-            let answer = if request.target.starts_with("/v1/kv") {
+            let response = if request.target.starts_with("/v1/kv") {
                 json!({ "revision": 9, "items": [item(&key, true)], "more": false })
             } else if body.contains(r#""get""#) {
                 let found = json!({ "get": { "revision": 9, "count": 1, "items": [item(&key, false)] } });
@@ -432,22 +438,23 @@ async fn a_change_of_the_lease_alone_is_undone_unless_the_old_lease_has_ended() 
             } else {
                 return cluster(request, "");
             };
-            Step::reply(200, answer.to_string())
+            Step::reply(200, response.to_string())
         });
         let (node, mut captured) = (node.await, Captured::default());
-        assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::Done, "{}", captured.err());
-        let told = shown.map_or("nothing to undo".to_owned(), |old| format!("v\t(lease 9)\n+ k\tv\t{old}\n"));
-        assert!(captured.out().contains(&told), "{}", captured.out());
+        assert_eq!(undo_all(&node, &mut captured, &["--yes"]).await, Exit::Done, "{}", captured.err());
+        let output =
+            label.map_or("nothing to undo".to_owned(), |old| format!("v\t(lease 9)\n+ k\tv\t{old}\n"));
+        assert!(captured.out().contains(&output), "{}", captured.out());
         let leases: Vec<_> = writes(&node).iter().map(|write| write.contains(r#""lease":8"#)).collect();
-        assert_eq!(leases, Vec::from_iter(shown.map(|_| old == 8)));
+        assert_eq!(leases, Vec::from_iter(label.map(|_| old == 8)));
     }
 }
 
-/// Starts a cluster whose revision is 9 at the preview and `revision` afterwards, and whose list of changes
-/// is `page` for the revisions up to 10. The undo's first transaction gets revision 11.
-async fn with_changes(revision: i64, page: Value) -> Scripted {
+/// Starts a cluster whose revision is 9 at the preview and `revision` afterwards, and whose change list is
+/// `page` for revisions up to 10. The undo's first transaction gets revision 11.
+async fn with_changes(revision: i64, page: Value) -> MockServer {
     let mut revisions = std::iter::once(NOW.0).chain(std::iter::repeat(revision));
-    Scripted::start(move |request| {
+    MockServer::start(move |request| {
         let target = request.target.as_str();
         if target.starts_with("/v1/kv") && !target.contains("revision=") {
             Step::reply(200, json!({ "revision": revisions.next(), "items": [], "more": false }).to_string())
@@ -471,23 +478,23 @@ fn deletion_of_c(count: u64, keys: &Value) -> Value {
 }
 
 #[tokio::test]
-async fn key_put_and_deleted_after_the_preview_is_not_restored() {
-    // The list of changes names the key, or is truncated before it.
+async fn key_put_and_deleted_after_preview_is_not_restored() {
+    // The change list either names the key or is truncated before it.
     for page in [deletion_of_c(1, &json!([{ "key": "c" }])), deletion_of_c(2, &json!([{ "key": "c2" }]))] {
         let (node, mut captured) = (with_changes(10, page).await, Captured::default());
-        assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::ConditionFailed);
-        assert!(captured.err().contains("left alone: c\n"), "{}", captured.err());
+        assert_eq!(undo_all(&node, &mut captured, &["--yes"]).await, Exit::ConditionFailed);
+        assert!(captured.err().contains("were skipped: c\n"), "{}", captured.err());
         let [write] = <[String; 1]>::try_from(writes(&node)).unwrap();
         assert!(write.contains("old") && !write.contains("gone"), "{write}");
     }
 }
 
 #[tokio::test]
-async fn key_put_and_deleted_just_before_the_transaction_is_deleted_again() {
+async fn key_put_and_deleted_just_before_txn_is_deleted_again() {
     let node = with_changes(9, deletion_of_c(1, &json!([{ "key": "c" }]))).await;
     let mut captured = Captured::default();
-    assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::ConditionFailed);
-    assert!(captured.out().ends_with("put back 2 keys at revision 11\n"), "{}", captured.out());
+    assert_eq!(undo_all(&node, &mut captured, &["--yes"]).await, Exit::ConditionFailed);
+    assert!(captured.out().ends_with("restored 2 keys at revision 11\n"), "{}", captured.out());
     let [_, revert] = <[String; 2]>::try_from(writes(&node)).unwrap();
     let compare = json!({ "key": "c", "target": "mod_revision", "relation": "=", "number": 11 });
     let expected = json!([{ "txn": { "compare": [compare], "then": [{ "delete": { "key": "c" } }] } }]);
@@ -495,18 +502,18 @@ async fn key_put_and_deleted_just_before_the_transaction_is_deleted_again() {
 }
 
 #[tokio::test]
-async fn compaction_that_may_hide_a_deletion_stops_before_the_first_write_and_keeps_the_plan() {
+async fn compaction_gap_stops_undo_before_first_write_and_keeps_plan() {
     let node = with_changes(10, json!({ "revision": 10, "oldest_revision": 10, "changes": [] })).await;
     let home = tempfile::tempdir().unwrap();
     let environment = Environment { state_home: Some(home.path().into()), ..Environment::default() };
     let mut captured = Captured { environment: environment.clone(), ..Captured::default() };
-    assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::Failed);
+    assert_eq!(undo_all(&node, &mut captured, &["--yes"]).await, Exit::Failed);
     assert!(captured.err().contains("nothing was changed; run it again"), "{}", captured.err());
     assert!(writes(&node).is_empty());
 
     let mut captured = Captured { environment, ..Captured::default() };
-    assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::Done, "{}", captured.err());
+    assert_eq!(undo_all(&node, &mut captured, &["--yes"]).await, Exit::Done, "{}", captured.err());
     assert!(captured.err().contains("warning: a compaction removed"), "{}", captured.err());
-    assert!(captured.out().ends_with("put back 3 keys at revision 11\n"), "{}", captured.out());
+    assert!(captured.out().ends_with("restored 3 keys at revision 11\n"), "{}", captured.out());
     assert_eq!(std::fs::read_dir(home.path().join("kvorum/undo")).unwrap().count(), 0);
 }

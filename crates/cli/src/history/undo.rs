@@ -1,8 +1,8 @@
-//! `undo`: keys put back into the running cluster as they were.
+//! `undo`: restores keys in the live cluster to an earlier state.
 //!
-//! The keys are compared once, at fixed revisions. The preview goes into a plan on disk, and the writes come
-//! from that plan, so exactly what was shown is written and no write needs the history. A run that was
-//! interrupted is repeated as it was: it finds the plan and resumes, even after a compaction.
+//! The keys are compared once, at fixed revisions. The preview is saved as a plan on disk and the writes come
+//! from that plan, so exactly what was shown is written and no write depends on the history. Rerunning an
+//! interrupted command finds the plan and resumes, even after a compaction.
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -13,108 +13,107 @@ use kvorum_archive::Target;
 use serde_json::json;
 
 use super::render::Printer;
-use super::shell_hint::Repeated;
+use super::shell_hint::ReusableOptions;
 use super::state::State;
 use super::undo_file::{Draft, Plan};
-use super::undo_plan::{Named, Skipped, Wish};
-use super::write::{Part, UNCERTAIN, Writer, uncertain};
-use super::{ArchiveArgs, Stored};
+use super::undo_plan::{KeySample, Skipped, UndoSpec};
+use super::write::{UNCERTAIN, Writer, WrittenBatch, uncertain};
+use super::{ArchiveArgs, StoredState};
 use crate::args::{ClientArgs, bytes, help};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, Object, Streams, counted};
+use crate::output::{Io, Object, Streams, pluralize};
 use crate::signals::StopSignals;
-use crate::time_spec::{Moment, parse_point};
+use crate::time_spec::{PointInTime, parse_point_in_time};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum undo config/ --since '10m ago'
-  kvorum undo config/ --since 1204 --until 1205      only what revision 1205 did
-  kvorum undo config/ --since 1204 --exact           and remove keys that were created since
+  kvorum undo config/ --since 1204 --until 1205      undo only revision 1205
+  kvorum undo config/ --since 1204 --exact           also delete keys created since
   kvorum undo config/ --since '3d ago' --archive s3://backups/kvorum
 
-It shows what it would change and asks first. Deleted keys come back, and overwritten keys get their
-old values, whoever changed them. Keys that were created since are left alone, unless you add
---exact. With --until, so is every key that was written after that moment.
+Previews the changes and asks for confirmation. Deleted keys are restored, and overwritten keys get
+their old values, regardless of who changed them. Keys created since are skipped unless you add
+--exact. With --until, every key written after that point is skipped too.
 
-A REV|TIME is a revision, as a plain number, or a time: '2026-12-12 14:03' (UTC, or with an offset
-such as +01:00) or '10m ago'. The cluster keeps 24 hours of its past, unless it is configured
-otherwise.
+REV is a revision, as a plain number. TIME is '2026-12-12 14:03' (UTC, or with an offset such as
++01:00) or '10m ago'. The cluster keeps 24 hours of history by default.
 
-Keys with a lease, such as locks, belong to running programs: they are listed, and neither restored
-nor deleted. --include-leased restores them one at a time, in the order in which they were created;
-a released lock is then held again. --include-expired also restores those whose lease has ended.
+Leased keys, such as locks, belong to running programs: they are listed, but neither restored nor
+deleted. --include-leased restores them one at a time in creation order, so a released lock is held
+again. --include-expired also restores keys whose lease has expired.
 
 The old values are saved under ~/.local/state/kvorum ($XDG_STATE_HOME) until the last write. If the
-undo is interrupted, the same command finishes it, even after a compaction."
+undo is interrupted, rerun the same command to finish it, even after a compaction."
 );
 
 /// Arguments of `undo`.
 #[derive(Debug, Args)]
-#[expect(clippy::struct_excessive_bools, reason = "they are flags of the command line")]
+#[expect(clippy::struct_excessive_bools, reason = "these are command-line flags")]
 pub struct UndoArgs {
-    /// The keys that begin with this; '' is every key
+    /// Prefix of the keys to restore; '' matches every key
     prefix: OsString,
-    /// Go back to how the keys were at this moment [default with --archive: its last one]
-    #[arg(long, value_name = "REV|TIME", value_parser = parse_point, required_unless_present = "archive")]
-    since: Option<Moment>,
-    /// Undo only what happened up to this moment, and leave alone every key that was written later
-    #[arg(long, value_name = "REV|TIME", value_parser = parse_point, conflicts_with = "archive")]
-    until: Option<Moment>,
-    /// Also remove or overwrite keys that were created since
+    /// Restore the keys to their state at this revision or time [default with --archive: the latest]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time, required_unless_present = "archive")]
+    since: Option<PointInTime>,
+    /// Undo only changes up to this revision or time, and skip every key written later
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time, conflicts_with = "archive")]
+    until: Option<PointInTime>,
+    /// Also delete or overwrite keys created since
     #[arg(long)]
     exact: bool,
     /// Also restore deleted keys whose lease is alive, such as released locks; with --exact, delete new ones
     #[arg(long)]
     include_leased: bool,
-    /// Like --include-leased, but also restore keys whose lease has ended. These keys never expire
+    /// Like --include-leased, but also restore keys whose lease has expired. These keys never expire
     #[arg(long)]
     include_expired: bool,
-    /// Only show what would change
+    /// Preview the changes without writing
     #[arg(long)]
     dry_run: bool,
-    /// Write without asking
+    /// Write without asking for confirmation
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
     archive: ArchiveArgs,
     #[command(flatten)]
-    repeated: Repeated,
+    repeated: ReusableOptions,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
-    /// The state from which the keys come back, if it is a stored one.
+    /// The state to restore from, if it comes from an archive.
     #[arg(skip)]
-    stored: Option<Stored>,
+    stored: Option<StoredState>,
 }
 
 impl UndoArgs {
     pub(super) fn open_stored(
         &mut self,
-        mut open: impl FnMut(&ArchiveArgs, Option<Moment>) -> Result<Stored, u8>,
+        mut open: impl FnMut(&ArchiveArgs, Option<PointInTime>) -> Result<StoredState, u8>,
     ) -> Result<(), u8> {
-        let Some(place) = &self.archive.archive else { return Ok(()) };
-        if self.archive.cluster.is_none() && Target::is_target(place) {
-            self.archive.running = running_cluster(&self.client)?;
+        let Some(location) = &self.archive.archive else { return Ok(()) };
+        if self.archive.cluster.is_none() && Target::is_target(location) {
+            self.archive.running = live_cluster_id(&self.client)?;
         }
         self.stored = Some(open(&self.archive, self.since)?);
         Ok(())
     }
 
-    /// Resolves the moments to revisions.
-    async fn wish(&self) -> Result<Wish, Failure> {
+    /// Resolves `--since` and `--until` to revisions.
+    async fn spec(&self) -> Result<UndoSpec, Failure> {
         let (client, prefix) = (self.client.client()?, bytes(self.prefix.clone()));
         let now = State::now(&client, &prefix).await?;
         let past = match (self.stored.clone(), self.since) {
             (Some(past), _) => State::Stored(past),
-            (None, Some(moment)) => State::at(&client, moment).await?,
+            (None, Some(point)) => State::at(&client, point).await?,
             (None, None) => return Err(Failure::usage("--since is missing").hint("add --since '10m ago'")),
         };
         let until = match self.until {
-            Some(moment) => Some(State::at(&client, moment).await?),
+            Some(point) => Some(State::at(&client, point).await?),
             None => None,
         };
         if until.as_ref().is_some_and(|until| until.revision() < past.revision()) {
             return Err(Failure::usage("--until is earlier than --since").hint("swap them"));
         }
-        Ok(Wish {
+        Ok(UndoSpec {
             prefix,
             now,
             past,
@@ -128,18 +127,18 @@ impl UndoArgs {
     }
 }
 
-/// The id of the running cluster, 16 hexadecimal digits; `None` if the node that answers belongs to none.
-/// Blocks, and must not be called by an asynchronous task.
+/// Returns the live cluster's ID as 16 hex digits, or `None` if the responding node has not joined a cluster.
+/// Blocks, so it must not be called from an async task.
 ///
 /// # Errors
-/// The exit code, when no node answers; the reason is printed.
-fn running_cluster(args: &ClientArgs) -> Result<Option<String>, u8> {
-    let mut streams = Streams::of_process();
+/// The exit code if no node responds. The error has already been printed.
+fn live_cluster_id(args: &ClientArgs) -> Result<Option<String>, u8> {
+    let mut streams = Streams::from_process();
     let mut io = streams.io();
     io.format = args.output.format;
     let runtime = tokio::runtime::Runtime::new().map_err(Failure::from);
-    let asked = runtime.and_then(|runtime| runtime.block_on(cluster_id(args, &mut io)));
-    asked.map_err(|failure| {
+    let result = runtime.and_then(|runtime| runtime.block_on(cluster_id(args, &mut io)));
+    result.map_err(|failure| {
         io.report(&failure);
         failure.exit().code()
     })
@@ -151,123 +150,126 @@ async fn cluster_id(args: &ClientArgs, io: &mut Io<'_>) -> Result<Option<String>
 }
 
 pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let wish = args.wish().await?;
-    let name = wish.plan_name(wish.client.status().await?.cluster_id.as_deref());
+    let spec = args.spec().await?;
+    let name = spec.plan_name(spec.client.status().await?.cluster_id.as_deref());
     let mut saved = Plan::find(&io.environment, &name)?;
     if let Some(path) = saved.as_ref().and_then(|plan| plan.path.as_ref()).filter(|_| !io.is_json()) {
-        io.note(&format!(
+        io.notice(&format!(
             "resuming the unfinished undo in {}; remove that file to start over",
             path.display()
         ));
     }
-    let draft = (!args.dry_run).then(|| Draft::new(&io.environment, &name, wish.now.revision()));
+    let draft = (!args.dry_run).then(|| Draft::new(&io.environment, &name, spec.now.revision()));
     let mut draft = draft.transpose()?;
-    let (printer, skipped) = show(&wish, saved.as_mut(), draft.as_mut(), io).await?;
+    let (printer, skipped) = preview(&spec, saved.as_mut(), draft.as_mut(), io).await?;
     let count = printer.count();
-    let (_, cluster) = args.client.connection.place(&wish.client);
-    let mut writer = Writer::new(&wish);
+    let (_, cluster) = args.client.connection.cluster_option(&spec.client);
+    let mut writer = Writer::new(&spec);
     match draft {
         Some(_) if count == 0 => saved.map_or(Ok(()), Plan::remove)?,
-        Some(draft) if args.yes || confirm(io, count, &wish.past, &cluster)? => {
-            let has_parts = draft.has_parts();
+        Some(draft) if args.yes || confirm(io, count, &spec.past, &cluster)? => {
+            let is_batched = draft.needs_multiple_txns();
             let mut plan = draft.save()?;
-            // The preview of a resumed undo has warned already, and without a file there is no second run.
+            // A resumed undo has already warned in its preview, and an in-memory plan cannot be resumed.
             writer.stops_if_uncertain = saved.is_none() && plan.path.is_some();
             saved.filter(|saved| saved.path != plan.path).map_or(Ok(()), Plan::remove)?;
-            if has_parts && !io.is_json() {
-                // A process that is killed can give no hint.
+            if is_batched && !io.is_json() {
+                // Print the hint up front, because a killed process cannot.
                 io.out.flush()?;
-                io.note(&format!("writing in parts; after an interruption, repeat with {}", moments(&wish)));
+                io.notice(&format!(
+                    "writing in batches; if interrupted, rerun with {}",
+                    revision_options(&spec)
+                ));
             }
-            let end = if skipped.is_uncertain && writer.stops_if_uncertain {
+            let result = if skipped.is_uncertain && writer.stops_if_uncertain {
                 Err(uncertain())
             } else {
                 write(&mut writer, &mut plan, count, &mut StopSignals::new()?, io).await
             };
             io.clear_progress();
-            end.map_err(|failure| broken_off(failure, &writer, count, &wish, &plan))?;
+            result.map_err(|failure| with_resume_hint(failure, &writer, count, &spec, &plan))?;
             plan.remove()?;
         }
         Some(_) | None => {}
     }
-    printer.end(io, told(&writer, &skipped, args.dry_run))?;
+    printer.end(io, json_summary(&writer, &skipped, args.dry_run))?;
     if !io.is_json() && count > 0 {
-        io.line(&outcome(&writer))?;
+        io.line(&text_summary(&writer))?;
         io.out.flush()?;
         if writer.without_lease > 0 {
             let lost = writer.without_lease;
-            io.note(&format!(
-                "warning: {lost} of the keys had a lease that has ended, and came back without it"
+            io.notice(&format!(
+                "warning: {lost} of the keys had an expired lease and were restored without it"
             ));
         }
         if writer.is_uncertain() {
-            io.note(&format!("warning: {UNCERTAIN}"));
+            io.notice(&format!("warning: {UNCERTAIN}"));
         }
     }
     if printer.removed > 1 {
-        let options = args.repeated.bound(&args.client.connection, &wish.client);
-        for part in &writer.parts {
-            options.tell_undo(&wish.prefix, part.revision, true, io)?;
+        let options = args.repeated.with_cluster(&args.client.connection, &spec.client);
+        for batch in &writer.batches {
+            options.print_undo_hint(&spec.prefix, batch.revision, true, io)?;
         }
     }
-    if writer.left_alone.count == 0 { Ok(()) } else { Err(left_alone(&writer.left_alone)) }
+    if writer.conflicts.count == 0 { Ok(()) } else { Err(conflict_failure(&writer.conflicts)) }
 }
 
-/// Prints what would change and what is left alone, and adds the changes to `draft`.
-async fn show(
-    wish: &Wish,
+/// Prints the planned changes and the skipped keys, and adds the changes to `draft`.
+async fn preview(
+    spec: &UndoSpec,
     saved: Option<&mut Plan>,
     mut draft: Option<&mut Draft>,
     io: &mut Io<'_>,
 ) -> Result<(Printer, Skipped), Failure> {
-    let has_end = wish.until.is_some() || saved.is_some();
-    // A state that can't be read fails before anything is printed.
-    let mut choice = wish.open(saved).await?;
+    let has_end = spec.until.is_some() || saved.is_some();
+    // Fail on an unreadable state before printing anything.
+    let mut planner = spec.open(saved).await?;
     let mut printer = Printer::new(false);
-    Printer::begin(io, &wish.now, &wish.past)?;
-    while let Some(batch) = choice.next().await? {
-        printer.print(io, &batch.chosen)?;
+    Printer::begin(io, &spec.now, &spec.past)?;
+    while let Some(batch) = planner.next().await? {
+        printer.print(io, &batch.selected)?;
         Printer::print_leased(io, &batch.leased)?;
         if let Some(draft) = &mut draft {
-            batch.chosen.iter().try_for_each(|difference| draft.add(difference))?;
+            batch.selected.iter().try_for_each(|difference| draft.add(difference))?;
         }
     }
-    let skipped = choice.finish();
+    let skipped = planner.finish();
     if !io.is_json() {
         io.line(&if printer.count() == 0 { "nothing to undo".to_owned() } else { printer.summary() })?;
         let newer = if has_end { "written since" } else { "created since (--exact undoes that too)" };
-        for (keys, why) in [
+        for (keys, reason) in [
             (&skipped.newer, newer),
             (&skipped.leased, "they have a lease and may be locks (--include-leased undoes them too)"),
             (
-                &skipped.ended,
-                "their lease has ended (--include-expired restores them, and a restored lock is never released)",
+                &skipped.expired,
+                "their lease has expired (--include-expired restores them, and a restored lock is never released)",
             ),
         ] {
             if keys.count > 0 {
-                io.line(&format!("left alone, {why}: {keys}"))?;
+                io.line(&format!("skipped, {reason}: {keys}"))?;
             }
         }
         if skipped.is_uncertain {
             io.out.flush()?;
-            io.note(&format!("warning: {UNCERTAIN}"));
+            io.notice(&format!("warning: {UNCERTAIN}"));
         }
     }
     Ok((printer, skipped))
 }
 
-/// Asks whether to write.
+/// Asks the user to confirm the writes.
 fn confirm(io: &mut Io<'_>, count: u64, past: &State, cluster: &str) -> Result<bool, Failure> {
     io.out.flush()?;
     let keys = if count == 1 { "this key" } else { "these keys" };
-    let question = format!("Put {keys} back in {cluster} as of revision {}? [y/N] ", past.revision());
+    let question = format!("Restore {keys} in {cluster} to revision {}? [y/N] ", past.revision());
     io.terminal.confirm(&question)?.ok_or_else(|| {
-        Failure::new(Exit::Usage, "input", "nothing was changed, because there is no terminal to ask on")
-            .hint("add --yes to write without a question, or --dry-run to see what would be written")
+        Failure::new(Exit::Usage, "input", "nothing was changed: confirmation requires a terminal")
+            .hint("add --yes to write without confirmation, or --dry-run to preview the changes")
     })
 }
 
-/// Writes the changes of the plan, until a signal arrives.
+/// Writes the plan's changes, stopping early on a signal.
 async fn write(
     writer: &mut Writer<'_>,
     plan: &mut Plan,
@@ -275,14 +277,14 @@ async fn write(
     stop: &mut StopSignals,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    io.stage_on_terminal("putting back");
+    io.stage_on_terminal("restoring");
     let mut last_added = (0, 0);
     while let Some((rank, difference)) = plan.next()? {
-        if !writer.takes(&difference) {
+        if !writer.fits(&difference) {
             writer.write().await?;
             plan.record_progress(last_added, writer.no_deletions_until())?;
             io.detail(&format!("{} of {count} keys", writer.written()));
-            // Between two writes, so that the outcome of each is known.
+            // Check only between writes, so that the outcome of each write is known.
             if stop.next().now_or_never().is_some() {
                 return Err(Failure::failed("interrupted", "interrupted"));
             }
@@ -293,71 +295,82 @@ async fn write(
     writer.write().await
 }
 
-/// Returns the moments as options with revisions, because a time such as `10m ago` moves.
-fn moments(wish: &Wish) -> String {
-    let until = wish.until.as_ref().map(|until| format!(" --until {}", until.revision())).unwrap_or_default();
-    format!("--since {}{until}", wish.past.revision())
+/// Formats `--since` and `--until` as revisions, because a relative time such as `10m ago` would shift on a
+/// rerun.
+fn revision_options(spec: &UndoSpec) -> String {
+    let until = spec.until.as_ref().map(|until| format!(" --until {}", until.revision())).unwrap_or_default();
+    format!("--since {}{until}", spec.past.revision())
 }
 
-/// Adds to the failure of a write how far the undo has come, and how to finish it.
-fn broken_off(failure: Failure, writer: &Writer<'_>, count: u64, wish: &Wish, plan: &Plan) -> Failure {
+/// Adds the undo's progress and instructions for resuming to a write failure.
+fn with_resume_hint(
+    failure: Failure,
+    writer: &Writer<'_>,
+    count: u64,
+    spec: &UndoSpec,
+    plan: &Plan,
+) -> Failure {
     let written = writer.written();
     let path = plan.path.as_ref().map(|path| path.display().to_string());
     let rest = match &path {
-        Some(path) => format!("it goes on with what is left, even after a compaction, from {path}"),
-        None => "it goes on with what is left".to_owned(),
+        Some(path) => format!("it resumes from {path}, even after a compaction"),
+        None => "it resumes with the remaining keys".to_owned(),
     };
-    let again = format!("run it again with {} and the same other options: {rest}", moments(wish));
-    let failure =
-        failure.with(json!({ "written": written, "remaining": count.saturating_sub(written), "plan": path }));
+    let rerun_hint =
+        format!("run it again with {} and the same other options: {rest}", revision_options(spec));
+    let failure = failure.with_details(
+        json!({ "written": written, "remaining": count.saturating_sub(written), "plan": path }),
+    );
     let is_unknown = failure.is_outcome_unknown();
     if written == 0 && !is_unknown {
-        // The failure keeps its own hint, which says how to remove the cause.
-        return failure.after("nothing was changed").after(&again);
+        // Keep the failure's own hint, which says how to fix the cause.
+        return failure.with_context("nothing was changed").with_context(&rerun_hint);
     }
-    let told = format!("{written} of {count} keys are back");
-    let told = if is_unknown { format!("{told}, and some of the others may be") } else { told };
-    let failure = failure.after(&told).hint(again);
-    if writer.left_alone.count == 0 {
+    let progress = format!("{written} of {count} keys were restored");
+    let progress =
+        if is_unknown { format!("{progress}, and some of the others may have been") } else { progress };
+    let failure = failure.with_context(&progress).hint(rerun_hint);
+    if writer.conflicts.count == 0 {
         return failure;
     }
-    failure.after(&format!("left alone, written meanwhile: {}", writer.left_alone))
+    failure.with_context(&format!("skipped because of concurrent writes: {}", writer.conflicts))
 }
 
-/// The written keys, for people.
-fn outcome(writer: &Writer<'_>) -> String {
-    let keys = |keys| counted(keys, "key");
-    match writer.parts.as_slice() {
+/// Returns a text summary of the written keys.
+fn text_summary(writer: &Writer<'_>) -> String {
+    let keys = |keys| pluralize(keys, "key");
+    match writer.batches.as_slice() {
         [] => "nothing was changed".to_owned(),
-        [part] => format!("put back {} at revision {}", keys(part.keys), part.revision),
-        parts => {
-            let mut lines = vec![format!("put back {} in parts:", keys(writer.written()))];
-            let line = |part: &Part| format!("  revision {}: {}", part.revision, keys(part.keys));
-            lines.extend(parts.iter().map(line));
+        [batch] => format!("restored {} at revision {}", keys(batch.keys), batch.revision),
+        batches => {
+            let mut lines = vec![format!("restored {} in batches:", keys(writer.written()))];
+            let line = |batch: &WrittenBatch| format!("  revision {}: {}", batch.revision, keys(batch.keys));
+            lines.extend(batches.iter().map(line));
             lines.join("\n")
         }
     }
 }
 
-/// The written keys, for programs.
-fn told(writer: &Writer<'_>, skipped: &Skipped, dry_run: bool) -> Object {
-    let parts = writer.parts.iter().map(|part| json!({ "revision": part.revision, "keys": part.keys }));
+/// Returns a JSON summary of the written and skipped keys.
+fn json_summary(writer: &Writer<'_>, skipped: &Skipped, dry_run: bool) -> Object {
+    let batches =
+        writer.batches.iter().map(|batch| json!({ "revision": batch.revision, "keys": batch.keys }));
     Object::new(
         json!({ "written": writer.written(), "without_lease": writer.without_lease, "dry_run": dry_run }),
     )
-    .with("parts", parts.collect::<Vec<_>>())
-    .with("left_alone", writer.left_alone.json())
+    .with("parts", batches.collect::<Vec<_>>())
+    .with("left_alone", writer.conflicts.json())
     .with("newer", skipped.newer.json())
     .with("leased", skipped.leased.json())
-    .with("lease_expired", skipped.ended.json())
-    .with("skipped", skipped.newer.count + skipped.leased.count + skipped.ended.count)
+    .with("lease_expired", skipped.expired.json())
+    .with("skipped", skipped.newer.count + skipped.leased.count + skipped.expired.count)
     .with("history_incomplete", skipped.is_uncertain || writer.is_uncertain())
 }
 
-/// The failure to put back keys that somebody has written meanwhile.
-fn left_alone(keys: &Named) -> Failure {
+/// Builds the failure for keys that were skipped because of concurrent writes.
+fn conflict_failure(keys: &KeySample) -> Failure {
     let message =
-        format!("these keys were written or lost their lease meanwhile, and are left alone: {keys}");
+        format!("these keys were modified or lost their lease during the undo, and were skipped: {keys}");
     Failure::new(Exit::ConditionFailed, "condition_failed", message)
         .hint("`kvorum history KEY` shows what was written")
 }

@@ -1,11 +1,11 @@
-//! The plan of an undo: every change with its old value, on disk before the first write.
+//! Undo plan: every change with its old value, saved to disk before the first write.
 //!
-//! The writes read only the plan, so a compaction cannot stop them. The plan is removed after the last
-//! write. If the process fails or is killed before that, the same command finds the plan and resumes.
+//! The writes read only the plan, so a compaction cannot stop them. The plan is removed after the last write.
+//! If the process fails or is killed before that, rerunning the command finds the plan and resumes.
 //!
-//! The file has a header ([`MAGIC`], [`Plan::revision`], the [`Rank`] of the last change that
-//! was written) and then one record for each change: its order, the length of its body, and the body, which
-//! is the JSON array `[present item without value, past item]`. Numbers are 8 bytes, big-endian.
+//! The file has a header ([`MAGIC`], [`Plan::revision`], and the [`Rank`] of the last written change),
+//! followed by one record per change: its order, the body length, and the body, which is the JSON array
+//! `[current item without value, past item]`. Numbers are 8 bytes, big-endian.
 
 use std::collections::BinaryHeap;
 use std::fs::{self, DirBuilder, File};
@@ -17,8 +17,8 @@ use kvorum_client::Item;
 use rustix::process::geteuid;
 
 use super::compare::Difference;
-use super::write::Load;
-use crate::atomic_file::{Unfinished, private, remove_abandoned, suffixed, sync_name};
+use super::write::TxnSize;
+use crate::atomic_file::{TempFile, private, remove_abandoned, suffixed, sync_parent_dir};
 use crate::failure::Failure;
 use crate::output::{Environment, item_json};
 
@@ -26,49 +26,50 @@ const MAGIC: [u8; 8] = *b"kvundo1\n";
 const PROGRESS_OFFSET: u64 = 8;
 const HEADER_BYTES: u64 = 32;
 const RECORD_HEADER_BYTES: u64 = 16;
-/// Changes that one pass over the file sorts, at 16 bytes of memory each.
+/// Number of changes sorted per pass over the file. Each takes 16 bytes of memory.
 const SORT_WINDOW: usize = if cfg!(test) { 2 } else { 1 << 19 };
 
-/// The position of a change in the order of writing: the original create revision of a leased key, or zero
-/// for any other key, and then the offset of its record.
+/// Position of a change in the write order: the original create revision of a leased key (zero for other
+/// keys), then the offset of its record.
 pub(super) type Rank = (u64, u64);
 
 trait Storage: Read + Write + Seek {}
 
 impl<T: Read + Write + Seek> Storage for T {}
 
-/// Returns the directories for plans, the preferred one first.
+/// Returns the candidate directories for plans, in order of preference.
 fn directories(environment: &Environment) -> impl Iterator<Item = PathBuf> {
     let state = environment.state_home.as_ref().map(|home| home.join("kvorum/undo"));
     let temp = environment.temp_dir.as_ref().map(|temp| temp.join(format!("kvorum-{}", geteuid().as_raw())));
     state.into_iter().chain(temp)
 }
 
-/// Checks that no other user can have put a plan into `directory`.
+/// Returns whether `directory` is safe from plans planted by other users.
 fn is_private(directory: &Path) -> bool {
     let metadata = fs::symlink_metadata(directory);
     metadata.is_ok_and(|it| it.is_dir() && it.uid() == geteuid().as_raw() && it.mode() & 0o022 == 0)
 }
 
-/// Creates a file that is removed unless it is renamed.
-fn create_beside(path: &Path) -> io::Result<Unfinished> {
+/// Creates a temporary file next to `path`, which is removed unless it is renamed.
+fn create_beside(path: &Path) -> io::Result<TempFile> {
     let path = suffixed(path, &format!("{}.new", std::process::id()));
     let file = private().read(true).truncate(true).open(&path)?;
-    // Keeps other processes from removing it as abandoned. Not every file system has locks.
+    // Stops other processes from removing the file as abandoned. Not every file system supports locks.
     let _ = file.try_lock();
-    Ok(Unfinished::new(path, file))
+    Ok(TempFile::new(path, file))
 }
 
-/// A plan that is being previewed. It has no name yet, so Ctrl-C at the prompt leaves no values on disk.
+/// A plan that is being previewed. Its file is unlinked, so Ctrl-C at the prompt leaves no values on disk.
 pub(super) struct Draft {
     out: BufWriter<Box<dyn Storage>>,
-    /// Where the plan will be saved; `None` if no directory is writable, and the draft is in memory.
+    /// Where the plan will be saved. `None` if no directory is writable, in which case the draft is in
+    /// memory.
     path: Option<PathBuf>,
-    load: Load,
+    size: TxnSize,
 }
 
 impl Draft {
-    /// Starts the plan `name`, for changes that were computed at `revision`.
+    /// Starts the plan `name` for changes computed at `revision`.
     pub(super) fn new(environment: &Environment, name: &str, revision: i64) -> Result<Self, Failure> {
         let create = |directory: PathBuf| {
             DirBuilder::new().recursive(true).mode(0o700).create(&directory).ok()?;
@@ -82,26 +83,29 @@ impl Draft {
             Some((file, path)) => (Box::new(file), Some(path)),
             None => (Box::new(Cursor::new(Vec::new())), None),
         };
-        let mut draft = Self { out: BufWriter::new(storage), path, load: Load::default() };
+        let mut draft = Self { out: BufWriter::new(storage), path, size: TxnSize::default() };
         draft.append(&[MAGIC, revision.to_be_bytes(), [0; 8], [0; 8]].concat())?;
         Ok(draft)
     }
 
-    /// Returns whether the changes take more than one transaction.
-    pub(super) fn has_parts(&self) -> bool {
-        self.load.exceeds_transaction()
+    /// Returns whether the changes need more than one transaction.
+    pub(super) fn needs_multiple_txns(&self) -> bool {
+        self.size.exceeds_transaction()
     }
 
     /// Adds a change.
     ///
     /// # Errors
-    /// When the disk fails, or when a draft in memory outgrows one transaction, which is atomic without a
-    /// saved plan.
+    /// [`Failure`] on an I/O error, or if an in-memory draft outgrows one transaction. Only a single
+    /// transaction is atomic without a saved plan.
     pub(super) fn add(&mut self, difference: &Difference) -> Result<(), Failure> {
-        self.load.add(difference);
-        if self.path.is_none() && self.has_parts() {
-            let message = "this undo takes several transactions, and no directory is writable for its plan";
-            return Err(Failure::failed("output", message).after("nothing was changed").hint(DIRECTORY_HINT));
+        self.size.add(difference);
+        if self.path.is_none() && self.needs_multiple_txns() {
+            let message =
+                "this undo needs several transactions, but there is no writable directory for its plan";
+            return Err(Failure::failed("output", message)
+                .with_context("nothing was changed")
+                .hint(DIRECTORY_HINT));
         }
         let from = difference.from.clone().map(|item| item_json(&Item { value: None, ..item }));
         let body = serde_json::to_vec(&(from, difference.to.as_ref().map(item_json)));
@@ -115,7 +119,7 @@ impl Draft {
         self.out.write_all(bytes).map_err(|error| unwritable(self.path.as_deref(), &error))
     }
 
-    /// Makes the plan durable under its name, in place of an earlier one.
+    /// Durably saves the plan under its name, replacing any earlier one.
     pub(super) fn save(self) -> Result<Plan, Failure> {
         let Self { out, path, .. } = self;
         let save = || {
@@ -127,7 +131,7 @@ impl Draft {
                 named.file.sync_all()?;
                 storage = Box::new(named.file.try_clone()?);
                 named.rename(path)?;
-                sync_name(path)?;
+                sync_parent_dir(path)?;
             }
             Plan::read(storage, path.clone())
         };
@@ -146,7 +150,7 @@ fn unreadable(path: Option<&Path>, error: &io::Error) -> Failure {
         .hint("remove the file to compute the undo again from the cluster's history")
 }
 
-/// A confirmed plan, which yields its remaining changes in the order of writing.
+/// A confirmed plan, which yields its remaining changes in write order.
 pub(super) struct Plan {
     input: BufReader<Box<dyn Storage>>,
     /// The offset at which `input` reads next.
@@ -154,7 +158,7 @@ pub(super) struct Plan {
     length: u64,
     /// The file; `None` if the plan is in memory.
     pub(super) path: Option<PathBuf>,
-    /// The revision up to which the changes take the deletions of other clients into account.
+    /// The revision up to which the plan accounts for deletions by other clients.
     pub(super) revision: i64,
     /// The last change that was yielded.
     last: Rank,
@@ -163,7 +167,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Opens the plan `name` that an unfinished undo has left, if there is one.
+    /// Opens the plan `name` left by an unfinished undo, if there is one.
     pub(super) fn find(environment: &Environment, name: &str) -> Result<Option<Self>, Failure> {
         let mut paths = directories(environment).filter(|it| is_private(it)).map(|it| it.join(name));
         let Some(path) = paths.find(|path| path.exists()) else { return Ok(None) };
@@ -175,15 +179,15 @@ impl Plan {
         let length = storage.seek(SeekFrom::End(0))?;
         storage.rewind()?;
         let mut input = BufReader::new(storage);
-        if word(&mut input)? != MAGIC {
+        if read_word(&mut input)? != MAGIC {
             return Err(io::Error::other("not an undo plan of this release"));
         }
-        let revision = i64::from_be_bytes(word(&mut input)?);
-        let last = pair(&mut input)?;
+        let revision = i64::from_be_bytes(read_word(&mut input)?);
+        let last = read_pair(&mut input)?;
         Ok(Self { input, offset: HEADER_BYTES, length, path, revision, last, window: Vec::new() })
     }
 
-    /// Returns the next change and its rank; `None` at the end. The present item has no value.
+    /// Returns the next change and its rank, or `None` at the end. The current item has no value.
     pub(super) fn next(&mut self) -> Result<Option<(Rank, Difference)>, Failure> {
         self.read_next().map_err(|error| unreadable(self.path.as_deref(), &error))
     }
@@ -226,12 +230,12 @@ impl Plan {
     fn record_header(&mut self, offset: u64) -> io::Result<(u64, u64)> {
         self.input.seek_relative(offset.cast_signed() - self.offset.cast_signed())?;
         self.offset = offset + RECORD_HEADER_BYTES;
-        pair(&mut self.input)
+        read_pair(&mut self.input)
     }
 
-    /// Records that all changes up to a rank are written, so that a resumed undo does not restore a key
-    /// that a client has deleted again. Not synced: without the record, the keys are still compared.
-    /// `checked` is the plan's new revision, if it has one.
+    /// Records that all changes up to a rank are written, so that a resumed undo does not restore a key that
+    /// a client has deleted again. Not fsynced: if the record is lost, the keys are still compared. `checked`
+    /// is the plan's new revision, if any.
     pub(super) fn record_progress(
         &mut self,
         (order, offset): Rank,
@@ -258,14 +262,14 @@ impl Plan {
     }
 }
 
-fn word(input: &mut impl Read) -> io::Result<[u8; 8]> {
+fn read_word(input: &mut impl Read) -> io::Result<[u8; 8]> {
     let mut word = [0; 8];
     input.read_exact(&mut word)?;
     Ok(word)
 }
 
-fn pair(input: &mut impl Read) -> io::Result<(u64, u64)> {
-    Ok((u64::from_be_bytes(word(input)?), u64::from_be_bytes(word(input)?)))
+fn read_pair(input: &mut impl Read) -> io::Result<(u64, u64)> {
+    Ok((u64::from_be_bytes(read_word(input)?), u64::from_be_bytes(read_word(input)?)))
 }
 
 #[cfg(test)]
@@ -285,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_yields_leased_keys_last_by_create_revision_and_resumes_after_its_progress() {
+    fn plan_orders_leased_keys_last_and_resumes_from_progress() {
         let home = tempfile::tempdir().unwrap();
         let environment = Environment { state_home: Some(home.path().into()), ..Environment::default() };
         let [leased_9, plain_8, leased_3, plain_2, leased_5] =
@@ -309,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_in_a_directory_that_others_can_write_is_ignored() {
+    fn plan_in_world_writable_directory_is_ignored() {
         let temp = tempfile::tempdir().unwrap();
         let environment = Environment { temp_dir: Some(temp.path().into()), ..Environment::default() };
         let path = Draft::new(&environment, "p", 1).unwrap().save().unwrap().path.unwrap();
@@ -319,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn draft_without_a_directory_takes_only_one_transaction() {
+    fn in_memory_draft_is_limited_to_one_txn() {
         let mut draft = Draft::new(&Environment::default(), "p", 1).unwrap();
         draft.add(&deleted("a", 2, None)).unwrap();
         draft.add(&deleted("b", 3, None)).unwrap();

@@ -1,13 +1,13 @@
-//! The differences that `undo` takes back, and those that it leaves alone.
+//! Selects which differences `undo` reverts and which it skips.
 //!
-//! The store does not know who wrote a key, so revisions decide. A key that was created after the moment to
-//! which the keys go back is taken to be somebody's own, even where it replaces a deleted one. If the
-//! mistake has a known end, so is every key that was written after that.
+//! The store does not record who wrote a key, so revisions decide. A key created after the target point in
+//! time is assumed to be intentional, even if it replaces a deleted one. If the mistake has a known end, so
+//! is every key written after that end.
 //!
-//! A leased key stands for a running program, not for data: it may be a place in a lock's queue. Restoring a
-//! released one takes the lock for a program that has not asked for it, and deleting a held one hands the
-//! lock to a second program. So by default an undo neither creates nor deletes a leased key, and takes
-//! no key from its lease.
+//! A leased key represents a running program, not data: it may be a position in a lock's queue. Restoring a
+//! released one acquires the lock for a program that did not request it, and deleting a held one grants the
+//! lock to a second program. By default, an undo therefore never creates or deletes a leased key, and never
+//! detaches a key from its lease.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -24,151 +24,151 @@ use super::undo_file::Plan;
 use crate::failure::Failure;
 use crate::output::{Object, escape, key_json};
 
-/// The most keys that are named for programs.
-const NAMED: usize = 1_000;
-/// The most keys that are named for people.
-const NAMED_IN_TEXT: usize = 20;
-/// Keys of a saved plan that are compared with the present together.
-const AT_ONCE: usize = 64;
+/// Maximum number of keys listed in JSON output.
+const MAX_LISTED_KEYS: usize = 1_000;
+/// Maximum number of keys listed in text output.
+const MAX_LISTED_KEYS_IN_TEXT: usize = 20;
+/// Number of keys from a saved plan that are compared with the current state per batch.
+const BATCH_KEYS: usize = 64;
 
-/// The changes that are to be undone.
-pub(super) struct Wish {
+/// Specifies which changes to undo.
+pub(super) struct UndoSpec {
     pub(super) prefix: Bytes,
     pub(super) now: State,
     /// The state before the mistake.
     pub(super) past: State,
-    /// The state after it, if that is not the present one.
+    /// The state after the mistake, if that is not the current state.
     pub(super) until: Option<State>,
-    /// Takes back the creation of keys too.
+    /// Also reverts the creation of keys.
     pub(super) exact: bool,
-    /// Restores and deletes leased keys too.
+    /// Also restores and deletes leased keys.
     pub(super) include_leased: bool,
-    /// Brings back keys whose lease has ended too.
+    /// Also restores keys whose lease has expired.
     pub(super) include_expired: bool,
     pub(super) client: Client,
-    /// Whether each lease lived when it was first asked for. A list of all would need the right to read
-    /// others' keys.
+    /// Caches whether each lease was alive when first looked up. Listing all leases would require permission
+    /// to read other users' keys.
     pub(super) leases: RefCell<BTreeMap<i64, bool>>,
 }
 
-impl Wish {
-    /// Starts to compute the changes: the remaining ones of the `saved` plan if there is one, or else all.
-    pub(super) async fn open<'a>(&'a self, saved: Option<&'a mut Plan>) -> Result<Choice<'a>, Failure> {
+impl UndoSpec {
+    /// Starts computing the changes: the rest of the `saved` plan if there is one, otherwise all of them.
+    pub(super) async fn open<'a>(&'a self, saved: Option<&'a mut Plan>) -> Result<UndoPlanner<'a>, Failure> {
         let (mistake_end, source) = if let Some(plan) = saved {
             (plan.revision, Source::Saved(plan))
         } else {
             let mut comparison = Comparison::open(&self.now, &self.past, &self.prefix, false).await?;
-            comparison.heeds_leases = true;
+            comparison.compares_leases = true;
             let mut until = None;
             if let Some(state) = &self.until {
                 let mut reader = state.read(&self.prefix, true);
                 until = Some((reader.next().await?, reader));
             }
-            let history = Box::new(Compared { comparison, until });
+            let history = Box::new(HistoryCursor { comparison, until });
             (self.until.as_ref().unwrap_or(&self.now).revision(), Source::History(history))
         };
         let deletions = Deletions::new(&self.client, &self.prefix, mistake_end);
-        Ok(Choice { wish: self, source, deletions, skipped: Skipped::default() })
+        Ok(UndoPlanner { spec: self, source, deletions, skipped: Skipped::default() })
     }
 
-    /// Returns the file name of the plan, which is the same whenever this undo is asked of this cluster.
+    /// Returns the plan's file name, which is stable for the same undo on the same cluster.
     pub(super) fn plan_name(&self, cluster_id: Option<&str>) -> String {
-        let moments = (self.past.origin(), self.past.revision(), self.until.as_ref().map(State::revision));
+        let points = (self.past.origin(), self.past.revision(), self.until.as_ref().map(State::revision));
         let options = [self.exact, self.include_leased, self.include_expired];
-        let identity = serde_json::json!([cluster_id, self.prefix.as_ref(), moments, options]);
+        let identity = serde_json::json!([cluster_id, self.prefix.as_ref(), points, options]);
         let mut name = String::new();
         name.extend(Sha256::digest(identity.to_string()).iter().take(12).map(|byte| format!("{byte:02x}")));
         name + ".plan"
     }
 
-    /// Whether the key had a lease in the past state that has ended since.
-    pub(super) async fn has_lost_lease(&self, difference: &Difference) -> Result<bool, Failure> {
+    /// Returns whether the key's lease in the past state has since expired.
+    pub(super) async fn lease_expired(&self, difference: &Difference) -> Result<bool, Failure> {
         let Some(lease) = difference.to.as_ref().and_then(|past| past.lease) else { return Ok(false) };
-        if let Some(lives) = self.leases.borrow().get(&lease) {
-            return Ok(!lives);
+        if let Some(is_alive) = self.leases.borrow().get(&lease) {
+            return Ok(!is_alive);
         }
-        let lives = match self.client.lease_time_to_live(lease, false).await {
+        let is_alive = match self.client.lease_time_to_live(lease, false).await {
             Ok(_) => true,
             Err(error) if error.code() == "lease_not_found" => false,
             Err(error) => return Err(error.into()),
         };
-        self.leases.borrow_mut().insert(lease, lives);
-        Ok(!lives)
+        self.leases.borrow_mut().insert(lease, is_alive);
+        Ok(!is_alive)
     }
 
-    /// Whether the key as it is now was created after the past state.
+    /// Returns whether the current key was created after the past state.
     fn is_new(&self, Difference { from: now, to: past, .. }: &Difference) -> bool {
-        // A stored state may be another cluster's, whose revisions say nothing here.
-        let is_later = |now: &Item| self.past.is_running() && now.create_revision > self.past.revision();
+        // A stored state may come from another cluster, whose revisions are not comparable.
+        let is_later = |now: &Item| self.past.is_live() && now.create_revision > self.past.revision();
         now.as_ref().is_some_and(|now| past.is_none() || is_later(now))
     }
 }
 
-/// The differences from the present to the past that are to be written.
-pub(super) struct Choice<'a> {
-    wish: &'a Wish,
+/// Iterates over the differences between the current and the past state that should be written.
+pub(super) struct UndoPlanner<'a> {
+    spec: &'a UndoSpec,
     source: Source<'a>,
-    /// The deletions after the mistake.
+    /// Deletions made after the mistake.
     deletions: Deletions<'a>,
     skipped: Skipped,
 }
 
-/// The keys that an undo leaves alone from the start.
+/// Keys that an undo excludes during planning.
 #[derive(Debug, Default)]
 pub(super) struct Skipped {
     /// Keys that were written after the mistake.
-    pub(super) newer: Named,
+    pub(super) newer: KeySample,
     /// Keys with a lease that is still alive.
-    pub(super) leased: Named,
-    /// Keys whose lease has ended.
-    pub(super) ended: Named,
-    /// A compaction may hide that some of the other keys were put and deleted after the mistake.
+    pub(super) leased: KeySample,
+    /// Keys whose lease has expired.
+    pub(super) expired: KeySample,
+    /// Set if a compaction may hide that other keys were put and deleted after the mistake.
     pub(super) is_uncertain: bool,
 }
 
-/// Some of the differences.
+/// One batch of differences.
 #[derive(Default)]
 pub(super) struct Batch {
-    /// Those to write.
-    pub(super) chosen: Vec<Difference>,
-    /// Those that are skipped because of a lease.
+    /// Differences to write.
+    pub(super) selected: Vec<Difference>,
+    /// Differences skipped because of a lease.
     pub(super) leased: Vec<Difference>,
 }
 
-/// Differences, each with whether its key was written after the mistake.
+/// Differences, each paired with whether its key was written after the mistake.
 type Candidates = Vec<(Difference, bool)>;
 
 enum Source<'a> {
-    History(Box<Compared<'a>>),
+    History(Box<HistoryCursor<'a>>),
     Saved(&'a mut Plan),
 }
 
-struct Compared<'a> {
+struct HistoryCursor<'a> {
     comparison: Comparison<'a>,
-    /// The next key of the state after the mistake, and those behind it.
+    /// The next key of the state after the mistake, and a reader for the remaining keys.
     until: Option<(Option<Item>, Reader)>,
 }
 
-fn written_at(item: Option<&Item>) -> Option<i64> {
+fn mod_revision(item: Option<&Item>) -> Option<i64> {
     item.map(|item| item.mod_revision)
 }
 
-impl Compared<'_> {
-    async fn next(&mut self, wish: &Wish) -> Result<Option<Candidates>, Failure> {
+impl HistoryCursor<'_> {
+    async fn next(&mut self, spec: &UndoSpec) -> Result<Option<Candidates>, Failure> {
         let Some(found) = self.comparison.next().await? else { return Ok(None) };
         let mut candidates = Vec::new();
         for difference in found {
-            let mut is_newer = !wish.exact && wish.is_new(&difference);
+            let mut is_newer = !spec.exact && spec.is_new(&difference);
             if let Some((next, reader)) = &mut self.until {
                 while next.as_ref().is_some_and(|item| item.key < difference.key) {
                     *next = reader.next().await?;
                 }
-                let then = written_at(next.as_ref().filter(|item| item.key == difference.key));
-                if then == written_at(difference.to.as_ref()) {
-                    // The mistake did not touch it.
+                let then = mod_revision(next.as_ref().filter(|item| item.key == difference.key));
+                if then == mod_revision(difference.to.as_ref()) {
+                    // The mistake did not modify this key.
                     continue;
                 }
-                is_newer |= then != written_at(difference.from.as_ref());
+                is_newer |= then != mod_revision(difference.from.as_ref());
             }
             candidates.push((difference, is_newer));
         }
@@ -176,10 +176,10 @@ impl Compared<'_> {
     }
 }
 
-/// Compares the next changes of a saved plan with the present, and drops those that are already written.
-async fn next_saved(plan: &mut Plan, wish: &Wish) -> Result<Option<Candidates>, Failure> {
+/// Compares the next changes of a saved plan with the current state, and drops those already applied.
+async fn next_saved(plan: &mut Plan, spec: &UndoSpec) -> Result<Option<Candidates>, Failure> {
     let mut planned = Vec::new();
-    while planned.len() < AT_ONCE
+    while planned.len() < BATCH_KEYS
         && let Some((_, difference)) = plan.next()?
     {
         planned.push(difference);
@@ -188,72 +188,72 @@ async fn next_saved(plan: &mut Plan, wish: &Wish) -> Result<Option<Candidates>, 
         return Ok(None);
     }
     let keys: Vec<_> = planned.iter().map(|difference| difference.key.clone()).collect();
-    let present = read_items(&wish.client, wish.now.revision(), &keys).await?;
+    let present = read_items(&spec.client, spec.now.revision(), &keys).await?;
     let candidates = planned.into_iter().zip(present).filter_map(|(planned, now)| {
-        let is_newer = written_at(now.as_ref()) != written_at(planned.from.as_ref());
-        let is_back = is_newer && now.as_ref().map(Item::value) == planned.to.as_ref().map(Item::value);
-        (!is_back).then_some((Difference { from: now, ..planned }, is_newer))
+        let is_newer = mod_revision(now.as_ref()) != mod_revision(planned.from.as_ref());
+        let is_restored = is_newer && now.as_ref().map(Item::value) == planned.to.as_ref().map(Item::value);
+        (!is_restored).then_some((Difference { from: now, ..planned }, is_newer))
     });
     Ok(Some(candidates.collect()))
 }
 
-impl Choice<'_> {
-    /// Some more of them, or perhaps none yet; `None` at the end.
+impl UndoPlanner<'_> {
+    /// Returns the next batch, which may be empty, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Batch>, Failure> {
-        let wish = self.wish;
+        let spec = self.spec;
         let candidates = match &mut self.source {
-            Source::History(compared) => compared.next(wish).await?,
-            Source::Saved(plan) => next_saved(plan, wish).await?,
+            Source::History(cursor) => cursor.next(spec).await?,
+            Source::Saved(plan) => next_saved(plan, spec).await?,
         };
         let Some(candidates) = candidates else { return Ok(None) };
         let mut batch = Batch::default();
         for (difference, is_newer) in candidates {
-            let has_lost_lease = wish.has_lost_lease(&difference).await?;
-            if has_lost_lease && difference.is_of_lease_alone() {
-                // There is nothing to go back to.
+            let lease_expired = spec.lease_expired(&difference).await?;
+            if lease_expired && difference.is_lease_only() {
+                // Only the lease differs, and the old one has expired.
                 continue;
             }
             if is_newer {
                 self.skipped.newer.add(difference.key);
-            } else if has_lost_lease && !wish.include_expired {
-                self.skipped.ended.add(difference.key.clone());
+            } else if lease_expired && !spec.include_expired {
+                self.skipped.expired.add(difference.key.clone());
                 batch.leased.push(difference);
-            } else if difference.changes_lease_holder() && !wish.include_leased {
+            } else if difference.changes_lease_holder() && !spec.include_leased {
                 self.skipped.leased.add(difference.key.clone());
                 batch.leased.push(difference);
             } else {
-                batch.chosen.push(difference);
+                batch.selected.push(difference);
             }
         }
-        let absent = batch.chosen.iter().filter(|difference| difference.from.is_none());
+        let absent = batch.selected.iter().filter(|difference| difference.from.is_none());
         let absent: Vec<_> = absent.map(|difference| difference.key.clone()).collect();
         if !absent.is_empty() {
-            self.deletions.advance(wish.now.revision()).await?;
-            let deleted = self.deletions.among(&absent).await?;
-            for difference in batch.chosen.extract_if(.., |difference| deleted.contains(&difference.key)) {
+            self.deletions.advance(spec.now.revision()).await?;
+            let deleted = self.deletions.find_deleted(&absent).await?;
+            for difference in batch.selected.extract_if(.., |difference| deleted.contains(&difference.key)) {
                 self.skipped.newer.add(difference.key);
             }
         }
         Ok(Some(batch))
     }
 
-    /// Returns the keys that were left alone.
+    /// Returns the skipped keys.
     pub(super) fn finish(self) -> Skipped {
         Skipped { is_uncertain: self.deletions.is_uncertain, ..self.skipped }
     }
 }
 
-/// A number of keys, and the first of them.
+/// A count of keys, with the first few kept for display.
 #[derive(Debug, Default)]
-pub(super) struct Named {
+pub(super) struct KeySample {
     pub(super) count: u64,
     first: Vec<Bytes>,
 }
 
-impl Named {
+impl KeySample {
     pub(super) fn add(&mut self, key: Bytes) {
         self.count += 1;
-        if self.first.len() < NAMED {
+        if self.first.len() < MAX_LISTED_KEYS {
             self.first.push(key);
         }
     }
@@ -263,11 +263,11 @@ impl Named {
     }
 }
 
-impl fmt::Display for Named {
+impl fmt::Display for KeySample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named: Vec<_> = self.first.iter().take(NAMED_IN_TEXT).map(|key| escape(key)).collect();
-        f.write_str(&named.join(", "))?;
-        match self.count - named.len() as u64 {
+        let listed: Vec<_> = self.first.iter().take(MAX_LISTED_KEYS_IN_TEXT).map(|key| escape(key)).collect();
+        f.write_str(&listed.join(", "))?;
+        match self.count - listed.len() as u64 {
             0 => Ok(()),
             more => write!(f, ", and {more} more"),
         }

@@ -1,4 +1,4 @@
-//! `history`: the versions of a key, the newest first.
+//! `history`: lists the versions of a key, newest first.
 
 use std::ffi::OsString;
 
@@ -6,28 +6,28 @@ use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{History, HistoryOptions, KeyVersion};
 
-use super::render::shown_value;
-use super::state::stored;
-use super::{ArchiveArgs, Stored};
+use super::render::render_value;
+use super::state::storage_failure;
+use super::{ArchiveArgs, StoredState};
 use crate::args::{ClientArgs, bytes, help};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, Object, escape, item_json, key_json, or_dash};
-use crate::time_spec::{Moment, parse_point, written_time};
+use crate::time_spec::{PointInTime, format_time, parse_point_in_time};
 
-/// Versions that are asked for at once, fewer than any node refuses.
-const AT_ONCE: u64 = 100;
+/// Versions requested per page; below the limit of any node.
+const PAGE_LIMIT: u64 = 100;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum history config/mode
   kvorum history config/mode --limit 100 -o json
-  kvorum get config/mode --revision 1204 | kvorum put config/mode -      one of them back
+  kvorum get config/mode --revision 1204 | kvorum put config/mode -      restore one version
   kvorum history config/mode --archive /backup/kvorum-1204-20261212T140307Z.backup
   kvorum history config/mode --archive s3://backups/kvorum --at '3d ago'
 
-Deletions are versions, too. The cluster's own past reaches back for 24 hours, unless it is
-configured otherwise; what is older is in an archive or in backups. Each state in an archive has
-as much of the past as the cluster had then: --at goes to an earlier one. Times are those at which
-the node that answers, or the archive, had the revision, as far as they are noted."
+Deletions are listed as versions too. The cluster keeps 24 hours of history by default; older
+versions are in an archive or in backups. Each state in an archive has the history that the cluster
+had at that time: use --at to select an earlier state. Times, where recorded, show when the
+responding node or the archive received the revision."
 );
 
 /// Arguments of `history`.
@@ -40,27 +40,27 @@ pub struct HistoryArgs {
     limit: u64,
     #[command(flatten)]
     archive: ArchiveArgs,
-    /// Read the archive as it was at this moment: a revision, or a time as of `diff` [default: the last one]
-    #[arg(long, value_name = "REV|TIME", value_parser = parse_point, requires = "archive")]
-    at: Option<Moment>,
+    /// Read the archive as of this revision or time, written as for `diff` [default: the latest]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time, requires = "archive")]
+    at: Option<PointInTime>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
-    /// The state whose past is read, if it is a stored one.
+    /// The state to read, if it comes from an archive.
     #[arg(skip)]
-    stored: Option<Stored>,
+    stored: Option<StoredState>,
 }
 
 impl HistoryArgs {
-    /// Whether it speaks to the cluster.
-    pub(crate) fn asks_nodes(&self) -> bool {
+    /// Returns whether the command connects to the cluster.
+    pub(crate) fn needs_cluster(&self) -> bool {
         self.archive.archive.is_none()
     }
 
     pub(super) fn open_stored<E>(
         &mut self,
-        mut open: impl FnMut(&ArchiveArgs, Option<Moment>) -> Result<Stored, E>,
+        mut open: impl FnMut(&ArchiveArgs, Option<PointInTime>) -> Result<StoredState, E>,
     ) -> Result<(), E> {
-        if !self.asks_nodes() {
+        if !self.needs_cluster() {
             self.stored = Some(open(&self.archive, self.at)?);
         }
         Ok(())
@@ -70,14 +70,15 @@ impl HistoryArgs {
 pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let key = bytes(args.key);
     let mut history = match &args.stored {
-        Some(past) => past.0.versions(&key, None, args.limit).map_err(|message| stored(&message))?,
-        None => of_cluster(&args.client, &key, args.limit).await?,
+        Some(past) => past.0.versions(&key, None, args.limit).map_err(|message| storage_failure(&message))?,
+        None => read_from_cluster(&args.client, &key, args.limit).await?,
     };
     if history.versions.is_empty() {
         let name = escape(&key);
-        let message = format!("nothing is known of key \"{name}\": it was never there, or that is given up");
+        let message =
+            format!("no history for key \"{name}\": it never existed, or its history has been compacted");
         return Err(Failure::new(Exit::NotFound, "not_found", message)
-            .hint("an archive or a backup may reach back further: see --archive and --at"));
+            .hint("an archive or a backup may have older history: see --archive and --at"));
     }
     if io.is_json() {
         return io.json(&json(&key, &history));
@@ -86,34 +87,37 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
     let rows = history.versions.iter().zip(&older).map(|(version, older)| row(version, older));
     io.rows(&["REVISION", "TIME", "CHANGE", "VALUE"], rows)?;
     let first = history.versions.pop();
-    let is_cut = first.and_then(|first| first.item).is_some_and(|item| item.version > 1);
-    let note = if history.more {
+    let is_truncated = first.and_then(|first| first.item).is_some_and(|item| item.version > 1);
+    let notice = if history.more {
         Some("there are earlier versions: see --limit")
-    } else if is_cut {
-        Some("earlier versions are given up; an archive or a backup may have them: see --archive and --at")
+    } else if is_truncated {
+        Some(
+            "earlier versions have been compacted; an archive or a backup may have them: see --archive and --at",
+        )
     } else {
         None
     };
-    if let Some(note) = note {
+    if let Some(notice) = notice {
         io.out.flush()?;
-        io.note(note);
+        io.notice(notice);
     }
     Ok(())
 }
 
-async fn of_cluster(client: &ClientArgs, key: &Bytes, limit: u64) -> Result<History, Failure> {
+async fn read_from_cluster(client: &ClientArgs, key: &Bytes, limit: u64) -> Result<History, Failure> {
     let client = client.client()?;
-    let page = |before, left: u64| HistoryOptions {
+    let page = |before, remaining: u64| HistoryOptions {
         before,
-        limit: Some(left.min(AT_ONCE)),
+        limit: Some(remaining.min(PAGE_LIMIT)),
         ..HistoryOptions::default()
     };
     let mut all = client.history(key, page(None, limit)).await?;
     while all.more
-        && let Some(left) = limit.checked_sub(all.versions.len() as u64).filter(|left| *left > 0)
+        && let Some(remaining) =
+            limit.checked_sub(all.versions.len() as u64).filter(|remaining| *remaining > 0)
         && let Some(last) = all.versions.last()
     {
-        let next = client.history(key, page(Some(last.revision), left)).await?;
+        let next = client.history(key, page(Some(last.revision), remaining)).await?;
         all.more = next.more && !next.versions.is_empty();
         all.versions.extend(next.versions);
     }
@@ -124,19 +128,19 @@ fn value(version: &KeyVersion) -> Bytes {
     version.item.as_ref().and_then(|item| item.value.clone()).unwrap_or_default()
 }
 
-/// A version, with the value of the one before it.
+/// Formats a version as a table row. `older` is the previous version's value.
 fn row(version: &KeyVersion, older: &Bytes) -> Vec<String> {
     let change = match &version.item {
         None => "deleted".to_owned(),
         Some(item) if item.version == 1 => "created".to_owned(),
         Some(item) => format!("version {}", item.version),
     };
-    let shown = version.item.as_ref().map(|_| shown_value(&value(version), older));
+    let rendered = version.item.as_ref().map(|_| render_value(&value(version), older));
     vec![
         version.revision.to_string(),
-        or_dash(version.time_ms.map(written_time)),
+        or_dash(version.time_ms.map(format_time)),
         change,
-        shown.unwrap_or_default(),
+        rendered.unwrap_or_default(),
     ]
 }
 

@@ -1,69 +1,71 @@
-//! Keys set back by ordinary writes, in as few transactions as can be.
+//! Restores keys with ordinary writes, in as few transactions as possible.
 //!
-//! A transaction holds one of its own for each key, which changes the key only if its modification revision
-//! is still the one that was compared. So a key that somebody has written meanwhile stays as it is, and all
-//! others of a transaction come back at one revision. The inner ones are grouped, since each list of a
-//! transaction has a bound.
+//! Each key gets a nested transaction that changes it only if its `mod_revision` is still the one that was
+//! compared. A key that another client has written since stays unchanged, and all other keys in the
+//! transaction are restored at one revision. The nested transactions are grouped, because each operation list
+//! has a length limit.
 //!
-//! That guard cannot see a put followed by a delete, so the history is checked before each transaction, and
-//! again after it for the revisions in between. A leased key is created by a transaction of its own:
-//! contenders for a lock that shared a create revision would each be first in the queue.
+//! That guard cannot detect a put followed by a delete, so the history is checked before each transaction,
+//! and again afterwards for the revisions in between. Each leased key is created in its own transaction: lock
+//! waiters that shared a create revision would all be first in the queue.
 
 use std::mem;
 
 use bytes::Bytes;
 use kvorum_client::{
-    Compare, Error, Operation, OperationResult, Put, Range, Relation, Target, Txn, TxnAnswer,
+    Compare, Error, Operation, OperationResult, Put, Range, Relation, Target, Txn, TxnResponse,
 };
 use serde_json::Value;
 
 use super::compare::Difference;
 use super::deletions::Deletions;
 use super::state::current_revision;
-use super::undo_plan::{Named, Wish};
+use super::undo_plan::{KeySample, UndoSpec};
 use crate::failure::Failure;
 
-/// Keys of one transaction: the cluster remembers the answer to so many for a call whose answer was lost.
-const KEYS_AT_ONCE: usize = 2_000;
-/// Bytes of one transaction, about: with room for what JSON adds, half of what nodes take at once.
-const BYTES_AT_ONCE: usize = 3 << 20;
-/// Bytes that a key takes besides itself and its value.
-const BYTES_OF_ONE: usize = 200;
+/// Maximum keys per transaction. The cluster retains a response of this size, so a retry can recover it if it
+/// is lost.
+const MAX_TXN_KEYS: usize = 2_000;
+/// Approximate size limit of a transaction. With JSON overhead, this is half of what nodes accept.
+const MAX_TXN_BYTES: usize = 3 << 20;
+/// Per-key overhead in bytes, excluding the key and value.
+const KEY_OVERHEAD_BYTES: usize = 200;
 
-/// Refusals of a transaction for its size, which halves of it may not meet.
-const TOO_MUCH: [&str; 4] = ["too_large", "too_many_operations", "deletion_too_large", "scan_too_large"];
+/// Error codes of transactions rejected for their size, which may succeed when split in half.
+const SIZE_LIMIT_CODES: [&str; 4] =
+    ["too_large", "too_many_operations", "deletion_too_large", "scan_too_large"];
 
-/// A key that is to be set back.
+/// A key to restore.
 #[derive(Debug, Clone)]
 struct Change {
     key: Bytes,
-    /// The modification revision that it must still have; zero if it must not exist.
+    /// The `mod_revision` that the key must still have; zero if it must not exist.
     expected: i64,
-    /// The value and the lease that come back; `None` deletes the key.
+    /// The value and lease to restore; `None` deletes the key.
     past: Option<(Bytes, Option<i64>)>,
-    /// The key comes back without the lease that it had.
-    has_lost_lease: bool,
+    /// Set if the key is restored without its original lease.
+    lease_expired: bool,
 }
 
-/// The size of some changes, as one transaction.
+/// Size of a set of changes as one transaction.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct Load {
+pub(super) struct TxnSize {
     keys: usize,
     bytes: usize,
-    /// One of the changes needs a revision of its own.
+    /// Set if one of the changes needs its own revision.
     is_exclusive: bool,
 }
 
-impl Load {
+impl TxnSize {
     pub(super) fn add(&mut self, difference: &Difference) {
         let value = difference.to.as_ref().map_or(0, |item| item.value().len());
         self.keys += 1;
-        self.bytes += 2 * difference.key.len() + value + BYTES_OF_ONE;
+        self.bytes += 2 * difference.key.len() + value + KEY_OVERHEAD_BYTES;
         self.is_exclusive |= difference.queue_position().is_some();
     }
 
     pub(super) fn exceeds_transaction(self) -> bool {
-        self.keys > 1 && (self.keys > KEYS_AT_ONCE || self.bytes > BYTES_AT_ONCE || self.is_exclusive)
+        self.keys > 1 && (self.keys > MAX_TXN_KEYS || self.bytes > MAX_TXN_BYTES || self.is_exclusive)
     }
 }
 
@@ -81,46 +83,46 @@ impl Change {
     }
 }
 
-/// Keys that have come back at one revision.
+/// The keys restored at one revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Part {
+pub(super) struct WrittenBatch {
     pub(super) revision: i64,
     pub(super) keys: u64,
 }
 
-/// Sets keys back, and knows how far it has come.
+/// Restores keys and tracks progress.
 pub(super) struct Writer<'a> {
-    wish: &'a Wish,
-    waiting: Vec<Change>,
-    load: Load,
+    spec: &'a UndoSpec,
+    pending: Vec<Change>,
+    size: TxnSize,
     /// The deletions since the preview.
     deletions: Deletions<'a>,
     /// Fails before the first write if a compaction may hide deletions since the preview.
     pub(super) stops_if_uncertain: bool,
-    pub(super) parts: Vec<Part>,
-    /// Keys that somebody has written meanwhile, or whose lease has ended meanwhile.
-    pub(super) left_alone: Named,
-    /// Keys that have come back without the lease that they had.
+    pub(super) batches: Vec<WrittenBatch>,
+    /// Keys that were concurrently written, or whose lease expired during the undo.
+    pub(super) conflicts: KeySample,
+    /// Number of keys restored without their original lease.
     pub(super) without_lease: u64,
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(wish: &'a Wish) -> Self {
+    pub(super) fn new(spec: &'a UndoSpec) -> Self {
         Self {
-            wish,
-            waiting: Vec::new(),
-            load: Load::default(),
-            deletions: Deletions::new(&wish.client, &wish.prefix, wish.now.revision()),
+            spec,
+            pending: Vec::new(),
+            size: TxnSize::default(),
+            deletions: Deletions::new(&spec.client, &spec.prefix, spec.now.revision()),
             stops_if_uncertain: false,
-            parts: Vec::new(),
-            left_alone: Named::default(),
+            batches: Vec::new(),
+            conflicts: KeySample::default(),
             without_lease: 0,
         }
     }
 
-    /// How many keys have come back.
+    /// Returns the number of keys restored.
     pub(super) fn written(&self) -> u64 {
-        self.parts.iter().map(|part| part.keys).sum()
+        self.batches.iter().map(|batch| batch.keys).sum()
     }
 
     /// Returns whether a compaction may have hidden the deletion of a key that was then restored.
@@ -133,51 +135,53 @@ impl<'a> Writer<'a> {
         self.deletions.none_until()
     }
 
-    /// Returns whether `difference` fits into one transaction with the changes that wait to be written.
-    pub(super) fn takes(&self, difference: &Difference) -> bool {
-        let mut load = self.load;
-        load.add(difference);
-        !load.exceeds_transaction()
+    /// Returns whether `difference` fits in one transaction with the pending changes.
+    pub(super) fn fits(&self, difference: &Difference) -> bool {
+        let mut size = self.size;
+        size.add(difference);
+        !size.exceeds_transaction()
     }
 
-    /// Adds a key that is to be as in the state `to` of the difference, and was compared with `from`.
+    /// Queues a change from the difference's `from` state, which guards it, to its `to` state.
     pub(super) async fn add(&mut self, difference: Difference) -> Result<(), Failure> {
-        let has_lost_lease = self.wish.has_lost_lease(&difference).await?;
-        self.load.add(&difference);
+        let lease_expired = self.spec.lease_expired(&difference).await?;
+        self.size.add(&difference);
         let Difference { key, from, to } = difference;
-        let past = to.map(|item| (item.value.unwrap_or_default(), item.lease.filter(|_| !has_lost_lease)));
-        self.waiting.push(Change {
+        let past = to.map(|item| (item.value.unwrap_or_default(), item.lease.filter(|_| !lease_expired)));
+        self.pending.push(Change {
             key,
             expected: from.map_or(0, |from| from.mod_revision),
             past,
-            has_lost_lease,
+            lease_expired,
         });
         Ok(())
     }
 
-    /// Writes what waits: all at one revision, unless the cluster takes only less at once.
+    /// Writes the pending changes at one revision, or splits them if the cluster rejects the size.
     pub(super) async fn write(&mut self) -> Result<(), Failure> {
-        self.load = Load::default();
-        let mut waiting = vec![mem::take(&mut self.waiting)];
-        while let Some(mut changes) = waiting.pop() {
+        self.size = TxnSize::default();
+        let mut pending = vec![mem::take(&mut self.pending)];
+        while let Some(mut changes) = pending.pop() {
             self.drop_deleted(&mut changes).await?;
             if changes.is_empty() {
                 continue;
             }
-            let outcome = self.wish.client.txn(&transaction(&changes)).await;
+            let outcome = self.spec.client.txn(&transaction(&changes)).await;
             match outcome {
-                Ok(answer) => {
-                    let written = self.note(changes, &answer)?;
-                    self.revert_deleted(&written, answer.revision).await?;
+                Ok(response) => {
+                    let written = self.record_outcome(changes, &response)?;
+                    self.revert_deleted(&written, response.revision).await?;
                 }
-                Err(Error::Api { code, .. }) if changes.len() > 1 && TOO_MUCH.contains(&code.as_str()) => {
+                Err(Error::Api { code, .. })
+                    if changes.len() > 1 && SIZE_LIMIT_CODES.contains(&code.as_str()) =>
+                {
                     let second = changes.split_off(changes.len() / 2);
-                    waiting.extend([second, changes]);
+                    pending.extend([second, changes]);
                 }
                 Err(Error::Api { code, details, .. })
                     if code == "lease_not_found" && self.detach(&mut changes, details.get("lease")) =>
                 {
-                    waiting.push(changes);
+                    pending.push(changes);
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -185,95 +189,101 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Leaves alone the keys that a client has put and deleted since the preview.
+    /// Skips the keys that a client has put and deleted since the preview.
     async fn drop_deleted(&mut self, changes: &mut Vec<Change>) -> Result<(), Failure> {
         let absent = absent_keys(changes);
         if absent.is_empty() {
             return Ok(());
         }
-        self.deletions.advance(current_revision(&self.wish.client, &self.wish.prefix).await?).await?;
-        let deleted = self.deletions.among(&absent).await?;
-        if self.deletions.is_uncertain && self.stops_if_uncertain && self.parts.is_empty() {
+        self.deletions.advance(current_revision(&self.spec.client, &self.spec.prefix).await?).await?;
+        let deleted = self.deletions.find_deleted(&absent).await?;
+        if self.deletions.is_uncertain && self.stops_if_uncertain && self.batches.is_empty() {
             return Err(uncertain());
         }
         for change in changes.extract_if(.., |change| deleted.contains(&change.key)) {
-            self.left_alone.add(change.key);
+            self.conflicts.add(change.key);
         }
         Ok(())
     }
 
-    /// Deletes again the keys that a client put and deleted between the last check and the transaction at
-    /// `revision`, which made the changes `written`.
+    /// Deletes the keys again that a client put and deleted between the last check and the transaction at
+    /// `revision`, which applied `written`.
     async fn revert_deleted(&mut self, written: &[Change], revision: i64) -> Result<(), Failure> {
         if written.is_empty() {
             return Ok(());
         }
         if self.deletions.advance(revision - 1).await? {
-            let deleted = self.deletions.among(&absent_keys(written)).await?;
-            let deletion = |key| Change { key, expected: revision, past: None, has_lost_lease: false };
+            let deleted = self.deletions.find_deleted(&absent_keys(written)).await?;
+            let deletion = |key| Change { key, expected: revision, past: None, lease_expired: false };
             let deletions: Vec<_> = deleted.into_iter().map(deletion).collect();
             if !deletions.is_empty() {
-                self.wish.client.txn(&transaction(&deletions)).await?;
+                self.spec.client.txn(&transaction(&deletions)).await?;
             }
-            if let Some(part) = self.parts.last_mut() {
-                part.keys -= deletions.len() as u64;
+            if let Some(batch) = self.batches.last_mut() {
+                batch.keys -= deletions.len() as u64;
             }
-            self.parts.pop_if(|part| part.keys == 0);
+            self.batches.pop_if(|batch| batch.keys == 0);
             for change in deletions {
-                self.left_alone.add(change.key);
+                self.conflicts.add(change.key);
             }
         }
         self.deletions.skip_own(revision);
         Ok(())
     }
 
-    /// Takes the changes with a lease that has ended since out, or only their lease if that is wanted.
-    /// Answers whether any had it.
-    fn detach(&mut self, changes: &mut Vec<Change>, ended: Option<&Value>) -> bool {
-        let Some(ended) = ended.and_then(Value::as_i64) else { return false };
-        let mut had_it = false;
+    /// Drops the changes whose lease has just expired, or only their lease with `--include-expired`. Returns
+    /// whether any change had that lease.
+    fn detach(&mut self, changes: &mut Vec<Change>, expired: Option<&Value>) -> bool {
+        let Some(expired) = expired.and_then(Value::as_i64) else { return false };
+        let mut found = false;
         changes.retain_mut(|change| {
-            if change.past.as_mut().and_then(|(_, lease)| lease.take_if(|lease| *lease == ended)).is_none() {
+            if change.past.as_mut().and_then(|(_, lease)| lease.take_if(|lease| *lease == expired)).is_none()
+            {
                 return true;
             }
-            had_it = true;
-            change.has_lost_lease = true;
-            if !self.wish.include_expired {
-                self.left_alone.add(change.key.clone());
+            found = true;
+            change.lease_expired = true;
+            if !self.spec.include_expired {
+                self.conflicts.add(change.key.clone());
             }
-            self.wish.include_expired
+            self.spec.include_expired
         });
-        had_it
+        found
     }
 
-    /// Records the outcome of a transaction, and returns the changes that it made.
-    fn note(&mut self, changes: Vec<Change>, answer: &TxnAnswer) -> Result<Vec<Change>, Failure> {
-        let done: Vec<bool> = answer.results.iter().flat_map(inner).map(succeeded).collect();
-        if done.len() != changes.len() {
-            let message = format!("{} keys were written, and {} are answered for", changes.len(), done.len());
+    /// Records the outcome of a transaction and returns the changes that it applied.
+    fn record_outcome(
+        &mut self,
+        changes: Vec<Change>,
+        response: &TxnResponse,
+    ) -> Result<Vec<Change>, Failure> {
+        let applied: Vec<bool> = response.results.iter().flat_map(nested_results).map(succeeded).collect();
+        if applied.len() != changes.len() {
+            let message =
+                format!("sent {} keys, but the response has {} results", changes.len(), applied.len());
             return Err(Failure::failed("protocol", message));
         }
-        let keys = done.iter().filter(|done| **done).count() as u64;
+        let keys = applied.iter().filter(|applied| **applied).count() as u64;
         if keys > 0 {
-            self.parts.push(Part { revision: answer.revision, keys });
+            self.batches.push(WrittenBatch { revision: response.revision, keys });
         }
         let mut written = Vec::new();
-        for (change, done) in changes.into_iter().zip(done) {
-            if done {
-                self.without_lease += u64::from(change.has_lost_lease);
+        for (change, applied) in changes.into_iter().zip(applied) {
+            if applied {
+                self.without_lease += u64::from(change.lease_expired);
                 written.push(change);
             } else {
-                self.left_alone.add(change.key);
+                self.conflicts.add(change.key);
             }
         }
         Ok(written)
     }
 }
 
-/// The reason why an undo may restore a key that was deleted on purpose.
+/// Explains why an undo may restore a key that was deleted on purpose.
 pub(super) const UNCERTAIN: &str = "a compaction removed the history that shows whether a client has put and deleted some of these keys since";
 
-/// Returns the failure of an undo that stops so that the user can decide whether to go on.
+/// Returns the failure that stops an undo so that the user can decide whether to continue.
 pub(super) fn uncertain() -> Failure {
     Failure::failed("compacted", UNCERTAIN)
 }
@@ -283,7 +293,7 @@ fn absent_keys(changes: &[Change]) -> Vec<Bytes> {
     changes.iter().filter(|change| change.expected == 0).map(|change| change.key.clone()).collect()
 }
 
-/// One transaction of many, as wide as it is deep.
+/// Builds one transaction from about √n groups of √n guarded changes.
 fn transaction(changes: &[Change]) -> Txn {
     let width = changes.len().isqrt() + 1;
     changes.chunks(width).fold(Txn::new(), |all, group| {
@@ -291,8 +301,8 @@ fn transaction(changes: &[Change]) -> Txn {
     })
 }
 
-/// The results of the transactions within one.
-fn inner(result: &OperationResult) -> &[OperationResult] {
+/// Returns the results of a nested transaction.
+fn nested_results(result: &OperationResult) -> &[OperationResult] {
     match result {
         OperationResult::Txn { results, .. } => results,
         OperationResult::Put { .. } | OperationResult::Delete { .. } | OperationResult::Get { .. } => &[],

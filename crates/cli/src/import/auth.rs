@@ -1,135 +1,135 @@
-//! Users, roles, alarms and whether authentication is enabled, out of a snapshot of etcd.
+//! Imports the users, roles, alarms and authentication setting of an etcd snapshot.
 //!
-//! They come after the keys, in an order in which an import that stops can be begun anew, and in
-//! which each step is still allowed: roles, users, alarms, and last of all authentication. Of a
-//! cluster that has users or roles of its own nothing is changed: rights of strangers would be mixed.
+//! They follow the keys, in an order in which a failed import can be restarted and each step is still
+//! permitted: roles, users, alarms, and finally enabling authentication. If the cluster has users or roles of
+//! its own, none are imported, because that would mix unrelated permissions.
 
 use std::str;
 
 use bytes::Bytes;
-use kvorum_client::{Client, Error, Range, Right};
+use kvorum_client::{Client, Error, PermissionType, Range};
 use kvorum_etcd_snapshot::{Alarm, Auth, Permission, Reader, Role, User};
 use serde::Serialize;
 
 use crate::failure::Failure;
 use crate::output::Io;
 
-/// The role that may look at the whole. Every cluster has it, and in a snapshot it has no rights.
+/// The built-in role for monitoring. Every cluster has it, and it has no key permissions.
 const MONITORING: &str = "kvorum:monitoring";
 const ROOT: &str = "root";
 
-/// The things that were carried over.
+/// A summary of what was imported.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Carried {
+pub(super) struct AuthSummary {
     users: usize,
     roles: usize,
     alarms: usize,
     auth_enabled: bool,
 }
 
-impl Carried {
-    /// A line for people.
+impl AuthSummary {
+    /// Formats the summary as text.
     pub(super) fn summary(&self) -> String {
         let Self { users, roles, alarms, auth_enabled } = self;
-        let enabled = if *auth_enabled { "; clients have to say who they are now" } else { "" };
-        format!("carried over {users} users, {roles} roles and {alarms} alarms{enabled}")
+        let enabled = if *auth_enabled { "; authentication is now enabled" } else { "" };
+        format!("imported {users} users, {roles} roles and {alarms} alarms{enabled}")
     }
 }
 
-/// Carries over what `reader` has; `None` if that is nothing.
-pub(super) async fn carry(
+/// Imports the auth store and alarms of `reader`. Returns `None` if it has neither.
+pub(super) async fn import_auth(
     client: &Client,
     reader: &Reader,
     io: &mut Io<'_>,
-) -> Result<Option<Carried>, Failure> {
-    let damaged = |error| Failure::failed("input", format!("cannot read users and alarms: {error}"));
-    let (auth, alarms) = (reader.auth().map_err(damaged)?, reader.alarms().map_err(damaged)?);
-    let has_access = !auth.users.is_empty() || !auth.roles.is_empty();
-    if !has_access && alarms.is_empty() {
+) -> Result<Option<AuthSummary>, Failure> {
+    let read_error = |error| Failure::failed("input", format!("cannot read users and alarms: {error}"));
+    let (auth, alarms) = (reader.auth().map_err(read_error)?, reader.alarms().map_err(read_error)?);
+    let has_auth = !auth.users.is_empty() || !auth.roles.is_empty();
+    if !has_auth && alarms.is_empty() {
         return Ok(None);
     }
-    let mut carried = Carried::default();
-    let access = if has_access { own(client, auth, io).await? } else { None };
+    let mut summary = AuthSummary::default();
+    let access = if has_auth { unless_conflicting(client, auth, io).await? } else { None };
     if let Some(Auth { users, roles, .. }) = &access {
         for role in roles {
-            carry_role(client, role, io).await?;
+            import_role(client, role, io).await?;
         }
         for user in users {
-            carry_user(client, user).await?;
+            import_user(client, user).await?;
         }
-        (carried.users, carried.roles) = (users.len(), roles.len());
+        (summary.users, summary.roles) = (users.len(), roles.len());
     }
     for alarm in &alarms {
         let kind = if alarm.kind == Alarm::CORRUPT { "CORRUPT" } else { "NOSPACE" };
         client.raise(kind, alarm.member_id).await?;
-        io.note(&format!(
-            "warning: the alarm {kind} was raised when the snapshot was made, and is raised here \
-             too; `kvorum alarm disarm` ends it"
+        io.notice(&format!(
+            "warning: the alarm {kind} was raised when the snapshot was taken, and is now raised here \
+             too; `kvorum alarm disarm` clears it"
         ));
     }
-    carried.alarms = alarms.len();
+    summary.alarms = alarms.len();
     if access.is_some_and(|auth| auth.enabled) {
         client.auth_enable().await?;
-        carried.auth_enabled = true;
+        summary.auth_enabled = true;
     }
-    Ok(Some(carried))
+    Ok(Some(summary))
 }
 
-/// The users and roles, unless the cluster has others.
-async fn own(client: &Client, auth: Auth, io: &mut Io<'_>) -> Result<Option<Auth>, Failure> {
+/// Returns `auth`, unless the cluster has users or roles that are not in it.
+async fn unless_conflicting(client: &Client, auth: Auth, io: &mut Io<'_>) -> Result<Option<Auth>, Failure> {
     let (users, roles) = (client.users().await?, client.roles().await?);
     let other_user = users.iter().find(|name| auth.users.iter().all(|user| user.name != name.as_bytes()));
     let other_role = roles.iter().find(|name| auth.roles.iter().all(|role| role.name != name.as_bytes()));
     let Some(other) = other_user.or(other_role) else { return Ok(Some(auth)) };
-    io.note(&format!(
-        "warning: users and roles are not carried over: the cluster has {other}, which the snapshot \
-         has not; import into a cluster without users to restore them"
+    io.notice(&format!(
+        "warning: users and roles were not imported: the cluster has {other}, which is not in the \
+         snapshot; import into a cluster without users to restore them"
     ));
     Ok(None)
 }
 
-fn name_of(what: &str, name: &Bytes) -> Result<String, Failure> {
-    let unreadable = || Failure::failed("input", format!("the name of the {what} {name:?} is no text"));
+fn parse_name(what: &str, name: &Bytes) -> Result<String, Failure> {
+    let unreadable = || Failure::failed("input", format!("the {what} name {name:?} is not valid UTF-8"));
     str::from_utf8(name).map(str::to_owned).map_err(|_| unreadable())
 }
 
-/// Passes over a refusal because of what an earlier import has done.
-fn unless(already: &str, done: Result<(), Error>) -> Result<(), Error> {
-    done.or_else(|error| if error.code() == already { Ok(()) } else { Err(error) })
+/// Ignores an error with the given code, which is caused by an earlier import.
+fn ignore_code(code: &str, result: Result<(), Error>) -> Result<(), Error> {
+    result.or_else(|error| if error.code() == code { Ok(()) } else { Err(error) })
 }
 
-async fn carry_role(client: &Client, role: &Role, io: &mut Io<'_>) -> Result<(), Failure> {
-    let name = name_of("role", &role.name)?;
+async fn import_role(client: &Client, role: &Role, io: &mut Io<'_>) -> Result<(), Failure> {
+    let name = parse_name("role", &role.name)?;
     if name == MONITORING {
         if !role.permissions.is_empty() {
-            io.note(&format!(
-                "warning: the role {name} is built in and has no rights to keys; \
-                 those of the snapshot are left out: give them to another role"
+            io.notice(&format!(
+                "warning: the role {name} is built in and has no key permissions; those in the snapshot \
+                 were skipped: grant them to another role"
             ));
         }
         return Ok(());
     }
-    unless("role_exists", client.role_add(&name).await)?;
-    // That role may do everything, whatever it is given besides.
+    ignore_code("role_exists", client.role_add(&name).await)?;
+    // The root role has all permissions, regardless of its grants.
     let permissions: &[Permission] = if name == ROOT { &[] } else { role.permissions.as_slice() };
     for Permission { kind, key, range_end } in permissions {
-        let right = match *kind {
-            Permission::READ => Right::Read,
-            Permission::WRITE => Right::Write,
-            _ => Right::ReadWrite,
+        let permission_type = match *kind {
+            Permission::READ => PermissionType::Read,
+            Permission::WRITE => PermissionType::Write,
+            _ => PermissionType::ReadWrite,
         };
         let end = Some(range_end.clone()).filter(|end| end != &b"\0"[..]);
         let keys = match range_end.as_ref() {
             b"" => Range::Key(key.clone()),
             _ => Range::Between { start: Some(key.clone()), end },
         };
-        client.role_grant(&name, right, &keys).await?;
+        client.role_grant(&name, permission_type, &keys).await?;
     }
     Ok(())
 }
 
-async fn carry_user(client: &Client, user: &User) -> Result<(), Failure> {
-    let name = name_of("user", &user.name)?;
+async fn import_user(client: &Client, user: &User) -> Result<(), Failure> {
+    let name = parse_name("user", &user.name)?;
     let no_password = user.options.is_some_and(|options| options.no_password);
     let added = if no_password {
         client.user_add(&name, None).await
@@ -138,7 +138,7 @@ async fn carry_user(client: &Client, user: &User) -> Result<(), Failure> {
     } else {
         client.user_add_with_hash(&name, &user.password).await
     };
-    unless("user_exists", added)?;
+    ignore_code("user_exists", added)?;
     for role in &user.roles {
         client.user_grant(&name, role).await?;
     }

@@ -1,11 +1,11 @@
-//! A snapshot of etcd: its keys as they are at its last revision.
+//! The etcd snapshot source: the keys at the snapshot's last revision.
 //!
-//! The file is in the order of revisions, so it is read twice: once for which event
-//! of each key is the last one, once for their values.
+//! The file is ordered by revision, so it is read twice: once to find the last event of each key, and once
+//! for the values.
 //!
-//! Before the first key comes, the cluster's revisions go on beyond the snapshot's. Then no
-//! program that remembers a revision of the etcd waits for it in silence, and no key gets one
-//! that the program takes for the one it knows.
+//! Before the first key is imported, the cluster's revision is bumped past the snapshot's. Then no client
+//! that remembers an etcd revision silently waits for it, and no key gets a revision that a client could
+//! mistake for the one it knows.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -18,72 +18,72 @@ use serde_json::json;
 use super::{Record, Source, auth, run, summary};
 use crate::failure::Failure;
 use crate::lock::is_lock_key;
-use crate::output::{Io, Object, counted};
+use crate::output::{Io, Object, pluralize};
 
-/// How far revisions go on beyond the snapshot's unless told otherwise: more than were written
-/// after it.
-const LEAP: i64 = 1_000_000_000;
+/// Default revision bump past the snapshot's: more than etcd can have written since the snapshot.
+const DEFAULT_REVISION_BUMP: i64 = 1_000_000_000;
 
-/// The last write of each key that exists.
-type Live = HashMap<Box<[u8]>, Revision>;
+/// The revision of the last put of each live key.
+type LiveKeys = HashMap<Box<[u8]>, Revision>;
 
 pub(super) async fn import(
     client: &Client,
     path: &Path,
-    leap: Option<i64>,
+    bump: Option<i64>,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    let damaged = |error: ReadError| Failure::cannot_read(path, error);
+    let read_error = |error: ReadError| Failure::cannot_read(path, error);
     let file = File::open(path).map_err(|error| Failure::cannot_read(path, error))?;
-    let reader = Reader::open(file).map_err(damaged)?;
-    let revision = reader.revision().map_err(damaged)?;
-    let live = live_keys(&reader).map_err(damaged)?;
-    let leases = reader.leases().try_fold(0_u64, |count, lease| lease.map(|_| count + 1)).map_err(damaged)?;
+    let reader = Reader::open(file).map_err(read_error)?;
+    let revision = reader.revision().map_err(read_error)?;
+    let live = live_keys(&reader).map_err(read_error)?;
+    let leases =
+        reader.leases().try_fold(0_u64, |count, lease| lease.map(|_| count + 1)).map_err(read_error)?;
 
-    let bumped = move_on(client, revision, leap).await?;
+    let bumped = bump_revision(client, revision, bump).await?;
     let mut source = SnapshotSource { keys: reader.keys(), live, number: 0, leased: 0, locks: 0, path };
     let mut imported = run(client, &mut source, 0, io).await?;
     imported.revision = imported.revision.or(bumped);
     let (detached, locks) = (source.leased, source.locks);
-    let carried = auth::carry(client, &reader, io).await?;
+    let auth_summary = auth::import_auth(client, &reader, io).await?;
     if io.is_json() {
         let done = json!({
             "imported": imported.keys, "revision": imported.revision, "etcd_revision": revision,
             "bumped_revision": bumped, "leases_dropped": leases, "keys_without_their_lease": detached
         });
         return io.json(
-            &Object::new(done).some("access", carried).some("locks_skipped", (locks > 0).then_some(locks)),
+            &Object::new(done)
+                .some("access", auth_summary)
+                .some("locks_skipped", (locks > 0).then_some(locks)),
         );
     }
-    io.line(&format!("{} of etcd's revision {revision}", summary(&imported)))?;
+    io.line(&format!("{} from etcd revision {revision}", summary(&imported)))?;
     if let Some(bumped) = bumped {
-        io.line(&format!(
-            "revisions went on to {bumped}: programs that knew this etcd read their keys anew"
-        ))?;
+        io.line(&format!("bumped the revision to {bumped}, so that clients of this etcd reload their keys"))?;
     }
-    if let Some(carried) = carried {
-        io.line(&carried.summary())?;
+    if let Some(auth_summary) = auth_summary {
+        io.line(&auth_summary.summary())?;
     }
     if leases > 0 {
-        io.note(&format!(
+        io.notice(&format!(
             "warning: leases are not imported: the snapshot has {}, with {} that will stay until deleted",
-            counted(leases, "lease"),
-            counted(detached, "key")
+            pluralize(leases, "lease"),
+            pluralize(detached, "key")
         ));
     }
     if locks > 0 {
-        io.note(&format!("skipped {} of locks and elections", counted(locks, "key")));
+        io.notice(&format!("skipped {} of locks and elections", pluralize(locks, "key")));
     }
     Ok(())
 }
 
-/// Lets the cluster's revisions go on at `leap` beyond those of the snapshot. Answers the revision
-/// that they went on at; `None` if they are left as they are.
-async fn move_on(client: &Client, snapshot: i64, leap: Option<i64>) -> Result<Option<i64>, Failure> {
-    match leap {
+/// Bumps the cluster's revision to `bump` past the snapshot's. Returns the new revision, or `None` if it was
+/// left unchanged.
+async fn bump_revision(client: &Client, snapshot: i64, bump: Option<i64>) -> Result<Option<i64>, Failure> {
+    match bump {
         Some(0) => return Ok(None),
         Some(_) => {}
-        // Any key will do; the answer tells the revision.
+        // Any key will do; the response carries the revision.
         None => {
             let range = Range::key("k");
             if client.count(&ListOptions { range, ..ListOptions::default() }).await?.revision > snapshot {
@@ -91,17 +91,17 @@ async fn move_on(client: &Client, snapshot: i64, leap: Option<i64>) -> Result<Op
             }
         }
     }
-    let wanted = snapshot.saturating_add(leap.unwrap_or(LEAP));
+    let wanted = snapshot.saturating_add(bump.unwrap_or(DEFAULT_REVISION_BUMP));
     let reached = client.bump_revision(wanted).await?;
     Ok(Some(reached).filter(|reached| *reached == wanted))
 }
 
-fn live_keys(reader: &Reader) -> Result<Live, ReadError> {
-    let mut live = Live::new();
+fn live_keys(reader: &Reader) -> Result<LiveKeys, ReadError> {
+    let mut live = LiveKeys::new();
     for event in reader.keys() {
         match event? {
             (revision, Event::Put(put)) => {
-                // A copy: the bytes of an event keep the whole page that holds them.
+                // Copy the key: an event's bytes keep their whole page alive.
                 match live.get_mut(put.key.as_ref()) {
                     Some(last) => *last = revision,
                     None => drop(live.insert(put.key.as_ref().into(), revision)),
@@ -115,11 +115,11 @@ fn live_keys(reader: &Reader) -> Result<Live, ReadError> {
 
 struct SnapshotSource<'a, K> {
     keys: K,
-    live: Live,
-    /// Of the last key that was given out.
+    live: LiveKeys,
+    /// The number of the last key returned.
     number: u64,
     leased: u64,
-    /// Keys of locks and elections, which are skipped.
+    /// Number of skipped lock and election keys.
     locks: u64,
     path: &'a Path,
 }
@@ -127,7 +127,7 @@ struct SnapshotSource<'a, K> {
 impl<K: Iterator<Item = Result<(Revision, Event), ReadError>>> Source for SnapshotSource<'_, K> {
     const UNIT: &'static str = "key";
 
-    fn share(&self) -> Option<f64> {
+    fn fraction_read(&self) -> Option<f64> {
         Some(self.number as f64 / self.live.len().max(1) as f64)
     }
 

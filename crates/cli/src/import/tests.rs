@@ -1,4 +1,4 @@
-//! `import` against a scripted node that keeps what it is told to set.
+//! Tests of `import` against a mock node that records the batches it receives.
 
 use std::io::Cursor;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use kvorum_etcd_snapshot::{
     Alarm, Auth, Event, KeyValue, Lease, Permission, Revision, Role, SnapshotInfo, User, UserOptions, Writer,
 };
-use kvorum_mock_server::{Request, Scripted, Step};
+use kvorum_mock_server::{MockServer, Request, Step};
 
 use super::*;
 use crate::failure::Exit;
@@ -17,11 +17,11 @@ use serde_json::Value;
 /// The operations of each request.
 type Batches = Arc<Mutex<Vec<Vec<Value>>>>;
 
-/// A node at revision 1 that answers the batch of each number by `answer`, or as done.
-async fn node(mut answer: impl FnMut(usize) -> Option<Step> + Send + 'static) -> (Scripted, Batches) {
+/// Starts a node at revision 1 that responds to batch number `n` with `respond(n)`, or with success.
+async fn node(mut respond: impl FnMut(usize) -> Option<Step> + Send + 'static) -> (MockServer, Batches) {
     let batches = Batches::default();
-    let kept = Arc::clone(&batches);
-    let node = Scripted::start(move |request: &Request| {
+    let recorded = Arc::clone(&batches);
+    let node = MockServer::start(move |request: &Request| {
         if let Some(step) = revisions(request, 1) {
             return step;
         }
@@ -30,18 +30,18 @@ async fn node(mut answer: impl FnMut(usize) -> Option<Step> + Send + 'static) ->
         let operations = body["operations"].as_array().unwrap().clone();
         let count = operations.len();
         let number = {
-            let mut kept = kept.lock().unwrap();
-            kept.push(operations);
-            kept.len()
+            let mut recorded = recorded.lock().unwrap();
+            recorded.push(operations);
+            recorded.len()
         };
         let done = json!({ "revision": 100 + number, "operations": count, "transactions": 1 });
-        answer(number).unwrap_or_else(|| Step::reply(200, done.to_string()))
+        respond(number).unwrap_or_else(|| Step::reply(200, done.to_string()))
     })
     .await;
     (node, batches)
 }
 
-/// The answer of a node at `revision`, if it is asked for it or for a later one.
+/// Returns the response of a node at `revision` to a revision query or bump.
 fn revisions(request: &Request, revision: i64) -> Option<Step> {
     if request.target == "/v1/bump-revision" {
         let body: Value = serde_json::from_slice(&request.body).unwrap();
@@ -52,7 +52,7 @@ fn revisions(request: &Request, revision: i64) -> Option<Step> {
     is_count.then(|| Step::reply(200, json!({ "revision": revision, "count": 0 }).to_string()))
 }
 
-async fn import(node: &Scripted, input: &str, more: &[&str]) -> (Exit, Captured) {
+async fn import(node: &MockServer, input: &str, more: &[&str]) -> (Exit, Captured) {
     let mut captured = Captured { input: Cursor::new(input.as_bytes().to_vec()), ..Captured::default() };
     let line: Vec<_> = ["import"].iter().chain(more).copied().collect();
     let exit = captured.run(node, &line).await;
@@ -75,7 +75,7 @@ fn error(status: u16, code: &str, completed: u64) -> Step {
 }
 
 #[tokio::test]
-async fn lines_become_puts_in_their_order() {
+async fn lines_become_puts_in_order() {
     let input = "{\"key\":\"a\",\"value\":\"1\",\"later\":{}}\n\n  \r\n\
                  {\"key_base64\":\"/w==\",\"value_base64\":\"gA==\"}\r\n{\"key\":\"b\",\"value\":\"\"}";
     let expected = [vec![
@@ -95,7 +95,7 @@ async fn lines_become_puts_in_their_order() {
 }
 
 #[tokio::test]
-async fn nothing_is_imported_from_nothing() {
+async fn empty_input_imports_nothing() {
     let (node, batches) = node(|_| None).await;
     let (exit, captured) = import(&node, "\n", &["-"]).await;
     assert_eq!((exit, captured.out()), (Exit::Done, "imported 0 keys\n"));
@@ -103,7 +103,7 @@ async fn nothing_is_imported_from_nothing() {
 }
 
 #[tokio::test]
-async fn batches_are_bounded_in_number_and_in_size() {
+async fn batches_are_limited_by_count_and_size() {
     let (many, batches) = node(|_| None).await;
     import(&many, &lines(2_500), &["-"]).await;
     let sizes: Vec<_> = batches.lock().unwrap().iter().map(Vec::len).collect();
@@ -118,36 +118,36 @@ async fn batches_are_bounded_in_number_and_in_size() {
 }
 
 #[tokio::test]
-async fn an_import_that_fails_says_where_it_stopped_and_how_to_go_on() {
+async fn failed_import_reports_where_to_resume() {
     let (node, _) = node(|number| (number == 2).then(|| error(413, "too_large", 128))).await;
     let (exit, captured) = import(&node, &format!("\n{}", lines(1_500)), &["-"]).await;
     assert_eq!((exit, captured.out()), (Exit::Failed, ""));
     let expected = "error: too_large; the import stopped at line 1130: 1128 keys before it are imported\n\
-                    hint: go on with --from-line 1130, or import everything again: keys are only set once more\n";
+                    hint: resume with --from-line 1130, or import everything again, which only sets the same keys again\n";
     assert_eq!(captured.err(), expected);
 }
 
-fn refusal(message: &str, operation: Option<u64>) -> Step {
+fn rejection(message: &str, operation: Option<u64>) -> Step {
     let error =
         json!({ "code": "invalid_request", "message": message, "details": { "operation": operation } });
     Step::reply(400, json!({ "error": error }).to_string())
 }
 
 #[tokio::test]
-async fn a_key_that_is_refused_is_named_by_its_line_and_those_before_it_are_imported() {
-    for (refusal, said) in [
-        (refusal("operations[1].put.key is empty", Some(1)), "line 1003: put.key is empty"),
+async fn rejected_key_is_reported_by_line_after_importing_earlier_ones() {
+    for (reply, message) in [
+        (rejection("operations[1].put.key is empty", Some(1)), "line 1003: put.key is empty"),
         (
-            refusal("operations[1].put: the value is too large", Some(1)),
+            rejection("operations[1].put: the value is too large", Some(1)),
             "line 1003: put: the value is too large",
         ),
     ] {
-        let (node, batches) = node(move |number| (number == 2).then(|| refusal.clone())).await;
+        let (node, batches) = node(move |number| (number == 2).then(|| reply.clone())).await;
         let input = format!("{}\n{}", lines(1_001), lines(3));
         let (exit, captured) = import(&node, &input, &["-"]).await;
         let expected = format!(
-            "error: {said}; the import stopped at line 1003: 1001 keys before it are imported\n\
-             hint: go on with --from-line 1003, or import everything again: keys are only set once more\n"
+            "error: {message}; the import stopped at line 1003: 1001 keys before it are imported\n\
+             hint: resume with --from-line 1003, or import everything again, which only sets the same keys again\n"
         );
         assert_eq!((exit, captured.err()), (Exit::Failed, expected.as_str()));
         let sizes: Vec<_> = batches.lock().unwrap().iter().map(Vec::len).collect();
@@ -156,11 +156,11 @@ async fn a_key_that_is_refused_is_named_by_its_line_and_those_before_it_are_impo
 }
 
 #[tokio::test]
-async fn a_refusal_without_a_place_stops_before_the_whole_batch() {
+async fn rejection_without_index_fails_whole_batch() {
     for (message, operation) in
         [("operations is too long", None), ("operations[9].put.key is empty", Some(9))]
     {
-        let (node, batches) = node(move |_| Some(refusal(message, operation))).await;
+        let (node, batches) = node(move |_| Some(rejection(message, operation))).await;
         let (_, captured) = import(&node, &lines(3), &["-"]).await;
         let said = captured.err();
         assert!(said.contains(message) && said.contains("stopped at line 1: 0 keys"), "{said}");
@@ -169,7 +169,7 @@ async fn a_refusal_without_a_place_stops_before_the_whole_batch() {
 }
 
 #[tokio::test]
-async fn an_unknown_outcome_is_told_as_one() {
+async fn unknown_outcome_is_reported() {
     for step in [Step::Close, error(504, "outcome_unknown", 0)] {
         let (node, _) = node(move |_| Some(step.clone())).await;
         let (exit, captured) = import(&node, &lines(3), &["-", "-o", "json"]).await;
@@ -177,12 +177,12 @@ async fn an_unknown_outcome_is_told_as_one() {
         let error: Value = serde_json::from_str(captured.err()).unwrap();
         let error = &error["error"];
         assert_eq!((&error["code"], &error["details"]["stopped_at"]), (&json!("outcome_unknown"), &json!(1)));
-        assert!(error["message"].as_str().unwrap().contains("some of what follows may be too"), "{error}");
+        assert!(error["message"].as_str().unwrap().contains("some of the following may be too"), "{error}");
     }
 }
 
 #[tokio::test]
-async fn the_rest_of_a_batch_is_sent_again_when_it_certainly_did_not_happen() {
+async fn unexecuted_rest_of_batch_is_resent() {
     let (node, batches) = node(|number| (number == 1).then(|| error(503, "unavailable", 2))).await;
     let (exit, captured) = import(&node, &lines(3), &["-"]).await;
     assert_eq!((exit, captured.out()), (Exit::Done, "imported 3 keys (revision 102)\n"));
@@ -190,32 +190,32 @@ async fn the_rest_of_a_batch_is_sent_again_when_it_certainly_did_not_happen() {
 }
 
 #[tokio::test]
-async fn a_line_that_means_nothing_stops_the_import_behind_the_ones_before() {
+async fn malformed_line_stops_import_after_earlier_lines() {
     for (line, reason) in [
-        ("{\"key\":\"k\"", "line 3 is no JSON object of a key and a value: EOF while parsing"),
-        ("[1]", "line 3 is no JSON object"),
+        ("{\"key\":\"k\"", "line 3 is not a JSON object with a key and a value: EOF while parsing"),
+        ("[1]", "line 3 is not a JSON object"),
         ("{\"value\":\"v\"}", "line 3 has neither \"key\" nor \"key_base64\""),
         (
             "{\"key\":\"k\",\"value\":\"v\",\"value_base64\":\"\"}",
             "line 3 has both \"value\" and \"value_base64\"",
         ),
-        ("{\"key\":\"k\",\"value_base64\":\"?\"}", "line 3 holds no Base64"),
-        ("\u{0}", "line 3 is no JSON object"),
+        ("{\"key\":\"k\",\"value_base64\":\"?\"}", "line 3 has invalid Base64"),
+        ("\u{0}", "line 3 is not a JSON object"),
     ] {
         let (node, batches) = node(|_| None).await;
         let (exit, captured) = import(&node, &format!("{}{line}\n{}", lines(2), lines(1)), &["-"]).await;
         assert_eq!(exit, Exit::Failed, "{line}");
-        let said = captured.err();
+        let message = captured.err();
         assert!(
-            said.contains(reason) && said.contains("stopped at line 3: 2 keys before it"),
-            "{line}: {said}"
+            message.contains(reason) && message.contains("stopped at line 3: 2 keys before it"),
+            "{line}: {message}"
         );
         assert_eq!(batches.lock().unwrap().concat().len(), 2, "{line}");
     }
 }
 
 #[tokio::test]
-async fn an_import_goes_on_from_a_line() {
+async fn from_line_resumes_import() {
     let (node, batches) = node(|_| None).await;
     let (exit, captured) = import(&node, &lines(5), &["-", "--from-line", "4"]).await;
     assert_eq!((exit, captured.out()), (Exit::Done, "imported 2 keys (revision 101)\n"));
@@ -223,7 +223,7 @@ async fn an_import_goes_on_from_a_line() {
 }
 
 #[tokio::test]
-async fn a_file_is_read_whole() {
+async fn large_file_is_imported_completely() {
     let path = std::env::temp_dir().join(format!("kvorum-import-{}", std::process::id()));
     std::fs::write(&path, lines(20_000)).unwrap();
     let (node, batches) = node(|_| None).await;
@@ -274,22 +274,22 @@ fn write_snapshot(path: &Path) {
 }
 
 #[tokio::test]
-async fn of_a_snapshot_of_etcd_the_last_state_is_imported_without_leases() {
+async fn etcd_snapshot_imports_latest_keys_without_leases() {
     let path = std::env::temp_dir().join(format!("kvorum-import-etcd-{}", std::process::id()));
     write_snapshot(&path);
     let file = path.to_str().unwrap();
     let (node, batches) = node(|_| None).await;
     let (exit, captured) = import(&node, "", &["--etcd-snapshot", file]).await;
     let (_, json) = import(&node, "", &["--etcd-snapshot", file, "--json"]).await;
-    let mut damaged = std::fs::read(&path).unwrap();
-    damaged[5_000] ^= 1;
-    std::fs::write(&path, damaged).unwrap();
-    let (failed, refused) = import(&node, "", &["--etcd-snapshot", file]).await;
+    let mut corrupt = std::fs::read(&path).unwrap();
+    corrupt[5_000] ^= 1;
+    std::fs::write(&path, corrupt).unwrap();
+    let (failed, rejected) = import(&node, "", &["--etcd-snapshot", file]).await;
     std::fs::remove_file(&path).unwrap();
 
-    let said = "imported 2 keys (revision 101) of etcd's revision 8\n\
-                revisions went on to 1000000008: programs that knew this etcd read their keys anew\n";
-    assert_eq!((exit, captured.out()), (Exit::Done, said));
+    let message = "imported 2 keys (revision 101) from etcd revision 8\n\
+                bumped the revision to 1000000008, so that clients of this etcd reload their keys\n";
+    assert_eq!((exit, captured.out()), (Exit::Done, message));
     let warning = "warning: leases are not imported: the snapshot has 2 leases, \
                    with 1 key that will stay until deleted\n\
                    skipped 1 key of locks and elections\n";
@@ -299,14 +299,14 @@ async fn of_a_snapshot_of_etcd_the_last_state_is_imported_without_leases() {
     let expected = json!({ "imported": 2, "revision": 102, "etcd_revision": 8, "bumped_revision": 1_000_000_008,
                            "leases_dropped": 2, "keys_without_their_lease": 1, "locks_skipped": 1 });
     assert_eq!(shown, expected);
-    assert!(failed == Exit::Failed && refused.err().contains("SHA-256"), "{}", refused.err());
+    assert!(failed == Exit::Failed && rejected.err().contains("SHA-256"), "{}", rejected.err());
 }
 
 #[tokio::test]
-async fn revisions_go_on_beyond_the_snapshot_before_its_keys_come() {
+async fn revision_is_bumped_before_keys_are_imported() {
     let path = std::env::temp_dir().join(format!("kvorum-import-bumped-{}", std::process::id()));
     write_snapshot(&path);
-    // The cluster's revision, the option, and where revisions went on.
+    // The cluster's revision, the option, and the expected bumped revision.
     for (revision, option, bumped) in [
         (1, None, Some(1_000_000_008)),
         (8, None, Some(1_000_000_008)),
@@ -316,27 +316,27 @@ async fn revisions_go_on_beyond_the_snapshot_before_its_keys_come() {
         (20, Some("5"), None),
     ] {
         let done = json!({ "revision": 77, "operations": 2, "transactions": 1 }).to_string();
-        let node = Scripted::start(move |request: &Request| {
+        let node = MockServer::start(move |request: &Request| {
             revisions(request, revision).unwrap_or_else(|| Step::reply(200, done.clone()))
         })
         .await;
         let mut line = vec!["--etcd-snapshot", path.to_str().unwrap(), "--json"];
-        line.extend(option.iter().flat_map(|leap| ["--bump-revision", leap]));
+        line.extend(option.iter().flat_map(|bump| ["--bump-revision", bump]));
         let (exit, captured) = import(&node, "", &line).await;
         let shown: Value = serde_json::from_str(captured.out()).unwrap();
         assert_eq!((exit, &shown["bumped_revision"]), (Exit::Done, &json!(bumped)), "{revision} {option:?}");
         assert_eq!(shown["revision"], 77);
         let requests = node.requests();
-        let asked = requests.iter().position(|request| request.target == "/v1/bump-revision");
+        let bump_at = requests.iter().position(|request| request.target == "/v1/bump-revision");
         let keys = requests.iter().position(|request| request.target == "/v1/batch");
-        assert!(asked.is_none_or(|asked| Some(asked) < keys), "{revision} {option:?}");
-        assert!(bumped.is_none() || asked.is_some());
+        assert!(bump_at.is_none_or(|bump_at| Some(bump_at) < keys), "{revision} {option:?}");
+        assert!(bumped.is_none() || bump_at.is_some());
     }
     std::fs::remove_file(&path).unwrap();
 }
 
 /// Writes a snapshot with users, roles and an alarm, and without keys.
-fn write_access(path: &Path) {
+fn write_auth_snapshot(path: &Path) {
     let mut open = File::options();
     let open = open.read(true).write(true).create(true).truncate(true).open(path);
     let info = SnapshotInfo {
@@ -367,31 +367,31 @@ fn write_access(path: &Path) {
 }
 
 #[tokio::test]
-async fn users_roles_and_alarms_of_a_snapshot_are_restored_unless_the_cluster_has_others() {
+async fn etcd_auth_and_alarms_are_imported_unless_cluster_has_other_users() {
     let path = std::env::temp_dir().join(format!("kvorum-import-access-{}", std::process::id()));
-    write_access(&path);
+    write_auth_snapshot(&path);
     let node = |users: &'static str| {
-        Scripted::start(move |request: &Request| {
-            let answer = if request.target == "/v3/auth/user/list" { users } else { "{}" };
-            revisions(request, 1).unwrap_or_else(|| Step::reply(200, answer))
+        MockServer::start(move |request: &Request| {
+            let response = if request.target == "/v3/auth/user/list" { users } else { "{}" };
+            revisions(request, 1).unwrap_or_else(|| Step::reply(200, response))
         })
     };
     let (fresh, other) = (node("{}").await, node("{\"users\":[\"root\",\"eve\"]}").await);
     let (exit, captured) = import(&fresh, "", &["--etcd-snapshot", path.to_str().unwrap()]).await;
-    let (_, refused) = import(&other, "", &["--etcd-snapshot", path.to_str().unwrap(), "--json"]).await;
+    let (_, rejected) = import(&other, "", &["--etcd-snapshot", path.to_str().unwrap(), "--json"]).await;
     std::fs::remove_file(&path).unwrap();
 
     assert_eq!(exit, Exit::Done, "{}", captured.err());
-    let told = "carried over 2 users, 2 roles and 1 alarms; clients have to say who they are now\n";
-    assert!(captured.out().ends_with(told), "{}", captured.out());
+    let expected = "imported 2 users, 2 roles and 1 alarms; authentication is now enabled\n";
+    assert!(captured.out().ends_with(expected), "{}", captured.out());
     assert!(captured.err().contains("NOSPACE") && captured.err().contains("kvorum:monitoring"));
-    let writes = |node: &Scripted| -> Vec<_> {
+    let writes = |node: &MockServer| -> Vec<_> {
         let requests = node.requests().into_iter().filter(|request| request.target.starts_with("/v3/"));
-        let asked = requests.map(|request| {
+        let parsed = requests.map(|request| {
             let body: Value = serde_json::from_slice(&request.body).unwrap();
             (request.target.trim_start_matches("/v3/").to_owned(), body)
         });
-        asked.filter(|(call, _)| !call.ends_with("/list")).collect()
+        parsed.filter(|(path, _)| !path.ends_with("/list")).collect()
     };
     let perm = json!({ "permType": "WRITE", "key": "YQ==", "range_end": "Yg==" });
     let alarm = json!({ "action": "ACTIVATE", "alarm": "NOSPACE", "memberID": "7" });
@@ -405,34 +405,38 @@ async fn users_roles_and_alarms_of_a_snapshot_are_restored_unless_the_cluster_ha
         ("maintenance/alarm", alarm.clone()),
         ("auth/enable", json!({})),
     ];
-    assert_eq!(writes(&fresh), expected.map(|(call, body)| (call.to_owned(), body)));
+    assert_eq!(writes(&fresh), expected.map(|(path, body)| (path.to_owned(), body)));
     assert_eq!(writes(&other), [("maintenance/alarm".to_owned(), alarm)]);
-    assert!(refused.err().contains("the cluster has eve"), "{}", refused.err());
-    let shown: Value = serde_json::from_str(refused.out()).unwrap();
+    assert!(rejected.err().contains("the cluster has eve"), "{}", rejected.err());
+    let shown: Value = serde_json::from_str(rejected.out()).unwrap();
     assert_eq!(shown["access"], json!({ "users": 0, "roles": 0, "alarms": 1, "auth_enabled": false }));
 }
 
 #[tokio::test]
-async fn a_snapshot_whose_import_fails_counts_its_keys() {
+async fn failed_snapshot_import_counts_keys() {
     let path = std::env::temp_dir().join(format!("kvorum-import-stopped-{}", std::process::id()));
     write_snapshot(&path);
     let (node, _) = node(|_| Some(error(413, "too_large", 1))).await;
     let (exit, captured) = import(&node, "", &["--etcd-snapshot", path.to_str().unwrap()]).await;
     std::fs::remove_file(&path).unwrap();
     assert_eq!(exit, Exit::Failed);
-    let said = captured.err();
-    assert!(said.contains("stopped at key 2: 1 key before it is") && !said.contains("--from-line"), "{said}");
+    let message = captured.err();
+    assert!(
+        message.contains("stopped at key 2: 1 key before it is") && !message.contains("--from-line"),
+        "{message}"
+    );
 }
 
 #[test]
-fn progress_tells_the_share_of_a_file_and_the_time_left() {
+fn progress_shows_percentage_and_time_left() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "{\"key\":\"k\",\"value\":\"v\"}\n".repeat(4)).unwrap();
     let mut source = super::LineSource::new(Some(file.reopen().unwrap()), 1);
     super::Source::next(&mut source, &mut Captured::default().io()).unwrap();
-    assert_eq!(super::Source::share(&source), Some(0.25));
-    let told = |shares, seconds| super::progress(1_000, shares, std::time::Duration::from_secs(seconds));
-    assert_eq!(told(Some((0.0, 0.25)), 10), "1000 keys, 25 %, about 30 s left");
-    assert_eq!(told(Some((0.5, 0.75)), 120), "1000 keys, 75 %, about 2 min left");
-    assert_eq!(told(None, 10), "1000 keys");
+    assert_eq!(super::Source::fraction_read(&source), Some(0.25));
+    let format_progress =
+        |fractions, seconds| super::progress(1_000, fractions, std::time::Duration::from_secs(seconds));
+    assert_eq!(format_progress(Some((0.0, 0.25)), 10), "1000 keys, 25 %, about 30 s left");
+    assert_eq!(format_progress(Some((0.5, 0.75)), 120), "1000 keys, 75 %, about 2 min left");
+    assert_eq!(format_progress(None, 10), "1000 keys");
 }

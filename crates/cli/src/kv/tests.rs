@@ -1,8 +1,8 @@
-//! `put`, `get` and `del` as a user sees them, against a scripted node.
+//! Tests of `put`, `get` and `del` against a mock node.
 
 use std::io::Cursor;
 
-use kvorum_mock_server::{Scripted, Step};
+use kvorum_mock_server::{MockServer, Step};
 use serde_json::json;
 
 use crate::failure::Exit;
@@ -10,39 +10,39 @@ use crate::testing::Captured;
 
 fn found(value: &[u8]) -> Step {
     Step::reply(200, value)
-        .with("etag", "\"3\"")
-        .with("x-kvorum-revision", "9")
-        .with("x-kvorum-create-revision", "2")
-        .with("x-kvorum-version", "2")
+        .with_header("etag", "\"3\"")
+        .with_header("x-kvorum-revision", "9")
+        .with_header("x-kvorum-create-revision", "2")
+        .with_header("x-kvorum-version", "2")
 }
 
 fn written() -> Step {
     Step::reply(201, r#"{"revision":7,"created":true,"version":1}"#)
 }
 
-async fn run(step: Step, line: &[&str]) -> (Exit, Captured, Scripted) {
-    let node = Scripted::steps([step]).await;
+async fn run(step: Step, line: &[&str]) -> (Exit, Captured, MockServer) {
+    let node = MockServer::steps([step]).await;
     let mut captured = Captured::default();
     let exit = captured.run(&node, line).await;
     (exit, captured, node)
 }
 
 #[tokio::test]
-async fn get_prints_the_raw_value_and_nothing_more_into_a_pipe() {
+async fn get_prints_raw_value_to_pipe() {
     let (exit, captured, _) = run(found(b"a\xff\n"), &["get", "k"]).await;
     assert_eq!((exit, captured.out.as_slice()), (Exit::Done, b"a\xff\n".as_slice()));
 }
 
 #[tokio::test]
-async fn get_ends_the_line_on_a_terminal() {
-    let node = Scripted::steps([found(b"v")]).await;
+async fn get_adds_newline_on_terminal() {
+    let node = MockServer::steps([found(b"v")]).await;
     let mut captured = Captured { out_is_terminal: true, ..Captured::default() };
     captured.run(&node, &["get", "k"]).await;
     assert_eq!(captured.out(), "v\n");
 }
 
 #[tokio::test]
-async fn get_as_json_tells_everything() {
+async fn get_json_includes_metadata() {
     let (_, captured, _) = run(found(&[0xff]), &["get", "k", "-o", "json"]).await;
     let shown: serde_json::Value = serde_json::from_str(captured.out()).unwrap();
     let expected = json!({
@@ -52,7 +52,7 @@ async fn get_as_json_tells_everything() {
 }
 
 #[tokio::test]
-async fn get_writes_into_a_file() {
+async fn get_writes_to_file() {
     let path = std::env::temp_dir().join(format!("kvorum-get-{}", std::process::id()));
     let (exit, captured, _) = run(found(b"v"), &["get", "k", "--write-to", path.to_str().unwrap()]).await;
     let value = std::fs::read(&path).unwrap();
@@ -61,7 +61,7 @@ async fn get_writes_into_a_file() {
 }
 
 #[tokio::test]
-async fn get_of_an_absent_key_is_not_found() {
+async fn get_of_missing_key_is_not_found() {
     let (exit, captured, _) = run(Step::error(404, "not_found"), &["get", "k\t", "--revision", "4"]).await;
     assert_eq!(exit, Exit::NotFound);
     assert_eq!(captured.err(), "error: key \"k\\t\" does not exist at revision 4\n");
@@ -69,7 +69,7 @@ async fn get_of_an_absent_key_is_not_found() {
 }
 
 #[tokio::test]
-async fn put_takes_its_value_from_the_argument_a_file_or_standard_input() {
+async fn put_reads_value_from_argument_file_or_stdin() {
     let path = std::env::temp_dir().join(format!("kvorum-put-{}", std::process::id()));
     std::fs::write(&path, "from a file").unwrap();
     let file = path.to_str().unwrap();
@@ -80,7 +80,7 @@ async fn put_takes_its_value_from_the_argument_a_file_or_standard_input() {
         (&["put", "k", "--file", "-"], "from input"),
     ];
     for (line, value) in cases {
-        let node = Scripted::steps([written()]).await;
+        let node = MockServer::steps([written()]).await;
         let mut captured = Captured { input: Cursor::new(b"from input".to_vec()), ..Captured::default() };
         assert_eq!(captured.run(&node, line).await, Exit::Done, "{line:?}");
         assert_eq!(captured.out(), "revision 7 (created)\n");
@@ -98,7 +98,7 @@ async fn put_from_a_missing_file_sends_nothing() {
 }
 
 #[tokio::test]
-async fn put_sends_its_condition_and_reports_that_it_is_not_met() {
+async fn put_reports_failed_condition() {
     let body =
         r#"{"error":{"code":"condition_failed","message":"m","details":{"mod_revision":4,"revision":9}}}"#;
     let line = ["put", "k", "v", "--if-revision", "3", "-o", "json"];
@@ -111,10 +111,11 @@ async fn put_sends_its_condition_and_reports_that_it_is_not_met() {
 }
 
 #[tokio::test]
-async fn a_write_whose_answer_is_lost_is_repeated_and_happens_once() {
+async fn write_with_lost_response_is_retried_with_same_idempotency_key() {
     for line in [&["put", "k", "v"][..], &["del", "k"], &["txn", "--then", "put", "k", "v"]] {
-        let answer = r#"{"revision":7,"created":true,"version":1,"deleted":1,"succeeded":true,"results":[]}"#;
-        let node = Scripted::steps([Step::Close, Step::reply(200, answer)]).await;
+        let response =
+            r#"{"revision":7,"created":true,"version":1,"deleted":1,"succeeded":true,"results":[]}"#;
+        let node = MockServer::steps([Step::Close, Step::reply(200, response)]).await;
         let mut captured = Captured::default();
         assert_eq!(captured.run(&node, line).await, Exit::Done, "{line:?}: {}", captured.err());
         let keys: Vec<_> = node
@@ -127,7 +128,7 @@ async fn a_write_whose_answer_is_lost_is_repeated_and_happens_once() {
 }
 
 #[tokio::test]
-async fn put_whose_outcome_is_unknown_says_so_and_how_to_repeat_it() {
+async fn put_with_unknown_outcome_suggests_idempotency_key() {
     let (exit, captured, node) = run(Step::Close, &["put", "k", "v", "--timeout", "700ms"]).await;
     assert_eq!(exit, Exit::Unavailable);
     assert!(captured.err().contains("the outcome is unknown"), "{}", captured.err());
@@ -137,51 +138,51 @@ async fn put_whose_outcome_is_unknown_says_so_and_how_to_repeat_it() {
 }
 
 #[tokio::test]
-async fn del_of_a_prefix_is_one_write() {
-    let answer = || {
+async fn del_prefix_is_one_txn() {
+    let response = || {
         Step::reply(
             200,
             r#"{"revision":8,"succeeded":true,"results":[{"delete":{"revision":8,"deleted":3}}]}"#,
         )
     };
-    let (exit, captured, node) = run(answer(), &["del", "--prefix", "tmp/"]).await;
+    let (exit, captured, node) = run(response(), &["del", "--prefix", "tmp/"]).await;
     assert_eq!((exit, captured.out()), (Exit::Done, "deleted 3 (revision 8)\n"));
     assert_eq!(node.requests()[0].body, br#"{"then":[{"delete":{"prefix":"tmp/"}}]}"#);
-    let (_, captured, _) = run(answer(), &["del", "tmp/", "--prefix", "-o", "json"]).await;
+    let (_, captured, _) = run(response(), &["del", "tmp/", "--prefix", "-o", "json"]).await;
     let shown: serde_json::Value = serde_json::from_str(captured.out()).unwrap();
     assert_eq!(shown, json!({ "prefix": "tmp/", "revision": 8, "deleted": 3 }));
 }
 
 #[tokio::test]
-async fn del_of_an_absent_key_is_done_and_counts_nothing() {
-    let answer = || Step::reply(200, r#"{"revision":8,"deleted":0}"#);
-    let (exit, captured, node) = run(answer(), &["del", "k", "--idempotency-key", "t"]).await;
+async fn del_of_missing_key_succeeds() {
+    let response = || Step::reply(200, r#"{"revision":8,"deleted":0}"#);
+    let (exit, captured, node) = run(response(), &["del", "k", "--idempotency-key", "t"]).await;
     assert_eq!((exit, captured.out()), (Exit::Done, "deleted 0 (revision 8)\n"));
     assert_eq!(node.requests()[0].header("idempotency-key"), Some("t"));
-    let (_, captured, _) = run(answer(), &["del", "k", "-o", "json"]).await;
+    let (_, captured, _) = run(response(), &["del", "k", "-o", "json"]).await;
     let shown: serde_json::Value = serde_json::from_str(captured.out()).unwrap();
     assert_eq!(shown, json!({ "key": "k", "revision": 8, "deleted": 0 }));
 }
 
 #[tokio::test]
-async fn the_line_that_undoes_a_deletion_goes_to_the_same_cluster_and_holds_no_secret() {
-    let answer = |deleted: u64| {
+async fn del_prints_undo_command_without_secrets() {
+    let response = |deleted: u64| {
         let results = json!([{ "delete": { "revision": 8, "deleted": deleted } }]);
         Step::reply(200, json!({ "revision": 8, "succeeded": true, "results": results }).to_string())
     };
     let line = ["del", "--prefix", "it's\n", "--user", "bob:hush", "--cluster-secret", "hush", "--json"];
-    let (_, captured, node) = run(answer(2), &line).await;
+    let (_, captured, node) = run(response(2), &line).await;
     let undo = format!(r"kvorum undo 'it'\''s' --since 7 --until 8 --endpoints {} --user bob", node.addr());
     assert_eq!(captured.err(), format!("{}\n", json!({ "undo": undo })));
-    let (_, captured, _) = run(answer(1), &line).await;
+    let (_, captured, _) = run(response(1), &line).await;
     assert_eq!(captured.err(), "");
 }
 
 #[tokio::test]
-async fn get_with_a_prefix_lists_keys() {
+async fn get_prefix_lists_keys() {
     let item = r#"{"key":"c/a","value":"v","create_revision":2,"mod_revision":2,"version":1}"#;
     let node =
-        Scripted::steps([Step::reply(200, format!(r#"{{"revision":5,"items":[{item}],"more":false}}"#))])
+        MockServer::steps([Step::reply(200, format!(r#"{{"revision":5,"items":[{item}],"more":false}}"#))])
             .await;
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["get", "--prefix", "c/"]).await, Exit::Done);
@@ -190,7 +191,7 @@ async fn get_with_a_prefix_lists_keys() {
 }
 
 #[tokio::test]
-async fn del_of_every_key_needs_a_yes() {
+async fn del_of_all_keys_needs_confirmation() {
     let cases: [(&[&str], &[&str], Exit); 5] = [
         (&[], &[], Exit::Usage),
         (&[], &[""], Exit::Failed),
@@ -199,8 +200,8 @@ async fn del_of_every_key_needs_a_yes() {
         (&["--yes"], &[], Exit::Done),
     ];
     for (options, typed, exit) in cases {
-        let answer = json!({ "revision": 8, "succeeded": true, "results": [] });
-        let node = Scripted::steps([Step::reply(200, answer.to_string())]).await;
+        let response = json!({ "revision": 8, "succeeded": true, "results": [] });
+        let node = MockServer::steps([Step::reply(200, response.to_string())]).await;
         let mut captured = Captured { typed: typed.to_vec(), ..Captured::default() };
         assert_eq!(captured.run(&node, &[&["del", "--prefix", ""], options].concat()).await, exit);
         assert_eq!(node.requests().len(), usize::from(exit == Exit::Done), "{options:?} {typed:?}");

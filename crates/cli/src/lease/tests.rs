@@ -1,13 +1,13 @@
-//! `lease` as a user sees it, against a scripted node.
+//! Tests of `lease` against a mock node.
 
-use kvorum_mock_server::{Scripted, Step};
+use kvorum_mock_server::{MockServer, Step};
 use serde_json::{Value, json};
 
 use crate::failure::Exit;
 use crate::testing::Captured;
 
 async fn run(steps: impl IntoIterator<Item = Step>, line: &[&str]) -> (Exit, Captured, Vec<String>) {
-    let node = Scripted::steps(steps).await;
+    let node = MockServer::steps(steps).await;
     let mut captured = Captured::default();
     let exit = captured.run(&node, line).await;
     let sent = node.requests().into_iter().map(|request| format!("{} {}", request.method, request.target));
@@ -19,7 +19,7 @@ fn granted() -> Step {
 }
 
 #[tokio::test]
-async fn grant_prints_the_id_alone_so_that_a_variable_can_hold_it() {
+async fn grant_prints_only_the_id() {
     let (exit, captured, sent) = run([granted()], &["lease", "grant", "2m"]).await;
     assert_eq!((exit, captured.out()), (Exit::Done, "7\n"));
     assert_eq!(sent, ["POST /v1/leases"]);
@@ -28,7 +28,7 @@ async fn grant_prints_the_id_alone_so_that_a_variable_can_hold_it() {
 }
 
 #[tokio::test]
-async fn revoke_confirms_and_does_not_find_what_has_ended() {
+async fn revoke_confirms_or_reports_not_found() {
     let done = Step::reply(200, r#"{"revision":6,"revoked":7}"#);
     let (exit, captured, sent) = run([done], &["lease", "revoke", "7"]).await;
     assert_eq!((exit, captured.out()), (Exit::Done, "revoked 7 (revision 6)\n"));
@@ -38,19 +38,22 @@ async fn revoke_confirms_and_does_not_find_what_has_ended() {
 }
 
 #[tokio::test]
-async fn keep_alive_renews_until_the_lease_has_ended() {
+async fn keep_alive_renews_until_lease_is_gone() {
     let renewed = || Step::reply(200, r#"{"revision":5,"id":7,"ttl":1}"#);
-    // Trouble that passes while the lease lives is none.
+    // A transient error within the TTL is retried.
     let steps = [renewed(), Step::error(500, "internal"), renewed(), Step::error(404, "lease_not_found")];
     let (exit, captured, sent) = run(steps, &["lease", "keep-alive", "7"]).await;
-    assert_eq!((exit, captured.out()), (Exit::NotFound, "lease 7 lives 1 s\nlease 7 lives 1 s\n"));
+    assert_eq!(
+        (exit, captured.out()),
+        (Exit::NotFound, "lease 7 renewed with TTL 1 s\nlease 7 renewed with TTL 1 s\n")
+    );
     assert_eq!(sent, ["POST /v1/leases/7/keep-alive"; 4]);
     let (exit, _, sent) = run([renewed()], &["lease", "keep-alive", "7", "--once"]).await;
     assert_eq!((exit, sent.len()), (Exit::Done, 1));
 }
 
 #[tokio::test]
-async fn a_lease_that_cannot_be_renewed_in_its_time_is_given_up_as_unavailable() {
+async fn keep_alive_fails_as_unavailable_after_ttl() {
     let steps = [Step::reply(200, r#"{"revision":5,"id":7,"ttl":1}"#), Step::error(503, "unavailable")];
     let (exit, captured, _) = run(steps, &["lease", "keep-alive", "7", "--json"]).await;
     let error: Value = serde_json::from_str(captured.err()).unwrap();
@@ -58,7 +61,7 @@ async fn a_lease_that_cannot_be_renewed_in_its_time_is_given_up_as_unavailable()
 }
 
 #[tokio::test]
-async fn list_has_one_id_a_line() {
+async fn list_prints_one_id_per_line() {
     let listed = || Step::reply(200, r#"{"revision":5,"leases":[7,9]}"#);
     let (_, captured, _) = run([listed()], &["lease", "list"]).await;
     assert_eq!(captured.out(), "7\n9\n");
@@ -67,14 +70,14 @@ async fn list_has_one_id_a_line() {
 }
 
 #[tokio::test]
-async fn show_tells_the_time_and_the_keys() {
+async fn show_prints_ttl_and_keys() {
     let status = || {
         let keys = json!([{ "key": "a\t" }, { "key_base64": "/w==" }]);
         let body = json!({ "revision": 5, "id": 7, "ttl": 28, "granted_ttl": 30, "keys": keys });
         Step::reply(200, body.to_string())
     };
     let (_, captured, sent) = run([status()], &["lease", "show", "7", "--keys"]).await;
-    assert_eq!(captured.out(), "lease 7 (7) lives 28 s of 30 s\na\\t\n\\xff\n");
+    assert_eq!(captured.out(), "lease 7 (7) has 28 s left of its 30 s TTL\na\\t\n\\xff\n");
     assert_eq!(sent, ["GET /v1/leases/7?keys=true"]);
     let (_, captured, _) = run([status()], &["lease", "show", "7", "--keys", "-o", "json"]).await;
     let shown: Value = serde_json::from_str(captured.out()).unwrap();

@@ -1,4 +1,4 @@
-//! Which nodes there are to be, where they listen and where they keep things.
+//! The layout of a local cluster: node IDs, ports and paths.
 
 use std::fs::DirBuilder;
 use std::net::TcpListener;
@@ -13,29 +13,24 @@ pub(super) struct NodePlan {
     pub(super) id: u64,
     /// `host:port` of its HTTP API, which its peers use too.
     pub(super) addr: String,
-    /// `host:port` of etcd's API, if it is served.
+    /// `host:port` of its etcd API, if enabled.
     pub(super) grpc_addr: Option<String>,
     pub(super) data_dir: PathBuf,
-    /// The file to which it logs.
+    /// Its log file.
     pub(super) log: PathBuf,
 }
 
 /// A local cluster.
 #[derive(Debug)]
 pub(super) struct Plan {
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     pub(super) nodes: Vec<NodePlan>,
 }
 
 impl Plan {
-    pub(super) fn new(
-        nodes: u16,
-        folder: &Path,
-        base_port: u16,
-        grpc_base_port: u16,
-    ) -> Result<Self, Failure> {
+    pub(super) fn new(nodes: u16, dir: &Path, base_port: u16, grpc_base_port: u16) -> Result<Self, Failure> {
         let Some(last) = base_port.checked_add(nodes.saturating_sub(1)) else {
-            let message = format!("{nodes} ports from {base_port} reach beyond 65535");
+            let message = format!("{nodes} ports starting at {base_port} would exceed 65535");
             return Err(Failure::failed("local", message).hint("choose a lower --base-port"));
         };
         let nodes = (1_u16..)
@@ -44,58 +39,58 @@ impl Plan {
                 id: id.into(),
                 addr: format!("127.0.0.1:{port}"),
                 grpc_addr: grpc_port(grpc_base_port, id).map(|port| format!("127.0.0.1:{port}")),
-                data_dir: folder.join(format!("node-{id}")),
-                log: folder.join(format!("node-{id}.log")),
+                data_dir: dir.join(format!("node-{id}")),
+                log: dir.join(format!("node-{id}.log")),
             })
             .collect();
-        Ok(Self { folder: folder.to_owned(), nodes })
+        Ok(Self { dir: dir.to_owned(), nodes })
     }
 
-    /// A plan for nodes that listen at `addrs` already.
+    /// Returns a plan for nodes that already listen on `addrs`.
     #[cfg(test)]
-    pub(super) fn at(folder: &Path, addrs: &[&str]) -> Self {
+    pub(super) fn at(dir: &Path, addrs: &[&str]) -> Self {
         let node = |(id, addr): (u64, &&str)| NodePlan {
             id,
             addr: (*addr).to_owned(),
             grpc_addr: None,
-            data_dir: folder.join(format!("node-{id}")),
-            log: folder.join(format!("node-{id}.log")),
+            data_dir: dir.join(format!("node-{id}")),
+            log: dir.join(format!("node-{id}.log")),
         };
-        Self { folder: folder.to_owned(), nodes: (1..).zip(addrs).map(node).collect() }
+        Self { dir: dir.to_owned(), nodes: (1..).zip(addrs).map(node).collect() }
     }
 
     pub(super) fn addrs(&self) -> impl Iterator<Item = &str> {
         self.nodes.iter().map(|node| node.addr.as_str())
     }
 
-    /// Finds out by binding whether each port is free, before anything is started.
+    /// Checks that all ports are free by binding them, before any node is started.
     pub(super) fn check_ports(&self) -> Result<(), Failure> {
         for node in &self.nodes {
-            let cannot = |addr: &str, error| {
+            let to_failure = |addr: &str, error| {
                 Failure::failed("local", format!("node {} cannot listen on {addr}: {error}", node.id)).hint(
-                    "if another `kvorum local`, an etcd, or a node of this folder that was started by hand runs, \
-                     stop it or use that one; else choose another --base-port or --grpc-base-port (0 serves no \
-                     etcd API)",
+                    "if another `kvorum local`, an etcd, or a manually started node of this directory is \
+                     running, stop it or use it; otherwise choose another --base-port or --grpc-base-port \
+                     (0 disables the etcd API)",
                 )
             };
             for addr in std::iter::once(&node.addr).chain(&node.grpc_addr) {
-                TcpListener::bind(addr).map_err(|error| cannot(addr, error))?;
+                TcpListener::bind(addr).map_err(|error| to_failure(addr, error))?;
             }
         }
         Ok(())
     }
 
-    pub(super) fn create_folders(&self) -> Result<(), Failure> {
+    pub(super) fn create_dirs(&self) -> Result<(), Failure> {
         self.nodes.iter().try_for_each(|NodePlan { data_dir, .. }| {
-            let cannot =
+            let to_failure =
                 |error| Failure::failed("local", format!("cannot create {}: {error}", data_dir.display()));
-            DirBuilder::new().recursive(true).mode(0o700).create(data_dir).map_err(cannot)
+            DirBuilder::new().recursive(true).mode(0o700).create(data_dir).map_err(to_failure)
         })
     }
 }
 
-/// The port of etcd's API of node `id`, as local clusters of etcd are used to having them: 2379,
-/// 22379, 32379. From any other base they count up.
+/// Returns the etcd API port of node `id`. Base 2379 follows etcd's convention for local clusters (2379,
+/// 22379, 32379); any other base counts up.
 fn grpc_port(base: u16, id: u16) -> Option<u16> {
     if base == 0 {
         return None;
@@ -110,7 +105,7 @@ mod tests {
     use crate::testing::message;
 
     #[test]
-    fn ports_and_folders_count_up() {
+    fn ports_and_directories_are_numbered() {
         let plan = Plan::new(3, Path::new("d"), 21001, 2379).unwrap();
         let addrs: Vec<_> = plan.addrs().collect();
         assert_eq!(addrs, ["127.0.0.1:21001", "127.0.0.1:21002", "127.0.0.1:21003"]);
@@ -122,13 +117,13 @@ mod tests {
     }
 
     #[test]
-    fn ports_beyond_the_last_are_refused() {
+    fn port_overflow_is_rejected() {
         assert_eq!(Plan::new(1, Path::new("d"), 65535, 0).unwrap().nodes.len(), 1);
         assert!(Plan::new(2, Path::new("d"), 65535, 0).is_err());
     }
 
     #[test]
-    fn many_nodes_serve_etcds_api_on_ports_of_their_own_or_not_at_all() {
+    fn grpc_ports_are_unique_or_disabled() {
         let ports = |nodes, base| {
             let plan = Plan::new(nodes, Path::new("d"), 1, base).unwrap();
             let port = |node: &NodePlan| node.grpc_addr.as_deref()?.rsplit_once(':')?.1.parse::<u16>().ok();
@@ -139,11 +134,11 @@ mod tests {
         let many = ports(99, 2379);
         assert!(many.iter().all(Option::is_some));
         assert_eq!(std::collections::BTreeSet::from_iter(&many).len(), 99);
-        assert_eq!(many[6], Some(2385), "seven times ten thousand is no port");
+        assert_eq!(many[6], Some(2385), "72379 is not a valid port");
     }
 
     #[test]
-    fn a_port_that_is_taken_is_named() {
+    fn port_in_use_is_reported() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = taken.local_addr().unwrap();
         let plan = Plan::new(1, Path::new("d"), addr.port(), 0).unwrap();

@@ -1,8 +1,8 @@
-//! The nodes' processes: started, watched, ended.
+//! Starts, monitors and stops the node processes.
 //!
-//! Each child has a process group of its own, so the terminal's Ctrl-C reaches
-//! this process alone, which then ends the children in order. A child is signalled
-//! only while it has not been waited for, so its process id is certainly its own.
+//! Each child has its own process group, so Ctrl-C on the terminal reaches only this process, which then
+//! stops the children gracefully. A child is signaled only before it has been reaped, so its PID cannot have
+//! been reused.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -19,17 +19,17 @@ use tokio::process::{Child, Command};
 use super::plan::{NodePlan, Plan};
 use super::tls::Certificates;
 use crate::failure::Failure;
-use crate::output::quoted;
+use crate::output::shell_quote;
 use crate::signals::StopSignals;
 
-/// A node finishes its requests and hands leadership over in this time.
+/// Time for a node to drain its requests and transfer leadership.
 const STOP_TIMEOUT: Duration = Duration::from_secs(12);
 const TAIL_BYTES: u64 = 4096;
 const TAIL_LINES: usize = 15;
 
-/// Settings that must not come from the environment: those of one node, and those by which nodes
-/// would speak TLS in another way than they are asked to.
-const OWN_SETTINGS: [&str; 24] = [
+/// Settings that must not be inherited from the environment: per-node ones, and those that would override the
+/// requested TLS setup.
+const NON_INHERITED_VARS: [&str; 24] = [
     "KVORUM_PEER_ADDR",
     "KVORUM_ADVERTISE_ADDR",
     "KVORUM_GRPC_ADDR",
@@ -56,23 +56,23 @@ const OWN_SETTINGS: [&str; 24] = [
     "KVORUM_PEER_ALLOW_PLAINTEXT",
 ];
 
-struct Running {
+struct NodeProcess {
     plan: NodePlan,
     child: Child,
-    /// The beginning of this run's part of the log.
+    /// Offset in the log file at which this run starts.
     log_start: u64,
 }
 
-/// The nodes that run.
-pub(super) struct Fleet {
-    running: Vec<Running>,
-    /// The beginnings of the logs of nodes that have ended.
-    ended: Vec<(u64, u64)>,
-    /// For each node, the line by which a shell starts it as it was started here.
-    start_lines: BTreeMap<u64, String>,
+/// The processes of a local cluster.
+pub(super) struct NodeProcesses {
+    running: Vec<NodeProcess>,
+    /// The ID and log offset of each node that has exited.
+    exited: Vec<(u64, u64)>,
+    /// For each node, the shell command that starts it as it was started here.
+    start_commands: BTreeMap<u64, String>,
 }
 
-impl Fleet {
+impl NodeProcesses {
     /// Starts all nodes. If one cannot be started, none is left running.
     pub(super) fn start(
         plan: &Plan,
@@ -80,21 +80,22 @@ impl Fleet {
         serve_args: &[OsString],
         secret: &str,
     ) -> Result<Self, Failure> {
-        let cannot = |what: String| Failure::failed("local", what);
+        let local_error = |what: String| Failure::failed("local", what);
         let program = std::env::current_exe()
-            .map_err(|error| cannot(format!("cannot find this program's own file: {error}")))?;
-        let mut fleet = Self { running: Vec::new(), ended: Vec::new(), start_lines: BTreeMap::new() };
+            .map_err(|error| local_error(format!("cannot find the current executable: {error}")))?;
+        let mut processes = Self { running: Vec::new(), exited: Vec::new(), start_commands: BTreeMap::new() };
         let mut tls = certificates.into_iter().flat_map(Certificates::serve_args);
         for node in &plan.nodes {
             let log = crate::atomic_file::private().append(true).open(&node.log);
             let streams = log.and_then(|log| Ok((log.metadata()?.len(), log.try_clone()?, log)));
-            let (log_start, out, err) = streams
-                .map_err(|error| cannot(format!("cannot open the log {}: {error}", node.log.display())))?;
+            let (log_start, out, err) = streams.map_err(|error| {
+                local_error(format!("cannot open the log {}: {error}", node.log.display()))
+            })?;
             let mut command = Command::new(&program);
-            for name in OWN_SETTINGS {
+            for name in NON_INHERITED_VARS {
                 command.env_remove(name);
             }
-            // Not as an argument: every user of the machine can read those.
+            // Not as an argument, which every user of the machine can read.
             command.env("KVORUM_CLUSTER_SECRET", secret).env_remove("KVORUM_CLUSTER_SECRET_FILE");
             let child = command
                 .args(["serve", "--id", &node.id.to_string(), "--http-addr", &node.addr])
@@ -110,32 +111,32 @@ impl Fleet {
                 .process_group(0)
                 .kill_on_drop(true)
                 .spawn()
-                .map_err(|error| cannot(format!("cannot start {}: {error}", program.display())))?;
-            fleet.start_lines.insert(node.id, shell_line(command.as_std(), &node.log));
-            fleet.running.push(Running { plan: node.clone(), child, log_start });
+                .map_err(|error| local_error(format!("cannot start {}: {error}", program.display())))?;
+            processes.start_commands.insert(node.id, shell_line(command.as_std(), &node.log));
+            processes.running.push(NodeProcess { plan: node.clone(), child, log_start });
         }
-        Ok(fleet)
+        Ok(processes)
     }
 
-    /// The line by which a shell starts a node again, in any folder.
-    pub(super) fn start_line(&self, id: u64) -> &str {
-        self.start_lines.get(&id).map_or("", String::as_str)
+    /// Returns the shell command that restarts a node from any directory.
+    pub(super) fn start_command(&self, id: u64) -> &str {
+        self.start_commands.get(&id).map_or("", String::as_str)
     }
 
-    /// How many nodes run.
+    /// Returns the number of running nodes.
     pub(super) fn alive(&self) -> usize {
         self.running.len()
     }
 
-    /// A running node's process id.
+    /// Returns the PID of a running node.
     pub(super) fn pid(&self, id: u64) -> Option<u32> {
         self.running.iter().find(|node| node.plan.id == id)?.child.id()
     }
 
-    /// The next node that ends; pends for good if none runs.
+    /// Waits for the next node to exit. Never completes if none is running.
     ///
     /// # Cancel safety
-    /// A node whose end was not returned is returned by the next call.
+    /// Cancel safe: an exit that was not returned is returned by the next call.
     pub(super) async fn next_exit(&mut self) -> (NodePlan, String) {
         if self.running.is_empty() {
             return std::future::pending().await;
@@ -144,40 +145,39 @@ impl Fleet {
         let (status, index, others) = select_all(waits).await;
         drop(others);
         let node = self.running.swap_remove(index);
-        self.ended.push((node.plan.id, node.log_start));
+        self.exited.push((node.plan.id, node.log_start));
         (node.plan, describe(status))
     }
 
-    /// The failure of a node that ended before the cluster was ready.
+    /// Returns the error for a node that exited before the cluster was ready.
     pub(super) fn exited_early(&self, node: &NodePlan, status: &str) -> Failure {
-        let start = self.ended.iter().find(|(id, _)| *id == node.id).map_or(0, |(_, start)| *start);
+        let start = self.exited.iter().find(|(id, _)| *id == node.id).map_or(0, |(_, start)| *start);
         let tail = tail(&node.log, start).unwrap_or_else(|error| format!("(it cannot be read: {error})"));
         let message = format!(
-            "node {} ended early ({status}); the end of its log {}:\n{tail}",
+            "node {} exited during startup ({status}); the end of its log {}:\n{tail}",
             node.id,
             node.log.display()
         );
         Failure::failed("local", message)
     }
 
-    /// Asks all nodes to end, and ends those that do not: after a time, or at
-    /// once when the user asks again.
-    pub(super) async fn stop(&mut self, again: &mut StopSignals) {
+    /// Sends SIGTERM to all nodes, and kills those still running after a timeout or a second stop signal.
+    pub(super) async fn stop(&mut self, signals: &mut StopSignals) {
         for node in &self.running {
             let pid = node.child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
             if let Some(pid) = pid {
-                // It may have ended just now, which is what is wanted.
+                // It may have just exited, which is fine.
                 let _ = kill_process(pid, rustix::process::Signal::TERM);
             }
         }
-        let ended = join_all(self.running.iter_mut().map(|node| node.child.wait()));
+        let exited = join_all(self.running.iter_mut().map(|node| node.child.wait()));
         tokio::select! {
-            _ = ended => {}
-            _ = again.next() => {}
+            _ = exited => {}
+            _ = signals.next() => {}
             () = tokio::time::sleep(STOP_TIMEOUT) => {}
         }
         for node in &mut self.running {
-            // Does nothing to those that have ended.
+            // A no-op for nodes that have exited.
             let _ = node.child.kill().await;
         }
         self.running.clear();
@@ -185,18 +185,18 @@ impl Fleet {
 }
 
 fn shell_line(command: &std::process::Command, log: &Path) -> String {
-    let quoted = |word: &OsStr| quoted(&word.to_string_lossy());
+    let quoted = |word: &OsStr| shell_quote(&word.to_string_lossy());
     let words: Vec<_> =
         std::iter::once(command.get_program()).chain(command.get_args()).map(quoted).collect();
-    let folder = std::env::current_dir().unwrap_or_else(|_| ".".into());
-    format!("cd {} && {} 2>>{}", quoted(folder.as_os_str()), words.join(" "), quoted(log.as_os_str()))
+    let dir = std::env::current_dir().unwrap_or_else(|_| ".".into());
+    format!("cd {} && {} 2>>{}", quoted(dir.as_os_str()), words.join(" "), quoted(log.as_os_str()))
 }
 
 fn describe(status: std::io::Result<ExitStatus>) -> String {
-    status.map_or_else(|error| format!("cannot be waited for: {error}"), |status| status.to_string())
+    status.map_or_else(|error| format!("failed to wait for it: {error}"), |status| status.to_string())
 }
 
-/// The last lines that were written to a log after `start`.
+/// Returns the last lines written to a log after offset `start`.
 fn tail(path: &Path, start: u64) -> std::io::Result<String> {
     let mut file = File::open(path)?;
     let end = file.metadata()?.len();
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_repeats_a_command_word_for_word_from_its_line() {
+    fn shell_line_preserves_arguments() {
         let mut command = std::process::Command::new("printf");
         command.args(["%s|", "a b", "it's", "", "$HOME"]);
         let line = shell_line(&command, Path::new("/dev/null"));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_shows_the_last_lines_of_this_run_only() {
+    fn tail_shows_only_this_run() {
         let path = std::env::temp_dir().join(format!("kvorum-tail-{}", std::process::id()));
         let old = "old\n".repeat(3);
         let new: String =

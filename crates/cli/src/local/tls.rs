@@ -1,6 +1,6 @@
-//! The certificates of a local cluster: new ones at each start, by an authority that stays.
+//! The certificates of a local cluster: reissued at each start by a persistent CA.
 //!
-//! Clients are asked for none, so that a browser can open the console.
+//! Client certificates are not required, so that a browser can open the console.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -9,29 +9,29 @@ use kvorum_certs::Role;
 use kvorum_client::Tls;
 
 use super::plan::{NodePlan, Plan};
-use crate::cert::{LOOPBACK, Owner, Signed, Store};
+use crate::cert::{CertDir, Issued, LOOPBACK, Owner};
 use crate::failure::Failure;
 
-/// Longer than any of these clusters runs.
+/// Certificate validity, longer than any local cluster runs.
 const DAYS: u32 = 365;
-/// The folder of the certificates in the cluster's own.
-const FOLDER: &str = "certs";
+/// The certificate subdirectory of the cluster's directory.
+const CERT_DIR: &str = "certs";
 
-/// The options by which curl and etcdctl trust the nodes.
+/// The options that make curl and etcdctl trust the nodes.
 pub(super) const OPTIONS: &str = " --cacert $KVORUM_CACERT";
 
-/// The files by which the nodes of a local cluster are known.
+/// The certificate files of a local cluster.
 pub(super) struct Certificates {
-    pub(super) authority: PathBuf,
-    /// The nodes', in their order.
-    nodes: Vec<Signed>,
+    pub(super) ca: PathBuf,
+    /// The nodes' certificates, in node order.
+    nodes: Vec<Issued>,
 }
 
 impl Certificates {
-    /// Makes them for all nodes of a plan.
-    pub(super) fn make(plan: &Plan) -> Result<Self, Failure> {
-        // Commands are run in other folders too.
-        let mut store = Store::open(&std::path::absolute(&plan.folder)?.join(FOLDER))?;
+    /// Issues certificates for all nodes of a plan.
+    pub(super) fn issue(plan: &Plan) -> Result<Self, Failure> {
+        // Use absolute paths, because commands may run in other directories.
+        let mut store = CertDir::open(&std::path::absolute(&plan.dir)?.join(CERT_DIR))?;
         let hosts = LOOPBACK.map(str::to_owned).to_vec();
         let node = |node: &NodePlan| Owner {
             name: format!("node-{}", node.id),
@@ -39,15 +39,15 @@ impl Certificates {
             role: Role::Member,
         };
         let nodes = store.sign(plan.nodes.iter().map(node).collect(), DAYS, true)?;
-        Ok(Self { authority: store.authority_file(), nodes })
+        Ok(Self { ca: store.ca_file(), nodes })
     }
 
-    /// The way in which clients speak to the nodes.
+    /// Returns the TLS configuration for clients.
     pub(super) fn tls(&self) -> Tls {
-        Tls::new().ca(&self.authority)
+        Tls::new().ca(&self.ca)
     }
 
-    /// The arguments of each node's `serve`.
+    /// Returns the TLS arguments of each node's `serve`.
     pub(super) fn serve_args(&self) -> impl Iterator<Item = [OsString; 6]> {
         self.nodes.iter().map(|node| {
             [
@@ -56,7 +56,7 @@ impl Certificates {
                 "--key-file".into(),
                 node.key.clone().into(),
                 "--peer-trusted-ca-file".into(),
-                self.authority.clone().into(),
+                self.ca.clone().into(),
             ]
         })
     }

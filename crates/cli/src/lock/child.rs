@@ -1,31 +1,31 @@
-//! The command that runs while a lock is held.
+//! Runs the child command while a lock is held.
 //!
-//! Without a terminal it gets a process group of its own, so that signals reach its
-//! children too. On a terminal it stays in this process's group, which is the one that
-//! may read the terminal and that Ctrl-C and Ctrl-\ are sent to.
+//! Without a terminal it gets its own process group, so that signals reach its children too. On a terminal it
+//! stays in this process's group, the foreground group, which may read the terminal and receives Ctrl-C and
+//! Ctrl-\.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 
-use kvorum_client::{Held, Session};
+use kvorum_client::{Ownership, Session};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 
 use crate::failure::{Exit, Failure};
 use crate::signals::{StopSignal, StopSignals};
 
-/// Shells tell of a death by a signal with this and its number.
+/// Shells report death by a signal as this plus the signal number.
 const KILLED_BY_SIGNAL: i32 = 128;
 
-/// Runs the command to its end, in a process group of its own if `own_group`, and
-/// passes its exit code on.
+/// Runs the command to completion, in its own process group if `own_group` is set, and propagates its exit
+/// code.
 pub(super) async fn run(
     program: &OsStr,
     arguments: &[OsString],
     session: &Session,
-    held: &Held,
+    held: &Ownership,
     own_group: bool,
     stop: &mut StopSignals,
 ) -> Result<(), Failure> {
@@ -45,20 +45,20 @@ pub(super) async fn run(
     loop {
         tokio::select! {
             biased;
-            // First, so that the signal that has just ended the command too is not taken
-            // for another one, which would cut the release short.
+            // Poll signals first, so that the one that has just killed the child is consumed here and does
+            // not interrupt the release.
             signal = stop.next() => {
-                if let Some(signal) = passed_to(own_group, signal) {
+                if let Some(signal) = forwarded_signal(own_group, signal) {
                     send(&child, own_group, signal);
                 }
             }
             status = child.wait() => {
                 let status = status.map_err(|error| failed(format!("cannot wait for the command: {error}")))?;
-                return passed_on(status);
+                return exit_result(status);
             }
             error = session.lost() => {
                 send(&child, own_group, Signal::KILL);
-                // Killed, it ends; that it cannot be waited for changes nothing.
+                // It exits after SIGKILL; a failure to reap it changes nothing.
                 let _ = child.wait().await;
                 return Err(error.into());
             }
@@ -66,10 +66,10 @@ pub(super) async fn run(
     }
 }
 
-/// The signal that the command is sent when this process gets one.
-pub(super) fn passed_to(own_group: bool, signal: StopSignal) -> Option<Signal> {
+/// Returns the signal to forward to the child, if any.
+pub(super) fn forwarded_signal(own_group: bool, signal: StopSignal) -> Option<Signal> {
     match signal {
-        // The terminal has sent it to the whole group.
+        // The terminal has already sent it to the whole group.
         StopSignal::Interrupt | StopSignal::Quit if !own_group => None,
         StopSignal::Interrupt => Some(Signal::INT),
         StopSignal::Quit => Some(Signal::QUIT),
@@ -78,18 +78,21 @@ pub(super) fn passed_to(own_group: bool, signal: StopSignal) -> Option<Signal> {
     }
 }
 
-/// Signals the command, which has not been waited for, so that its id is its own.
+/// Signals the child. It has not been reaped, so its PID cannot have been reused.
 fn send(child: &Child, own_group: bool, signal: Signal) {
     let Some(pid) = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)) else { return };
-    // It may have ended just now, which is what is wanted.
+    // It may have just exited, which is fine.
     let _ = if own_group { kill_process_group(pid, signal) } else { kill_process(pid, signal) };
 }
 
-fn passed_on(status: ExitStatus) -> Result<(), Failure> {
+fn exit_result(status: ExitStatus) -> Result<(), Failure> {
     let code = status.code().or_else(|| Some(KILLED_BY_SIGNAL + status.signal()?));
     match code.map(u8::try_from) {
         Some(Ok(0)) => Ok(()),
         Some(Ok(code)) => Err(Failure::Quiet(Exit::Command(code))),
-        _ => Err(Failure::failed("command", format!("the command ended strangely ({status})"))),
+        _ => Err(Failure::failed(
+            "command",
+            format!("the command exited with an unexpected status ({status})"),
+        )),
     }
 }

@@ -1,8 +1,8 @@
-//! `lock` and `elect` against a scripted node that has one lock, with real commands.
+//! Tests of `lock` and `elect` with real child processes, against a mock node with one lock.
 
 use std::ffi::OsStr;
 
-use kvorum_mock_server::{Request, Scripted, Step};
+use kvorum_mock_server::{MockServer, Request, Step};
 use serde_json::{Value, json};
 
 use super::*;
@@ -13,11 +13,11 @@ fn item(key: &str, value: &str, revision: i64) -> Value {
     json!({ "key": key, "value": value, "create_revision": revision, "mod_revision": revision, "version": 1 })
 }
 
-/// A node whose lease 0xab1 lives `ttl` seconds and can be renewed as `alive` says;
-/// the first in every queue is `first`.
-async fn node(ttl: i64, first: &'static str, alive: bool) -> Scripted {
+/// Starts a node whose lease 0xab1 has `ttl` seconds and is renewable if `alive`. The head of every queue is
+/// `first`.
+async fn node(ttl: i64, first: &'static str, alive: bool) -> MockServer {
     let lease = move || Step::reply(200, json!({ "revision": 5, "id": 2737, "ttl": ttl }).to_string());
-    Scripted::start(move |request: &Request| {
+    MockServer::start(move |request: &Request| {
         let first = item(first, "kv7, pid 8", if first == "l/ab1" { 9 } else { 3 });
         match (request.method.as_str(), request.target.as_str()) {
             ("POST", "/v1/leases") => lease(),
@@ -46,12 +46,12 @@ async fn node(ttl: i64, first: &'static str, alive: bool) -> Scripted {
     .await
 }
 
-fn released(node: &Scripted) -> bool {
+fn released(node: &MockServer) -> bool {
     node.requests().last().is_some_and(|request| request.method == "DELETE")
 }
 
-async fn run(node: &Scripted, line: &[&str]) -> (Exit, Captured) {
-    // Options stand before the command, which takes all that follows.
+async fn run(node: &MockServer, line: &[&str]) -> (Exit, Captured) {
+    // Options must precede the command, which takes all remaining arguments.
     let split = line.iter().position(|word| *word == "--").unwrap_or(line.len());
     let (options, command) = line.split_at(split);
     let words: Vec<_> = options.iter().chain(&["--endpoints", node.addr()]).chain(command).copied().collect();
@@ -62,7 +62,7 @@ async fn run(node: &Scripted, line: &[&str]) -> (Exit, Captured) {
 }
 
 #[tokio::test]
-async fn the_command_runs_under_the_lock_and_its_exit_code_is_passed_on() {
+async fn lock_runs_command_and_propagates_exit_code() {
     let node = node(30, "l/ab1", true).await;
     let script = r#"test "$KVORUM_LOCK_KEY $KVORUM_LOCK_REVISION $1" = "l/ab1 9 --ttl" && exit 77"#;
     let (exit, captured) = run(&node, &["lock", "l", "--", "sh", "-c", script, "sh", "--ttl"]).await;
@@ -75,21 +75,21 @@ async fn the_command_runs_under_the_lock_and_its_exit_code_is_passed_on() {
 }
 
 #[tokio::test]
-async fn a_command_that_cannot_be_run_releases_the_lock() {
+async fn lock_is_released_if_command_cannot_start() {
     let node = node(30, "l/ab1", true).await;
     let (exit, captured) = run(&node, &["lock", "l", "--", "/nowhere/at/all"]).await;
     assert_eq!(exit, Exit::Failed);
     assert!(captured.err().contains("/nowhere/at/all") && released(&node), "{}", captured.err());
 }
 
-/// True if a process has ended, though perhaps nobody has waited for it yet.
-fn ended(pid: &str) -> bool {
+/// Returns whether a process has exited, even if it has not been reaped.
+fn has_exited(pid: &str) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{}/status", pid.trim())).unwrap_or_default();
     !status.contains("State:") || status.contains("State:\tZ")
 }
 
 #[tokio::test]
-async fn a_lost_lock_kills_the_command_with_its_children_and_says_so_by_the_exit_code() {
+async fn lost_lock_kills_process_group_and_exits_with_6() {
     let node = node(1, "l/ab1", false).await;
     let path = std::env::temp_dir().join(format!("kvorum-lock-{}", std::process::id()));
     let script = r#"sleep 600 & echo $! > "$1"; wait"#;
@@ -98,22 +98,22 @@ async fn a_lost_lock_kills_the_command_with_its_children_and_says_so_by_the_exit
     let child = std::fs::read_to_string(&path).unwrap();
     std::fs::remove_file(&path).unwrap();
     assert_eq!((exit, exit.code()), (Exit::LeaseLost, 6));
-    assert!(captured.err().contains("has ended"), "{}", captured.err());
-    while !ended(&child) {
+    assert!(captured.err().contains("has expired or was revoked"), "{}", captured.err());
+    while !has_exited(&child) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// These signals, each as soon as the one before it has been taken.
+/// Returns a signal source that yields these signals in order.
 fn signals(signals: &[StopSignal]) -> StopSignals {
-    let (tell, told) = tokio::sync::mpsc::channel(signals.len());
+    let (tx, rx) = tokio::sync::mpsc::channel(signals.len());
     for signal in signals {
-        tell.try_send(*signal).unwrap();
+        tx.try_send(*signal).unwrap();
     }
-    StopSignals::scripted(told)
+    StopSignals::scripted(rx)
 }
 
-async fn holding(node: &Scripted) -> (Session, Held) {
+async fn holding(node: &MockServer) -> (Session, Ownership) {
     let client = Client::builder().endpoints([node.addr()]).build().unwrap();
     let session = client.session(Duration::from_secs(30)).await.unwrap();
     let held = session.lock("l").await.unwrap();
@@ -121,7 +121,7 @@ async fn holding(node: &Scripted) -> (Session, Held) {
 }
 
 #[tokio::test]
-async fn signals_reach_the_command_unless_the_terminal_has_sent_them_already() {
+async fn signals_are_forwarded_unless_sent_by_terminal() {
     use StopSignal::{Hangup, Interrupt, Quit, Terminate};
     use rustix::process::Signal;
     for (signal, on_terminal, elsewhere) in [
@@ -130,8 +130,8 @@ async fn signals_reach_the_command_unless_the_terminal_has_sent_them_already() {
         (Terminate, Some(Signal::TERM), Signal::TERM),
         (Hangup, Some(Signal::HUP), Signal::HUP),
     ] {
-        let passed = [false, true].map(|own_group| child::passed_to(own_group, signal));
-        assert_eq!(passed, [on_terminal, Some(elsewhere)]);
+        let forwarded = [false, true].map(|own_group| child::forwarded_signal(own_group, signal));
+        assert_eq!(forwarded, [on_terminal, Some(elsewhere)]);
     }
     let node = node(30, "l/ab1", true).await;
     let (session, held) = holding(&node).await;
@@ -139,7 +139,7 @@ async fn signals_reach_the_command_unless_the_terminal_has_sent_them_already() {
         let arguments = ["-c".into(), script.into()];
         let mut stop = signals(&[signal]);
         let outcome = child::run(OsStr::new("sh"), &arguments, &session, &held, own_group, &mut stop).await;
-        // It was taken, whatever became of the command in the same moment.
+        // The signal is consumed even if the command exits at the same time.
         assert!(stop.next().now_or_never().is_none(), "{signal:?}");
         outcome.err().map(|failure| failure.exit().code())
     };
@@ -154,8 +154,8 @@ async fn signals_reach_the_command_unless_the_terminal_has_sent_them_already() {
 }
 
 #[tokio::test]
-async fn signals_from_before_the_release_do_not_cut_it_short() {
-    // Which of two things that are ready is taken first must not be left to chance.
+async fn earlier_signals_do_not_interrupt_release() {
+    // Repeat, to catch a `select!` that picks a ready branch at random.
     for _ in 0..10 {
         let node = node(30, "l/ab1", true).await;
         let (session, _) = holding(&node).await;
@@ -167,9 +167,9 @@ async fn signals_from_before_the_release_do_not_cut_it_short() {
 }
 
 #[tokio::test]
-async fn a_lease_that_is_lost_in_the_queue_is_followed_by_another() {
+async fn lease_lost_while_queued_is_replaced() {
     let mut grants = 0;
-    let node = Scripted::start(move |request: &Request| {
+    let node = MockServer::start(move |request: &Request| {
         let (revision, first) = if grants < 2 { (9, "l/1") } else { (15, "l/ab1") };
         match (request.method.as_str(), request.target.as_str()) {
             ("POST", "/v1/leases") => {
@@ -203,10 +203,10 @@ async fn a_lease_that_is_lost_in_the_queue_is_followed_by_another() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_does_not_answer_in_time_has_not_said_that_the_lock_is_held() {
-    for silent in ["/v1/leases", "/v1/txn"] {
-        let node = Scripted::start(move |request: &Request| match request.target.as_str() {
-            target if target == silent => Step::Hang,
+async fn wait_timeout_is_not_reported_as_lock_held() {
+    for hanging in ["/v1/leases", "/v1/txn"] {
+        let node = MockServer::start(move |request: &Request| match request.target.as_str() {
+            target if target == hanging => Step::Hang,
             "/v1/leases" => Step::reply(201, r#"{"revision":5,"id":2737,"ttl":30}"#),
             _ => Step::reply(200, r#"{"revision":20,"revoked":2737}"#),
         })
@@ -214,12 +214,12 @@ async fn a_cluster_that_does_not_answer_in_time_has_not_said_that_the_lock_is_he
         let (exit, captured) =
             run(&node, &["lock", "l", "--wait", "300ms", "-o", "json", "--", "true"]).await;
         let error: Value = serde_json::from_str(captured.err()).unwrap();
-        assert_eq!((exit, &error["error"]["code"]), (Exit::Unavailable, &json!("timeout")), "{silent}");
+        assert_eq!((exit, &error["error"]["code"]), (Exit::Unavailable, &json!("timeout")), "{hanging}");
     }
 }
 
 #[tokio::test]
-async fn a_lock_that_is_taken_is_waited_for_no_longer_than_said() {
+async fn wait_for_held_lock_times_out() {
     let node = node(30, "l/1", true).await;
     for wait in ["0s", "1s"] {
         let (exit, captured) = run(&node, &["lock", "l", "--wait", wait, "-o", "json", "--", "true"]).await;
@@ -239,7 +239,7 @@ async fn a_lock_that_is_taken_is_waited_for_no_longer_than_said() {
 }
 
 #[tokio::test]
-async fn what_is_held_is_printed_until_it_is_lost() {
+async fn held_key_is_printed_until_lost() {
     for (line, shown) in [
         (vec!["lock", "l"], "l/ab1\n"),
         (vec!["lock", "l", "--json"], "{\"key\":\"l/ab1\",\"lease\":2737,\"revision\":9}\n"),
@@ -256,7 +256,7 @@ async fn what_is_held_is_printed_until_it_is_lost() {
 }
 
 #[tokio::test]
-async fn observers_print_each_leader_on_a_line() {
+async fn observe_prints_one_line_per_leader() {
     let events = [
         ("created", 9, json!({ "revision": 9 })),
         (
@@ -272,15 +272,15 @@ async fn observers_print_each_leader_on_a_line() {
         ("text", "e/a\tone\\n\n-\n"),
         ("json", "{\"leader\":{\"key\":\"e/a\",\"revision\":3,\"value\":\"one\\n\"}}\n{\"leader\":null}\n"),
     ];
-    for (form, shown) in expected {
-        let node = Scripted::steps(steps.clone()).await;
-        let (exit, captured) = run(&node, &["elect", "e", "--observe", "-o", form]).await;
+    for (format, shown) in expected {
+        let node = MockServer::steps(steps.clone()).await;
+        let (exit, captured) = run(&node, &["elect", "e", "--observe", "-o", format]).await;
         assert_eq!((exit, captured.out()), (Exit::Failed, shown));
     }
 }
 
 #[tokio::test]
-async fn a_reader_that_has_gone_does_not_keep_the_lock_held() {
+async fn closed_pipe_releases_lock() {
     let node = node(30, "l/ab1", true).await;
     let mut captured = Captured::default();
     let mut io = captured.io();
@@ -292,7 +292,7 @@ async fn a_reader_that_has_gone_does_not_keep_the_lock_held() {
 }
 
 #[test]
-fn waiting_not_at_all_can_be_said() {
+fn wait_accepts_zero() {
     assert_eq!(parse_wait("0s"), Ok(Duration::ZERO));
     assert_eq!(parse_wait("2s"), Ok(Duration::from_secs(2)));
     assert!(parse_wait("soon").is_err());

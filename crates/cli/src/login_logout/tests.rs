@@ -1,42 +1,42 @@
-//! Logins against scripted nodes, each of which knows tokens for as long as a test lets it.
+//! Tests of logins against mock nodes, whose token validity each test controls.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::{Arc, Mutex};
 
-use kvorum_mock_server::{Request, Scripted, Step};
+use kvorum_mock_server::{MockServer, Request, Step};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::args::{ConnectionArgs, Way};
+use crate::args::{ClusterAccess, ConnectionArgs};
 use crate::contexts::Context;
 use crate::failure::Exit;
 use crate::testing::{Captured, parse};
 
-/// The token that a node knows.
-type Known = Arc<Mutex<String>>;
+/// The token that a node accepts.
+type ValidToken = Arc<Mutex<String>>;
 
 struct Node {
-    server: Scripted,
-    known: Known,
+    server: MockServer,
+    valid_token: ValidToken,
 }
 
-const NO_MAJORITY: &str = "no majority";
+const NO_QUORUM: &str = "no quorum";
 
-/// Nodes of one cluster: a login at any of them is known to all.
+/// Starts the nodes of one cluster. A token issued by any of them is valid on all.
 async fn cluster<const N: usize>() -> [Node; N] {
-    let all: [Known; N] = std::array::from_fn(|_| Known::default());
+    let all: [ValidToken; N] = std::array::from_fn(|_| ValidToken::default());
     let mut nodes = Vec::new();
-    for known in all.clone() {
-        let (all, own, mut logins) = (all.clone(), Arc::clone(&known), 0);
-        let server = Scripted::start(move |request: &Request| {
+    for valid_token in all.clone() {
+        let (all, own, mut logins) = (all.clone(), Arc::clone(&valid_token), 0);
+        let server = MockServer::start(move |request: &Request| {
             let token = own.lock().unwrap().clone();
             if request.target == "/v3/auth/authenticate" {
-                if token == NO_MAJORITY {
+                if token == NO_QUORUM {
                     return Step::error(503, "unavailable");
                 }
                 logins += 1;
-                for known in &all {
-                    *known.lock().unwrap() = format!("t.{logins}");
+                for valid_token in &all {
+                    *valid_token.lock().unwrap() = format!("t.{logins}");
                 }
                 return Step::reply(200, json!({ "token": format!("t.{logins}") }).to_string());
             }
@@ -44,13 +44,15 @@ async fn cluster<const N: usize>() -> [Node; N] {
                                "revision": 5, "leases": [] });
             match request.header("authorization") {
                 None => Step::error(401, "unauthenticated"),
-                Some(shown) if shown.starts_with("Basic") || shown == format!("Bearer {token}") => {
+                Some(credentials)
+                    if credentials.starts_with("Basic") || credentials == format!("Bearer {token}") =>
+                {
                     Step::reply(200, body.to_string())
                 }
                 Some(_) => Step::error(401, "invalid_token"),
             }
         });
-        nodes.push(Node { server: server.await, known });
+        nodes.push(Node { server: server.await, valid_token });
     }
     nodes.try_into().ok().unwrap()
 }
@@ -61,11 +63,11 @@ impl Node {
     }
 
     fn restart(&self) {
-        self.known.lock().unwrap().clear();
+        self.valid_token.lock().unwrap().clear();
     }
 
-    /// The credentials of the last `lease list`.
-    fn shown(&self) -> Option<String> {
+    /// Returns the credentials sent with the last `lease list`.
+    fn last_credentials(&self) -> Option<String> {
         let last = self.server.requests().into_iter().rfind(|request| request.target == "/v1/leases")?;
         last.header("authorization").map(str::to_owned)
     }
@@ -98,20 +100,20 @@ impl Home {
     }
 
     async fn ok(&self, line: &str, typed: &[&'static str]) -> String {
-        let (exit, said) = self.run(line, typed).await;
-        assert_eq!(exit, Exit::Done, "{line}: {said}");
-        said
+        let (exit, output) = self.run(line, typed).await;
+        assert_eq!(exit, Exit::Done, "{line}: {output}");
+        output
     }
 }
 
 #[tokio::test]
-async fn after_a_login_commands_need_no_options_and_the_private_file_has_no_password() {
+async fn login_saves_options_in_private_file_without_password() {
     let [node] = cluster().await;
     let home = Home::logged_in(node.addr()).await;
     home.ok("lease list", &[]).await;
-    assert_eq!(node.shown().unwrap(), "Bearer t.1");
+    assert_eq!(node.last_credentials().unwrap(), "Bearer t.1");
     home.ok("lease list --user bob:p", &[]).await;
-    assert_eq!(node.shown().unwrap(), "Basic Ym9iOnA=");
+    assert_eq!(node.last_credentials().unwrap(), "Basic Ym9iOnA=");
 
     home.ok("login --cluster-secret-file Cargo.toml", &[]).await;
     let text = std::fs::read_to_string(home.file()).unwrap();
@@ -120,7 +122,7 @@ async fn after_a_login_commands_need_no_options_and_the_private_file_has_no_pass
 }
 
 #[tokio::test]
-async fn nothing_that_was_saved_goes_to_other_endpoints() {
+async fn saved_credentials_never_reach_other_endpoints() {
     let ([own], [other]) = (cluster().await, cluster().await);
     let home = Home::logged_in(own.addr()).await;
     let secret = home.0.path().join("secret");
@@ -143,48 +145,48 @@ async fn nothing_that_was_saved_goes_to_other_endpoints() {
 }
 
 #[tokio::test]
-async fn a_login_lasts_while_one_node_knows_it_and_is_then_renewed_by_the_password() {
+async fn login_survives_while_one_node_accepts_token() {
     let [first, second] = cluster().await;
     let home = Home::logged_in(&format!("{},{}", first.addr(), second.addr())).await;
     first.restart();
     home.ok("lease list", &[]).await;
-    assert_eq!((first.shown(), second.shown().unwrap().as_str()), (None, "Bearer t.1"));
+    assert_eq!((first.last_credentials(), second.last_credentials().unwrap().as_str()), (None, "Bearer t.1"));
     second.restart();
-    let (exit, said) = home.run("lease list", &[]).await;
+    let (exit, output) = home.run("lease list", &[]).await;
     assert!(
-        exit == Exit::Failed && said.contains("expired") && said.contains("`kvorum login prod`"),
-        "{said}"
+        exit == Exit::Failed && output.contains("expired") && output.contains("`kvorum login prod`"),
+        "{output}"
     );
     home.ok("lease list", &["sesame"]).await;
     home.ok("lease list", &[]).await;
 }
 
 #[tokio::test]
-async fn without_a_majority_the_password_stands_in_for_a_forgotten_token() {
+async fn password_replaces_expired_token_without_quorum() {
     let [node] = cluster().await;
     let home = Home::logged_in(node.addr()).await;
-    NO_MAJORITY.clone_into(&mut node.known.lock().unwrap());
-    let (exit, said) = home.run("lease list", &[]).await;
-    assert!(exit == Exit::Failed && said.contains("--user root"), "{said}");
+    NO_QUORUM.clone_into(&mut node.valid_token.lock().unwrap());
+    let (exit, output) = home.run("lease list", &[]).await;
+    assert!(exit == Exit::Failed && output.contains("--user root"), "{output}");
     home.ok("lease list", &["sesame"]).await;
-    assert!(node.shown().unwrap().starts_with("Basic"));
+    assert!(node.last_credentials().unwrap().starts_with("Basic"));
 }
 
 #[tokio::test]
-async fn the_last_login_is_the_default_and_others_are_named_listed_and_left() {
+async fn last_login_is_default_and_others_are_selected_by_name() {
     let ([prod], [test]) = (cluster().await, cluster().await);
     let home = Home::logged_in(prod.addr()).await;
     home.ok(&format!("login test --endpoints {} --user bob:p", test.addr()), &[]).await;
     home.ok("lease list", &[]).await;
-    assert!(test.shown().is_some() && prod.shown().is_none());
+    assert!(test.last_credentials().is_some() && prod.last_credentials().is_none());
     home.ok("lease list --context prod", &[]).await;
-    assert!(prod.shown().is_some());
+    assert!(prod.last_credentials().is_some());
     home.ok("login prod", &[]).await;
     assert!(home.ok("login --list", &[]).await.contains("\nprod *  root  127."));
 
     home.ok("logout", &[]).await;
-    let (exit, said) = home.run("lease list", &[]).await;
-    assert!(exit == Exit::Failed && said.contains("`kvorum login prod`"), "{said}");
+    let (exit, output) = home.run("lease list", &[]).await;
+    assert!(exit == Exit::Failed && output.contains("`kvorum login prod`"), "{output}");
     assert!(home.ok("login", &["sesame"]).await.starts_with("logged in to prod as root"));
     home.ok("logout prod --forget", &[]).await;
     assert_eq!(home.run("lease list --context prod", &[]).await.0, Exit::Usage);
@@ -192,7 +194,7 @@ async fn the_last_login_is_the_default_and_others_are_named_listed_and_left() {
 }
 
 #[tokio::test]
-async fn a_broken_file_stops_only_commands_that_need_it() {
+async fn corrupt_contexts_file_fails_only_commands_that_need_it() {
     let [node] = cluster().await;
     let home = Home::logged_in(node.addr()).await;
     std::fs::write(home.file(), "{").unwrap();
@@ -201,12 +203,12 @@ async fn a_broken_file_stops_only_commands_that_need_it() {
 }
 
 #[tokio::test]
-async fn a_secret_that_is_wrong_or_unreadable_is_called_so() {
-    for refusal in ["invalid_token", "invalid_cluster_secret"] {
-        let node = Scripted::start(move |_| Step::error(401, refusal)).await;
+async fn wrong_or_unreadable_cluster_secret_is_reported() {
+    for code in ["invalid_token", "invalid_cluster_secret"] {
+        let node = MockServer::start(move |_| Step::error(401, code)).await;
         let mut captured = Captured::default();
         captured.run(&node, &["member", "promote", "1", "--cluster-secret", "wrong"]).await;
-        assert!(captured.err().starts_with("error: the cluster does not accept this secret\n"));
+        assert!(captured.err().starts_with("error: the cluster rejected this secret\n"));
         assert_eq!(
             captured.run(&node, &["get", "k", "--cluster-secret-file", "/nowhere"]).await,
             Exit::Usage
@@ -215,9 +217,9 @@ async fn a_secret_that_is_wrong_or_unreadable_is_called_so() {
 }
 
 #[tokio::test]
-async fn a_long_command_keeps_its_token_alive_at_the_nodes_that_it_does_not_use() {
+async fn long_running_command_keeps_token_alive_on_idle_nodes() {
     let [spare] = cluster().await;
-    let busy = Scripted::steps([Step::Hang]).await;
+    let busy = MockServer::steps([Step::Hang]).await;
     let home = Home::logged_in(spare.addr()).await;
     let text = std::fs::read_to_string(home.file()).unwrap();
     let both = format!("{}\",\"{}", spare.addr(), busy.addr());
@@ -226,8 +228,8 @@ async fn a_long_command_keeps_its_token_alive_at_the_nodes_that_it_does_not_use(
     connection.context = Some("prod".to_owned());
     connection.prepare(&mut terminal.io()).await.unwrap();
     let before = spare.server.requests().len();
-    let reminders = connection.keep_login_alive();
-    assert_eq!(reminders.len(), 2);
+    let keepalives = connection.keep_login_alive();
+    assert_eq!(keepalives.len(), 2);
     while spare.server.requests().len() == before {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
@@ -235,16 +237,16 @@ async fn a_long_command_keeps_its_token_alive_at_the_nodes_that_it_does_not_use(
 }
 
 #[test]
-fn an_authority_that_is_named_is_checked_although_the_saved_cluster_trusted_anybody() {
+fn explicit_ca_overrides_saved_skip_verify() {
     let saved = Context { insecure_skip_tls_verify: true, ..Context::default() };
     let mut connection = ConnectionArgs::default();
-    assert!(connection.over(saved.clone()).insecure_skip_tls_verify);
+    assert!(connection.merge_into(saved.clone()).insecure_skip_tls_verify);
     connection.tls.ca = Some("ca.crt".into());
-    assert!(!connection.over(saved).insecure_skip_tls_verify);
+    assert!(!connection.merge_into(saved).insecure_skip_tls_verify);
 }
 
 #[tokio::test]
-async fn a_login_warns_of_a_variable_that_points_elsewhere() {
+async fn login_warns_about_overriding_env_variable() {
     let [node] = cluster().await;
     let home = Home::logged_in(node.addr()).await;
     for (context, endpoints, warning) in [
@@ -262,31 +264,33 @@ async fn a_login_warns_of_a_variable_that_points_elsewhere() {
 }
 
 #[tokio::test]
-async fn load_goes_to_a_saved_cluster_only_if_that_is_named() {
+async fn bench_uses_saved_cluster_only_if_named() {
     let [node] = cluster().await;
     let home = Home::logged_in(node.addr()).await;
     let own = || vec![node.addr().to_owned()];
     for (name, endpoints, is_used) in
         [(None, vec![], false), (Some("prod"), vec![], true), (None, own(), true)]
     {
-        let given = Way { endpoints, tls: kvorum_client_tls::Options::default(), token: None };
+        let given = ClusterAccess { endpoints, tls: kvorum_client_tls::Options::default(), token: None };
         let mut terminal = home.terminal(&[]);
-        let way =
-            ConnectionArgs::way(name.map(str::to_owned), given, false, &mut terminal.io()).await.unwrap();
-        assert_eq!((way.endpoints == own(), way.token.is_some()), (is_used, is_used), "{name:?}");
+        let target =
+            ConnectionArgs::resolve_access(name.map(str::to_owned), given, false, &mut terminal.io())
+                .await
+                .unwrap();
+        assert_eq!((target.endpoints == own(), target.token.is_some()), (is_used, is_used), "{name:?}");
     }
 }
 
 #[tokio::test]
-async fn a_printed_line_names_the_saved_cluster_or_the_endpoint_that_has_answered() {
-    let answer = json!({ "node_id": 1, "version": "0", "addr": "a:1", "role": "leader", "term": 1,
+async fn undo_hint_names_saved_cluster_or_responding_endpoint() {
+    let response = json!({ "node_id": 1, "version": "0", "addr": "a:1", "role": "leader", "term": 1,
                          "revision": 8, "succeeded": true,
                          "results": [{ "delete": { "revision": 8, "deleted": 2 } }] });
-    let node = Scripted::steps([Step::reply(200, answer.to_string())]).await;
+    let node = MockServer::steps([Step::reply(200, response.to_string())]).await;
     let (home, addr) = (Home(tempfile::tempdir().unwrap()), node.addr());
-    let said = home.ok(&format!("del --prefix a --endpoints 127.0.0.1:1,http://{addr}"), &[]).await;
-    assert!(said.ends_with(&format!("--until 8 --endpoints http://{addr}\n")), "{said}");
+    let output = home.ok(&format!("del --prefix a --endpoints 127.0.0.1:1,http://{addr}"), &[]).await;
+    assert!(output.ends_with(&format!("--until 8 --endpoints http://{addr}\n")), "{output}");
     home.ok(&format!("login prod --endpoints {addr}"), &[]).await;
-    let said = home.ok("del --prefix a", &[]).await;
-    assert!(said.ends_with("to undo: kvorum undo a --since 7 --until 8 --context prod\n"), "{said}");
+    let output = home.ok("del --prefix a", &[]).await;
+    assert!(output.ends_with("to undo: kvorum undo a --since 7 --until 8 --context prod\n"), "{output}");
 }

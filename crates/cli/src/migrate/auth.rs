@@ -1,7 +1,7 @@
-//! Users and roles, at the end of a migration: what was changed since the copy was made.
+//! Migrates the changes to users and roles since the snapshot, at the cutover.
 //!
-//! The copy has them all, with their passwords. etcd's API tells no password, so that users who were added
-//! since come without one, and whoever has a new one keeps the old one here.
+//! The snapshot includes all of them, with their passwords. etcd's API does not expose passwords, so users
+//! added since then have none, and a changed password keeps its old value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,98 +13,99 @@ use tonic::Status;
 use super::endpoint::Side;
 use crate::auth::ROOT;
 
-/// The kind of each right of a role, by the first key and the end of its range.
-type Rights = BTreeMap<(Bytes, Bytes), i32>;
+/// The permission types of a role, by key and range end.
+type Permissions = BTreeMap<(Bytes, Bytes), i32>;
 
 /// The users and roles of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Access {
+struct AuthState {
     /// The roles of each user.
     users: BTreeMap<String, BTreeSet<String>>,
-    roles: BTreeMap<String, Rights>,
+    roles: BTreeMap<String, Permissions>,
 }
 
-/// One difference between two clusters.
+/// One change needed to make the new cluster match the old one.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     AddRole(String),
     Grant { role: String, kind: i32, key: Bytes, range_end: Bytes },
     Revoke { role: String, key: Bytes, range_end: Bytes },
     AddUser(String),
-    GiveRole { user: String, role: String },
-    TakeRole { user: String, role: String },
+    GrantRole { user: String, role: String },
+    RevokeRole { user: String, role: String },
     DeleteUser(String),
     DeleteRole(String),
 }
 
-/// Makes the users and roles of the new cluster those of the old one. Answers the users who have no
-/// password yet.
-pub(super) async fn carry(old: &Side, new: &Side) -> Result<Vec<String>, Status> {
+/// Makes the new cluster's users and roles match the old one's. Returns the users that have no password yet.
+pub(super) async fn sync(old: &Side, new: &Side) -> Result<Vec<String>, Status> {
     let (wanted, found) = (read(old).await?, read(new).await?);
     let mut without_password = Vec::new();
     for step in steps(&wanted, &found) {
         if let Step::AddUser(name) = &step {
             without_password.push(name.clone());
         }
-        carry_out(new, step).await?;
+        apply_step(new, step).await?;
     }
     Ok(without_password)
 }
 
-async fn read(side: &Side) -> Result<Access, Status> {
-    let mut access = Access::default();
+async fn read(side: &Side) -> Result<AuthState, Status> {
+    let mut access = AuthState::default();
     for name in side.user_list(pb::AuthUserListRequest {}).await?.users {
         let user = side.user_get(pb::AuthUserGetRequest { name: name.clone() }).await?;
         access.users.insert(name, user.roles.into_iter().collect());
     }
     for role in side.role_list(pb::AuthRoleListRequest {}).await?.roles {
         let found = side.role_get(pb::AuthRoleGetRequest { role: role.clone() }).await?;
-        let right = |right: Permission| ((right.key, right.range_end), right.perm_type);
-        // That role may do everything, and some releases tell so by a right.
-        let rights = if role == ROOT { Rights::new() } else { found.perm.into_iter().map(right).collect() };
-        access.roles.insert(role, rights);
+        let permission =
+            |permission: Permission| ((permission.key, permission.range_end), permission.perm_type);
+        // The root role has all permissions, which some versions report as an explicit grant.
+        let permissions =
+            if role == ROOT { Permissions::new() } else { found.perm.into_iter().map(permission).collect() };
+        access.roles.insert(role, permissions);
     }
     Ok(access)
 }
 
-/// The way from what was found to what is wanted.
-fn steps(wanted: &Access, found: &Access) -> Vec<Step> {
+/// Returns the steps that turn `found` into `wanted`.
+fn steps(wanted: &AuthState, found: &AuthState) -> Vec<Step> {
     let mut steps = Vec::new();
-    let no_rights = Rights::new();
-    for (role, rights) in &wanted.roles {
-        let has = found.roles.get(role).unwrap_or_else(|| {
+    let no_permissions = Permissions::new();
+    for (role, permissions) in &wanted.roles {
+        let existing = found.roles.get(role).unwrap_or_else(|| {
             steps.push(Step::AddRole(role.clone()));
-            &no_rights
+            &no_permissions
         });
-        for (keys, kind) in rights.iter().filter(|(keys, kind)| has.get(*keys) != Some(*kind)) {
+        for (keys, kind) in permissions.iter().filter(|(keys, kind)| existing.get(*keys) != Some(*kind)) {
             let (key, range_end) = keys.clone();
             steps.push(Step::Grant { role: role.clone(), kind: *kind, key, range_end });
         }
-        for (key, range_end) in has.keys().filter(|keys| !rights.contains_key(*keys)).cloned() {
+        for (key, range_end) in existing.keys().filter(|keys| !permissions.contains_key(*keys)).cloned() {
             steps.push(Step::Revoke { role: role.clone(), key, range_end });
         }
     }
     let no_roles = BTreeSet::new();
     for (user, roles) in &wanted.users {
-        let has = found.users.get(user).unwrap_or_else(|| {
+        let existing = found.users.get(user).unwrap_or_else(|| {
             steps.push(Step::AddUser(user.clone()));
             &no_roles
         });
-        for role in roles.difference(has).cloned() {
-            steps.push(Step::GiveRole { user: user.clone(), role });
+        for role in roles.difference(existing).cloned() {
+            steps.push(Step::GrantRole { user: user.clone(), role });
         }
-        for role in has.difference(roles).cloned() {
-            steps.push(Step::TakeRole { user: user.clone(), role });
+        for role in existing.difference(roles).cloned() {
+            steps.push(Step::RevokeRole { user: user.clone(), role });
         }
     }
-    let gone = |name: &&String| !wanted.users.contains_key(*name);
-    steps.extend(found.users.keys().filter(gone).cloned().map(Step::DeleteUser));
-    let gone = |name: &&String| !wanted.roles.contains_key(*name);
-    steps.extend(found.roles.keys().filter(gone).cloned().map(Step::DeleteRole));
+    let is_removed = |name: &&String| !wanted.users.contains_key(*name);
+    steps.extend(found.users.keys().filter(is_removed).cloned().map(Step::DeleteUser));
+    let is_removed = |name: &&String| !wanted.roles.contains_key(*name);
+    steps.extend(found.roles.keys().filter(is_removed).cloned().map(Step::DeleteRole));
     steps
 }
 
-async fn carry_out(new: &Side, step: Step) -> Result<(), Status> {
+async fn apply_step(new: &Side, step: Step) -> Result<(), Status> {
     match step {
         Step::AddRole(name) => new.role_add(pb::AuthRoleAddRequest { name }).await.map(drop),
         Step::Grant { role: name, kind: perm_type, key, range_end } => {
@@ -115,14 +116,14 @@ async fn carry_out(new: &Side, step: Step) -> Result<(), Status> {
             let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
             new.role_revoke_permission(request).await.map(drop)
         }
-        // An empty password lets nobody in, and can be replaced.
+        // An empty password allows no login, and can be changed later.
         Step::AddUser(name) => {
             new.user_add(pb::AuthUserAddRequest { name, ..Default::default() }).await.map(drop)
         }
-        Step::GiveRole { user, role } => {
+        Step::GrantRole { user, role } => {
             new.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await.map(drop)
         }
-        Step::TakeRole { user: name, role } => {
+        Step::RevokeRole { user: name, role } => {
             new.user_revoke_role(pb::AuthUserRevokeRoleRequest { name, role }).await.map(drop)
         }
         Step::DeleteUser(name) => new.user_delete(pb::AuthUserDeleteRequest { name }).await.map(drop),
@@ -134,19 +135,19 @@ async fn carry_out(new: &Side, step: Step) -> Result<(), Status> {
 mod tests {
     use super::*;
 
-    /// Users with their roles, and roles with the kind of their right to the key `k`.
-    fn access(users: &[(&str, &[&str])], roles: &[(&str, Option<i32>)]) -> Access {
+    /// Builds users with their roles, and roles with their permission type on the key `k`.
+    fn access(users: &[(&str, &[&str])], roles: &[(&str, Option<i32>)]) -> AuthState {
         let name = |name: &&str| (*name).to_owned();
         let user = |(user, roles): &(&str, &[&str])| (name(user), roles.iter().map(name).collect());
         let role = |(role, kind): &(&str, Option<i32>)| {
-            let rights = kind.iter().map(|kind| (("k".into(), Bytes::new()), *kind)).collect();
-            (name(role), rights)
+            let permissions = kind.iter().map(|kind| (("k".into(), Bytes::new()), *kind)).collect();
+            (name(role), permissions)
         };
-        Access { users: users.iter().map(user).collect(), roles: roles.iter().map(role).collect() }
+        AuthState { users: users.iter().map(user).collect(), roles: roles.iter().map(role).collect() }
     }
 
     #[test]
-    fn only_differences_are_carried_over() {
+    fn only_differences_are_migrated() {
         let roles = [("r", Some(2)), ("s", None), ("t", None)];
         let wanted = access(&[("a", &["r", "s"]), ("new", &["r"])], &roles);
         let roles = [("q", None), ("r", Some(0)), ("s", Some(1))];
@@ -156,11 +157,11 @@ mod tests {
             Step::Grant { role: text("r"), kind: 2, key: k(), range_end: Bytes::new() },
             Step::Revoke { role: text("s"), key: k(), range_end: Bytes::new() },
             Step::AddRole(text("t")),
-            Step::GiveRole { user: text("a"), role: text("r") },
-            Step::GiveRole { user: text("a"), role: text("s") },
-            Step::TakeRole { user: text("a"), role: text("q") },
+            Step::GrantRole { user: text("a"), role: text("r") },
+            Step::GrantRole { user: text("a"), role: text("s") },
+            Step::RevokeRole { user: text("a"), role: text("q") },
             Step::AddUser(text("new")),
-            Step::GiveRole { user: text("new"), role: text("r") },
+            Step::GrantRole { user: text("new"), role: text("r") },
             Step::DeleteUser(text("gone")),
             Step::DeleteRole(text("q")),
         ];

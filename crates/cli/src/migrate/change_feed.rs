@@ -1,8 +1,7 @@
-//! The changes of the old cluster, revision by revision.
+//! Change feed of the old cluster, grouped by revision.
 //!
-//! A task reads them as they come, and goes on with another node when one fails. It keeps up to half a
-//! gibibyte of them until somebody takes them: the old cluster may compact its history away while the new
-//! one is still being made.
+//! A background task watches the cluster and fails over to another node on error. It buffers up to 512 MiB of
+//! changes, because the old cluster may compact its history while the new one is still being set up.
 
 use std::sync::Arc;
 
@@ -13,51 +12,51 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::endpoint::{MIGRATION, PATIENCE, Side};
+use super::endpoint::{MIGRATION, RETRY_TIMEOUT, Side};
 use crate::failure::Failure;
 
-/// Room for changes that nobody has taken yet, in KiB. Each takes one at least.
-const ROOM_KIB: u32 = 512 << 10;
+/// Buffer capacity in KiB. Each change counts as at least 1 KiB.
+const BUFFER_KIB: u32 = 512 << 10;
 
-/// All that changed at one revision.
+/// All events of one revision.
 pub(super) struct Change {
     pub(super) revision: i64,
-    /// In their order.
+    /// The events, in their original order.
     pub(super) events: Vec<Event>,
-    /// The size of keys and values.
+    /// Total size of the keys and values.
     pub(super) bytes: usize,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-/// The changes from a revision on.
+/// Stream of changes starting at a given revision.
 pub(super) struct Feed {
     changes: mpsc::Receiver<Result<Change, Failure>>,
     task: JoinHandle<()>,
 }
 
 impl Feed {
-    /// Begins to read the changes from revision `next` on.
+    /// Starts watching at revision `next`.
     pub(super) fn start(old: Arc<Side>, next: i64) -> Self {
-        let (tell, changes) = mpsc::channel(ROOM_KIB as usize);
-        let room = Arc::new(Semaphore::new(ROOM_KIB as usize));
-        let reader = Reader { old, next, tell, room, failing_since: None };
+        let (sender, changes) = mpsc::channel(BUFFER_KIB as usize);
+        let capacity = Arc::new(Semaphore::new(BUFFER_KIB as usize));
+        let reader = Reader { old, next, sender, capacity, failing_since: None };
         Self { changes, task: tokio::spawn(reader.read()) }
     }
 
-    /// The next revision, once it has come.
+    /// Waits for the next revision.
     ///
     /// # Errors
-    /// When the old cluster tells no more, or has compacted what is to come.
+    /// [`Failure`] if the watch cannot be resumed, or the old cluster has compacted the next revision.
     pub(super) async fn next(&mut self) -> Result<Change, Failure> {
-        let ended = "the old cluster tells of no more changes";
+        let ended = "the watch on the old cluster has stopped";
         self.changes.recv().await.unwrap_or_else(|| Err(Failure::failed(MIGRATION, ended)))
     }
 
-    /// The next revision if it has come already.
+    /// Returns the next revision if it is already buffered.
     ///
     /// # Errors
-    /// As [`Self::next`].
-    pub(super) fn ready(&mut self) -> Result<Option<Change>, Failure> {
+    /// Same as [`Self::next`].
+    pub(super) fn try_next(&mut self) -> Result<Option<Change>, Failure> {
         self.changes.try_recv().ok().transpose()
     }
 }
@@ -70,70 +69,70 @@ impl Drop for Feed {
 
 struct Reader {
     old: Arc<Side>,
-    /// The first revision that was not told yet.
+    /// The first revision not yet sent to the feed.
     next: i64,
-    tell: mpsc::Sender<Result<Change, Failure>>,
-    room: Arc<Semaphore>,
-    /// When the first of the failures was that nothing has come since.
+    sender: mpsc::Sender<Result<Change, Failure>>,
+    capacity: Arc<Semaphore>,
+    /// Start of the current run of failures. Reset by any successful watch response.
     failing_since: Option<Instant>,
 }
 
 impl Reader {
     async fn read(mut self) {
         loop {
-            let turns = self.old.turns();
-            let Err(status) = self.listen().await else { return };
+            let failovers = self.old.failovers();
+            let Err(status) = self.forward_changes().await else { return };
             let since = *self.failing_since.get_or_insert_with(Instant::now);
-            if !self.old.may_pass(&status) || since.elapsed() > PATIENCE {
+            if !self.old.is_retryable(&status) || since.elapsed() > RETRY_TIMEOUT {
                 let failure = self.old.failure(&status);
-                // Nobody may be there any more.
-                let _ = self.tell.send(Err(failure)).await;
+                // The receiver may have been dropped.
+                let _ = self.sender.send(Err(failure)).await;
                 return;
             }
-            self.old.turn(turns).await;
+            self.old.fail_over(failovers).await;
         }
     }
 
-    /// Passes on what one node tells; ends well when nobody wants to know any more.
-    async fn listen(&mut self) -> Result<(), Status> {
-        let mut answers = self.old.watch(self.next).await?;
-        while let Some(answer) = answers.message().await? {
-            if answer.canceled {
-                return Err(why_canceled(&answer));
+    /// Forwards changes from one node. Returns `Ok` once the receiver is dropped.
+    async fn forward_changes(&mut self) -> Result<(), Status> {
+        let mut responses = self.old.watch(self.next).await?;
+        while let Some(response) = responses.message().await? {
+            if response.canceled {
+                return Err(cancel_status(&response));
             }
             self.failing_since = None;
-            for events in answer.events.chunk_by(|one, other| revision_of(one) == revision_of(other)) {
+            for events in response.events.chunk_by(|one, other| revision_of(one) == revision_of(other)) {
                 let Some(revision) = events.first().map(revision_of) else { continue };
                 let bytes: usize = events.iter().map(size_of).sum();
-                let needed = u32::try_from(bytes >> 10).unwrap_or(u32::MAX).saturating_add(1).min(ROOM_KIB);
-                let room = Arc::clone(&self.room).acquire_many_owned(needed).await;
-                let room = room.expect("nobody closes it");
-                let change = Change { revision, events: events.to_vec(), bytes, _room: room };
-                if self.tell.send(Ok(change)).await.is_err() {
+                let needed = u32::try_from(bytes >> 10).unwrap_or(u32::MAX).saturating_add(1).min(BUFFER_KIB);
+                let permit = Arc::clone(&self.capacity).acquire_many_owned(needed).await;
+                let permit = permit.expect("the semaphore is never closed");
+                let change = Change { revision, events: events.to_vec(), bytes, _permit: permit };
+                if self.sender.send(Ok(change)).await.is_err() {
                     return Ok(());
                 }
                 self.next = revision + 1;
             }
         }
-        Err(Status::unavailable("the watch has ended"))
+        Err(Status::unavailable("the watch stream was closed"))
     }
 }
 
-/// The reason for which a server has ended a watch.
-fn why_canceled(answer: &pb::WatchResponse) -> Status {
-    let reason = answer.cancel_reason.as_str();
-    if answer.compact_revision > 0 {
-        let oldest = answer.compact_revision;
-        return Status::out_of_range(format!("the changes before revision {oldest} are compacted"));
+/// Converts the server's reason for canceling a watch into a status.
+fn cancel_status(response: &pb::WatchResponse) -> Status {
+    let reason = response.cancel_reason.as_str();
+    if response.compact_revision > 0 {
+        let oldest = response.compact_revision;
+        return Status::out_of_range(format!("changes before revision {oldest} have been compacted"));
     }
-    // Such a reason is the text of a status, whose code it names.
+    // The reason is a formatted gRPC status, so the code has to be recovered from the text.
     if reason.contains("invalid auth token") || reason.ends_with("auth store is old") {
         return Status::unauthenticated(reason);
     }
     Status::permission_denied(if reason.is_empty() { "the watch was canceled" } else { reason })
 }
 
-/// The revision of an event, a deletion too.
+/// Returns the revision of a put or delete event.
 fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
@@ -149,22 +148,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_canceled_watch_tells_whether_it_can_be_made_again() {
+    fn watch_cancel_reason_maps_to_status_code() {
         let canceled = |compact_revision, reason: &str| {
-            let answer = pb::WatchResponse {
+            let response = pb::WatchResponse {
                 canceled: true,
                 compact_revision,
                 cancel_reason: reason.to_owned(),
                 ..Default::default()
             };
-            let status = why_canceled(&answer);
+            let status = cancel_status(&response);
             (status.code(), status.message().to_owned())
         };
         let compacted = canceled(7, "");
         assert!(compacted.0 == Code::OutOfRange && compacted.1.contains("revision 7"), "{compacted:?}");
-        let login = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
-        assert_eq!(canceled(0, login).0, Code::Unauthenticated);
-        let right = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-        assert_eq!(canceled(0, right), (Code::PermissionDenied, right.to_owned()));
+        let expired_token = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
+        assert_eq!(canceled(0, expired_token).0, Code::Unauthenticated);
+        let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+        assert_eq!(canceled(0, denied), (Code::PermissionDenied, denied.to_owned()));
     }
 }

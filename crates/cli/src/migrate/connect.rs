@@ -1,4 +1,4 @@
-//! Connections to both sides of a migration, by TLS or without.
+//! gRPC connections to both sides of a migration, with or without TLS.
 
 use std::io;
 use std::sync::Arc;
@@ -16,60 +16,61 @@ use tower::service_fn;
 
 use crate::failure::Failure;
 
-/// How long a connection may take to be made.
-const CONNECT: Duration = Duration::from_secs(3);
-/// After which silence a connection is asked whether it still stands; etcd allows no more than one
-/// such question in five seconds.
-const PROBE_AFTER: Duration = Duration::from_secs(10);
-/// How long it has to answer.
-const PROBE_LIMIT: Duration = Duration::from_secs(10);
-/// Bytes that a node may send ahead, of one answer and of all.
-const AHEAD_BYTES: u32 = 4 << 20;
+/// Connect timeout.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between HTTP/2 keep-alive pings. etcd allows at most one every five seconds.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Timeout for a keep-alive ping.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// HTTP/2 flow control window, per stream and per connection.
+const WINDOW_BYTES: u32 = 4 << 20;
 
-/// A channel to a node at `host:port`, which is not connected yet and connects anew by itself. With
-/// `https://` before the address it speaks TLS, and without a scheme if `tls` says how.
+/// Returns a lazily connecting, self-reconnecting channel to the node at `host:port`. It uses TLS for an
+/// `https://` address, and for one without a scheme if `tls` is given.
 ///
 /// # Errors
-/// When that is no address, and when a file for TLS can't be used: a connection would be tried again.
+/// A usage [`Failure`] if the address is invalid or a TLS file is unusable. Both are checked here, because
+/// connection errors would be retried.
 pub(super) fn channel(address: &str, tls: Option<&Tls>) -> Result<Channel, Failure> {
-    let refused = |why: &str| {
-        let message = format!("the address {address:?} {why}");
+    let invalid = |reason: &str| {
+        let message = format!("the address {address:?} {reason}");
         Failure::usage(message)
-            .hint("write HOST:PORT, or https://HOST:PORT for TLS; the port is the one for etcd's API")
+            .hint("use HOST:PORT, or https://HOST:PORT for TLS, with the port of the etcd API")
     };
     let plain = address.trim().trim_end_matches('/');
-    let (tls, place) = match plain.split_once("://") {
+    let (tls, authority) = match plain.split_once("://") {
         None => (tls.cloned(), plain),
-        Some(("http", place)) => (None, place),
-        Some(("https", place)) => (Some(tls.cloned().unwrap_or_default()), place),
-        Some(_) => return Err(refused("begins with neither http:// nor https://")),
+        Some(("http", authority)) => (None, authority),
+        Some(("https", authority)) => (Some(tls.cloned().unwrap_or_default()), authority),
+        Some(_) => return Err(invalid("starts with neither http:// nor https://")),
     };
     if let Some(Err(error)) = tls.as_ref().map(|tls| tls.config(&["h2"])) {
         return Err(Failure::usage(error.to_string()));
     }
-    // Servers tell by the scheme whether a client's certificate counts.
+    // Servers use the scheme to decide whether the client certificate applies.
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let endpoint = Endpoint::from_shared(format!("{scheme}://{place}")).map_err(|_| refused("is none"))?;
+    let endpoint =
+        Endpoint::from_shared(format!("{scheme}://{authority}")).map_err(|_| invalid("is invalid"))?;
     if endpoint.uri().port_u16().is_none() {
-        return Err(refused("has no port"));
+        return Err(invalid("has no port"));
     }
     let endpoint = endpoint
-        .http2_keep_alive_interval(PROBE_AFTER)
-        .keep_alive_timeout(PROBE_LIMIT)
-        .initial_stream_window_size(AHEAD_BYTES)
-        .initial_connection_window_size(AHEAD_BYTES);
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES);
     let connector = service_fn(move |node: Uri| {
         let tls = tls.clone();
         async move {
             let address = node.authority().map(ToString::to_string).unwrap_or_default();
-            let connected = timeout(CONNECT, connect(&address, tls.as_ref())).await;
+            let connected = timeout(CONNECT_TIMEOUT, connect(&address, tls.as_ref())).await;
             connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(TokioIo::new)
         }
     });
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
-/// Both directions of a connection, whatever carries them.
+/// A bidirectional stream, with or without TLS.
 trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
@@ -78,7 +79,7 @@ async fn connect(address: &str, tls: Option<&Tls>) -> io::Result<Box<dyn Duplex>
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let Some(tls) = tls else { return Ok(Box::new(stream)) };
-    // The files are read for each connection, so that renewed ones are taken up.
+    // Read the files for each connection, to pick up renewed certificates.
     let config = tls.config(&["h2"]).map_err(io::Error::other)?;
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
@@ -94,19 +95,19 @@ mod tests {
     use crate::testing::message;
 
     #[tokio::test]
-    async fn addresses_are_those_of_ports_with_a_scheme_or_without() {
+    async fn address_needs_a_port_and_optional_scheme() {
         for address in ["a:2379", "http://a:2379/", "https://[::1]:2379", " 10.0.0.1:1 "] {
             assert!(channel(address, None).is_ok(), "{address}");
         }
-        for (address, why) in
-            [("a", "no port"), ("https://a", "no port"), ("unix://a:1", "neither"), ("a b:1", "is none")]
+        for (address, reason) in
+            [("a", "no port"), ("https://a", "no port"), ("unix://a:1", "neither"), ("a b:1", "is invalid")]
         {
-            let refused = channel(address, None).map(drop).unwrap_err();
-            assert!(message(&refused).contains(why), "{address}: {}", message(&refused));
-            assert_eq!(refused.exit(), Exit::Usage);
+            let error = channel(address, None).map(drop).unwrap_err();
+            assert!(message(&error).contains(reason), "{address}: {}", message(&error));
+            assert_eq!(error.exit(), Exit::Usage);
         }
         let absent = Tls::new().ca("/absent.pem");
-        let refused = channel("a:2379", Some(&absent)).map(drop).unwrap_err();
-        assert!(message(&refused).contains("/absent.pem"), "{}", message(&refused));
+        let error = channel("a:2379", Some(&absent)).map(drop).unwrap_err();
+        assert!(message(&error).contains("/absent.pem"), "{}", message(&error));
     }
 }

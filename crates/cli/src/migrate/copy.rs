@@ -1,10 +1,10 @@
-//! The copy with which a new cluster begins: a snapshot of the old one, without its leases.
+//! Saves the snapshot from which the new cluster starts: the old cluster's state, without leases.
 //!
-//! The file is one of etcd's snapshots, which `kvorum restore` and `etcdutl snapshot restore` both take. In
-//! it no key has a lease, or else the new cluster would end leases by itself while it follows the old one.
+//! The file is an etcd snapshot, which both `kvorum restore` and `etcdutl snapshot restore` accept. No key in
+//! it has a lease, or the new cluster would expire leases on its own while it follows the old one.
 //!
-//! `FILE.part` is what the old cluster sends, and `FILE.new` what is made of it. Both go when the command
-//! ends; `FILE` appears when it is whole.
+//! `FILE.part` is the download, and `FILE.new` the rewritten snapshot. Both are removed when the command
+//! ends; `FILE` appears only when complete.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -16,16 +16,16 @@ use tokio::task::yield_now;
 use tonic::Status;
 
 use super::endpoint::{MIGRATION, Side};
-use crate::atomic_file::{Unfinished, private, suffixed};
+use crate::atomic_file::{TempFile, private, suffixed};
 use crate::failure::Failure;
-use crate::output::{Io, human_size, quoted};
+use crate::output::{Io, human_size, shell_quote};
 
-/// Bytes between two looks at how far it is.
-const TOLD_EVERY: u64 = 4 << 20;
-/// Changes between two moments in which the command can be ended.
-const CHANGES_AT_ONCE: u64 = 10_000;
+/// Bytes between progress updates.
+const PROGRESS_BYTES: u64 = 4 << 20;
+/// Number of changes between yield points, at which the command can be interrupted.
+const CHANGES_PER_YIELD: u64 = 10_000;
 
-/// A copy that is whole and on disk.
+/// A snapshot that is complete and fsynced.
 pub(super) struct Saved {
     pub(super) path: PathBuf,
     pub(super) revision: i64,
@@ -37,105 +37,108 @@ impl Saved {
         json!({ "file": self.path.display().to_string(), "revision": self.revision, "bytes": self.bytes })
     }
 
-    /// The facts about it, and how a cluster is made of it.
+    /// Describes the snapshot, and how to create a cluster from it.
     pub(super) fn text(&self) -> String {
         let Self { path, revision, bytes } = self;
-        let path = quoted(&path.to_string_lossy());
+        let path = shell_quote(&path.to_string_lossy());
         format!(
             "{path}: revision {revision}, {}\n\
-             Make the new cluster of it, for Kvorum:\n  \
+             Create the new cluster from it, for Kvorum:\n  \
              kvorum restore --from {path} --data-dir DIR --keep-revisions\n\
              or for etcd:\n  \
              etcdutl snapshot restore {path} --data-dir DIR\n\
-             Start it and let nobody write to it: with --to, this command follows the old cluster there.",
+             Start it, but let no client write to it: with --to, this command replays changes there.",
             human_size(*bytes)
         )
     }
 }
 
-/// Saves a copy of the old cluster as `path`, which must not be there yet.
+/// Saves a snapshot of the old cluster to `path`, which must not exist.
 pub(super) async fn save(old: &Side, path: &Path, io: &mut Io<'_>) -> Result<Saved, Failure> {
     if path.symlink_metadata().is_ok() {
-        let message = format!("{} is there already", path.display());
-        return Err(Failure::failed("output", message).hint("remove it, or name another file"));
+        let message = format!("{} already exists", path.display());
+        return Err(Failure::failed("output", message).hint("remove it, or specify another file"));
     }
     io.stage("copying the old cluster");
-    let sent = create_beside(path, "part")?;
-    receive(old, &sent, io).await?;
-    io.stage("leaving out leases");
-    let made = create_beside(path, "new")?;
-    let revision = without_leases(&sent, &made).await?;
-    let bytes = made.file.metadata().map_err(|error| Failure::cannot_write(&made.path, error))?.len();
-    let named = made.file.sync_all().and_then(|()| made.rename(path));
-    named.map_err(|error| Failure::cannot_write(path, error))?;
+    let download = create_temp_file(path, "part")?;
+    receive(old, &download, io).await?;
+    io.stage("removing leases from the snapshot");
+    let rewritten = create_temp_file(path, "new")?;
+    let revision = without_leases(&download, &rewritten).await?;
+    let bytes =
+        rewritten.file.metadata().map_err(|error| Failure::cannot_write(&rewritten.path, error))?.len();
+    let renamed = rewritten.file.sync_all().and_then(|()| rewritten.rename(path));
+    renamed.map_err(|error| Failure::cannot_write(path, error))?;
     Ok(Saved { path: path.to_owned(), revision, bytes })
 }
 
-fn create_beside(target: &Path, extension: &str) -> Result<Unfinished, Failure> {
+fn create_temp_file(target: &Path, extension: &str) -> Result<TempFile, Failure> {
     let path = suffixed(target, extension);
     let file = private().read(true).truncate(true).open(&path);
     let file = file.map_err(|error| Failure::cannot_write(&path, error))?;
-    Ok(Unfinished::new(path, file))
+    Ok(TempFile::new(path, file))
 }
 
-/// Another handle for the same file.
-fn handle(unfinished: &Unfinished) -> Result<File, Failure> {
-    unfinished.file.try_clone().map_err(|error| Failure::cannot_write(&unfinished.path, error))
+/// Returns another handle to the same file.
+fn handle(temp_file: &TempFile) -> Result<File, Failure> {
+    temp_file.file.try_clone().map_err(|error| Failure::cannot_write(&temp_file.path, error))
 }
 
-async fn receive(old: &Side, sent: &Unfinished, io: &mut Io<'_>) -> Result<(), Failure> {
+async fn receive(old: &Side, download: &TempFile, io: &mut Io<'_>) -> Result<(), Failure> {
     let failed = |status: Status| old.failure(&status);
-    let mut pieces = old.snapshot().await.map_err(failed)?;
-    let (mut bytes, mut told) = (0, 0);
-    while let Some(piece) = pieces.message().await.map_err(failed)? {
-        (&sent.file).write_all(&piece.blob).map_err(|error| Failure::cannot_write(&sent.path, error))?;
-        bytes += piece.blob.len() as u64;
-        if bytes / TOLD_EVERY > told {
-            told = bytes / TOLD_EVERY;
-            let whole = human_size(bytes + piece.remaining_bytes);
-            io.detail(&format!("{} of {whole}", human_size(bytes)));
+    let mut chunks = old.snapshot().await.map_err(failed)?;
+    let (mut bytes, mut last_step) = (0, 0);
+    while let Some(chunk) = chunks.message().await.map_err(failed)? {
+        (&download.file)
+            .write_all(&chunk.blob)
+            .map_err(|error| Failure::cannot_write(&download.path, error))?;
+        bytes += chunk.blob.len() as u64;
+        if bytes / PROGRESS_BYTES > last_step {
+            last_step = bytes / PROGRESS_BYTES;
+            let total = human_size(bytes + chunk.remaining_bytes);
+            io.detail(&format!("{} of {total}", human_size(bytes)));
         }
     }
     Ok(())
 }
 
-/// Writes a snapshot again, without leases; answers its revision.
-async fn without_leases(sent: &Unfinished, made: &Unfinished) -> Result<i64, Failure> {
-    let unread = |error: ReadError| {
-        let message = format!("the old cluster has sent no whole snapshot: {error}");
+/// Rewrites a snapshot without leases, and returns its revision.
+async fn without_leases(download: &TempFile, rewritten: &TempFile) -> Result<i64, Failure> {
+    let read_error = |error: ReadError| {
+        let message = format!("the old cluster sent an invalid snapshot: {error}");
         Failure::failed(MIGRATION, message).hint("run the command again")
     };
-    let unwritten = |error: WriteError| Failure::cannot_write(&made.path, error);
-    let reader = Reader::open(handle(sent)?).map_err(unread)?;
+    let write_error = |error: WriteError| Failure::cannot_write(&rewritten.path, error);
+    let reader = Reader::open(handle(download)?).map_err(read_error)?;
     if !reader.has_checksum() {
-        let message = "the old cluster has sent a snapshot without its end";
+        let message = "the old cluster sent a truncated snapshot";
         return Err(Failure::failed(MIGRATION, message).hint("run the command again"));
     }
     let info = reader.info();
     let info = SnapshotInfo {
-        // Early releases of etcd tell no term.
+        // Early etcd versions record no term.
         term: info.term.max(1),
         applied_index: info.applied_index.max(1),
         compact_revision: info.compact_revision.filter(|revision| *revision > 0),
-        // The new cluster settles on its own.
+        // The new cluster determines its own version.
         cluster_version: None,
-        members: reader.members().collect::<Result<_, _>>().map_err(unread)?,
+        members: reader.members().collect::<Result<_, _>>().map_err(read_error)?,
     };
-    let mut writer = Writer::new(handle(made)?, info).map_err(unwritten)?;
+    let mut writer = Writer::new(handle(rewritten)?, info).map_err(write_error)?;
     for (change, number) in reader.keys().zip(1_u64..) {
-        let (revision, event) = change.map_err(unread)?;
+        let (revision, event) = change.map_err(read_error)?;
         let event = match event {
             Event::Put(put) => Event::Put(KeyValue { lease: 0, ..put }),
             Event::Delete { key } => Event::Delete { key },
         };
-        writer.push(revision, &event).map_err(unwritten)?;
-        if number.is_multiple_of(CHANGES_AT_ONCE) {
+        writer.push(revision, &event).map_err(write_error)?;
+        if number.is_multiple_of(CHANGES_PER_YIELD) {
             yield_now().await;
         }
     }
-    writer.auth(reader.auth().map_err(unread)?).map_err(unwritten)?;
-    writer.finish().map_err(unwritten)?;
-    reader.revision().map_err(unread)
+    writer.auth(reader.auth().map_err(read_error)?).map_err(write_error)?;
+    writer.finish().map_err(write_error)?;
+    reader.revision().map_err(read_error)
 }
 
 #[cfg(test)]
@@ -144,7 +147,7 @@ mod tests {
 
     use super::*;
 
-    /// A snapshot with a key that has a lease, one that is deleted, and a user.
+    /// Writes a snapshot with a leased key, a deletion, and a user.
     fn write_snapshot(file: File) {
         let info = SnapshotInfo {
             term: 1,
@@ -174,14 +177,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_copy_has_everything_but_leases() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = folder.path().join("copy");
-        let [sent, made] = ["part", "new"].map(|end| create_beside(&target, end).unwrap());
-        write_snapshot(handle(&sent).unwrap());
-        assert_eq!(without_leases(&sent, &made).await.unwrap(), 5);
+    async fn copy_keeps_everything_except_leases() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("copy");
+        let [download, rewritten] = ["part", "new"].map(|end| create_temp_file(&target, end).unwrap());
+        write_snapshot(handle(&download).unwrap());
+        assert_eq!(without_leases(&download, &rewritten).await.unwrap(), 5);
 
-        let [before, after] = [&sent, &made].map(|file| Reader::open(handle(file).unwrap()).unwrap());
+        let [before, after] =
+            [&download, &rewritten].map(|file| Reader::open(handle(file).unwrap()).unwrap());
         assert_eq!((before.leases().count(), after.leases().count()), (1, 0));
         assert_eq!(after.auth().unwrap(), before.auth().unwrap());
         assert_eq!(after.info().compact_revision, Some(2));
@@ -193,7 +197,7 @@ mod tests {
         let expected: Vec<_> = expected.collect();
         assert_eq!(after.keys().map(Result::unwrap).collect::<Vec<_>>(), expected);
 
-        drop((sent, made));
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+        drop((download, rewritten));
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

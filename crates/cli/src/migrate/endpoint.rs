@@ -1,9 +1,9 @@
-//! One side of a migration: a cluster that speaks etcd's API, whichever it is.
+//! Client for one side of a migration: any cluster that serves etcd's API.
 //!
-//! Calls go to one node until that fails, and then to the next one. They are repeated for a minute, so
-//! that neither an election nor a restart ends a migration. A write to Kvorum carries an idempotency key and
-//! a stamp, so it executes once however late a duplicate arrives. etcd has neither: there, transactions say
-//! in their compares whether they have been carried out already.
+//! Requests go to one node and fail over to the next. They are retried for a minute, so that an election or a
+//! restart does not abort the migration. A write to Kvorum carries an idempotency key and a stamp, so it
+//! executes once however late a duplicate arrives. etcd supports neither, so there a transaction's compares
+//! detect whether it was already applied.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use kvorum_client::new_idempotency_key;
-use kvorum_client_tls::{Fault, Tls};
+use kvorum_client_tls::{Tls, TlsFault};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
@@ -31,49 +31,50 @@ use super::connect::channel;
 use crate::credential_args::Credentials;
 use crate::failure::{Exit, Failure};
 
-/// The code of failures that are of migrations alone.
+/// Error code of migration-specific failures.
 pub(super) const MIGRATION: &str = "migration";
-/// How long a call is repeated.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
-/// How long a node may take to answer one.
-const ATTEMPT: Duration = Duration::from_secs(30);
-/// Before the next node is asked.
-const PAUSE: Duration = Duration::from_millis(200);
-/// The metadata key of a stamp, in Kvorum's responses to `Alarm` and in writes.
+/// Total time for which a request is retried.
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout of a single attempt.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Backoff before trying the next node.
+const FAILOVER_BACKOFF: Duration = Duration::from_millis(200);
+/// Metadata key of the stamp, in Kvorum's `Alarm` responses and in write requests.
 const STAMP: &str = "x-kvorum-stamp";
-/// How long a stamp is used for new writes.
+/// How long a stamp is reused for new writes.
 const STAMP_MAX_AGE: Duration = Duration::from_secs(5);
-/// The longest message that is taken: a revision comes whole, however much it changes.
-const MOST_BYTES: usize = 1 << 30;
+/// Maximum response size. A revision arrives in one message, however large it is.
+const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
-/// The way on for a copy that can't go on.
-pub(super) const BEGIN_ANEW: &str =
-    "make another copy with --save; together with --to it keeps all changes until the new cluster is there";
+/// Hint for a migration that cannot continue from its snapshot.
+pub(super) const RESTART_HINT: &str =
+    "take a new snapshot with --save; combined with --to, it buffers all changes until the new cluster is up";
 
-/// A channel whose calls say who makes them.
-type Calls = InterceptedService<Channel, Badge>;
+/// A channel that attaches the auth token to each request.
+type AuthChannel = InterceptedService<Channel, AuthToken>;
 
-/// Says with each call who makes it, if somebody does.
+/// Interceptor that attaches the auth token, if there is one.
 #[derive(Clone, Default)]
-struct Badge(Option<AsciiMetadataValue>);
+struct AuthToken(Option<AsciiMetadataValue>);
 
-impl Badge {
-    fn of(token: &str) -> Result<Self, Status> {
-        let value = token.parse().map_err(|_| Status::invalid_argument("the token has other than ASCII"))?;
+impl AuthToken {
+    fn new(token: &str) -> Result<Self, Status> {
+        let value =
+            token.parse().map_err(|_| Status::invalid_argument("the token contains non-ASCII characters"))?;
         Ok(Self(Some(value)))
     }
 
-    /// This badge, or none for a node that only answers without it. An etcd with authentication off refuses
-    /// every token, including the cluster secret that the other side needs.
-    async fn unless_unwanted(self, channel: Channel) -> Result<Self, Status> {
-        let ask = |badge: Self| {
-            let mut client = MaintenanceClient::with_interceptor(channel.clone(), badge);
+    /// Returns this token, or no token if the node only accepts anonymous requests. With authentication
+    /// disabled, etcd rejects every token, including the cluster secret that the other side needs.
+    async fn drop_if_rejected(self, channel: Channel) -> Result<Self, Status> {
+        let send = |auth_token: Self| {
+            let mut client = MaintenanceClient::with_interceptor(channel.clone(), auth_token);
             async move { client.alarm(pb::AlarmRequest::default()).await }
         };
-        match ask(self.clone()).await {
+        match send(self.clone()).await {
             Ok(_) => Ok(self),
             Err(status) if status.code() != Code::Unauthenticated => Err(status),
-            Err(status) => match ask(Self::default()).await {
+            Err(status) => match send(Self::default()).await {
                 Ok(_) => Ok(Self::default()),
                 Err(other) if other.code() == Code::Unavailable => Err(other),
                 Err(_) => Err(status),
@@ -82,7 +83,7 @@ impl Badge {
     }
 }
 
-impl Interceptor for Badge {
+impl Interceptor for AuthToken {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(token) = &self.0 {
             request.metadata_mut().insert("token", token.clone());
@@ -91,40 +92,40 @@ impl Interceptor for Badge {
     }
 }
 
-/// A cluster that is copied, or its copy.
+/// The source or destination cluster of a migration.
 pub(super) struct Side {
-    /// Its name in messages.
+    /// Name used in messages.
     name: &'static str,
     nodes: Vec<(String, Channel)>,
-    /// Counts how often another node was turned to.
+    /// Number of failovers so far, which selects the current node.
     current: AtomicUsize,
     credentials: Credentials,
-    /// `None` until somebody has logged in.
-    badge: Mutex<Option<Badge>>,
-    /// When the cluster was last asked for a stamp, and the stamp if it issues any.
+    /// `None` until the client has authenticated.
+    auth_token: Mutex<Option<AuthToken>>,
+    /// When the stamp was last fetched, and the stamp if the cluster issues them.
     stamp: tokio::sync::Mutex<Option<(Instant, Option<AsciiMetadataValue>)>>,
 }
 
-/// Defines calls of one request and one answer, by the client that has them.
+/// Defines a method for each unary read RPC, given its gRPC client.
 macro_rules! calls {
     ($($client:ident.$name:ident: $request:ident, $answer:ident;)*) => {$(
         pub(super) async fn $name(&self, request: pb::$request) -> Result<pb::$answer, Status> {
-            let ask = move |calls: Calls| {
-                let request = again(&request);
-                async move { $client::new(calls).max_decoding_message_size(MOST_BYTES).$name(request).await }
+            let ask = move |calls: AuthChannel| {
+                let request = clone_request(&request);
+                async move { $client::new(calls).max_decoding_message_size(MAX_MESSAGE_BYTES).$name(request).await }
             };
-            self.call(PATIENCE, ask).await
+            self.call(RETRY_TIMEOUT, ask).await
         }
     )*};
 }
 
-/// Defines writes as `calls!` defines reads.
+/// Defines a method for each unary write RPC.
 macro_rules! writes {
     ($($client:ident.$name:ident: $request:ident, $answer:ident;)*) => {$(
         pub(super) async fn $name(&self, request: pb::$request) -> Result<pb::$answer, Status> {
-            let ask = move |calls: Calls, metadata| {
-                let request = Request::from_parts(metadata, Extensions::new(), again(&request));
-                async move { $client::new(calls).max_decoding_message_size(MOST_BYTES).$name(request).await }
+            let ask = move |calls: AuthChannel, metadata| {
+                let request = Request::from_parts(metadata, Extensions::new(), clone_request(&request));
+                async move { $client::new(calls).max_decoding_message_size(MAX_MESSAGE_BYTES).$name(request).await }
             };
             self.write(ask).await
         }
@@ -132,10 +133,10 @@ macro_rules! writes {
 }
 
 impl Side {
-    /// The cluster with these nodes. Nobody is asked yet.
+    /// Creates a client for these nodes without connecting.
     ///
     /// # Errors
-    /// When an address is none.
+    /// [`Failure`] if an address is invalid.
     pub(super) fn new(
         name: &'static str,
         addresses: &[String],
@@ -144,8 +145,8 @@ impl Side {
     ) -> Result<Self, Failure> {
         let node = |address: &String| Ok((address.clone(), channel(address, tls)?));
         let nodes = addresses.iter().map(node).collect::<Result<Vec<_>, Failure>>()?;
-        let (current, badge, stamp) = Default::default();
-        Ok(Self { name, nodes, current, credentials, badge, stamp })
+        let (current, auth_token, stamp) = Default::default();
+        Ok(Self { name, nodes, current, credentials, auth_token, stamp })
     }
 
     calls! {
@@ -172,56 +173,57 @@ impl Side {
         AuthClient.role_revoke_permission: AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse;
     }
 
-    /// The revision that the cluster has reached: everything acknowledged before is in it.
-    pub(super) async fn revision(&self, patience: Duration) -> Result<i64, Status> {
-        let ask = |calls: Calls| async move {
-            // Any key will do; the answer tells the revision.
+    /// Returns the cluster's current revision, which covers every write acknowledged so far.
+    pub(super) async fn revision(&self, retry_timeout: Duration) -> Result<i64, Status> {
+        let send = |channel: AuthChannel| async move {
+            // Any key works: only the response header is used.
             let request = pb::RangeRequest { key: first_key(), count_only: true, ..Default::default() };
-            KvClient::new(calls).range(request).await
+            KvClient::new(channel).range(request).await
         };
-        revision_of(self.call(patience, ask).await?.header)
+        revision_of(self.call(retry_timeout, send).await?.header)
     }
 
-    /// The alarms that are raised, in an answer that tells which cluster this is.
-    pub(super) async fn alarms(&self, patience: Duration) -> Result<pb::AlarmResponse, Status> {
-        let ask = |calls: Calls| async move {
-            // To ask for all of them is the default.
-            MaintenanceClient::new(calls).alarm(pb::AlarmRequest::default()).await
+    /// Lists the active alarms. The response header identifies the cluster.
+    pub(super) async fn alarms(&self, retry_timeout: Duration) -> Result<pb::AlarmResponse, Status> {
+        let send = |channel: AuthChannel| async move {
+            // The default request lists all alarms.
+            MaintenanceClient::new(channel).alarm(pb::AlarmRequest::default()).await
         };
-        self.call(patience, ask).await
+        self.call(retry_timeout, send).await
     }
 
-    /// All changes from `start_revision` on, as they come.
+    /// Watches all keys from `start_revision`.
     pub(super) async fn watch(&self, start_revision: i64) -> Result<Streaming<pb::WatchResponse>, Status> {
-        let wanted = pb::WatchCreateRequest {
+        let create_request = pb::WatchCreateRequest {
             key: first_key(),
-            range_end: no_end(),
+            range_end: unbounded_end(),
             start_revision,
             ..Default::default()
         };
-        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(wanted)) };
-        // The requests have no end, for some servers would take that for the end of the watch.
+        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create_request)) };
+        // Keep the request stream open: some servers close the watch when it ends.
         let mut requests = Request::new(stream::iter([create]).chain(stream::pending()));
-        // A node that is cut off from the others would tell nothing, and let the watch stand.
+        // Require a leader. Otherwise a partitioned node would keep the watch open without sending events.
         requests.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
-        let mut client = WatchClient::new(self.calls().await?).max_decoding_message_size(MOST_BYTES);
-        let answered = timeout(ATTEMPT, Box::pin(client.watch(requests))).await;
-        Ok(answered.map_err(|_| no_answer())??.into_inner())
+        let mut client = WatchClient::new(self.authenticated_channel().await?)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let response = timeout(ATTEMPT_TIMEOUT, Box::pin(client.watch(requests))).await;
+        Ok(response.map_err(|_| timed_out())??.into_inner())
     }
 
-    /// A snapshot of the node that answers.
+    /// Streams a snapshot from the first node that responds.
     pub(super) async fn snapshot(&self) -> Result<Streaming<pb::SnapshotResponse>, Status> {
-        let ask = |calls: Calls| async move {
-            MaintenanceClient::new(calls)
-                .max_decoding_message_size(MOST_BYTES)
+        let send = |channel: AuthChannel| async move {
+            MaintenanceClient::new(channel)
+                .max_decoding_message_size(MAX_MESSAGE_BYTES)
                 .snapshot(pb::SnapshotRequest {})
                 .await
         };
-        self.call(PATIENCE, ask).await
+        self.call(RETRY_TIMEOUT, send).await
     }
 
     /// Sends a write like [`Self::call`], with the same idempotency key and stamp on every attempt.
-    async fn write<T, F>(&self, ask: impl Fn(Calls, MetadataMap) -> F) -> Result<T, Status>
+    async fn write<T, F>(&self, send: impl Fn(AuthChannel, MetadataMap) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -233,11 +235,11 @@ impl Side {
                 metadata.insert(STAMP, stamp);
             }
             let attempts = AtomicUsize::new(0);
-            let attempt = |calls| {
+            let attempt = |channel| {
                 attempts.fetch_add(1, Ordering::Relaxed);
-                ask(calls, metadata.clone())
+                send(channel, metadata.clone())
             };
-            match self.call(PATIENCE, attempt).await {
+            match self.call(RETRY_TIMEOUT, attempt).await {
                 // The stamp is stale. A new one is safe only if no earlier attempt can have executed.
                 Err(status) if status.code() == Code::Aborted && !metadata.is_empty() => {
                     if attempts.load(Ordering::Relaxed) > 1 {
@@ -253,165 +255,166 @@ impl Side {
         Err(Status::aborted("a new stamp was rejected as stale; raise the cluster's --idempotency-ttl-ms"))
     }
 
-    /// Returns a stamp that was received less than `max_age` ago; `None` if the cluster issues none.
+    /// Returns a stamp received less than `max_age` ago, or `None` if the cluster issues none.
     async fn stamp(&self, max_age: Duration) -> Result<Option<AsciiMetadataValue>, Status> {
-        // Held during the request, so that concurrent writes share one.
+        // The lock is held during the request, so that concurrent writes share one fetch.
         let mut cached = self.stamp.lock().await;
         if let Some((_, stamp)) = cached.as_ref().filter(|(received, _)| received.elapsed() < max_age) {
             return Ok(stamp.clone());
         }
-        let ask = |calls: Calls| async move {
-            let response = MaintenanceClient::new(calls).alarm(pb::AlarmRequest::default()).await?;
+        let send = |channel: AuthChannel| async move {
+            let response = MaintenanceClient::new(channel).alarm(pb::AlarmRequest::default()).await?;
             Ok(Response::new(response.metadata().get(STAMP).cloned()))
         };
-        let stamp = self.call(PATIENCE, ask).await?;
+        let stamp = self.call(RETRY_TIMEOUT, send).await?;
         *cached = Some((Instant::now(), stamp.clone()));
         Ok(stamp)
     }
 
-    /// Asks one node after another until one answers.
-    async fn call<T, F>(&self, patience: Duration, ask: impl Fn(Calls) -> F) -> Result<T, Status>
+    /// Sends a request, failing over between nodes until one responds or the timeout passes.
+    async fn call<T, F>(&self, retry_timeout: Duration, send: impl Fn(AuthChannel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let end = Instant::now() + patience;
+        let deadline = Instant::now() + retry_timeout;
         loop {
-            let turns = self.turns();
-            let asking = async {
-                let calls = self.calls().await?;
-                ask(calls).await
+            let failovers = self.failovers();
+            let attempt = async {
+                let channel = self.authenticated_channel().await?;
+                send(channel).await
             };
-            let status = match timeout(ATTEMPT, Box::pin(asking)).await {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
+            let status = match timeout(ATTEMPT_TIMEOUT, Box::pin(attempt)).await {
+                Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
-                Err(_) => no_answer(),
+                Err(_) => timed_out(),
             };
-            if !self.may_pass(&status) || Instant::now() >= end {
+            if !self.is_retryable(&status) || Instant::now() >= deadline {
                 return Err(status);
             }
-            self.turn(turns).await;
+            self.fail_over(failovers).await;
         }
     }
 
-    /// The present node, for somebody who has logged in.
-    async fn calls(&self) -> Result<Calls, Status> {
+    /// Returns an authenticated channel to the current node.
+    async fn authenticated_channel(&self) -> Result<AuthChannel, Status> {
         let channel = self.node().1.clone();
-        let known = self.badge().clone();
-        let badge = if let Some(badge) = known {
-            badge
+        let cached = self.auth_token().clone();
+        let auth_token = if let Some(auth_token) = cached {
+            auth_token
         } else {
-            let badge = self.log_in(channel.clone()).await?;
-            *self.badge() = Some(badge.clone());
-            badge
+            let auth_token = self.log_in(channel.clone()).await?;
+            *self.auth_token() = Some(auth_token.clone());
+            auth_token
         };
-        Ok(InterceptedService::new(channel, badge))
+        Ok(InterceptedService::new(channel, auth_token))
     }
 
-    async fn log_in(&self, channel: Channel) -> Result<Badge, Status> {
+    async fn log_in(&self, channel: Channel) -> Result<AuthToken, Status> {
         let request = match &self.credentials {
-            Credentials::Nobody => return Ok(Badge::default()),
-            Credentials::Token(token) => return Badge::of(token)?.unless_unwanted(channel).await,
+            Credentials::Anonymous => return Ok(AuthToken::default()),
+            Credentials::Token(token) => return AuthToken::new(token)?.drop_if_rejected(channel).await,
             Credentials::User { name, password } => {
                 pb::AuthenticateRequest { name: name.clone(), password: password.clone() }
             }
         };
         match AuthClient::new(channel).authenticate(request).await {
-            Ok(answer) => Badge::of(&answer.get_ref().token),
-            // It requires no login.
-            Err(status) if status.code() == Code::FailedPrecondition => Ok(Badge::default()),
+            Ok(response) => AuthToken::new(&response.get_ref().token),
+            // Authentication is disabled.
+            Err(status) if status.code() == Code::FailedPrecondition => Ok(AuthToken::default()),
             Err(status) => Err(status),
         }
     }
 
-    fn badge(&self) -> MutexGuard<'_, Option<Badge>> {
-        self.badge.lock().expect("nobody panics while holding it")
+    fn auth_token(&self) -> MutexGuard<'_, Option<AuthToken>> {
+        self.auth_token.lock().expect("the lock is never poisoned")
     }
 
-    /// The node that is asked at present.
+    /// Returns the current node.
     fn node(&self) -> &(String, Channel) {
-        self.nodes.get(self.turns() % self.nodes.len().max(1)).expect("the command line names one at least")
+        self.nodes
+            .get(self.failovers() % self.nodes.len().max(1))
+            .expect("the command line requires at least one endpoint")
     }
 
-    /// How often another node was turned to, which tells one from the next.
-    pub(super) fn turns(&self) -> usize {
+    /// Returns the failover count, which identifies the current node.
+    pub(super) fn failovers(&self) -> usize {
         self.current.load(Ordering::Relaxed)
     }
 
-    /// Turns away from the node that was asked after so many `turns`, unless another call has done so, and
-    /// lets a moment pass. Calls that fail together would else turn past the node that works.
-    pub(super) async fn turn(&self, turns: usize) {
-        let _ = self.current.compare_exchange(turns, turns + 1, Ordering::Relaxed, Ordering::Relaxed);
-        sleep(PAUSE).await;
+    /// Fails over to the next node and backs off. Does not advance if another request has already failed over
+    /// since the count was `failovers`: concurrent failures would otherwise skip a healthy node.
+    pub(super) async fn fail_over(&self, failovers: usize) {
+        let _ = self.current.compare_exchange(failovers, failovers + 1, Ordering::Relaxed, Ordering::Relaxed);
+        sleep(FAILOVER_BACKOFF).await;
     }
 
-    /// Whether a failure may be another one, or none, when the call is made again. A login that is over is
-    /// forgotten.
-    pub(super) fn may_pass(&self, status: &Status) -> bool {
+    /// Returns whether a retry may succeed. Discards the auth token if it has expired.
+    pub(super) fn is_retryable(&self, status: &Status) -> bool {
         let (code, message) = (status.code(), status.message());
-        let is_login_over = code == Code::Unauthenticated || message.ends_with("auth store is old");
-        if is_login_over && matches!(self.credentials, Credentials::User { .. }) {
-            *self.badge() = None;
+        let is_token_expired = code == Code::Unauthenticated || message.ends_with("auth store is old");
+        if is_token_expired && matches!(self.credentials, Credentials::User { .. }) {
+            *self.auth_token() = None;
             return true;
         }
-        if Fault::of(status).is_some_and(|fault| fault.lasts()) {
+        if TlsFault::from_error(status).is_some_and(|fault| fault.is_permanent()) {
             return false;
         }
-        // An unknown one with a cause is of the connection, and not the server's word.
-        let is_of_connection = code == Code::Unknown && std::error::Error::source(status).is_some();
-        is_of_connection
+        // `Unknown` with a source is a transport error, not a status sent by the server.
+        let is_transport_error = code == Code::Unknown && std::error::Error::source(status).is_some();
+        is_transport_error
             || matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
             || (code == Code::ResourceExhausted && message.contains("too many requests"))
     }
 
-    /// The failure of a call.
+    /// Converts the status of a failed request into a [`Failure`] with a hint.
     pub(super) fn failure(&self, status: &Status) -> Failure {
-        let fault = Fault::of(status);
-        let why = fault.as_ref().map_or_else(|| status.message().to_owned(), ToString::to_string);
-        let message = format!("{} at {}: {why}", self.name, self.node().0);
+        let fault = TlsFault::from_error(status);
+        let reason = fault.as_ref().map_or_else(|| status.message().to_owned(), ToString::to_string);
+        let message = format!("{} at {}: {reason}", self.name, self.node().0);
         if let Some(fault) = fault {
-            return Failure::new(Exit::Unavailable, MIGRATION, message).hint(fault.remedy());
+            return Failure::new(Exit::Unavailable, MIGRATION, message).hint(fault.hint());
         }
-        let (code, said) = (status.code(), status.message());
-        let is_about_caller = matches!(code, Code::PermissionDenied | Code::Unauthenticated)
-            || said.ends_with("user name is empty")
-            || said.contains("authentication failed");
-        if is_about_caller {
+        let (code, server_message) = (status.code(), status.message());
+        let is_auth_error = matches!(code, Code::PermissionDenied | Code::Unauthenticated)
+            || server_message.ends_with("user name is empty")
+            || server_message.contains("authentication failed");
+        if is_auth_error {
             return Failure::failed(MIGRATION, message)
-                .hint("name a user who has the role root with --user, or show a token with --token-file");
+                .hint("pass a user with the root role with --user, or a token with --token-file");
         }
-        // What has a cause is of the connection: another service may listen there.
-        if self.may_pass(status) || std::error::Error::source(status).is_some() {
-            let hint = "check the address: the port is that for etcd's API, and https:// asks for TLS";
+        // A status with a source is a transport error: a different service may be listening on that port.
+        if self.is_retryable(status) || std::error::Error::source(status).is_some() {
+            let hint = "check the address: use the port of the etcd API, and https:// for TLS";
             return Failure::new(Exit::Unavailable, "unavailable", message).hint(hint);
         }
         let failure = Failure::failed(MIGRATION, message);
-        if said.contains("compacted") { failure.hint(BEGIN_ANEW) } else { failure }
+        if server_message.contains("compacted") { failure.hint(RESTART_HINT) } else { failure }
     }
 }
 
-/// The same request once more. Small ones are copied by it, and others cloned.
-fn again<T: Clone>(request: &T) -> T {
+/// Clones a request for a retry. Generic because some request types are `Copy` and others only `Clone`.
+fn clone_request<T: Clone>(request: &T) -> T {
     request.clone()
 }
 
-/// The least key that there can be.
+/// Returns the smallest possible key.
 pub(super) fn first_key() -> Bytes {
     Bytes::from_static(b"\0")
 }
 
-/// The end of a range that has none.
-pub(super) fn no_end() -> Bytes {
+/// Returns the `range_end` that means no upper bound.
+pub(super) fn unbounded_end() -> Bytes {
     Bytes::from_static(b"\0")
 }
 
-/// The revision that an answer tells.
+/// Returns the revision in a response header.
 pub(super) fn revision_of(header: Option<pb::ResponseHeader>) -> Result<i64, Status> {
     let revision = header.map(|header| header.revision).filter(|revision| *revision > 0);
-    revision.ok_or_else(|| Status::internal("the answer does not tell the revision"))
+    revision.ok_or_else(|| Status::internal("the response header has no revision"))
 }
 
-fn no_answer() -> Status {
-    Status::deadline_exceeded("no answer in time")
+fn timed_out() -> Status {
+    Status::deadline_exceeded("the request timed out")
 }
 
 #[cfg(test)]
@@ -419,14 +422,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn calls_that_fail_together_turn_to_the_next_node_once() {
+    async fn concurrent_failures_fail_over_once() {
         let nodes = ["a:1", "b:1"].map(str::to_owned);
-        let side = Side::new("the cluster", &nodes, None, Credentials::Nobody).unwrap();
+        let side = Side::new("the cluster", &nodes, None, Credentials::Anonymous).unwrap();
         assert_eq!(side.node().0, "a:1");
-        let turns = side.turns();
-        tokio::join!(side.turn(turns), side.turn(turns));
+        let failovers = side.failovers();
+        tokio::join!(side.fail_over(failovers), side.fail_over(failovers));
         assert_eq!(side.node().0, "b:1");
-        side.turn(side.turns()).await;
+        side.fail_over(side.failovers()).await;
         assert_eq!(side.node().0, "a:1");
     }
 }

@@ -1,13 +1,14 @@
-//! `migrate`: one cluster takes the place of another, an etcd's or a Kvorum's, and keeps its revisions.
+//! `migrate`: live migration between etcd and Kvorum clusters that preserves revisions.
 //!
-//! Both sides speak etcd's API, so that it goes either way by the same code. History can't be written
-//! through that API: a new cluster begins as a copy of the old one, which [`copy`] saves. It then repeats
-//! what changes in the old one, revision by revision ([`feed`], [`replay`]), until all keys are proven equal
-//! ([`comparison`]). At the hand-over the old cluster stops for a moment ([`brake`]), and the rest follows:
-//! the last changes, users and roles ([`access`]), and leases ([`leases`]).
+//! Both sides are accessed through etcd's API, so the same code works in either direction. That API cannot
+//! write history, so the new cluster starts from a snapshot of the old one, which [`copy`] saves. It then
+//! replays the old cluster's changes, revision by revision ([`feed`], [`replay`]), until all keys are
+//! verified to be equal ([`comparison`]). At the cutover, writes to the old cluster are frozen
+//! (`write_freeze`), and the rest follows: the last changes, users and roles ([`access`]), and leases
+//! ([`leases`]).
 //!
-//! No key of the old cluster is ever written. If the command ends before the hand-over is complete, the old
-//! cluster goes on, and the next run takes up the new one where it is.
+//! No key of the old cluster is ever written. If the command ends before the cutover is complete, the old
+//! cluster keeps serving, and the next run resumes from where the new one is.
 
 mod auth;
 mod change_feed;
@@ -29,72 +30,72 @@ use serde_json::json;
 use tonic::Status;
 
 use self::change_feed::Feed;
-use self::endpoint::{BEGIN_ANEW, MIGRATION, PATIENCE, Side};
+use self::endpoint::{MIGRATION, RESTART_HINT, RETRY_TIMEOUT, Side};
 use self::replay::Replay;
 use self::verify::{Comparison, count_keys};
-use self::write_freeze::Brake;
+use self::write_freeze::WriteFreeze;
 use crate::args::{OutputArgs, help};
 use crate::credential_args::LoginArgs;
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, counted};
+use crate::output::{Io, pluralize};
 use crate::signals::StopSignals;
 
-/// How long a cluster that should be there may take to answer for the first time.
-const FIRST_PATIENCE: Duration = Duration::from_secs(5);
-/// Changes that may be left when the old cluster is stopped: a moment's work.
-const FEW_CHANGES: i64 = 100;
-const NO_PANIC: &str = "nobody panics while holding it";
+/// Timeout for the first request to a cluster that should be running.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum lag, in revisions, at which the old cluster is frozen. Replaying that many is quick.
+const MAX_CUTOVER_LAG: i64 = 100;
+const NO_PANIC: &str = "the lock is never held across a panic";
 
 pub(crate) const HELP: &str = help!(
     "  kvorum migrate --from 10.0.0.1:2379 --to 10.0.1.1:2379 --save etcd.db
   kvorum migrate --from 10.0.0.1:2379,10.0.0.2:2379 --to 10.0.1.1:2379
   kvorum migrate --from 10.0.0.1:2379 --to 10.0.1.1:2379 --cutover
 
-Either side is an etcd or a Kvorum: addresses are those of the port for etcd's API.
+Either side can be etcd or Kvorum; use the addresses of the etcd API port.
 
-With --save it saves a copy of the old cluster and says how to make the new one of it.
-With --to it repeats there what changes in the old one, compares all keys, and follows
-until Ctrl-C; the next run goes on from there. Nobody else may write to the new one.
+With --save, it saves a snapshot of the old cluster and shows how to create the new one from it.
+With --to, it replays the old cluster's changes there, compares all keys, and keeps following
+until Ctrl-C; the next run resumes from there. No other client may write to the new cluster.
 
-With --cutover, once both are equal, it stops the old one by the alarms NOSPACE and
-CORRUPT, brings the last changes, users, roles and leases over, and leaves the old one
-stopped: point clients to the new one then. Revisions stay as they were, so that no
-client has to read anything anew. If it fails, the old one goes on as if nothing was.
-Clients that still call the old one then get `etcdserver: corrupt cluster`. Nothing is
-corrupt: that is etcd's wording for the alarm. With --no-alarms you have stopped all
-writers yourself.
+With --cutover, once both are equal, it freezes the old cluster with the alarms NOSPACE and
+CORRUPT, copies the last changes, users, roles and leases, and leaves the old cluster frozen.
+Then point clients to the new one. Revisions are preserved, so no client has to reload its
+keys. If the cutover fails, the old cluster is unfrozen and continues as before.
 
-The options for TLS and for the user apply to both sides; --from-cacert, --from-cert
-and --from-key are for the old one alone. Where authentication is enabled, it takes a
-user who has the role root."
+Clients that still use the old cluster then get `etcdserver: corrupt cluster`. Nothing is
+corrupt: that is etcd's message for the alarm. With --no-alarms, you must stop all writers
+yourself.
+
+The TLS and user options apply to both sides; --from-cacert, --from-cert and --from-key
+apply only to the old one. If authentication is enabled, the user needs the root role."
 );
 
 /// Arguments of `migrate`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("destination").args(["save", "to"]).required(true).multiple(true))]
 pub struct MigrateArgs {
-    /// The old cluster, which is copied
+    /// Endpoints of the old cluster, to migrate from
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', required = true)]
     from: Vec<String>,
-    /// The new cluster, which follows the old one
+    /// Endpoints of the new cluster, which follows the old one
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     to: Vec<String>,
-    /// Save a copy of the old cluster, with its history, of which the new one is to be made
+    /// Save a snapshot of the old cluster, with its history, from which to create the new one
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
-    /// Once both are equal, stop the old cluster and let the new one take its place
+    /// Once both are equal, freeze the old cluster and cut over to the new one
     #[arg(long, requires = "to")]
     cutover: bool,
-    /// With --cutover: raise no alarms in the old cluster, for nothing writes there any more
+    /// With --cutover: raise no alarms in the old cluster, because all its writers are stopped
     #[arg(long, requires = "cutover")]
     no_alarms: bool,
-    /// Certificates of the authorities by which the old cluster is known, if they are others
+    /// CA certificates for the old cluster, if different from --cacert
     #[arg(long, value_name = "FILE")]
     from_cacert: Option<PathBuf>,
-    /// The certificate to show to the old cluster, if it is another one
+    /// Client certificate for the old cluster, if different from --cert
     #[arg(long, value_name = "FILE", requires = "from_key")]
     from_cert: Option<PathBuf>,
-    /// The key of that certificate
+    /// The private key of that certificate
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
     #[command(flatten)]
@@ -106,21 +107,21 @@ pub struct MigrateArgs {
 }
 
 impl MigrateArgs {
-    /// The end of a run that is ended from outside.
+    /// Returns the result of a run that is interrupted in `phase`.
     fn interrupted(&self, phase: Phase) -> Result<(), Failure> {
-        let goes_on = Some("the new cluster keeps what it has, and the next run goes on from there");
+        let resume_hint = Some("the new cluster keeps what it has, and the next run resumes from there");
         let (missing, hint) = match phase {
             Phase::Follow => return Ok(()),
-            Phase::GrantLeases => ("all leases were granted", Some(BEGIN_ANEW)),
-            Phase::Equal if self.to.is_empty() => ("the copy was complete", None),
-            Phase::Equal if self.cutover => ("the hand-over was complete", goes_on),
-            Phase::Equal => ("both clusters were equal", goes_on),
+            Phase::GrantLeases => ("all leases were granted", Some(RESTART_HINT)),
+            Phase::Sync if self.to.is_empty() => ("the snapshot was complete", None),
+            Phase::Sync if self.cutover => ("the cutover was complete", resume_hint),
+            Phase::Sync => ("both clusters were equal", resume_hint),
         };
-        let failure = Failure::failed("interrupted", format!("ended before {missing}"));
+        let failure = Failure::failed("interrupted", format!("interrupted before {missing}"));
         Err(if let Some(hint) = hint { failure.hint(hint) } else { failure })
     }
 
-    /// The old cluster, and the new one if it is named.
+    /// Returns clients for the old cluster and, if given, the new one.
     fn sides(&self) -> Result<(Arc<Side>, Option<Side>), Failure> {
         let tls = self.tls.tls().map_err(Failure::usage)?;
         let mut to_old = tls.clone().unwrap_or_default();
@@ -140,57 +141,57 @@ impl MigrateArgs {
 }
 
 pub(crate) async fn migrate(args: MigrateArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    args.login.ask(io)?;
+    args.login.prompt_for_password(io)?;
     let (old, new) = args.sides()?;
     let mut stop = StopSignals::new()?;
-    let mut brake = Brake::new(!args.no_alarms);
-    let phase = Mutex::new(Phase::Equal);
-    let run = Run { args: &args, old: &old, brake: &mut brake, phase: &phase };
-    let ended = tokio::select! {
+    let mut freeze = WriteFreeze::new(!args.no_alarms);
+    let phase = Mutex::new(Phase::Sync);
+    let run = Run { args: &args, old: &old, freeze: &mut freeze, phase: &phase };
+    let result = tokio::select! {
         biased;
         _ = stop.next() => args.interrupted(*phase.lock().expect(NO_PANIC)),
-        ended = Box::pin(run.carry_out(new.as_ref(), io)) => ended,
+        result = Box::pin(run.execute(new.as_ref(), io)) => result,
     };
     io.clear_progress();
-    if ended.is_err() {
-        brake.release(&old, io).await;
+    if result.is_err() {
+        freeze.release(&old, io).await;
     }
-    ended
+    result
 }
 
-/// The thing that a migration is about to do, which says what is left if it is ended.
+/// The phase of a migration, which determines what an interruption leaves behind.
 #[derive(Clone, Copy)]
 enum Phase {
-    /// To make both clusters equal.
-    Equal,
-    /// To follow the old one, for as long as the caller likes.
+    /// Making both clusters equal.
+    Sync,
+    /// Following the old cluster until interrupted.
     Follow,
-    /// To change in the new cluster what no other run can make equal.
+    /// Granting leases in the new cluster, which a later run cannot resume.
     GrantLeases,
 }
 
-/// The new cluster has taken the place of the old one.
-struct HandedOver {
+/// The result of a completed cutover.
+struct Cutover {
     revision: i64,
     keys: u64,
     leases: u64,
     without_password: Vec<String>,
 }
 
-/// A migration under way.
+/// A migration in progress.
 struct Run<'a> {
     args: &'a MigrateArgs,
     old: &'a Arc<Side>,
-    brake: &'a mut Brake,
+    freeze: &'a mut WriteFreeze,
     phase: &'a Mutex<Phase>,
 }
 
 impl Run<'_> {
-    async fn carry_out(mut self, new: Option<&Side>, io: &mut Io<'_>) -> Result<(), Failure> {
-        let old_id = Brake::refuse_stopped(self.old, FIRST_PATIENCE).await?;
+    async fn execute(mut self, new: Option<&Side>, io: &mut Io<'_>) -> Result<(), Failure> {
+        let old_id = WriteFreeze::ensure_not_frozen(self.old, FIRST_REQUEST_TIMEOUT).await?;
         let (mut feed, mut saved_revision) = (None, None);
         if let Some(path) = &self.args.save {
-            // From before the copy on, so that nothing is missing between the two.
+            // Start the feed before the snapshot, so that there is no gap between them.
             let revision = self.old_revision().await?;
             feed = new.map(|_| Feed::start(Arc::clone(self.old), revision + 1));
             let saved = copy::save(self.old, path, io).await?;
@@ -200,30 +201,30 @@ impl Run<'_> {
             saved_revision = Some(saved.revision);
         }
         let Some(new) = new else { return Ok(()) };
-        let mut replay = self.meet(new, saved_revision, io).await?;
-        Brake::refuse_unfit(new, old_id).await?;
+        let mut replay = self.attach(new, saved_revision, io).await?;
+        WriteFreeze::check_new_cluster(new, old_id).await?;
         let mut feed = feed.unwrap_or_else(|| Feed::start(Arc::clone(self.old), replay.revision + 1));
 
         io.stage("catching up with the old cluster");
         let revision = self.old_revision().await?;
-        replay.reach(revision, &mut feed, io).await?;
+        replay.replay_until(revision, &mut feed, io).await?;
         io.stage("comparing all keys");
-        self.compare(Comparison::of_values(), &mut replay, &mut feed, io).await?;
+        self.compare(Comparison::full(), &mut replay, &mut feed, io).await?;
         let revision = self.catch_up(&mut replay, &mut feed, io).await?;
         if self.args.cutover {
-            let done = self.hand_over(&mut replay, &mut feed, io).await?;
+            let done = self.cut_over(&mut replay, &mut feed, io).await?;
             io.clear_progress();
-            return self.tell(&done, io);
+            return self.print_summary(&done, io);
         }
         let keys = count_keys(new, revision).await?;
         io.clear_progress();
-        let text = format!("equal at revision {revision}: {}", counted(keys, "key"));
+        let text = format!("equal at revision {revision}: {}", pluralize(keys, "key"));
         io.done(&text, &json!({ "verified_revision": revision, "keys": keys }))?;
         io.out.flush()?;
         io.stage("following the old cluster until Ctrl-C");
         self.enter(Phase::Follow);
         loop {
-            replay.repeat(&mut feed).await?;
+            replay.replay_batch(&mut feed).await?;
             io.detail(&format!("revision {}", replay.revision));
         }
     }
@@ -233,12 +234,12 @@ impl Run<'_> {
     }
 
     async fn old_revision(&self) -> Result<i64, Failure> {
-        self.old.revision(PATIENCE).await.map_err(|status| self.old.failure(&status))
+        self.old.revision(RETRY_TIMEOUT).await.map_err(|status| self.old.failure(&status))
     }
 
-    /// Finds out where the new cluster is, and that it is a copy of the old one, before anything is written.
-    /// After a copy was saved, the cluster is still being made, and is waited for.
-    async fn meet<'n>(
+    /// Determines the new cluster's revision and checks that it is a copy of the old one, before anything is
+    /// written. If a snapshot was just saved, waits for the new cluster to be created from it.
+    async fn attach<'n>(
         &mut self,
         new: &'n Side,
         saved_revision: Option<i64>,
@@ -246,38 +247,41 @@ impl Run<'_> {
     ) -> Result<Replay<'n>, Failure> {
         io.stage("waiting for the new cluster");
         let revision = loop {
-            match new.revision(FIRST_PATIENCE).await {
+            match new.revision(FIRST_REQUEST_TIMEOUT).await {
                 Ok(revision) => break revision,
-                Err(status) if saved_revision.is_some() && new.may_pass(&status) => {}
+                Err(status) if saved_revision.is_some() && new.is_retryable(&status) => {}
                 Err(status) => return Err(new.failure(&status)),
             }
         };
-        // The old cluster may have compacted that revision since, and hardly another one has just the same.
+        // The old cluster may have compacted that revision since, and an unrelated cluster is unlikely to be
+        // at exactly the same one.
         if let Some(saved) = saved_revision {
             if revision == saved {
                 return Ok(Replay::new(new, revision));
             }
-            let message = format!("the new cluster is at revision {revision}, and the copy is of {saved}");
+            let message =
+                format!("the new cluster is at revision {revision}, but the snapshot is at {saved}");
             return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message)
-                .hint("make the new cluster of the copy, and run this again without --save"));
+                .hint("create the new cluster from the snapshot, and run this again without --save"));
         }
         let reached = self.old_revision().await?;
         if revision > reached {
-            let places = format!("the new cluster is at revision {revision}, and the old one at {reached}");
-            let message = format!("{places}: somebody else has written to the new one");
-            return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(BEGIN_ANEW));
+            let positions =
+                format!("the new cluster is at revision {revision}, and the old one at {reached}");
+            let message = format!("{positions}: another client has written to the new one");
+            return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(RESTART_HINT));
         }
-        // The first keys, and how many there are in all, tell it from any other.
-        let mut first = Comparison::of_values();
+        // The first keys and the total key count identify a copy.
+        let mut first = Comparison::full();
         while first.keys == 0
-            && let Some(page) = first.ask(self.old, Some(revision)).await?
+            && let Some(page) = first.fetch_page(self.old, Some(revision)).await?
         {
             first.check(page, new).await?;
         }
         Ok(Replay::new(new, revision))
     }
 
-    /// Compares all keys while both clusters go on; answers the comparison at its end.
+    /// Compares all keys while both clusters keep running, and returns the finished comparison.
     async fn compare(
         &mut self,
         mut comparison: Comparison,
@@ -285,16 +289,16 @@ impl Run<'_> {
         feed: &mut Feed,
         io: &mut Io<'_>,
     ) -> Result<Comparison, Failure> {
-        while let Some(page) = comparison.ask(self.old, None).await? {
-            replay.reach(page.revision, feed, io).await?;
+        while let Some(page) = comparison.fetch_page(self.old, None).await? {
+            replay.replay_until(page.revision, feed, io).await?;
             comparison.check(page, replay.new).await?;
-            io.detail(&format!("{} so far", counted(comparison.keys, "key")));
+            io.detail(&format!("{} so far", pluralize(comparison.keys, "key")));
         }
         Ok(comparison)
     }
 
-    /// Repeats what the old cluster has done meanwhile, until that is little, or no less than the last time:
-    /// so much is left to do when the old one is stopped. Answers the revision that both have had.
+    /// Replays the old cluster's changes until the lag is small or stops shrinking, since that lag is what
+    /// remains to do during the freeze. Returns the revision that both have reached.
     async fn catch_up(
         &mut self,
         replay: &mut Replay<'_>,
@@ -304,70 +308,70 @@ impl Run<'_> {
         let mut last = i64::MAX;
         loop {
             let revision = self.old_revision().await?;
-            let left = revision - replay.revision;
-            replay.reach(revision, feed, io).await?;
-            if left <= FEW_CHANGES || left >= last {
+            let lag = revision - replay.revision;
+            replay.replay_until(revision, feed, io).await?;
+            if lag <= MAX_CUTOVER_LAG || lag >= last {
                 return Ok(revision);
             }
-            last = left;
+            last = lag;
         }
     }
 
-    /// Stops the old cluster and brings over what is left.
-    async fn hand_over(
+    /// Freezes the old cluster and copies what remains.
+    async fn cut_over(
         &mut self,
         replay: &mut Replay<'_>,
         feed: &mut Feed,
         io: &mut Io<'_>,
-    ) -> Result<HandedOver, Failure> {
+    ) -> Result<Cutover, Failure> {
         let old: &Side = self.old;
         let new = replay.new;
-        let of_old = |status: Status| old.failure(&status);
-        io.stage("stopping the old cluster");
-        let revision = self.brake.end_puts(old).await.map_err(of_old)?;
-        replay.reach(revision, feed, io).await?;
-        io.stage("comparing all keys once more");
-        let comparison = self.compare(Comparison::of_revisions(), replay, feed, io).await?;
-        let leases = leases::read(old, comparison.leased).await.map_err(of_old)?;
-        let carried = auth::carry(old, new).await;
-        let without_password = carried.unwrap_or_else(|status| {
-            // Keys are what counts now, and users can be changed later.
+        let old_error = |status: Status| old.failure(&status);
+        io.stage("freezing the old cluster");
+        let revision = self.freeze.block_puts(old).await.map_err(old_error)?;
+        replay.replay_until(revision, feed, io).await?;
+        io.stage("comparing all keys again");
+        let comparison = self.compare(Comparison::without_values(), replay, feed, io).await?;
+        let leases = leases::read(old, comparison.leased).await.map_err(old_error)?;
+        let migrated = auth::sync(old, new).await;
+        let without_password = migrated.unwrap_or_else(|status| {
+            // Keys matter most now, and users can be fixed later.
             io.clear_progress();
-            let why = status.message();
-            io.note(&format!("warning: not all users and roles are carried over: {why}"));
+            let reason = status.message();
+            io.notice(&format!("warning: not all users and roles were migrated: {reason}"));
             Vec::new()
         });
-        let revision = self.brake.end_changes(old).await.map_err(of_old)?;
-        replay.reach(revision, feed, io).await?;
-        if !self.brake.raises_alarms && self.old_revision().await? != revision {
-            let message = "the old cluster is still written to";
+        let revision = self.freeze.block_changes(old).await.map_err(old_error)?;
+        replay.replay_until(revision, feed, io).await?;
+        if !self.freeze.raises_alarms && self.old_revision().await? != revision {
+            let message = "the old cluster is still receiving writes";
             return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message)
-                .hint("stop all that writes there, or leave out --no-alarms"));
+                .hint("stop all its writers, or omit --no-alarms"));
         }
-        // Deletions went on after the comparison.
+        // Deletes were still possible during the comparison.
         let keys = count_keys(new, revision).await?;
         io.stage("granting leases");
         self.enter(Phase::GrantLeases);
         let count = leases.len() as u64;
-        leases::grant(new, leases).await.map_err(|status| new.failure(&status).hint(BEGIN_ANEW))?;
-        self.brake.keep();
-        Ok(HandedOver { revision, keys, leases: count, without_password })
+        leases::grant(new, leases).await.map_err(|status| new.failure(&status).hint(RESTART_HINT))?;
+        self.freeze.make_permanent();
+        Ok(Cutover { revision, keys, leases: count, without_password })
     }
 
-    fn tell(&self, done: &HandedOver, io: &mut Io<'_>) -> Result<(), Failure> {
-        let HandedOver { revision, keys, leases, without_password } = done;
-        let place = self.args.to.join(",");
-        let (held, tied) = (counted(*keys, "key"), counted(*leases, "lease"));
+    fn print_summary(&self, done: &Cutover, io: &mut Io<'_>) -> Result<(), Failure> {
+        let Cutover { revision, keys, leases, without_password } = done;
+        let endpoints = self.args.to.join(",");
+        let (key_count, lease_count) = (pluralize(*keys, "key"), pluralize(*leases, "lease"));
         let mut lines = vec![
-            format!("handed over at revision {revision}: {held}, {tied}"),
-            format!("Point all clients to {place}; they go on with the revisions that they remember."),
+            format!("cut over at revision {revision}: {key_count}, {lease_count}"),
+            format!("Point all clients to {endpoints}; the revisions that they have seen remain valid."),
         ];
-        if self.brake.raises_alarms {
-            let back = "until somebody writes to the new one, `etcdctl alarm disarm` there is the way back";
-            lines.push(format!("The old cluster takes no writes any more; {back}."));
+        if self.freeze.raises_alarms {
+            let rollback = "until the new one is written to, you can roll back with `etcdctl alarm disarm` on the old one";
+            lines.push(format!("The old cluster now rejects writes; {rollback}."));
         }
         if !without_password.is_empty() {
-            lines.push(format!("These users are new, and need a password: {}", without_password.join(", ")));
+            lines.push(format!("These users are new and need a password: {}", without_password.join(", ")));
         }
         let json = json!({
             "cutover_revision": revision,

@@ -1,14 +1,13 @@
-//! The new cluster repeats what the old one does: one transaction for each revision, in the same order.
+//! Replays the old cluster's changes on the new one, in order, with one transaction per revision.
 //!
-//! So each change gets the revision that it has in the old cluster, and programs that remember one go on
-//! with it. Nobody else may write to the new cluster meanwhile; whoever does is found out by the next
-//! revision.
+//! Every change keeps its revision, so clients can resume from a revision that they saved. No other client
+//! may write to the new cluster during the replay; such a write is detected at the next revision.
 //!
-//! Some are sent at once, for a cluster takes hardly longer for them than for one. Each is carried out only
-//! after the one before it: if it has overtaken that, it changes nothing and is sent again.
+//! Transactions are pipelined, because several take hardly longer than one. Each is guarded on its
+//! predecessor: if it arrives out of order, it changes nothing and is resent.
 //!
-//! Leases are left out until the end. A key that had one here would end with it as soon as this command
-//! was away for longer than that, and everything after would have another revision.
+//! Leases are attached only at the end. Otherwise a leased key would expire whenever this command paused for
+//! longer than the TTL, and shift every later revision.
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -20,50 +19,52 @@ use pb::request_op::Request;
 use tonic::Status;
 
 use super::change_feed::{Change, Feed};
-use super::endpoint::{BEGIN_ANEW, MIGRATION, Side, revision_of};
+use super::endpoint::{MIGRATION, RESTART_HINT, Side, revision_of};
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
 
-/// How many operations stand side by side. Servers count the lists that are in one another together, and
-/// take 128 unless they are told otherwise: three lists of these, which hold 74,088 operations.
-const SIDE_BY_SIDE: usize = 42;
-/// Transactions that are sent at once. Of more than these, most would overtake another one.
-const SENT_AT_ONCE: usize = 16;
-/// Bytes from which on no further one is sent with them.
-const BYTES_AT_ONCE: usize = 1 << 20;
-/// Revisions between two looks at how far it is.
-const TOLD_EVERY: i64 = 100;
+/// Maximum operations per list in a nested transaction. Servers add up the lengths of nested lists and allow
+/// 128 by default, which permits three levels, or 74,088 operations.
+const MAX_OPS_PER_LIST: usize = 42;
+/// Maximum number of pipelined transactions. With more, most would arrive out of order.
+const MAX_BATCH_TXNS: usize = 16;
+/// A pipelined batch takes no more transactions once it reaches this size.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+/// Number of revisions between progress updates.
+const PROGRESS_INTERVAL: i64 = 100;
 
-/// The new cluster, which is what the old one was at a revision.
+/// Replay state of the new cluster, which equals the old cluster at `revision`.
 pub(super) struct Replay<'a> {
     pub(super) new: &'a Side,
-    /// That revision.
+    /// The last replayed revision.
     pub(super) revision: i64,
-    /// The next revisions, which are to be repeated.
+    /// Revisions waiting to be replayed.
     steps: Vec<Step>,
 }
 
-/// One revision as the new cluster is asked for it.
+/// The transaction that replays one revision.
 struct Step {
     revision: i64,
     txn: pb::TxnRequest,
-    /// A key that it sets, which tells by its revision that this was the last one. One that only deletes
-    /// leaves no such trace.
-    mark: Option<Bytes>,
+    /// A key written by this step, whose `mod_revision` shows that the step was the last one applied. `None`
+    /// if the step only deletes.
+    marker_key: Option<Bytes>,
     bytes: usize,
 }
 
 impl Step {
     fn new(Change { revision, events, bytes, .. }: Change) -> Self {
-        Self { revision, mark: mark(&events), txn: same_change(revision, events), bytes }
+        Self { revision, marker_key: marker_key(&events), txn: replay_txn(revision, events), bytes }
     }
 
-    /// The transaction, which is carried out only just after `previous`.
-    fn after(&self, previous: Option<&Self>) -> pb::TxnRequest {
+    /// Returns the transaction, guarded so that it applies only directly after `previous`.
+    fn guarded_txn(&self, previous: Option<&Self>) -> pb::TxnRequest {
         let mut txn = self.txn.clone();
-        if let Some((mark, revision)) = previous.and_then(|step| Some((step.mark.clone()?, step.revision))) {
+        if let Some((marker_key, revision)) =
+            previous.and_then(|step| Some((step.marker_key.clone()?, step.revision)))
+        {
             let operand = TargetUnion::ModRevision(revision);
-            txn.compare.push(compare(mark, CompareResult::Equal, CompareTarget::Mod, operand));
+            txn.compare.push(compare(marker_key, CompareResult::Equal, CompareTarget::Mod, operand));
         }
         txn
     }
@@ -74,11 +75,11 @@ impl<'a> Replay<'a> {
         Self { new, revision, steps: Vec::new() }
     }
 
-    /// Repeats all changes up to `revision`, and perhaps some more.
+    /// Replays all changes up to at least `revision`.
     ///
     /// # Errors
-    /// As [`Feed::next`] and [`Self::repeat`].
-    pub(super) async fn reach(
+    /// Same as [`Feed::next`] and [`Self::replay_batch`].
+    pub(super) async fn replay_until(
         &mut self,
         revision: i64,
         feed: &mut Feed,
@@ -86,38 +87,40 @@ impl<'a> Replay<'a> {
     ) -> Result<(), Failure> {
         while self.revision < revision {
             let before = self.revision;
-            self.repeat(feed).await?;
-            if self.revision / TOLD_EVERY > before / TOLD_EVERY {
+            self.replay_batch(feed).await?;
+            if self.revision / PROGRESS_INTERVAL > before / PROGRESS_INTERVAL {
                 io.detail(&format!("revision {} of {revision}", self.revision));
             }
         }
         Ok(())
     }
 
-    /// Repeats the changes that have come, or the next one if there are none.
+    /// Replays one batch of buffered changes, waiting for a change if there is none.
     ///
     /// # Errors
-    /// As [`Feed::next`], and when the new cluster refuses a change, or is not what the old one was before.
-    pub(super) async fn repeat(&mut self, feed: &mut Feed) -> Result<(), Failure> {
-        self.take(feed).await?;
+    /// Same as [`Feed::next`]. Also a [`Failure`] if the new cluster rejects a change or has diverged from
+    /// the old one.
+    pub(super) async fn replay_batch(&mut self, feed: &mut Feed) -> Result<(), Failure> {
+        self.fill_batch(feed).await?;
         let new = self.new;
         let previous = std::iter::once(None).chain(self.steps.iter().map(Some));
-        let sent = self.steps.iter().zip(previous).map(|(step, previous)| new.txn(step.after(previous)));
-        let answers = join_all(sent).await;
+        let sent =
+            self.steps.iter().zip(previous).map(|(step, previous)| new.txn(step.guarded_txn(previous)));
+        let responses = join_all(sent).await;
         let mut done = 0;
-        for (step, answer) in self.steps.iter().zip(answers) {
-            let answer = answer.map_err(|status| refused(new, step.revision, &status))?;
-            if !answer.succeeded && done > 0 {
+        for (step, response) in self.steps.iter().zip(responses) {
+            let response = response.map_err(|status| replay_failure(new, step.revision, &status))?;
+            if !response.succeeded && done > 0 {
                 break;
             }
-            let reached = revision_of(answer.header).map_err(|status| new.failure(&status))?;
-            // The first one waits for nothing: if it is not carried out, an attempt whose answer was lost has
-            // done so, and others may have followed.
-            let is_there = reached == step.revision || (!answer.succeeded && reached > step.revision);
-            if !is_there {
-                let places = format!("revision {} of the old cluster became {reached}", step.revision);
-                let message = format!("{places} in the new one: somebody else writes there");
-                return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(BEGIN_ANEW));
+            let reached = revision_of(response.header).map_err(|status| new.failure(&status))?;
+            // The first step has no predecessor guard. If its compare fails, an attempt whose response was
+            // lost has already applied it, and later steps may have followed.
+            let is_applied = reached == step.revision || (!response.succeeded && reached > step.revision);
+            if !is_applied {
+                let mismatch = format!("revision {} of the old cluster became {reached}", step.revision);
+                let message = format!("{mismatch} in the new one: another client is writing to it");
+                return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(RESTART_HINT));
             }
             self.revision = step.revision;
             done += 1;
@@ -126,60 +129,61 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Takes as many of the next changes as can be sent at once, one at least.
-    async fn take(&mut self, feed: &mut Feed) -> Result<(), Failure> {
+    /// Fills the next batch from the feed, with at least one change.
+    async fn fill_batch(&mut self, feed: &mut Feed) -> Result<(), Failure> {
         loop {
             let bytes: usize = self.steps.iter().map(|step| step.bytes).sum();
-            let is_full = self.steps.len() >= SENT_AT_ONCE || bytes >= BYTES_AT_ONCE;
+            let is_full = self.steps.len() >= MAX_BATCH_TXNS || bytes >= MAX_BATCH_BYTES;
             let (reached, change) = match self.steps.last() {
                 None => (self.revision, feed.next().await?),
-                // Nothing would tell the next one that it is its turn.
-                Some(last) if is_full || last.mark.is_none() => return Ok(()),
-                Some(last) => match feed.ready()? {
+                // A step without a marker key gives its successor nothing to guard on.
+                Some(last) if is_full || last.marker_key.is_none() => return Ok(()),
+                Some(last) => match feed.try_next()? {
                     Some(change) => (last.revision, change),
                     None => return Ok(()),
                 },
             };
-            // The changes begin before the copy was made.
+            // The feed starts before the snapshot's revision.
             if change.revision <= reached {
                 continue;
             }
             if change.revision != reached + 1 {
-                let message = format!("the old cluster went from revision {reached} to {}", change.revision);
-                return Err(Failure::failed(MIGRATION, message).hint(BEGIN_ANEW));
+                let message =
+                    format!("the old cluster skipped from revision {reached} to {}", change.revision);
+                return Err(Failure::failed(MIGRATION, message).hint(RESTART_HINT));
             }
             self.steps.push(Step::new(change));
         }
     }
 }
 
-/// The new cluster's refusal of what was `revision` in the old one.
-fn refused(new: &Side, revision: i64, status: &Status) -> Failure {
-    let failure = new.failure(status).after(&format!("it was revision {revision}"));
-    let said = status.message();
-    if said.contains("too many operations") || said.contains("too large") {
-        return failure.hint("give the new cluster a larger --max-txn-ops or --max-request-bytes");
+/// Builds the failure for a `revision` that the new cluster rejected.
+fn replay_failure(new: &Side, revision: i64, status: &Status) -> Failure {
+    let failure = new.failure(status).with_context(&format!("while replaying revision {revision}"));
+    let message = status.message();
+    if message.contains("too many operations") || message.contains("too large") {
+        return failure.hint("increase --max-txn-ops or --max-request-bytes on the new cluster");
     }
     failure
 }
 
-/// The last key that is set by these.
-fn mark(events: &[Event]) -> Option<Bytes> {
+/// Returns the last key written by `events`.
+fn marker_key(events: &[Event]) -> Option<Bytes> {
     let last_put = events.iter().rfind(|event| !is_deletion(event))?;
     last_put.kv.as_ref().map(|kv| kv.key.clone())
 }
 
-/// The transaction that makes the change of `revision` once, however often it is sent.
-fn same_change(revision: i64, events: Vec<Event>) -> pb::TxnRequest {
-    let first = events.first().map(|event| is_to_come(revision, event));
+/// Builds an idempotent transaction that replays `revision`.
+fn replay_txn(revision: i64, events: Vec<Event>) -> pb::TxnRequest {
+    let first = events.first().map(|event| not_applied_guard(revision, event));
     let operations = events.into_iter().filter_map(operation).collect();
     pb::TxnRequest { compare: first.unwrap_or_default(), success: nested(operations), failure: Vec::new() }
 }
 
-/// Returns compares that hold until the event has happened, and fail whatever happens to its key later.
+/// Returns compares that hold until the event is applied, and fail afterwards whatever happens to its key.
 ///
-/// The exception is the creation of a key, which can't be told from a later deletion of it.
-fn is_to_come(revision: i64, event: &Event) -> Vec<pb::Compare> {
+/// The exception is a create: a key that was deleted again looks like one that was never created.
+fn not_applied_guard(revision: i64, event: &Event) -> Vec<pb::Compare> {
     let (key, version) = event.kv.as_ref().map(|kv| (kv.key.clone(), kv.version)).unwrap_or_default();
     let is_older =
         compare(key.clone(), CompareResult::Less, CompareTarget::Mod, TargetUnion::ModRevision(revision));
@@ -190,7 +194,7 @@ fn is_to_come(revision: i64, event: &Event) -> Vec<pb::Compare> {
     }
 }
 
-/// A condition on one key.
+/// Builds a compare on a single key.
 pub(super) fn compare(
     key: Bytes,
     result: CompareResult,
@@ -221,15 +225,15 @@ fn operation(event: Event) -> Option<pb::RequestOp> {
     Some(pb::RequestOp { request: Some(request) })
 }
 
-/// The same operations in the same order, in transactions within one another if they are many: the end of
-/// a lease may delete a thousand keys at once.
+/// Nests `operations` in sub-transactions if there are too many for one list, preserving their order. A lease
+/// expiry can delete a thousand keys at once.
 pub(super) fn nested(mut operations: Vec<pb::RequestOp>) -> Vec<pb::RequestOp> {
-    while operations.len() > SIDE_BY_SIDE {
+    while operations.len() > MAX_OPS_PER_LIST {
         let group = |operations: &[pb::RequestOp]| {
             let txn = pb::TxnRequest { success: operations.to_vec(), ..Default::default() };
             pb::RequestOp { request: Some(Request::RequestTxn(txn)) }
         };
-        operations = operations.chunks(SIDE_BY_SIDE).map(group).collect();
+        operations = operations.chunks(MAX_OPS_PER_LIST).map(group).collect();
     }
     operations
 }
@@ -249,39 +253,39 @@ mod tests {
         Event { r#type: kind.into(), kv: Some(kv), prev_kv: None }
     }
 
-    /// The keys that are changed, in their order, and how long the lists are that stand in one another.
-    fn unfolded(operations: &[pb::RequestOp]) -> (Vec<Bytes>, usize) {
+    /// Returns the modified keys in order, and the summed length of the nested lists along the longest path.
+    fn flatten(operations: &[pb::RequestOp]) -> (Vec<Bytes>, usize) {
         let (mut keys, mut deepest) = (Vec::new(), 0);
         for operation in operations {
             match operation.request.as_ref().unwrap() {
                 Request::RequestPut(put) => keys.push(put.key.clone()),
                 Request::RequestDeleteRange(delete) => keys.push(delete.key.clone()),
                 Request::RequestTxn(txn) => {
-                    let (inner, depth) = unfolded(&txn.success);
+                    let (inner, depth) = flatten(&txn.success);
                     keys.extend(inner);
                     deepest = deepest.max(depth);
                 }
-                Request::RequestRange(_) => panic!("nothing is read"),
+                Request::RequestRange(_) => panic!("unexpected range request"),
             }
         }
         (keys, operations.len() + deepest)
     }
 
     #[test]
-    fn many_changes_fit_one_transaction_in_their_order() {
-        for count in [1, SIDE_BY_SIDE, SIDE_BY_SIDE + 1, 1_000, 74_088] {
+    fn large_revision_fits_one_txn_in_order() {
+        for count in [1, MAX_OPS_PER_LIST, MAX_OPS_PER_LIST + 1, 1_000, 74_088] {
             let events: Vec<_> =
                 (0..count).map(|number| event(EventType::Delete, &number.to_string())).collect();
             let expected: Vec<_> = (0..count).map(|number| Bytes::from(number.to_string())).collect();
-            let txn = same_change(9, events);
-            let (keys, operations) = unfolded(&txn.success);
+            let txn = replay_txn(9, events);
+            let (keys, operations) = flatten(&txn.success);
             assert!(keys == expected && operations <= 128, "{count}: {operations}");
         }
     }
 
     #[test]
-    fn a_change_is_made_once_and_without_its_lease() {
-        let txn = same_change(9, vec![event(EventType::Put, "a"), event(EventType::Delete, "b")]);
+    fn replay_txn_is_idempotent_and_omits_lease() {
+        let txn = replay_txn(9, vec![event(EventType::Put, "a"), event(EventType::Delete, "b")]);
         let Some(Request::RequestPut(put)) = &txn.success[0].request else { panic!("{txn:?}") };
         assert_eq!((&put.key[..], &put.value[..], put.lease), (&b"a"[..], &b"v"[..], 0));
         assert!(matches!(txn.success[1].request, Some(Request::RequestDeleteRange(_))));
@@ -289,36 +293,36 @@ mod tests {
         assert_eq!(condition.target_union, Some(TargetUnion::ModRevision(9)));
         assert_eq!(condition.result, i32::from(CompareResult::Less));
 
-        let txn = same_change(9, vec![event(EventType::Delete, "b")]);
+        let txn = replay_txn(9, vec![event(EventType::Delete, "b")]);
         assert_eq!(txn.compare[0].target_union, Some(TargetUnion::Version(0)));
         assert_eq!(txn.compare[0].result, i32::from(CompareResult::Greater));
     }
 
     #[test]
-    fn deletion_and_update_need_a_key_that_exists_and_is_older() {
+    fn delete_and_update_require_older_existing_key() {
         let mut update = event(EventType::Put, "a");
         update.kv.as_mut().unwrap().version = 2;
         for event in [update, event(EventType::Delete, "a")] {
-            let compares = same_change(9, vec![event]).compare;
+            let compares = replay_txn(9, vec![event]).compare;
             let operands: Vec<_> = compares.into_iter().filter_map(|compare| compare.target_union).collect();
             assert_eq!(operands, [TargetUnion::Version(0), TargetUnion::ModRevision(9)]);
         }
     }
 
     #[test]
-    fn a_change_that_is_sent_with_the_one_before_it_waits_for_that() {
+    fn pipelined_step_is_guarded_on_predecessor() {
         let step = |revision, events: Vec<Event>| {
             let bytes = 0;
-            Step { revision, mark: mark(&events), txn: same_change(revision, events), bytes }
+            Step { revision, marker_key: marker_key(&events), txn: replay_txn(revision, events), bytes }
         };
         let puts =
             vec![event(EventType::Put, "a"), event(EventType::Put, "b"), event(EventType::Delete, "c")];
         let (first, next) = (step(9, puts), step(10, vec![event(EventType::Delete, "a")]));
-        assert_eq!(next.after(None), next.txn);
-        let txn = next.after(Some(&first));
-        let [_, _, waits] = &txn.compare[..] else { panic!("{txn:?}") };
-        assert_eq!((&waits.key[..], waits.result), (&b"b"[..], i32::from(CompareResult::Equal)));
-        assert_eq!(waits.target_union, Some(TargetUnion::ModRevision(9)));
-        assert_eq!(next.mark, None, "a deletion leaves no trace");
+        assert_eq!(next.guarded_txn(None), next.txn);
+        let txn = next.guarded_txn(Some(&first));
+        let [_, _, guard] = &txn.compare[..] else { panic!("{txn:?}") };
+        assert_eq!((&guard.key[..], guard.result), (&b"b"[..], i32::from(CompareResult::Equal)));
+        assert_eq!(guard.target_union, Some(TargetUnion::ModRevision(9)));
+        assert_eq!(next.marker_key, None, "a delete-only step has no marker key");
     }
 }

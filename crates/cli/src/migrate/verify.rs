@@ -1,9 +1,9 @@
-//! The proof that both clusters hold the same: all keys, page by page.
+//! Verifies that both clusters hold the same keys, page by page.
 //!
-//! The old cluster tells each page as it is, for it may have compacted any former revision. The new one is
-//! asked for the same once it has reached that revision. So each page is of another one: what changes in
-//! between is repeated key by key, and can't make two equal ranges differ. Keys, values, versions and
-//! revisions are compared, and how many keys follow. Leases are not, since they come at the end.
+//! Each page is read from the old cluster at its current revision, because any earlier one may be compacted,
+//! and from the new cluster once it has reached that revision. So pages are at different revisions; changes
+//! in between are replayed key by key, and cannot make two equal ranges differ. Keys, values, versions,
+//! revisions and the count of remaining keys are compared. Leases are not, since they are migrated last.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,15 @@ use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::mvccpb::KeyValue;
 use tonic::{Code, Status};
 
-use super::endpoint::{BEGIN_ANEW, MIGRATION, Side, first_key, no_end, revision_of};
+use super::endpoint::{MIGRATION, RESTART_HINT, Side, first_key, revision_of, unbounded_end};
 use crate::failure::{Exit, Failure};
 use crate::output::escape;
 
-/// Keys of the first page with values, which may be large.
-const FIRST_PAGE: i64 = 32;
-/// Keys of a page, at most.
-const LARGEST_PAGE: i64 = 20_000;
-/// Bytes of a page that are aimed at.
+/// Number of keys in the first page with values, which may be large.
+const FIRST_PAGE_KEYS: i64 = 32;
+/// Maximum number of keys per page.
+const MAX_PAGE_KEYS: i64 = 20_000;
+/// Target size of a page.
 const PAGE_BYTES: usize = 4 << 20;
 
 /// A key that has a lease in the old cluster.
@@ -29,46 +29,50 @@ pub(super) struct Leased {
     pub(super) mod_revision: i64,
 }
 
-/// A page of the old cluster, which the new one has yet to equal.
+/// A page from the old cluster, to be compared with the new one.
 pub(super) struct Page {
     range: pb::RangeResponse,
     pub(super) revision: i64,
 }
 
-/// A comparison that goes on from page to page.
+/// The state of a paginated comparison.
 pub(super) struct Comparison {
-    /// The first key that was not compared yet; `None` at the end.
+    /// The first key that has not been compared yet; `None` at the end.
     next: Option<Bytes>,
     with_values: bool,
-    /// Keys of the next page.
+    /// Number of keys in the next page.
     limit: i64,
-    /// How many keys were compared.
+    /// Number of keys compared so far.
     pub(super) keys: u64,
-    /// The keys that have each lease.
+    /// The keys attached to each lease.
     pub(super) leased: BTreeMap<i64, Vec<Leased>>,
 }
 
 impl Comparison {
-    /// One of everything.
-    pub(super) fn of_values() -> Self {
-        Self::new(true, FIRST_PAGE)
+    /// Starts a full comparison, including values.
+    pub(super) fn full() -> Self {
+        Self::new(true, FIRST_PAGE_KEYS)
     }
 
-    /// One that leaves values out: quick, and as good where they were compared before, for whatever sets
-    /// a value sets the key's revision.
-    pub(super) fn of_revisions() -> Self {
-        Self::new(false, LARGEST_PAGE)
+    /// Starts a comparison without values. It is fast, and sufficient once the values have been compared,
+    /// because every put changes the key's revision.
+    pub(super) fn without_values() -> Self {
+        Self::new(false, MAX_PAGE_KEYS)
     }
 
     fn new(with_values: bool, limit: i64) -> Self {
         Self { next: Some(first_key()), with_values, limit, keys: 0, leased: BTreeMap::new() }
     }
 
-    /// The next page of the old cluster, as it was at a revision or as it is; `None` at the end.
+    /// Reads the next page from the old cluster, at `revision` or the latest. Returns `None` at the end.
     ///
     /// # Errors
-    /// When it can't be read.
-    pub(super) async fn ask(&mut self, old: &Side, revision: Option<i64>) -> Result<Option<Page>, Failure> {
+    /// A [`Failure`] if the old cluster cannot be read.
+    pub(super) async fn fetch_page(
+        &mut self,
+        old: &Side,
+        revision: Option<i64>,
+    ) -> Result<Option<Page>, Failure> {
         loop {
             let Some(request) = self.request(revision) else { return Ok(None) };
             let range = match old.range(request).await {
@@ -76,16 +80,16 @@ impl Comparison {
                 Err(status) if self.is_too_large(&status) => continue,
                 Err(status) => return Err(old.failure(&status)),
             };
-            let told = revision_of(range.header).map_err(|status| old.failure(&status))?;
-            return Ok(Some(Page { range, revision: revision.unwrap_or(told) }));
+            let current = revision_of(range.header).map_err(|status| old.failure(&status))?;
+            return Ok(Some(Page { range, revision: revision.unwrap_or(current) }));
         }
     }
 
-    /// Compares a page with that of the new cluster, which has reached its revision. If that does not tell
-    /// as much at once, the old cluster is to be asked for a smaller one.
+    /// Compares a page with the new cluster, which must have reached its revision. If the response would be
+    /// too large, halves the page size without advancing, so that the page is fetched again.
     ///
     /// # Errors
-    /// When they differ, or the new cluster can't be read.
+    /// A [`Failure`] if they differ, or the new cluster cannot be read.
     pub(super) async fn check(&mut self, page: Page, new: &Side) -> Result<(), Failure> {
         let Some(request) = self.request(Some(page.revision)) else { return Ok(()) };
         let in_new = match new.range(request).await {
@@ -95,26 +99,26 @@ impl Comparison {
         };
         if let Some(difference) = difference(&page.range, &in_new) {
             let message = format!("the clusters differ at revision {}: {difference}", page.revision);
-            return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(BEGIN_ANEW));
+            return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(RESTART_HINT));
         }
-        self.note(page.range);
+        self.advance(page.range);
         Ok(())
     }
 
-    /// The question for the next page; `None` at the end.
+    /// Returns the request for the next page, or `None` at the end.
     fn request(&self, revision: Option<i64>) -> Option<pb::RangeRequest> {
         Some(pb::RangeRequest {
             key: self.next.clone()?,
-            range_end: no_end(),
+            range_end: unbounded_end(),
             limit: self.limit,
-            // None is asked for as the latest one.
+            // Revision 0 means the latest.
             revision: revision.unwrap_or_default(),
             keys_only: !self.with_values,
             ..Default::default()
         })
     }
 
-    /// Whether a server gives no answer of that size. The next question is then for half as many keys.
+    /// Returns whether the response was too large for the server, and if so halves the page size.
     fn is_too_large(&mut self, status: &Status) -> bool {
         let is_too_large = status.code() == Code::ResourceExhausted && self.limit > 1;
         if is_too_large {
@@ -123,16 +127,16 @@ impl Comparison {
         is_too_large
     }
 
-    /// Goes on behind a page that is equal.
-    fn note(&mut self, page: pb::RangeResponse) {
-        // The least key after the last one.
+    /// Advances past a page that matched.
+    fn advance(&mut self, page: pb::RangeResponse) {
+        // The smallest key after the last one.
         let last = page.kvs.last().filter(|_| page.more);
         self.next = last.map(|last| [&last.key[..], b"\0"].concat().into());
         self.keys += page.kvs.len() as u64;
         if self.with_values {
             let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
             let each = (bytes / page.kvs.len().max(1)).max(1);
-            self.limit = i64::try_from(PAGE_BYTES / each).unwrap_or(LARGEST_PAGE).clamp(1, LARGEST_PAGE);
+            self.limit = i64::try_from(PAGE_BYTES / each).unwrap_or(MAX_PAGE_KEYS).clamp(1, MAX_PAGE_KEYS);
         }
         for KeyValue { key, mod_revision, lease, .. } in page.kvs {
             if lease != 0 {
@@ -142,15 +146,15 @@ impl Comparison {
     }
 }
 
-/// The number of keys that a cluster has at `revision`. Those that were compared may be more or fewer, as keys came
-/// and went meanwhile.
+/// Returns the number of keys at `revision`. It may differ from the number compared, since keys were created
+/// and deleted during the comparison.
 ///
 /// # Errors
-/// When it can't be read.
+/// A [`Failure`] if the cluster cannot be read.
 pub(super) async fn count_keys(side: &Side, revision: i64) -> Result<u64, Failure> {
     let all = pb::RangeRequest {
         key: first_key(),
-        range_end: no_end(),
+        range_end: unbounded_end(),
         revision,
         count_only: true,
         ..Default::default()
@@ -158,21 +162,24 @@ pub(super) async fn count_keys(side: &Side, revision: i64) -> Result<u64, Failur
     Ok(side.range(all).await.map_err(|status| side.failure(&status))?.count as u64)
 }
 
-/// The first thing in which two pages differ.
+/// Describes the first difference between two pages.
 fn difference(old: &pb::RangeResponse, new: &pb::RangeResponse) -> Option<String> {
-    let is_other = |(old, new): &(&KeyValue, &KeyValue)| {
+    let differs = |(old, new): &(&KeyValue, &KeyValue)| {
         let numbers = |kv: &KeyValue| (kv.create_revision, kv.mod_revision, kv.version);
         old.key != new.key || old.value != new.value || numbers(old) != numbers(new)
     };
-    let other = old.kvs.iter().zip(&new.kvs).find(is_other);
+    let other = old.kvs.iter().zip(&new.kvs).find(differs);
     let only_one_has = || old.kvs.get(new.kvs.len()).or_else(|| new.kvs.get(old.kvs.len()));
     let key = other.map(|(old, new)| (&old.key).min(&new.key)).or_else(|| only_one_has().map(|kv| &kv.key));
     if let Some(key) = key {
-        return Some(format!("first in the key {}", escape(key)));
+        return Some(format!("first at key {}", escape(key)));
     }
-    let is_even = (old.count, old.more) == (new.count, new.more);
-    (!is_even).then(|| {
-        format!("from some key on there are {} in the old one and {} in the new one", old.count, new.count)
+    let counts_match = (old.count, old.more) == (new.count, new.more);
+    (!counts_match).then(|| {
+        format!(
+            "the number of remaining keys is {} in the old one and {} in the new one",
+            old.count, new.count
+        )
     })
 }
 
@@ -190,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn every_difference_but_that_of_leases_is_found() {
+    fn all_differences_except_leases_are_detected() {
         let [a, b, c] = [item("a", 3), item("b", 4), item("c", 5)];
         let all = page(&[a.clone(), b.clone(), c.clone()], 3);
         let leased = KeyValue { lease: 7, ..b.clone() };
@@ -214,15 +221,15 @@ mod tests {
     }
 
     #[test]
-    fn the_next_page_begins_behind_the_last_and_is_as_large_as_its_values_let_it_be() {
-        let mut comparison = Comparison::of_values();
+    fn next_page_follows_last_key_and_adapts_to_value_size() {
+        let mut comparison = Comparison::full();
         let large = KeyValue { value: vec![0; 1 << 20].into(), lease: 7, ..item("b", 4) };
-        comparison.note(page(&[item("a", 3), large], 9));
+        comparison.advance(page(&[item("a", 3), large], 9));
         assert_eq!((comparison.next.as_deref(), comparison.keys), (Some(&b"b\0"[..]), 2));
         assert!((4..=8).contains(&comparison.limit), "{}", comparison.limit);
         let leased: Vec<_> = comparison.leased[&7].iter().map(|leased| &leased.key[..]).collect();
         assert_eq!(leased, [b"b"]);
-        comparison.note(page(&[item("c", 5)], 1));
-        assert!(comparison.request(None).is_none() && comparison.limit == LARGEST_PAGE);
+        comparison.advance(page(&[item("c", 5)], 1));
+        assert!(comparison.request(None).is_none() && comparison.limit == MAX_PAGE_KEYS);
     }
 }

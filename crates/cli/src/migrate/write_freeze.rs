@@ -1,9 +1,9 @@
-//! The brake: what keeps the old cluster from being written to while it is handed over.
+//! Write freeze: blocks writes to the old cluster during the cutover.
 //!
-//! Alarms do it, for they hold for all clients at once, on all members, across restarts, and go with one
-//! command. The first, `NOSPACE`, ends puts and lets everything be read; the second, `CORRUPT`, ends
-//! deletions and the ends of leases too. No key is touched by either. They are raised for a member that no
-//! cluster has, so that they are known as those of a migration.
+//! It uses alarms, because they apply to all clients and members at once, survive restarts, and are cleared
+//! with one command. `NOSPACE` blocks puts and still allows reads; `CORRUPT` also blocks deletes and lease
+//! expiry. Neither modifies a key. They are raised for a member ID that no cluster has, which identifies them
+//! as a migration's.
 
 use std::time::Duration;
 
@@ -12,108 +12,108 @@ use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 use tonic::Status;
 
-use super::endpoint::{MIGRATION, PATIENCE, Side, revision_of};
+use super::endpoint::{MIGRATION, RETRY_TIMEOUT, Side, revision_of};
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
 
-/// The member for which they are raised: its number spells the word.
-const MEMBER: u64 = u64::from_be_bytes(*b"\0migrate");
+/// The member ID for the alarms. Its bytes spell "migrate".
+const ALARM_MEMBER_ID: u64 = u64::from_be_bytes(*b"\0migrate");
 
-/// Alarms that are raised, or are to be.
-pub(super) struct Brake {
-    /// Whether they are: an operator may have stopped all that writes.
+/// The write freeze of the old cluster.
+pub(super) struct WriteFreeze {
+    /// Whether to raise alarms. If not, the operator has stopped all writers.
     pub(super) raises_alarms: bool,
-    is_on: bool,
+    is_frozen: bool,
 }
 
-impl Brake {
+impl WriteFreeze {
     pub(super) fn new(raises_alarms: bool) -> Self {
-        Self { raises_alarms, is_on: false }
+        Self { raises_alarms, is_frozen: false }
     }
 
-    /// Refuses an old cluster that a former run has stopped, and that may have been handed over. Answers its
-    /// id.
+    /// Checks that the old cluster was not frozen by an earlier run, which may have cut over. Returns its
+    /// cluster ID.
     ///
     /// # Errors
-    /// Also when its alarms can't be listed.
-    pub(super) async fn refuse_stopped(old: &Side, patience: Duration) -> Result<u64, Failure> {
-        let told = old.alarms(patience).await.map_err(|status| old.failure(&status))?;
-        if told.alarms.iter().all(|alarm| alarm.member_id != MEMBER) {
-            return Ok(id_of(&told));
+    /// A [`Failure`] if it is frozen, or its alarms cannot be listed.
+    pub(super) async fn ensure_not_frozen(old: &Side, timeout: Duration) -> Result<u64, Failure> {
+        let response = old.alarms(timeout).await.map_err(|status| old.failure(&status))?;
+        if response.alarms.iter().all(|alarm| alarm.member_id != ALARM_MEMBER_ID) {
+            return Ok(cluster_id(&response));
         }
-        let message = "the old cluster was stopped by a former run, and takes no writes";
-        let hint = "if nobody uses the new one yet, `etcdctl alarm disarm` lets the old one go on";
+        let message = "the old cluster was frozen by an earlier run, and rejects writes";
+        let hint = "if the new one is not in use yet, `etcdctl alarm disarm` unfreezes the old one";
         Err(Failure::failed(MIGRATION, message).hint(hint))
     }
 
-    /// Refuses a new cluster that is the old one, which would be stopped for nothing, and one that takes no
-    /// writes itself.
+    /// Checks that the new cluster accepts writes, and is not the old one, which would be frozen for nothing.
     ///
     /// # Errors
-    /// Also when its alarms can't be listed.
-    pub(super) async fn refuse_unfit(new: &Side, old_id: u64) -> Result<(), Failure> {
-        let told = new.alarms(PATIENCE).await.map_err(|status| new.failure(&status))?;
-        let (message, hint) = if id_of(&told) == old_id {
-            let hint = "check the addresses; if it is an etcd that was made of a copy, make it with an \
-                        --initial-cluster-token of its own";
-            ("the new cluster has the id of the old one", hint)
-        } else if told.alarms.is_empty() {
+    /// A [`Failure`] if either check fails, or its alarms cannot be listed.
+    pub(super) async fn check_new_cluster(new: &Side, old_id: u64) -> Result<(), Failure> {
+        let response = new.alarms(RETRY_TIMEOUT).await.map_err(|status| new.failure(&status))?;
+        let (message, hint) = if cluster_id(&response) == old_id {
+            let hint = "check the addresses; if it is an etcd restored from a snapshot, restore it with \
+                        its own --initial-cluster-token";
+            ("the new cluster has the same ID as the old one", hint)
+        } else if response.alarms.is_empty() {
             return Ok(());
         } else {
-            let hint = "`etcdctl alarm list` there says why, and `etcdctl alarm disarm` ends it";
-            ("the new cluster takes no writes: an alarm is raised there", hint)
+            let hint = "`etcdctl alarm list` shows which, and `etcdctl alarm disarm` clears it";
+            ("the new cluster rejects writes because an alarm is raised", hint)
         };
         Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(hint))
     }
 
-    /// Ends all puts in the old cluster; answers the revision that it had then, or a later one.
-    pub(super) async fn end_puts(&mut self, old: &Side) -> Result<i64, Status> {
-        self.stop(old, AlarmType::Nospace).await
+    /// Blocks puts in the old cluster. Returns its revision at that point, or a later one.
+    pub(super) async fn block_puts(&mut self, old: &Side) -> Result<i64, Status> {
+        self.raise(old, AlarmType::Nospace).await
     }
 
-    /// Ends all changes in the old cluster; answers the revision that it keeps.
-    pub(super) async fn end_changes(&mut self, old: &Side) -> Result<i64, Status> {
-        self.stop(old, AlarmType::Corrupt).await
+    /// Blocks all changes in the old cluster. Returns its final revision.
+    pub(super) async fn block_changes(&mut self, old: &Side) -> Result<i64, Status> {
+        self.raise(old, AlarmType::Corrupt).await
     }
 
-    async fn stop(&mut self, old: &Side, alarm: AlarmType) -> Result<i64, Status> {
+    async fn raise(&mut self, old: &Side, alarm: AlarmType) -> Result<i64, Status> {
         if !self.raises_alarms {
-            return old.revision(PATIENCE).await;
+            return old.revision(RETRY_TIMEOUT).await;
         }
-        // Before it is known: the answer may get lost.
-        self.is_on = true;
+        // Set this before the request, whose response may be lost.
+        self.is_frozen = true;
         match revision_of(old.alarm(request(AlarmAction::Activate, alarm)).await?.header) {
             Ok(revision) => Ok(revision),
-            // etcd 3.4 leaves it out, but still answers reads. Kvorum does not while `CORRUPT` is raised.
-            Err(_) => old.revision(PATIENCE).await,
+            // etcd 3.4 omits the header but still serves reads. Kvorum serves none while `CORRUPT` is raised.
+            Err(_) => old.revision(RETRY_TIMEOUT).await,
         }
     }
 
-    /// Leaves the old cluster stopped for good: another one has taken its place.
-    pub(super) fn keep(&mut self) {
-        self.is_on = false;
+    /// Leaves the old cluster frozen permanently, after a successful cutover.
+    pub(super) fn make_permanent(&mut self) {
+        self.is_frozen = false;
     }
 
-    /// Lets the old cluster go on, if it was stopped.
+    /// Unfreezes the old cluster, if it was frozen.
     pub(super) async fn release(&mut self, old: &Side, io: &mut Io<'_>) {
-        if !std::mem::take(&mut self.is_on) {
+        if !std::mem::take(&mut self.is_frozen) {
             return;
         }
-        let mut told = "the old cluster takes writes again, and nothing is handed over";
+        let mut message = "the cutover was aborted, and the old cluster accepts writes again";
         for alarm in [AlarmType::Corrupt, AlarmType::Nospace] {
             if old.alarm(request(AlarmAction::Deactivate, alarm)).await.is_err() {
-                told = "warning: the old cluster still takes no writes; `etcdctl alarm disarm` lets it go on";
+                message =
+                    "warning: the old cluster still rejects writes; `etcdctl alarm disarm` unfreezes it";
             }
         }
-        io.note(told);
+        io.notice(message);
     }
 }
 
-/// The id of the cluster that answers.
-fn id_of(told: &pb::AlarmResponse) -> u64 {
-    told.header.map_or(0, |header| header.cluster_id)
+/// Returns the ID of the responding cluster.
+fn cluster_id(response: &pb::AlarmResponse) -> u64 {
+    response.header.map_or(0, |header| header.cluster_id)
 }
 
 fn request(action: AlarmAction, alarm: AlarmType) -> pb::AlarmRequest {
-    pb::AlarmRequest { action: action.into(), member_id: MEMBER, alarm: alarm.into() }
+    pb::AlarmRequest { action: action.into(), member_id: ALARM_MEMBER_ID, alarm: alarm.into() }
 }

@@ -1,13 +1,13 @@
-//! `role` as an administrator sees it, against a scripted node.
+//! Tests of `role` against a mock node.
 
-use kvorum_mock_server::{Scripted, Step};
+use kvorum_mock_server::{MockServer, Step};
 use serde_json::{Value, json};
 
 use crate::failure::Exit;
 use crate::testing::Captured;
 
 async fn run(step: Step, line: &[&str]) -> (Exit, Captured, Vec<(String, Value)>) {
-    let node = Scripted::steps([step]).await;
+    let node = MockServer::steps([step]).await;
     let mut captured = Captured::default();
     let exit = captured.run(&node, line).await;
     let requests = node.requests().into_iter();
@@ -16,7 +16,7 @@ async fn run(step: Step, line: &[&str]) -> (Exit, Captured, Vec<(String, Value)>
 }
 
 #[tokio::test]
-async fn rights_are_to_a_key_a_prefix_a_range_or_all() {
+async fn permission_covers_key_prefix_range_or_all() {
     let cases: [(&[&str], Value, &str); 6] = [
         (&["a"], json!({ "key": "YQ==" }), "app may read key a\n"),
         (&["a/", "--prefix"], json!({ "key": "YS8=", "range_end": "YTA=" }), "app may read prefix a/\n"),
@@ -29,10 +29,10 @@ async fn rights_are_to_a_key_a_prefix_a_range_or_all() {
         (&["a", "--from-key"], json!({ "key": "YQ==", "range_end": "AA==" }), "app may read from a\n"),
         (&["--all"], json!({ "key": "AA==", "range_end": "AA==" }), "app may read all keys\n"),
     ];
-    for (keys, mut sent, shown) in cases {
+    for (keys, mut sent, output) in cases {
         let line = [&["role", "grant", "app", "read"], keys].concat();
         let (exit, captured, granted) = run(Step::reply(200, "{}"), &line).await;
-        assert_eq!((exit, captured.out()), (Exit::Done, shown), "{line:?}");
+        assert_eq!((exit, captured.out()), (Exit::Done, output), "{line:?}");
         let line = [&["role", "revoke", "app"], keys].concat();
         let (exit, _, revoked) = run(Step::reply(200, "{}"), &line).await;
         assert_eq!(exit, Exit::Done, "{line:?}");
@@ -46,7 +46,7 @@ async fn rights_are_to_a_key_a_prefix_a_range_or_all() {
 }
 
 #[tokio::test]
-async fn a_right_to_no_key_is_refused_before_anything_is_sent() {
+async fn permission_on_empty_range_is_rejected_locally() {
     for keys in [&["b", "--range-end", "a"][..], &[""]] {
         let line = [&["role", "grant", "app", "read"], keys].concat();
         let (exit, _, sent) = run(Step::reply(200, "{}"), &line).await;
@@ -55,23 +55,23 @@ async fn a_right_to_no_key_is_refused_before_anything_is_sent() {
 }
 
 #[tokio::test]
-async fn get_has_one_right_a_line() {
-    let rights =
+async fn get_prints_one_permission_per_line() {
+    let permissions =
         || Step::reply(200, r#"{"perm":[{"permType":"READWRITE","key":"YS8=","range_end":"YTA="}]}"#);
-    let (_, captured, _) = run(rights(), &["role", "get", "app"]).await;
+    let (_, captured, _) = run(permissions(), &["role", "get", "app"]).await;
     assert_eq!(captured.out(), "readwrite prefix a/\n");
-    let (_, captured, _) = run(rights(), &["role", "get", "app", "--json"]).await;
-    let shown: Value = serde_json::from_str(captured.out()).unwrap();
+    let (_, captured, _) = run(permissions(), &["role", "get", "app", "--json"]).await;
+    let output: Value = serde_json::from_str(captured.out()).unwrap();
     assert_eq!(
-        shown,
+        output,
         json!({ "role": "app", "permissions": [{ "permission": "readwrite", "prefix": "a/" }] })
     );
-    let (_, captured, _) = run(rights(), &["role", "get", "app", "-o", "table"]).await;
+    let (_, captured, _) = run(permissions(), &["role", "get", "app", "-o", "table"]).await;
     assert!(captured.out().contains("PERMISSION"), "{}", captured.out());
 }
 
 #[tokio::test]
-async fn list_has_one_name_a_line() {
+async fn list_prints_one_name_per_line() {
     let names = || Step::reply(200, r#"{"roles":["app","root"]}"#);
     let (_, captured, _) = run(names(), &["role", "list"]).await;
     assert_eq!(captured.out(), "app\nroot\n");
@@ -80,15 +80,15 @@ async fn list_has_one_name_a_line() {
 }
 
 #[tokio::test]
-async fn a_role_or_user_that_is_missing_is_named() {
-    for (code, line, said) in [
-        ("role_not_found", &["role", "get", "r"][..], "error: there is no role \"r\"\n"),
-        ("role_not_found", &["user", "grant", "u", "r"], "error: there is no role \"r\"\n"),
-        ("user_not_found", &["user", "grant", "u", "r"], "error: there is no user \"u\"\n"),
+async fn not_found_error_names_role_or_user() {
+    for (code, line, output) in [
+        ("role_not_found", &["role", "get", "r"][..], "error: role \"r\" does not exist\n"),
+        ("role_not_found", &["user", "grant", "u", "r"], "error: role \"r\" does not exist\n"),
+        ("user_not_found", &["user", "grant", "u", "r"], "error: user \"u\" does not exist\n"),
     ] {
-        let node = Scripted::steps([Step::error(404, code)]).await;
+        let node = MockServer::steps([Step::error(404, code)]).await;
         let mut captured = Captured::default();
         assert_eq!(captured.run(&node, line).await, Exit::NotFound);
-        assert!(captured.err().starts_with(said), "{}", captured.err());
+        assert!(captured.err().starts_with(output), "{}", captured.err());
     }
 }

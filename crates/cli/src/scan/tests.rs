@@ -1,6 +1,6 @@
-//! `scan` over several pages in each form.
+//! Tests of multi-page `scan` in each output format.
 
-use kvorum_mock_server::{Scripted, Step};
+use kvorum_mock_server::{MockServer, Step};
 use serde_json::json;
 
 use crate::failure::Exit;
@@ -16,7 +16,7 @@ fn page(pairs: &[(&str, &str)], cursor: Option<&str>) -> Step {
 }
 
 async fn run(steps: Vec<Step>, line: &[&str]) -> (Exit, Captured, Vec<String>) {
-    let node = Scripted::steps(steps).await;
+    let node = MockServer::steps(steps).await;
     let mut captured = Captured::default();
     let exit = captured.run(&node, line).await;
     let targets = node.requests().into_iter().map(|request| request.target).collect();
@@ -28,44 +28,44 @@ fn two_pages() -> Vec<Step> {
 }
 
 #[tokio::test]
-async fn text_has_one_key_a_line_over_all_pages() {
+async fn text_prints_one_key_per_line_across_pages() {
     let (exit, captured, targets) = run(two_pages(), &["scan", "p/"]).await;
     assert_eq!((exit, captured.out()), (Exit::Done, "a\t1\nb\\t\t2\\n3\nc\t4\n"));
     assert_eq!(targets, ["/v1/kv?prefix=p%2F", "/v1/kv?prefix=p%2F&cursor=c1"]);
 }
 
 #[tokio::test]
-async fn json_is_one_document_over_all_pages() {
+async fn json_is_one_document_across_pages() {
     let (_, captured, _) = run(two_pages(), &["scan", "-o", "json"]).await;
-    let shown: serde_json::Value = serde_json::from_str(captured.out()).unwrap();
-    assert_eq!((&shown["revision"], &shown["more"]), (&json!(5), &json!(false)));
-    let keys: Vec<_> = shown["items"].as_array().unwrap().iter().map(|item| &item["key"]).collect();
+    let output: serde_json::Value = serde_json::from_str(captured.out()).unwrap();
+    assert_eq!((&output["revision"], &output["more"]), (&json!(5), &json!(false)));
+    let keys: Vec<_> = output["items"].as_array().unwrap().iter().map(|item| &item["key"]).collect();
     assert_eq!(keys, [&json!("a"), &json!("b\t"), &json!("c")]);
 }
 
 #[tokio::test]
-async fn json_of_nothing_is_a_document_too() {
+async fn json_of_empty_result_is_valid_document() {
     let (exit, captured, _) = run(vec![page(&[], None)], &["scan", "-o", "json"]).await;
     assert_eq!((exit, captured.out()), (Exit::Done, "{\"revision\":5,\"items\":[],\"more\":false}\n"));
 }
 
 #[tokio::test]
-async fn a_limit_ends_the_listing_and_json_says_that_more_is_left() {
+async fn limit_stops_listing_and_json_reports_more() {
     let (_, captured, targets) = run(two_pages(), &["scan", "--limit", "2", "-o", "json"]).await;
-    let shown: serde_json::Value = serde_json::from_str(captured.out()).unwrap();
-    assert_eq!(shown["more"], true);
+    let output: serde_json::Value = serde_json::from_str(captured.out()).unwrap();
+    assert_eq!(output["more"], true);
     assert_eq!(targets, ["/v1/kv?limit=2"]);
 }
 
 #[tokio::test]
-async fn tables_hold_all_pages() {
+async fn table_includes_all_pages() {
     let (_, captured, _) = run(two_pages(), &["scan", "--keys-only", "-o", "table"]).await;
     assert!(captured.out().starts_with('┌') && captured.out().contains(" c "), "{}", captured.out());
     assert!(!captured.out().contains("VALUE"));
 }
 
 #[tokio::test]
-async fn count_prints_the_number() {
+async fn count_prints_number_of_keys() {
     let body = r#"{"revision":5,"count":12}"#;
     let line = ["scan", "--start", "a", "--end", "b", "--count"];
     let (_, captured, targets) = run(vec![Step::reply(200, body)], &line).await;
@@ -74,7 +74,7 @@ async fn count_prints_the_number() {
 }
 
 #[tokio::test]
-async fn a_failure_before_the_first_page_prints_no_half_document() {
+async fn failure_before_first_page_prints_no_partial_json() {
     let (exit, captured, _) = run(vec![Step::error(410, "compacted")], &["scan", "-o", "json"]).await;
     assert_eq!((exit, captured.out()), (Exit::Failed, ""));
 }

@@ -11,20 +11,20 @@ use super::config_text::Settings;
 use super::inherit::Inherited;
 use crate::failure::Failure;
 
-/// The name of the encryption key in the directory of each node, and in `admin`.
+/// File name of the encryption key in each node's directory and in `admin`.
 const KEY_FILE: &str = "backup.key";
 const KEY_OPTION: &str = "archive_key_file";
 
-/// The options of `kvorum serve` for continuous backup.
+/// The continuous backup options of `kvorum serve`.
 #[derive(Debug, Args)]
 pub(super) struct BackupArgs {
-    /// Back up continuously to this bucket (`s3://BUCKET/PREFIX`), or to a directory that all nodes share
+    /// Back up continuously to this bucket (`s3://BUCKET/PREFIX`), or to a directory shared by all nodes
     #[arg(long = "archive-url", value_name = "TARGET")]
     url: Option<String>,
-    /// Seconds between two writes to the archive (default 5)
+    /// Seconds between writes to the archive (default 5)
     #[arg(long = "archive-interval-seconds", value_name = "S", value_parser = bounded(seconds::<u64>, 1..=3_600))]
     interval_seconds: Option<u64>,
-    /// Days within which every moment can be restored (default 14)
+    /// Point-in-time recovery window in days (default 14)
     #[arg(long = "archive-retention-days", value_name = "DAYS", value_parser = bounded(days::<u64>, 1..=36_500))]
     retention_days: Option<u64>,
     /// Encrypt the archive with the key in this file (`openssl rand -hex 32`), which is copied to each node
@@ -36,8 +36,8 @@ impl BackupArgs {
     /// Applies the given options on top of the `inherited` ones, and returns whether any was given.
     ///
     /// # Errors
-    /// A usage error if a node could not archive with the result, or if it would overwrite another key in
-    /// one of `dirs`.
+    /// A usage [`Failure`] if the resulting options are invalid, or would overwrite a different key in one of
+    /// `dirs`.
     pub(super) fn apply(&self, inherited: &mut Inherited, dirs: &[PathBuf]) -> Result<bool, Failure> {
         let given = [
             ("archive_url", self.url.as_deref().map(target).transpose()?.map(|target| json!(target))),
@@ -61,15 +61,15 @@ impl BackupArgs {
     }
 }
 
-/// Returns whether `name` is a backup option, or the table of these.
+/// Returns whether `name` is a backup option or their table.
 pub(super) fn is_backup_option(name: &str) -> bool {
     name == "archive" || name.starts_with("archive_")
 }
 
 fn target(text: &str) -> Result<String, Failure> {
-    let shown = Target::redact(text);
-    if shown != text {
-        let message = format!("--archive-url is {shown}, and must have neither credentials nor a query");
+    let redacted = Target::redact(text);
+    if redacted != text {
+        let message = format!("--archive-url is {redacted}, and must have neither credentials nor a query");
         return Err(Failure::usage(message).hint("give the nodes credentials through the AWS_ variables"));
     }
     let target =
@@ -85,10 +85,10 @@ fn read_key(path: &Path, dirs: &[PathBuf]) -> Result<String, Failure> {
     let key = Key::read(path).map_err(|error| Failure::usage(error.to_string()))?;
     let differs = |old: &PathBuf| Key::read(old).is_ok_and(|old| old.fingerprint() != key.fingerprint());
     if let Some(old) = dirs.iter().map(|dir| dir.join(KEY_FILE)).find(differs) {
-        let message = format!("{} holds another key, which existing backups need", old.display());
+        let message = format!("{} holds a different key, which existing backups need", old.display());
         let hint =
             "to change the key, move each backup.key to a safe place, and name a new --archive-url too";
         return Err(Failure::usage(message).hint(hint));
     }
-    std::fs::read_to_string(path).map_err(|error| crate::cert::cannot("read", path, &error))
+    std::fs::read_to_string(path).map_err(|error| crate::cert::io_failure("read", path, &error))
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use toml_edit::{Array, DocumentMut, InlineTable, Item, Value};
 
-use super::FAILED;
+use super::ERROR_CODE;
 use crate::failure::Failure;
 
 /// Options by name, each with the canonical TOML text of its value.
@@ -20,13 +20,14 @@ impl ConfigText {
     /// Parses `text`, the content of the file `path`.
     ///
     /// # Errors
-    /// If it is not valid TOML. The message names the line but does not quote it, as it may hold a secret.
+    /// [`Failure`] if it is not valid TOML. The message names the line without quoting it, because it may
+    /// hold a secret.
     pub(super) fn parse(text: &str, path: &Path) -> Result<Self, Failure> {
         text.parse().map(Self).map_err(|error| {
             let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
             let line = 1 + before.matches('\n').count();
             let message = format!("{}, line {line}: {}", path.display(), error.message());
-            Failure::failed(FAILED, message).hint("correct the file, and run the command again")
+            Failure::failed(ERROR_CODE, message).hint("correct the file, and run the command again")
         })
     }
 
@@ -49,7 +50,7 @@ impl ConfigText {
     /// Returns the text with the `new` options in place of the options and tables that match `is_replaced`.
     ///
     /// # Errors
-    /// If a value in `new` is not valid TOML.
+    /// [`Failure`] if a value in `new` is not valid TOML.
     pub(super) fn replace(
         mut self,
         is_replaced: impl Fn(&str) -> bool,
@@ -58,7 +59,7 @@ impl ConfigText {
         self.0.retain(|name, item| !is_replaced(name) || (item.is_value() && new.contains_key(name)));
         for (name, text) in new {
             let invalid =
-                |_| Failure::failed(FAILED, format!("the recorded value of {name} is not valid TOML"));
+                |_| Failure::failed(ERROR_CODE, format!("the recorded value of {name} is not valid TOML"));
             let mut value: Value = text.parse().map_err(invalid)?;
             let item = self.0.entry(name).or_insert(Item::None);
             *value.decor_mut() = item.as_value().map(|old| old.decor().clone()).unwrap_or_default();
@@ -68,7 +69,7 @@ impl ConfigText {
     }
 }
 
-/// Returns `value` without its layout, so that equal values have equal text.
+/// Strips the formatting from `value`, so that equal values have equal text.
 fn canonical(value: &Value) -> Value {
     match value {
         Value::String(text) => text.value().into(),
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn syntax_error_names_the_line_without_quoting_it() {
+    fn syntax_error_names_line_without_quoting_it() {
         let parsed = ConfigText::parse("id = 1\ncluster_secret = hunter2\n", Path::new("kvorum.toml"));
         let message = format!("{:?}", parsed.err().unwrap());
         assert!(message.contains("kvorum.toml, line 2") && !message.contains("hunter2"), "{message}");

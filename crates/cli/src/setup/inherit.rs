@@ -10,7 +10,7 @@ use std::path::{Component, Path, PathBuf};
 
 use super::config_text::Settings;
 
-/// The name prefixes of the cluster-wide settings. Options with one prefix depend on each other, and are
+/// Name prefixes of the cluster-wide settings. Options that share a prefix depend on each other, so they are
 /// taken from the same file.
 const CLUSTER_WIDE: [&str; 4] = ["archive_", "auto_compaction_", "quota_bytes", "idempotency_ttl_ms"];
 /// The options that identify a node, or that `setup` maintains itself.
@@ -30,13 +30,13 @@ const PER_NODE: [&str; 14] = [
     "key_file",
     "peer_addr",
 ];
-/// The options for a node's own certificate for peers, which `setup` does not issue.
+/// The options for a node's peer certificate, which `setup` does not issue.
 const PEER_IDENTITY: [&str; 2] = ["peer_cert_file", "peer_key_file"];
 
 /// The configuration of an existing node.
 pub(super) struct Source {
     pub(super) name: String,
-    /// The directory in which the files that it names lie.
+    /// The directory that its relative paths are resolved against.
     pub(super) dir: PathBuf,
     pub(super) settings: Settings,
 }
@@ -45,14 +45,15 @@ pub(super) struct Source {
 #[derive(Default)]
 pub(super) struct Inherited {
     pub(super) settings: Settings,
-    /// For each option that names a file in a node's directory: its relative path, and its content.
+    /// Relative path and content of the file, for each option that names one in a node's directory.
     pub(super) files: BTreeMap<String, (PathBuf, String)>,
-    /// The settings on which the existing nodes disagree. They hold no values, which may be secret.
+    /// Warnings about settings on which the existing nodes disagree. They omit the values, which may be
+    /// secret.
     pub(super) warnings: Vec<String>,
 }
 
 impl Inherited {
-    /// Chooses the settings from `sources`, which are in the order of their node ids.
+    /// Chooses the settings from `sources`, which are ordered by node ID.
     pub(super) fn from_sources(sources: &[Source]) -> Self {
         let mut inherited = Self::default();
         let names = sources.iter().flat_map(|source| source.settings.keys().map(String::as_str));
@@ -60,18 +61,18 @@ impl Inherited {
         for group in groups {
             let count =
                 |source| sources.iter().filter(|it| values(it, group) == values(source, group)).count();
-            // Of equally common values, that of the newest node wins.
+            // On a tie, the newest node's value wins.
             let candidates = sources.iter().filter(|source| !values(source, group).is_empty());
             let Some(source) = candidates.max_by_key(|source| count(source)) else { continue };
             let (agreeing, name) = (count(source), &source.name);
             let options = values(source, group).into_keys().collect::<Vec<_>>().join(", ");
             if CLUSTER_WIDE.contains(&group) {
-                inherited.take(source, group);
+                inherited.inherit_group(source, group);
                 inherited.warnings.extend((agreeing < sources.len()).then(|| {
                     format!("the nodes' kvorum.toml files differ in {options}; using those of {name}. Make them equal on all nodes")
                 }));
             } else if 2 * agreeing > sources.len() && !PEER_IDENTITY.contains(&group) {
-                inherited.take(source, group);
+                inherited.inherit_group(source, group);
             } else {
                 let warning = format!("{options} of {name} is specific to that node and is not inherited");
                 inherited.warnings.push(warning);
@@ -80,7 +81,7 @@ impl Inherited {
         inherited
     }
 
-    fn take(&mut self, source: &Source, group: &str) {
+    fn inherit_group(&mut self, source: &Source, group: &str) {
         for (name, value) in values(source, group) {
             self.settings.insert(name.to_owned(), value.to_owned());
             let Some(path) = relative_file(name, value) else { continue };

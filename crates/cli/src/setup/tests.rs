@@ -1,11 +1,11 @@
-//! The folders that `setup` writes. `tests/cluster/setup.rs` starts nodes from them.
+//! Tests of the directories that `setup` writes. `tests/cluster/setup.rs` starts nodes from them.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use kvorum_certs::Facts;
+use kvorum_certs::CertInfo;
 use serde_json::Value;
 
 use crate::failure::Exit;
@@ -14,17 +14,16 @@ use crate::testing::{Captured, parse};
 const THREE: &str = "--nodes a=10.0.0.1,b=fd00::2,kv3.example.net";
 
 async fn run(out: &Path, line: &str) -> (Exit, Captured) {
-    let words: Vec<_> =
-        ["setup", "--out", out.to_str().unwrap()].into_iter().chain(line.split(' ')).collect();
+    let args: Vec<_> = ["setup", "--out", out.to_str().unwrap()].into_iter().chain(line.split(' ')).collect();
     let mut captured = Captured::default();
-    let exit = crate::run_with(parse(&words).unwrap(), clap::Command::default, &mut captured.io()).await;
+    let exit = crate::run_with(parse(&args).unwrap(), clap::Command::default, &mut captured.io()).await;
     (exit, captured)
 }
 
-/// The texts of all files, by folder and name.
+/// Returns the content of every file, by relative path.
 fn files(out: &Path) -> BTreeMap<String, String> {
-    let within = |folder: &Path| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
-    let paths = within(out).flat_map(|folder| within(&folder).collect::<Vec<_>>());
+    let entries = |dir: &Path| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let paths = entries(out).flat_map(|dir| entries(&dir).collect::<Vec<_>>());
     let name = |path: &Path| path.strip_prefix(out).unwrap().to_str().unwrap().to_owned();
     paths.map(|path| (name(&path), fs::read_to_string(&path).unwrap())).collect()
 }
@@ -35,13 +34,13 @@ fn changed(before: &BTreeMap<String, String>, after: &BTreeMap<String, String>) 
 }
 
 #[tokio::test]
-async fn a_nodes_folder_is_private_and_has_neither_the_authoritys_key_nor_the_password() {
+async fn node_dir_is_private_and_omits_ca_key_and_password() {
     let out = tempfile::tempdir().unwrap();
     let (exit, captured) = run(out.path(), &format!("{THREE} --san kv.example.net --json")).await;
     assert_eq!(exit, Exit::Done, "{}", captured.err());
-    let told: Value = serde_json::from_str(captured.out()).unwrap();
-    let (password, files) = (told["root_password"].as_str().unwrap(), files(out.path()));
-    assert_eq!(told["nodes"][1]["endpoint"], "[fd00::2]:21001");
+    let output: Value = serde_json::from_str(captured.out()).unwrap();
+    let (password, files) = (output["root_password"].as_str().unwrap(), files(out.path()));
+    assert_eq!(output["nodes"][1]["endpoint"], "[fd00::2]:21001");
 
     let mode = |name: &str| fs::metadata(out.path().join(name)).unwrap().permissions().mode() & 0o777;
     for (name, text) in &files {
@@ -53,7 +52,7 @@ async fn a_nodes_folder_is_private_and_has_neither_the_authoritys_key_nor_the_pa
     }
     assert_eq!(["a", "admin", "admin/ca.key", "admin/secret"].map(mode), [0o700, 0o700, 0o600, 0o600]);
     assert_eq!(files["a/secret"], files["kv3.example.net/secret"]);
-    let names = &Facts::read(&files["a/node.crt"]).unwrap()[0].names;
+    let names = &CertInfo::read(&files["a/node.crt"]).unwrap()[0].names;
     assert_eq!(names[..3], ["10.0.0.1", "kv.example.net", "localhost"]);
 
     let config = &files["b/kvorum.toml"];
@@ -63,14 +62,14 @@ async fn a_nodes_folder_is_private_and_has_neither_the_authoritys_key_nor_the_pa
         r#"allowed_hosts = ["kv.example.net"]"#,
         r#"join = ["10.0.0.1:21002", "[fd00::2]:21002", "kv3.example.net:21002"]"#,
     ] {
-        assert!(config.lines().any(|there| there == line), "{line} in {config}");
+        assert!(config.lines().any(|found| found == line), "{line} in {config}");
     }
     let hash = config.split("initial_root_password_hash = \"").nth(1).unwrap().split('"').next().unwrap();
     assert!(bcrypt::verify(password, hash).unwrap());
 }
 
 #[tokio::test]
-async fn later_calls_add_nodes_or_renew_certificates_and_change_nothing_else() {
+async fn rerun_only_adds_nodes_or_renews_certificates() {
     let out = tempfile::tempdir().unwrap();
     let (_, first) = run(out.path(), "--nodes a=10.0.0.1").await;
     assert!(
@@ -97,30 +96,34 @@ async fn later_calls_add_nodes_or_renew_certificates_and_change_nothing_else() {
     run(out.path(), "--renew").await;
     assert_eq!(changed(&grown, &files(out.path())), "a/node.crt a/node.key b/node.crt b/node.key");
 
-    // The operator has put that folder away, as advised.
+    // The operator has moved the directory to a safe place, as advised.
     fs::remove_dir_all(out.path().join("admin")).unwrap();
-    let (before, (exit, refused)) = (files(out.path()), run(out.path(), "--nodes c=10.0.0.3").await);
-    assert!(exit == Exit::Failed && refused.err().contains("put the folder admin back"), "{}", refused.err());
+    let (before, (exit, rejected)) = (files(out.path()), run(out.path(), "--nodes c=10.0.0.3").await);
+    assert!(
+        exit == Exit::Failed && rejected.err().contains("restore the admin directory"),
+        "{}",
+        rejected.err()
+    );
     assert_eq!(files(out.path()), before);
 }
 
 #[tokio::test]
-async fn a_cluster_that_could_not_run_is_refused_before_anything_is_written() {
+async fn invalid_cluster_is_rejected_before_any_write() {
     let out = tempfile::tempdir().unwrap();
-    for (line, words) in [
+    for (line, expected) in [
         ("--nodes a=10.0.0.1,b=10.0.0.1", "a and b are both at 10.0.0.1"),
-        ("--nodes a=10.0.0.1,a=10.0.0.2", "a node keeps its address"),
+        ("--nodes a=10.0.0.1,a=10.0.0.2", "its address cannot be changed"),
         ("--nodes a=10.0.0.1 --peer-port 2379", "must all be different"),
         ("--nodes a=10.0.0.1 --archive-retention-days 3", "need a target"),
         ("--nodes a=10.0.0.1 --archive-url gs://b", "s3://BUCKET/PREFIX"),
         ("--nodes a=10.0.0.1 --archive-url s3://", "names no bucket"),
         ("--nodes a=10.0.0.1 --archive-url s3://id:secret@b", "is s3://***@b,"),
-        ("--nodes a=10.0.0.1 --archive-url /b --archive-key-file /dev/null", "holds no key"),
+        ("--nodes a=10.0.0.1 --archive-url /b --archive-key-file /dev/null", "does not contain a key"),
         ("--archive-url /b", "there is no cluster in"),
         ("--renew", "there is no cluster in"),
     ] {
         let (exit, captured) = run(out.path(), line).await;
-        assert!(exit != Exit::Done && captured.err().contains(words), "{line}: {}", captured.err());
+        assert!(exit != Exit::Done && captured.err().contains(expected), "{line}: {}", captured.err());
         assert!(files(out.path()).is_empty(), "{line}");
     }
     for nodes in
@@ -141,7 +144,7 @@ fn settings(out: &Path, node: &str) -> super::Settings {
 }
 
 #[tokio::test]
-async fn backup_options_reach_every_node_and_survive_later_calls() {
+async fn backup_options_reach_every_node_and_survive_reruns() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (out, key) = (dir.path(), keys.path().join("key"));
     fs::write(&key, "7".repeat(64)).unwrap();
@@ -176,13 +179,13 @@ async fn backup_options_reach_every_node_and_survive_later_calls() {
     has_backup("d", "7");
 
     fs::write(&key, "8".repeat(64)).unwrap();
-    let (before, (exit, refused)) = (files(out), run(out, &options).await);
-    assert!(exit == Exit::Usage && refused.err().contains("holds another key"), "{}", refused.err());
+    let (before, (exit, rejected)) = (files(out), run(out, &options).await);
+    assert!(exit == Exit::Usage && rejected.err().contains("holds a different key"), "{}", rejected.err());
     assert_eq!(files(out), before);
 }
 
 #[tokio::test]
-async fn added_node_inherits_settings_that_were_added_by_hand() {
+async fn added_node_inherits_manual_settings() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path();
     run(out, "--nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3").await;

@@ -1,7 +1,6 @@
-//! `--if`, `--then` and `--else`: a transaction in words of the command line.
+//! Parses `--if`, `--then` and `--else` into a transaction.
 //!
-//! Each word is an argument of its own, so that keys and values with spaces need no
-//! quoting beyond the shell's.
+//! Each word is a separate argument, so keys and values with spaces need only the shell's own quoting.
 
 use std::ffi::OsString;
 
@@ -11,11 +10,11 @@ use kvorum_client::{Compare, Operation, Range, Relation, Target, Txn};
 
 use crate::args::bytes;
 
-const COMPARE_FORM: &str = "write `--if KEY exists`, `--if KEY absent` or `--if KEY \
-                            value|version|create_revision|mod_revision|lease RELATION WHAT`";
-const OPERATION_FORM: &str = "write `put KEY VALUE`, `del KEY` or `get KEY`";
+const COMPARE_SYNTAX: &str = "write `--if KEY exists`, `--if KEY absent` or `--if KEY \
+                            value|version|create_revision|mod_revision|lease RELATION OPERAND`";
+const OPERATION_SYNTAX: &str = "write `put KEY VALUE`, `del KEY` or `get KEY`";
 
-/// The transaction that the clauses make.
+/// The transaction built from the clauses.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Clauses {
     pub(crate) txn: Txn,
@@ -23,20 +22,20 @@ pub(crate) struct Clauses {
 
 impl Args for Clauses {
     fn augment_args(command: Command) -> Command {
-        let clause = |name: &'static str, words, most: usize, help: &'static str| {
+        let clause = |name: &'static str, words, max_words: usize, help: &'static str| {
             Arg::new(name)
                 .long(name)
                 .action(ArgAction::Append)
-                .num_args(2..=most)
+                .num_args(2..=max_words)
                 .value_name(words)
                 .value_parser(clap::value_parser!(OsString))
                 .allow_negative_numbers(true)
                 .help(help)
         };
         command
-            .arg(clause("if", "WORD", 4, "Something that must hold of a key"))
-            .arg(clause("then", "WORD", 3, "Something to do if everything holds"))
-            .arg(clause("else", "WORD", 3, "Something to do if anything does not hold"))
+            .arg(clause("if", "WORD", 4, "A condition on a key"))
+            .arg(clause("then", "WORD", 3, "An operation to run if all conditions hold"))
+            .arg(clause("else", "WORD", 3, "An operation to run if any condition fails"))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -46,16 +45,16 @@ impl Args for Clauses {
 
 impl FromArgMatches for Clauses {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let refuse = |error: String| clap::Error::raw(ErrorKind::ValueValidation, format!("{error}\n"));
+        let invalid = |error: String| clap::Error::raw(ErrorKind::ValueValidation, format!("{error}\n"));
         let mut txn = Txn::new();
         for words in occurrences(matches, "if") {
-            txn = txn.when(compare(&words).map_err(refuse)?);
+            txn = txn.when(compare(&words).map_err(invalid)?);
         }
         for words in occurrences(matches, "then") {
-            txn = txn.then(operation(&words).map_err(refuse)?);
+            txn = txn.then(operation(&words).map_err(invalid)?);
         }
         for words in occurrences(matches, "else") {
-            txn = txn.otherwise(operation(&words).map_err(refuse)?);
+            txn = txn.otherwise(operation(&words).map_err(invalid)?);
         }
         Ok(Self { txn })
     }
@@ -72,10 +71,10 @@ fn occurrences(matches: &ArgMatches, name: &str) -> Vec<Vec<OsString>> {
 }
 
 fn compare(words: &[OsString]) -> Result<Compare, String> {
-    let refuse = || refusal(COMPARE_FORM, words);
+    let invalid = || syntax_error(COMPARE_SYNTAX, words);
     match words {
-        [key, what] if what == "exists" => Ok(Compare::exists(bytes(key.clone()))),
-        [key, what] if what == "absent" => Ok(Compare::absent(bytes(key.clone()))),
+        [key, keyword] if keyword == "exists" => Ok(Compare::exists(bytes(key.clone()))),
+        [key, keyword] if keyword == "absent" => Ok(Compare::absent(bytes(key.clone()))),
         [key, target, relation, operand] => {
             let relation = match relation.to_str() {
                 Some("=" | "==" | "eq") => Relation::Equal,
@@ -84,7 +83,7 @@ fn compare(words: &[OsString]) -> Result<Compare, String> {
                 Some("<" | "lt") => Relation::Less,
                 _ => {
                     return Err(format!(
-                        "`{}` is no relation; write =, !=, > or <, or eq, ne, gt, lt",
+                        "`{}` is not a relation; write =, !=, > or <, or eq, ne, gt, lt",
                         relation.display()
                     ));
                 }
@@ -93,7 +92,7 @@ fn compare(words: &[OsString]) -> Result<Compare, String> {
                 let number = operand.to_str().and_then(|text| text.parse().ok());
                 number.ok_or_else(|| {
                     format!(
-                        "`{}` is compared with a number, not with `{}`",
+                        "`{}` must be compared with a number, not `{}`",
                         target.display(),
                         operand.display()
                     )
@@ -105,24 +104,26 @@ fn compare(words: &[OsString]) -> Result<Compare, String> {
                 Some("create_revision") => Target::CreateRevision(number()?),
                 Some("mod_revision") => Target::ModRevision(number()?),
                 Some("lease") => Target::Lease(number()?),
-                _ => return Err(refuse()),
+                _ => return Err(invalid()),
             };
             Ok(Compare::new(bytes(key.clone()), relation, target))
         }
-        _ => Err(refuse()),
+        _ => Err(invalid()),
     }
 }
 
 fn operation(words: &[OsString]) -> Result<Operation, String> {
     match words {
-        [what, key, value] if what == "put" => Ok(Operation::put(bytes(key.clone()), bytes(value.clone()))),
-        [what, key] if what == "del" => Ok(Operation::delete(Range::Key(bytes(key.clone())))),
-        [what, key] if what == "get" => Ok(Operation::get(Range::Key(bytes(key.clone())))),
-        _ => Err(refusal(OPERATION_FORM, words)),
+        [keyword, key, value] if keyword == "put" => {
+            Ok(Operation::put(bytes(key.clone()), bytes(value.clone())))
+        }
+        [keyword, key] if keyword == "del" => Ok(Operation::delete(Range::Key(bytes(key.clone())))),
+        [keyword, key] if keyword == "get" => Ok(Operation::get(Range::Key(bytes(key.clone())))),
+        _ => Err(syntax_error(OPERATION_SYNTAX, words)),
     }
 }
 
-fn refusal(form: &str, words: &[OsString]) -> String {
+fn syntax_error(syntax: &str, words: &[OsString]) -> String {
     let words: Vec<_> = words.iter().map(|word| word.to_string_lossy()).collect();
-    format!("{form}, not `{}`", words.join(" "))
+    format!("{syntax}, not `{}`", words.join(" "))
 }

@@ -1,13 +1,13 @@
-//! `user` as an administrator sees it, against a scripted node.
+//! Tests of `user` against a mock node.
 
-use kvorum_mock_server::{Scripted, Step};
+use kvorum_mock_server::{MockServer, Step};
 use serde_json::{Value, json};
 
 use crate::failure::Exit;
 use crate::testing::Captured;
 
 async fn run(steps: Vec<Step>, mut captured: Captured, line: &[&str]) -> (Exit, Captured, Vec<String>) {
-    let node = Scripted::steps(steps).await;
+    let node = MockServer::steps(steps).await;
     let exit = captured.run(&node, line).await;
     let sent = node
         .requests()
@@ -22,7 +22,7 @@ fn typed(typed: &[&'static str]) -> Captured {
 }
 
 #[tokio::test]
-async fn changes_send_one_call_each_and_confirm_it() {
+async fn each_change_sends_one_request_and_prints_confirmation() {
     let cases: [(&[&str], &str, &str); 6] = [
         (
             &["user", "add", "spiffe://a/b", "--no-password"],
@@ -38,27 +38,27 @@ async fn changes_send_one_call_each_and_confirm_it() {
         (
             &["user", "grant", "bob", "app"],
             r#"/v3/auth/user/grant {"role":"app","user":"bob"}"#,
-            "bob has the role app\n",
+            "granted role app to bob\n",
         ),
         (
             &["user", "revoke", "bob", "app"],
             r#"/v3/auth/user/revoke {"name":"bob","role":"app"}"#,
-            "bob has the role app no more\n",
+            "revoked role app from bob\n",
         ),
-        (&["user", "delete", "bob"], r#"/v3/auth/user/delete {"name":"bob"}"#, "the user bob is deleted\n"),
+        (&["user", "delete", "bob"], r#"/v3/auth/user/delete {"name":"bob"}"#, "deleted user bob\n"),
     ];
-    for (line, call, shown) in cases {
+    for (line, request, output) in cases {
         let (exit, captured, sent) = run(vec![Step::reply(200, "{}")], typed(&["p", "p"]), line).await;
-        assert_eq!((exit, captured.out(), sent), (Exit::Done, shown, vec![call.to_owned()]), "{line:?}");
+        assert_eq!((exit, captured.out(), sent), (Exit::Done, output, vec![request.to_owned()]), "{line:?}");
     }
 }
 
 #[tokio::test]
-async fn a_user_without_a_password_does_not_get_one() {
-    for (answer, expected) in
+async fn passwd_fails_for_passwordless_user() {
+    for (response, expected) in
         [(r#"{"allowed":true}"#, Exit::Done), (r#"{"allowed":true,"has_password":false}"#, Exit::Failed)]
     {
-        let steps = vec![Step::reply(200, "{}"), Step::reply(200, answer)];
+        let steps = vec![Step::reply(200, "{}"), Step::reply(200, response)];
         let line = ["user", "passwd", "bob", "--new-password", "q"];
         let (exit, captured, sent) = run(steps, Captured::default(), &line).await;
         assert_eq!(exit, expected, "{}", captured.err());
@@ -67,7 +67,7 @@ async fn a_user_without_a_password_does_not_get_one() {
 }
 
 #[tokio::test]
-async fn nothing_is_sent_without_a_new_password() {
+async fn invalid_new_password_or_name_sends_no_request() {
     for lines in [&[][..], &["p", "q"], &["", ""]] {
         let (exit, captured, sent) =
             run(vec![Step::reply(200, "{}")], typed(lines), &["user", "add", "bob"]).await;
@@ -79,7 +79,7 @@ async fn nothing_is_sent_without_a_new_password() {
 }
 
 #[tokio::test]
-async fn get_shows_roles_and_if_asked_their_rights() {
+async fn get_shows_roles_and_with_detail_permissions() {
     let steps = || {
         vec![
             Step::reply(200, r#"{"roles":["app","root"]}"#),
@@ -96,18 +96,18 @@ async fn get_shows_roles_and_if_asked_their_rights() {
     assert_eq!(sent[1..], [r#"/v3/auth/role/get {"role":"app"}"#]);
     let line = ["user", "get", "bob", "--detail", "--json"];
     let (_, captured, _) = run(steps(), Captured::default(), &line).await;
-    let shown: Value = serde_json::from_str(captured.out()).unwrap();
-    let rights = json!([
+    let output: Value = serde_json::from_str(captured.out()).unwrap();
+    let permissions = json!([
         { "role": "app", "permission": "read", "key": "a" },
         { "role": "app", "permission": "write", "prefix": "a/" },
         { "role": "root", "permission": "readwrite", "prefix": "" },
     ]);
-    assert_eq!(shown, json!({ "user": "bob", "roles": ["app", "root"], "permissions": rights }));
+    assert_eq!(output, json!({ "user": "bob", "roles": ["app", "root"], "permissions": permissions }));
 }
 
 #[tokio::test]
-async fn a_refusal_says_what_to_do() {
-    let refusal = |message: &str| {
+async fn auth_error_includes_hint() {
+    let rejection = |message: &str| {
         vec![Step::reply(400, json!({ "error": message, "code": 9, "message": message }).to_string())]
     };
     for (message, exit, hint) in [
@@ -116,7 +116,7 @@ async fn a_refusal_says_what_to_do() {
         ("etcdserver: permission denied", Exit::Failed, "kvorum auth can"),
     ] {
         let (found, captured, _) =
-            run(refusal(message), Captured::default(), &["user", "delete", "bob"]).await;
+            run(rejection(message), Captured::default(), &["user", "delete", "bob"]).await;
         assert_eq!(found, exit, "{message}");
         assert!(captured.err().contains(hint), "{}", captured.err());
     }

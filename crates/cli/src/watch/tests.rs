@@ -1,6 +1,6 @@
-//! `watch` in its forms, against a node whose stream ends with an error.
+//! Tests of `watch` in each output format, against a node whose stream ends with an error.
 
-use kvorum_mock_server::{Scripted, Step};
+use kvorum_mock_server::{MockServer, Step};
 use serde_json::{Value, json};
 
 use crate::failure::Exit;
@@ -26,17 +26,19 @@ fn stream() -> Step {
 }
 
 async fn run(step: Step, line: &[&str]) -> (Exit, Captured, Vec<String>) {
-    let node = Scripted::steps([step]).await;
+    let node = MockServer::steps([step]).await;
     let mut captured = Captured::default();
     let exit = captured.run(&node, line).await;
     (exit, captured, node.requests().into_iter().map(|request| request.target).collect())
 }
 
 #[tokio::test]
-async fn text_has_one_event_a_line() {
+async fn text_prints_one_event_per_line() {
     let (exit, captured, targets) = run(stream(), &["watch"]).await;
     assert_eq!((exit, captured.out()), (Exit::Failed, "7\tput\ta\t1\\n\n7\tdelete\t\\xff\n"));
-    assert!(captured.err().starts_with("watching what follows revision 5\nerror: gone\nhint: list the keys"));
+    assert!(
+        captured.err().starts_with("watching changes after revision 5\nerror: gone\nhint: list the keys")
+    );
     assert_eq!(targets, ["/v1/watch"]);
     let (_, captured, targets) = run(stream(), &["watch", "a", "--previous"]).await;
     assert_eq!(captured.out(), "7\tput\ta\t1\\n\t0\n7\tdelete\t\\xff\t\t0\n");
@@ -44,26 +46,26 @@ async fn text_has_one_event_a_line() {
 }
 
 #[tokio::test]
-async fn json_has_one_revision_a_line_and_errors_alone_beside() {
+async fn json_prints_one_revision_per_line_and_only_errors_on_stderr() {
     let line = ["watch", "--prefix", "p/", "--from-revision", "6", "--only", "delete", "--json"];
     let (_, captured, targets) = run(stream(), &line).await;
-    let shown: Value = serde_json::from_str(captured.out()).unwrap();
+    let output: Value = serde_json::from_str(captured.out()).unwrap();
     let before = json!({ "key": "a", "value": "0", "create_revision": 3, "mod_revision": 3, "version": 1 });
     let expected = json!({ "revision": 7, "events": [
         { "type": "put", "key": "a", "value": "1\n", "create_revision": 3, "mod_revision": 7, "version": 2,
           "previous": before },
         { "type": "delete", "key_base64": "/w==", "mod_revision": 7, "previous": before },
     ]});
-    assert_eq!(shown, expected);
+    assert_eq!(output, expected);
     let error: Value = serde_json::from_str(captured.err()).unwrap();
     assert_eq!(error["error"]["details"]["oldest"], 9);
     assert_eq!(targets, ["/v1/watch?prefix=p%2F&from_revision=6&only=delete"]);
 }
 
 #[tokio::test]
-async fn a_watch_that_nobody_serves_any_more_says_where_to_go_on() {
+async fn unavailable_watch_reports_resume_revision() {
     let step = Step::events(&[("created", 5, json!({ "revision": 5 }))], false);
-    let node = Scripted::start({
+    let node = MockServer::start({
         let mut first = Some(step);
         move |_| first.take().unwrap_or(Step::Close)
     })
@@ -71,5 +73,5 @@ async fn a_watch_that_nobody_serves_any_more_says_where_to_go_on() {
     let mut captured = Captured::default();
     let exit = captured.run(&node, &["watch", "--start", "a", "--timeout", "300ms"]).await;
     assert_eq!(exit, Exit::Unavailable);
-    assert!(captured.err().contains("go on with --from-revision 6"), "{}", captured.err());
+    assert!(captured.err().contains("resume with --from-revision 6"), "{}", captured.err());
 }

@@ -1,28 +1,28 @@
-//! Management calls: what they send and how their answers are read.
+//! Tests of management requests and the parsing of their responses.
 
 use super::*;
-use kvorum_mock_server::{Scripted, Step};
+use kvorum_mock_server::{MockServer, Step};
 
 const STATUS: &str = r#"{"node_id":1,"cluster_id":null,"version":"0.1.0","addr":"127.0.0.1:21001",
     "http_addr":"127.0.0.1:21001","role":"uninitialized","term":0,"leader_id":null,"last_log_index":null,
     "committed_index":null,"applied_index":null,"snapshot_index":null,"purged_index":null,"revision":0,
     "compacted_revision":0,"state_hash":"0000000000000000","data_bytes":0,"resident_bytes":0,"uptime_seconds":1}"#;
 
-async fn node(body: &str) -> (Scripted, Client) {
-    let node = Scripted::steps([Step::reply(200, body)]).await;
+async fn node(body: &str) -> (MockServer, Client) {
+    let node = MockServer::steps([Step::reply(200, body)]).await;
     let client = Client::builder().endpoints([node.addr()]).build().unwrap();
     (node, client)
 }
 
 #[tokio::test]
-async fn status_of_a_fresh_node_is_read() {
+async fn status_of_uninitialized_node_parses() {
     let (_node, client) = node(STATUS).await;
     let status = client.status().await.unwrap();
     assert_eq!((status.node_id, status.role, status.applied_index), (1, NodeRole::Uninitialized, None));
 }
 
 #[tokio::test]
-async fn members_with_one_that_does_not_answer_are_read() {
+async fn members_with_unreachable_node_parse() {
     let body = format!(
         r#"{{"cluster_id":"00000000000000ab","leader_id":1,"members":[
         {{"id":1,"addr":"a:1","role":"voter","leader":true,"reachable":true,"matched_index":5,"lag":0,
@@ -38,7 +38,7 @@ async fn members_with_one_that_does_not_answer_are_read() {
 }
 
 #[tokio::test]
-async fn management_calls_send_what_the_api_documents() {
+async fn management_requests_match_api() {
     let (node, client) = node(r#"{"id":4,"leader_id":2,"snapshot_id":"s","log_id":null}"#).await;
     client.add_member(4, "d:1").await.unwrap();
     assert_eq!(client.add_node(None, "d:1", false).await.unwrap(), 4);
@@ -77,13 +77,13 @@ async fn management_calls_send_what_the_api_documents() {
 }
 
 #[tokio::test]
-async fn a_learner_that_still_catches_up_is_a_timeout_with_its_progress() {
+async fn lagging_learner_returns_timeout_with_progress() {
     let body =
         r#"{"error":{"code":"timeout","message":"m","details":{"matched_index":5,"last_log_index":9}}}"#;
-    let node = Scripted::steps([Step::reply(504, body)]).await;
+    let node = MockServer::steps([Step::reply(504, body)]).await;
     let client = Client::builder().endpoints([node.addr()]).build().unwrap();
     let Err(Error::Timeout { details, .. }) = client.add_member(4, "d:1").await else {
-        panic!("it is still catching up");
+        panic!("expected a timeout");
     };
     assert_eq!(details.get("matched_index"), Some(&5.into()));
     assert_eq!(node.requests().len(), 1);

@@ -1,15 +1,15 @@
-//! The bytes that single-key calls send and how their answers are read.
+//! Tests of single-key requests and the parsing of their responses.
 
 use super::*;
-use kvorum_mock_server::{Scripted, Step};
+use kvorum_mock_server::{MockServer, Step};
 
-fn client(node: &Scripted) -> Client {
+fn client(node: &MockServer) -> Client {
     Client::builder().endpoints([node.addr()]).build().unwrap()
 }
 
 #[tokio::test]
-async fn put_sends_the_raw_value_with_its_conditions() {
-    let node = Scripted::steps([Step::reply(200, r#"{"revision":8,"created":false,"version":3}"#)]).await;
+async fn put_sends_raw_value_and_condition_headers() {
+    let node = MockServer::steps([Step::reply(200, r#"{"revision":8,"created":false,"version":3}"#)]).await;
     let client = client(&node);
     let put = |condition| PutOptions { condition, idempotency_key: None, lease: Some(5) };
     for condition in [None, Some(Condition::Exists), Some(Condition::Absent), Some(Condition::Revision(4))] {
@@ -25,14 +25,14 @@ async fn put_sends_the_raw_value_with_its_conditions() {
 }
 
 #[tokio::test]
-async fn get_reads_the_value_and_its_headers() {
+async fn get_parses_value_and_headers() {
     let found = Step::reply(200, [0, 159])
-        .with("etag", "\"3\"")
-        .with("x-kvorum-revision", "9")
-        .with("x-kvorum-create-revision", "2")
-        .with("x-kvorum-version", "2")
-        .with("x-kvorum-lease", "77");
-    let node = Scripted::steps([found]).await;
+        .with_header("etag", "\"3\"")
+        .with_header("x-kvorum-revision", "9")
+        .with_header("x-kvorum-create-revision", "2")
+        .with_header("x-kvorum-version", "2")
+        .with_header("x-kvorum-lease", "77");
+    let node = MockServer::steps([found]).await;
     let options = GetOptions { revision: Some(9), consistency: Consistency::Local };
     let found = client(&node).get_with("k", options).await.unwrap().unwrap();
     assert_eq!(node.requests()[0].target, "/v1/kv/k?revision=9&consistency=local");
@@ -48,27 +48,27 @@ async fn get_reads_the_value_and_its_headers() {
 }
 
 #[tokio::test]
-async fn an_absent_key_is_none() {
-    let node = Scripted::steps([Step::error(404, "not_found")]).await;
+async fn get_returns_none_for_absent_key() {
+    let node = MockServer::steps([Step::error(404, "not_found")]).await;
     assert_eq!(client(&node).get("k").await, Ok(None));
 }
 
 #[tokio::test]
-async fn unknown_route_or_foreign_404_is_not_an_absent_key() {
+async fn unknown_route_or_foreign_404_is_not_absent_key() {
     for (step, code) in [
         (Step::error(404, "unknown_route"), "unknown_route"),
         (Step::reply(404, r#"{"error":{"code":"not_found","message":"no such upstream"}}"#), "protocol"),
         (Step::reply(404, "404 page not found"), "protocol"),
-        (Step::reply(404, "").with("x-kvorum-port", "metrics; client=21001"), "wrong_port"),
+        (Step::reply(404, "").with_header("x-kvorum-port", "metrics; client=21001"), "wrong_port"),
     ] {
-        let node = Scripted::steps([step]).await;
+        let node = MockServer::steps([step]).await;
         assert_eq!(client(&node).get("k").await.unwrap_err().code(), code);
     }
 }
 
 #[tokio::test]
-async fn delete_tells_how_many_keys_went() {
-    let node = Scripted::steps([Step::reply(200, r#"{"revision":8,"deleted":0}"#)]).await;
+async fn delete_returns_deleted_count() {
+    let node = MockServer::steps([Step::reply(200, r#"{"revision":8,"deleted":0}"#)]).await;
     let options =
         DeleteOptions { condition: Some(Condition::Exists), idempotency_key: Some("once".to_owned()) };
     let done = client(&node).delete_with("k", options).await.unwrap();
@@ -79,16 +79,16 @@ async fn delete_tells_how_many_keys_went() {
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_not_sent() {
-    let node = Scripted::steps([Step::error(500, "internal")]).await;
+async fn invalid_input_is_not_sent() {
+    let node = MockServer::steps([Step::error(500, "internal")]).await;
     let client = client(&node);
     for key in ["", ".", ".."] {
-        let refused = client.get(key).await;
-        assert!(matches!(refused, Err(Error::InvalidInput(_))), "{key:?}");
+        let rejected = client.get(key).await;
+        assert!(matches!(rejected, Err(Error::InvalidInput(_))), "{key:?}");
     }
-    for token in ["", "a\nb", " a", &"x".repeat(257)] {
-        let options = PutOptions { idempotency_key: Some(token.to_owned()), ..PutOptions::default() };
-        assert!(matches!(client.put_with("k", "v", options).await, Err(Error::InvalidInput(_))), "{token:?}");
+    for key in ["", "a\nb", " a", &"x".repeat(257)] {
+        let options = PutOptions { idempotency_key: Some(key.to_owned()), ..PutOptions::default() };
+        assert!(matches!(client.put_with("k", "v", options).await, Err(Error::InvalidInput(_))), "{key:?}");
     }
     let absent = DeleteOptions { condition: Some(Condition::Absent), ..DeleteOptions::default() };
     assert!(matches!(client.delete_with("k", absent).await, Err(Error::InvalidInput(_))));
@@ -96,8 +96,8 @@ async fn what_makes_no_sense_is_not_sent() {
 }
 
 #[tokio::test]
-async fn keys_with_steps_in_them_stay_one_segment() {
-    let node = Scripted::steps([Step::error(404, "not_found")]).await;
+async fn key_with_dot_segments_stays_one_path_segment() {
+    let node = MockServer::steps([Step::error(404, "not_found")]).await;
     client(&node).get("a/../b").await.unwrap();
     assert_eq!(node.requests()[0].target, "/v1/kv/a%2F..%2Fb");
 }

@@ -1,12 +1,12 @@
-//! Listings: what pages hold, and how a scan follows their cursors.
+//! Tests of page parsing and of how a scan follows cursors.
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use super::*;
-use kvorum_mock_server::{Scripted, Step};
+use kvorum_mock_server::{MockServer, Step};
 
-fn client(node: &Scripted) -> Client {
+fn client(node: &MockServer) -> Client {
     Client::builder().endpoints([node.addr()]).build().unwrap()
 }
 
@@ -26,16 +26,16 @@ async fn keys(scan: Scan) -> Result<Vec<Bytes>, Error> {
 }
 
 #[tokio::test]
-async fn a_scan_is_a_stream_that_ends_after_an_error() {
-    let node = Scripted::steps([page(&["a", "b"], Some("c1")), Step::error(410, "compacted")]).await;
+async fn scan_stream_ends_after_error() {
+    let node = MockServer::steps([page(&["a", "b"], Some("c1")), Step::error(410, "compacted")]).await;
     let scan = client(&node).scan(ListOptions::default());
-    assert_eq!(scan.map(|told| told.is_ok()).take(9).collect::<Vec<_>>().await, [true, true, false]);
+    assert_eq!(scan.map(|result| result.is_ok()).take(9).collect::<Vec<_>>().await, [true, true, false]);
 }
 
 #[tokio::test]
-async fn scan_follows_cursors_to_the_end_even_over_an_empty_page() {
+async fn scan_follows_cursors_across_empty_page() {
     let node =
-        Scripted::steps([page(&["a", "b"], Some("c1")), page(&[], Some("c2")), page(&["c"], None)]).await;
+        MockServer::steps([page(&["a", "b"], Some("c1")), page(&[], Some("c2")), page(&["c"], None)]).await;
     let mut scan = client(&node).scan(ListOptions::default());
     assert_eq!(scan.next_page().await.unwrap().unwrap().len(), 2);
     assert_eq!(scan.revision(), Some(5));
@@ -48,8 +48,8 @@ async fn scan_follows_cursors_to_the_end_even_over_an_empty_page() {
 }
 
 #[tokio::test]
-async fn scan_stops_at_its_limit_and_says_that_more_is_left() {
-    let node = Scripted::steps([page(&["a", "b"], Some("c1")), page(&["c"], Some("c2"))]).await;
+async fn scan_stops_at_limit_and_reports_more() {
+    let node = MockServer::steps([page(&["a", "b"], Some("c1")), page(&["c"], Some("c2"))]).await;
     let mut scan = client(&node).scan(ListOptions { limit: Some(3), ..ListOptions::default() });
     while scan.try_next().await.unwrap().is_some() {}
     assert!(scan.more());
@@ -58,18 +58,18 @@ async fn scan_stops_at_its_limit_and_says_that_more_is_left() {
 }
 
 #[tokio::test]
-async fn scan_gives_up_on_cursors_that_lead_nowhere() {
-    let node = Scripted::steps([page(&["a"], Some("c1")), page(&[], Some("c1"))]).await;
+async fn scan_fails_on_cursor_that_does_not_advance() {
+    let node = MockServer::steps([page(&["a"], Some("c1")), page(&[], Some("c1"))]).await;
     let outcome = keys(client(&node).scan(ListOptions::default())).await;
     assert!(matches!(outcome, Err(Error::Protocol { .. })), "{outcome:?}");
 }
 
 #[tokio::test]
-async fn binary_keys_and_values_arrive_as_they_are() {
+async fn binary_keys_and_values_are_preserved() {
     let body = r#"{"revision":5,"items":[
         {"key_base64":"/wA=","value_base64":"gA==","create_revision":2,"mod_revision":3,"version":2,"lease":7},
         {"key":"k","create_revision":4,"mod_revision":4,"version":1}],"more":false,"cursor":null}"#;
-    let node = Scripted::steps([Step::reply(200, body)]).await;
+    let node = MockServer::steps([Step::reply(200, body)]).await;
     let range = Range::Between { start: Some(Bytes::from_static(&[0xff])), end: None };
     let options = ListOptions { range, keys_only: true, revision: Some(5), ..ListOptions::default() };
     let page = client(&node).list(&options, None).await.unwrap();
@@ -80,16 +80,16 @@ async fn binary_keys_and_values_arrive_as_they_are() {
 }
 
 #[tokio::test]
-async fn count_asks_for_the_number_alone() {
-    let node = Scripted::steps([Step::reply(200, r#"{"revision":5,"count":12}"#)]).await;
+async fn count_sends_count_only() {
+    let node = MockServer::steps([Step::reply(200, r#"{"revision":5,"count":12}"#)]).await;
     let options = ListOptions { range: Range::Prefix("a&b".into()), ..ListOptions::default() };
     assert_eq!(client(&node).count(&options).await.unwrap(), Count { revision: 5, count: 12 });
     assert_eq!(node.requests()[0].target, "/v1/kv?prefix=a%26b&count_only=true");
 }
 
 #[tokio::test]
-async fn a_single_key_is_listed_as_a_range_of_one() {
-    let node = Scripted::steps([Step::reply(200, r#"{"revision":5,"count":1}"#)]).await;
+async fn single_key_is_listed_as_range() {
+    let node = MockServer::steps([Step::reply(200, r#"{"revision":5,"count":1}"#)]).await;
     let options = ListOptions { range: Range::key("k"), ..ListOptions::default() };
     client(&node).count(&options).await.unwrap();
     assert_eq!(node.requests()[0].target, "/v1/kv?start=k&end=k%00&count_only=true");

@@ -1,5 +1,4 @@
-//! Locks and elections against a scripted node: who gets them, who waits for
-//! whom, and what is sent for it.
+//! Tests of locks and elections against a mock node: ownership, wait order and requests.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
@@ -8,13 +7,13 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::*;
-use kvorum_mock_server::{Request, Scripted, Step};
+use kvorum_mock_server::{MockServer, Request, Step};
 
 fn item(key: &str, revision: i64) -> Value {
     json!({ "key": key, "value": "", "create_revision": revision, "mod_revision": revision, "version": 1 })
 }
 
-fn entered(revision: i64, first: &Value) -> Step {
+fn enqueued(revision: i64, first: &Value) -> Step {
     let results = json!([{ "put": { "revision": revision } },
                          { "get": { "revision": revision, "items": [first], "count": 1, "more": false } }]);
     Step::reply(200, json!({ "revision": revision, "succeeded": true, "results": results }).to_string())
@@ -37,8 +36,7 @@ fn left(revision: i64) -> Step {
     Step::reply(200, json!({ "revision": revision, "succeeded": true, "results": results }).to_string())
 }
 
-/// The request that must be sent to leave the queue in which the key was created at
-/// `revision`.
+/// Returns the request that leaves the queue, for a key created at `revision`.
 fn leave(revision: i64) -> Value {
     json!({
         "compare": [{ "key": "l/ab1", "target": "create_revision", "relation": "=", "number": revision }],
@@ -46,10 +44,10 @@ fn leave(revision: i64) -> Value {
     })
 }
 
-/// A node that grants lease 0xab1 and takes these steps for everything else but renewals.
-async fn node(steps: impl IntoIterator<Item = Step>) -> (Scripted, Client) {
+/// Starts a node that grants and renews lease 0xab1, and uses `steps` for all other requests.
+async fn node(steps: impl IntoIterator<Item = Step>) -> (MockServer, Client) {
     let steps = Mutex::new(steps.into_iter().collect::<Vec<_>>().into_iter());
-    let node = Scripted::start(move |request: &Request| {
+    let node = MockServer::start(move |request: &Request| {
         let lease = Step::reply(201, r#"{"revision":5,"id":2737,"ttl":30}"#);
         match request.target.as_str() {
             "/v1/leases" | "/v1/leases/2737/keep-alive" => lease,
@@ -65,17 +63,17 @@ async fn session(client: &Client) -> Session {
     client.session(Duration::from_secs(30)).await.unwrap()
 }
 
-fn held(revision: i64) -> Held {
-    Held { key: "l/ab1".into(), revision }
+fn held(revision: i64) -> Ownership {
+    Ownership { key: "l/ab1".into(), revision }
 }
 
-fn sent(node: &Scripted) -> Vec<String> {
+fn sent(node: &MockServer) -> Vec<String> {
     node.requests().iter().skip(1).map(|request| format!("{} {}", request.method, request.target)).collect()
 }
 
 #[tokio::test]
-async fn a_free_lock_is_taken_with_one_transaction_in_etcds_layout() {
-    let (node, client) = node([entered(9, &item("l/ab1", 9))]).await;
+async fn free_lock_is_acquired_with_one_txn_in_etcd_layout() {
+    let (node, client) = node([enqueued(9, &item("l/ab1", 9))]).await;
     assert_eq!(session(&client).await.lock("l").await, Ok(held(9)));
     let body: Value = serde_json::from_slice(&node.requests()[1].body).unwrap();
     let first =
@@ -89,10 +87,10 @@ async fn a_free_lock_is_taken_with_one_transaction_in_etcds_layout() {
 }
 
 #[tokio::test]
-async fn a_waiter_waits_for_the_one_just_before_it_until_none_is_left() {
+async fn waiter_watches_each_predecessor_until_first() {
     let own = item("l/ab1", 9);
     let (node, client) = node([
-        entered(9, &item("l/1", 3)),
+        enqueued(9, &item("l/1", 3)),
         listed(9, &[item("l/1", 3), own.clone(), item("l/c", 6), item("l/d", 12)]),
         deleted(13, "l/c"),
         listed(13, &[item("l/1", 3), own.clone(), item("l/d", 12)]),
@@ -114,9 +112,9 @@ async fn a_waiter_waits_for_the_one_just_before_it_until_none_is_left() {
 }
 
 #[tokio::test]
-async fn a_compaction_while_waiting_leads_to_another_look() {
+async fn compaction_while_waiting_rereads_queue() {
     let (_node, client) = node([
-        entered(9, &item("l/1", 3)),
+        enqueued(9, &item("l/1", 3)),
         listed(9, &[item("l/1", 3), item("l/ab1", 9)]),
         Step::error(410, "compacted"),
         listed(20, &[item("l/ab1", 9)]),
@@ -126,10 +124,10 @@ async fn a_compaction_while_waiting_leads_to_another_look() {
 }
 
 #[tokio::test]
-async fn a_waiter_whose_key_has_gone_does_not_take_the_lock() {
+async fn waiter_with_deleted_key_does_not_acquire_lock() {
     for left in [vec![], vec![item("l/ab1", 17)]] {
         let (_node, client) = node([
-            entered(9, &item("l/1", 3)),
+            enqueued(9, &item("l/1", 3)),
             listed(9, &[item("l/1", 3), item("l/ab1", 9)]),
             deleted(13, "l/1"),
             listed(18, &left),
@@ -141,16 +139,16 @@ async fn a_waiter_whose_key_has_gone_does_not_take_the_lock() {
 }
 
 #[tokio::test]
-async fn a_waiter_whose_lease_is_lost_waits_no_longer() {
+async fn waiter_stops_when_lease_is_lost() {
     let lost = Arc::new(Mutex::new(false));
-    let told = Arc::clone(&lost);
-    let node = Scripted::start(move |request: &Request| match request.target.as_str() {
+    let observed = Arc::clone(&lost);
+    let node = MockServer::start(move |request: &Request| match request.target.as_str() {
         "/v1/leases" => Step::reply(201, r#"{"revision":5,"id":2737,"ttl":1}"#),
         "/v1/leases/2737/keep-alive" => {
-            *told.lock().unwrap() = true;
+            *observed.lock().unwrap() = true;
             Step::error(404, "lease_not_found")
         }
-        "/v1/txn" => entered(9, &item("l/1", 3)),
+        "/v1/txn" => enqueued(9, &item("l/1", 3)),
         target if target.starts_with("/v1/watch") => {
             Step::events(&[("created", 9, json!({ "revision": 9 }))], true)
         }
@@ -163,7 +161,7 @@ async fn a_waiter_whose_lease_is_lost_waits_no_longer() {
 }
 
 #[tokio::test]
-async fn a_lost_answer_is_asked_for_again_and_finds_the_own_key() {
+async fn retry_after_lost_response_finds_own_key() {
     let results = json!([
         { "get": { "revision": 9, "items": [item("l/ab1", 8)], "count": 1, "more": false } },
         { "get": { "revision": 9, "items": [item("l/ab1", 8)], "count": 1, "more": false } },
@@ -175,42 +173,42 @@ async fn a_lost_answer_is_asked_for_again_and_finds_the_own_key() {
 }
 
 #[tokio::test]
-async fn a_lock_that_is_held_is_not_waited_for_by_try_lock() {
-    let (node, client) = node([entered(9, &item("l/1", 3)), left(10)]).await;
+async fn try_lock_leaves_queue_if_lock_is_held() {
+    let (node, client) = node([enqueued(9, &item("l/1", 3)), left(10)]).await;
     assert_eq!(session(&client).await.try_lock("l").await, Ok(None));
     let body: Value = serde_json::from_slice(&node.requests()[2].body).unwrap();
     assert_eq!(body, leave(9));
 }
 
 #[tokio::test]
-async fn a_late_copy_of_what_try_lock_sent_cannot_touch_a_later_hold() {
-    let steps = [entered(9, &item("l/1", 3)), Step::Close, left(10), entered(12, &item("l/ab1", 12))];
+async fn late_duplicate_of_try_lock_spares_later_acquisition() {
+    let steps = [enqueued(9, &item("l/1", 3)), Step::Close, left(10), enqueued(12, &item("l/ab1", 12))];
     let (node, client) = node(steps).await;
     let session = session(&client).await;
     assert_eq!(session.try_lock("l").await, Ok(None));
     assert_eq!(session.try_lock("l").await, Ok(Some(held(12))));
     let sent = node.requests();
-    // Any copy of the leave, whenever it arrives, spares the key that was created at 12.
+    // No duplicate of the leave request, however late, deletes the key created at 12.
     for copy in &sent[2..=3] {
         assert_eq!(serde_json::from_slice::<Value>(&copy.body).unwrap(), leave(9));
     }
-    // And each is known again as the write that it copies, as are those of the enters.
+    // Each duplicate also has its original's idempotency key, and the enqueue requests have their own.
     let keys: Vec<_> = sent[1..].iter().map(|request| request.header("idempotency-key").unwrap()).collect();
     assert_eq!((keys.len(), keys[1]), (4, keys[2]));
     assert_eq!(keys.iter().collect::<HashSet<_>>().len(), 3, "{keys:?}");
 }
 
 #[tokio::test]
-async fn an_election_carries_the_value_that_others_see() {
-    let (node, client) = node([entered(9, &item("e/ab1", 9))]).await;
+async fn election_publishes_leader_value() {
+    let (node, client) = node([enqueued(9, &item("e/ab1", 9))]).await;
     let won = session(&client).await.elect("e", "me").await.unwrap();
-    assert_eq!(won, Held { key: "e/ab1".into(), revision: 9 });
+    assert_eq!(won, Ownership { key: "e/ab1".into(), revision: 9 });
     let body: Value = serde_json::from_slice(&node.requests()[1].body).unwrap();
     assert_eq!(body["then"][0]["put"]["value"], "me");
 }
 
 #[tokio::test]
-async fn an_observer_tells_each_leader_once() {
+async fn observer_reports_each_leader_once() {
     let candidate = |key: &str, value: &str, revision: i64, version: i64| {
         json!({ "key": key, "value": value, "create_revision": revision, "mod_revision": revision + version - 1,
                 "version": version })
@@ -233,23 +231,23 @@ async fn an_observer_tells_each_leader_once() {
         change(14, vec![put(candidate("e/d", "four", 14, 1))]),
     ];
     let candidates = [candidate("e/a", "one", 3, 1), candidate("e/b", "two", 7, 1)];
-    let node = Scripted::steps([listed(9, &candidates), Step::events(&events, true)]).await;
+    let node = MockServer::steps([listed(9, &candidates), Step::events(&events, true)]).await;
     let client = Client::builder().endpoints([node.addr()]).build().unwrap();
     let mut observer = client.observe("e");
-    let mut told = Vec::new();
+    let mut observed = Vec::new();
     for _ in 0..5 {
         let leader = observer.next().await.unwrap();
-        told.push(leader.map(|leader| String::from_utf8(leader.value.to_vec()).unwrap()));
+        observed.push(leader.map(|leader| String::from_utf8(leader.value.to_vec()).unwrap()));
     }
-    let told: Vec<_> = told.iter().map(Option::as_deref).collect();
-    assert_eq!(told, [Some("one"), Some("one again"), Some("two"), None, Some("four")]);
+    let observed: Vec<_> = observed.iter().map(Option::as_deref).collect();
+    assert_eq!(observed, [Some("one"), Some("one again"), Some("two"), None, Some("four")]);
     let targets: Vec<_> = node.requests().into_iter().map(|request| request.target).collect();
     assert_eq!(targets, ["/v1/kv?prefix=e%2F", "/v1/watch?prefix=e%2F&from_revision=10"]);
 }
 
 #[tokio::test]
-async fn an_observer_goes_on_with_the_present_after_a_compaction() {
-    let node = Scripted::steps([
+async fn observer_resumes_after_compaction() {
+    let node = MockServer::steps([
         listed(9, &[item("e/a", 3)]),
         Step::error(410, "compacted"),
         listed(20, &[item("e/b", 15)]),

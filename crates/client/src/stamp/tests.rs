@@ -1,15 +1,16 @@
-//! When the client takes a stamp, keeps it and gives up, against scripted nodes.
+//! Tests of how the client fetches, keeps and replaces stamps, against mock nodes.
 
-use kvorum_mock_server::{Request, Scripted, Step};
+use kvorum_mock_server::{MockServer, Request, Step};
 use serde_json::json;
 
 use super::*;
-use crate::{Operation, PutOptions, Range, Right, Txn};
+use crate::{Operation, PermissionType, PutOptions, Range, Txn};
 
-/// Starts a node that issues the stamps `s1`, `s2`, … and takes `steps` for all else, repeating the last.
-async fn node(steps: impl IntoIterator<Item = Step>) -> Scripted {
+/// Starts a node that issues the stamps `s1`, `s2`, … and uses `steps` for other requests, repeating the
+/// last.
+async fn node(steps: impl IntoIterator<Item = Step>) -> MockServer {
     let (mut steps, mut issued) = (steps.into_iter().collect::<Vec<_>>(), 0);
-    Scripted::start_raw(move |request| {
+    MockServer::start_raw(move |request| {
         if request.target == "/v1/stamp" {
             issued += 1;
             return Step::reply(200, json!({ "stamp": format!("s{issued}") }).to_string());
@@ -19,14 +20,14 @@ async fn node(steps: impl IntoIterator<Item = Step>) -> Scripted {
     .await
 }
 
-fn client(nodes: &[&Scripted]) -> Client {
+fn client(nodes: &[&MockServer]) -> Client {
     let client = Client::builder().endpoints(nodes.iter().map(|node| node.addr())).build().unwrap();
-    client.allegiance.ask_nobody();
+    client.cluster_pin.disable();
     client
 }
 
-/// Returns `?` for each request for a stamp, and the stamp or `none` for each other request.
-fn stamps(node: &Scripted) -> Vec<String> {
+/// Returns `?` for each stamp request, and the stamp or `none` for each other request.
+fn stamps(node: &MockServer) -> Vec<String> {
     let stamp = |request: &Request| match request.target.as_str() {
         "/v1/stamp" => "?".to_owned(),
         _ => request.header("x-kvorum-stamp").unwrap_or("none").to_owned(),
@@ -39,12 +40,12 @@ fn written() -> Step {
 }
 
 fn stale() -> Step {
-    Step::error(409, STALE_STAMP).with("x-kvorum-stamp", "newer")
+    Step::error(409, STALE_STAMP).with_header("x-kvorum-stamp", "newer")
 }
 
 #[tokio::test]
-async fn client_asks_for_one_stamp_and_then_takes_them_from_responses() {
-    let node = node([written().with("x-kvorum-stamp", "next"), written()]).await;
+async fn client_fetches_one_stamp_then_uses_response_stamps() {
+    let node = node([written().with_header("x-kvorum-stamp", "next"), written()]).await;
     let client = client(&[&node]);
     for _ in 0..3 {
         client.clone().put("k", "v").await.unwrap();
@@ -53,7 +54,7 @@ async fn client_asks_for_one_stamp_and_then_takes_them_from_responses() {
 }
 
 #[test]
-fn cached_stamp_is_not_used_after_a_long_pause() {
+fn cached_stamp_expires() {
     let cache = StampCache::default();
     let before = Instant::now();
     cache.set(Some(HeaderValue::from_static("s")));
@@ -71,14 +72,14 @@ async fn stale_stamp_is_replaced_while_no_attempt_is_ambiguous() {
 }
 
 #[tokio::test]
-async fn stamps_that_are_always_stale_end_as_unavailable() {
+async fn always_stale_stamps_end_as_unavailable() {
     let node = node([stale()]).await;
     let outcome = client(&[&node]).with_timeout(Duration::from_secs(2)).put("k", "v").await;
     assert!(matches!(outcome, Err(Error::Unavailable { .. })), "{outcome:?}");
 }
 
 #[tokio::test]
-async fn stale_stamp_after_an_ambiguous_attempt_is_an_unknown_outcome() {
+async fn stale_stamp_after_ambiguous_attempt_is_unknown_outcome() {
     let (first, second) = (node([Step::Close]).await, node([stale(), written()]).await);
     let outcome = client(&[&first, &second]).put("k", "v").await;
     assert!(matches!(outcome, Err(Error::OutcomeUnknown { idempotency_key: None, .. })), "{outcome:?}");
@@ -86,10 +87,10 @@ async fn stale_stamp_after_an_ambiguous_attempt_is_an_unknown_outcome() {
 }
 
 #[tokio::test]
-async fn retry_keeps_its_stamp_when_another_write_brings_a_newer_one() {
+async fn retry_keeps_stamp_when_cache_is_updated() {
     let cache = StampCache::default();
     let shared = cache.clone();
-    let first = Scripted::start(move |_| {
+    let first = MockServer::start(move |_| {
         shared.set(Some(HeaderValue::from_static("newer")));
         Step::Close
     })
@@ -100,7 +101,7 @@ async fn retry_keeps_its_stamp_when_another_write_brings_a_newer_one() {
 }
 
 #[tokio::test]
-async fn key_of_an_unknown_outcome_keeps_its_stamp_in_a_later_call() {
+async fn unknown_outcome_key_keeps_stamp_in_later_request() {
     let node = node([Step::Close, Step::error(507, "no_space"), stale(), written()]).await;
     let Err(Error::OutcomeUnknown { idempotency_key, .. }) = client(&[&node]).put("k", "v").await else {
         panic!("the first attempt is ambiguous");
@@ -114,13 +115,13 @@ async fn key_of_an_unknown_outcome_keeps_its_stamp_in_a_later_call() {
 }
 
 #[tokio::test]
-async fn write_without_a_stamp_is_not_retried_after_an_ambiguous_attempt() {
+async fn unstamped_write_is_not_retried_after_ambiguous_attempt() {
     for no_stamp in [Step::reply(200, r#"{"stamp":null}"#), Step::error(404, "not_found")] {
         let script = move |request: &Request| match request.target.as_str() {
             "/v1/stamp" => no_stamp.clone(),
             _ => Step::Close,
         };
-        let (first, second) = (Scripted::start_raw(script).await, node([written()]).await);
+        let (first, second) = (MockServer::start_raw(script).await, node([written()]).await);
         let outcome = client(&[&first, &second]).put("k", "v").await;
         assert!(
             matches!(outcome, Err(Error::OutcomeUnknown { idempotency_key: Some(_), .. })),
@@ -131,9 +132,9 @@ async fn write_without_a_stamp_is_not_retried_after_an_ambiguous_attempt() {
 }
 
 #[tokio::test]
-async fn lost_request_for_a_stamp_leaves_no_doubt_about_the_write() {
+async fn lost_stamp_request_does_not_make_write_ambiguous() {
     for lost in [Step::Close, Step::error(504, "timeout")] {
-        let first = Scripted::start_raw(move |_| lost.clone()).await;
+        let first = MockServer::start_raw(move |_| lost.clone()).await;
         let second = node([stale(), written()]).await;
         client(&[&first, &second]).put("k", "v").await.unwrap();
         assert_eq!([stamps(&first), stamps(&second)].concat(), ["?", "?", "s1", "?", "s2"]);
@@ -143,7 +144,7 @@ async fn lost_request_for_a_stamp_leaves_no_doubt_about_the_write() {
 }
 
 #[tokio::test]
-async fn rejection_that_the_cluster_does_not_remember_leaves_the_outcome_unknown() {
+async fn unrecorded_rejection_leaves_outcome_unknown() {
     for (status, code) in [(400, "invalid_request"), (404, "not_found"), (409, "idempotency_mismatch")] {
         let node = node([Step::Close, Step::error(status, code)]).await;
         let error = client(&[&node]).set_quota("team/", 1).await.unwrap_err();
@@ -152,9 +153,9 @@ async fn rejection_that_the_cluster_does_not_remember_leaves_the_outcome_unknown
 }
 
 #[tokio::test]
-async fn every_write_is_stamped_or_sent_once_unless_it_only_grants_or_renews_a_lease() {
+async fn every_write_is_stamped_or_sent_once_except_lease_grant_and_renewal() {
     let mut is_lost = false;
-    let node = Scripted::start(move |request| {
+    let node = MockServer::start(move |request| {
         is_lost = !is_lost || request.header("x-kvorum-stamp").is_none();
         if is_lost { Step::Close } else { stale() }
     })
@@ -172,7 +173,7 @@ async fn every_write_is_stamped_or_sent_once_unless_it_only_grants_or_renews_a_l
     check(2, client.put("k", "v").await.map(drop));
     check(2, client.delete("k").await.map(drop));
     check(2, client.txn(&Txn::new().then(Operation::put("k", "v"))).await.map(drop));
-    check(2, client.repeatable_txn(&Txn::new().then(Operation::put("k", "v"))).await.map(drop));
+    check(2, client.retryable_txn(&Txn::new().then(Operation::put("k", "v"))).await.map(drop));
     check(2, client.lease_revoke(7).await.map(drop));
     check(2, client.compact(7, false).await.map(drop));
     check(2, client.bump_revision(7).await.map(drop));
@@ -186,7 +187,7 @@ async fn every_write_is_stamped_or_sent_once_unless_it_only_grants_or_renews_a_l
     check(2, client.user_revoke("bob", "app").await);
     check(2, client.role_add("app").await);
     check(2, client.role_delete("app").await);
-    check(2, client.role_grant("app", Right::Read, &keys).await);
+    check(2, client.role_grant("app", PermissionType::Read, &keys).await);
     check(2, client.role_revoke("app", &keys).await);
 
     check(1, client.disarm(None, None).await.map(drop));

@@ -1,12 +1,12 @@
-//! Transactions: the document that is sent, and how every kind of result is read.
+//! Tests of transaction encoding and of the parsing of each result type.
 
 use serde_json::json;
 
 use super::*;
-use kvorum_mock_server::{Scripted, Step};
+use kvorum_mock_server::{MockServer, Step};
 
-async fn node(steps: impl IntoIterator<Item = Step>) -> (Scripted, Client) {
-    let node = Scripted::steps(steps).await;
+async fn node(steps: impl IntoIterator<Item = Step>) -> (MockServer, Client) {
+    let node = MockServer::steps(steps).await;
     let client = Client::builder().endpoints([node.addr()]).build().unwrap();
     (node, client)
 }
@@ -15,12 +15,12 @@ fn done() -> Step {
     Step::reply(200, r#"{"revision":9,"succeeded":true,"results":[]}"#)
 }
 
-fn body(node: &Scripted) -> Value {
+fn body(node: &MockServer) -> Value {
     serde_json::from_slice(&node.requests()[0].body).unwrap()
 }
 
 #[tokio::test]
-async fn everything_that_can_be_said_is_sent_as_the_api_documents() {
+async fn txn_encoding_matches_api() {
     let (node, client) = node([done()]).await;
     let put = Put { key: "b".into(), keep_lease: true, previous: true, ..Put::default() };
     let get = Get {
@@ -68,9 +68,9 @@ async fn everything_that_can_be_said_is_sent_as_the_api_documents() {
 }
 
 #[tokio::test]
-async fn every_kind_of_result_is_read() {
+async fn every_result_type_parses() {
     let item = json!({ "key": "a", "value": "1", "create_revision": 2, "mod_revision": 3, "version": 2 });
-    let answer = json!({ "revision": 9, "succeeded": false, "results": [
+    let response = json!({ "revision": 9, "succeeded": false, "results": [
         { "put": { "revision": 9, "previous": item } },
         { "put": { "revision": 9, "previous": null } },
         { "put": { "revision": 9 } },
@@ -79,10 +79,10 @@ async fn every_kind_of_result_is_read() {
         { "get": { "revision": 9, "items": [item], "count": 5, "more": true } },
         { "txn": { "succeeded": true, "results": [{ "put": { "revision": 9 } }] } },
     ]});
-    let document = answer.to_string();
+    let document = response.to_string();
     let (_node, client) = node([Step::reply(200, document.clone())]).await;
-    let answer = client.txn(&Txn::new()).await.unwrap();
-    assert_eq!(answer.document(), &document);
+    let response = client.txn(&Txn::new()).await.unwrap();
+    assert_eq!(response.document(), &document);
     let item = Item {
         key: "a".into(),
         value: Some("1".into()),
@@ -101,12 +101,12 @@ async fn every_kind_of_result_is_read() {
         OperationResult::Get { revision: 9, items: vec![item], count: 5, more: true },
         OperationResult::Txn { succeeded: true, results: vec![put(None)] },
     ];
-    assert_eq!((answer.revision, answer.succeeded), (9, false));
-    assert_eq!(answer.results, expected);
+    assert_eq!((response.revision, response.succeeded), (9, false));
+    assert_eq!(response.results, expected);
 }
 
 #[tokio::test]
-async fn a_lost_transaction_is_repeated_only_if_that_is_safe() {
+async fn ambiguous_txn_is_retried_only_if_safe() {
     let write = Txn::new().then(Operation::put("a", "1"));
     let read = Txn::new().otherwise(Operation::Txn(Txn::new().then(Operation::get(Range::All))));
     let keyed = TxnOptions { idempotency_key: Some("t".to_owned()), ..TxnOptions::default() };
@@ -117,15 +117,15 @@ async fn a_lost_transaction_is_repeated_only_if_that_is_safe() {
     ];
     for (txn, options, requests) in cases {
         let (node, client) = node([Step::Close, done()]).await;
-        let shown = format!("{options:?}");
-        let outcome = Client { repeats_writes: false, ..client }.txn_with(txn, options).await;
-        assert_eq!(matches!(outcome, Err(Error::OutcomeUnknown { .. })), requests == 1, "{shown}");
-        assert_eq!(node.requests().len(), requests, "{shown}");
+        let label = format!("{options:?}");
+        let outcome = Client { retries_writes: false, ..client }.txn_with(txn, options).await;
+        assert_eq!(matches!(outcome, Err(Error::OutcomeUnknown { .. })), requests == 1, "{label}");
+        assert_eq!(node.requests().len(), requests, "{label}");
     }
 }
 
 #[tokio::test]
-async fn options_stand_where_the_api_wants_them() {
+async fn txn_options_map_to_query_and_headers() {
     let (node, client) = node([done()]).await;
     let options = TxnOptions { idempotency_key: Some("t".to_owned()), consistency: Consistency::Lease };
     let document = r#"{ "then": [], "then": [] }"#;

@@ -1,14 +1,13 @@
-//! Watches against scripted nodes: what is asked for, what is told, and that a
-//! broken connection leaves neither gap nor repetition.
+//! Tests of watches against mock nodes: requests, messages, and resuming without gaps or duplicates.
 
 use serde_json::{Value, json};
 
 use super::*;
-use kvorum_mock_server::{Request, Scripted, Step};
+use kvorum_mock_server::{MockServer, Request, Step};
 
 const LONG: Duration = Duration::from_secs(10);
 
-fn client(nodes: &[&Scripted], timeout: Duration) -> Client {
+fn client(nodes: &[&MockServer], timeout: Duration) -> Client {
     Client::builder().endpoints(nodes.iter().map(|node| node.addr())).timeout(timeout).build().unwrap()
 }
 
@@ -30,7 +29,7 @@ fn error(code: &str) -> (&'static str, i64, Value) {
     ("error", 0, json!({ "error": { "code": code, "message": "m", "details": { "oldest": 9 } } }))
 }
 
-/// The revisions of `count` changes, and the last error if it comes before.
+/// Returns the revisions of the next `count` changes, and the error if one occurs first.
 async fn changes(watch: &mut Watch, count: usize) -> (Vec<i64>, Option<Error>) {
     let mut revisions = Vec::new();
     while revisions.len() < count {
@@ -48,8 +47,8 @@ fn resumed_after(request: &Request) -> Option<&str> {
 }
 
 #[tokio::test]
-async fn a_watch_asks_for_what_it_was_told() {
-    let node = Scripted::steps([Step::events(&[created(4)], true)]).await;
+async fn watch_options_map_to_query() {
+    let node = MockServer::steps([Step::events(&[created(4)], true)]).await;
     let client = client(&[&node], LONG);
     let options = WatchOptions {
         range: Range::prefix("a b/"),
@@ -65,7 +64,7 @@ async fn a_watch_asks_for_what_it_was_told() {
         .await
         .unwrap();
     client.watch(WatchOptions::default()).message().await.unwrap();
-    // The API takes no end without a start.
+    // The API does not accept an end without a start.
     let range = Range::Between { start: None, end: Some("b".into()) };
     client.watch(WatchOptions { range, ..WatchOptions::default() }).message().await.unwrap();
     let targets: Vec<_> = node.requests().iter().map(|request| request.target.clone()).collect();
@@ -80,19 +79,21 @@ async fn a_watch_asks_for_what_it_was_told() {
 }
 
 #[tokio::test]
-async fn events_are_told_whole() {
+async fn events_decode_with_all_fields() {
     let item = json!({ "key": "a", "value": "0", "create_revision": 3, "mod_revision": 3, "version": 1 });
     let events = json!({ "revision": 7, "events": [
         { "type": "put", "key": "a", "value_base64": "/w==", "create_revision": 3, "mod_revision": 7,
           "version": 2, "lease": 5, "previous": item },
         { "type": "delete", "key": "b", "mod_revision": 7 },
     ]});
-    let node = Scripted::steps([Step::events(&[created(6), ("change", 7, events)], true)]).await;
+    let node = MockServer::steps([Step::events(&[created(6), ("change", 7, events)], true)]).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
     watch.message().await.unwrap();
-    let Ok(WatchMessage::Change { revision: 7, events }) = watch.message().await else { panic!("a change") };
-    let [put, delete] = events.as_slice() else { panic!("two events") };
-    let Event::Put { item, previous } = put else { panic!("a put") };
+    let Ok(WatchMessage::Change { revision: 7, events }) = watch.message().await else {
+        panic!("expected a change")
+    };
+    let [put, delete] = events.as_slice() else { panic!("expected two events") };
+    let Event::Put { item, previous } = put else { panic!("expected a put") };
     assert_eq!((item.value.as_deref(), item.version, item.lease), (Some(&[0xff][..]), 2, Some(5)));
     assert_eq!(previous.as_ref().and_then(|item| item.value.as_deref()), Some(&b"0"[..]));
     assert_eq!(*delete, Event::Delete { key: "b".into(), previous: None });
@@ -100,10 +101,12 @@ async fn events_are_told_whole() {
 }
 
 #[tokio::test]
-async fn a_broken_watch_goes_on_at_the_next_endpoint_without_gap_or_repetition() {
-    let first = Scripted::steps([Step::events(&[created(4), change(5), change(7)], false)]).await;
-    // This one says again what was told, as a node may that has the revision as its bound.
-    let second = Scripted::steps([Step::events(&[created(7), change(7), change(8), change(9)], true)]).await;
+async fn watch_resumes_on_next_endpoint_without_gap_or_duplicate() {
+    let first = MockServer::steps([Step::events(&[created(4), change(5), change(7)], false)]).await;
+    // The second node repeats the last delivered revision, as a node may that treats it as an inclusive
+    // bound.
+    let second =
+        MockServer::steps([Step::events(&[created(7), change(7), change(8), change(9)], true)]).await;
     let mut watch = client(&[&first, &second], LONG).watch(WatchOptions::default());
     assert_eq!(changes(&mut watch, 4).await, (vec![5, 7, 8, 9], None));
     assert_eq!(resumed_after(&first.requests()[0]), None);
@@ -111,12 +114,12 @@ async fn a_broken_watch_goes_on_at_the_next_endpoint_without_gap_or_repetition()
 }
 
 #[tokio::test]
-async fn progress_moves_where_a_watch_goes_on() {
+async fn progress_advances_resume_revision() {
     let steps = [
         Step::events(&[created(4), ("progress", 20, at(20))], false),
         Step::events(&[created(20), ("progress", 20, at(20)), change(21)], true),
     ];
-    let node = Scripted::steps(steps).await;
+    let node = MockServer::steps(steps).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
     assert_eq!(watch.message().await, Ok(WatchMessage::Created { revision: 4 }));
     assert_eq!(watch.message().await, Ok(WatchMessage::Progress { revision: 20 }));
@@ -125,29 +128,29 @@ async fn progress_moves_where_a_watch_goes_on() {
 }
 
 #[tokio::test]
-async fn a_stopping_node_is_left_for_another() {
-    let first = Scripted::steps([Step::events(&[created(4), change(5), error("unavailable")], true)]).await;
-    let second = Scripted::steps([Step::events(&[created(5), change(6)], true)]).await;
+async fn watch_fails_over_from_stopping_node() {
+    let first = MockServer::steps([Step::events(&[created(4), change(5), error("unavailable")], true)]).await;
+    let second = MockServer::steps([Step::events(&[created(5), change(6)], true)]).await;
     let mut watch = client(&[&first, &second], LONG).watch(WatchOptions::default());
     assert_eq!(changes(&mut watch, 2).await, (vec![5, 6], None));
 }
 
 #[tokio::test]
-async fn a_message_that_was_cut_off_is_not_told() {
+async fn truncated_message_is_not_delivered() {
     let Step::Stream { mut body, .. } = Step::events(&[created(4), change(5)], false) else {
-        panic!("a stream")
+        panic!("expected a stream")
     };
     body.truncate(body.len() - 1);
-    let steps = [Step::Stream { body, stays: false }, Step::events(&[created(4), change(5)], true)];
-    let node = Scripted::steps(steps).await;
+    let steps = [Step::Stream { body, keep_open: false }, Step::events(&[created(4), change(5)], true)];
+    let node = MockServer::steps(steps).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
     assert_eq!(changes(&mut watch, 1).await, (vec![5], None));
     assert_eq!(resumed_after(&node.requests()[1]), Some("4"));
 }
 
 #[tokio::test]
-async fn what_was_compacted_ends_the_watch_for_good() {
-    let node = Scripted::steps([Step::events(&[created(4), change(5), error("compacted")], true)]).await;
+async fn compaction_ends_watch_permanently() {
+    let node = MockServer::steps([Step::events(&[created(4), change(5), error("compacted")], true)]).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
     let (revisions, error) = changes(&mut watch, 2).await;
     let Some(Error::Api { status: 410, code, details, .. }) = error else { panic!("{error:?}") };
@@ -157,24 +160,24 @@ async fn what_was_compacted_ends_the_watch_for_good() {
 }
 
 #[tokio::test]
-async fn a_start_that_was_compacted_is_refused() {
-    let node = Scripted::steps([Step::error(410, "compacted")]).await;
+async fn compacted_start_revision_is_rejected() {
+    let node = MockServer::steps([Step::error(410, "compacted")]).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
     assert_eq!(watch.message().await.unwrap_err().code(), "compacted");
 }
 
 #[tokio::test]
-async fn a_watch_that_would_go_on_with_a_gap_ends() {
+async fn watch_ends_if_resume_would_leave_gap() {
     let steps = [Step::events(&[created(4), change(5)], false), Step::events(&[created(9)], true)];
-    let node = Scripted::steps(steps).await;
+    let node = MockServer::steps(steps).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
     let (revisions, error) = changes(&mut watch, 2).await;
     assert!(revisions == [5] && matches!(error, Some(Error::Protocol { .. })), "{error:?}");
 }
 
 #[tokio::test]
-async fn nodes_that_never_serve_it_end_a_watch_at_the_time_limit() {
-    let node = Scripted::steps([Step::events(&[], false)]).await;
+async fn watch_times_out_if_no_node_serves_it() {
+    let node = MockServer::steps([Step::events(&[], false)]).await;
     let started = Instant::now();
     let mut watch = client(&[&node], Duration::from_millis(700)).watch(WatchOptions::default());
     let error = watch.message().await.unwrap_err();
@@ -188,19 +191,19 @@ async fn nodes_that_never_serve_it_end_a_watch_at_the_time_limit() {
 }
 
 #[tokio::test]
-async fn a_watch_that_nobody_waited_for_loses_nothing() {
-    let node = Scripted::steps([Step::events(&[created(4), change(5), change(6)], true)]).await;
+async fn watch_message_is_cancel_safe() {
+    let node = MockServer::steps([Step::events(&[created(4), change(5), change(6)], true)]).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
-    let mut told = Vec::new();
-    let mut patience = Duration::ZERO;
-    while told.len() < 3 {
-        // Given up at any point of its way, the next call takes it up.
-        patience += Duration::from_micros(50);
-        if let Ok(message) = tokio::time::timeout(patience, watch.message()).await {
-            told.push(message.unwrap());
+    let mut received = Vec::new();
+    let mut timeout = Duration::ZERO;
+    while received.len() < 3 {
+        // Wherever the future is dropped, the next call must continue from there.
+        timeout += Duration::from_micros(50);
+        if let Ok(message) = tokio::time::timeout(timeout, watch.message()).await {
+            received.push(message.unwrap());
         }
     }
-    let revisions = told.iter().filter_map(|message| match message {
+    let revisions = received.iter().filter_map(|message| match message {
         WatchMessage::Change { revision, .. } => Some(*revision),
         WatchMessage::Created { .. } | WatchMessage::Progress { .. } => None,
     });
@@ -208,30 +211,30 @@ async fn a_watch_that_nobody_waited_for_loses_nothing() {
 }
 
 #[tokio::test]
-async fn a_watch_is_a_stream_that_outlives_its_connection_and_ends_after_an_error() {
+async fn watch_stream_survives_reconnect_and_ends_after_error() {
     let first = Step::events(&[created(4), change(5)], false);
     let node =
-        Scripted::steps([first, Step::events(&[created(5), change(6), error("compacted")], true)]).await;
+        MockServer::steps([first, Step::events(&[created(5), change(6), error("compacted")], true)]).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
-    let told: Vec<_> = watch.by_ref().map(|told| told.is_ok()).collect().await;
-    assert_eq!((told, watch.revision()), (vec![true, true, true, false], Some(6)));
+    let received: Vec<_> = watch.by_ref().map(|received| received.is_ok()).collect().await;
+    assert_eq!((received, watch.revision()), (vec![true, true, true, false], Some(6)));
 }
 
 #[tokio::test]
-async fn messages_that_cannot_be_read_end_the_watch_instead_of_being_asked_for_again() {
+async fn invalid_message_ends_watch_without_reconnect() {
     let Step::Stream { mut body, .. } = Step::events(&[created(4), change(5)], true) else {
-        panic!("a stream")
+        panic!("expected a stream")
     };
     body.extend_from_slice(b"event: change\ndata: \xff\n\n");
-    let node = Scripted::steps([Step::Stream { body, stays: true }]).await;
+    let node = MockServer::steps([Step::Stream { body, keep_open: true }]).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
     let (revisions, error) = changes(&mut watch, 2).await;
     assert!(matches!(error, Some(Error::Protocol { .. })), "{error:?}");
     assert_eq!((revisions, watch.message().await.err(), node.requests().len()), (vec![5], error, 1));
 
     let large = ("change", 6, json!({ "revision": 6, "events": [], "more": "x".repeat(1_000) }));
-    let node = Scripted::steps([Step::events(&[created(4), change(5), large], true)]).await;
-    let mut watch = client(&[&node], LONG).watch_up_to(WatchOptions::default(), 1_000);
+    let node = MockServer::steps([Step::events(&[created(4), change(5), large], true)]).await;
+    let mut watch = client(&[&node], LONG).watch_with_limit(WatchOptions::default(), 1_000);
     let (revisions, error) = changes(&mut watch, 2).await;
     let message = error.map(|error| error.to_string()).unwrap_or_default();
     assert!(message.contains("larger than 1000 bytes"), "{message}");

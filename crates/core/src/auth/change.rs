@@ -1,88 +1,88 @@
-//! Changes of the rules, and their form in the log.
+//! Changes to the auth store, and their encoding in the Raft log.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::Grant;
+use super::Permission;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 use crate::keyspace::KeyRange;
 
-/// A change of users, roles, or whether anybody is asked for them.
+/// A change to users, roles, or whether authentication is enabled.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum AccessChange {
-    /// Asks all callers who they are from now on.
+pub enum AuthChange {
+    /// Enables authentication.
     Enable,
-    /// Asks nobody any more.
+    /// Disables authentication.
     Disable,
-    /// Gives the members a key by which they know each other, unless they have one.
+    /// Sets the peer key, with which members authenticate each other, unless one is already set.
     SetPeerKey {
-        /// The key, which nobody can guess.
+        /// A random, unguessable key.
         key: String,
     },
     /// Adds a user without roles.
     AddUser {
-        /// The name.
+        /// User name.
         name: String,
-        /// The hash of the password, as bcrypt writes it. With none, nobody logs in by password.
+        /// The bcrypt hash of the password. If empty, password login is impossible.
         hash: String,
-        /// Whether the user is to log in by certificate alone.
+        /// Whether the user authenticates by client certificate only.
         no_password: bool,
     },
-    /// Removes a user.
+    /// Deletes a user.
     DeleteUser {
-        /// The name.
+        /// User name.
         name: String,
     },
-    /// Sets the password of a user; logins with the old one end.
+    /// Sets a user's password, invalidating tokens issued for the old one.
     SetPassword {
-        /// The name.
+        /// User name.
         name: String,
-        /// The hash of the new one, as bcrypt writes it.
+        /// The bcrypt hash of the new password.
         hash: String,
     },
-    /// Gives a user a role.
+    /// Grants a role to a user.
     GrantRole {
-        /// The user.
+        /// User name.
         user: String,
-        /// The role.
+        /// Role name.
         role: String,
     },
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     RevokeRole {
-        /// The user.
+        /// User name.
         user: String,
-        /// The role.
+        /// Role name.
         role: String,
     },
-    /// Adds a role without rights.
+    /// Adds a role without permissions.
     AddRole {
-        /// The name.
+        /// Role name.
         name: String,
     },
-    /// Removes a role, also from its users.
+    /// Deletes a role and revokes it from all users.
     DeleteRole {
-        /// The name.
+        /// Role name.
         name: String,
     },
-    /// Gives a role a right to keys, in place of the one that it had to exactly these.
+    /// Grants a role a permission, replacing any that it had on exactly the same range.
     GrantKeys {
-        /// The role.
+        /// Role name.
         role: String,
-        /// The right.
-        grant: Grant,
+        /// The permission to grant.
+        grant: Permission,
     },
-    /// Takes the right to exactly these keys from a role.
+    /// Revokes a role's permission on exactly this range.
     RevokeKeys {
-        /// The role.
+        /// Role name.
         role: String,
-        /// The keys.
+        /// The range of the permission.
         keys: KeyRange,
     },
 }
 
-impl Encode for AccessChange {
+impl Encode for AuthChange {
     fn encode_to(&self, out: &mut Vec<u8>) {
         match self {
             Self::Enable => out.tag(1),
@@ -103,13 +103,13 @@ impl Encode for AccessChange {
     }
 }
 
-impl AccessChange {
-    /// Reads what [`Encode::encode_to`] wrote.
+impl AuthChange {
+    /// Decodes the output of [`Encode::encode_to`].
     ///
     /// # Errors
-    /// When the bytes are none of these.
+    /// [`DecodeError`] if the input is truncated or malformed, or has an unknown tag.
     pub fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(match r.u8("change of the rules")? {
+        Ok(match r.u8("auth change")? {
             1 => Self::Enable,
             2 => Self::Disable,
             3 => Self::AddUser {
@@ -123,21 +123,21 @@ impl AccessChange {
             7 => Self::RevokeRole { user: r.string("user")?, role: r.string("role")? },
             8 => Self::AddRole { name: r.string("role")? },
             9 => Self::DeleteRole { name: r.string("role")? },
-            10 => Self::GrantKeys { role: r.string("role")?, grant: Grant::decode_from(r)? },
+            10 => Self::GrantKeys { role: r.string("role")?, grant: Permission::decode_from(r)? },
             11 => Self::RevokeKeys { role: r.string("role")?, keys: KeyRange::decode_from(r)? },
-            12 => Self::SetPeerKey { key: r.string("key of the members")? },
-            tag => return Err(DecodeError::UnknownTag { field: "change of the rules", tag }),
+            12 => Self::SetPeerKey { key: r.string("peer key")? },
+            tag => return Err(DecodeError::UnknownTag { field: "auth change", tag }),
         })
     }
 }
 
-impl fmt::Debug for AccessChange {
-    /// Leaves the key and hashes of passwords out.
+impl fmt::Debug for AuthChange {
+    /// Omits the peer key and password hashes.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Enable => f.write_str("enable authentication"),
             Self::Disable => f.write_str("disable authentication"),
-            Self::SetPeerKey { .. } => f.write_str("give the members a key"),
+            Self::SetPeerKey { .. } => f.write_str("set the peer key"),
             Self::AddUser { name, .. } => write!(f, "add user {name:?}"),
             Self::DeleteUser { name } => write!(f, "delete user {name:?}"),
             Self::SetPassword { name, .. } => write!(f, "set the password of user {name:?}"),
@@ -146,9 +146,9 @@ impl fmt::Debug for AccessChange {
             Self::AddRole { name } => write!(f, "add role {name:?}"),
             Self::DeleteRole { name } => write!(f, "delete role {name:?}"),
             Self::GrantKeys { role, grant } => {
-                write!(f, "grant {:?} of keys to role {role:?}", grant.permission)
+                write!(f, "grant {:?} permission to role {role:?}", grant.permission)
             }
-            Self::RevokeKeys { role, .. } => write!(f, "revoke rights to keys from role {role:?}"),
+            Self::RevokeKeys { role, .. } => write!(f, "revoke a permission from role {role:?}"),
         }
     }
 }

@@ -1,119 +1,121 @@
-//! Why a request is refused for its caller, or a change of the rules for what they are.
+//! Errors of authentication, authorization and auth store changes.
 
 use serde::{Deserialize, Serialize};
 
-/// A reason that every replica finds alike.
+/// An auth error. It is deterministic: every replica reaches the same one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub enum AccessRefusal {
-    /// Authentication is on, and the caller has said nothing of itself.
+pub enum AuthError {
+    /// Authentication is enabled, and the request has no credentials.
     #[error("log in first: send a user name and password, or a login token")]
     Anonymous,
-    /// The token is none, or has ended.
+    /// The token is invalid or has expired.
     #[error("the token is invalid or has expired; log in again")]
     InvalidToken,
-    /// The signed token is of an earlier revision of the rules.
-    #[error("users or roles were changed since this login; log in again")]
+    /// The JWT was issued at an older auth revision.
+    #[error("users or roles have changed since the token was issued; log in again")]
     OldRevision,
-    /// The caller may not do this.
-    #[error("the user has no right to do this")]
+    /// The caller lacks a required permission.
+    #[error("permission denied")]
     Denied,
-    /// Name and password do not belong together.
+    /// The user name or the password is wrong.
     #[error("wrong user name or password")]
     WrongPassword,
-    /// The user logs in by certificate alone.
-    #[error("this user has no password and logs in by certificate")]
+    /// The user authenticates by client certificate only.
+    #[error("this user has no password and must authenticate with a client certificate")]
     NoPassword,
-    /// Nobody logs in while authentication is off.
-    #[error("authentication is not enabled, so nobody has to log in")]
+    /// A login was attempted while authentication is disabled.
+    #[error("authentication is not enabled; no login is required")]
     NotEnabled,
-    /// A user without a name.
-    #[error("the user's name is empty")]
+    /// The user name is empty.
+    #[error("user name is empty")]
     EmptyUserName,
-    /// A user of that name is there.
-    #[error("there is a user of that name already")]
+    /// The user already exists.
+    #[error("user already exists")]
     UserExists,
-    /// No user of that name is there.
-    #[error("there is no user of that name")]
+    /// The user does not exist.
+    #[error("user not found")]
     UserNotFound,
-    /// A role without a name.
-    #[error("the role's name is empty")]
+    /// The role name is empty.
+    #[error("role name is empty")]
     EmptyRoleName,
-    /// A role of that name is there.
-    #[error("there is a role of that name already")]
+    /// The role already exists.
+    #[error("role already exists")]
     RoleExists,
-    /// No role of that name is there.
-    #[error("there is no role of that name")]
+    /// The role does not exist.
+    #[error("role not found")]
     RoleNotFound,
     /// The user does not have the role.
     #[error("the user does not have that role")]
     RoleNotGranted,
-    /// The role does not have that right.
-    #[error("the role has no right to exactly these keys")]
+    /// The role has no permission on exactly that range.
+    #[error("the role has no permission on exactly this key range")]
     PermissionNotGranted,
-    /// Without a user `root` nobody could change anything any more.
-    #[error("there is no user root, who could switch authentication off again")]
+    /// Authentication cannot be enabled without a `root` user, because it could never be managed again.
+    #[error("user root does not exist; it is required to manage or disable authentication")]
     NoRootUser,
-    /// The user `root` could change nothing.
+    /// Authentication cannot be enabled while the `root` user lacks the `root` role.
     #[error("the user root does not have the role root")]
     NoRootRole,
-    /// The change would leave nobody who may change anything.
-    #[error("root can't be changed while authentication is on; `kvorum auth disable` switches it off")]
+    /// The change would lock out the `root` user.
+    #[error(
+        "cannot remove the root user or its root role while authentication is enabled; run `kvorum auth disable` first"
+    )]
     RootRequired,
-    /// The right would be to no key at all.
+    /// The permission's key range is empty or starts with an empty key.
     #[error("invalid key range: its start must not be empty, and its end must come after its start")]
     NoKeys,
-    /// The role is there without being made, and is alike in every cluster.
-    #[error("this role is built in and can't be changed; add another one for rights to keys")]
+    /// The role is built in, and identical in every cluster.
+    #[error("this role is built in and cannot be changed; add another role for key permissions")]
     BuiltIn,
-    /// The rules would grow too large.
-    #[error("there are too many users, roles and rights; remove some of them")]
+    /// The auth store would exceed its size limit.
+    #[error("auth store is full; remove some users, roles or permissions")]
     TooMany,
 }
 
-/// All reasons by their number in stored answers, which never changes.
-const NUMBERS: [(u8, AccessRefusal); 21] = [
-    (1, AccessRefusal::Anonymous),
-    (2, AccessRefusal::InvalidToken),
-    (3, AccessRefusal::Denied),
-    (4, AccessRefusal::WrongPassword),
-    (5, AccessRefusal::NoPassword),
-    (6, AccessRefusal::NotEnabled),
-    (7, AccessRefusal::EmptyUserName),
-    (8, AccessRefusal::UserExists),
-    (9, AccessRefusal::UserNotFound),
-    (10, AccessRefusal::EmptyRoleName),
-    (11, AccessRefusal::RoleExists),
-    (12, AccessRefusal::RoleNotFound),
-    (13, AccessRefusal::RoleNotGranted),
-    (14, AccessRefusal::PermissionNotGranted),
-    (15, AccessRefusal::NoRootUser),
-    (16, AccessRefusal::NoRootRole),
-    (17, AccessRefusal::RootRequired),
-    (18, AccessRefusal::NoKeys),
-    (19, AccessRefusal::TooMany),
-    (20, AccessRefusal::OldRevision),
-    (21, AccessRefusal::BuiltIn),
+/// The tag of each error in stored responses. Tags must never change.
+const TAGS: [(u8, AuthError); 21] = [
+    (1, AuthError::Anonymous),
+    (2, AuthError::InvalidToken),
+    (3, AuthError::Denied),
+    (4, AuthError::WrongPassword),
+    (5, AuthError::NoPassword),
+    (6, AuthError::NotEnabled),
+    (7, AuthError::EmptyUserName),
+    (8, AuthError::UserExists),
+    (9, AuthError::UserNotFound),
+    (10, AuthError::EmptyRoleName),
+    (11, AuthError::RoleExists),
+    (12, AuthError::RoleNotFound),
+    (13, AuthError::RoleNotGranted),
+    (14, AuthError::PermissionNotGranted),
+    (15, AuthError::NoRootUser),
+    (16, AuthError::NoRootRole),
+    (17, AuthError::RootRequired),
+    (18, AuthError::NoKeys),
+    (19, AuthError::TooMany),
+    (20, AuthError::OldRevision),
+    (21, AuthError::BuiltIn),
 ];
 
-impl AccessRefusal {
-    /// Its number in stored answers.
-    pub fn number(self) -> u8 {
-        let found = NUMBERS.iter().find(|(_, refusal)| *refusal == self);
+impl AuthError {
+    /// Returns the tag that represents this error in stored responses.
+    pub fn tag(self) -> u8 {
+        let found = TAGS.iter().find(|(_, error)| *error == self);
         found.map_or(u8::MAX, |(number, _)| *number)
     }
 
-    /// The reason of this number, if there is one.
-    pub fn of_number(number: u8) -> Option<Self> {
-        NUMBERS.iter().find(|(known, _)| *known == number).map(|(_, refusal)| *refusal)
+    /// Returns the error with this tag, if any.
+    pub fn from_tag(tag: u8) -> Option<Self> {
+        TAGS.iter().find(|(known, _)| *known == tag).map(|(_, error)| *error)
     }
 
-    /// All reasons.
+    /// Returns all variants.
     pub fn all() -> impl Iterator<Item = Self> {
-        NUMBERS.into_iter().map(|(_, refusal)| refusal)
+        TAGS.into_iter().map(|(_, error)| error)
     }
 
-    /// The stable code that programs read.
+    /// Returns the stable, machine-readable error code.
     pub fn code(self) -> &'static str {
         match self {
             Self::Anonymous => "unauthenticated",
@@ -144,10 +146,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_reason_has_a_number_of_its_own() {
-        for refusal in AccessRefusal::all() {
-            assert_eq!(AccessRefusal::of_number(refusal.number()), Some(refusal));
+    fn auth_error_tags_round_trip() {
+        for error in AuthError::all() {
+            assert_eq!(AuthError::from_tag(error.tag()), Some(error));
         }
-        assert_eq!((AccessRefusal::of_number(0), AccessRefusal::of_number(u8::MAX)), (None, None));
+        assert_eq!((AuthError::from_tag(0), AuthError::from_tag(u8::MAX)), (None, None));
     }
 }

@@ -1,63 +1,62 @@
-//! Who may do what: users, roles, and the one function that decides.
+//! Role-based access control (RBAC): users, roles and the single authorization function.
 //!
-//! The model is etcd's. A user has roles, a role has rights to ranges of keys, and who has the
-//! role `root` may do everything. [`Rules`] are all of them together: replicated state that
-//! changes by [`AccessChange`] alone, and alike on every replica. [`Request::ask`] says what each
-//! request needs, for all requests there are; [`Rules::judge`] compares the two. Fronts, reads and
-//! the state machine ask there, and nothing else decides.
+//! The model is etcd's. A user has roles, a role has permissions on key ranges, and the `root` role may do
+//! everything. [`AuthStore`] holds them all. It is replicated state, changed only by [`AuthChange`] and
+//! identically on every replica. [`Request::required_permissions`] lists what each kind of request needs, and
+//! [`AuthStore::authorize`] checks that against the store. The API frontends, the read path and the state
+//! machine all call it; nothing else makes authorization decisions.
 //!
-//! Nothing here reads a disk, a clock or a password.
+//! This module does no I/O, reads no clock and verifies no password.
 
 mod change;
 mod error;
 mod required_permissions;
 mod store;
 
-pub use change::AccessChange;
-pub use error::AccessRefusal;
-pub use required_permissions::{Need, Request};
-pub use store::{Grant, Right, Role, Rules, User};
+pub use change::AuthChange;
+pub use error::AuthError;
+pub use required_permissions::{Request, RequiredPermission};
+pub use store::{AuthStore, Permission, PermissionType, Role, User};
 
 use serde::{Deserialize, Serialize};
 
-/// The user who switches authentication on, and the role that may do everything.
+/// Name of the user that must exist to enable authentication, and of the superuser role.
 pub const ROOT: &str = "root";
 
-/// The role that may look at the whole of a cluster, and at no key: status, members, alarms and figures. With
-/// the right to read all keys besides, it may ask for hashes of the state by etcd's calls.
+/// Built-in role for monitoring: it can read status, members, alarms and metrics, but no keys. Combined with
+/// read permission on all keys, it can also request state hashes through etcd's API.
 ///
-/// It is there without being made, as `root` is, and is granted by etcd's own call. Its name has a
-/// prefix that no role of a user's happens to have, and nobody can make a role of that name. In a
-/// snapshot it is a role without rights, by which etcd lets its users look at status, members and
-/// alarms too.
+/// Like `root`, it exists without being created, and is granted with etcd's ordinary RPC. The prefix keeps it
+/// from colliding with user-defined roles, and the name is reserved. A snapshot for etcd stores it as a role
+/// without permissions, which in etcd also gives access to status, members and alarms.
 pub const MONITORING: &str = "kvorum:monitoring";
 
-/// The beginning of the key that members share.
-pub const MEMBERS_KEY: &str = "members-";
+/// Prefix of the peer key, which all members share.
+pub const PEER_KEY_PREFIX: &str = "members-";
 
-/// The caller of a request, as it is judged.
+/// The identity under which a request is authorized.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Author {
-    /// Anybody: authentication was off, or no user was named.
+pub enum Principal {
+    /// Anonymous: authentication was disabled, or the request named no user.
     #[default]
     Anonymous,
-    /// Somebody who has the cluster's secret, with which all of its data could be had.
+    /// A holder of the cluster secret, which gives access to all data anyway.
     Operator,
-    /// A user.
+    /// An authenticated user.
     User {
-        /// The name.
+        /// User name.
         name: String,
-        /// The revision of the rules at which the user was recognized. Who has got this name, or a
-        /// password, since then is somebody else.
+        /// Auth revision at which the user authenticated. If the user was recreated or the password changed
+        /// after it, this principal is no longer valid.
         at: u64,
     },
 }
 
-impl Author {
-    /// The same caller, whatever the rules were.
+impl Principal {
+    /// Returns the same principal with its auth revision set to zero.
     #[must_use]
-    pub fn at_no_revision(self) -> Self {
+    pub fn without_auth_revision(self) -> Self {
         match self {
             Self::User { name, at: _ } => Self::User { name, at: 0 },
             Self::Anonymous | Self::Operator => self,

@@ -1,7 +1,8 @@
-//! The rights that each request needs, for all requests there are.
+//! The permissions that each kind of request requires.
 //!
-//! `Request::ask` is one exhaustive `match`, so that a new kind of request does not compile without an
-//! answer. Keys are named by the engine's own `KeyRange`, so that no second reading of a range exists.
+//! `Request::required_permissions` is one exhaustive `match`, so a new kind of request does not compile until
+//! its permissions are defined. Keys are given as the storage engine's own `KeyRange`, so authorization and
+//! execution cannot interpret a range differently.
 
 use bytes::Bytes;
 
@@ -9,193 +10,204 @@ use crate::command::{Command, Op, Subject, Txn, Write};
 use crate::keyspace::KeyRange;
 use crate::mutants::Mutant;
 
-/// Everything that a client can ask for. A call that has no place here can't be made.
+/// A client request, as authorization sees it. Every API call must map to one of these.
 #[derive(Debug, Clone, Copy)]
 pub enum Request<'a> {
-    /// A change of the replicated state.
+    /// Changes the replicated state.
     Write(&'a Command),
-    /// One key is read.
+    /// Reads one key.
     ReadKey(&'a [u8]),
-    /// Keys are read, listed, counted or watched.
+    /// Reads, lists, counts or watches a range.
     Read(&'a KeyRange),
-    /// A transaction: one that only reads, or one that is looked at before it is a command.
+    /// A transaction that is read-only, or is checked before it becomes a command.
     Txn(&'a Txn),
-    /// The keys of a lease are listed.
+    /// Lists the keys attached to a lease.
     LeaseKeys(i64),
-    /// The lives of these leases begin anew, and with them those of their keys.
+    /// Renews these leases, which also keeps their keys alive.
     Renew(&'a [i64]),
-    /// It is asked whether authentication is enabled.
-    Greet,
-    /// The cluster, its members, its alarms or the time of a lease are looked at, which tells of no key.
-    Look,
-    /// A user is looked at.
+    /// Asks whether authentication is enabled.
+    AuthStatus,
+    /// Reads cluster status, members, alarms or a lease's TTL, none of which reveals a key.
+    ClusterInfo,
+    /// Reads a user.
     User(&'a str),
-    /// A role is looked at.
+    /// Reads a role.
     Role(&'a str),
-    /// The hash of the state is asked for, at any revision. Guesses of any key and value can be tried against
-    /// it.
-    Measure,
-    /// The whole is looked at: all users and roles.
-    Operate,
-    /// The hash of a password is made, or a snapshot for etcd is handed out with all of them.
+    /// Requests the state hash at any revision. The hash can be used to test guesses of any key and value.
+    Hash,
+    /// Reads administrative data: all users and roles.
+    ListAuth,
+    /// Hashes a password, or exports a snapshot for etcd, which contains all password hashes.
     Passwords,
-    /// All that a member has is handed out, with the key by which members know each other. Without
-    /// authentication the cluster's secret protects it too.
-    BackUp,
-    /// Members, leadership or alarms are changed. Without authentication, the cluster's secret
+    /// Exports a member's entire state, including the peer key. With authentication disabled, the cluster
+    /// secret still protects it.
+    Backup,
+    /// Changes membership, leadership or alarms. With authentication disabled, the cluster secret still
     /// protects it.
     Manage,
 }
 
-/// One thing that a request needs.
+/// One permission that a request requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Need<'a> {
-    /// A caller who is known, whoever it is.
-    Known,
-    /// The right to read these keys.
+pub enum RequiredPermission<'a> {
+    /// Any authenticated caller.
+    Authenticated,
+    /// Read permission on these keys.
     Read(KeyRange),
-    /// The right to write these keys.
+    /// Write permission on these keys.
     Write(KeyRange),
-    /// The right to read every key that is attached to a lease.
-    ReadOfLease(i64),
-    /// The right to write every key that is attached to a lease.
-    WriteOfLease(i64),
-    /// To be this user, or to have the role `root`.
-    Oneself(&'a str),
-    /// To have this role, or the role `root`.
-    Holder(&'a str),
-    /// The role that may look at the whole, or the role `root`.
+    /// Read permission on every key attached to the lease.
+    ReadLeaseKeys(i64),
+    /// Write permission on every key attached to the lease.
+    WriteLeaseKeys(i64),
+    /// The caller must be this user or have the `root` role.
+    IsUser(&'a str),
+    /// The caller must have this role or the `root` role.
+    HasRole(&'a str),
+    /// The monitoring role or the `root` role.
     Monitoring,
-    /// The role `root`.
+    /// The `root` role.
     Root,
 }
 
 impl<'a> Request<'a> {
-    /// The bytes of the keys and values that it sets.
+    /// Returns the total size in bytes of the keys and values that the request puts.
     pub fn bytes(self) -> usize {
         let Self::Write(command) = self else { return 0 };
         if let Write::Put { key, value, lease: _ } = &command.write {
             key.len() + value.len()
         } else if let Write::Txn(txn) = &command.write {
-            bytes_of(txn)
+            put_bytes(txn)
         } else {
             0
         }
     }
 
-    /// Whether anything may be another one after it, for callers who only read.
-    pub fn may_change(self) -> bool {
+    /// Returns whether the request can change anything that a reader could observe.
+    pub fn is_mutating(self) -> bool {
         match self {
             Self::Write(_) | Self::Renew(_) | Self::Manage => true,
             Self::Txn(txn) => !txn.is_read_only(),
             Self::ReadKey(_)
             | Self::Read(_)
             | Self::LeaseKeys(_)
-            | Self::Greet
-            | Self::Look
+            | Self::AuthStatus
+            | Self::ClusterInfo
             | Self::User(_)
             | Self::Role(_)
-            | Self::Measure
-            | Self::Operate
+            | Self::Hash
+            | Self::ListAuth
             | Self::Passwords
-            | Self::BackUp => false,
+            | Self::Backup => false,
         }
     }
 
-    /// Asks `may` for one thing after the other, until one is refused.
+    /// Calls `check` with each required permission, stopping at the first error.
     ///
     /// # Errors
-    /// The first refusal.
-    pub fn ask<E>(self, may: &mut dyn FnMut(Need<'a>) -> Result<(), E>) -> Result<(), E> {
+    /// The first error that `check` returns.
+    pub fn required_permissions<E>(
+        self,
+        check: &mut dyn FnMut(RequiredPermission<'a>) -> Result<(), E>,
+    ) -> Result<(), E> {
         match self {
-            Self::Write(command) => of_command(command, may),
-            Self::ReadKey(key) => may(Need::Read(KeyRange::One(Bytes::copy_from_slice(key)))),
-            Self::Read(keys) => may(Need::Read(keys.clone())),
-            Self::Txn(txn) => of_txn(txn, may),
+            Self::Write(command) => check_command(command, check),
+            Self::ReadKey(key) => check(RequiredPermission::Read(KeyRange::One(Bytes::copy_from_slice(key)))),
+            Self::Read(keys) => check(RequiredPermission::Read(keys.clone())),
+            Self::Txn(txn) => check_txn(txn, check),
             Self::LeaseKeys(lease) => {
-                may(Need::Known)?;
-                may(Need::ReadOfLease(lease))
+                check(RequiredPermission::Authenticated)?;
+                check(RequiredPermission::ReadLeaseKeys(lease))
             }
             Self::Renew(leases) => {
-                may(Need::Known)?;
-                leases.iter().try_for_each(|lease| may(Need::WriteOfLease(*lease)))
+                check(RequiredPermission::Authenticated)?;
+                leases.iter().try_for_each(|lease| check(RequiredPermission::WriteLeaseKeys(*lease)))
             }
-            Self::Greet => Ok(()),
-            Self::Look => may(Need::Known),
-            Self::User(name) => may(Need::Oneself(name)),
-            Self::Role(name) => may(Need::Holder(name)),
-            Self::Measure => {
-                may(Need::Monitoring)?;
-                may(Need::Read(KeyRange::all()))
+            Self::AuthStatus => Ok(()),
+            Self::ClusterInfo => check(RequiredPermission::Authenticated),
+            Self::User(name) => check(RequiredPermission::IsUser(name)),
+            Self::Role(name) => check(RequiredPermission::HasRole(name)),
+            Self::Hash => {
+                check(RequiredPermission::Monitoring)?;
+                check(RequiredPermission::Read(KeyRange::all()))
             }
-            Self::Operate | Self::Passwords | Self::BackUp | Self::Manage => may(Need::Root),
+            Self::ListAuth | Self::Passwords | Self::Backup | Self::Manage => check(RequiredPermission::Root),
         }
     }
 }
 
-fn of_command<'a, E>(command: &Command, may: &mut dyn FnMut(Need<'a>) -> Result<(), E>) -> Result<(), E> {
+fn check_command<'a, E>(
+    command: &Command,
+    check: &mut dyn FnMut(RequiredPermission<'a>) -> Result<(), E>,
+) -> Result<(), E> {
     match command.write.traits().subject {
         Subject::Key { key, value_bytes: _, lease } => {
             let key = KeyRange::One(key.clone());
-            // Its refusal tells of the key.
+            // A failed condition reveals the key's state, so it counts as a read.
             if command.condition.is_some() {
-                may(Need::Read(key.clone()))?;
+                check(RequiredPermission::Read(key.clone()))?;
             }
-            may(Need::Write(key))?;
-            of_lease(lease, may)
+            check(RequiredPermission::Write(key))?;
+            check_lease(lease, check)
         }
-        Subject::Txn(txn) => of_txn(txn, may),
-        Subject::NewLease => may(Need::Known),
+        Subject::Txn(txn) => check_txn(txn, check),
+        Subject::NewLease => check(RequiredPermission::Authenticated),
         Subject::Lease(id) => {
-            may(Need::Known)?;
-            may(Need::WriteOfLease(id))
+            check(RequiredPermission::Authenticated)?;
+            check(RequiredPermission::WriteLeaseKeys(id))
         }
-        Subject::Store => may(Need::Root),
-        Subject::Nodes => Ok(()),
+        Subject::Store => check(RequiredPermission::Root),
+        Subject::Internal => Ok(()),
     }
 }
 
-fn bytes_of(txn: &Txn) -> usize {
+fn put_bytes(txn: &Txn) -> usize {
     let ops = txn.success.iter().chain(&txn.failure);
     let bytes = ops.map(|op| match op {
         Op::Put(put) => put.key.len() + put.value.as_ref().map_or(0, Bytes::len),
-        Op::Txn(nested) => bytes_of(nested),
+        Op::Txn(nested) => put_bytes(nested),
         Op::Delete(_) | Op::Range(_) => 0,
     });
     bytes.sum()
 }
 
-/// The keys that a lease has already are kept or lost with the one that is attached to it.
-fn of_lease<'a, E>(lease: i64, may: &mut dyn FnMut(Need<'a>) -> Result<(), E>) -> Result<(), E> {
-    if lease == 0 { Ok(()) } else { may(Need::WriteOfLease(lease)) }
+/// Attaching a key to a lease ties it to the lease's other keys, so it requires write permission on them.
+fn check_lease<'a, E>(
+    lease: i64,
+    check: &mut dyn FnMut(RequiredPermission<'a>) -> Result<(), E>,
+) -> Result<(), E> {
+    if lease == 0 { Ok(()) } else { check(RequiredPermission::WriteLeaseKeys(lease)) }
 }
 
-/// Both branches count, whichever the compares choose: who may not do one must not learn which.
-fn of_txn<'a, E>(txn: &Txn, may: &mut dyn FnMut(Need<'a>) -> Result<(), E>) -> Result<(), E> {
-    if Mutant::UncheckedTxn.is_awake() {
+/// Checks both branches, regardless of the compares: otherwise a denial would reveal which branch was taken.
+fn check_txn<'a, E>(
+    txn: &Txn,
+    check: &mut dyn FnMut(RequiredPermission<'a>) -> Result<(), E>,
+) -> Result<(), E> {
+    if Mutant::UncheckedTxn.is_active() {
         return Ok(());
     }
     for compare in &txn.compares {
-        may(Need::Read(compare.keys.clone()))?;
+        check(RequiredPermission::Read(compare.keys.clone()))?;
     }
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
             Op::Put(put) => {
                 let key = KeyRange::One(put.key.clone());
                 if put.want_previous {
-                    may(Need::Read(key.clone()))?;
+                    check(RequiredPermission::Read(key.clone()))?;
                 }
-                may(Need::Write(key))?;
-                of_lease(put.lease.unwrap_or_default(), may)?;
+                check(RequiredPermission::Write(key))?;
+                check_lease(put.lease.unwrap_or_default(), check)?;
             }
             Op::Delete(delete) => {
                 if delete.want_previous {
-                    may(Need::Read(delete.keys.clone()))?;
+                    check(RequiredPermission::Read(delete.keys.clone()))?;
                 }
-                may(Need::Write(delete.keys.clone()))?;
+                check(RequiredPermission::Write(delete.keys.clone()))?;
             }
-            Op::Range(request) => may(Need::Read(request.keys.clone()))?,
-            Op::Txn(nested) => of_txn(nested, may)?,
+            Op::Range(request) => check(RequiredPermission::Read(request.keys.clone()))?,
+            Op::Txn(nested) => check_txn(nested, check)?,
         }
     }
     Ok(())
@@ -207,14 +219,14 @@ mod tests {
     use crate::command::{Compare, Condition, DeleteOp, PutOp, Relation, Target};
     use crate::keyspace::RangeRequest;
 
-    fn needs(request: Request<'_>) -> Vec<Need<'_>> {
-        let mut needs = Vec::new();
-        let mut note = |need| {
-            needs.push(need);
+    fn required(request: Request<'_>) -> Vec<RequiredPermission<'_>> {
+        let mut required = Vec::new();
+        let mut record = |permission| {
+            required.push(permission);
             Ok::<_, ()>(())
         };
-        request.ask(&mut note).unwrap();
-        needs
+        request.required_permissions(&mut record).unwrap();
+        required
     }
 
     fn one(key: &'static str) -> KeyRange {
@@ -222,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn every_operation_of_a_transaction_is_asked_for_at_every_depth() {
+    fn txn_requires_permissions_of_all_nested_ops() {
         let compare = |key| Compare { keys: one(key), target: Target::Version(0), relation: Relation::Equal };
         let put = |key: &'static str, lease, want_previous| {
             Op::Put(PutOp { key: key.into(), value: None, lease, want_previous })
@@ -234,30 +246,33 @@ mod tests {
         let txn = Txn {
             compares: vec![compare("c")],
             success: vec![Op::Txn(nested)],
-            failure: vec![delete, Op::Range(RangeRequest::of(one("r"))), put("q", None, false)],
+            failure: vec![delete, Op::Range(RangeRequest::new(one("r"))), put("q", None, false)],
         };
         let expected = [
-            Need::Read(one("c")),
-            Need::Read(one("i")),
-            Need::Read(one("p")),
-            Need::Write(one("p")),
-            Need::WriteOfLease(7),
-            Need::Read(KeyRange::prefix("d")),
-            Need::Write(KeyRange::prefix("d")),
-            Need::Read(one("r")),
-            Need::Write(one("q")),
+            RequiredPermission::Read(one("c")),
+            RequiredPermission::Read(one("i")),
+            RequiredPermission::Read(one("p")),
+            RequiredPermission::Write(one("p")),
+            RequiredPermission::WriteLeaseKeys(7),
+            RequiredPermission::Read(KeyRange::prefix("d")),
+            RequiredPermission::Write(KeyRange::prefix("d")),
+            RequiredPermission::Read(one("r")),
+            RequiredPermission::Write(one("q")),
         ];
-        assert_eq!(needs(Request::Txn(&txn)), expected);
-        assert_eq!(needs(Request::Write(&Command::of(Write::Txn(txn)))), expected);
-        assert_eq!(needs(Request::Txn(&Txn::default())), [], "an empty one tells nothing");
+        assert_eq!(required(Request::Txn(&txn)), expected);
+        assert_eq!(required(Request::Write(&Command::new(Write::Txn(txn)))), expected);
+        assert_eq!(required(Request::Txn(&Txn::default())), [], "an empty transaction reveals nothing");
     }
 
     #[test]
-    fn a_condition_tells_of_its_key() {
+    fn conditional_write_requires_read_permission() {
         for command in [Command::put("k", "v"), Command::delete("k")] {
-            assert_eq!(needs(Request::Write(&command)), [Need::Write(one("k"))]);
+            assert_eq!(required(Request::Write(&command)), [RequiredPermission::Write(one("k"))]);
             let guarded = command.only_if(Condition::Absent);
-            assert_eq!(needs(Request::Write(&guarded)), [Need::Read(one("k")), Need::Write(one("k"))]);
+            assert_eq!(
+                required(Request::Write(&guarded)),
+                [RequiredPermission::Read(one("k")), RequiredPermission::Write(one("k"))]
+            );
         }
     }
 }

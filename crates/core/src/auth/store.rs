@@ -1,4 +1,4 @@
-//! All users and roles: what they are, how they change, and what they allow.
+//! The auth store: all users and roles, their changes, and authorization against them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -9,98 +9,98 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use super::{AccessChange, AccessRefusal, Author, MONITORING, Need, ROOT, Request};
+use super::{AuthChange, AuthError, MONITORING, Principal, ROOT, Request, RequiredPermission};
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 use crate::keyspace::{KeyRange, KeySet};
 
 mod etcd;
 
-const RULES_VERSION: u8 = 1;
-/// The revision of rules that nobody has changed yet, as etcd counts.
+const FORMAT_VERSION: u8 = 1;
+/// Revision of an auth store that has never changed, as in etcd.
 const FIRST_REVISION: u64 = 1;
-/// Most bytes of all rules: they are in memory and are written anew with each change. Not to be
-/// configured, for all replicas must refuse the same.
+/// Maximum encoded size of the auth store, which is held in memory and rewritten on every change. Not
+/// configurable, because all replicas must reject the same changes.
 const MAX_BYTES: usize = 8 << 20;
 
-/// Finds the first key from the given one on that is attached to a lease.
-type Attached<'a, E> = dyn FnMut(i64, &Bytes) -> Result<Option<Bytes>, E> + 'a;
+/// Returns the first key at or after the given one that is attached to the lease.
+type LeaseKeyLookup<'a, E> = dyn FnMut(i64, &Bytes) -> Result<Option<Bytes>, E> + 'a;
 
-/// A right to keys.
+/// The kind of access that a permission allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Right {
-    /// To read them.
+pub enum PermissionType {
+    /// Read only.
     Read,
-    /// To write them.
+    /// Write only.
     Write,
-    /// Both.
+    /// Read and write.
     ReadWrite,
 }
 
-impl Right {
-    /// Whether it is one to read.
-    pub fn reads(self) -> bool {
+impl PermissionType {
+    /// Returns whether it allows reads.
+    pub fn allows_read(self) -> bool {
         self != Self::Write
     }
 
-    /// Whether it is one to write.
-    pub fn writes(self) -> bool {
+    /// Returns whether it allows writes.
+    pub fn allows_write(self) -> bool {
         self != Self::Read
     }
 }
 
-/// A right to a range of keys.
+/// A permission on a key range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
-    /// The keys.
+pub struct Permission {
+    /// The key range.
     pub keys: KeyRange,
-    /// The right.
-    pub permission: Right,
+    /// The kind of access allowed.
+    pub permission: PermissionType,
 }
 
-impl Encode for Grant {
+impl Encode for Permission {
     fn encode_to(&self, out: &mut Vec<u8>) {
         out.field(&self.keys).tag(match self.permission {
-            Right::Read => 1,
-            Right::Write => 2,
-            Right::ReadWrite => 3,
+            PermissionType::Read => 1,
+            PermissionType::Write => 2,
+            PermissionType::ReadWrite => 3,
         });
     }
 }
 
-impl Grant {
+impl Permission {
     pub(super) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         let keys = KeyRange::decode_from(r)?;
-        let right = match r.u8("right")? {
-            1 => Right::Read,
-            2 => Right::Write,
-            3 => Right::ReadWrite,
-            tag => return Err(DecodeError::UnknownTag { field: "right", tag }),
+        let right = match r.u8("permission type")? {
+            1 => PermissionType::Read,
+            2 => PermissionType::Write,
+            3 => PermissionType::ReadWrite,
+            tag => return Err(DecodeError::UnknownTag { field: "permission type", tag }),
         };
         Ok(Self { keys, permission: right })
     }
 }
 
-/// Rights under a name.
+/// A set of permissions that can be granted to users.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Role {
-    /// The rights, in the order of their first keys.
-    pub grants: Vec<Grant>,
+    /// The permissions, sorted by start key.
+    pub permissions: Vec<Permission>,
 }
 
-/// Somebody with a name.
+/// A user account.
 #[derive(Clone)]
 pub struct User {
-    /// The hash of the password; empty if nobody is to log in by one.
+    /// The password hash; empty if password login is impossible.
     pub hash: String,
-    /// Whether the user is to log in by certificate alone.
+    /// Whether the user authenticates by client certificate only.
     pub no_password: bool,
-    /// The names of the roles.
+    /// Names of the user's roles.
     pub roles: BTreeSet<String>,
-    /// The revision at which somebody got this name, or this password.
+    /// Auth revision at which the user was created or the password last changed.
     pub since: u64,
-    /// The rights of all roles together, once they were asked for.
-    rights: OnceLock<Rights>,
+    /// Union of the permissions of all the user's roles, computed on first use.
+    merged: OnceLock<MergedPermissions>,
 }
 
 impl User {
@@ -108,57 +108,57 @@ impl User {
         self.roles.contains(ROOT)
     }
 
-    /// Whether there is a password by which somebody can log in.
+    /// Returns whether the user can log in with a password.
     pub fn has_password(&self) -> bool {
         !self.no_password && !self.hash.is_empty()
     }
 }
 
-/// The rights of all roles of a user together.
+/// Union of the permissions of a user's roles.
 #[derive(Debug, Clone, Default)]
-struct Rights {
+struct MergedPermissions {
     read: KeySet,
     write: KeySet,
 }
 
-impl Rights {
+impl MergedPermissions {
     fn add(&mut self, role: &Role) {
-        for grant in &role.grants {
-            if grant.permission.reads() {
+        for grant in &role.permissions {
+            if grant.permission.allows_read() {
                 self.read.add(&grant.keys);
             }
-            if grant.permission.writes() {
+            if grant.permission.allows_write() {
                 self.write.add(&grant.keys);
             }
         }
     }
 }
 
-/// Users, roles, and whether anybody is asked for them.
+/// Users, roles, and whether authentication is enabled.
 ///
-/// A change makes new rules and leaves the old ones as they are, so that a reader judges by one
-/// state of them.
+/// It is copy-on-write: a change produces a new store, so a reader always authorizes against one consistent
+/// version.
 #[derive(Clone)]
-pub struct Rules {
+pub struct AuthStore {
     enabled: bool,
     revision: u64,
-    /// Logins of an earlier revision have ended, since authentication was off between.
-    logins_since: u64,
-    /// The key that members show each other; empty until there was a first change.
-    members_key: String,
+    /// Auth revision at which authentication was last disabled. Tokens issued before it are invalid.
+    min_login_revision: u64,
+    /// The key with which members authenticate each other; empty until the first auth change.
+    peer_key: String,
     users: BTreeMap<String, Arc<User>>,
     roles: BTreeMap<String, Arc<Role>>,
-    /// The hash of all of it, once it was asked for.
+    /// Hash of the whole store, computed on first use.
     hash: OnceLock<u64>,
 }
 
-impl Default for Rules {
+impl Default for AuthStore {
     fn default() -> Self {
         Self {
             enabled: false,
             revision: FIRST_REVISION,
-            logins_since: 0,
-            members_key: String::new(),
+            min_login_revision: 0,
+            peer_key: String::new(),
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
             hash: OnceLock::new(),
@@ -166,10 +166,10 @@ impl Default for Rules {
     }
 }
 
-impl fmt::Debug for Rules {
-    /// Names and numbers only: hashes of passwords stay out of logs.
+impl fmt::Debug for AuthStore {
+    /// Prints only a summary, to keep password hashes out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Rules")
+        f.debug_struct("AuthStore")
             .field("enabled", &self.enabled)
             .field("revision", &self.revision)
             .field("users", &self.users.len())
@@ -178,408 +178,419 @@ impl fmt::Debug for Rules {
     }
 }
 
-impl Rules {
-    /// Whether authentication is enabled.
+impl AuthStore {
+    /// Returns whether authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Whether authentication is off and has never been on.
+    /// Returns whether authentication has never been enabled.
     pub fn was_never_enabled(&self) -> bool {
-        !self.enabled && self.logins_since == 0
+        !self.enabled && self.min_login_revision == 0
     }
 
-    /// How often the rules were changed.
+    /// Returns the auth revision, which counts changes to the store.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The key by which members know each other, which only they have; `None` before there is one.
-    pub fn members_key(&self) -> Option<&str> {
-        Some(self.members_key.as_str()).filter(|key| !key.is_empty())
+    /// Returns the secret key with which members authenticate each other, or `None` if it is not set yet.
+    pub fn peer_key(&self) -> Option<&str> {
+        Some(self.peer_key.as_str()).filter(|key| !key.is_empty())
     }
 
-    /// A hash over all of it, on which replicas agree; zero as long as there never was a user.
+    /// Returns a hash of the store, equal on all replicas; zero if the store has never changed.
     pub fn hash(&self) -> u64 {
         let hashed = || XxHash3_64::oneshot(&self.encode().unwrap_or_default());
         if self.revision == FIRST_REVISION { 0 } else { *self.hash.get_or_init(hashed) }
     }
 
-    /// All users by name.
+    /// Returns all users, sorted by name.
     pub fn users(&self) -> impl Iterator<Item = (&String, &User)> {
         self.users.iter().map(|(name, user)| (name, &**user))
     }
 
-    /// The user of this name.
+    /// Returns the user with this name.
     ///
     /// # Errors
-    /// [`AccessRefusal::UserNotFound`].
-    pub fn user(&self, name: &str) -> Result<&User, AccessRefusal> {
-        self.users.get(name).map(|user| &**user).ok_or(AccessRefusal::UserNotFound)
+    /// [`AuthError::UserNotFound`] if there is none.
+    pub fn user(&self, name: &str) -> Result<&User, AuthError> {
+        self.users.get(name).map(|user| &**user).ok_or(AuthError::UserNotFound)
     }
 
-    /// All roles by name.
+    /// Returns all roles, sorted by name.
     pub fn roles(&self) -> impl Iterator<Item = (&String, &Role)> {
         self.roles.iter().map(|(name, role)| (name, &**role))
     }
 
-    /// The role of this name.
+    /// Returns the role with this name.
     ///
     /// # Errors
-    /// [`AccessRefusal::RoleNotFound`].
-    pub fn role(&self, name: &str) -> Result<&Role, AccessRefusal> {
-        /// The built-in role has no right to any key.
-        static BUILT_IN: Role = Role { grants: Vec::new() };
+    /// [`AuthError::RoleNotFound`] if there is none.
+    pub fn role(&self, name: &str) -> Result<&Role, AuthError> {
+        /// The built-in role has no key permissions.
+        static BUILT_IN: Role = Role { permissions: Vec::new() };
         if name == MONITORING {
             return Ok(&BUILT_IN);
         }
-        self.roles.get(name).map(|role| &**role).ok_or(AccessRefusal::RoleNotFound)
+        self.roles.get(name).map(|role| &**role).ok_or(AuthError::RoleNotFound)
     }
 
-    /// Whether a login of `name` at the revision `at` still counts.
-    pub fn recognizes(&self, name: &str, at: u64) -> bool {
-        at >= self.logins_since && self.users.get(name).is_some_and(|user| user.since <= at)
+    /// Returns whether a login of user `name` at auth revision `at` is still valid.
+    pub fn is_login_valid(&self, name: &str, at: u64) -> bool {
+        at >= self.min_login_revision && self.users.get(name).is_some_and(|user| user.since <= at)
     }
 
-    /// Why `author` may not make `request`; `None` if that is allowed.
+    /// Authorizes `request` for `principal`. Returns the reason for denying it, or `None` if it is allowed.
     ///
     /// # Errors
-    /// Those of `attached`.
-    pub fn judge<E>(
+    /// Any error that `attached` returns.
+    pub fn authorize<E>(
         &self,
-        author: &Author,
+        principal: &Principal,
         request: Request<'_>,
-        attached: &mut Attached<'_, E>,
-    ) -> Result<Option<AccessRefusal>, E> {
+        attached: &mut LeaseKeyLookup<'_, E>,
+    ) -> Result<Option<AuthError>, E> {
         if !self.enabled {
             return Ok(None);
         }
-        let user = match author {
-            Author::Operator => return Ok(None),
-            Author::Anonymous => None,
-            Author::User { name, at } => {
-                if !self.recognizes(name, *at) {
-                    return Ok(Some(AccessRefusal::InvalidToken));
+        let user = match principal {
+            Principal::Operator => return Ok(None),
+            Principal::Anonymous => None,
+            Principal::User { name, at } => {
+                if !self.is_login_valid(name, *at) {
+                    return Ok(Some(AuthError::InvalidToken));
                 }
                 self.users.get(name).map(|user| (name, &**user))
             }
         };
-        let mut may = |need: Need<'_>| match user {
-            None => Err(Verdict::Refused(AccessRefusal::Anonymous)),
-            Some((name, user)) => match self.has(name, user, &need, attached) {
+        let mut check = |required: RequiredPermission<'_>| match user {
+            None => Err(CheckError::Denied(AuthError::Anonymous)),
+            Some((name, user)) => match self.has_permission(name, user, &required, attached) {
                 Ok(true) => Ok(()),
-                Ok(false) => Err(Verdict::Refused(AccessRefusal::Denied)),
-                Err(error) => Err(Verdict::Unknown(error)),
+                Ok(false) => Err(CheckError::Denied(AuthError::Denied)),
+                Err(error) => Err(CheckError::LookupFailed(error)),
             },
         };
-        match request.ask(&mut may) {
+        match request.required_permissions(&mut check) {
             Ok(()) => Ok(None),
-            Err(Verdict::Refused(refusal)) => Ok(Some(refusal)),
-            Err(Verdict::Unknown(error)) => Err(error),
+            Err(CheckError::Denied(denial)) => Ok(Some(denial)),
+            Err(CheckError::LookupFailed(error)) => Err(error),
         }
     }
 
-    /// Why `author` may not read `keys`; `None` if that is allowed.
-    pub fn judge_reading(&self, author: &Author, keys: &KeyRange) -> Option<AccessRefusal> {
-        // Reading asks for no lease.
+    /// Authorizes a read of `keys`. Returns the reason for denying it, or `None` if it is allowed.
+    pub fn authorize_read(&self, principal: &Principal, keys: &KeyRange) -> Option<AuthError> {
+        // Reads never look up lease keys.
         let mut none = |_, _: &Bytes| Ok::<_, Infallible>(None);
-        let Ok(refusal) = self.judge(author, Request::Read(keys), &mut none);
-        refusal
+        let Ok(denial) = self.authorize(principal, Request::Read(keys), &mut none);
+        denial
     }
 
-    /// Whether a user has what is needed.
-    fn has<E>(
+    /// Returns whether the user has the required permission.
+    fn has_permission<E>(
         &self,
         name: &str,
         user: &User,
-        need: &Need<'_>,
-        attached: &mut Attached<'_, E>,
+        required: &RequiredPermission<'_>,
+        attached: &mut LeaseKeyLookup<'_, E>,
     ) -> Result<bool, E> {
         if user.is_root() {
             return Ok(true);
         }
-        let rights = user.rights.get_or_init(|| self.rights_of(&user.roles));
-        match need {
-            Need::Known => Ok(true),
-            Need::Read(keys) => Ok(rights.read.covers(keys)),
-            Need::Write(keys) => Ok(rights.write.covers(keys)),
-            Need::ReadOfLease(lease) => has_all(&rights.read, |from| attached(*lease, from)),
-            Need::WriteOfLease(lease) => has_all(&rights.write, |from| attached(*lease, from)),
-            Need::Oneself(other) => Ok(name == *other),
-            Need::Holder(role) => Ok(user.roles.contains(*role)),
-            Need::Monitoring => Ok(user.roles.contains(MONITORING)),
-            Need::Root => Ok(false),
+        let merged = user.merged.get_or_init(|| self.merge_permissions(&user.roles));
+        match required {
+            RequiredPermission::Authenticated => Ok(true),
+            RequiredPermission::Read(keys) => Ok(merged.read.covers(keys)),
+            RequiredPermission::Write(keys) => Ok(merged.write.covers(keys)),
+            RequiredPermission::ReadLeaseKeys(lease) => {
+                covers_lease_keys(&merged.read, |from| attached(*lease, from))
+            }
+            RequiredPermission::WriteLeaseKeys(lease) => {
+                covers_lease_keys(&merged.write, |from| attached(*lease, from))
+            }
+            RequiredPermission::IsUser(other) => Ok(name == *other),
+            RequiredPermission::HasRole(role) => Ok(user.roles.contains(*role)),
+            RequiredPermission::Monitoring => Ok(user.roles.contains(MONITORING)),
+            RequiredPermission::Root => Ok(false),
         }
     }
 
-    fn rights_of(&self, roles: &BTreeSet<String>) -> Rights {
-        let mut rights = Rights::default();
-        roles.iter().filter_map(|name| self.roles.get(name)).for_each(|role| rights.add(role));
-        rights
+    fn merge_permissions(&self, roles: &BTreeSet<String>) -> MergedPermissions {
+        let mut merged = MergedPermissions::default();
+        roles.iter().filter_map(|name| self.roles.get(name)).for_each(|role| merged.add(role));
+        merged
     }
 
-    /// The roles by which the user `name` has `right` to `keys`: one that is enough alone, or all
-    /// that have a part in it; none if the user does not have it.
+    /// Returns a minimal set of the user's roles that together grant `permission_type` on `keys`, or none if
+    /// the user lacks that permission.
     ///
     /// # Errors
-    /// [`AccessRefusal::UserNotFound`].
-    pub fn roles_behind(
+    /// [`AuthError::UserNotFound`] if there is no such user.
+    pub fn roles_granting(
         &self,
         name: &str,
-        right: Right,
+        permission_type: PermissionType,
         keys: &KeyRange,
-    ) -> Result<Vec<String>, AccessRefusal> {
+    ) -> Result<Vec<String>, AuthError> {
         let user = self.user(name)?;
         if user.is_root() {
             return Ok(vec![ROOT.to_owned()]);
         }
-        let covers = |rights: &Rights| {
-            (!right.reads() || rights.read.covers(keys)) && (!right.writes() || rights.write.covers(keys))
+        let covers = |merged: &MergedPermissions| {
+            (!permission_type.allows_read() || merged.read.covers(keys))
+                && (!permission_type.allows_write() || merged.write.covers(keys))
         };
-        if !covers(&self.rights_of(&user.roles)) {
+        if !covers(&self.merge_permissions(&user.roles)) {
             return Ok(Vec::new());
         }
-        let mut behind = user.roles.clone();
-        // Each one that is not missed is left out.
+        let mut granting = user.roles.clone();
+        // Drop every role that the others make redundant.
         for role in &user.roles {
-            let mut others = behind.clone();
+            let mut others = granting.clone();
             others.remove(role);
-            if covers(&self.rights_of(&others)) {
-                behind = others;
+            if covers(&self.merge_permissions(&others)) {
+                granting = others;
             }
         }
-        Ok(behind.into_iter().collect())
+        Ok(granting.into_iter().collect())
     }
 
-    /// The rules after `change`; `None` if it changes nothing.
+    /// Returns the store with `change` applied, or `None` if the change is a no-op.
     ///
     /// # Errors
-    /// Why it can't be.
-    pub fn changed(&self, change: &AccessChange) -> Result<Option<Self>, AccessRefusal> {
-        let mut rules = Self { hash: OnceLock::new(), ..self.clone() };
+    /// The [`AuthError`] that says why the change is invalid.
+    pub fn with_change(&self, change: &AuthChange) -> Result<Option<Self>, AuthError> {
+        let mut store = Self { hash: OnceLock::new(), ..self.clone() };
         let revision = self.revision.saturating_add(1);
         match change {
-            AccessChange::Enable => return self.switched_on(),
-            AccessChange::SetPeerKey { key } => {
-                let is_first = self.members_key.is_empty() && !key.is_empty();
-                // No revision of its own: nobody may do more or less for it.
-                return Ok(is_first.then(|| Self { members_key: key.clone(), ..rules }));
+            AuthChange::Enable => return self.with_auth_enabled(),
+            AuthChange::SetPeerKey { key } => {
+                let is_first = self.peer_key.is_empty() && !key.is_empty();
+                // The revision stays the same, since no permission changes.
+                return Ok(is_first.then(|| Self { peer_key: key.clone(), ..store }));
             }
-            AccessChange::Disable => {
+            AuthChange::Disable => {
                 if !self.enabled {
                     return Ok(None);
                 }
-                rules.enabled = false;
-                rules.logins_since = revision;
+                store.enabled = false;
+                store.min_login_revision = revision;
             }
-            AccessChange::AddUser { name, hash, no_password } => {
+            AuthChange::AddUser { name, hash, no_password } => {
                 if name.is_empty() {
-                    return Err(AccessRefusal::EmptyUserName);
+                    return Err(AuthError::EmptyUserName);
                 }
                 if self.users.contains_key(name) {
-                    return Err(AccessRefusal::UserExists);
+                    return Err(AuthError::UserExists);
                 }
                 let user = User {
                     hash: hash.clone(),
                     no_password: *no_password,
                     roles: BTreeSet::new(),
                     since: revision,
-                    rights: OnceLock::new(),
+                    merged: OnceLock::new(),
                 };
-                rules.users.insert(name.clone(), Arc::new(user));
+                store.users.insert(name.clone(), Arc::new(user));
             }
-            AccessChange::DeleteUser { name } => {
-                self.keep_root(name == ROOT)?;
-                rules.users.remove(name).ok_or(AccessRefusal::UserNotFound)?;
+            AuthChange::DeleteUser { name } => {
+                self.protect_root(name == ROOT)?;
+                store.users.remove(name).ok_or(AuthError::UserNotFound)?;
             }
-            AccessChange::SetPassword { name, hash } => {
-                rules.change_user(name, |user| {
+            AuthChange::SetPassword { name, hash } => {
+                store.change_user(name, |user| {
                     user.hash.clone_from(hash);
                     user.since = revision;
                 })?;
             }
-            AccessChange::GrantRole { user, role } => {
-                let known = self.user(user)?;
+            AuthChange::GrantRole { user, role } => {
+                let existing = self.user(user)?;
                 if role != ROOT {
                     self.role(role)?;
                 }
-                if known.roles.contains(role) {
+                if existing.roles.contains(role) {
                     return Ok(None);
                 }
-                rules.change_user(user, |user| _ = user.roles.insert(role.clone()))?;
+                store.change_user(user, |user| _ = user.roles.insert(role.clone()))?;
             }
-            AccessChange::RevokeRole { user, role } => {
-                self.keep_root(user == ROOT && role == ROOT)?;
+            AuthChange::RevokeRole { user, role } => {
+                self.protect_root(user == ROOT && role == ROOT)?;
                 if !self.user(user)?.roles.contains(role) {
-                    return Err(AccessRefusal::RoleNotGranted);
+                    return Err(AuthError::RoleNotGranted);
                 }
-                rules.change_user(user, |user| _ = user.roles.remove(role))?;
+                store.change_user(user, |user| _ = user.roles.remove(role))?;
             }
-            AccessChange::AddRole { name } => {
+            AuthChange::AddRole { name } => {
                 if name.is_empty() {
-                    return Err(AccessRefusal::EmptyRoleName);
+                    return Err(AuthError::EmptyRoleName);
                 }
                 if name == MONITORING || self.roles.contains_key(name) {
-                    return Err(AccessRefusal::RoleExists);
+                    return Err(AuthError::RoleExists);
                 }
-                rules.roles.insert(name.clone(), Arc::default());
+                store.roles.insert(name.clone(), Arc::default());
             }
-            AccessChange::DeleteRole { name } => {
-                self.keep_root(name == ROOT)?;
-                keep_built_in(name)?;
-                rules.roles.remove(name).ok_or(AccessRefusal::RoleNotFound)?;
-                rules.change_holders(name, |user| _ = user.roles.remove(name));
+            AuthChange::DeleteRole { name } => {
+                self.protect_root(name == ROOT)?;
+                protect_built_in(name)?;
+                store.roles.remove(name).ok_or(AuthError::RoleNotFound)?;
+                store.change_users_with_role(name, |user| _ = user.roles.remove(name));
             }
-            AccessChange::GrantKeys { role, grant } => {
-                keep_built_in(role)?;
-                if !has_keys(&grant.keys) {
-                    return Err(AccessRefusal::NoKeys);
+            AuthChange::GrantKeys { role, grant } => {
+                protect_built_in(role)?;
+                if !is_valid_range(&grant.keys) {
+                    return Err(AuthError::NoKeys);
                 }
-                rules.change_role(role, |role| {
-                    // As etcd lists them: those that start alike stay in the order in which they came.
-                    if let Some(known) = role.grants.iter_mut().find(|known| known.keys == grant.keys) {
-                        known.permission = grant.permission;
+                store.change_role(role, |role| {
+                    // Match etcd's order: permissions with the same start key stay in insertion order.
+                    if let Some(existing) =
+                        role.permissions.iter_mut().find(|existing| existing.keys == grant.keys)
+                    {
+                        existing.permission = grant.permission;
                     } else {
-                        role.grants.push(grant.clone());
-                        role.grants.sort_by(|one, other| one.keys.start().cmp(other.keys.start()));
+                        role.permissions.push(grant.clone());
+                        role.permissions.sort_by(|one, other| one.keys.start().cmp(other.keys.start()));
                     }
                     Ok(())
                 })?;
             }
-            AccessChange::RevokeKeys { role, keys } => {
-                rules.change_role(role, |role| {
-                    let before = role.grants.len();
-                    role.grants.retain(|known| known.keys != *keys);
-                    if role.grants.len() < before { Ok(()) } else { Err(AccessRefusal::PermissionNotGranted) }
+            AuthChange::RevokeKeys { role, keys } => {
+                store.change_role(role, |role| {
+                    let before = role.permissions.len();
+                    role.permissions.retain(|existing| existing.keys != *keys);
+                    if role.permissions.len() < before {
+                        Ok(())
+                    } else {
+                        Err(AuthError::PermissionNotGranted)
+                    }
                 })?;
             }
         }
-        rules.revision = revision;
-        Ok(Some(rules))
+        store.revision = revision;
+        Ok(Some(store))
     }
 
-    fn switched_on(&self) -> Result<Option<Self>, AccessRefusal> {
+    fn with_auth_enabled(&self) -> Result<Option<Self>, AuthError> {
         if self.enabled {
             return Ok(None);
         }
-        let root = self.users.get(ROOT).ok_or(AccessRefusal::NoRootUser)?;
+        let root = self.users.get(ROOT).ok_or(AuthError::NoRootUser)?;
         if !root.is_root() {
-            return Err(AccessRefusal::NoRootRole);
+            return Err(AuthError::NoRootRole);
         }
         Ok(Some(Self { enabled: true, hash: OnceLock::new(), ..self.clone() }))
     }
 
-    /// Refuses what would leave nobody to change anything.
-    fn keep_root(&self, is_root: bool) -> Result<(), AccessRefusal> {
-        if self.enabled && is_root { Err(AccessRefusal::RootRequired) } else { Ok(()) }
+    /// Rejects a change that would lock out the `root` user.
+    fn protect_root(&self, is_root: bool) -> Result<(), AuthError> {
+        if self.enabled && is_root { Err(AuthError::RootRequired) } else { Ok(()) }
     }
 
-    fn change_user(&mut self, name: &str, change: impl FnOnce(&mut User)) -> Result<(), AccessRefusal> {
-        let user = self.users.get_mut(name).ok_or(AccessRefusal::UserNotFound)?;
+    fn change_user(&mut self, name: &str, change: impl FnOnce(&mut User)) -> Result<(), AuthError> {
+        let user = self.users.get_mut(name).ok_or(AuthError::UserNotFound)?;
         let user = Arc::make_mut(user);
         change(user);
-        user.rights = OnceLock::new();
+        user.merged = OnceLock::new();
         Ok(())
     }
 
     fn change_role(
         &mut self,
         name: &str,
-        change: impl FnOnce(&mut Role) -> Result<(), AccessRefusal>,
-    ) -> Result<(), AccessRefusal> {
-        let role = self.roles.get_mut(name).ok_or(AccessRefusal::RoleNotFound)?;
+        change: impl FnOnce(&mut Role) -> Result<(), AuthError>,
+    ) -> Result<(), AuthError> {
+        let role = self.roles.get_mut(name).ok_or(AuthError::RoleNotFound)?;
         change(Arc::make_mut(role))?;
-        self.change_holders(name, |_| {});
+        self.change_users_with_role(name, |_| {});
         Ok(())
     }
 
-    /// Changes all users who have the role `name`.
-    fn change_holders(&mut self, name: &str, change: impl Fn(&mut User)) {
+    /// Applies `change` to every user who has the role `name`, and clears their cached permissions.
+    fn change_users_with_role(&mut self, name: &str, change: impl Fn(&mut User)) {
         for user in self.users.values_mut().filter(|user| user.roles.contains(name)) {
             let user = Arc::make_mut(user);
             change(user);
-            user.rights = OnceLock::new();
+            user.merged = OnceLock::new();
         }
     }
 
-    /// The stored form.
+    /// Encodes the store for storage.
     ///
     /// # Errors
-    /// [`AccessRefusal::TooMany`] if it would be larger than rules may be.
-    pub fn encode(&self) -> Result<Vec<u8>, AccessRefusal> {
-        let mut out = vec![RULES_VERSION];
-        out.field(&self.enabled).field(&self.revision).field(&self.logins_since).field(&self.members_key);
+    /// [`AuthError::TooMany`] if the encoding exceeds the size limit.
+    pub fn encode(&self) -> Result<Vec<u8>, AuthError> {
+        let mut out = vec![FORMAT_VERSION];
+        out.field(&self.enabled).field(&self.revision).field(&self.min_login_revision).field(&self.peer_key);
         out.length(self.users.len());
         for (name, user) in &self.users {
             out.field(name).field(&user.hash).field(&user.no_password).field(&user.since).list(&user.roles);
         }
         out.length(self.roles.len());
         for (name, role) in &self.roles {
-            out.field(name).list(&role.grants);
+            out.field(name).list(&role.permissions);
         }
-        if out.len() > MAX_BYTES { Err(AccessRefusal::TooMany) } else { Ok(out) }
+        if out.len() > MAX_BYTES { Err(AuthError::TooMany) } else { Ok(out) }
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
-    /// When the bytes are no rules.
+    /// [`DecodeError`] if the input is malformed or has an unknown version.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        read_versioned(bytes, "users and roles", RULES_VERSION, |r| {
-            let enabled = r.bool("whether authentication is enabled")?;
-            let (revision, logins_since) =
-                (r.u64("revision of the rules")?, r.u64("first revision of logins")?);
-            let members_key = r.string("key of the members")?;
+        read_versioned(bytes, "users and roles", FORMAT_VERSION, |r| {
+            let enabled = r.bool("auth enabled flag")?;
+            let (revision, min_login_revision) = (r.u64("auth revision")?, r.u64("minimum login revision")?);
+            let peer_key = r.string("peer key")?;
             let mut users = BTreeMap::new();
             for _ in 0..r.u32("users")? {
                 let name = r.string("user")?;
                 let (hash, no_password) = (r.string("password hash")?, r.bool("no password")?);
-                let since = r.u64("revision of the user")?;
+                let since = r.u64("user revision")?;
                 let roles = r.list("roles", |r| r.string("role"))?.into_iter().collect();
-                let user = User { hash, no_password, roles, since, rights: OnceLock::new() };
+                let user = User { hash, no_password, roles, since, merged: OnceLock::new() };
                 users.insert(name, Arc::new(user));
             }
             let mut roles = BTreeMap::new();
             for _ in 0..r.u32("roles")? {
                 roles.insert(
                     r.string("role")?,
-                    Arc::new(Role { grants: r.list("rights", Grant::decode_from)? }),
+                    Arc::new(Role { permissions: r.list("permissions", Permission::decode_from)? }),
                 );
             }
-            Ok(Self { enabled, revision, logins_since, members_key, users, roles, hash: OnceLock::new() })
+            Ok(Self { enabled, revision, min_login_revision, peer_key, users, roles, hash: OnceLock::new() })
         })
     }
 }
 
-/// The end of questions about one request.
-enum Verdict<E> {
-    Refused(AccessRefusal),
-    /// The keys of a lease, on which it depends, can't be read.
-    Unknown(E),
+/// Why the permission checks of a request stopped early.
+enum CheckError<E> {
+    Denied(AuthError),
+    /// The check depends on a lease's keys, which could not be read.
+    LookupFailed(E),
 }
 
-/// Refuses to change what every cluster has alike.
-fn keep_built_in(role: &str) -> Result<(), AccessRefusal> {
-    if role == MONITORING { Err(AccessRefusal::BuiltIn) } else { Ok(()) }
+/// Rejects a change to the built-in role.
+fn protect_built_in(role: &str) -> Result<(), AuthError> {
+    if role == MONITORING { Err(AuthError::BuiltIn) } else { Ok(()) }
 }
 
-/// Whether a range has any key, and names none that can't be.
-fn has_keys(keys: &KeyRange) -> bool {
+/// Returns whether the range is non-empty and its start key is not empty.
+fn is_valid_range(keys: &KeyRange) -> bool {
     !keys.start().is_empty() && keys.end().is_none_or(|end| end > *keys.start())
 }
 
-/// Whether all keys of a lease are in `rights`. Looks at no more of them than `rights` has ranges.
-fn has_all<E>(
-    rights: &KeySet,
+/// Returns whether `permitted` contains every key of a lease. Does about one lookup per range in `permitted`,
+/// however many keys the lease has.
+fn covers_lease_keys<E>(
+    permitted: &KeySet,
     mut attached: impl FnMut(&Bytes) -> Result<Option<Bytes>, E>,
 ) -> Result<bool, E> {
-    if rights.covers(&KeyRange::all()) {
+    if permitted.covers(&KeyRange::all()) {
         return Ok(true);
     }
     let mut from = Bytes::new();
-    while let Some(outside) = rights.first_outside(&from) {
+    while let Some(outside) = permitted.first_outside(&from) {
         match attached(&outside)? {
-            Some(key) if !rights.contains(&key) => return Ok(false),
+            Some(key) if !permitted.contains(&key) => return Ok(false),
             Some(key) => from = key,
             None => return Ok(true),
         }

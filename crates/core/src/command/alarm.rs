@@ -1,32 +1,31 @@
-//! Alarms: what an operator declares to be wrong with a member, or a member finds
-//! to be wrong with itself, until it is disarmed. What they forbid is said where
-//! commands are applied.
+//! Alarms: problems with a member, raised by an operator or by the member itself, and active until disarmed.
+//! The apply code defines which writes they reject.
 
 use serde::{Deserialize, Serialize};
 
 use crate::codec::DecodeError;
 
-/// The kind of an alarm. It is shown by the name that operators know from etcd.
+/// The kind of an alarm. It displays under etcd's name for it.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum AlarmKind {
-    /// Somebody says that there is no room for more, until somebody says otherwise.
+    /// Out of space. It stays active until explicitly disarmed.
     #[display("NOSPACE")]
     NoSpace,
-    /// A member's disk is nearly full. It forbids what [`Self::NoSpace`] does, and goes
-    /// by the same name; but members raise and disarm it by themselves, and so never
-    /// take back what somebody else has said.
+    /// A member's disk is nearly full. It has the same effect and name as [`Self::NoSpace`], but members
+    /// raise and disarm it automatically. It is a separate kind so that they never disarm an alarm raised by
+    /// someone else.
     #[display("NOSPACE")]
     LowDisk,
-    /// The data may be damaged.
+    /// The data may be corrupt.
     #[display("CORRUPT")]
     Corrupt,
 }
 
 impl AlarmKind {
-    /// The number by which it is stored and sent.
+    /// Returns the tag used on disk and on the wire.
     pub fn tag(self) -> u8 {
         match self {
             Self::NoSpace => 1,
@@ -35,7 +34,7 @@ impl AlarmKind {
         }
     }
 
-    /// Reads what [`Self::tag`] wrote.
+    /// Decodes the output of [`Self::tag`].
     pub fn from_tag(tag: u8) -> Result<Self, DecodeError> {
         match tag {
             1 => Ok(Self::NoSpace),
@@ -46,12 +45,12 @@ impl AlarmKind {
     }
 }
 
-/// An alarm of one member. They sort by kind, and then by member.
+/// An alarm on one member. Alarms sort by kind, then by member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 #[display("{kind} on member {member}")]
 pub struct Alarm {
-    /// What is wrong.
+    /// The kind of alarm.
     pub kind: AlarmKind,
-    /// With whom. Any number; zero, which no member has, is one of its own.
+    /// Member id. Any value is allowed; zero, which no member has, is not a wildcard.
     pub member: u64,
 }

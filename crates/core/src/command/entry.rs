@@ -1,66 +1,66 @@
-//! Log entries that several commands share.
+//! Batching of several commands into one log entry.
 //!
-//! An entry costs every node some work besides its commands: to send it, to keep track of it, to find
-//! who waits for it. So the leader puts small writes that wait together into one, each as the node that
-//! took it has encoded it.
+//! Each entry has a fixed cost on every node: replicating it, tracking it and finding its waiter. The leader
+//! therefore batches small writes that are queued together into one entry, keeping each as the receiving node
+//! encoded it.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Command, Proposal, Txn, read_head};
+use super::{Command, Proposal, Txn, read_header};
 use crate::codec::{DecodeError, Reader, Writer as _};
 
-/// The first byte of an entry with several commands; no feature level is as high.
-const SHARED: u8 = 0xff;
-/// Most commands in an entry.
+/// First byte of a batch entry; no feature level is this high.
+const BATCH_MARKER: u8 = 0xff;
+/// Maximum number of commands in an entry.
 const MAX_COMMANDS: usize = 1_024;
-/// Most bytes of commands in an entry, apart from the last one.
+/// Maximum bytes of commands in an entry, not counting the last one.
 const MAX_BYTES: usize = 1 << 20;
 
 impl Proposal {
-    /// Puts commands into as few log entries as may be, in their order; answers with each entry how
-    /// many it has.
-    pub fn sharing_entries(commands: Vec<Self>) -> Vec<(Self, usize)> {
+    /// Packs commands, in order, into as few log entries as possible. Returns each entry with its number of
+    /// commands.
+    pub fn batch_entries(commands: Vec<Self>) -> Vec<(Self, usize)> {
         let mut entries = Vec::new();
-        let (mut gathered, mut bytes) = (Vec::new(), 0);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
         for command in commands {
             let is_small = command.is_small_write();
-            if !is_small || gathered.len() >= MAX_COMMANDS || bytes >= MAX_BYTES {
-                entries.extend(Self::of_all(std::mem::take(&mut gathered)));
+            if !is_small || batch.len() >= MAX_COMMANDS || bytes >= MAX_BYTES {
+                entries.extend(Self::from_commands(std::mem::take(&mut batch)));
                 bytes = 0;
             }
             if is_small {
                 bytes += command.as_bytes().len();
-                gathered.push(command);
+                batch.push(command);
             } else {
                 entries.push((command, 1));
             }
         }
-        entries.extend(Self::of_all(gathered));
+        entries.extend(Self::from_commands(batch));
         entries
     }
 
-    /// One entry with all `commands`, if there are any.
-    fn of_all(mut commands: Vec<Self>) -> Option<(Self, usize)> {
+    /// Returns one entry with all `commands`, or `None` if there are none.
+    fn from_commands(mut commands: Vec<Self>) -> Option<(Self, usize)> {
         let count = commands.len();
         if count <= 1 {
             return commands.pop().map(|only| (only, 1));
         }
         let sizes = commands.iter().map(|command| size_of::<u32>() + command.as_bytes().len());
         let mut out = Vec::with_capacity(1 + size_of::<u32>() + sizes.sum::<usize>());
-        out.tag(SHARED).list(&commands);
+        out.tag(BATCH_MARKER).list(&commands);
         Some((Self::from_bytes(out.into()), count))
     }
 
-    fn is_shared(&self) -> bool {
-        self.as_bytes().first() == Some(&SHARED)
+    fn is_batch(&self) -> bool {
+        self.as_bytes().first() == Some(&BATCH_MARKER)
     }
 
-    /// The commands of a log entry, in their order, each as it was proposed.
+    /// Returns the commands of a log entry, in order and exactly as proposed.
     ///
     /// # Errors
-    /// For bytes that no leader has put together. A single command is not looked at.
+    /// [`DecodeError`] if a batch is malformed. A single command is not validated.
     pub fn commands(&self) -> Result<Vec<Self>, DecodeError> {
-        if !self.is_shared() {
+        if !self.is_batch() {
             return Ok(vec![self.clone()]);
         }
         let mut r = Reader::new(self.as_bytes().clone());
@@ -70,47 +70,47 @@ impl Proposal {
         Ok(commands)
     }
 
-    /// How many small writes it has; `None` for any other command.
+    /// Returns the number of small writes in the entry; `None` for any other command.
     pub fn small_writes(&self) -> Option<usize> {
-        if self.is_shared() {
+        if self.is_batch() {
             let mut r = Reader::new(self.as_bytes().clone());
             return r.u8("mark").and_then(|_| r.u32("commands")).ok().map(|count| count as usize);
         }
         self.is_small_write().then_some(1)
     }
 
-    /// Whether it grants a lease or looks at single keys alone, as they are now. So it is applied in no time, and does not
-    /// ask for the state of a revision that may be in the same entry.
+    /// Returns whether the command grants a lease or touches only single keys at the current revision. Such a
+    /// command applies quickly, and cannot read a revision created within the same entry.
     fn is_small_write(&self) -> bool {
         let mut r = Reader::new(self.as_bytes().clone());
-        if read_head(&mut r).is_err() {
+        if read_header(&mut r).is_err() {
             return false;
         }
-        // The tags are those of `decode`.
+        // The tags match those in `decode`.
         match r.u8("write") {
             Ok(1 | 2 | 5) => true,
-            Ok(3) => Txn::decode_from(&mut r).is_ok_and(|txn| txn.is_of_single_keys()),
+            Ok(3) => Txn::decode_from(&mut r).is_ok_and(|txn| txn.has_only_point_ops()),
             Ok(_) | Err(_) => false,
         }
     }
 }
 
-/// The readable form of an entry.
+/// The JSON representation of an entry.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
-enum Readable {
+enum JsonEntry {
     Several(Vec<Command>),
     One(Box<Command>),
 }
 
 impl Serialize for Proposal {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let readable = if self.is_shared() {
+        let readable = if self.is_batch() {
             self.commands()
                 .and_then(|commands| commands.iter().map(Self::decode).collect())
-                .map(Readable::Several)
+                .map(JsonEntry::Several)
         } else {
-            self.decode().map(Box::new).map(Readable::One)
+            self.decode().map(Box::new).map(JsonEntry::One)
         };
         readable.map_err(serde::ser::Error::custom)?.serialize(serializer)
     }
@@ -118,10 +118,10 @@ impl Serialize for Proposal {
 
 impl<'de> Deserialize<'de> for Proposal {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match Readable::deserialize(deserializer)? {
-            Readable::One(command) => Ok(command.encode()),
-            Readable::Several(commands) => {
-                let entry = Self::of_all(commands.iter().map(Command::encode).collect());
+        match JsonEntry::deserialize(deserializer)? {
+            JsonEntry::One(command) => Ok(command.encode()),
+            JsonEntry::Several(commands) => {
+                let entry = Self::from_commands(commands.iter().map(Command::encode).collect());
                 entry.map(|(entry, _)| entry).ok_or_else(|| serde::de::Error::custom("no command"))
             }
         }
@@ -141,14 +141,14 @@ mod tests {
     }
 
     fn txn(op: Op) -> Proposal {
-        Command::of(Write::Txn(Txn::of(op))).encode()
+        Command::new(Write::Txn(Txn::from_op(op))).encode()
     }
 
     #[test]
-    fn small_writes_share_an_entry_and_others_keep_their_place_among_them() {
+    fn small_writes_are_batched_in_order() {
         let one = KeyRange::One("k".into());
-        let read = Op::Range(RangeRequest::of(one.clone()));
-        let past = Op::Range(RangeRequest { at: Some(2), ..RangeRequest::of(one) });
+        let read = Op::Range(RangeRequest::new(one.clone()));
+        let past = Op::Range(RangeRequest { at: Some(2), ..RangeRequest::new(one) });
         let range = KeyRange::From(Bytes::new());
         let delete = Op::Delete(DeleteOp { keys: range, want_previous: false });
         let all = [
@@ -158,11 +158,11 @@ mod tests {
             txn(past),
             put("c"),
             txn(delete),
-            Command::of(Write::LeaseRevoke { id: 1 }).encode(),
-            Command::of(Write::LeaseGrant { id: 1, ttl: 2 }).encode(),
+            Command::new(Write::LeaseRevoke { id: 1 }).encode(),
+            Command::new(Write::LeaseGrant { id: 1, ttl: 2 }).encode(),
             put("e"),
         ];
-        let entries = Proposal::sharing_entries(all.to_vec());
+        let entries = Proposal::batch_entries(all.to_vec());
         assert_eq!(entries.iter().map(|(_, count)| *count).collect::<Vec<_>>(), [3, 1, 1, 1, 1, 2]);
         let commands = entries.iter().flat_map(|(entry, count)| {
             let commands = entry.commands().unwrap();
@@ -175,9 +175,9 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_keeps_its_bounds() {
+    fn batch_respects_count_and_size_limits() {
         let many = vec![put("k"); 2 * MAX_COMMANDS + 1];
-        let counts = |commands| Proposal::sharing_entries(commands).into_iter().map(|(_, count)| count);
+        let counts = |commands| Proposal::batch_entries(commands).into_iter().map(|(_, count)| count);
         assert_eq!(counts(many).collect::<Vec<_>>(), [MAX_COMMANDS, MAX_COMMANDS, 1]);
         let large = Command::put("k", vec![0; MAX_BYTES / 2]).encode();
         assert_eq!(counts(vec![large; 5]).collect::<Vec<_>>(), [2, 2, 1]);
@@ -185,12 +185,12 @@ mod tests {
     }
 
     #[test]
-    fn the_readable_form_says_the_same_and_garbage_is_refused() {
-        for entry in [put("a"), Proposal::sharing_entries(vec![put("a"), put("b")]).remove(0).0] {
+    fn entry_round_trips_through_json_and_rejects_garbage() {
+        for entry in [put("a"), Proposal::batch_entries(vec![put("a"), put("b")]).remove(0).0] {
             let json = serde_json::to_string(&entry).unwrap();
             assert_eq!(serde_json::from_str::<Proposal>(&json).unwrap(), entry, "{json}");
             let bytes = entry.as_bytes();
-            if entry.is_shared() {
+            if entry.is_batch() {
                 let longer = [bytes, &b"x"[..]].concat();
                 for garbage in [bytes.slice(..bytes.len() - 1), longer.into()] {
                     assert!(Proposal::from_bytes(garbage).commands().is_err());

@@ -1,9 +1,8 @@
-//! The cards of members: their names, and the URLs at which other members and clients reach them, as etcd
-//! tells both.
+//! Member attributes, as in etcd: a member's name and the URLs at which peers and clients reach it.
 //!
-//! Raft knows members by number and address and needs no more, so a card changes nothing but lists. A node
-//! that was started by etcd's options writes its own. A member that is to come has one before it runs.
-//! The move of a member to another address is announced beside the cards.
+//! Raft needs only a member's id and address, so attributes affect nothing but member listings. A node
+//! started with etcd's flags publishes its own. A member that was added has attributes before it starts.
+//! Pending address updates are stored alongside them.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -11,81 +10,83 @@ use sha2::{Digest as _, Sha256};
 use crate::NodeId;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 
-/// The highest id that is made of URLs: programs that read JSON keep all up to it exact.
+/// Maximum id derived from URLs: the largest integer that JSON clients represent exactly.
 const MAX_ID: NodeId = (1 << 53) - 1;
 
-/// The names of a member.
+/// A member's name and URLs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberCard {
-    /// The name that its operator gave it; empty as long as it has not started.
+pub struct MemberAttributes {
+    /// The name given by the operator; empty until the member has started.
     pub name: String,
-    /// The URLs at which the other members reach it.
+    /// The URLs at which peers reach it.
     pub peer_urls: Vec<String>,
     /// The URLs at which clients reach it.
     pub client_urls: Vec<String>,
-    /// Whether it is to vote, as long as it has not started; `None` if it has written the card itself.
+    /// Whether the member is to become a voter, until it starts; `None` once it has published its own
+    /// attributes.
     pub will_vote: Option<bool>,
 }
 
-/// The announced move of a member.
+/// A pending update of a member's address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberMove {
-    /// The member.
+pub struct AddressUpdate {
+    /// Member id.
     pub id: NodeId,
-    /// The address at which peers are to reach it, `host:port`.
+    /// The new peer address, as `host:port`.
     pub addr: String,
 }
 
-/// A change of the cards, or of the announced move.
+/// A change to member attributes or to the pending address update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberChange {
-    /// Writes the card of a member, whether there was one or not.
+    /// Creates or replaces a member's attributes.
     Write {
-        /// The member.
+        /// Member id.
         id: NodeId,
-        /// Its card.
-        attributes: MemberCard,
+        /// The new attributes.
+        attributes: MemberAttributes,
     },
-    /// Removes a member's card, if there is one.
+    /// Removes a member's attributes, if any.
     Remove {
-        /// The member.
+        /// Member id.
         id: NodeId,
     },
-    /// Announces a move or clears it. Does nothing if another change came first.
+    /// Sets or clears the pending address update by compare-and-swap. It is a no-op if another change came
+    /// first.
     UpdateAddress {
-        /// The move that has to be stored now.
-        expected: Option<MemberMove>,
-        /// The move that takes its place.
-        next: Option<MemberMove>,
+        /// The update that must currently be stored.
+        expected: Option<AddressUpdate>,
+        /// The update that replaces it.
+        next: Option<AddressUpdate>,
     },
 }
 
-impl Encode for MemberMove {
+impl Encode for AddressUpdate {
     fn encode_to(&self, out: &mut Vec<u8>) {
         out.field(&self.id).field(&self.addr);
     }
 }
 
-impl MemberMove {
-    /// Reads what [`Encode::encode_to`] wrote.
+impl AddressUpdate {
+    /// Decodes the output of [`Encode::encode_to`].
     pub fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self { id: r.u64("member")?, addr: r.string("address")? })
     }
 }
 
-impl MemberCard {
-    /// Appends the form that is stored and sent.
+impl MemberAttributes {
+    /// Appends the encoding used on disk and on the wire.
     pub fn encode_to(&self, out: &mut Vec<u8>) {
         out.field(&self.name).list(&self.peer_urls).list(&self.client_urls).field(&self.will_vote);
     }
 
-    /// Reads what [`Self::encode_to`] wrote.
+    /// Decodes the output of [`Self::encode_to`].
     pub fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             name: r.string("name")?,
-            peer_urls: r.list("URLs for peers", |r| r.string("URL"))?,
-            client_urls: r.list("URLs for clients", |r| r.string("URL"))?,
+            peer_urls: r.list("peer URLs", |r| r.string("URL"))?,
+            client_urls: r.list("client URLs", |r| r.string("URL"))?,
             will_vote: r.option("vote", |r| r.bool("vote"))?,
         })
     }
@@ -102,34 +103,34 @@ impl Encode for MemberChange {
 }
 
 impl MemberChange {
-    /// Reads what [`Encode::encode_to`] wrote.
+    /// Decodes the output of [`Encode::encode_to`].
     pub(super) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
-        match r.u8("change of a card")? {
-            1 => Ok(Self::Write { id: r.u64("member")?, attributes: MemberCard::decode_from(r)? }),
+        match r.u8("member change")? {
+            1 => Ok(Self::Write { id: r.u64("member")?, attributes: MemberAttributes::decode_from(r)? }),
             2 => Ok(Self::Remove { id: r.u64("member")? }),
             3 => Ok(Self::UpdateAddress {
-                expected: r.option("move", MemberMove::decode_from)?,
-                next: r.option("move", MemberMove::decode_from)?,
+                expected: r.option("move", AddressUpdate::decode_from)?,
+                next: r.option("move", AddressUpdate::decode_from)?,
             }),
-            tag => Err(DecodeError::UnknownTag { field: "change of a card", tag }),
+            tag => Err(DecodeError::UnknownTag { field: "member change", tag }),
         }
     }
 }
 
-/// The `host:port` of a URL, or the path of a socket.
-pub fn place_of(url: &str) -> &str {
-    url.split_once("://").map_or(url, |(_, place)| place).trim_end_matches('/')
+/// Returns the `host:port` of a URL, or the path of a Unix socket.
+pub fn url_addr(url: &str) -> &str {
+    url.split_once("://").map_or(url, |(_, addr)| addr).trim_end_matches('/')
 }
 
-/// The id of the member that others reach at these URLs. Everybody derives the same one, in whatever order
-/// the URLs stand, and whether TLS is spoken there or not: a cluster may go over to it.
+/// Derives a member id from its peer URLs. The id is independent of their order and scheme, so that all nodes
+/// agree on it and a cluster can switch to TLS.
 pub fn member_id(peer_urls: &[String]) -> NodeId {
-    let mut places: Vec<_> = peer_urls.iter().map(|url| place_of(url).to_ascii_lowercase()).collect();
-    places.sort();
-    places.dedup();
-    let digest: [u8; 32] = Sha256::digest(places.join(",").as_bytes()).into();
+    let mut addrs: Vec<_> = peer_urls.iter().map(|url| url_addr(url).to_ascii_lowercase()).collect();
+    addrs.sort();
+    addrs.dedup();
+    let digest: [u8; 32] = Sha256::digest(addrs.join(",").as_bytes()).into();
     let number = digest.first_chunk().map_or(0, |bytes| NodeId::from_be_bytes(*bytes));
-    // No node has the id 0.
+    // Zero is not a valid node id.
     (number & MAX_ID).max(1)
 }
 
@@ -138,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_id_of_a_member_comes_of_where_others_reach_it_and_is_fixed_for_good() {
+    fn member_id_is_stable_and_derived_from_peer_urls() {
         let id = |urls: &[&str]| member_id(&urls.iter().map(|url| (*url).to_owned()).collect::<Vec<_>>());
         assert_eq!(id(&["http://10.0.0.1:2380"]), 2_278_010_605_977_880);
         assert_eq!(id(&["https://10.0.0.1:2380/"]), id(&["http://10.0.0.1:2380"]));

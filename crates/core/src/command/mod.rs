@@ -1,12 +1,10 @@
-//! All that crosses consensus: what a client asks to be written, and what
-//! applying it answered.
+//! Commands and their outcomes: everything that goes through consensus.
 //!
-//! A [`Command`] is encoded once, by the node that takes the request, into a
-//! [`Proposal`]. Those bytes travel to the leader, through the log and to every
-//! replica unchanged. They are decoded where they are applied, and once before by a leader
-//! that another node has forwarded them to, which may be of a newer release. Commands carry no
-//! clock of the node that applies them: where time matters, the proposer's time
-//! is part of the command, so that every replica reads the same one.
+//! The node that receives a request encodes the [`Command`] once, as a [`Proposal`]. Those bytes travel
+//! unchanged to the leader, through the log and to every replica. They are decoded at apply, and also by a
+//! leader that receives them from another node, which may run a newer release. Applying a command never reads
+//! the local clock: where time matters, the command carries the proposer's time, so that all replicas see the
+//! same value.
 
 use std::fmt;
 
@@ -14,9 +12,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use crate::auth::{AccessChange, Author};
+use crate::auth::{AuthChange, Principal};
 use crate::codec::{DecodeError, Encode, Reader, Writer as _};
-use crate::limit::CallKind;
+use crate::limit::RequestClass;
 
 mod alarm;
 mod entry;
@@ -26,28 +24,28 @@ mod quota;
 mod txn;
 
 pub use alarm::{Alarm, AlarmKind};
-pub use member::{MemberCard, MemberChange, MemberMove, member_id, place_of};
+pub use member::{AddressUpdate, MemberAttributes, MemberChange, member_id, url_addr};
 pub use outcome::{OpOutcome, Outcome, OutcomeResult, Outcomes, Rejection, TxnOutcome};
 pub use quota::QuotaChange;
 pub use txn::{Compare, DeleteOp, MAX_TXN_DEPTH, Op, PutOp, Relation, Target, Txn};
 
-/// The highest feature level that this release understands.
+/// The highest feature level that this release supports.
 ///
-/// Every command begins with the level that it needs, and a cluster has one that all its
-/// members have agreed on (`members/feature_level.rs`). What needs a higher one is not
-/// proposed, and where it is met in a log all the same, the node stops rather than diverge.
+/// Every command starts with the level that it requires, and the cluster has a level that all its members
+/// support (`members/feature_level.rs`). A command above the cluster's level is never proposed. A node that
+/// still finds an unsupported one in its log stops rather than diverge.
 pub const FEATURE_LEVEL: u8 = 1;
-/// The highest revision that revisions can be moved on to: half of what programs that read JSON
-/// keep exact, so that the other half is left for writes.
+/// Maximum target of a revision bump: half of the integer range that JSON clients represent exactly, leaving
+/// the other half for writes.
 pub const MAX_BUMPED_REVISION: i64 = 1 << 52;
-/// The level of a cluster that never agreed on another.
+/// The feature level of a cluster that has never raised it.
 pub const FIRST_FEATURE_LEVEL: u8 = 1;
 
-/// What a write demands of the key before it happens (compare-and-set).
+/// Precondition of a write on its key (compare-and-set).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Condition {
-    /// The key's modification revision is this one; zero means that it is absent.
+    /// The key has this `mod_revision`; zero means that it does not exist.
     ModRevision(i64),
     /// The key exists.
     Exists,
@@ -55,23 +53,23 @@ pub enum Condition {
     Absent,
 }
 
-/// One change of the replicated state.
+/// One change to the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Write {
     /// Sets the key's value.
     Put {
-        /// The key, 1 to the configured limit of bytes.
+        /// The key: at least one byte, and at most the configured limit.
         #[serde(with = "json_bytes")]
         key: Bytes,
         /// The value, possibly empty.
         #[serde(with = "json_bytes")]
         value: Bytes,
-        /// The lease the key is attached to; zero is none.
+        /// The lease to attach the key to; zero for none.
         #[serde(default)]
         lease: i64,
     },
-    /// Removes the key, if it is there.
+    /// Deletes the key if it exists.
     Delete {
         /// The key.
         #[serde(with = "json_bytes")]
@@ -79,147 +77,142 @@ pub enum Write {
     },
     /// Runs a transaction.
     Txn(Txn),
-    /// Makes revisions below this one unreadable, so that what only they need can
-    /// be given back to the disk.
+    /// Makes revisions below this one unreadable, so that their disk space can be reclaimed.
     Compact {
         /// The oldest revision that stays readable.
         revision: i64,
     },
     /// Creates a lease.
     LeaseGrant {
-        /// Its id; never zero.
+        /// Lease id; never zero.
         id: i64,
-        /// Its time to live in seconds.
+        /// TTL in seconds.
         ttl: i64,
     },
-    /// Ends a lease and removes the keys that are attached to it: as many as one
-    /// command may, the rest when it is asked for again.
+    /// Revokes a lease and deletes its keys, up to the per-command limit. Repeating the command deletes the
+    /// rest.
     LeaseRevoke {
-        /// The lease.
+        /// Lease id.
         id: i64,
     },
-    /// Starts the time to live of leases anew.
+    /// Renews leases, restarting their TTL.
     LeaseRenew {
-        /// The leases, of which any may be gone.
+        /// Lease ids; some may no longer exist.
         ids: Vec<i64>,
     },
-    /// Moves the clock of leases on, and ends leases whose time is up by it.
+    /// Advances the lease clock and expires the leases that are due.
     LeaseTick {
-        /// The term of the leader that proposes it. In a log entry of another
-        /// term it does nothing, so that a deposed leader's clock never counts.
+        /// Term of the proposing leader. The command is a no-op in a log entry of another term, so that a
+        /// deposed leader's clock never takes effect.
         term: u64,
-        /// Milliseconds on the clock of leases, which runs only while there is a
-        /// leader and a lease.
+        /// The lease clock in milliseconds. It runs only while there is a leader and at least one lease.
         clock: u64,
-        /// Leases that the leader holds to be expired. One that was renewed
-        /// meanwhile is left alone.
+        /// Leases that the leader considers expired. Any that were renewed in the meantime are skipped.
         expired: Vec<i64>,
     },
     /// Raises or disarms an alarm.
     Alarm {
-        /// What is wrong.
+        /// The kind of alarm.
         kind: AlarmKind,
-        /// With which member.
+        /// The affected member.
         member: u64,
-        /// Whether it is raised from now on.
+        /// True to raise the alarm, false to disarm it.
         raised: bool,
     },
-    /// Says that all members understand commands up to this feature level.
+    /// Raises the cluster's feature level, once all members support it.
     FeatureLevel {
-        /// The term of the leader that asked them. In a log entry of another term it does
-        /// nothing, for members may have changed since.
+        /// Term of the leader that polled the members. The command is a no-op in a log entry of another term,
+        /// because membership may have changed.
         term: u64,
-        /// The level; a lower one than the cluster's changes nothing.
+        /// The new level; a no-op if below the current one.
         level: u8,
     },
-    /// Lets revisions go on at this one, with all before it compacted, for programs that
-    /// remember later revisions than a restored store has.
+    /// Bumps the revision and compacts everything before it, for clients that remember later revisions than a
+    /// restored store has.
     BumpRevision {
-        /// The revision; one that was reached already changes nothing.
+        /// The new revision; a no-op if it has already been reached.
         revision: i64,
     },
     /// Changes users or roles.
-    Access(AccessChange),
-    /// Makes a token known to all members, for a user whose password was right.
+    Access(AuthChange),
+    /// Replicates an auth token for a user whose password was verified.
     Login {
-        /// The user.
+        /// User name.
         name: String,
-        /// The token's SHA-256: a log that is stolen lets nobody in.
+        /// SHA-256 of the token, so that a stolen log grants no access.
         #[serde(with = "json_bytes")]
         token: Bytes,
-        /// The revision of the rules at which the password was right.
+        /// Auth revision at which the password was verified.
         at: u64,
     },
-    /// Changes how many bytes the keys with a prefix may take.
+    /// Changes the storage quota of a key prefix.
     Quota(QuotaChange),
-    /// Changes the names of a member.
+    /// Changes a member's attributes or address.
     Member(MemberChange),
 }
 
-/// The needs of a kind of write. Everything that treats kinds differently, short of encoding and applying
-/// them, goes by these.
+/// Properties of a kind of write. Apart from encoding and apply, all code that distinguishes kinds of writes
+/// uses these.
 #[derive(Debug, Clone, Copy)]
-pub struct Traits<'a> {
-    /// The rights that its author needs, and the sizes that it must keep.
+pub struct WriteTraits<'a> {
+    /// What it targets, which determines the required permissions and the size limits.
     pub subject: Subject<'a>,
-    /// Its effect on the data, by which alarms and full disks refuse it.
+    /// Its effect on the data, which determines whether an alarm or a full disk rejects it.
     pub effect: Effect,
-    /// The calls among which it takes a place.
-    pub calls: CallKind,
-    /// The feature level at which a release first understood all that is in it. A new kind of write,
-    /// operation, condition or alarm, and a new field of one, needs the next level; what was there before is
-    /// written as before.
+    /// Its request class for admission control.
+    pub class: RequestClass,
+    /// The feature level that introduced everything in it. A new kind of write, operation, condition or
+    /// alarm, or a new field in one, needs the next level; existing ones keep their encoding.
     pub level: u8,
-    /// Whether it is proposed again when its fate is unknown.
-    pub is_repeated: bool,
+    /// Whether it is proposed again when its outcome is unknown.
+    pub is_retryable: bool,
 }
 
-/// The thing that a write is about.
+/// What a write targets.
 #[derive(Debug, Clone, Copy)]
 pub enum Subject<'a> {
     /// One key.
     Key {
         /// The key.
         key: &'a Bytes,
-        /// The length of its new value.
+        /// Length of the new value.
         value_bytes: usize,
-        /// The lease that it is attached to; zero is none.
+        /// The lease to attach the key to; zero for none.
         lease: i64,
     },
     /// The keys of a transaction.
     Txn(&'a Txn),
-    /// A lease that is to be, which any known user may have.
+    /// A new lease, which any authenticated user may create.
     NewLease,
-    /// A lease, with the keys that are attached to it.
+    /// A lease and its attached keys.
     Lease(i64),
-    /// The store as a whole, which needs the role `root`.
+    /// The whole store, which requires the `root` role.
     Store,
-    /// The business of nodes, which alone make such a write: of what they see themselves, of many callers'
-    /// renewals, who were asked one by one, of a password that was right, and of a change of the members that
-    /// was allowed.
-    Nodes,
+    /// An internal write that only nodes propose: their own observations, batched lease renewals that were
+    /// authorized individually, verified logins, and authorized membership changes.
+    Internal,
 }
 
-/// The effect of a write on the data, from the least that it asks of a disk to the most.
+/// The effect of a write on the data, ordered by increasing demand for disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
-    /// It has none, so no alarm refuses it. Who may do what is no data, and is needed most when something is
-    /// wrong; a tick of leases says itself what it leaves alone.
+    /// No effect on the data, so no alarm rejects it. Auth changes count as such, since they are needed most
+    /// when something is wrong. A lease tick decides for itself what to skip.
     None,
-    /// It gives history up, which is done on a full disk too.
+    /// Discards history, which is allowed even on a full disk.
     Compacts,
-    /// It removes keys, which are kept until they are compacted. A transaction may add some too.
+    /// Deletes keys, which use space until they are compacted. A transaction may also add keys.
     Changes,
-    /// It stores something.
+    /// Adds data.
     Adds,
 }
 
 impl Write {
-    /// The table of commands.
-    pub fn traits(&self) -> Traits<'_> {
-        use CallKind::{Administration, Writes};
-        use Subject::{Key, Lease, NewLease, Nodes, Store};
-        let (subject, effect, calls) = match self {
+    /// Returns the properties of this kind of write.
+    pub fn traits(&self) -> WriteTraits<'_> {
+        use RequestClass::{Administration, Writes};
+        use Subject::{Internal, Key, Lease, NewLease, Store};
+        let (subject, effect, class) = match self {
             Self::Put { key, value, lease } => {
                 (Key { key, value_bytes: value.len(), lease: *lease }, Effect::Adds, Writes)
             }
@@ -239,95 +232,93 @@ impl Write {
             | Self::FeatureLevel { .. }
             | Self::Login { .. }
             | Self::Quota(QuotaChange::Count { .. })
-            | Self::Member(_) => (Nodes, Effect::None, Administration),
+            | Self::Member(_) => (Internal, Effect::None, Administration),
         };
         let level = FIRST_FEATURE_LEVEL;
-        // To renew twice does no harm.
-        Traits { subject, effect, calls, level, is_repeated: matches!(self, Self::LeaseRenew { .. }) }
+        // Renewing a lease twice is harmless.
+        WriteTraits { subject, effect, class, level, is_retryable: matches!(self, Self::LeaseRenew { .. }) }
     }
 
-    /// Whether it may add data, for which there must be room.
+    /// Returns whether the write may add data, and so needs disk space.
     pub fn may_add(&self) -> bool {
-        let Traits { subject, effect, .. } = self.traits();
+        let WriteTraits { subject, effect, .. } = self.traits();
         effect == Effect::Adds || matches!(subject, Subject::Txn(txn) if txn.may_put())
     }
 
-    /// Roughly how many bytes it takes as encoded, if that is much.
+    /// Estimates the encoded size, for preallocation.
     fn size_hint(&self) -> usize {
-        const REST: usize = 64;
-        if let Self::Put { key, value, .. } = self { REST + key.len() + value.len() } else { REST }
+        const OVERHEAD: usize = 64;
+        if let Self::Put { key, value, .. } = self { OVERHEAD + key.len() + value.len() } else { OVERHEAD }
     }
 }
 
-/// A client's token that makes a write apply at most once.
+/// A client's idempotency key, which makes a write apply at most once.
 ///
-/// The state machine remembers the outcome under `token` until a later command
+/// The state machine remembers the outcome under `key` until a later command
 /// carries a time past `expires_at_ms`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Idempotency {
-    /// The client's token.
+    /// The idempotency key.
     #[serde(with = "json_bytes")]
     pub key: Bytes,
-    /// The leader's clock of idempotency keys when it proposed the command, in
-    /// milliseconds; zero before. Replicas take it from the log and never from their own
-    /// clock.
+    /// The leader's idempotency clock when it proposed the command, in milliseconds; zero until then.
+    /// Replicas read it from the log, never from their own clock.
     pub proposed_at_ms: u64,
     /// When the outcome may be forgotten, on the same clock.
     pub expires_at_ms: u64,
     /// A log index that was applied before the first attempt of the write was sent. With it, the write is
-    /// rejected rather than executed twice once its token may have been forgotten.
+    /// rejected rather than executed twice once its idempotency key may have been forgotten.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stamp: Option<u64>,
 }
 
-/// What the log holds for the state machine.
+/// A state machine command, as stored in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
     /// The change.
     pub write: Write,
-    /// What must hold for the change to happen; for puts and deletes of one key
-    /// only.
+    /// Precondition of the write; only for single-key puts and deletes.
     #[serde(default)]
     pub condition: Option<Condition>,
-    /// The token under which the outcome is remembered.
+    /// The idempotency key under which the outcome is remembered.
     #[serde(default)]
     pub idempotency: Option<Idempotency>,
-    /// Who asked for it, which all replicas judge by their rules.
+    /// The requesting principal, which every replica authorizes at apply.
     #[serde(default)]
-    pub principal: Author,
+    pub principal: Principal,
 }
 
 impl Command {
-    /// Sets `key` to `value`, unconditionally and without a lease.
+    /// Creates an unconditional put without a lease.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Self::of(Write::Put { key: key.into(), value: value.into(), lease: 0 })
+        Self::new(Write::Put { key: key.into(), value: value.into(), lease: 0 })
     }
 
-    /// Removes `key`, unconditionally.
+    /// Creates an unconditional delete.
     pub fn delete(key: impl Into<Bytes>) -> Self {
-        Self::of(Write::Delete { key: key.into() })
+        Self::new(Write::Delete { key: key.into() })
     }
 
-    /// Makes `write` happen, unconditionally.
-    pub fn of(write: Write) -> Self {
-        Self { write, condition: None, idempotency: None, principal: Author::Anonymous }
+    /// Creates an unconditional, anonymous command.
+    pub fn new(write: Write) -> Self {
+        Self { write, condition: None, idempotency: None, principal: Principal::Anonymous }
     }
 
-    /// The same command, carried out only if `condition` holds.
+    /// Makes the command execute only if `condition` holds.
     #[must_use]
     pub fn only_if(mut self, condition: Condition) -> Self {
         self.condition = Some(condition);
         self
     }
 
-    /// The same command, asked for by `author`.
+    /// Sets the command's principal.
     #[must_use]
-    pub fn by(mut self, author: Author) -> Self {
-        self.principal = author;
+    pub fn with_principal(mut self, principal: Principal) -> Self {
+        self.principal = principal;
         self
     }
 
-    /// The bytes that go into the log.
+    /// Encodes the command for the log.
     pub fn encode(&self) -> Proposal {
         let mut out = Vec::with_capacity(self.write.size_hint());
         out.tag(self.write.traits().level).field(&self.principal);
@@ -358,26 +349,26 @@ impl Encode for Write {
     }
 }
 
-impl Encode for Author {
+impl Encode for Principal {
     fn encode_to(&self, out: &mut Vec<u8>) {
         match self {
             Self::Anonymous => out.tag(0),
             Self::Operator => out.tag(1),
-            // The revision first, so that it can be left out where only the name counts.
+            // The revision comes first, so that it can be skipped where only the name matters.
             Self::User { name, at } => out.tag(2).field(at).field(name),
         };
     }
 }
 
-fn read_author(r: &mut Reader) -> Result<Author, DecodeError> {
-    match r.u8("author")? {
-        0 => Ok(Author::Anonymous),
-        1 => Ok(Author::Operator),
+fn read_principal(r: &mut Reader) -> Result<Principal, DecodeError> {
+    match r.u8("principal")? {
+        0 => Ok(Principal::Anonymous),
+        1 => Ok(Principal::Operator),
         2 => {
-            let at = r.u64("revision of the rules")?;
-            Ok(Author::User { name: r.string("user")?, at })
+            let at = r.u64("auth revision")?;
+            Ok(Principal::User { name: r.string("user")?, at })
         }
-        tag => Err(DecodeError::UnknownTag { field: "author", tag }),
+        tag => Err(DecodeError::UnknownTag { field: "principal", tag }),
     }
 }
 
@@ -410,7 +401,7 @@ impl Encode for Idempotency {
 fn read_idempotency(r: &mut Reader) -> Result<Option<Idempotency>, DecodeError> {
     r.option("idempotency", |r| {
         Ok(Idempotency {
-            key: r.bytes("idempotency token")?,
+            key: r.bytes("idempotency key")?,
             stamp: r.option("stamp", |r| r.u64("stamp"))?,
             proposed_at_ms: r.u64("proposal time")?,
             expires_at_ms: r.u64("expiry time")?,
@@ -418,95 +409,97 @@ fn read_idempotency(r: &mut Reader) -> Result<Option<Idempotency>, DecodeError> 
     })
 }
 
-/// The fields before the write.
-struct Head {
-    author: Author,
+/// The fields that precede the write.
+struct CommandHeader {
+    principal: Principal,
     condition: Option<Condition>,
     idempotency: Option<Idempotency>,
 }
 
-/// Reads the level and who asked.
-fn read_origin(r: &mut Reader) -> Result<Author, DecodeError> {
+/// Reads the feature level and the principal.
+fn read_level_and_principal(r: &mut Reader) -> Result<Principal, DecodeError> {
     r.u8("feature level")?;
-    read_author(r)
+    read_principal(r)
 }
 
-/// Reads all that stands before the write.
-fn read_head(r: &mut Reader) -> Result<Head, DecodeError> {
-    let (author, condition) = (read_origin(r)?, read_condition(r)?);
-    Ok(Head { author, condition, idempotency: read_idempotency(r)? })
+/// Reads everything that precedes the write.
+fn read_header(r: &mut Reader) -> Result<CommandHeader, DecodeError> {
+    let (principal, condition) = (read_level_and_principal(r)?, read_condition(r)?);
+    Ok(CommandHeader { principal, condition, idempotency: read_idempotency(r)? })
 }
 
-/// An encoded [`Command`], or several that share a log entry (`command/entry.rs`): what Openraft
-/// carries as application data. It shows its size only: keys and values are the user's and stay out of logs.
+/// An encoded [`Command`], or a batch of them in one log entry (`command/entry.rs`): Openraft's application
+/// data. It displays only its size, to keep user keys and values out of logs.
 #[derive(Clone, PartialEq, Eq, derive_more::Display)]
 #[display("command of {} bytes", _0.len())]
 pub struct Proposal(Bytes);
 
 impl Proposal {
-    /// Takes bytes from the log or the network without looking at them; whether
-    /// they decode is found out by [`Self::decode`].
+    /// Wraps bytes from the log or the network without validating them; [`Self::decode`] does that.
     pub fn from_bytes(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
-    /// The encoded bytes.
+    /// Returns the encoded bytes.
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// The feature level that the command needs.
+    /// Returns the feature level that the command requires.
     pub fn feature_level(&self) -> u8 {
         self.0.first().copied().unwrap_or_default()
     }
 
-    /// Identifies what the command asks for and who did, apart from its token, times and stamp. By the
-    /// bytes in the log: they are the same for all replicas, whatever each release would write.
+    /// Returns a hash of the request and its principal, excluding the idempotency key, times and stamp. It
+    /// hashes the bytes in the log, which are the same on all replicas regardless of how each release would
+    /// encode them.
     pub fn fingerprint(&self) -> u64 {
         let bytes = &self.0;
         let mut r = Reader::new(bytes.clone());
         let read = |r: &Reader| bytes.len() - r.remaining();
-        let origin = read_origin(&mut r);
-        let begun = read(&r);
-        let condition = origin.and_then(|author| Ok((author, read_condition(&mut r)?)));
+        let origin = read_level_and_principal(&mut r);
+        let condition_start = read(&r);
+        let condition = origin.and_then(|principal| Ok((principal, read_condition(&mut r)?)));
         let condition_end = read(&r);
-        let token = condition.and_then(|(author, _)| Ok((author, read_idempotency(&mut r)?)));
-        // What does not decode is never carried out.
-        let (author, behind) = match token {
-            Ok((author, _)) => (author, bytes.slice(read(&r)..)),
-            Err(_) => (Author::Anonymous, Bytes::new()),
+        let token = condition.and_then(|(principal, _)| Ok((principal, read_idempotency(&mut r)?)));
+        // A command that does not decode is never executed.
+        let (principal, body) = match token {
+            Ok((principal, _)) => (principal, bytes.slice(read(&r)..)),
+            Err(_) => (Principal::Anonymous, Bytes::new()),
         };
         let mut before = vec![self.feature_level()];
         // The auth revision may change between two attempts of the same write.
-        before.field(&author.at_no_revision());
-        before.extend_from_slice(&bytes.slice(begun..condition_end));
-        XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot(&before), &behind)
+        before.field(&principal.without_auth_revision());
+        before.extend_from_slice(&bytes.slice(condition_start..condition_end));
+        XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot(&before), &body)
     }
 
-    /// Says that a command with a token is proposed at `now`: the token lives as long as
-    /// before, from then on. Others are left as they are, and so is what does not decode.
+    /// Sets the proposal time of a command with an idempotency key to `now`, keeping the key's lifetime.
+    /// Other commands and undecodable bytes are returned unchanged.
     #[must_use]
     pub fn proposed_at(self, now: u64) -> Self {
         let mut r = Reader::new(self.0.clone());
-        let Ok(Head { idempotency: Some(idempotency), .. }) = read_head(&mut r) else { return self };
+        let Ok(CommandHeader { idempotency: Some(idempotency), .. }) = read_header(&mut r) else {
+            return self;
+        };
         let lifetime = idempotency.expires_at_ms.saturating_sub(idempotency.proposed_at_ms);
-        let behind = self.0.len() - r.remaining();
+        let header_end = self.0.len() - r.remaining();
         let mut bytes = self.0.to_vec();
         let times = [now, now.saturating_add(lifetime)].map(u64::to_le_bytes);
-        if let Some(place) = bytes.get_mut(behind - size_of_val(&times)..behind) {
-            place.copy_from_slice(times.as_flattened());
+        if let Some(slot) = bytes.get_mut(header_end - size_of_val(&times)..header_end) {
+            slot.copy_from_slice(times.as_flattened());
         }
         Self(bytes.into())
     }
 
-    /// Reads the command; keys and values share the proposal's memory.
+    /// Decodes the command; keys and values share the proposal's memory.
     pub fn decode(&self) -> Result<Command, DecodeError> {
         let mut r = Reader::new(self.0.clone());
         let level = r.clone().u8("feature level")?;
         if !(FIRST_FEATURE_LEVEL..=FEATURE_LEVEL).contains(&level) {
             return Err(DecodeError::Version { what: "command", found: level, known: FEATURE_LEVEL });
         }
-        let Head { author, condition, idempotency } = read_head(&mut r)?;
+        let CommandHeader { principal, condition, idempotency } = read_header(&mut r)?;
         let write = match r.u8("write")? {
             1 => Write::Put { key: r.bytes("key")?, lease: r.i64("lease")?, value: r.bytes("value")? },
             2 => Write::Delete { key: r.bytes("key")? },
@@ -527,18 +520,18 @@ impl Proposal {
             },
             10 => Write::FeatureLevel { term: r.u64("term")?, level: r.u8("level")? },
             11 => Write::BumpRevision { revision: r.i64("revision")? },
-            12 => Write::Access(AccessChange::decode_from(&mut r)?),
+            12 => Write::Access(AuthChange::decode_from(&mut r)?),
             13 => Write::Login {
                 name: r.string("user")?,
                 token: r.bytes("token")?,
-                at: r.u64("revision of the rules")?,
+                at: r.u64("auth revision")?,
             },
             14 => Write::Quota(QuotaChange::decode_from(&mut r)?),
             15 => Write::Member(MemberChange::decode_from(&mut r)?),
             tag => return Err(DecodeError::UnknownTag { field: "write", tag }),
         };
         r.finish()?;
-        Ok(Command { write, condition, idempotency, principal: author })
+        Ok(Command { write, condition, idempotency, principal })
     }
 }
 
@@ -554,7 +547,7 @@ impl fmt::Debug for Proposal {
     }
 }
 
-/// JSON form of byte strings: a string when they are UTF-8, else `{"base64": "…"}`.
+/// JSON encoding of byte strings: a string if they are UTF-8, else `{"base64": "…"}`.
 pub mod json_bytes {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
@@ -563,7 +556,7 @@ pub mod json_bytes {
 
     #[derive(Serialize, Deserialize)]
     #[serde(untagged)]
-    enum Form {
+    enum JsonBytes {
         Text(String),
         Binary { base64: String },
     }
@@ -572,21 +565,21 @@ pub mod json_bytes {
     pub fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(bytes) {
             Ok(text) => serializer.serialize_str(text),
-            Err(_) => Form::Binary { base64: STANDARD.encode(bytes) }.serialize(serializer),
+            Err(_) => JsonBytes::Binary { base64: STANDARD.encode(bytes) }.serialize(serializer),
         }
     }
 
     /// Deserializes a byte string from either form.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
-        match Form::deserialize(deserializer)? {
-            Form::Text(text) => Ok(text.into()),
-            Form::Binary { base64 } => {
+        match JsonBytes::deserialize(deserializer)? {
+            JsonBytes::Text(text) => Ok(text.into()),
+            JsonBytes::Binary { base64 } => {
                 STANDARD.decode(base64).map(Bytes::from).map_err(serde::de::Error::custom)
             }
         }
     }
 
-    /// The same where the bytes may be missing.
+    /// JSON encoding of optional byte strings.
     pub mod option {
         use bytes::Bytes;
         use serde::{Deserialize, Deserializer, Serialize, Serializer};

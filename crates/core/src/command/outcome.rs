@@ -1,4 +1,4 @@
-//! What applying a log entry answered, and its stored and sent form.
+//! The outcome of applying a log entry, and its encoding on disk and on the wire.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,105 +8,105 @@ use serde::{Deserialize, Serialize};
 
 use super::json_bytes;
 use super::txn::MAX_TXN_DEPTH;
-use crate::auth::AccessRefusal;
+use crate::auth::AuthError;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 use crate::keyspace::{KeyValue, RangeResult};
-use crate::memory_budget::{AnswerBytes, InflightBytes};
+use crate::memory_budget::{MemoryBudget, ResponseReservation};
 
 const OUTCOME_VERSION: u8 = 1;
 
-/// Why the state machine refused a command. Deterministic: every replica refuses
-/// the same command for the same reason.
+/// Why the state machine rejected a command. It is deterministic: every replica rejects the same command for
+/// the same reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Rejection {
     /// The condition did not hold.
     #[error("the condition does not hold: the key's modification revision is {mod_revision}")]
     ConditionFailed {
-        /// The key's modification revision when the command was applied; zero if absent.
+        /// The key's `mod_revision` when the command was applied; zero if the key was absent.
         mod_revision: i64,
     },
-    /// The idempotency token was used by a different write.
+    /// The idempotency key was used by a different write.
     #[error("the idempotency key was used for a different write")]
     IdempotencyMismatch,
-    /// The idempotency token is unknown, and its stamp does not rule out that it was forgotten.
+    /// The idempotency key is unknown, and its stamp does not rule out that it was forgotten.
     #[error("the stamp is older than a forgotten idempotency key, or was never issued")]
     StaleStamp,
-    /// The command does not decode on this release.
+    /// This release cannot decode the command.
     #[error("the command cannot be decoded: {0}")]
     Undecodable(String),
-    /// A lease that is named does not exist, or has ended.
+    /// The lease does not exist or has expired.
     #[error("lease {id} does not exist")]
     LeaseNotFound {
-        /// The lease.
+        /// Lease id.
         id: i64,
     },
-    /// The lease to be granted exists already.
-    #[error("lease {id} exists already")]
+    /// The lease to be granted already exists.
+    #[error("lease {id} already exists")]
     LeaseExists {
-        /// The lease.
+        /// Lease id.
         id: i64,
     },
-    /// A put that keeps a key's value or lease met no key.
+    /// A put asked to keep the value or lease of a key that does not exist.
     #[error("the key whose value or lease should be kept does not exist")]
     KeyNotFound,
-    /// The revision that is named was compacted.
+    /// The requested revision has been compacted.
     #[error("revision {requested} has been compacted; the oldest that can be read is {oldest}")]
     Compacted {
-        /// The revision asked for.
+        /// The requested revision.
         requested: i64,
         /// The oldest readable revision.
         oldest: i64,
     },
-    /// The revision that is named is not written yet.
+    /// The requested revision has not been written yet.
     #[error("revision {requested} is in the future; the current one is {current}")]
     FutureRevision {
-        /// The revision asked for.
+        /// The requested revision.
         requested: i64,
-        /// The store's revision.
+        /// The current revision.
         current: i64,
     },
-    /// The command was carried out, now or when its idempotency token was new, but
-    /// its answer was too large to be kept.
-    #[error("the write was carried out at revision {revision}; its answer was too large to be kept")]
+    /// The command was executed, now or on the first use of its idempotency key, but its response was too
+    /// large to keep.
+    #[error("the write was executed at revision {revision}, but its response was too large to keep")]
     ResponseUnavailable {
-        /// The store's revision after it.
+        /// The store's revision after the write.
         revision: i64,
     },
-    /// An alarm says that there is no room for more.
+    /// The `NOSPACE` alarm is active.
     #[error("the NOSPACE alarm is raised on member {member}")]
     NoSpace {
-        /// The first member that it is raised on.
+        /// The first member with the alarm.
         member: u64,
     },
-    /// An alarm says that the data may be damaged.
+    /// The `CORRUPT` alarm is active.
     #[error("the CORRUPT alarm is raised on member {member}")]
     Corrupt {
-        /// The first member that it is raised on.
+        /// The first member with the alarm.
         member: u64,
     },
-    /// The command would remove more than one may.
+    /// The command would exceed the deletion limit.
     #[error("it would remove more than {max_keys} keys, or {max_bytes} bytes of keys and values")]
     DeletionTooLarge {
-        /// The most keys.
+        /// Maximum number of keys.
         max_keys: u64,
-        /// The most bytes of keys and values.
+        /// Maximum bytes of keys and values.
         max_bytes: u64,
     },
-    /// The compares and reads of the command would look at more than one may.
+    /// The command's compares and reads would exceed the scan limit.
     #[error(
-        "its compares and reads would look at more than {max_keys} keys, or {max_bytes} bytes of keys and values"
+        "its compares and reads would scan more than {max_keys} keys, or {max_bytes} bytes of keys and values"
     )]
     ScanTooLarge {
-        /// The most keys.
+        /// Maximum number of keys.
         max_keys: u64,
-        /// The most bytes of keys and values.
+        /// Maximum bytes of keys and values.
         max_bytes: u64,
     },
-    /// The caller may not do it, or the change of users and roles can't be.
+    /// Authorization failed, or the auth change is invalid.
     #[error(transparent)]
-    Access(AccessRefusal),
-    /// The keys with a prefix would take more bytes together than their quota permits.
+    Access(AuthError),
+    /// The write would exceed the quota of a key prefix.
     #[error(
         "the quota of {prefix} is {limit} bytes, and its keys would take {bytes}",
         prefix = String::from_utf8_lossy(prefix)
@@ -115,38 +115,38 @@ pub enum Rejection {
         /// The prefix that has the quota.
         #[serde(with = "json_bytes")]
         prefix: Bytes,
-        /// The most bytes.
+        /// The quota in bytes.
         limit: u64,
-        /// The bytes that they would take.
+        /// The bytes that the keys would use.
         bytes: u64,
     },
 }
 
-/// The answer to a command that was applied.
+/// The outcome of an applied command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// The store's revision after it.
+    /// The store's revision after the command.
     pub revision: i64,
     /// What happened.
     pub result: OutcomeResult,
 }
 
 impl Outcome {
-    /// The outcome as it is answered: without a long answer, if that does not fit among
-    /// what is in `inflight`. Those who ask for long answers must not use up the memory of
-    /// the node, and what is applied can't be refused any more.
+    /// Reserves memory for the response in `budget`. If a large response does not fit, it is replaced with
+    /// [`Rejection::ResponseUnavailable`]: clients must not be able to exhaust the node's memory, and an applied
+    /// command can no longer be rejected.
     #[must_use]
-    pub fn counted_in(self, inflight: &Arc<InflightBytes>) -> Self {
-        let Self { revision, result: OutcomeResult::Txn(done) } = self else { return self };
-        let result = match inflight.hold_answer(done.item_bytes(size_of::<KeyValue>())) {
-            Some(counted) => OutcomeResult::Txn(TxnOutcome { counted, ..done }),
+    pub fn reserve_in(self, budget: &Arc<MemoryBudget>) -> Self {
+        let Self { revision, result: OutcomeResult::Txn(txn) } = self else { return self };
+        let result = match budget.reserve_response(txn.item_bytes(size_of::<KeyValue>())) {
+            Some(counted) => OutcomeResult::Txn(TxnOutcome { counted, ..txn }),
             None => OutcomeResult::Rejected(Rejection::ResponseUnavailable { revision }),
         };
         Self { revision, result }
     }
 }
 
-/// The answer to a log entry: an outcome for each of its commands, in their order.
+/// The result of a log entry: one outcome per command, in order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcomes(pub Vec<Outcome>);
 
@@ -163,83 +163,79 @@ impl fmt::Display for Outcomes {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OutcomeResult {
-    /// Nothing to tell: a new leader's blank entry, a membership, or a command
-    /// that has no answer.
+    /// No result: a new leader's blank entry, a membership entry, or a command without a response.
     Nothing,
     /// The key was set.
     Put {
-        /// Whether the key was absent before.
+        /// Whether the put created the key.
         created: bool,
-        /// How many times the key was set since it was created.
+        /// Number of times the key has been set since it was created.
         version: i64,
     },
-    /// The deletion was carried out.
+    /// The delete was executed.
     Deleted {
-        /// How many keys were removed: none or one.
+        /// Number of keys deleted: zero or one.
         count: u64,
     },
-    /// The command was refused and changed nothing, unless the reason says that it
-    /// was carried out.
+    /// The command was rejected and changed nothing, unless the reason says that it was executed.
     Rejected(Rejection),
-    /// The transaction was carried out.
+    /// The transaction was executed.
     Txn(TxnOutcome),
-    /// What was asked to be compacted is no longer readable.
+    /// The compaction took effect.
     Compacted,
     /// The lease was granted.
     LeaseGranted {
-        /// The lease.
+        /// Lease id.
         id: i64,
-        /// Its time to live in seconds, which may be more than was asked for.
+        /// The granted TTL in seconds, which may exceed the requested one.
         ttl: i64,
     },
-    /// The lease has ended.
+    /// The lease was revoked.
     LeaseRevoked {
-        /// Whether keys of it are still to be removed, by revoking it again.
+        /// Whether keys remain that another revoke must delete.
         more: bool,
     },
     /// The leases were renewed.
     LeasesRenewed {
-        /// For each lease in the order asked, its time to live in seconds; zero if
-        /// there is no such lease.
+        /// The TTL of each lease in seconds, in request order; zero if the lease does not exist.
         ttls: Vec<i64>,
     },
-    /// The alarm is raised or disarmed, as was asked.
+    /// The alarm was raised or disarmed as requested.
     Alarm {
-        /// Whether it was raised before.
+        /// Whether it was already active.
         was_raised: bool,
     },
 }
 
-/// What a transaction did.
+/// The result of a transaction.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnOutcome {
     /// Whether all compares held.
     pub succeeded: bool,
-    /// One answer for each operation of the branch that was taken. Empty on
-    /// replicas that nobody waits for.
+    /// One response per operation of the branch taken. Empty on replicas where no client is waiting.
     pub responses: Vec<OpOutcome>,
-    /// What it counts among all that is in flight.
+    /// Its reservation in the memory budget.
     #[serde(skip)]
-    pub counted: AnswerBytes,
+    pub counted: ResponseReservation,
 }
 
 impl TxnOutcome {
-    /// The bytes of all keys and values of it, and `per_item` for each key besides.
+    /// Returns the total size of its keys and values, plus `per_item` bytes for each key.
     pub fn item_bytes(&self, per_item: usize) -> usize {
         let sum = |items: &[KeyValue]| -> usize {
             items.iter().map(|item| per_item + item.key.len() + item.record.value.len()).sum()
         };
-        let of_response = |response: &OpOutcome| match response {
+        let response_bytes = |response: &OpOutcome| match response {
             OpOutcome::Put { revision: _, previous } => sum(previous.as_slice()),
             OpOutcome::Deleted { revision: _, count: _, previous } => sum(previous),
             OpOutcome::Range { revision: _, found } => sum(&found.items),
             OpOutcome::Txn(nested) => nested.item_bytes(per_item),
         };
-        self.responses.iter().map(of_response).sum()
+        self.responses.iter().map(response_bytes).sum()
     }
 }
 
-/// What one operation of a transaction did.
+/// The result of one operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OpOutcome {
@@ -247,32 +243,32 @@ pub enum OpOutcome {
     Put {
         /// The transaction's revision.
         revision: i64,
-        /// What the key held, if it was asked for and there was something.
+        /// The previous key-value, if it was requested and the key existed.
         previous: Option<KeyValue>,
     },
-    /// A range was removed.
+    /// A range was deleted.
     Deleted {
-        /// The revision after the operation: the transaction's if anything was
-        /// changed up to here, else the one before it.
+        /// The revision after the operation: the transaction's if anything has changed so far, else the
+        /// previous one.
         revision: i64,
-        /// How many keys were removed.
+        /// Number of keys deleted.
         count: u64,
-        /// What they held, if it was asked for.
+        /// The deleted key-values, if requested.
         previous: Vec<KeyValue>,
     },
     /// A range was read.
     Range {
         /// The revision as of the operation.
         revision: i64,
-        /// What was found.
+        /// The result of the read.
         found: RangeResult,
     },
-    /// A nested transaction was carried out.
+    /// A nested transaction was executed.
     Txn(TxnOutcome),
 }
 
 impl Outcome {
-    /// The bytes that are stored for idempotency and sent to a forwarding node.
+    /// Encodes the outcome, to be stored for idempotency or sent to a forwarding node.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(32);
         out.tag(OUTCOME_VERSION).field(&self.revision);
@@ -291,7 +287,7 @@ impl Outcome {
         out
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         read_versioned(bytes, "outcome", OUTCOME_VERSION, |r| {
             let revision = r.i64("revision")?;
@@ -319,7 +315,7 @@ impl Encode for Rejection {
         match self {
             Self::ConditionFailed { mod_revision } => out.tag(3).field(mod_revision),
             Self::IdempotencyMismatch => out.tag(4),
-            Self::Undecodable(why) => out.tag(5).field(why),
+            Self::Undecodable(reason) => out.tag(5).field(reason),
             Self::LeaseNotFound { id } => out.tag(11).field(id),
             Self::LeaseExists { id } => out.tag(12).field(id),
             Self::KeyNotFound => out.tag(13),
@@ -330,7 +326,7 @@ impl Encode for Rejection {
             Self::Corrupt { member } => out.tag(19).field(member),
             Self::DeletionTooLarge { max_keys, max_bytes } => out.tag(20).field(max_keys).field(max_bytes),
             Self::ScanTooLarge { max_keys, max_bytes } => out.tag(21).field(max_keys).field(max_bytes),
-            Self::Access(refusal) => out.tag(22).tag(refusal.number()),
+            Self::Access(error) => out.tag(22).tag(error.tag()),
             Self::QuotaExceeded { prefix, limit, bytes } => {
                 out.tag(23).field(prefix).field(limit).field(bytes)
             }
@@ -352,12 +348,12 @@ fn read_rejection(r: &mut Reader, tag: u8) -> Result<Rejection, DecodeError> {
         16 => Rejection::ResponseUnavailable { revision: r.i64("revision")? },
         18 => Rejection::NoSpace { member: r.u64("member")? },
         19 => Rejection::Corrupt { member: r.u64("member")? },
-        20 => Rejection::DeletionTooLarge { max_keys: r.u64("most keys")?, max_bytes: r.u64("most bytes")? },
-        21 => Rejection::ScanTooLarge { max_keys: r.u64("most keys")?, max_bytes: r.u64("most bytes")? },
+        20 => Rejection::DeletionTooLarge { max_keys: r.u64("max keys")?, max_bytes: r.u64("max bytes")? },
+        21 => Rejection::ScanTooLarge { max_keys: r.u64("max keys")?, max_bytes: r.u64("max bytes")? },
         22 => {
-            let number = r.u8("refusal")?;
-            let refusal = AccessRefusal::of_number(number);
-            Rejection::Access(refusal.ok_or(DecodeError::UnknownTag { field: "refusal", tag: number })?)
+            let number = r.u8("auth error")?;
+            let error = AuthError::from_tag(number);
+            Rejection::Access(error.ok_or(DecodeError::UnknownTag { field: "auth error", tag: number })?)
         }
         23 => Rejection::QuotaExceeded {
             prefix: r.bytes("prefix")?,
@@ -392,10 +388,10 @@ impl Encode for OpOutcome {
 
 fn read_txn(r: &mut Reader, depth: usize) -> Result<TxnOutcome, DecodeError> {
     let Some(depth) = depth.checked_sub(1) else {
-        return Err(DecodeError::TooDeep { field: "nested answer", limit: MAX_TXN_DEPTH });
+        return Err(DecodeError::TooDeep { field: "nested response", limit: MAX_TXN_DEPTH });
     };
     let succeeded = r.bool("succeeded")?;
-    let responses = r.list("answers", |r| match r.u8("answer")? {
+    let responses = r.list("responses", |r| match r.u8("response")? {
         1 => Ok(OpOutcome::Put {
             revision: r.i64("revision")?,
             previous: r.option("previous", KeyValue::decode_from)?,
@@ -412,17 +408,17 @@ fn read_txn(r: &mut Reader, depth: usize) -> Result<TxnOutcome, DecodeError> {
                 more: r.bool("more")?,
                 count: r.u64("count")?,
                 truncated: r.bool("truncated")?,
-                counted: AnswerBytes::default(),
+                counted: ResponseReservation::default(),
             },
         }),
         4 => Ok(OpOutcome::Txn(read_txn(r, depth)?)),
-        tag => Err(DecodeError::UnknownTag { field: "answer", tag }),
+        tag => Err(DecodeError::UnknownTag { field: "response", tag }),
     })?;
-    Ok(TxnOutcome { succeeded, responses, counted: AnswerBytes::default() })
+    Ok(TxnOutcome { succeeded, responses, counted: ResponseReservation::default() })
 }
 
 impl fmt::Display for Outcome {
-    /// Leaves keys and values out: they are the user's and stay out of logs.
+    /// Omits keys and values, to keep user data out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match &self.result {
             OutcomeResult::Nothing => "nothing",

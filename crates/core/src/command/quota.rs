@@ -1,4 +1,4 @@
-//! Changes of quotas: of how many bytes all keys with a prefix may take together.
+//! Changes to prefix quotas, which limit the total size of all keys with a prefix.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -6,30 +6,30 @@ use serde::{Deserialize, Serialize};
 use super::json_bytes;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 
-/// A change of the quotas.
+/// A change to a prefix quota.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum QuotaChange {
-    /// Lets the keys that begin with `prefix` take `limit` bytes, whether there was a quota or not.
+    /// Creates or replaces the quota of `prefix`.
     Set {
-        /// The prefix, at least a byte.
+        /// The key prefix; at least one byte.
         #[serde(with = "json_bytes")]
         prefix: Bytes,
-        /// The most bytes of keys and values together.
+        /// Maximum total bytes of keys and values.
         limit: u64,
     },
-    /// Removes a quota, if it is there.
+    /// Removes a quota, if it exists.
     Remove {
-        /// Its prefix.
+        /// The key prefix.
         #[serde(with = "json_bytes")]
         prefix: Bytes,
     },
-    /// Counts the next keys of a quota that was set over keys which were there before it.
+    /// Counts the next batch of pre-existing keys towards a newly set quota.
     Count {
-        /// Its prefix.
+        /// The key prefix.
         #[serde(with = "json_bytes")]
         prefix: Bytes,
-        /// The first key that is not counted. If another one is, this changes nothing.
+        /// The first key not yet counted. The command is a no-op if the count has moved elsewhere.
         #[serde(with = "json_bytes")]
         from: Bytes,
     },
@@ -46,13 +46,13 @@ impl Encode for QuotaChange {
 }
 
 impl QuotaChange {
-    /// Reads what [`Encode::encode_to`] wrote.
+    /// Decodes the output of [`Encode::encode_to`].
     pub(super) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
-        match r.u8("change of a quota")? {
+        match r.u8("quota change")? {
             1 => Ok(Self::Set { prefix: r.bytes("prefix")?, limit: r.u64("limit")? }),
             2 => Ok(Self::Remove { prefix: r.bytes("prefix")? }),
             3 => Ok(Self::Count { prefix: r.bytes("prefix")?, from: r.bytes("first key")? }),
-            tag => Err(DecodeError::UnknownTag { field: "change of a quota", tag }),
+            tag => Err(DecodeError::UnknownTag { field: "quota change", tag }),
         }
     }
 }

@@ -1,12 +1,11 @@
-//! Commands and outcomes round-trip in every form, and nothing that is read can
-//! panic.
+//! Commands and outcomes round-trip in every encoding, and decoding never panics.
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::auth::AccessRefusal;
+use crate::auth::AuthError;
 use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RangeResult, Record, RevisionBounds, Sort, SortBy};
-use crate::memory_budget::InflightBytes;
+use crate::memory_budget::MemoryBudget;
 
 fn bytes() -> impl Strategy<Value = Bytes> {
     proptest::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from)
@@ -101,14 +100,19 @@ fn quota_changes() -> impl Strategy<Value = QuotaChange> {
 
 fn member_changes() -> impl Strategy<Value = MemberChange> {
     let urls = || proptest::collection::vec(".{0,9}", 0..3);
-    let card = (".{0,9}", urls(), urls(), any::<Option<bool>>()).prop_map(
-        |(name, peer_urls, client_urls, will_vote)| MemberCard { name, peer_urls, client_urls, will_vote },
+    let attributes = (".{0,9}", urls(), urls(), any::<Option<bool>>()).prop_map(
+        |(name, peer_urls, client_urls, will_vote)| MemberAttributes {
+            name,
+            peer_urls,
+            client_urls,
+            will_vote,
+        },
     );
     let moves =
-        || proptest::option::of((any::<u64>(), ".{0,9}").prop_map(|(id, addr)| MemberMove { id, addr }));
+        || proptest::option::of((any::<u64>(), ".{0,9}").prop_map(|(id, addr)| AddressUpdate { id, addr }));
     prop_oneof![
         (moves(), moves()).prop_map(|(expected, next)| MemberChange::UpdateAddress { expected, next }),
-        (any::<u64>(), card).prop_map(|(id, card)| MemberChange::Write { id, attributes: card }),
+        (any::<u64>(), attributes).prop_map(|(id, attributes)| MemberChange::Write { id, attributes }),
         any::<u64>().prop_map(|id| MemberChange::Remove { id }),
     ]
 }
@@ -133,7 +137,7 @@ fn commands() -> impl Strategy<Value = Command> {
             .prop_map(|(kind, member, raised)| Write::Alarm { kind, member, raised }),
         1 => any::<(u64, u8)>().prop_map(|(term, level)| Write::FeatureLevel { term, level }),
         1 => any::<i64>().prop_map(|revision| Write::BumpRevision { revision }),
-        1 => ".{0,9}".prop_map(|name| Write::Access(AccessChange::DeleteUser { name })),
+        1 => ".{0,9}".prop_map(|name| Write::Access(AuthChange::DeleteUser { name })),
         1 => (".{0,9}", bytes(), any::<u64>()).prop_map(|(name, token, at)| Write::Login { name, token, at }),
         1 => quota_changes().prop_map(Write::Quota),
         1 => member_changes().prop_map(Write::Member),
@@ -146,16 +150,13 @@ fn commands() -> impl Strategy<Value = Command> {
             stamp,
         },
     ));
-    let author = prop_oneof![
-        4 => Just(Author::Anonymous),
-        1 => Just(Author::Operator),
-        2 => (".{0,9}", any::<u64>()).prop_map(|(name, at)| Author::User { name, at }),
+    let principal = prop_oneof![
+        4 => Just(Principal::Anonymous),
+        1 => Just(Principal::Operator),
+        2 => (".{0,9}", any::<u64>()).prop_map(|(name, at)| Principal::User { name, at }),
     ];
-    (write, condition, idempotency, author).prop_map(|(write, condition, idempotency, author)| Command {
-        write,
-        condition,
-        idempotency,
-        principal: author,
+    (write, condition, idempotency, principal).prop_map(|(write, condition, idempotency, principal)| {
+        Command { write, condition, idempotency, principal }
     })
 }
 
@@ -193,7 +194,7 @@ fn txn_outcomes() -> impl Strategy<Value = TxnOutcome> {
 }
 
 #[test]
-fn a_long_answer_that_does_not_fit_is_forgotten_and_a_short_one_never() {
+fn large_response_over_budget_is_dropped_but_small_one_is_kept() {
     let outcome = |value: usize| {
         let value = vec![7; value].into();
         let record = Record { value, create_revision: 1, mod_revision: 2, version: 2, lease: 0 };
@@ -202,16 +203,16 @@ fn a_long_answer_that_does_not_fit_is_forgotten_and_a_short_one_never() {
         let done = TxnOutcome { succeeded: true, responses, ..TxnOutcome::default() };
         Outcome { revision: 9, result: OutcomeResult::Txn(done) }
     };
-    let inflight = InflightBytes::new(100_000);
-    let long = outcome(80_000).counted_in(&inflight);
+    let budget = MemoryBudget::new(100_000);
+    let long = outcome(80_000).reserve_in(&budget);
     assert_eq!(long, outcome(80_000));
-    assert!(inflight.held() > 80_000);
+    assert!(budget.reserved() > 80_000);
     let rejection = Rejection::ResponseUnavailable { revision: 9 };
     let forgotten = Outcome { revision: 9, result: OutcomeResult::Rejected(rejection) };
-    assert_eq!(outcome(80_000).counted_in(&inflight), forgotten);
-    assert_eq!(outcome(10_000).counted_in(&inflight), outcome(10_000));
+    assert_eq!(outcome(80_000).reserve_in(&budget), forgotten);
+    assert_eq!(outcome(10_000).reserve_in(&budget), outcome(10_000));
     drop(long);
-    assert_eq!(inflight.held(), 0);
+    assert_eq!(budget.reserved(), 0);
 }
 
 fn outcomes() -> impl Strategy<Value = Outcome> {
@@ -231,7 +232,7 @@ fn outcomes() -> impl Strategy<Value = Outcome> {
         any::<(u64, u64)>()
             .prop_map(|(max_keys, max_bytes)| Rejection::DeletionTooLarge { max_keys, max_bytes }),
         any::<(u64, u64)>().prop_map(|(max_keys, max_bytes)| Rejection::ScanTooLarge { max_keys, max_bytes }),
-        proptest::sample::select(AccessRefusal::all().collect::<Vec<_>>()).prop_map(Rejection::Access),
+        proptest::sample::select(AuthError::all().collect::<Vec<_>>()).prop_map(Rejection::Access),
         (bytes(), any::<(u64, u64)>()).prop_map(|(prefix, (limit, bytes))| Rejection::QuotaExceeded {
             prefix,
             limit,
@@ -258,14 +259,14 @@ proptest! {
     fn commands_round_trip_in_binary_and_json(command in commands()) {
         let proposal = command.encode();
         prop_assert_eq!(proposal.decode(), Ok(command));
-        let json = serde_json::to_string(&proposal).expect("a valid command has a JSON form");
+        let json = serde_json::to_string(&proposal).expect("a valid command serializes to JSON");
         prop_assert_eq!(serde_json::from_str::<Proposal>(&json).expect("it parses"), proposal);
     }
 
     #[test]
-    fn a_kind_of_write_keeps_the_level_at_which_a_build_first_knew_it(command in commands()) {
-        let proposal = Command::of(command.write).encode();
-        // The tag follows the level, the author and two absent options.
+    fn write_kinds_keep_their_feature_level(command in commands()) {
+        let proposal = Command::new(command.write).encode();
+        // The tag follows the level, the principal and two absent options.
         let level = match proposal.as_bytes()[4] {
             1..=15 => 1,
             // A release at a lower level would reject a new kind of write that newer members apply.
@@ -275,7 +276,7 @@ proptest! {
     }
 
     #[test]
-    fn a_proposed_command_gets_its_time_and_nothing_else(command in commands(), now in any::<u64>()) {
+    fn proposed_at_changes_only_idempotency_times(command in commands(), now in any::<u64>()) {
         let mut expected = command.clone();
         if let Some(idempotency) = &mut expected.idempotency {
             let lifetime = idempotency.expires_at_ms.saturating_sub(idempotency.proposed_at_ms);
@@ -290,13 +291,13 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_decode_or_are_refused(input in any::<Vec<u8>>()) {
+    fn decoding_arbitrary_bytes_never_panics(input in any::<Vec<u8>>()) {
         let _ = Proposal::from_bytes(input.clone().into()).decode();
         let _ = Outcome::decode(input.into());
     }
 
     #[test]
-    fn a_cut_command_is_refused(command in commands(), cut in 1_usize..8) {
+    fn truncated_command_is_rejected(command in commands(), cut in 1_usize..8) {
         let whole = command.encode().as_bytes().clone();
         let kept = whole.len().saturating_sub(cut);
         prop_assert!(Proposal::from_bytes(whole.slice(..kept)).decode().is_err());
@@ -304,13 +305,13 @@ proptest! {
 }
 
 #[test]
-fn a_command_begins_with_the_feature_level_that_it_needs() {
+fn command_starts_with_required_feature_level() {
     let proposal = Command::put("k", "v").encode();
     let written = [[1, 0, 0, 0, 1].as_slice(), b"\x01\0\0\0k", &[0; 8], b"\x01\0\0\0v"].concat();
     assert_eq!(proposal.as_bytes(), &written);
     assert_eq!(proposal.feature_level(), 1);
-    let user = Author::User { name: "bob".to_owned(), at: 7 };
-    let named = Command::put("k", "v").by(user).encode();
+    let user = Principal::User { name: "bob".to_owned(), at: 7 };
+    let named = Command::put("k", "v").with_principal(user).encode();
     let origin = [[1, 2, 7, 0, 0, 0, 0, 0, 0, 0].as_slice(), b"\x03\0\0\0bob"].concat();
     assert_eq!(named.as_bytes(), &[&origin, &written[2..]].concat());
     let (found, known) = (FEATURE_LEVEL + 1, FEATURE_LEVEL);
@@ -320,51 +321,51 @@ fn a_command_begins_with_the_feature_level_that_it_needs() {
 }
 
 #[test]
-fn changes_of_quotas_are_sent_as_the_format_description_has_them() {
+fn quota_change_encoding_matches_format_spec() {
     let prefix = || Bytes::from_static(b"a/");
-    // The level, anybody, no condition, no token, the kind of the write.
+    // Level, anonymous principal, no condition, no idempotency key, write tag.
     let head: [u8; 5] = [1, 0, 0, 0, 14];
-    let sent = |change, written: &[u8]| {
-        let proposal = Command::of(Write::Quota(change)).encode();
+    let assert_encoding = |change, written: &[u8]| {
+        let proposal = Command::new(Write::Quota(change)).encode();
         assert_eq!(proposal.as_bytes(), &[head.as_slice(), written].concat());
     };
     let limited = QuotaChange::Set { prefix: prefix(), limit: 258 };
-    sent(limited, b"\x01\x02\0\0\0a/\x02\x01\0\0\0\0\0\0");
-    sent(QuotaChange::Remove { prefix: prefix() }, b"\x02\x02\0\0\0a/");
+    assert_encoding(limited, b"\x01\x02\0\0\0a/\x02\x01\0\0\0\0\0\0");
+    assert_encoding(QuotaChange::Remove { prefix: prefix() }, b"\x02\x02\0\0\0a/");
     let count = QuotaChange::Count { prefix: prefix(), from: "a/k".into() };
-    sent(count, b"\x03\x02\0\0\0a/\x03\0\0\0a/k");
+    assert_encoding(count, b"\x03\x02\0\0\0a/\x03\0\0\0a/k");
 
-    let refused = Rejection::QuotaExceeded { prefix: prefix(), limit: 1, bytes: 2 };
-    let outcome = Outcome { revision: 3, result: OutcomeResult::Rejected(refused) }.encode();
+    let rejection = Rejection::QuotaExceeded { prefix: prefix(), limit: 1, bytes: 2 };
+    let outcome = Outcome { revision: 3, result: OutcomeResult::Rejected(rejection) }.encode();
     let numbers = b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0";
     assert_eq!(outcome, [b"\x01\x03\0\0\0\0\0\0\0\x17\x02\0\0\0a/".as_slice(), numbers].concat());
 }
 
 #[test]
-fn cards_of_members_are_sent_as_the_format_has_it() {
-    let sent = |change, written: &[u8]| {
-        let proposal = Command::of(Write::Member(change)).encode();
+fn member_change_encoding_matches_format_spec() {
+    let assert_encoding = |change, written: &[u8]| {
+        let proposal = Command::new(Write::Member(change)).encode();
         assert_eq!(proposal.as_bytes(), &[[1, 0, 0, 0, 15].as_slice(), written].concat());
     };
-    let card = MemberCard {
+    let attributes = MemberAttributes {
         name: "a".to_owned(),
         peer_urls: vec!["p".to_owned()],
         client_urls: Vec::new(),
         will_vote: Some(true),
     };
     let written = b"\x01\x07\0\0\0\0\0\0\0\x01\0\0\0a\x01\0\0\0\x01\0\0\0p\0\0\0\0\x01\x01";
-    sent(MemberChange::Write { id: 7, attributes: card }, written);
-    sent(MemberChange::Remove { id: 7 }, b"\x02\x07\0\0\0\0\0\0\0");
+    assert_encoding(MemberChange::Write { id: 7, attributes }, written);
+    assert_encoding(MemberChange::Remove { id: 7 }, b"\x02\x07\0\0\0\0\0\0\0");
     let moved = MemberChange::UpdateAddress {
         expected: None,
-        next: Some(MemberMove { id: 7, addr: "a".to_owned() }),
+        next: Some(AddressUpdate { id: 7, addr: "a".to_owned() }),
     };
-    let proposal = Command::of(Write::Member(moved)).encode();
+    let proposal = Command::new(Write::Member(moved)).encode();
     assert_eq!(&proposal.as_bytes()[..], b"\x01\0\0\0\x0f\x03\0\x01\x07\0\0\0\0\0\0\0\x01\0\0\0a");
 }
 
 #[test]
-fn a_fingerprint_tells_commands_apart_and_not_their_tokens() {
+fn fingerprint_depends_on_command_but_not_idempotency_key() {
     let with = |token: &'static str, now: u64, command: Command| {
         let idempotency =
             Idempotency { key: token.into(), proposed_at_ms: now, expires_at_ms: now + 9, stamp: None };
@@ -372,25 +373,29 @@ fn a_fingerprint_tells_commands_apart_and_not_their_tokens() {
     };
     let put = || Command::put("k", "v");
     assert_eq!(with("a", 1, put()), with("longer", 2, put()));
-    // Stored with each token, so fixed for good.
+    // It is stored with each idempotency key, so it must never change.
     assert_eq!(with("a", 1, put()), 433_988_968_559_640_562);
     for other in [Command::put("k", "w"), Command::delete("k"), put().only_if(Condition::Exists)] {
         assert_ne!(with("a", 1, other), with("a", 1, put()));
     }
-    let by = |name: &str, at| put().by(Author::User { name: name.to_owned(), at });
-    assert_eq!(with("a", 1, by("bob", 7)), with("b", 2, by("bob", 8)), "rules may change meanwhile");
+    let by = |name: &str, at| put().with_principal(Principal::User { name: name.to_owned(), at });
+    assert_eq!(
+        with("a", 1, by("bob", 7)),
+        with("b", 2, by("bob", 8)),
+        "the auth revision may change between attempts"
+    );
     assert_ne!(with("a", 1, by("bob", 7)), with("a", 1, by("eve", 7)));
     assert_ne!(with("a", 1, by("bob", 7)), with("a", 1, put()));
 }
 
 #[test]
-fn transactions_are_nested_only_so_deep() {
+fn txn_nesting_depth_is_limited() {
     let nest = |depth: usize| {
         let innermost = Txn::default();
-        (1..depth).fold(innermost, |txn, _| Txn::of(Op::Txn(txn)))
+        (1..depth).fold(innermost, |txn, _| Txn::from_op(Op::Txn(txn)))
     };
-    let command = |depth| Command::of(Write::Txn(nest(depth)));
-    // All replicas must refuse the same.
+    let command = |depth| Command::new(Write::Txn(nest(depth)));
+    // All replicas must enforce the same limit.
     assert_eq!(MAX_TXN_DEPTH, 32);
     assert_eq!(command(MAX_TXN_DEPTH).encode().decode(), Ok(command(MAX_TXN_DEPTH)));
     assert_eq!(

@@ -1,5 +1,4 @@
-//! Transactions: compares, then one of two lists of operations, all at one
-//! revision (etcd's `Txn`).
+//! Transactions (etcd's `Txn`): compares followed by one of two lists of operations, all at one revision.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,17 +7,17 @@ use super::json_bytes;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 use crate::keyspace::{KeyRange, RangeRequest, RevisionBounds, Sort, SortBy};
 
-/// How deep transactions may be nested in one another.
+/// Maximum nesting depth of transactions.
 pub const MAX_TXN_DEPTH: usize = 32;
 
-/// Carries out `success` if all compares hold, else `failure`.
+/// Executes `success` if all compares hold, else `failure`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
-    /// What must hold of the state before the transaction.
+    /// Conditions on the state before the transaction.
     pub compares: Vec<Compare>,
-    /// What is done then. A later operation sees what earlier ones did.
+    /// Operations to execute if all compares hold. Each sees the effects of earlier ones.
     pub success: Vec<Op>,
-    /// What is done otherwise.
+    /// Operations to execute otherwise.
     pub failure: Vec<Op>,
 }
 
@@ -28,12 +27,12 @@ pub struct Txn {
 pub enum Op {
     /// Sets a key.
     Put(PutOp),
-    /// Removes a range of keys.
+    /// Deletes a range of keys.
     Delete(DeleteOp),
     /// Reads a range of keys.
     Range(RangeRequest),
-    /// Runs another transaction inside this one, at the same revision. Its
-    /// compares too look at the state before the whole transaction.
+    /// Runs a nested transaction at the same revision. Its compares also see the state before the outermost
+    /// transaction.
     Txn(Txn),
 }
 
@@ -43,75 +42,73 @@ pub struct PutOp {
     /// The key.
     #[serde(with = "json_bytes")]
     pub key: Bytes,
-    /// The value; `None` keeps the one that the key holds, which must be there.
+    /// The value; `None` keeps the current value, and the key must exist.
     #[serde(with = "json_bytes::option")]
     pub value: Option<Bytes>,
-    /// The lease the key is attached to, zero for none; `None` keeps the one that
-    /// the key has, which must be there.
+    /// The lease to attach, or zero for none; `None` keeps the current lease, and the key must exist.
     pub lease: Option<i64>,
-    /// Whether to answer what the key held.
+    /// Whether to return the previous key-value.
     pub want_previous: bool,
 }
 
-/// Removes a range of keys.
+/// Deletes a range of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteOp {
-    /// Which keys.
+    /// The keys to delete.
     pub keys: KeyRange,
-    /// Whether to answer what they held.
+    /// Whether to return the deleted key-values.
     pub want_previous: bool,
 }
 
-/// How a compare's two sides must stand.
+/// A comparison operator, with the key's field on the left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Relation {
-    /// The key's side equals the given one.
+    /// The field equals the operand.
     Equal,
-    /// It is greater.
+    /// The field is greater than the operand.
     Greater,
-    /// It is less.
+    /// The field is less than the operand.
     Less,
-    /// It differs.
+    /// The field differs from the operand.
     NotEqual,
 }
 
-/// What of a key is compared, and with what. An absent key has zero for every
-/// number, and no value: a compare of its value never holds.
+/// The field of a key to compare, and the operand. For an absent key all numbers are zero, and a value
+/// compare always fails.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
-    /// How often it was set since it was created.
+    /// Number of times the key has been set since it was created.
     Version(i64),
-    /// The revision that created it.
+    /// The revision that created the key.
     CreateRevision(i64),
-    /// The revision that set it last.
+    /// The revision that last set the key.
     ModRevision(i64),
-    /// Its value.
+    /// The key's value.
     Value(#[serde(with = "json_bytes")] Bytes),
-    /// The lease it is attached to.
+    /// The key's lease.
     Lease(i64),
 }
 
-/// A demand on every key of a range. A range without keys is compared as one
-/// absent key.
+/// A condition that must hold for every key in a range. An empty range is compared as one absent key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
-    /// Which keys.
+    /// The keys to compare.
     pub keys: KeyRange,
-    /// What of them, and with what.
+    /// The field and the operand.
     pub target: Target,
-    /// How the key's side must stand to the given one.
+    /// The comparison operator.
     pub relation: Relation,
 }
 
 impl Txn {
-    /// A transaction that does `op` without asking anything.
-    pub fn of(op: Op) -> Self {
+    /// Creates an unconditional transaction with one operation.
+    pub fn from_op(op: Op) -> Self {
         Self { compares: Vec::new(), success: vec![op], failure: Vec::new() }
     }
 
-    /// Whether no branch of it changes anything, whatever the compares say.
+    /// Returns whether neither branch writes.
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| match op {
             Op::Put(_) | Op::Delete(_) => false,
@@ -120,7 +117,7 @@ impl Txn {
         })
     }
 
-    /// Whether a branch of it sets a key, whichever the compares choose.
+    /// Returns whether either branch puts a key.
     pub fn may_put(&self) -> bool {
         self.success.iter().chain(&self.failure).any(|op| match op {
             Op::Put(_) => true,
@@ -129,15 +126,15 @@ impl Txn {
         })
     }
 
-    /// Whether it looks at single keys alone, as they are now.
-    pub fn is_of_single_keys(&self) -> bool {
+    /// Returns whether it touches only single keys at the current revision.
+    pub fn has_only_point_ops(&self) -> bool {
         let is_one = |keys: &KeyRange| matches!(keys, KeyRange::One(_));
         self.compares.iter().all(|compare| is_one(&compare.keys))
             && self.success.iter().chain(&self.failure).all(|op| match op {
                 Op::Put(_) => true,
                 Op::Delete(delete) => is_one(&delete.keys),
                 Op::Range(request) => is_one(&request.keys) && request.at.is_none(),
-                Op::Txn(txn) => txn.is_of_single_keys(),
+                Op::Txn(txn) => txn.has_only_point_ops(),
             })
     }
 
@@ -294,10 +291,10 @@ fn read_range_request(r: &mut Reader) -> Result<RangeRequest, DecodeError> {
     }
     let revisions = r.option("revision bounds", |r| {
         Ok(RevisionBounds {
-            min_mod: r.i64("least mod revision")?,
-            max_mod: r.i64("greatest mod revision")?,
-            min_create: r.i64("least create revision")?,
-            max_create: r.i64("greatest create revision")?,
+            min_mod: r.i64("min mod revision")?,
+            max_mod: r.i64("max mod revision")?,
+            min_create: r.i64("min create revision")?,
+            max_create: r.i64("max create revision")?,
         })
     })?;
     Ok(RangeRequest {

@@ -1,27 +1,27 @@
-//! Refusals that the interceptor and the services have in common, in etcd's words.
+//! etcd's error statuses that the interceptor and the services share.
 
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
-use crate::limit::Bound;
+use crate::limit::LimitKind;
 
-/// So much is in flight that the call does not fit into `bound`.
-pub fn too_many(bound: Bound) -> Status {
-    refused_by(bound, Status::resource_exhausted("etcdserver: too many requests"))
+/// Returns the status for a request rejected by `limit`.
+pub fn too_many_requests(limit: LimitKind) -> Status {
+    with_limit(limit, Status::resource_exhausted("etcdserver: too many requests"))
 }
 
-/// Names `bound` in the metadata of `status`, because clients compare its text.
-pub fn refused_by(bound: Bound, mut status: Status) -> Status {
-    status.metadata_mut().insert("kvorum-limit", MetadataValue::from_static(bound.name()));
+/// Adds `limit` to the metadata of `status`. The message cannot name it, because clients compare its text.
+pub fn with_limit(limit: LimitKind, mut status: Status) -> Status {
+    status.metadata_mut().insert("kvorum-limit", MetadataValue::from_static(limit.name()));
     status
 }
 
-/// No leader is confirmed, as far as this node knows.
+/// Returns the status for a node that knows no confirmed leader.
 pub fn no_leader() -> Status {
     Status::unavailable("etcdserver: no leader")
 }
 
-/// The node stops, or can't serve; clients go to another one.
+/// Returns the status for a node that is stopping or cannot serve. Clients fail over to another node.
 pub fn stopped() -> Status {
     Status::unavailable("etcdserver: server stopped")
 }

@@ -1,33 +1,35 @@
-//! Failures in etcd's words: clients compare code and text.
+//! Maps errors to etcd's gRPC statuses, whose codes and messages clients compare.
 //!
-//! An error that etcd has too is answered exactly as etcd answers it; any other says what happened
-//! after the same prefix. A failure of a write that may have been carried out is never told in words
-//! that make clients try again by themselves.
+//! An error that etcd also has is returned exactly as etcd returns it. Any other gets its own description
+//! after the same prefix. A write that may have been executed never gets a status that makes clients retry
+//! automatically.
 
 use tonic::metadata::MetadataValue;
 mod common;
 
 use tonic::{Code, Status};
 
-pub use self::common::{no_leader, refused_by, stopped, too_many};
-use crate::auth::AccessRefusal;
+pub use self::common::{no_leader, stopped, too_many_requests, with_limit};
+use crate::auth::AuthError;
 use crate::error::Error;
-use crate::limit::Bound;
+use crate::limit::LimitKind;
 
-/// The longest message; the rest of a longer one is cut off.
+/// Messages are truncated to this length.
 const MAX_MESSAGE_CHARS: usize = 512;
 
-/// The status that etcd would answer for `error`.
-pub fn of(error: &Error) -> Status {
+/// Returns the status that etcd would return for `error`.
+pub fn from_error(error: &Error) -> Status {
     let (code, message) = match error {
-        Error::Invalid(_) | Error::IdempotencyMismatch => return ours(Code::InvalidArgument, error),
-        Error::StaleStamp => return ours(Code::Aborted, error),
+        Error::Invalid(_) | Error::IdempotencyMismatch => return kvorum_status(Code::InvalidArgument, error),
+        Error::StaleStamp => return kvorum_status(Code::Aborted, error),
         Error::TooLarge { .. } => return request_too_large(),
-        Error::NotFound(_) => return ours(Code::NotFound, error),
-        Error::Unauthorized(_) | Error::ReadOnly { .. } => return ours(Code::PermissionDenied, error),
-        Error::Access(refusal) => return of_access(*refusal, error),
+        Error::NotFound(_) => return kvorum_status(Code::NotFound, error),
+        Error::Unauthorized(_) | Error::ReadOnly { .. } => {
+            return kvorum_status(Code::PermissionDenied, error);
+        }
+        Error::Access(auth_error) => return from_auth_error(*auth_error, error),
         Error::ConditionFailed { .. } | Error::Conflict { .. } => {
-            return ours(Code::FailedPrecondition, error);
+            return kvorum_status(Code::FailedPrecondition, error);
         }
         Error::LeaseNotFound { .. } => (Code::NotFound, "etcdserver: requested lease not found"),
         Error::LeaseExists { .. } => (Code::FailedPrecondition, "etcdserver: lease already exists"),
@@ -41,12 +43,12 @@ pub fn of(error: &Error) -> Status {
             let message = "etcdserver: too much to delete at once; delete smaller ranges";
             return with_error_code(Status::resource_exhausted(message), error);
         }
-        Error::ScanTooLarge { .. } | Error::AnswerTooLarge { .. } | Error::QuotaExceeded { .. } => {
-            return ours(Code::ResourceExhausted, error);
+        Error::ScanTooLarge { .. } | Error::ResponseTooLarge { .. } | Error::QuotaExceeded { .. } => {
+            return kvorum_status(Code::ResourceExhausted, error);
         }
         Error::NoSpace { .. } => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
-        Error::Corrupt { .. } => (Code::DataLoss, "etcdserver: corrupt cluster"),
-        Error::AnswerLost { .. } => return ours(Code::DataLoss, error),
+        Error::CorruptAlarm { .. } => (Code::DataLoss, "etcdserver: corrupt cluster"),
+        Error::ResponseUnavailable { .. } => return kvorum_status(Code::DataLoss, error),
         Error::Compacted { .. } => {
             (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted")
         }
@@ -54,73 +56,72 @@ pub fn of(error: &Error) -> Status {
             (Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision")
         }
         Error::NotLeader { .. } | Error::Unavailable { .. } => return no_leader(),
-        // etcd has no such bounds, and their reasons tell more than its words would.
-        Error::Overloaded { bound, .. } if bound.is_one_callers() || *bound == Bound::Time => {
-            return refused_by(*bound, ours(Code::ResourceExhausted, error));
+        // etcd has no such limits, and our messages are more informative than its generic one.
+        Error::Overloaded { limit, .. } if limit.is_per_caller() || *limit == LimitKind::Deadline => {
+            return with_limit(*limit, kvorum_status(Code::ResourceExhausted, error));
         }
-        Error::Overloaded { bound, .. } => return too_many(*bound),
+        Error::Overloaded { limit, .. } => return too_many_requests(*limit),
         Error::ReadTimeout(_) | Error::StillRunning(_) | Error::CatchUp { .. } | Error::Unknown { .. } => {
             (Code::Unavailable, "etcdserver: request timed out")
         }
-        Error::Damaged { .. } | Error::Internal { .. } => return ours(Code::Internal, error),
+        Error::StorageCorrupt { .. } | Error::Internal { .. } => return kvorum_status(Code::Internal, error),
     };
     Status::new(code, message)
 }
 
-/// Clients log in again, or go on without, by exactly these words.
-fn of_access(refusal: AccessRefusal, error: &Error) -> Status {
-    let (code, message) = match refusal {
-        AccessRefusal::Anonymous | AccessRefusal::EmptyUserName => {
+/// Maps an auth error. Clients match these exact messages to decide whether to log in again or continue
+/// without a token.
+fn from_auth_error(auth_error: AuthError, error: &Error) -> Status {
+    let (code, message) = match auth_error {
+        AuthError::Anonymous | AuthError::EmptyUserName => {
             (Code::InvalidArgument, "etcdserver: user name is empty")
         }
-        AccessRefusal::InvalidToken => (Code::Unauthenticated, "etcdserver: invalid auth token"),
-        AccessRefusal::OldRevision => (Code::InvalidArgument, "etcdserver: revision of auth store is old"),
-        AccessRefusal::Denied => (Code::PermissionDenied, "etcdserver: permission denied"),
-        AccessRefusal::WrongPassword => {
+        AuthError::InvalidToken => (Code::Unauthenticated, "etcdserver: invalid auth token"),
+        AuthError::OldRevision => (Code::InvalidArgument, "etcdserver: revision of auth store is old"),
+        AuthError::Denied => (Code::PermissionDenied, "etcdserver: permission denied"),
+        AuthError::WrongPassword => {
             (Code::InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
         }
-        AccessRefusal::NoPassword => {
+        AuthError::NoPassword => {
             (Code::Unknown, "auth: authentication failed, password was given for no password user")
         }
-        AccessRefusal::NotEnabled => (Code::FailedPrecondition, "etcdserver: authentication is not enabled"),
-        AccessRefusal::UserExists => (Code::FailedPrecondition, "etcdserver: user name already exists"),
-        AccessRefusal::UserNotFound => (Code::FailedPrecondition, "etcdserver: user name not found"),
-        AccessRefusal::EmptyRoleName => (Code::InvalidArgument, "etcdserver: role name is empty"),
-        AccessRefusal::RoleExists => (Code::FailedPrecondition, "etcdserver: role name already exists"),
-        AccessRefusal::RoleNotFound => (Code::FailedPrecondition, "etcdserver: role name not found"),
-        AccessRefusal::RoleNotGranted => {
+        AuthError::NotEnabled => (Code::FailedPrecondition, "etcdserver: authentication is not enabled"),
+        AuthError::UserExists => (Code::FailedPrecondition, "etcdserver: user name already exists"),
+        AuthError::UserNotFound => (Code::FailedPrecondition, "etcdserver: user name not found"),
+        AuthError::EmptyRoleName => (Code::InvalidArgument, "etcdserver: role name is empty"),
+        AuthError::RoleExists => (Code::FailedPrecondition, "etcdserver: role name already exists"),
+        AuthError::RoleNotFound => (Code::FailedPrecondition, "etcdserver: role name not found"),
+        AuthError::RoleNotGranted => {
             (Code::FailedPrecondition, "etcdserver: role is not granted to the user")
         }
-        AccessRefusal::PermissionNotGranted => {
+        AuthError::PermissionNotGranted => {
             (Code::FailedPrecondition, "etcdserver: permission is not granted to the role")
         }
-        AccessRefusal::NoRootUser => (Code::FailedPrecondition, "etcdserver: root user does not exist"),
-        AccessRefusal::NoRootRole => {
-            (Code::FailedPrecondition, "etcdserver: root user does not have root role")
-        }
-        AccessRefusal::RootRequired | AccessRefusal::BuiltIn | AccessRefusal::NoKeys => {
+        AuthError::NoRootUser => (Code::FailedPrecondition, "etcdserver: root user does not exist"),
+        AuthError::NoRootRole => (Code::FailedPrecondition, "etcdserver: root user does not have root role"),
+        AuthError::RootRequired | AuthError::BuiltIn | AuthError::NoKeys => {
             (Code::InvalidArgument, "etcdserver: invalid auth management")
         }
-        AccessRefusal::TooMany => return ours(Code::ResourceExhausted, error),
+        AuthError::TooMany => return kvorum_status(Code::ResourceExhausted, error),
     };
     Status::new(code, message)
 }
 
-/// Maps an error of the lock or election service, where etcd keeps the message and sends the code
-/// `Unknown`. Failures that call for a retry keep their code, so that clients fail over or back off.
-pub fn of_turn(error: &Error) -> Status {
-    let status = of(error);
+/// Maps an error of the lock or election service, where etcd keeps the message and sends the code `Unknown`.
+/// Retryable failures keep their code, so that clients fail over or back off.
+pub fn from_lock_error(error: &Error) -> Status {
+    let status = from_error(error);
     let is_retryable = status.code() == Code::Unavailable || matches!(error, Error::Overloaded { .. });
     if is_retryable { status } else { Status::unknown(status.message()) }
 }
 
 /// Returns [`empty_key`] as the lock and election services report it.
-pub fn empty_turn_key() -> Status {
+pub fn empty_lock_key() -> Status {
     Status::unknown(empty_key().message())
 }
 
-/// A failure that etcd does not know.
-fn ours(code: Code, error: &Error) -> Status {
+/// Returns the status for an error that etcd does not have.
+fn kvorum_status(code: Code, error: &Error) -> Status {
     let message: String = error.to_string().chars().take(MAX_MESSAGE_CHARS).collect();
     with_error_code(Status::new(code, format!("etcdserver: {message}")), error)
 }
@@ -158,11 +159,11 @@ pub fn lease_provided() -> Status {
 
 /// Returns etcd's status for a transaction with too many operations.
 pub fn too_many_operations() -> Status {
-    of(&Error::TooManyOperations { count: 0, limit: 0 })
+    from_error(&Error::TooManyOperations { count: 0, limit: 0 })
 }
 
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
-        of(&error)
+        from_error(&error)
     }
 }

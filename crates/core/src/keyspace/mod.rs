@@ -1,21 +1,20 @@
-//! Words for what is stored: keys, ranges of them, and what a range read asks
-//! for and finds.
+//! Keyspace types: keys, key ranges, and range requests and results.
 //!
-//! Plain data without behaviour of its own, so that the fronts, consensus and the
-//! engine can speak of the same things and none of them needs another for it.
+//! These are plain data, so the API servers, consensus and the storage engine can share them without
+//! depending on each other.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 use crate::command::json_bytes;
-use crate::memory_budget::AnswerBytes;
+use crate::memory_budget::ResponseReservation;
 
 mod set;
 
 pub use set::KeySet;
 
-/// A key's value with its history in numbers.
+/// A key's value and its MVCC metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The value, possibly empty.
@@ -23,21 +22,21 @@ pub struct Record {
     pub value: Bytes,
     /// The revision that created the key, after its last deletion if any.
     pub create_revision: i64,
-    /// The revision that set this value.
+    /// The revision that last modified the key.
     pub mod_revision: i64,
-    /// How many times the key was set since it was created; starts at one.
+    /// The number of puts since the key was created; starts at 1.
     pub version: i64,
-    /// The lease the key is attached to; zero is none.
+    /// The id of the attached lease, or 0 for none.
     pub lease: i64,
 }
 
-/// A key and what it holds.
+/// A key and its record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyValue {
     /// The key.
     #[serde(with = "json_bytes")]
     pub key: Bytes,
-    /// What it holds; without its value if only keys were asked for.
+    /// The record. Its value is empty in a keys-only read.
     pub record: Record,
 }
 
@@ -55,10 +54,10 @@ impl Encode for KeyValue {
 }
 
 impl KeyValue {
-    /// Reads what [`Encode::encode_to`] wrote.
+    /// Decodes the output of [`Encode::encode_to`].
     ///
     /// # Errors
-    /// When the bytes end too early.
+    /// [`DecodeError`] if the input is truncated.
     #[inline]
     pub fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         let key = r.bytes("key")?;
@@ -68,38 +67,37 @@ impl KeyValue {
     }
 }
 
-/// Keys that lie side by side.
+/// A contiguous range of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyRange {
     /// One key.
     One(#[serde(with = "json_bytes")] Bytes),
-    /// All keys from this one on.
+    /// All keys greater than or equal to this one.
     From(#[serde(with = "json_bytes")] Bytes),
-    /// All keys from `start` up to, and without, `end`; none if `end` is not
-    /// greater.
+    /// The half-open range `[start, end)`. Empty unless `end` is greater than `start`.
     Between {
-        /// The first key.
+        /// The inclusive start.
         #[serde(with = "json_bytes")]
         start: Bytes,
-        /// The key before which the range ends.
+        /// The exclusive end.
         #[serde(with = "json_bytes")]
         end: Bytes,
     },
 }
 
 impl KeyRange {
-    /// Every key.
+    /// Returns the range of all keys.
     #[inline]
     pub fn all() -> Self {
         Self::From(Bytes::new())
     }
 
-    /// The keys that etcd's interface names by `key` and `range_end`: without an end one key, and all
-    /// from `key` on if the end is a single zero byte. Checks and reads have it from here alone, so
-    /// that they can't mean different keys.
+    /// Converts etcd's `key` and `range_end`: an empty end selects one key, and a single zero byte selects
+    /// all keys from `key` on. Permission checks and reads both use this conversion, so they always agree on
+    /// the keys.
     #[inline]
-    pub fn named(key: Bytes, range_end: Bytes) -> Self {
+    pub fn from_etcd(key: Bytes, range_end: Bytes) -> Self {
         match range_end.as_ref() {
             b"" => Self::One(key),
             b"\0" => Self::From(key),
@@ -107,10 +105,10 @@ impl KeyRange {
         }
     }
 
-    /// Every key that begins with `prefix`.
+    /// Returns the range of keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start = prefix.into();
-        // The least key past the prefix: what can't be counted up is dropped.
+        // The end is the smallest key after the prefix: drop trailing 0xff bytes and increment the last byte.
         let Some(last) = start.iter().rposition(|byte| *byte != u8::MAX) else {
             return Self::From(start);
         };
@@ -121,7 +119,7 @@ impl KeyRange {
         Self::Between { start, end: end.into() }
     }
 
-    /// The first key that may be in the range.
+    /// Returns the inclusive start of the range.
     #[inline]
     pub fn start(&self) -> &Bytes {
         match self {
@@ -129,7 +127,7 @@ impl KeyRange {
         }
     }
 
-    /// The key before which the range ends; `None` is the end of the keyspace.
+    /// Returns the exclusive end of the range, or `None` if it is unbounded.
     #[inline]
     pub fn end(&self) -> Option<Bytes> {
         match self {
@@ -139,7 +137,7 @@ impl KeyRange {
         }
     }
 
-    /// What of the range lies behind `key`, which is in it.
+    /// Returns the rest of the range after `key`, which must be in the range.
     #[must_use]
     #[inline]
     pub fn after(&self, key: &[u8]) -> Self {
@@ -151,7 +149,7 @@ impl KeyRange {
         }
     }
 
-    /// Whether `key` is in the range.
+    /// Returns whether `key` is in the range.
     #[inline]
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
@@ -161,10 +159,10 @@ impl KeyRange {
         }
     }
 
-    /// Reads what [`Encode::encode_to`] wrote.
+    /// Decodes the output of [`Encode::encode_to`].
     ///
     /// # Errors
-    /// When the bytes are no range.
+    /// [`DecodeError`] if the input is truncated or has an unknown tag.
     #[inline]
     pub fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         match r.u8("key range")? {
@@ -176,7 +174,7 @@ impl KeyRange {
     }
 }
 
-/// The least key behind `key`.
+/// Returns the smallest key greater than `key`.
 fn successor(key: &[u8]) -> Bytes {
     [key, b"\0"].concat().into()
 }
@@ -192,72 +190,71 @@ impl Encode for KeyRange {
     }
 }
 
-/// The property by which a range is sorted. Equal items stay in key order.
+/// The sort target of a range read. Ties stay in key order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SortBy {
     /// The key.
     Key,
-    /// How often the key was set since it was created.
+    /// The key's version.
     Version,
-    /// The revision that created it.
+    /// The key's create revision.
     CreateRevision,
-    /// The revision that set it last.
+    /// The key's mod revision.
     ModRevision,
     /// The value.
     Value,
 }
 
-/// An order of items other than ascending by key.
+/// A sort order other than ascending by key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sort {
-    /// What counts.
+    /// The sort target.
     pub by: SortBy,
-    /// Whether the greatest comes first.
+    /// Whether to sort in descending order.
     pub descending: bool,
-    /// Whether only the first keys are sorted, one more than the limit, and not all
-    /// that the range holds: what etcd makes of an order without a direction.
+    /// Whether to sort only the first `limit + 1` keys instead of the whole range. etcd does this when a
+    /// request has a sort target but no sort order.
     pub first_only: bool,
 }
 
 impl Sort {
-    /// All items, the least first.
+    /// Sorts the whole range in ascending order.
     #[inline]
     pub fn ascending(by: SortBy) -> Self {
         Self { by, descending: false, first_only: false }
     }
 
-    /// All items, the greatest first.
+    /// Sorts the whole range in descending order.
     #[inline]
     pub fn descending(by: SortBy) -> Self {
         Self { by, descending: true, first_only: false }
     }
 }
 
-/// Bounds on the revisions of the items that a range read returns, each inclusive;
-/// zero is no bound.
+/// Inclusive revision filters for a range read. Zero disables a filter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionBounds {
-    /// Least modification revision.
+    /// Minimum mod revision.
     pub min_mod: i64,
-    /// Greatest modification revision.
+    /// Maximum mod revision.
     pub max_mod: i64,
-    /// Least creation revision.
+    /// Minimum create revision.
     pub min_create: i64,
-    /// Greatest creation revision.
+    /// Maximum create revision.
     pub max_create: i64,
 }
 
 impl RevisionBounds {
-    /// Whether there is any bound.
+    /// Returns whether any filter is set.
     #[inline]
     pub fn any(&self) -> bool {
         *self != Self::default()
     }
 
-    /// Whether a key with these revisions is within the bounds.
+    /// Returns whether a key with these revisions passes the filters.
     #[inline]
-    pub fn admit(&self, create_revision: i64, mod_revision: i64) -> bool {
+    pub fn matches(&self, create_revision: i64, mod_revision: i64) -> bool {
         let below = |bound: i64, revision: i64| bound == 0 || revision <= bound;
         mod_revision >= self.min_mod
             && create_revision >= self.min_create
@@ -266,30 +263,29 @@ impl RevisionBounds {
     }
 }
 
-/// A read of a range, as etcd's `Range` means it: bounds on revisions filter, then
-/// the order is made, then the limit cuts.
+/// A range read with the semantics of etcd's `Range`: filter by revision, then sort, then apply the limit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeRequest {
-    /// Which keys.
+    /// The keys to read.
     pub keys: KeyRange,
-    /// The revision to read at; `None` is the present.
+    /// The revision to read at, or `None` for the current one.
     pub at: Option<i64>,
-    /// At most so many items; `None` is all.
+    /// The maximum number of items, or `None` for no limit.
     pub limit: Option<u64>,
-    /// The order, if not by key.
+    /// The sort order, if not ascending by key.
     pub sort: Option<Sort>,
-    /// Leave the values out.
+    /// Whether to omit values.
     pub keys_only: bool,
-    /// Count the range's keys and return none.
+    /// Whether to return only the number of keys.
     pub count_only: bool,
-    /// Which items to return; the count is of all.
+    /// Filters on the returned items. They do not affect the count.
     pub revisions: RevisionBounds,
 }
 
 impl RangeRequest {
-    /// Everything about `keys` now.
+    /// Creates a request for all of `keys` at the current revision.
     #[inline]
-    pub fn of(keys: KeyRange) -> Self {
+    pub fn new(keys: KeyRange) -> Self {
         Self {
             keys,
             at: None,
@@ -302,20 +298,20 @@ impl RangeRequest {
     }
 }
 
-/// What a [`RangeRequest`] found.
+/// The result of a [`RangeRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeResult {
-    /// The items, in the order that was asked for.
+    /// The items, in the requested order.
     pub items: Vec<KeyValue>,
-    /// Whether the limit cut items off.
+    /// Whether the limit excluded further items.
     pub more: bool,
-    /// How many keys the range holds, whatever the limit and the bounds.
+    /// The number of keys in the range, ignoring the limit and the revision filters.
     pub count: u64,
-    /// Whether the answer grew too large to be kept, so that `items` is not whole.
+    /// Whether the response was too large to keep, so that `items` is incomplete.
     pub truncated: bool,
-    /// What a read alone counts among all that is in flight.
+    /// The memory that a standalone read has reserved for this response.
     #[serde(skip)]
-    pub counted: AnswerBytes,
+    pub counted: ResponseReservation,
 }
 
 #[cfg(test)]
@@ -324,7 +320,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_prefix_ends_where_its_last_byte_is_counted_up() {
+    fn prefix_end_increments_last_byte() {
         let range = KeyRange::prefix(b"a\xff\xff".as_slice());
         assert_eq!(
             range,
@@ -336,7 +332,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_prefix_contains_just_what_begins_with_it(
+        fn prefix_contains_exactly_the_keys_that_start_with_it(
             prefix in proptest::collection::vec(prop_oneof![Just(0_u8), Just(1), Just(0xfe), Just(0xff)], 0..4),
             key in proptest::collection::vec(prop_oneof![Just(0_u8), Just(1), Just(0xfe), Just(0xff)], 0..6),
         ) {
@@ -344,7 +340,7 @@ mod tests {
         }
 
         #[test]
-        fn start_and_end_bound_what_the_range_contains(
+        fn start_and_end_agree_with_contains(
             a in proptest::collection::vec(0_u8..3, 0..3),
             b in proptest::collection::vec(0_u8..3, 0..3),
             key in proptest::collection::vec(0_u8..3, 0..4),

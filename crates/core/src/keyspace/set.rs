@@ -1,4 +1,4 @@
-//! A set of keys, kept as the ranges that it consists of.
+//! A set of keys, stored as disjoint ranges.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,21 +6,21 @@ use bytes::Bytes;
 
 use super::KeyRange;
 
-/// The least key that there can be: the empty one is none.
-const LEAST: Bytes = Bytes::from_static(b"\0");
+/// The smallest valid key. The empty string is not a key.
+const MIN_KEY: Bytes = Bytes::from_static(b"\0");
 
-/// Ranges of keys by their first key, none touching another; an end of `None` is the end of the
-/// keyspace.
+/// Maps each range's start to its exclusive end, or to `None` if it is unbounded. Ranges neither overlap nor
+/// touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeySet(BTreeMap<Bytes, Option<Bytes>>);
 
 impl KeySet {
-    /// How many separate ranges it has.
+    /// Returns the number of disjoint ranges.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether it has no key.
+    /// Returns whether the set contains no keys.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -42,38 +42,38 @@ impl KeySet {
             return;
         }
         let before = self.0.range::<Bytes, _>(..&start).next_back();
-        if let Some((earlier, reach)) = before
-            && reach.as_ref().is_none_or(|reach| *reach >= start)
+        if let Some((earlier, other_end)) = before
+            && other_end.as_ref().is_none_or(|other_end| *other_end >= start)
         {
             start = earlier.clone();
         }
-        while let Some((later, reach)) = self.0.range::<Bytes, _>(&start..).next()
+        while let Some((later, other_end)) = self.0.range::<Bytes, _>(&start..).next()
             && end.as_ref().is_none_or(|end| later <= end)
         {
-            end = end.zip(reach.clone()).map(|(one, other)| one.max(other));
+            end = end.zip(other_end.clone()).map(|(one, other)| one.max(other));
             let later = later.clone();
             self.0.remove(&later);
         }
         self.0.insert(start, end);
     }
 
-    /// Whether `key` is in it.
+    /// Returns whether the set contains `key`.
     pub fn contains(&self, key: &Bytes) -> bool {
         let before = self.0.range::<Bytes, _>(..=key).next_back();
         before.is_some_and(|(_, end)| end.as_ref().is_none_or(|end| key < end))
     }
 
-    /// Whether any of `keys` is in it.
-    pub fn meets(&self, keys: &BTreeSet<Bytes>) -> bool {
+    /// Returns whether the set contains any of `keys`.
+    pub fn intersects(&self, keys: &BTreeSet<Bytes>) -> bool {
         self.0.iter().any(|(start, end)| {
             let first = keys.range::<Bytes, _>(start..).next();
             first.is_some_and(|key| end.as_ref().is_none_or(|end| key < end))
         })
     }
 
-    /// Whether all of a range is in it. A range without keys is where it starts.
+    /// Returns whether the set contains the whole range. An empty range is covered if its start is.
     pub fn covers(&self, keys: &KeyRange) -> bool {
-        let start = if keys.start().is_empty() { &LEAST } else { keys.start() };
+        let start = if keys.start().is_empty() { &MIN_KEY } else { keys.start() };
         let reach = |end: Option<&Bytes>| {
             let before = self.0.range::<Bytes, _>(..=start).next_back();
             before.is_some_and(|(_, reach)| {
@@ -87,11 +87,11 @@ impl KeySet {
         }
     }
 
-    /// The first key from `from` on that is not in it; `None` if all are.
+    /// Returns the first key at or after `from` that is not in the set, or `None` if there is none.
     pub fn first_outside(&self, from: &Bytes) -> Option<Bytes> {
         match self.0.range::<Bytes, _>(..=from).next_back() {
             Some((_, None)) => None,
-            // Ranges do not touch, so its end is in no other.
+            // Ranges do not touch, so this end is not in the next range.
             Some((_, Some(end))) if end > from => Some(end.clone()),
             Some(_) | None => Some(from.clone()),
         }
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_meet_cover_what_lies_across_them() {
+    fn adjacent_and_overlapping_ranges_merge() {
         for ranges in [[between("a", "c"), between("b", "d")], [between("c", "d"), between("a", "c")]] {
             let joined = set(&ranges);
             assert_eq!(joined.len(), 1);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_key_is_no_more_than_itself() {
+    fn single_key_covers_only_itself() {
         let one = set(&[KeyRange::One(key("a"))]);
         assert!(one.covers(&KeyRange::One(key("a"))) && one.covers(&between("a", "a\0")));
         assert!(!one.covers(&KeyRange::One(key("a\0"))) && !one.covers(&KeyRange::From(key("a"))));
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_empty_key_is_before_all_keys_and_is_none() {
+    fn empty_start_is_equivalent_to_smallest_key() {
         for all in [KeyRange::all(), KeyRange::From(key("\0"))] {
             let set = set(std::slice::from_ref(&all));
             assert!(set.covers(&KeyRange::all()) && set.covers(&KeyRange::From(key("\0"))));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_without_keys_is_where_it_starts() {
+    fn empty_range_is_covered_if_its_start_is() {
         let some = set(&[between("a", "c")]);
         assert!(some.covers(&between("b", "b")) && some.covers(&between("b", "a")));
         assert!(!some.covers(&between("x", "a")) && !some.covers(&between("c", "c")));
@@ -170,7 +170,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_what_its_ranges_are_together(
+        fn set_equals_union_of_its_ranges(
             ranges in proptest::collection::vec(ranges(), 0..6),
             asked in ranges(),
             from in "[a-d]{1,3}",
@@ -195,7 +195,7 @@ mod tests {
             }
             let mut within = keys.iter().filter(|key| asked.contains(key)).peekable();
             if within.peek().is_some() {
-                // The keys that are tried are close enough to see each gap.
+                // The sampled keys are dense enough to hit every gap.
                 prop_assert_eq!(set.covers(&asked), within.all(is_in));
             }
             let from = Bytes::from(from);

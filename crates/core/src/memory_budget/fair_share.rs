@@ -1,9 +1,9 @@
-//! The shares of callers in what is in flight, which need no configuration.
+//! Fair sharing of in-flight resources between callers, without configuration.
 //!
-//! Somebody who holds much of it gets no more while little is left: at most a few times what is free. So
-//! one caller alone may take four fifths of everything and two greedy ones four ninths each, and whoever
-//! comes next finds room. Callers are told apart by a number, so that counting them costs no lock and a
-//! fixed piece of memory; now and then two have the same counter, and count as one.
+//! A caller may hold at most a small multiple of what is still free. A single caller can thus take four
+//! fifths of the total, and two greedy callers four ninths each, which always leaves capacity for the next
+//! one. Callers are hashed onto a fixed set of counters, so accounting needs no lock and only constant
+//! memory. Two callers occasionally collide and count as one.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,114 +11,114 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use twox_hash::XxHash3_64;
 
-use super::InflightBytes;
+use super::MemoryBudget;
 
-/// How many times what is free a caller may hold.
-const GREED: usize = 4;
-/// Counters of callers for the bytes in flight.
-const SHARES: usize = 256;
-/// All numbers there are, divided by the golden ratio: its multiples lie as far apart as can be, and so do
-/// the counters of neighbours.
-const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+/// A caller may hold up to this multiple of the free capacity.
+const FAIR_SHARE_FACTOR: usize = 4;
+/// Number of per-caller counters for the memory budget.
+const SHARE_BUCKETS: usize = 256;
+/// 2^64 divided by the golden ratio (Fibonacci hashing), which maps adjacent inputs to counters that are far
+/// apart.
+const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Whether somebody who holds `held` may have more while `free` is left.
+/// Returns whether a caller that holds `held` may acquire more while `free` remains.
 #[inline]
 pub fn may_hold_more(held: usize, free: usize) -> bool {
-    held < free.saturating_mul(GREED)
+    held < free.saturating_mul(FAIR_SHARE_FACTOR)
 }
 
-/// Somebody who holds a part of what is in flight: a user, or else all who call from an address.
+/// The fair-share key of a caller: a user, or otherwise a source address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub struct Holder(u64);
+pub struct FlowKey(u64);
 
-impl Holder {
-    /// The user called `name`.
+impl FlowKey {
+    /// Returns the key for the user `name`.
     #[inline]
     pub fn user(name: &str) -> Self {
-        Self::of(XxHash3_64::oneshot(name.as_bytes()))
+        Self::from_hash(XxHash3_64::oneshot(name.as_bytes()))
     }
 
-    /// All who call from `addr`. A host has as many addresses of IPv6 as it likes, whose first halves are
-    /// alike.
+    /// Returns the key for all clients at `addr`. IPv6 addresses are keyed by their /64 prefix, within which
+    /// a host can use as many addresses as it likes.
     #[inline]
-    pub fn at(addr: IpAddr) -> Self {
-        Self::of(match addr.to_canonical() {
+    pub fn from_addr(addr: IpAddr) -> Self {
+        Self::from_hash(match addr.to_canonical() {
             IpAddr::V4(addr) => u64::from(u32::from(addr)),
             IpAddr::V6(addr) => (u128::from(addr) >> 64) as u64,
         })
     }
 
-    /// Zero is nobody in particular.
-    fn of(number: u64) -> Self {
-        Self((number ^ SPREAD).wrapping_mul(SPREAD).max(1))
+    /// Hashes `number` to a nonzero key. Zero is reserved for an unidentified caller.
+    fn from_hash(number: u64) -> Self {
+        Self((number ^ GOLDEN_RATIO).wrapping_mul(GOLDEN_RATIO).max(1))
     }
 
-    /// The one of `cells` that is this caller's; `None` for nobody in particular.
-    pub fn cell<T>(self, cells: &[T]) -> Option<&T> {
-        // By the highest bits, which are the best mixed ones.
-        let index = (u128::from(self.0) * cells.len() as u128) >> 64;
-        cells.get(index as usize).filter(|_| self != Self::default())
+    /// Returns this caller's element of `buckets`, or `None` for an unidentified caller.
+    pub fn bucket<T>(self, buckets: &[T]) -> Option<&T> {
+        // Index by the high bits, which are the best mixed.
+        let index = (u128::from(self.0) * buckets.len() as u128) >> 64;
+        buckets.get(index as usize).filter(|_| self != Self::default())
     }
 }
 
-/// A holder who may become known better later: an address first, and then a user.
+/// A flow key that can be refined later: first the source address, then the user.
 #[derive(Debug, Default)]
-pub struct KnownHolder(AtomicU64);
+pub struct AtomicFlowKey(AtomicU64);
 
-impl KnownHolder {
-    /// The holder, as far as it is known.
+impl AtomicFlowKey {
+    /// Returns the current key.
     #[inline]
-    pub fn get(&self) -> Holder {
-        Holder(self.0.load(Ordering::Relaxed))
+    pub fn get(&self) -> FlowKey {
+        FlowKey(self.0.load(Ordering::Relaxed))
     }
 
-    /// It is known now.
+    /// Replaces the key.
     #[inline]
-    pub fn set(&self, holder: Holder) {
-        self.0.store(holder.0, Ordering::Relaxed);
+    pub fn set(&self, flow_key: FlowKey) {
+        self.0.store(flow_key.0, Ordering::Relaxed);
     }
 }
 
-impl From<Holder> for KnownHolder {
-    fn from(holder: Holder) -> Self {
-        Self(AtomicU64::new(holder.0))
+impl From<FlowKey> for AtomicFlowKey {
+    fn from(flow_key: FlowKey) -> Self {
+        Self(AtomicU64::new(flow_key.0))
     }
 }
 
-impl Clone for KnownHolder {
+impl Clone for AtomicFlowKey {
     fn clone(&self) -> Self {
         self.get().into()
     }
 }
 
-/// The bytes in flight, with the shares of callers in them. Clones share them.
+/// A memory budget with per-caller fair shares. Clones share the same state.
 #[derive(Debug, Clone)]
-pub struct SharedBytes(Arc<Shares>);
+pub struct FairShareBudget(Arc<Shares>);
 
 #[derive(Debug)]
 struct Shares {
-    whole: Arc<InflightBytes>,
-    of_callers: Box<[Arc<InflightBytes>]>,
+    total: Arc<MemoryBudget>,
+    per_caller: Box<[Arc<MemoryBudget>]>,
 }
 
-impl SharedBytes {
-    /// Nobody holds any of `whole` by a share yet.
+impl FairShareBudget {
+    /// Creates empty fair shares of `total`.
     #[inline]
-    pub fn new(whole: &Arc<InflightBytes>) -> Self {
-        let of_callers = (0..SHARES).map(|_| whole.share()).collect();
-        Self(Arc::new(Shares { whole: Arc::clone(whole), of_callers }))
+    pub fn new(total: &Arc<MemoryBudget>) -> Self {
+        let per_caller = (0..SHARE_BUCKETS).map(|_| total.fair_share()).collect();
+        Self(Arc::new(Shares { total: Arc::clone(total), per_caller }))
     }
 
-    /// All of them.
+    /// Returns the budget shared by all callers.
     #[inline]
-    pub fn whole(&self) -> &Arc<InflightBytes> {
-        &self.0.whole
+    pub fn total(&self) -> &Arc<MemoryBudget> {
+        &self.0.total
     }
 
-    /// The bytes of `holder`, who gets no more while little is left for others.
+    /// Returns the fair share of `flow_key`, which stops growing when little is left for other callers.
     #[inline]
-    pub fn of(&self, holder: Holder) -> &Arc<InflightBytes> {
-        holder.cell(&self.0.of_callers).unwrap_or(&self.0.whole)
+    pub fn share_of(&self, flow_key: FlowKey) -> &Arc<MemoryBudget> {
+        flow_key.bucket(&self.0.per_caller).unwrap_or(&self.0.total)
     }
 }
 
@@ -127,34 +127,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_greedy_caller_leaves_room_for_whoever_comes_next() {
-        let bytes = SharedBytes::new(&InflightBytes::new(1_000));
-        let [greedy, other] = [1, 2].map(|last| Holder::at([10, 0, 0, last].into()));
+    fn greedy_caller_leaves_memory_for_others() {
+        let bytes = FairShareBudget::new(&MemoryBudget::new(1_000));
+        let [greedy, other] = [1, 2].map(|last| FlowKey::from_addr([10, 0, 0, last].into()));
         let request = || {
-            let mut held = bytes.of(greedy).hold();
+            let mut held = bytes.share_of(greedy).reserve();
             held.grow(10).then_some(held)
         };
         let held: Vec<_> = std::iter::from_fn(request).collect();
         assert_eq!(held.len(), 80);
-        assert!(bytes.of(other).hold().grow(200));
-        // Nothing is refused that needs no room.
-        let mut rest = bytes.whole().hold();
-        assert!(rest.grow(200) && bytes.of(greedy).hold().grow(0) && !bytes.of(other).hold().grow(1));
+        assert!(bytes.share_of(other).reserve().grow(200));
+        // A reservation of zero bytes always succeeds.
+        let mut rest = bytes.total().reserve();
+        assert!(
+            rest.grow(200)
+                && bytes.share_of(greedy).reserve().grow(0)
+                && !bytes.share_of(other).reserve().grow(1)
+        );
         drop(held);
-        let mut alone = bytes.of(greedy).hold();
-        assert!((0..80).all(|_| alone.grow(10)), "one request may take as much as there is");
+        let mut alone = bytes.share_of(greedy).reserve();
+        assert!((0..80).all(|_| alone.grow(10)), "a single request may use all that is free");
     }
 
     #[test]
-    fn callers_are_told_apart_by_user_or_address() {
-        let at = |addr: &str| Holder::at(addr.parse().unwrap());
+    fn flow_keys_distinguish_users_and_addresses() {
+        let at = |addr: &str| FlowKey::from_addr(addr.parse().unwrap());
         assert_eq!(at("10.0.0.7"), at("::ffff:10.0.0.7"));
         assert_eq!(at("2001:db8::1"), at("2001:db8::ffff:1"));
         assert_ne!(at("2001:db8::1"), at("2001:db8:1::1"));
-        let cells: Vec<_> = (0..4_096).collect();
-        let neighbours = (0..=255_u8).map(|last| Holder::at([10, 0, 0, last].into()).cell(&cells));
+        let buckets: Vec<_> = (0..4_096).collect();
+        let neighbours =
+            (0..=255_u8).map(|last| FlowKey::from_addr([10, 0, 0, last].into()).bucket(&buckets));
         assert_eq!(neighbours.collect::<std::collections::BTreeSet<_>>().len(), 256);
-        assert_ne!(Holder::user("a"), Holder::user("b"));
-        assert_eq!(Holder::default().cell(&cells), None);
+        assert_ne!(FlowKey::user("a"), FlowKey::user("b"));
+        assert_eq!(FlowKey::default().bucket(&buckets), None);
     }
 }

@@ -1,211 +1,214 @@
-//! The bound on the bytes that requests in flight hold, of all fronts together.
+//! Memory budget for requests and responses in flight, shared by all APIs.
 //!
-//! Whoever holds more than fits is refused at once, because what waits in line here would hold
-//! its bytes meanwhile. What is held is given back when its [`Held`] is dropped, whatever way the
-//! request ends. An answer counts from where its items are collected until it has left: the
-//! [`AnswerBytes`] that count it go with it.
+//! A reservation that does not fit is rejected immediately, because a queued request would keep holding its
+//! memory. Bytes are released when their [`Reservation`] is dropped, however the request ends. A response
+//! counts from the time its items are collected until it has been sent, and carries its
+//! [`ResponseReservation`] along.
 //!
-//! A read counts its answer by its `Room`. A command that is applied can't be refused, so its answer is
-//! counted afterwards (`Outcome::counted_in`), also where a forwarded outcome arrives.
+//! A read accounts for its response through its `ResponseBudget`. An applied command cannot be rejected, so
+//! its response is counted afterwards (`Outcome::reserve_in`), including on the node that receives a
+//! forwarded outcome.
 
 mod fair_share;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-pub use fair_share::{Holder, KnownHolder, SharedBytes, may_hold_more};
+pub use fair_share::{AtomicFlowKey, FairShareBudget, FlowKey, may_hold_more};
 
-/// Answers up to this size are not counted: counting them would cost more than it tells. As
-/// many of these as there may be requests in flight take as much as may be counted.
-pub const UNCOUNTED_ANSWER_BYTES: usize = 16 << 10;
+/// Responses up to this size are not counted, since the overhead would outweigh the benefit. With the maximum
+/// number of requests in flight, they add up to about as much as the budget itself.
+pub const UNCOUNTED_RESPONSE_BYTES: usize = 16 << 10;
 
-/// Counts the bytes in flight.
+/// Tracks the bytes in flight against a limit.
 #[derive(Debug)]
-pub struct InflightBytes {
-    held: AtomicUsize,
+pub struct MemoryBudget {
+    reserved: AtomicUsize,
     max: usize,
-    /// The bytes that these are a part of.
-    whole: Option<Arc<Self>>,
-    /// Whether the part is a caller's, who must leave some of the whole to others.
-    is_callers: bool,
+    /// The budget that this one is a part of.
+    parent: Option<Arc<Self>>,
+    /// Whether this is one caller's fair share, which must leave some of the parent to other callers.
+    is_fair_share: bool,
 }
 
-impl InflightBytes {
-    /// Nothing is in flight yet; at most `max` bytes may be.
+impl MemoryBudget {
+    /// Creates an empty budget of `max` bytes.
     pub fn new(max: usize) -> Arc<Self> {
-        Self::within(None, max, false)
+        Self::with_parent(None, max, false)
     }
 
-    /// A part of these, of which at most `max` bytes may be in flight.
-    pub fn part(self: &Arc<Self>, max: usize) -> Arc<Self> {
-        Self::within(Some(Arc::clone(self)), max, false)
+    /// Creates a child budget of `max` bytes, whose usage also counts against this one.
+    pub fn child(self: &Arc<Self>, max: usize) -> Arc<Self> {
+        Self::with_parent(Some(Arc::clone(self)), max, false)
     }
 
-    /// The part of one caller, which has no bound but what it must leave to others.
-    fn share(self: &Arc<Self>) -> Arc<Self> {
-        Self::within(Some(Arc::clone(self)), usize::MAX, true)
+    /// Creates the child budget for one caller, limited only by its fair share.
+    fn fair_share(self: &Arc<Self>) -> Arc<Self> {
+        Self::with_parent(Some(Arc::clone(self)), usize::MAX, true)
     }
 
-    fn within(whole: Option<Arc<Self>>, max: usize, is_callers: bool) -> Arc<Self> {
-        Arc::new(Self { held: AtomicUsize::new(0), max, whole, is_callers })
+    fn with_parent(parent: Option<Arc<Self>>, max: usize, is_fair_share: bool) -> Arc<Self> {
+        Arc::new(Self { reserved: AtomicUsize::new(0), max, parent, is_fair_share })
     }
 
-    /// Counts `bytes` more for a request that holds `own`; false, and nothing changed, if that is too much.
+    /// Reserves `bytes` more for a request that already holds `own`. Returns `false`, changing nothing, if
+    /// they do not fit.
     fn grow(&self, bytes: usize, own: usize) -> bool {
-        // Of a caller with a single request, that may take all there is: it often grows piece by piece.
-        let others = || self.held().saturating_sub(own);
-        if self.is_callers
+        // Exclude the request's own bytes: a caller's only request may use the whole budget, and often grows
+        // chunk by chunk.
+        let others = || self.reserved().saturating_sub(own);
+        if self.is_fair_share
             && bytes > 0
-            && let Some(whole) = &self.whole
-            && !may_hold_more(others(), whole.room())
+            && let Some(parent) = &self.parent
+            && !may_hold_more(others(), parent.available())
         {
             return false;
         }
-        if !take(&self.held, bytes, self.max) {
+        if !try_add(&self.reserved, bytes, self.max) {
             return false;
         }
-        let fits = self.whole.as_ref().is_none_or(|whole| whole.grow(bytes, own));
+        let fits = self.parent.as_ref().is_none_or(|parent| parent.grow(bytes, own));
         if !fits {
-            self.held.fetch_sub(bytes, Ordering::Relaxed);
+            self.reserved.fetch_sub(bytes, Ordering::Relaxed);
         }
         fits
     }
 
     fn shrink(&self, bytes: usize) {
-        self.held.fetch_sub(bytes, Ordering::Relaxed);
-        if let Some(whole) = &self.whole {
-            whole.shrink(bytes);
+        self.reserved.fetch_sub(bytes, Ordering::Relaxed);
+        if let Some(parent) = &self.parent {
+            parent.shrink(bytes);
         }
     }
 
-    /// Counts `bytes` more that are counted among the whole already; false, and nothing changed, if
-    /// that is too much.
+    /// Reserves `bytes` in this budget only, because the parent already counts them. Returns `false`,
+    /// changing nothing, if they do not fit.
     #[inline]
-    pub fn take_alone(&self, bytes: usize) -> bool {
-        take(&self.held, bytes, self.max)
+    pub fn reserve_local(&self, bytes: usize) -> bool {
+        try_add(&self.reserved, bytes, self.max)
     }
 
-    /// Gives back what [`Self::take_alone`] counted.
+    /// Releases bytes reserved with [`Self::reserve_local`].
     #[inline]
-    pub fn leave_alone(&self, bytes: usize) {
-        self.held.fetch_sub(bytes, Ordering::Relaxed);
+    pub fn release_local(&self, bytes: usize) {
+        self.reserved.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Whether this part has less room left than the whole.
+    /// Returns whether this budget has fewer bytes available than its parent.
     #[inline]
-    pub fn is_fuller_than_whole(&self) -> bool {
-        self.whole.as_ref().is_some_and(|whole| self.room() < whole.room())
+    pub fn is_tighter_than_parent(&self) -> bool {
+        self.parent.as_ref().is_some_and(|parent| self.available() < parent.available())
     }
 
-    /// The bytes that there is room for.
-    fn room(&self) -> usize {
-        self.max.saturating_sub(self.held())
+    /// Returns the number of bytes still available.
+    fn available(&self) -> usize {
+        self.max.saturating_sub(self.reserved())
     }
 
-    /// The most bytes that may be in flight.
+    /// Returns the limit in bytes.
     #[inline]
     pub fn max(&self) -> usize {
         self.max
     }
 
-    /// What a request holds, which is nothing at first.
-    pub fn hold(self: &Arc<Self>) -> Held {
-        Held { bytes: 0, of: Arc::clone(self) }
+    /// Returns an empty reservation for a request.
+    pub fn reserve(self: &Arc<Self>) -> Reservation {
+        Reservation { bytes: 0, budget: Arc::clone(self) }
     }
 
-    /// What an answer of `bytes` counts; `None` if that is too much.
-    pub fn hold_answer(self: &Arc<Self>, bytes: usize) -> Option<AnswerBytes> {
-        if bytes <= UNCOUNTED_ANSWER_BYTES {
-            return Some(AnswerBytes::default());
+    /// Reserves memory for a response of `bytes`. Returns `None` if it does not fit.
+    pub fn reserve_response(self: &Arc<Self>, bytes: usize) -> Option<ResponseReservation> {
+        if bytes <= UNCOUNTED_RESPONSE_BYTES {
+            return Some(ResponseReservation::default());
         }
-        let mut held = self.hold();
-        held.grow(bytes).then(|| held.into())
+        let mut reservation = self.reserve();
+        reservation.grow(bytes).then(|| reservation.into())
     }
 
-    /// Bytes in flight.
+    /// Returns the number of bytes currently reserved.
     #[inline]
-    pub fn held(&self) -> usize {
-        self.held.load(Ordering::Relaxed)
+    pub fn reserved(&self) -> usize {
+        self.reserved.load(Ordering::Relaxed)
     }
 }
 
-/// The bytes that one request holds, given back when dropped.
+/// The bytes reserved by one request, released on drop.
 #[derive(Debug)]
-pub struct Held {
+pub struct Reservation {
     bytes: usize,
-    of: Arc<InflightBytes>,
+    budget: Arc<MemoryBudget>,
 }
 
-impl Held {
-    /// Counts `bytes` more; false, and nothing changed, if that is too much.
+impl Reservation {
+    /// Reserves `bytes` more. Returns `false`, changing nothing, if they do not fit.
     #[inline]
     pub fn grow(&mut self, bytes: usize) -> bool {
-        let taken = self.of.grow(bytes, self.bytes);
-        if taken {
+        let fits = self.budget.grow(bytes, self.bytes);
+        if fits {
             self.bytes += bytes;
         }
-        taken
+        fits
     }
 
-    /// The bytes.
+    /// Returns the number of bytes reserved.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Gives back what is more than `bytes`.
+    /// Releases everything above `bytes`.
     #[inline]
     pub fn shrink_to(&mut self, bytes: usize) {
         self.shrink(self.bytes.saturating_sub(bytes));
     }
 
-    /// Gives `bytes` back, of those that [`Self::grow`] took.
+    /// Releases `bytes` previously reserved with [`Self::grow`].
     #[inline]
     pub fn shrink(&mut self, bytes: usize) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        self.of.shrink(bytes);
+        self.budget.shrink(bytes);
     }
 }
 
-/// What an answer counts, until the last clone is dropped. No part of what the answer says, so
-/// that any two are equal.
+/// The memory reserved for a response, released when the last clone is dropped. It is not part of the
+/// response's content, so all values compare equal.
 #[derive(Debug, Clone, Default)]
-pub struct AnswerBytes(Option<Arc<Held>>);
+pub struct ResponseReservation(Option<Arc<Reservation>>);
 
-impl AnswerBytes {
-    /// The bytes; zero if the answer is too small to count.
+impl ResponseReservation {
+    /// Returns the bytes reserved, or zero if the response is too small to count.
     #[inline]
     pub fn count(&self) -> usize {
-        self.0.as_ref().map_or(0, |held| held.bytes)
+        self.0.as_ref().map_or(0, |reservation| reservation.bytes)
     }
 }
 
-impl From<Held> for AnswerBytes {
-    fn from(held: Held) -> Self {
-        Self((held.bytes > 0).then(|| Arc::new(held)))
+impl From<Reservation> for ResponseReservation {
+    fn from(reservation: Reservation) -> Self {
+        Self((reservation.bytes > 0).then(|| Arc::new(reservation)))
     }
 }
 
-impl PartialEq for AnswerBytes {
+impl PartialEq for ResponseReservation {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for AnswerBytes {}
+impl Eq for ResponseReservation {}
 
-impl Drop for Held {
+impl Drop for Reservation {
     #[inline]
     fn drop(&mut self) {
-        self.of.shrink(self.bytes);
+        self.budget.shrink(self.bytes);
     }
 }
 
-/// Adds `amount` if the sum stays within `limit`. The counters order nothing
-/// else, so relaxed is enough.
+/// Adds `amount` if the sum stays within `limit`. The counters synchronize no other memory, so relaxed
+/// ordering suffices.
 #[inline]
-pub fn take(counter: &AtomicUsize, amount: usize, limit: usize) -> bool {
+pub fn try_add(counter: &AtomicUsize, amount: usize, limit: usize) -> bool {
     let before = counter.fetch_add(amount, Ordering::Relaxed);
     let fits = before.checked_add(amount).is_some_and(|sum| sum <= limit);
     if !fits {
@@ -219,48 +222,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_beyond_the_bound_are_refused_and_given_back_by_whoever_held_them() {
-        let inflight = InflightBytes::new(10);
-        let (mut first, mut second) = (inflight.hold(), inflight.hold());
+    fn reservation_above_limit_fails_and_drop_releases() {
+        let budget = MemoryBudget::new(10);
+        let (mut first, mut second) = (budget.reserve(), budget.reserve());
         assert!(first.grow(6));
         assert!(!second.grow(5));
         assert!(!second.grow(usize::MAX));
         assert!(second.grow(4));
-        assert_eq!(inflight.held(), 10);
+        assert_eq!(budget.reserved(), 10);
         first.shrink(1);
         assert!(second.grow(1));
         first.shrink(100);
-        assert_eq!(inflight.held(), 5);
+        assert_eq!(budget.reserved(), 5);
         drop((first, second));
-        assert_eq!(inflight.held(), 0);
+        assert_eq!(budget.reserved(), 0);
     }
 
     #[test]
-    fn a_part_has_a_bound_of_its_own_and_counts_with_the_whole() {
-        let whole = InflightBytes::new(10);
-        let (one, other) = (whole.part(6), whole.part(8));
-        let (mut first, mut second) = (one.hold(), other.hold());
+    fn child_budget_has_own_limit_and_counts_against_parent() {
+        let parent = MemoryBudget::new(10);
+        let (one, other) = (parent.child(6), parent.child(8));
+        let (mut first, mut second) = (one.reserve(), other.reserve());
         assert!(!first.grow(7) && first.grow(6));
-        assert!(!second.grow(5), "there is no room in the whole");
-        assert_eq!((one.held(), other.held(), whole.held()), (6, 0, 6));
+        assert!(!second.grow(5), "the parent budget is full");
+        assert_eq!((one.reserved(), other.reserved(), parent.reserved()), (6, 0, 6));
         assert!(second.grow(4));
         first.shrink(1);
-        assert_eq!((one.held(), whole.held()), (5, 9));
+        assert_eq!((one.reserved(), parent.reserved()), (5, 9));
         drop((first, second));
-        assert_eq!((one.held(), other.held(), whole.held()), (0, 0, 0));
+        assert_eq!((one.reserved(), other.reserved(), parent.reserved()), (0, 0, 0));
     }
 
     #[test]
-    fn an_answer_counts_once_until_its_last_copy_is_gone() {
-        let inflight = InflightBytes::new(3 * UNCOUNTED_ANSWER_BYTES);
-        let small = inflight.hold_answer(UNCOUNTED_ANSWER_BYTES).unwrap();
-        assert_eq!((small.count(), inflight.held()), (0, 0));
-        let large = inflight.hold_answer(2 * UNCOUNTED_ANSWER_BYTES).unwrap();
+    fn response_counts_once_until_last_clone_is_dropped() {
+        let budget = MemoryBudget::new(3 * UNCOUNTED_RESPONSE_BYTES);
+        let small = budget.reserve_response(UNCOUNTED_RESPONSE_BYTES).unwrap();
+        assert_eq!((small.count(), budget.reserved()), (0, 0));
+        let large = budget.reserve_response(2 * UNCOUNTED_RESPONSE_BYTES).unwrap();
         let copy = large.clone();
         drop(large);
-        assert_eq!((copy.count(), inflight.held()), (2 * UNCOUNTED_ANSWER_BYTES, 2 * UNCOUNTED_ANSWER_BYTES));
-        assert!(inflight.hold_answer(UNCOUNTED_ANSWER_BYTES + 1).is_none());
+        assert_eq!(
+            (copy.count(), budget.reserved()),
+            (2 * UNCOUNTED_RESPONSE_BYTES, 2 * UNCOUNTED_RESPONSE_BYTES)
+        );
+        assert!(budget.reserve_response(UNCOUNTED_RESPONSE_BYTES + 1).is_none());
         drop(copy);
-        assert_eq!(inflight.held(), 0);
+        assert_eq!(budget.reserved(), 0);
     }
 }

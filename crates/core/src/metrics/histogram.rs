@@ -1,16 +1,16 @@
-//! How long things took, in buckets that are the same for all of them.
+//! Latency histograms with a shared, fixed set of buckets.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Upper bounds of the buckets, in microseconds; a last one without bound follows. From what
-/// a read out of memory takes to what a client waits for.
+/// Upper bounds of the buckets in microseconds, followed by an implicit `+Inf` bucket. They span from an
+/// in-memory read to a client timeout.
 const BOUNDS: [u64; 16] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 5_000_000, 10_000_000,
 ];
 
-/// Counts times. To observe one costs two atomic additions, for busy paths do it.
+/// A latency histogram. An observation costs two atomic additions, so it is safe on hot paths.
 #[derive(Debug, Default)]
 pub struct Histogram {
     counts: [AtomicU64; BOUNDS.len() + 1],
@@ -18,16 +18,16 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// Counts one time.
-    pub fn observe(&self, took: Duration) {
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    /// Records one duration.
+    pub fn observe(&self, elapsed: Duration) {
+        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         if let Some(count) = self.counts.get(BOUNDS.partition_point(|bound| *bound < micros)) {
             count.fetch_add(1, Ordering::Relaxed);
         }
         self.micros.fetch_add(micros, Ordering::Relaxed);
     }
 
-    /// What was counted so far.
+    /// Returns a snapshot of the buckets.
     pub fn read(&self) -> Buckets {
         Buckets {
             counts: self.counts.each_ref().map(|count| count.load(Ordering::Relaxed)),
@@ -36,7 +36,7 @@ impl Histogram {
     }
 }
 
-/// What a [`Histogram`] counted up to some moment.
+/// A snapshot of a [`Histogram`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Buckets {
     counts: [u64; BOUNDS.len() + 1],
@@ -44,17 +44,17 @@ pub struct Buckets {
 }
 
 impl Buckets {
-    /// How many times there were.
+    /// Returns the number of observations.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// All of them together.
+    /// Returns the sum of all observations.
     pub fn sum(&self) -> Duration {
         Duration::from_micros(self.micros)
     }
 
-    /// The times that were counted after `earlier` was read.
+    /// Returns the observations recorded after the snapshot `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let mut before = earlier.counts.iter();
@@ -62,21 +62,21 @@ impl Buckets {
         Self { counts, micros: self.micros.saturating_sub(earlier.micros) }
     }
 
-    /// Estimates the microseconds that `percent` of the times took at most; `None` if there are none.
+    /// Estimates the given percentile in microseconds, or returns `None` if there are no observations.
     pub fn percentile_us(&self, percent: u64) -> Option<u64> {
-        // In hundredths of a time, so that nothing is rounded before the end.
-        let mut wanted = Some(self.count() * percent).filter(|wanted| *wanted > 0)?;
+        // The rank is scaled by 100 to avoid rounding before the end.
+        let mut rank = Some(self.count() * percent).filter(|rank| *rank > 0)?;
         let mut from = 0;
         for (count, to) in self.counts.iter().zip(BOUNDS) {
-            if wanted <= 100 * count {
-                return Some(from + (to - from).saturating_mul(wanted) / (100 * count));
+            if rank <= 100 * count {
+                return Some(from + (to - from).saturating_mul(rank) / (100 * count));
             }
-            (wanted, from) = (wanted - 100 * count, to);
+            (rank, from) = (rank - 100 * count, to);
         }
         Some(from)
     }
 
-    /// Each bucket's upper bound in seconds, and how many times it alone holds.
+    /// Returns each bucket's upper bound in seconds and its non-cumulative count.
     pub(super) fn in_seconds(&self) -> [(f64, u64); BOUNDS.len() + 1] {
         let mut bounds = BOUNDS.iter().map(|micros| *micros as f64 / 1e6);
         self.counts.map(|count| (bounds.next().unwrap_or(f64::INFINITY), count))
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_of_the_times_since_an_earlier_reading() {
+    fn percentiles_cover_only_observations_since_snapshot() {
         let histogram = Histogram::default();
         histogram.observe(Duration::from_secs(60));
         let earlier = histogram.read();
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_on_a_bound_counts_in_the_bucket_of_that_bound() {
+    fn bucket_upper_bound_is_inclusive() {
         let histogram = Histogram::default();
         for micros in [0, 100, 101, 10_000_000, 10_000_001] {
             histogram.observe(Duration::from_micros(micros));

@@ -1,28 +1,28 @@
-//! What the system says of this process.
+//! Process resource usage, read from `/proc`.
 
 use std::fs;
 
-/// What the process takes of the machine.
+/// This process's resource usage.
 #[derive(Debug, PartialEq)]
 pub(super) struct Usage {
-    /// Bytes in memory.
+    /// Resident memory in bytes.
     pub(super) resident: u64,
-    /// Bytes of address space.
+    /// Virtual memory in bytes.
     pub(super) address_space: u64,
-    /// Time on processors, its own and the system's for it.
+    /// User and system CPU time in seconds.
     pub(super) cpu_seconds: f64,
-    /// When it started, in seconds since 1970.
+    /// Start time in seconds since the Unix epoch.
     pub(super) started: f64,
 }
 
-/// The units of the system's figures, and when the machine started.
+/// The units used in `/proc`, and the machine's boot time.
 struct Units {
     page: u64,
     ticks_per_second: u64,
     booted: u64,
 }
 
-/// What the process takes now; `None` where the system does not tell.
+/// Returns the current resource usage, or `None` if `/proc` is unavailable.
 pub(super) fn usage() -> Option<Usage> {
     let machine = fs::read_to_string("/proc/stat").ok()?;
     let booted = machine.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
@@ -34,14 +34,14 @@ pub(super) fn usage() -> Option<Usage> {
     parse(&fs::read_to_string("/proc/self/stat").ok()?, &units)
 }
 
-/// Resident memory of this process in bytes; zero where the system does not tell.
+/// Returns this process's resident memory in bytes, or 0 if `/proc` is unavailable.
 pub fn resident_bytes() -> u64 {
     usage().map_or(0, |usage| usage.resident)
 }
 
-/// Reads the process's line; its fields are numbered as in proc(5).
+/// Parses `/proc/self/stat`. Fields are numbered as in proc(5).
 fn parse(stat: &str, units: &Units) -> Option<Usage> {
-    // The second field, the name, may hold anything, spaces and brackets too.
+    // The second field is the command name, which may contain spaces and parentheses.
     let (_, rest) = stat.rsplit_once(") ")?;
     let fields: Vec<_> = rest.split_whitespace().collect();
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_line_is_read_whatever_the_name_of_the_process() {
+    fn stat_line_is_parsed_with_any_process_name() {
         let line = "77 (a) R (b) S 1 77 77 0 -1 4194560 900 0 3 0 250 50 0 0 20 0 9 0 1234 80000000 512 \
                     18446744073709551615 1 1 0 0 0 0 0 4096 17";
         let units = Units { page: 4096, ticks_per_second: 100, booted: 1_000 };
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_takes_memory_and_started_after_the_machine() {
+    fn own_process_reports_plausible_usage() {
         let usage = usage().unwrap();
         assert!(usage.resident > 1 << 20 && usage.address_space > usage.resident, "{usage:?}");
         assert!(usage.started > 1e9 && usage.cpu_seconds >= 0.0, "{usage:?}");

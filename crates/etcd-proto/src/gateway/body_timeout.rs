@@ -1,4 +1,4 @@
-//! A body that has to make progress.
+//! Progress timeout for request bodies.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,29 +11,29 @@ use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::codegen::StdError;
 
-use super::response::broken_off;
+use super::response::body_error;
 
-/// A body is given its time again for each further piece of this size.
+/// The timeout restarts each time this many bytes have arrived.
 const PROGRESS_BYTES: usize = 64 << 10;
 
-/// Lets a body through as long as each 64 KiB of it arrive within a time; then it fails with
-/// `DeadlineExceeded`. Bodies that are there at once start no timer.
+/// A body that fails with `DeadlineExceeded` unless each 64 KiB arrives within the timeout. No timer is
+/// started for a body that is immediately available.
 #[derive(Debug)]
-pub struct PromptBody<B> {
+pub struct TimeoutBody<B> {
     body: Pin<Box<B>>,
-    patience: Duration,
-    waiting: Option<Pin<Box<Sleep>>>,
+    timeout: Duration,
+    timer: Option<Pin<Box<Sleep>>>,
     progress: usize,
 }
 
-impl<B> PromptBody<B> {
-    /// Gives `body` the time `patience`.
-    pub fn new(body: B, patience: Duration) -> Self {
-        Self { body: Box::pin(body), patience, waiting: None, progress: 0 }
+impl<B> TimeoutBody<B> {
+    /// Wraps `body` with the given timeout.
+    pub fn new(body: B, timeout: Duration) -> Self {
+        Self { body: Box::pin(body), timeout, timer: None, progress: 0 }
     }
 }
 
-impl<B> HttpBody for PromptBody<B>
+impl<B> HttpBody for TimeoutBody<B>
 where
     B: HttpBody<Data = Bytes>,
     B::Error: Into<StdError>,
@@ -50,17 +50,17 @@ where
                 self.progress += frame.data_ref().map_or(0, Bytes::len);
                 if self.progress >= PROGRESS_BYTES {
                     self.progress = 0;
-                    self.waiting = None;
+                    self.timer = None;
                 }
                 Poll::Ready(Some(Ok(frame)))
             }
-            Poll::Ready(Some(Err(error))) => Poll::Ready(Some(Err(broken_off(&error.into())))),
+            Poll::Ready(Some(Err(error))) => Poll::Ready(Some(Err(body_error(&error.into())))),
             Poll::Ready(None) => Poll::Ready(None),
             Poll::Pending => {
-                let patience = self.patience;
-                let waiting = self.waiting.get_or_insert_with(|| Box::pin(sleep(patience)));
+                let timeout = self.timeout;
+                let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
                 let stalled = || Status::deadline_exceeded("the body of the request did not arrive in time");
-                waiting.as_mut().poll(context).map(|()| Some(Err(stalled())))
+                timer.as_mut().poll(context).map(|()| Some(Err(stalled())))
             }
         }
     }

@@ -1,10 +1,9 @@
-//! Messages in their frames: requests on their way in, responses on their way out. None of them is
-//! compressed.
+//! gRPC framing of the gateway's requests and responses, which are never compressed.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use tonic::Status;
 
-use crate::framing::{PREFIX_BYTES, Prefix, is_whole, put_prefix};
+use crate::framing::{PREFIX_BYTES, Prefix, is_single_message, put_prefix};
 
 /// Frames one message.
 pub(super) fn frame(message: &[u8]) -> Bytes {
@@ -15,37 +14,38 @@ pub(super) fn frame(message: &[u8]) -> Bytes {
     framed.freeze()
 }
 
-/// Messages of a body that arrives in parts.
+/// Extracts messages from a chunked body.
 #[derive(Debug, Default)]
 pub(super) struct Messages {
-    /// A part that was one message and nothing else, with its prefix: long ones are not copied.
-    whole: Option<Bytes>,
-    waiting: BytesMut,
+    /// A chunk that holds exactly one message with its prefix, kept separately to avoid copying long
+    /// messages.
+    single: Option<Bytes>,
+    buffer: BytesMut,
 }
 
 impl Messages {
-    /// Adds what has arrived.
-    pub(super) fn push(&mut self, part: Bytes) {
-        if self.whole.is_none() && self.waiting.is_empty() && is_whole(&part) {
-            self.whole = Some(part);
+    /// Appends a received chunk.
+    pub(super) fn push(&mut self, chunk: Bytes) {
+        if self.single.is_none() && self.buffer.is_empty() && is_single_message(&chunk) {
+            self.single = Some(chunk);
             return;
         }
-        if let Some(whole) = self.whole.take() {
-            self.waiting.extend_from_slice(&whole);
+        if let Some(single) = self.single.take() {
+            self.buffer.extend_from_slice(&single);
         }
-        self.waiting.extend_from_slice(&part);
+        self.buffer.extend_from_slice(&chunk);
     }
 
-    /// Takes the next message, if all of it is there.
+    /// Returns the next message, if it is complete.
     ///
     /// # Errors
-    /// `Internal` if it is compressed, which nobody asked for.
+    /// `Internal` if the message is compressed, which the gateway never requests.
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let mut message = match self.whole.take() {
-            Some(whole) => whole,
-            None => match Prefix::of(&self.waiting) {
-                Some(Prefix { length, .. }) if self.waiting.len() - PREFIX_BYTES >= length => {
-                    self.waiting.split_to(PREFIX_BYTES + length).freeze()
+        let mut message = match self.single.take() {
+            Some(single) => single,
+            None => match Prefix::parse(&self.buffer) {
+                Some(Prefix { length, .. }) if self.buffer.len() - PREFIX_BYTES >= length => {
+                    self.buffer.split_to(PREFIX_BYTES + length).freeze()
                 }
                 Some(_) | None => return Ok(None),
             },
@@ -65,15 +65,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_found_however_they_are_divided() {
+    fn messages_split_at_any_chunk_boundary() {
         let body = [frame(b"one"), frame(b""), frame(b"three")].concat();
         let body = Bytes::from(body);
         for at in 0..=body.len() {
             let (one, other) = (body.slice(..at), body.slice(at..));
             let mut messages = Messages::default();
             let mut found = Vec::new();
-            for part in [one, other] {
-                messages.push(part);
+            for chunk in [one, other] {
+                messages.push(chunk);
                 while let Some(message) = messages.next().unwrap() {
                     found.push(message);
                 }
@@ -83,19 +83,19 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_comes_alone_is_not_copied() {
-        let (part, mut messages) = (frame(b"alone"), Messages::default());
-        messages.push(part.clone());
+    fn single_message_chunk_is_not_copied() {
+        let (chunk, mut messages) = (frame(b"alone"), Messages::default());
+        messages.push(chunk.clone());
         let message = messages.next().unwrap().unwrap();
-        assert_eq!((&*message, message.as_ptr()), (&b"alone"[..], part.get(5..).unwrap().as_ptr()));
-        // Before the first was taken.
-        messages.push(part.clone());
-        messages.push(part);
+        assert_eq!((&*message, message.as_ptr()), (&b"alone"[..], chunk.get(5..).unwrap().as_ptr()));
+        // Push a second chunk before the first is taken.
+        messages.push(chunk.clone());
+        messages.push(chunk);
         assert_eq!([messages.next(), messages.next()].map(|next| next.unwrap().unwrap()), ["alone"; 2]);
     }
 
     #[test]
-    fn compressed_messages_are_refused() {
+    fn compressed_messages_are_rejected() {
         let mut messages = Messages::default();
         messages.push(Bytes::from_static(b"\x01\0\0\0\0"));
         messages.next().unwrap_err();

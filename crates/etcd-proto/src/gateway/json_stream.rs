@@ -1,61 +1,60 @@
-//! Cuts a body that arrives over time into its JSON documents.
+//! Splits a streamed body into JSON documents.
 
 use bytes::{Bytes, BytesMut};
 use tonic::Status;
 
-use super::Unfinished;
+use super::PartialRequestHook;
 use super::response::too_large;
 
-/// The documents of a body so far: objects, one after the other, with nothing but white
-/// space between them.
+/// Incremental splitter for a sequence of JSON objects separated only by whitespace.
 ///
-/// Holds at most one document that is not whole yet, and what came with its last part. Each
-/// byte is looked at once, however small the parts are that it arrives in.
+/// Buffers at most one incomplete document and the rest of its last chunk. Each byte is scanned once, however
+/// small the chunks are.
 pub(super) struct Documents {
-    waiting: BytesMut,
-    /// How much of `waiting` has been looked at; the document begins at its start.
-    seen: usize,
-    /// Brackets open at `seen`.
+    buffer: BytesMut,
+    /// Number of buffered bytes already scanned. The document starts at the start of the buffer.
+    scanned: usize,
+    /// Number of open brackets at the scan position.
     depth: usize,
     in_string: bool,
     after_backslash: bool,
     max_bytes: usize,
-    unfinished: Option<Unfinished>,
+    on_partial: Option<PartialRequestHook>,
 }
 
 impl Documents {
-    /// Each may have `max_bytes`; the one that is not whole is told to `unfinished`.
-    pub(super) fn new(max_bytes: usize, unfinished: Option<Unfinished>) -> Self {
+    /// Creates a splitter for documents of at most `max_bytes`. `on_partial` receives the size of an
+    /// incomplete one.
+    pub(super) fn new(max_bytes: usize, on_partial: Option<PartialRequestHook>) -> Self {
         Self {
-            waiting: BytesMut::new(),
-            seen: 0,
+            buffer: BytesMut::new(),
+            scanned: 0,
             depth: 0,
             in_string: false,
             after_backslash: false,
             max_bytes,
-            unfinished,
+            on_partial,
         }
     }
 
-    /// Adds what has arrived.
-    pub(super) fn push(&mut self, part: &[u8]) {
-        self.waiting.extend_from_slice(part);
+    /// Appends a received chunk.
+    pub(super) fn push(&mut self, chunk: &[u8]) {
+        self.buffer.extend_from_slice(chunk);
     }
 
-    /// Takes the next document, if all of it is there.
+    /// Returns the next document, if it is complete.
     ///
     /// # Errors
-    /// `InvalidArgument` if something else than an object comes next, or an object that is too
-    /// large; and what [`Unfinished`] answers. The rest can't be told apart then, so the body is
-    /// of no more use.
+    /// `InvalidArgument` if the next value is not an object or is too large, or the error from the
+    /// [`PartialRequestHook`]. The rest of the body cannot be split after an error.
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.depth == 0 {
-            let space = self.waiting.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
-            let _ = self.waiting.split_to(space);
+            let space = self.buffer.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
+            let _ = self.buffer.split_to(space);
         }
-        while let Some(&byte) = self.waiting.get(self.seen) {
-            self.seen += 1;
-            if self.seen > self.max_bytes {
+        while let Some(&byte) = self.buffer.get(self.scanned) {
+            self.scanned += 1;
+            if self.scanned > self.max_bytes {
                 return Err(too_large());
             }
             if self.in_string {
@@ -76,16 +75,16 @@ impl Documents {
                 b'}' | b']' => {
                     self.depth -= 1;
                     if self.depth == 0 {
-                        let document = self.waiting.split_to(self.seen).freeze();
-                        self.seen = 0;
+                        let document = self.buffer.split_to(self.scanned).freeze();
+                        self.scanned = 0;
                         return Ok(Some(document));
                     }
                 }
                 _ => {}
             }
         }
-        if let Some(Unfinished(count)) = &self.unfinished {
-            count(self.waiting.len())?;
+        if let Some(PartialRequestHook(count)) = &self.on_partial {
+            count(self.buffer.len())?;
         }
         Ok(None)
     }
@@ -109,11 +108,11 @@ mod tests {
 
     use super::*;
 
-    fn cut(parts: &[&str]) -> Result<Vec<String>, String> {
+    fn split_all(chunks: &[&str]) -> Result<Vec<String>, String> {
         let mut documents = Documents::new(20, None);
         let mut found = Vec::new();
-        for part in parts {
-            documents.push(part.as_bytes());
+        for chunk in chunks {
+            documents.push(chunk.as_bytes());
             while let Some(document) = documents.next().map_err(|status| status.message().to_owned())? {
                 found.push(String::from_utf8(document.to_vec()).unwrap());
             }
@@ -123,46 +122,52 @@ mod tests {
     }
 
     #[test]
-    fn documents_are_found_however_they_are_divided() {
+    fn documents_split_at_any_chunk_boundary() {
         let body = " {\"a\":\"}\\\"{\"}\n\n{}{\"b\":[{},[]]}\t";
         let expected = ["{\"a\":\"}\\\"{\"}", "{}", "{\"b\":[{},[]]}"];
-        assert_eq!(cut(&[body]).unwrap(), expected);
+        assert_eq!(split_all(&[body]).unwrap(), expected);
         for at in 0..body.len() {
             let (one, other) = body.split_at(at);
-            assert_eq!(cut(&[one, other]).unwrap(), expected, "cut at {at}");
+            assert_eq!(split_all(&[one, other]).unwrap(), expected, "cut at {at}");
         }
         let single: Vec<_> = body.split("").collect();
-        assert_eq!(cut(&single).unwrap(), expected);
-        assert_eq!(cut(&["", " \n"]).unwrap(), Vec::<String>::new());
+        assert_eq!(split_all(&single).unwrap(), expected);
+        assert_eq!(split_all(&["", " \n"]).unwrap(), Vec::<String>::new());
     }
 
     #[test]
-    fn what_has_not_arrived_whole_is_told_and_may_be_refused() {
-        let refuse = |bytes| if bytes < 6 { Ok(()) } else { Err(Status::resource_exhausted("no room")) };
-        let mut documents = Documents::new(20, Some(Unfinished(Arc::new(refuse))));
+    fn partial_document_size_is_reported_and_can_be_rejected() {
+        let hook = |bytes| if bytes < 6 { Ok(()) } else { Err(Status::resource_exhausted("out of memory")) };
+        let mut documents = Documents::new(20, Some(PartialRequestHook(Arc::new(hook))));
         documents.push(b"{\"whole\":1}{\"a\"");
         assert_eq!(documents.next().unwrap().unwrap(), "{\"whole\":1}");
         assert!(documents.next().unwrap().is_none());
         documents.push(b":12");
-        assert_eq!(documents.next().unwrap_err().message(), "no room");
+        assert_eq!(documents.next().unwrap_err().message(), "out of memory");
     }
 
     #[test]
-    fn what_is_no_object_ends_the_body() {
+    fn non_object_is_rejected() {
         for body in ["1", "[{}]", "{},{}", "}", "\"{}\""] {
-            assert_eq!(cut(&[body]).unwrap_err(), "a request must be a JSON object", "{body}");
+            assert_eq!(split_all(&[body]).unwrap_err(), "a request must be a JSON object", "{body}");
         }
-        assert_eq!(cut(&["{} {\"a\":"]).unwrap_err(), "the body ends inside a JSON object");
+        assert_eq!(split_all(&["{} {\"a\":"]).unwrap_err(), "the body ends inside a JSON object");
     }
 
     #[test]
-    fn a_document_is_refused_as_soon_as_it_is_too_large() {
-        assert_eq!(cut(&["{\"a\":\"0123456789abc\"}"]).unwrap_err(), "etcdserver: request is too large");
-        assert_eq!(cut(&["{\"a\":\"01234567", "89abc"]).unwrap_err(), "the body ends inside a JSON object");
+    fn oversized_document_is_rejected_early() {
         assert_eq!(
-            cut(&["{\"a\":\"01234567", "89abcdefgh"]).unwrap_err(),
+            split_all(&["{\"a\":\"0123456789abc\"}"]).unwrap_err(),
             "etcdserver: request is too large"
         );
-        assert_eq!(cut(&["{\"a\":\"0123456789ab\"}"; 3]).unwrap().len(), 3);
+        assert_eq!(
+            split_all(&["{\"a\":\"01234567", "89abc"]).unwrap_err(),
+            "the body ends inside a JSON object"
+        );
+        assert_eq!(
+            split_all(&["{\"a\":\"01234567", "89abcdefgh"]).unwrap_err(),
+            "etcdserver: request is too large"
+        );
+        assert_eq!(split_all(&["{\"a\":\"0123456789ab\"}"; 3]).unwrap().len(), 3);
     }
 }

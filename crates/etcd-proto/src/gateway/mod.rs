@@ -1,12 +1,10 @@
-//! JSON over HTTP for whatever serves gRPC.
+//! A JSON-over-HTTP gateway to any gRPC service.
 //!
-//! A call becomes a gRPC request in memory and goes through the same service, with all its
-//! layers, as one that came over a gRPC connection. The gateway knows the table of methods
-//! and no meaning of any of them.
+//! Each HTTP request becomes an in-memory gRPC request and passes through the same service and layers as one
+//! from a gRPC connection. The gateway knows only the method table, not what any method means.
 //!
-//! Nothing is buffered but the message under way: streams are read and written as they come,
-//! at the pace of the slower side. No task is started; dropping the body of a response ends
-//! the call.
+//! Only the current message is buffered: streams are read and written incrementally, with backpressure from
+//! the slower side. No task is spawned; dropping the response body cancels the RPC.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -24,7 +22,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower_service::Service;
 
-use crate::{MalformedRequest, Method, aside, method_at};
+use crate::{MalformedRequest, Method, method_at, offload};
 use frames::{Messages, frame};
 use json_stream::Documents;
 
@@ -35,174 +33,175 @@ mod response;
 #[cfg(test)]
 mod tests;
 
-pub use body_timeout::PromptBody;
-pub use response::{Refusal, failed, http_status};
+pub use body_timeout::TimeoutBody;
+pub use response::{BodyRejection, error_response, http_status};
 
-/// The costs that a body may cause.
+/// Limits on request bodies.
 #[derive(Debug, Clone, Copy)]
 pub struct GatewayLimits {
-    /// The largest JSON document that is the body of a simple call.
+    /// Maximum size of the JSON body of a single-request RPC.
     pub max_document_bytes: usize,
-    /// The largest that is one request of a stream.
+    /// Maximum size of one request in a stream.
     pub max_streamed_bytes: usize,
-    /// How long each 64 KiB of a simple call's body may take. Streams may pause for ever.
-    pub body_patience: Duration,
+    /// Timeout for each 64 KiB of a single-request body. Streams may be idle indefinitely.
+    pub body_timeout: Duration,
 }
 
-/// Is told how many bytes there are of a stream's request that has not arrived whole, and may refuse
-/// them.
+/// Callback that receives the buffered size of a partially received stream request, and may reject it.
 #[derive(Clone)]
-pub struct Unfinished(pub Arc<dyn Fn(usize) -> Result<(), Status> + Send + Sync>);
+pub struct PartialRequestHook(pub Arc<dyn Fn(usize) -> Result<(), Status> + Send + Sync>);
 
-/// Takes calls in JSON and makes them gRPC calls of `S`. Cheap to clone if `S` is.
+/// Translates JSON requests into gRPC requests to `S`. Cheap to clone if `S` is.
 #[derive(Clone)]
 pub struct Gateway<S> {
-    calls: S,
+    service: S,
     limits: GatewayLimits,
-    unfinished: Option<Unfinished>,
+    on_partial: Option<PartialRequestHook>,
 }
 
 impl<S> Gateway<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
 {
-    /// A gateway to `calls`.
-    pub fn new(calls: S, limits: GatewayLimits) -> Self {
-        Self { calls, limits, unfinished: None }
+    /// Creates a gateway to `service`.
+    pub fn new(service: S, limits: GatewayLimits) -> Self {
+        Self { service, limits, on_partial: None }
     }
 
-    /// The same gateway, which tells `unfinished` of the requests of a stream as they arrive.
+    /// Sets the callback for partially received stream requests.
     #[must_use]
-    pub fn counting(self, unfinished: Unfinished) -> Self {
-        Self { unfinished: Some(unfinished), ..self }
+    pub fn with_partial_hook(self, on_partial: PartialRequestHook) -> Self {
+        Self { on_partial: Some(on_partial), ..self }
     }
 
-    /// Answers one call; errors are answers too.
+    /// Handles one request. Errors are returned as HTTP responses.
     ///
-    /// Of the request's headers `Authorization`, `Grpc-Timeout`, `Idempotency-Key`, `X-Kvorum-Stamp` and
-    /// those that start with `Grpc-Metadata-` reach the service; so do its extensions.
-    pub async fn answer<B>(mut self, request: Request<B>) -> Response<Body>
+    /// The service receives the request's extensions and these headers: `Authorization`, `Grpc-Timeout`,
+    /// `Idempotency-Key`, `X-Kvorum-Stamp`, and those that start with `Grpc-Metadata-`.
+    pub async fn handle<B>(mut self, request: Request<B>) -> Response<Body>
     where
         B: http_body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<tonic::codegen::StdError>,
     {
         let (head, body) = request.into_parts();
         let Some(method) = method_at(head.uri.path()) else {
-            return response::failed(&Status::not_found("Not Found"));
+            return response::error_response(&Status::not_found("Not Found"));
         };
         if head.method != http::Method::POST {
-            return response::failed(&Status::unimplemented("Method Not Allowed"));
+            return response::error_response(&Status::unimplemented("Method Not Allowed"));
         }
-        let call = |body| {
-            let mut call = Request::new(body);
-            *call.method_mut() = http::Method::POST;
-            *call.version_mut() = Version::HTTP_2;
-            *call.uri_mut() = http::Uri::from_static(method.path);
-            *call.headers_mut() = metadata(&head.headers);
-            *call.extensions_mut() = head.extensions;
-            call
+        let grpc_request = |body| {
+            let mut grpc_request = Request::new(body);
+            *grpc_request.method_mut() = http::Method::POST;
+            *grpc_request.version_mut() = Version::HTTP_2;
+            *grpc_request.uri_mut() = http::Uri::from_static(method.path);
+            *grpc_request.headers_mut() = metadata(&head.headers);
+            *grpc_request.extensions_mut() = head.extensions;
+            grpc_request
         };
         if method.client_streaming {
-            let (failing, failed) = oneshot::channel();
-            let documents = Documents::new(self.limits.max_streamed_bytes, self.unfinished.take());
-            let requests = requests(body, method, documents, failing);
-            self.stream(method, call(Body::new(StreamBody::new(requests))), Some(failed)).await
+            let (error_tx, request_error) = oneshot::channel();
+            let documents = Documents::new(self.limits.max_streamed_bytes, self.on_partial.take());
+            let requests = requests(body, method, documents, error_tx);
+            self.stream(method, grpc_request(Body::new(StreamBody::new(requests))), Some(request_error)).await
         } else {
             let message = match message(method, body, self.limits).await {
                 Ok(message) => message,
-                Err(status) => return response::failed(&status),
+                Err(status) => return response::error_response(&status),
             };
-            let call = call(Body::new(Full::new(frame(&message))));
+            let grpc_request = grpc_request(Body::new(Full::new(frame(&message))));
             if method.server_streaming {
-                self.stream(method, call, None).await
+                self.stream(method, grpc_request, None).await
             } else {
-                self.simple(method, call).await
+                self.unary(method, grpc_request).await
             }
         }
     }
 
-    async fn simple(&mut self, method: &Method, call: Request<Body>) -> Response<Body> {
-        let response = self.call(call).await;
-        if let Some(status) = failure(response.headers()) {
-            return response::failed(&status);
+    async fn unary(&mut self, method: &Method, request: Request<Body>) -> Response<Body> {
+        let response = self.call(request).await;
+        if let Some(status) = error_status(response.headers()) {
+            return response::error_response(&status);
         }
         let mut responses = Responses::new(response.into_body());
         let message = match responses.next().await {
             Some(Ok(message)) => message,
-            Some(Err(status)) => return response::failed(&status),
-            None => return response::failed(&Status::internal("the call ended without a response")),
+            Some(Err(status)) => return response::error_response(&status),
+            None => return response::error_response(&Status::internal("the RPC ended without a response")),
         };
-        // The status comes after the message, and only it says whether the call succeeded.
+        // The status follows the message, and only the status says whether the RPC succeeded.
         match responses.next().await {
             None => {}
-            Some(Err(status)) => return response::failed(&status),
+            Some(Err(status)) => return response::error_response(&status),
             Some(Ok(_)) => {
-                return response::failed(&Status::internal("the call gave more than one response"));
+                return response::error_response(&Status::internal(
+                    "the RPC returned more than one response",
+                ));
             }
         }
         match to_json(method, message).await {
             Ok(json) => response::json(StatusCode::OK, json),
-            Err(status) => response::failed(&status),
+            Err(status) => response::error_response(&status),
         }
     }
 
-    /// `failed` tells why the requests ended, if that was the caller's fault.
+    /// Handles a streaming RPC. `request_error` reports a client error that ended the request stream.
     ///
-    /// The first response decides on the status, as in etcd: clients that keep a lease alive look
-    /// at it, and read no more than one response.
+    /// The first response determines the HTTP status, as in etcd: lease keep-alive clients check it, and read
+    /// only one response.
     async fn stream(
         &mut self,
         method: &'static Method,
-        call: Request<Body>,
-        mut failed: Option<oneshot::Receiver<Status>>,
+        request: Request<Body>,
+        mut request_error: Option<oneshot::Receiver<Status>>,
     ) -> Response<Body> {
         let response = tokio::select! {
             biased;
-            status = requests_failed(&mut failed) => return response::stream_refused(&status),
-            response = self.call(call) => response,
+            status = wait_for_request_error(&mut request_error) => return response::stream_error_response(&status),
+            response = self.call(request) => response,
         };
-        if let Some(status) = failure(response.headers()) {
-            return response::stream_refused(&status);
+        if let Some(status) = error_status(response.headers()) {
+            return response::stream_error_response(&status);
         }
         let mut responses = Responses::new(response.into_body());
-        let first = match line(&mut responses, method, &mut failed).await {
+        let first = match line(&mut responses, method, &mut request_error).await {
             Some(Ok(line)) => line,
-            Some(Err(status)) => return response::stream_refused(&status),
+            Some(Err(status)) => return response::stream_error_response(&status),
             None => return response::with_body(StatusCode::OK, Body::empty()),
         };
         let first = stream::iter([Ok(Frame::data(first))]);
-        let lines = first.chain(lines(responses, method, failed));
+        let lines = first.chain(lines(responses, method, request_error));
         response::with_body(StatusCode::OK, Body::new(StreamBody::new(lines)))
     }
 
-    async fn call(&mut self, call: Request<Body>) -> Response<Body> {
-        let Ok(()) = poll_fn(|context| self.calls.poll_ready(context)).await;
-        let Ok(response) = self.calls.call(call).await;
+    async fn call(&mut self, request: Request<Body>) -> Response<Body> {
+        let Ok(()) = poll_fn(|context| self.service.poll_ready(context)).await;
+        let Ok(response) = self.service.call(request).await;
         response
     }
 }
 
-/// The headers of the gRPC request.
-fn metadata(given: &HeaderMap) -> HeaderMap {
+/// Builds the headers of the gRPC request.
+fn metadata(http_headers: &HeaderMap) -> HeaderMap {
     const PREFIX: &str = "grpc-metadata-";
-    const PASSED_ON: [&str; 3] = ["grpc-timeout", "idempotency-key", "x-kvorum-stamp"];
+    const FORWARDED_HEADERS: [&str; 3] = ["grpc-timeout", "idempotency-key", "x-kvorum-stamp"];
     let mut headers = HeaderMap::new();
-    for (name, value) in given {
+    for (name, value) in http_headers {
         let Some(name) = name.as_str().strip_prefix(PREFIX) else { continue };
-        // Headers by which the protocol itself speaks are not the caller's to set.
+        // The client may not set headers that belong to the protocol itself.
         let reserved =
             name.starts_with("grpc-") || ["te", "content-type", "content-length", "host"].contains(&name);
         if let (false, Ok(name)) = (reserved, HeaderName::try_from(name)) {
             headers.append(name, value.clone());
         }
     }
-    if let Some(credentials) = given.get(header::AUTHORIZATION) {
+    if let Some(credentials) = http_headers.get(header::AUTHORIZATION) {
         for name in [HeaderName::from_static("token"), header::AUTHORIZATION] {
             headers.entry(name).or_insert_with(|| credentials.clone());
         }
     }
-    for name in PASSED_ON {
-        if let Some(value) = given.get(name) {
+    for name in FORWARDED_HEADERS {
+        if let Some(value) = http_headers.get(name) {
             headers.insert(HeaderName::from_static(name), value.clone());
         }
     }
@@ -211,7 +210,7 @@ fn metadata(given: &HeaderMap) -> HeaderMap {
     headers
 }
 
-/// Reads the only message of a call; an empty or blank body is an empty message.
+/// Reads the single message of a request. An empty or blank body is an empty message.
 async fn message<B>(method: &Method, body: B, limits: GatewayLimits) -> Result<Bytes, Status>
 where
     B: http_body::Body<Data = Bytes>,
@@ -221,85 +220,85 @@ where
     if body.size_hint().lower() > max as u64 {
         return Err(response::too_large());
     }
-    let whole = Limited::new(PromptBody::new(body, limits.body_patience), max).collect().await;
-    let whole = whole.map_err(|error| match error.downcast::<Status>() {
+    let bytes = Limited::new(TimeoutBody::new(body, limits.body_timeout), max).collect().await;
+    let bytes = bytes.map_err(|error| match error.downcast::<Status>() {
         Ok(status) => *status,
         Err(_) => response::too_large(),
     })?;
-    let whole = whole.to_bytes();
-    if whole.trim_ascii().is_empty() {
+    let bytes = bytes.to_bytes();
+    if bytes.trim_ascii().is_empty() {
         return Ok(Bytes::new());
     }
     let to_protobuf = method.to_protobuf;
-    aside(whole.len(), move || to_protobuf(&whole)).await?.map_err(|error| malformed(&error))
+    offload(bytes.len(), move || to_protobuf(&bytes)).await?.map_err(|error| malformed(&error))
 }
 
 async fn to_json(method: &Method, message: Bytes) -> Result<Vec<u8>, Status> {
     let to_json = method.to_json;
-    let json = aside(message.len(), move || to_json(message)).await?;
+    let json = offload(message.len(), move || to_json(message)).await?;
     json.map_err(|error| Status::internal(error.to_string()))
 }
 
-/// The requests of a stream, framed, as their JSON arrives.
+/// Converts a stream of JSON requests into gRPC frames as they arrive.
 ///
-/// The first that can't be read ends them; `failing` is told why, because what the service
-/// makes of a broken stream is its own affair.
+/// The first invalid request ends the stream. Its error also goes to `error_tx`, because the service may
+/// handle a broken stream in any way.
 fn requests<B>(
     body: B,
     method: &'static Method,
     documents: Documents,
-    failing: oneshot::Sender<Status>,
+    error_tx: oneshot::Sender<Status>,
 ) -> impl Stream<Item = Result<Frame<Bytes>, Status>> + Send + 'static
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<tonic::codegen::StdError>,
 {
-    struct Reading<B> {
+    struct ReadState<B> {
         body: Pin<Box<B>>,
         documents: Documents,
-        failing: oneshot::Sender<Status>,
+        error_tx: oneshot::Sender<Status>,
     }
-    let reading = Reading { body: Box::pin(body), documents, failing };
-    stream::unfold(Some(reading), move |reading| async move {
-        let mut reading = reading?;
+    let state = ReadState { body: Box::pin(body), documents, error_tx };
+    stream::unfold(Some(state), move |state| async move {
+        let mut state = state?;
         let next = loop {
-            match reading.documents.next() {
+            match state.documents.next() {
                 Ok(None) => {}
                 Ok(Some(document)) => {
                     break (method.to_protobuf)(&document).map_err(|error| malformed(&error));
                 }
                 Err(status) => break Err(status),
             }
-            match reading.body.frame().await {
-                // Trailers say nothing here.
-                Some(Ok(part)) => reading.documents.push(part.data_ref().map_or(&[], |data| data)),
-                Some(Err(error)) => break Err(response::broken_off(&error.into())),
-                None => match reading.documents.finish() {
+            match state.body.frame().await {
+                // Request trailers are ignored.
+                Some(Ok(chunk)) => state.documents.push(chunk.data_ref().map_or(&[], |data| data)),
+                Some(Err(error)) => break Err(response::body_error(&error.into())),
+                None => match state.documents.finish() {
                     Ok(()) => return None,
                     Err(status) => break Err(status),
                 },
             }
         };
         match next {
-            Ok(message) => Some((Ok(Frame::data(frame(&message))), Some(reading))),
+            Ok(message) => Some((Ok(Frame::data(frame(&message))), Some(state))),
             Err(status) => {
-                // Nobody listens if the caller is gone.
-                let _ = reading.failing.send(status.clone());
+                // There is no receiver if the client has gone.
+                let _ = state.error_tx.send(status.clone());
                 Some((Err(status), None))
             }
         }
     })
 }
 
-/// The line of the next response; `None` after the last.
+/// Returns the next response as a JSON line, or `None` after the last.
 async fn line(
     responses: &mut Responses,
     method: &Method,
-    failed: &mut Option<oneshot::Receiver<Status>>,
+    request_error: &mut Option<oneshot::Receiver<Status>>,
 ) -> Option<Result<Bytes, Status>> {
     let next = tokio::select! {
         biased;
-        status = requests_failed(failed) => Some(Err(status)),
+        status = wait_for_request_error(request_error) => Some(Err(status)),
         next = responses.next() => next,
     };
     Some(match next? {
@@ -308,34 +307,34 @@ async fn line(
     })
 }
 
-/// The lines of a streamed answer: one for each response, and one for the error if there is.
+/// Returns the lines of a streamed response: one per message, and one for the error, if any.
 fn lines(
     responses: Responses,
     method: &'static Method,
-    failed: Option<oneshot::Receiver<Status>>,
+    request_error: Option<oneshot::Receiver<Status>>,
 ) -> impl Stream<Item = Result<Frame<Bytes>, Status>> + Send + 'static {
-    stream::unfold(Some((responses, failed)), move |writing| async move {
-        let (mut responses, mut failed) = writing?;
-        Some(match line(&mut responses, method, &mut failed).await? {
-            Ok(line) => (Ok(Frame::data(line)), Some((responses, failed))),
-            Err(status) => (Ok(Frame::data(response::stream_failed(&status))), None),
+    stream::unfold(Some((responses, request_error)), move |state| async move {
+        let (mut responses, mut request_error) = state?;
+        Some(match line(&mut responses, method, &mut request_error).await? {
+            Ok(line) => (Ok(Frame::data(line)), Some((responses, request_error))),
+            Err(status) => (Ok(Frame::data(response::stream_error_line(&status))), None),
         })
     })
 }
 
-/// Waits for the caller's fault that ends the requests; for ever if there is none.
-async fn requests_failed(failed: &mut Option<oneshot::Receiver<Status>>) -> Status {
-    if let Some(receiver) = failed {
+/// Waits for a client error that ends the request stream. Never returns if there is none.
+async fn wait_for_request_error(request_error: &mut Option<oneshot::Receiver<Status>>) -> Status {
+    if let Some(receiver) = request_error {
         if let Ok(status) = receiver.await {
             return status;
         }
-        // The requests ended well, and a receiver may not be asked twice.
-        *failed = None;
+        // The request stream ended cleanly, and a completed receiver must not be polled again.
+        *request_error = None;
     }
     std::future::pending().await
 }
 
-/// The responses of a gRPC call as they come.
+/// Reads the response messages of an RPC as they arrive.
 struct Responses {
     body: Body,
     messages: Messages,
@@ -346,7 +345,7 @@ impl Responses {
         Self { body, messages: Messages::default() }
     }
 
-    /// The next response; `None` after the last of a call that succeeded.
+    /// Returns the next response, or `None` after the last one of a successful RPC.
     async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         loop {
             match self.messages.next() {
@@ -355,9 +354,9 @@ impl Responses {
                 Err(status) => return Some(Err(status)),
             }
             match self.body.frame().await {
-                Some(Ok(part)) => match part.into_data() {
+                Some(Ok(chunk)) => match chunk.into_data() {
                     Ok(data) => self.messages.push(data),
-                    Err(part) => return failure(part.trailers_ref()?).map(Err),
+                    Err(chunk) => return error_status(chunk.trailers_ref()?).map(Err),
                 },
                 Some(Err(status)) => return Some(Err(status)),
                 None => return None,
@@ -366,8 +365,8 @@ impl Responses {
     }
 }
 
-/// The failure that headers or trailers tell of.
-fn failure(headers: &HeaderMap) -> Option<Status> {
+/// Returns the error status in headers or trailers, if any.
+fn error_status(headers: &HeaderMap) -> Option<Status> {
     Status::from_header_map(headers).filter(|status| status.code() != tonic::Code::Ok)
 }
 

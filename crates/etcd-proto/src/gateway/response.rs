@@ -1,4 +1,4 @@
-//! Answers to callers over HTTP: bodies, errors, and the status for each gRPC code.
+//! The gateway's HTTP responses: bodies, errors, and the HTTP status of each gRPC code.
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
@@ -8,8 +8,8 @@ use tonic::body::Body;
 use tonic::codegen::StdError;
 use tonic::{Code, Status};
 
-/// The error of a call, with the names that clients of etcd's gateway look for: older ones
-/// read `error`, newer ones `message`. The order is that of etcd 3.4, for scripts that compare text.
+/// An error body with the fields that clients of etcd's gateway expect: older ones read `error`, newer ones
+/// `message`. The field order is that of etcd 3.4, for scripts that compare text.
 #[derive(Serialize)]
 struct ErrorBody<'a> {
     error: &'a str,
@@ -17,7 +17,7 @@ struct ErrorBody<'a> {
     code: i32,
 }
 
-/// The error that ends a stream, again with the names of all versions.
+/// The error that ends a stream, likewise with the fields of all etcd versions.
 #[derive(Serialize)]
 struct StreamErrorBody<'a> {
     error: StreamError<'a>,
@@ -33,12 +33,12 @@ struct StreamError<'a> {
     details: [(); 0],
 }
 
-/// A whole body of JSON.
+/// Builds a response with a complete JSON body.
 pub(super) fn json(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
     with_body(status, Body::new(Full::new(body.into())))
 }
 
-/// A body of JSON that goes on.
+/// Builds a JSON response with any body, such as a stream.
 pub(super) fn with_body(status: StatusCode, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -46,11 +46,11 @@ pub(super) fn with_body(status: StatusCode, body: Body) -> Response<Body> {
     response
 }
 
-/// The answer to a call that failed.
-pub fn failed(status: &Status) -> Response<Body> {
+/// Builds the response to a failed request.
+pub fn error_response(status: &Status) -> Response<Body> {
     let message = status.message();
     let body = ErrorBody { error: message, message, code: status.code().into() };
-    let mut response = json(http_status(status.code()), written(&body));
+    let mut response = json(http_status(status.code()), serialize_body(&body));
     // The body must stay as etcd writes it, so Kvorum's own error code goes into a header.
     let code = status.metadata().get("kvorum-error").and_then(|code| code.as_bytes().try_into().ok());
     if let Some(code) = code {
@@ -59,13 +59,13 @@ pub fn failed(status: &Status) -> Response<Body> {
     response
 }
 
-/// The answer to a stream that failed before it began.
-pub(super) fn stream_refused(status: &Status) -> Response<Body> {
-    json(http_status(status.code()), stream_failed(status))
+/// Builds the response to a stream that failed before its first message.
+pub(super) fn stream_error_response(status: &Status) -> Response<Body> {
+    json(http_status(status.code()), stream_error_line(status))
 }
 
-/// The last line of a stream that failed.
-pub(super) fn stream_failed(status: &Status) -> Bytes {
+/// Returns the last line of a failed stream.
+pub(super) fn stream_error_line(status: &Status) -> Bytes {
     let http = http_status(status.code());
     let code = status.code().into();
     let error = StreamError {
@@ -76,51 +76,51 @@ pub(super) fn stream_failed(status: &Status) -> Bytes {
         code,
         details: [],
     };
-    let mut line = written(&StreamErrorBody { error });
+    let mut line = serialize_body(&StreamErrorBody { error });
     line.push(b'\n');
     line.into()
 }
 
-/// One line of a stream.
+/// Wraps a message as one line of a stream.
 pub(super) fn stream_line(message: &[u8]) -> Bytes {
     [b"{\"result\":".as_slice(), message, b"}\n"].concat().into()
 }
 
-/// The refusal of a request above the limit, as etcd words it.
+/// Returns the error for an oversized request, in etcd's wording.
 pub(super) fn too_large() -> Status {
     Status::invalid_argument("etcdserver: request is too large")
 }
 
-/// The error of a body that was refused by whoever carries it, for a reason to be told.
+/// A body error with which the transport rejects a request. The client receives its status.
 #[derive(Debug, Clone)]
-pub struct Refusal(pub Status);
+pub struct BodyRejection(pub Status);
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for BodyRejection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.0.message())
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for BodyRejection {}
 
-/// The failure of a request whose body ends in an error: of the connection, or a refusal.
-pub(super) fn broken_off(error: &StdError) -> Status {
-    if let Some(Refusal(status)) = error.downcast_ref() {
+/// Converts a request body error, either a connection failure or a [`BodyRejection`], into a status.
+pub(super) fn body_error(error: &StdError) -> Status {
+    if let Some(BodyRejection(status)) = error.downcast_ref() {
         return status.clone();
     }
-    Status::cancelled(format!("the body of the request broke off: {error}"))
+    Status::cancelled(format!("the request body was interrupted: {error}"))
 }
 
-fn written(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).expect("strings and numbers can be written")
+fn serialize_body(body: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(body).expect("strings and numbers always serialize")
 }
 
-/// The HTTP status that stands for a gRPC code.
+/// Returns the HTTP status for a gRPC code.
 pub fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
-        // Not in the standard; the field knows it as "client closed request".
-        Code::Cancelled => StatusCode::from_u16(499).expect("it has three digits"),
+        // Non-standard, but widely known as "client closed request".
+        Code::Cancelled => StatusCode::from_u16(499).expect("499 is a valid status code"),
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,
         Code::PermissionDenied => StatusCode::FORBIDDEN,

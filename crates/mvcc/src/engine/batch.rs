@@ -1,21 +1,21 @@
-//! Changes that become visible together or not at all.
+//! Atomic write batches.
 
-use super::Family;
+use super::ColumnFamily;
 
-/// Collects changes for [`super::Db::write`]; later ones win over earlier ones.
+/// Collects changes for [`super::Db::write`]. Later changes override earlier ones.
 #[derive(Default)]
 pub struct Batch {
     inner: rocksdb::WriteBatch,
 }
 
 impl Batch {
-    /// An empty batch.
+    /// Creates an empty batch.
     #[inline]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty batch with room for `bytes`.
+    /// Creates an empty batch with capacity for `bytes`.
     #[inline]
     pub fn with_capacity(bytes: usize) -> Self {
         Self { inner: rocksdb::WriteBatch::with_capacity_bytes(bytes) }
@@ -23,29 +23,29 @@ impl Batch {
 
     /// Sets `key` to `value`.
     #[inline]
-    pub fn put(&mut self, family: Family<'_>, key: &[u8], value: &[u8]) {
+    pub fn put(&mut self, family: ColumnFamily<'_>, key: &[u8], value: &[u8]) {
         self.inner.put_cf(&family.0, key, value);
     }
 
-    /// Removes `key`, if it is there.
+    /// Deletes `key` if it exists.
     #[inline]
-    pub fn delete(&mut self, family: Family<'_>, key: &[u8]) {
+    pub fn delete(&mut self, family: ColumnFamily<'_>, key: &[u8]) {
         self.inner.delete_cf(&family.0, key);
     }
 
-    /// Removes every key from `start` up to, but not including, `end`.
+    /// Deletes every key from `start` (inclusive) to `end` (exclusive).
     #[inline]
-    pub fn delete_range(&mut self, family: Family<'_>, start: &[u8], end: &[u8]) {
+    pub fn delete_range(&mut self, family: ColumnFamily<'_>, start: &[u8], end: &[u8]) {
         self.inner.delete_range_cf(&family.0, start, end);
     }
 
-    /// True if there is nothing to write.
+    /// Returns whether the batch is empty.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.inner.is_empty()
     }
 
-    /// Roughly the bytes the batch holds.
+    /// Returns the approximate size of the batch.
     #[inline]
     pub fn size_in_bytes(&self) -> usize {
         self.inner.size_in_bytes()

@@ -1,7 +1,5 @@
-//! The handle of a column family, by which reads and batches name it.
-
-use rocksdb::ColumnFamily;
+//! Column family handles, used by reads and batches.
 
 /// A column family of an open [`Db`](super::Db).
 #[derive(Clone, Copy)]
-pub struct Family<'a>(pub(super) &'a ColumnFamily);
+pub struct ColumnFamily<'a>(pub(super) &'a rocksdb::ColumnFamily);

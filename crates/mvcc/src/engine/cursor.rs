@@ -1,19 +1,18 @@
-//! Walks over a column family in key order.
+//! Iteration over a column family in key order.
 
 use kvorum_core::error::StorageError;
 use rocksdb::{DBRawIterator, ReadOptions};
 
 use super::database_error;
 
-/// The keys that a cursor may visit, and how it reads.
+/// The bounds and read options of a cursor.
 #[derive(Debug, Clone, Default)]
 pub struct Scan {
-    /// The first key; `None` is the start of the family.
+    /// Inclusive lower bound, or `None` for the start of the column family.
     pub start: Option<Vec<u8>>,
-    /// The key before which it ends; `None` is the end of the family.
+    /// Exclusive upper bound, or `None` for the end of the column family.
     pub end: Option<Vec<u8>>,
-    /// Keeps the blocks out of the cache: for long scans that would displace
-    /// what point reads need.
+    /// Keeps blocks out of the block cache, for long scans that would evict what point reads need.
     pub bypass_cache: bool,
 }
 
@@ -31,10 +30,10 @@ impl Scan {
     }
 }
 
-/// A position in a column family, pinned to the state at its creation.
+/// An iterator over a column family, pinned to the state at its creation.
 ///
-/// It starts nowhere: seek first. A step that meets a read error answers it, so
-/// that an error can't pass for the end of the data.
+/// A new cursor is unpositioned, so seek first. Every move returns read errors, so that an error cannot be
+/// mistaken for the end of the data.
 pub struct Cursor<'a> {
     inner: DBRawIterator<'a>,
 }
@@ -44,35 +43,35 @@ impl<'a> Cursor<'a> {
         Self { inner }
     }
 
-    /// Goes to the first entry.
+    /// Seeks to the first entry.
     #[inline]
     pub fn first(&mut self) -> Result<(), StorageError> {
         self.inner.seek_to_first();
         self.check()
     }
 
-    /// Goes to the last entry.
+    /// Seeks to the last entry.
     #[inline]
     pub fn last(&mut self) -> Result<(), StorageError> {
         self.inner.seek_to_last();
         self.check()
     }
 
-    /// Goes to the first entry at or after `key`.
+    /// Seeks to the first entry at or after `key`.
     #[inline]
     pub fn seek(&mut self, key: &[u8]) -> Result<(), StorageError> {
         self.inner.seek(key);
         self.check()
     }
 
-    /// Goes to the last entry at or before `key`.
+    /// Seeks to the last entry at or before `key`.
     #[inline]
     pub fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), StorageError> {
         self.inner.seek_for_prev(key);
         self.check()
     }
 
-    /// Goes one entry on. Does nothing past the end.
+    /// Moves to the next entry. Does nothing past the end.
     #[inline]
     pub fn step(&mut self) -> Result<(), StorageError> {
         if self.inner.valid() {
@@ -81,7 +80,7 @@ impl<'a> Cursor<'a> {
         self.check()
     }
 
-    /// Goes one entry back. Does nothing before the start.
+    /// Moves to the previous entry. Does nothing before the start.
     #[inline]
     pub fn step_back(&mut self) -> Result<(), StorageError> {
         if self.inner.valid() {
@@ -90,11 +89,11 @@ impl<'a> Cursor<'a> {
         self.check()
     }
 
-    /// Goes on by `most` entries, or past the end; answers how many there were.
+    /// Advances by up to `max` entries, and returns how many were skipped.
     #[inline]
-    pub fn skip(&mut self, most: u64) -> Result<u64, StorageError> {
+    pub fn skip(&mut self, max: u64) -> Result<u64, StorageError> {
         let mut skipped = 0;
-        while skipped < most && self.inner.valid() {
+        while skipped < max && self.inner.valid() {
             self.inner.next();
             skipped += 1;
         }
@@ -102,13 +101,13 @@ impl<'a> Cursor<'a> {
         Ok(skipped)
     }
 
-    /// The key here; `None` past either end.
+    /// Returns the current key, or `None` past either end.
     #[inline]
     pub fn key(&self) -> Option<&[u8]> {
         self.inner.key()
     }
 
-    /// The key and value here; `None` past either end.
+    /// Returns the current key and value, or `None` past either end.
     #[inline]
     pub fn entry(&self) -> Option<(&[u8], &[u8])> {
         self.inner.item()

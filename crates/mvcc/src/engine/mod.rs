@@ -1,10 +1,9 @@
-//! Ordered, crash-consistent byte storage: the only user of the `rocksdb` crate.
+//! Storage engine: an ordered, crash-consistent key-value store on top of RocksDB. The Raft log store also
+//! uses the `rocksdb` crate directly.
 //!
-//! It knows column families, batches, cursors and views, and nothing of what the
-//! bytes mean. A batch is written whole or not at all, and after the first write
-//! that fails every later one is refused, because what a failed write left
-//! behind is unknown. Memory is bounded by [`EngineOptions`], not by how much is
-//! stored.
+//! The engine provides column families, batches, cursors and views, and does not interpret keys or values.
+//! Batches are atomic. After one write fails, all later writes are rejected, because the state it left behind
+//! is unknown. Memory use is bounded by [`EngineOptions`], independent of the amount of data.
 
 mod batch;
 mod column_family;
@@ -20,18 +19,18 @@ mod verify_checksums;
 mod options;
 
 pub use batch::Batch;
-pub use column_family::Family;
+pub use column_family::ColumnFamily;
 pub use cursor::{Cursor, Scan};
 pub use db::{Db, DbView, MemoryUsage, Pinned};
 pub use options::options_with_checksums;
-pub use options::{EngineOptions, FamilySpec, Journal, Workload};
+pub use options::{ColumnFamilySpec, EngineOptions, Wal, Workload};
 #[cfg(not(feature = "simulation"))]
-pub use verify_checksums::flip_back;
-pub use verify_checksums::{Reading, Tell, check_files, check_list};
+pub use verify_checksums::correct_single_bit;
+pub use verify_checksums::{FileVerifier, ProgressFn, check_files, check_manifest};
 
 use kvorum_core::error::StorageError;
 
-/// Wraps `RocksDB`'s message; `action` says what was being done.
+/// Wraps a `RocksDB` error. `action` names the operation that failed.
 fn database_error(action: &'static str, error: &rocksdb::Error) -> StorageError {
     StorageError::Database { action, reason: error.to_string() }
 }

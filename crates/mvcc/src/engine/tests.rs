@@ -1,19 +1,19 @@
-//! The engine against what its users rely on: order, atomic batches, crash
-//! states, and refusal after a failure.
+//! Tests the engine's guarantees: ordering, atomic batches, crash consistency, and poisoning after a failed
+//! write.
 
 use std::path::Path;
 
 use super::*;
 
-const LOG: FamilySpec = FamilySpec { name: "log", workload: Workload::Queue };
-const CELLS: FamilySpec = FamilySpec { name: "cells", workload: Workload::Cells };
+const LOG: ColumnFamilySpec = ColumnFamilySpec { name: "log", workload: Workload::Queue };
+const METADATA: ColumnFamilySpec = ColumnFamilySpec { name: "cells", workload: Workload::Metadata };
 
 fn small() -> EngineOptions {
-    EngineOptions::of(1 << 20, 1 << 18)
+    EngineOptions::new(1 << 20, 1 << 18)
 }
 
-fn open(dir: &Path, journal: Journal) -> Db {
-    Db::open(dir, &[LOG, CELLS], journal, &small()).unwrap()
+fn open(dir: &Path, wal: Wal) -> Db {
+    Db::open(dir, &[LOG, METADATA], wal, &small()).unwrap()
 }
 
 fn append(db: &Db, indexes: std::ops::Range<u64>) -> Batch {
@@ -25,15 +25,15 @@ fn append(db: &Db, indexes: std::ops::Range<u64>) -> Batch {
 }
 
 #[test]
-fn counted_bytes_are_those_of_what_is_left_in_all_families_up_to_a_bound() {
+fn exact_bytes_counts_live_data_up_to_limit() {
     let dir = tempfile::tempdir().unwrap();
-    let db = open(dir.path(), Journal::Own);
+    let db = open(dir.path(), Wal::Internal);
     let mut batch = append(&db, 0..3);
     batch.delete(db.family("log"), &1_u64.to_be_bytes());
     batch.put(db.family("cells"), b"k", b"v");
     db.write(batch).unwrap();
-    assert_eq!((db.counted_bytes(32, ""), db.counted_bytes(31, "")), (Some(2 * (8 + 7) + 2), None));
-    assert_eq!(db.counted_bytes(32, "log"), Some(2));
+    assert_eq!((db.exact_bytes(32, ""), db.exact_bytes(31, "")), (Some(2 * (8 + 7) + 2), None));
+    assert_eq!(db.exact_bytes(32, "log"), Some(2));
 }
 
 fn indexes(db: &Db, scan: Scan) -> Vec<u64> {
@@ -47,55 +47,54 @@ fn indexes(db: &Db, scan: Scan) -> Vec<u64> {
     found
 }
 
-/// Copies a live database as a crash of its process would leave it: without
-/// what is only in memory.
+/// Copies a live database as a process crash would leave it, without the data that is only in memory.
 fn crash(db: &Db, from: &Path, to: &Path) {
     db.keep_obsolete_files();
-    copy_folder(from, to);
+    copy_dir(from, to);
 }
 
-/// Copies files, the list of tables first, so that every table it names is
-/// there. (Files of a live database are only ever added, once it keeps them.)
-pub(crate) fn copy_folder(from: &Path, to: &Path) {
+/// Copies a database directory, MANIFEST first, so that every table it lists is present. (With file deletion
+/// disabled, a live database only adds files.)
+pub(crate) fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
-    let names = |of_manifests: bool| {
+    let names = |is_manifest: bool| {
         let names = std::fs::read_dir(from).unwrap().map(|entry| entry.unwrap().file_name());
-        names.filter(move |name| name.to_string_lossy().starts_with("MANIFEST") == of_manifests)
+        names.filter(move |name| name.to_string_lossy().starts_with("MANIFEST") == is_manifest)
     };
-    // The others are looked for once the lists are copied, or some that these name are missed.
+    // List the other files only after copying the MANIFESTs, or some that they reference could be missed.
     let manifests: Vec<_> = names(true).collect();
     for name in manifests.into_iter().chain(std::iter::once_with(|| names(false)).flatten()) {
         match std::fs::copy(from.join(&name), to.join(&name)) {
             Ok(_) => {}
-            // Its deletion was already under way: nothing names it any more.
+            // The file was already being deleted, so nothing references it.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => panic!("copying {name:?}: {error}"),
         }
     }
 }
 
-/// How many removed entries `work` steps over.
-pub(crate) fn removed_on_the_way<T>(work: impl FnOnce() -> T) -> (T, u64) {
+/// Runs `work`, and also returns the number of tombstones it skipped.
+pub(crate) fn count_skipped_tombstones<T>(work: impl FnOnce() -> T) -> (T, u64) {
     use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
     set_perf_stats(PerfStatsLevel::EnableCount);
-    let mut figures = PerfContext::default();
-    figures.reset();
+    let mut perf = PerfContext::default();
+    perf.reset();
     let done = work();
-    let removed = figures.metric(PerfMetric::InternalDeleteSkippedCount);
+    let skipped = perf.metric(PerfMetric::InternalDeleteSkippedCount);
     set_perf_stats(PerfStatsLevel::Disable);
-    (done, removed)
+    (done, skipped)
 }
 
 #[test]
-fn a_synced_append_survives_a_crash_and_reads_back_in_order() {
+fn synced_append_survives_crash_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let copy = tempfile::tempdir().unwrap();
-    let db = open(dir.path(), Journal::Own);
+    let db = open(dir.path(), Wal::Internal);
     db.write(append(&db, 250..300)).unwrap();
     db.write_synced(append(&db, 300..310)).unwrap();
     crash(&db, dir.path(), copy.path());
-    let db = open(copy.path(), Journal::Own);
+    let db = open(copy.path(), Wal::Internal);
     assert_eq!(indexes(&db, Scan::default()), (250..310).collect::<Vec<_>>());
     assert_eq!(db.last_key(db.family("log")).unwrap().unwrap(), 309_u64.to_be_bytes());
     let middle = Scan {
@@ -109,9 +108,9 @@ fn a_synced_append_survives_a_crash_and_reads_back_in_order() {
 }
 
 #[test]
-fn a_cursor_seeks_to_both_sides_of_a_missing_key() {
+fn cursor_seeks_to_both_sides_of_missing_key() {
     let dir = tempfile::tempdir().unwrap();
-    let db = open(dir.path(), Journal::Own);
+    let db = open(dir.path(), Wal::Internal);
     db.write(append(&db, 0..2)).unwrap();
     db.write(append(&db, 7..9)).unwrap();
     let mut cursor = db.cursor(db.family("log"), Scan::default());
@@ -126,14 +125,14 @@ fn a_cursor_seeks_to_both_sides_of_a_missing_key() {
 }
 
 #[test]
-fn a_cursor_goes_back_to_the_start_of_its_bounds() {
+fn cursor_steps_back_to_lower_bound() {
     let dir = tempfile::tempdir().unwrap();
-    let db = open(dir.path(), Journal::Own);
+    let db = open(dir.path(), Wal::Internal);
     db.write(append(&db, 0..6)).unwrap();
     let scan = Scan { start: Some(3_u64.to_be_bytes().to_vec()), ..Scan::default() };
     let mut cursor = db.cursor(db.family("log"), scan);
     cursor.last().unwrap();
-    // Keys that come meanwhile are not met.
+    // Keys written after the cursor was created are not visible.
     db.write(append(&db, 6..7)).unwrap();
     let mut found = Vec::new();
     while let Some(key) = cursor.key() {
@@ -146,9 +145,9 @@ fn a_cursor_goes_back_to_the_start_of_its_bounds() {
 }
 
 #[test]
-fn a_purged_prefix_is_gone_and_the_rest_stays() {
+fn delete_range_removes_only_its_range() {
     let dir = tempfile::tempdir().unwrap();
-    let db = open(dir.path(), Journal::Own);
+    let db = open(dir.path(), Wal::Internal);
     db.write(append(&db, 0..1000)).unwrap();
     db.flush().unwrap();
     let (start, end) = (0_u64.to_be_bytes(), 900_u64.to_be_bytes());
@@ -159,29 +158,29 @@ fn a_purged_prefix_is_gone_and_the_rest_stays() {
 }
 
 #[test]
-fn a_crash_without_a_journal_leaves_a_whole_earlier_batch() {
+fn crash_without_wal_recovers_to_batch_boundary() {
     let dir = tempfile::tempdir().unwrap();
     let copy = tempfile::tempdir().unwrap();
-    let db = open(dir.path(), Journal::External);
+    let db = open(dir.path(), Wal::External);
     db.write_synced(append(&db, 0..3)).unwrap();
     db.write(append(&db, 3..6)).unwrap();
     crash(&db, dir.path(), copy.path());
-    assert_eq!(indexes(&open(copy.path(), Journal::External), Scan::default()), [0, 1, 2]);
+    assert_eq!(indexes(&open(copy.path(), Wal::External), Scan::default()), [0, 1, 2]);
 }
 
 #[test]
-fn a_clean_stop_without_a_journal_loses_nothing() {
+fn clean_shutdown_without_wal_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let db = open(dir.path(), Journal::External);
+    let db = open(dir.path(), Wal::External);
     db.write(append(&db, 0..3)).unwrap();
     drop(db);
-    assert_eq!(indexes(&open(dir.path(), Journal::External), Scan::default()), [0, 1, 2]);
+    assert_eq!(indexes(&open(dir.path(), Wal::External), Scan::default()), [0, 1, 2]);
 }
 
 #[test]
-fn a_view_does_not_see_later_batches() {
+fn view_does_not_see_later_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let db = open(dir.path(), Journal::External);
+    let db = open(dir.path(), Wal::External);
     db.write(append(&db, 0..1)).unwrap();
     let view = db.view();
     db.write(append(&db, 1..2)).unwrap();
@@ -192,10 +191,10 @@ fn a_view_does_not_see_later_batches() {
 }
 
 #[test]
-fn after_a_failed_write_every_later_one_is_refused() {
+fn failed_write_poisons_database() {
     let dir = tempfile::tempdir().unwrap();
-    drop(open(dir.path(), Journal::External));
-    let db = Db::open_read_only(dir.path(), &[LOG, CELLS], Journal::External, &small()).unwrap();
+    drop(open(dir.path(), Wal::External));
+    let db = Db::open_read_only(dir.path(), &[LOG, METADATA], Wal::External, &small()).unwrap();
     assert!(db.poison().is_none());
     assert!(matches!(db.write(append(&db, 0..1)), Err(StorageError::Database { .. })));
     assert!(matches!(db.write(append(&db, 0..1)), Err(StorageError::Poisoned(_))));
@@ -205,21 +204,21 @@ fn after_a_failed_write_every_later_one_is_refused() {
 }
 
 #[test]
-fn a_list_of_files_that_was_never_there_is_damage() {
+fn missing_manifest_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
-    drop(open(dir.path(), Journal::Own));
+    drop(open(dir.path(), Wal::Internal));
     let current = std::fs::read_to_string(dir.path().join("CURRENT")).unwrap();
     std::fs::write(dir.path().join("CURRENT"), current.replace("MANIFEST-0", "MANIFEST-4")).unwrap();
-    let error = Db::open(dir.path(), &[LOG, CELLS], Journal::Own, &small()).err().unwrap();
-    assert!(error.is_damage(), "{error}");
+    let error = Db::open(dir.path(), &[LOG, METADATA], Wal::Internal, &small()).err().unwrap();
+    assert!(error.is_corruption(), "{error}");
 }
 
 #[test]
-fn what_is_abandoned_is_not_flushed() {
+fn abandoned_database_is_not_flushed() {
     let noise: Vec<u8> = (0..10_000_u32).map(|at| (at.wrapping_mul(0x9e37_79b9) >> 24) as u8).collect();
-    let bytes_of_tables = |abandon: bool| {
+    let sst_bytes = |abandon: bool| {
         let dir = tempfile::tempdir().unwrap();
-        let db = open(dir.path(), Journal::External);
+        let db = open(dir.path(), Wal::External);
         let mut batch = Batch::new();
         for index in 0..5_u64 {
             batch.put(db.family("log"), &index.to_be_bytes(), &noise);
@@ -233,31 +232,31 @@ fn what_is_abandoned_is_not_flushed() {
         let tables = files.filter(|file| file.file_name().to_string_lossy().ends_with(".sst"));
         tables.map(|file| file.metadata().unwrap().len()).sum::<u64>()
     };
-    assert!(bytes_of_tables(false) > 5_000);
-    assert!(bytes_of_tables(true) < 5_000);
+    assert!(sst_bytes(false) > 5_000);
+    assert!(sst_bytes(true) < 5_000);
 }
 
 #[test]
-fn families_of_a_newer_release_are_named_and_refused() {
+fn unknown_column_families_are_named_and_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    drop(open(dir.path(), Journal::External));
-    let refused = Db::open(dir.path(), &[LOG], Journal::External, &small()).err().unwrap().to_string();
-    assert!(refused.contains("does not know (cells)"), "{refused}");
-    assert!(refused.contains("newer release"), "{refused}");
+    drop(open(dir.path(), Wal::External));
+    let error = Db::open(dir.path(), &[LOG], Wal::External, &small()).err().unwrap().to_string();
+    assert!(error.contains("unknown to this release (cells)"), "{error}");
+    assert!(error.contains("newer release"), "{error}");
 }
 
 #[test]
-fn an_open_database_cannot_be_opened_again() {
+fn open_database_cannot_be_opened_twice() {
     let dir = tempfile::tempdir().unwrap();
-    let _db = open(dir.path(), Journal::External);
-    assert!(Db::open(dir.path(), &[LOG, CELLS], Journal::External, &small()).is_err());
+    let _db = open(dir.path(), Wal::External);
+    assert!(Db::open(dir.path(), &[LOG, METADATA], Wal::External, &small()).is_err());
 }
 
 #[test]
-fn reading_a_checkpoint_changes_no_file_of_it() {
+fn read_only_open_leaves_checkpoint_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let checkpoint = dir.path().join("checkpoint");
-    let db = open(&dir.path().join("db"), Journal::External);
+    let db = open(&dir.path().join("db"), Wal::External);
     db.write(append(&db, 0..3)).unwrap();
     db.checkpoint(&checkpoint).unwrap();
     db.write(append(&db, 3..6)).unwrap();
@@ -271,20 +270,20 @@ fn reading_a_checkpoint_changes_no_file_of_it() {
         files
     };
     let before = files();
-    let copy = Db::open_read_only(&checkpoint, &[LOG, CELLS], Journal::External, &small()).unwrap();
+    let copy = Db::open_read_only(&checkpoint, &[LOG, METADATA], Wal::External, &small()).unwrap();
     assert_eq!(indexes(&copy, Scan::default()), [0, 1, 2]);
     drop(copy);
     assert_eq!(files(), before);
 }
 
-/// A regression test for what made [`Db::flush`] check its result.
+/// Regression test for the early return that [`Db::flush`] works around.
 #[test]
-fn a_flush_keeps_what_was_written_while_another_flush_ran() {
+fn flush_persists_writes_made_during_earlier_flush() {
     for round in 0..15_u64 {
         let root = tempfile::tempdir().unwrap();
         let [live, crashed, checkpoint] =
             ["live", "crashed", "checkpoint"].map(|name| root.path().join(name));
-        let db = open(&live, Journal::External);
+        let db = open(&live, Wal::External);
         let mark = |number: u64| {
             let mut batch = Batch::new();
             batch.put(db.family("cells"), b"mark", &number.to_be_bytes());
@@ -299,7 +298,7 @@ fn a_flush_keeps_what_was_written_while_another_flush_ran() {
             }
         };
         let marked = |dir: &Path| {
-            let db = open(dir, Journal::External);
+            let db = open(dir, Wal::External);
             let mark = db.get(db.family("cells"), b"mark").unwrap().unwrap();
             u64::from_be_bytes((*mark).try_into().unwrap())
         };
@@ -320,9 +319,9 @@ fn a_flush_keeps_what_was_written_while_another_flush_ran() {
 }
 
 #[test]
-fn a_durable_read_sees_what_a_crash_would_leave() {
+fn durable_read_sees_only_flushed_data() {
     let dir = tempfile::tempdir().unwrap();
-    let db = open(dir.path(), Journal::External);
+    let db = open(dir.path(), Wal::External);
     let key = 0_u64.to_be_bytes();
     let durable = || db.get_durable(db.family("log"), &key).unwrap().map(|value| value.to_vec());
     db.write(append(&db, 0..1)).unwrap();

@@ -1,10 +1,9 @@
-//! Reads a whole database from the disk and holds it against the checksums that were made when it was
-//! written.
+//! Checksum verification: reads a whole database from disk and compares it with the checksums recorded when
+//! it was written.
 //!
-//! `RocksDB` looks at the checksum of a block when somebody reads it, which for most of a store happens
-//! after months, and never when a file is linked, copied or sent. So whoever passes a database on, or gives
-//! up another one for it, reads its files first. It costs what reading them from the disk costs, and of a
-//! core about a second for 4 GB.
+//! `RocksDB` verifies a block only when it is read, which for most data may take months, and never when a
+//! file is linked, copied or sent. Any code that ships a database, or replaces another one with it, therefore
+//! verifies its files first. This costs one read of the files from disk, plus about one CPU second per 4 GB.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
@@ -12,66 +11,68 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use kvorum_core::error::StorageError;
-use kvorum_rocksdb_manifest::{CURRENT, DataFile, Fault};
+use kvorum_rocksdb_manifest::{CURRENT, DataFile, ManifestError};
 use rocksdb::{BlockBasedOptions, DB, Options};
 use rustix::fs::{Advice, fadvise};
 
 use super::database_error;
 
-/// Bytes that are read at a time.
-const PIECE: usize = 1 << 20;
-/// Files that the reading by records keeps open.
-const OPEN_TABLES: i32 = 64;
+/// Size of each read.
+const CHUNK_BYTES: usize = 1 << 20;
+/// Maximum number of files kept open by a record scan.
+const MAX_OPEN_FILES: i32 = 64;
 
-/// Is told how many bytes more were read, may wait, and says whether to go on.
-pub type Tell<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
+/// Progress callback. It receives the number of bytes just read, may block to throttle, and returns whether
+/// to continue.
+pub type ProgressFn<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
 
-/// Reads every file that a start of the database in `dir` would need, past the system's cache, and answers
-/// how many bytes they were; `None` if `tell` ended it.
+/// Verifies every file needed to open the database in `dir`, bypassing the page cache. Returns the bytes
+/// read, or `None` if `progress` cancelled the check.
 ///
 /// # Errors
-/// [`StorageError::DamagedFile`] names a file that is not what was written. Others mean that a file can't be
-/// read at all.
-pub fn check_files(dir: &Path, tell: Tell<'_>) -> Result<Option<u64>, StorageError> {
-    Reading::of(dir).go_on(tell)
+/// [`StorageError::CorruptFile`] names a corrupt or missing file. Other variants mean that a file could not
+/// be read.
+pub fn check_files(dir: &Path, progress: ProgressFn<'_>) -> Result<Option<u64>, StorageError> {
+    FileVerifier::new(dir).resume(progress)
 }
 
-/// A reading of all files that can be taken up again after an error: with the file that is to blame, since that
-/// may have been an error on the way from the disk.
+/// A resumable verification of all files. After an error it resumes with the file that failed, since the
+/// error may have been transient.
 ///
-/// The database may be open and go on. Files that it gives up meanwhile are passed over, and those that it writes
-/// meanwhile are not read.
+/// The database may be open and in use. Files that it deletes meanwhile are skipped, and files that it
+/// creates are not read.
 #[derive(Debug)]
-pub struct Reading {
+pub struct FileVerifier {
     dir: PathBuf,
-    /// The files that are left, the next one last; `None` before the list was read.
+    /// The remaining files, with the next one last. `None` until the MANIFEST has been read.
     files: Option<Vec<DataFile>>,
     bytes: u64,
 }
 
-impl Reading {
-    /// A reading of the database in `dir`.
-    pub fn of(dir: &Path) -> Self {
+impl FileVerifier {
+    /// Creates a verifier for the database in `dir`.
+    pub fn new(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), files: None, bytes: 0 }
     }
 
-    /// The folder of the database.
+    /// Returns the database directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Reads what is left, and answers how many bytes all files were; `None` if `tell` ended it.
+    /// Verifies the remaining files. Returns the total bytes read, or `None` if `progress` cancelled the
+    /// check.
     ///
     /// # Errors
-    /// As [`check_files`].
-    pub fn go_on(&mut self, tell: Tell<'_>) -> Result<Option<u64>, StorageError> {
+    /// As for [`check_files`].
+    pub fn resume(&mut self, progress: ProgressFn<'_>) -> Result<Option<u64>, StorageError> {
         let dir = &self.dir;
         let files = match &mut self.files {
             Some(files) => files,
             none => none.insert(data_files(dir)?),
         };
         while let Some(file) = files.last() {
-            match check_file(dir, file, tell) {
+            match check_file(dir, file, progress) {
                 Ok(Some(bytes)) => self.bytes += bytes,
                 Ok(None) => return Ok(None),
                 Err(error) => {
@@ -86,34 +87,34 @@ impl Reading {
     }
 }
 
-/// Mends the database in `dir`, which is a copy, if one bit has flipped in each of its damaged files, and answers the
-/// names of these. A file is replaced, so that what it is linked with stays as it is.
+/// Repairs the database copy in `dir` if each corrupt file has exactly one flipped bit, and returns the names
+/// of the repaired files. Each file is replaced rather than modified, so its hard links are unaffected.
 ///
-/// All records are read afterwards, by the checksums of their blocks. Nothing proves the rest of a file, so the
-/// records are to be written anew.
+/// All records are then scanned to verify their block checksums. Nothing verifies the rest of a file, so the
+/// caller must rewrite the records.
 ///
 /// # Errors
-/// As [`check_files`], if the damage is of another kind.
-pub fn flip_back(dir: &Path) -> Result<Vec<String>, StorageError> {
-    let (mut mended, go_on) = (Vec::new(), &mut |_| ControlFlow::Continue(()));
+/// As for [`check_files`], if the corruption is of any other kind.
+pub fn correct_single_bit(dir: &Path) -> Result<Vec<String>, StorageError> {
+    let (mut repaired, progress) = (Vec::new(), &mut |_| ControlFlow::Continue(()));
     for file in data_files(dir)? {
-        let Err(damage) = check_file(dir, &file, go_on) else { continue };
+        let Err(corruption) = check_file(dir, &file, progress) else { continue };
         let path = dir.join(&file.name);
-        let Ok(mut bytes) = fs::read(&path) else { return Err(damage) };
-        let (at, mask) = file.flipped_bit(crc32c::crc32c(&bytes), bytes.len() as u64).ok_or(damage)?;
+        let Ok(mut bytes) = fs::read(&path) else { return Err(corruption) };
+        let (at, mask) = file.flipped_bit(crc32c::crc32c(&bytes), bytes.len() as u64).ok_or(corruption)?;
         if let Some(byte) = bytes.get_mut(at as usize) {
             *byte ^= mask;
         }
         let replaced = fs::remove_file(&path).and_then(|()| fs::write(&path, bytes));
         replaced.map_err(|error| StorageError::file("replacing", &path, &error))?;
-        mended.push(file.name);
+        repaired.push(file.name);
     }
     check_records(dir)?;
-    Ok(mended)
+    Ok(repaired)
 }
 
 /// Reads one file.
-fn check_file(dir: &Path, file: &DataFile, tell: Tell<'_>) -> Result<Option<u64>, StorageError> {
+fn check_file(dir: &Path, file: &DataFile, progress: ProgressFn<'_>) -> Result<Option<u64>, StorageError> {
     let path = dir.join(&file.name);
     let failed = |action| {
         let path = path.clone();
@@ -122,74 +123,82 @@ fn check_file(dir: &Path, file: &DataFile, tell: Tell<'_>) -> Result<Option<u64>
             if is_missing { missing(&path) } else { StorageError::file(action, &path, &error) }
         }
     };
-    let mut source = open_anew(&path).map_err(failed("opening"))?;
-    let mut piece = vec![0; PIECE];
+    let mut source = open_uncached(&path).map_err(failed("opening"))?;
+    let mut chunk = vec![0; CHUNK_BYTES];
     let (mut checksum, mut read) = (0, 0);
     loop {
-        let bytes = match source.read(&mut piece) {
+        let bytes = match source.read(&mut chunk) {
             Ok(0) => break,
             Ok(bytes) => bytes,
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Err(error) => return Err(failed("reading")(error)),
         };
-        checksum = crc32c::crc32c_append(checksum, piece.get(..bytes).unwrap_or_default());
+        checksum = crc32c::crc32c_append(checksum, chunk.get(..bytes).unwrap_or_default());
         read += bytes as u64;
-        if tell(bytes as u64).is_break() {
+        if progress(bytes as u64).is_break() {
             return Ok(None);
         }
     }
-    // Nor does it displace what others need.
+    // Do not displace useful pages from the page cache.
     let _ = fadvise(&source, 0, None, Advice::DontNeed);
-    file.check(checksum).map_err(|fault| StorageError::faulty(dir, &fault))?;
+    file.check(checksum).map_err(|fault| StorageError::from_manifest_error(dir, &fault))?;
     Ok(Some(read))
 }
 
-/// Opens a file whose bytes come from the disk: what is cached may be better than what is there. A system that
-/// has no such call reads the cache.
-fn open_anew(path: &Path) -> io::Result<File> {
+/// Opens a file and evicts it from the page cache, which may hold an intact copy of data that is corrupt on
+/// disk. Without `fadvise`, reads come from the cache.
+fn open_uncached(path: &Path) -> io::Result<File> {
     let file = File::open(path)?;
     let _ = fadvise(&file, 0, None, Advice::DontNeed);
     Ok(file)
 }
 
-/// Refuses the database in `dir`, if there is one, when its list of files is damaged. `RocksDB` must not be given such
-/// a list: it takes some for shorter ones, and never ends reading others (seen with 11.8).
+/// Verifies the MANIFEST of the database in `dir`, if there is one. `RocksDB` must not be given a corrupt
+/// MANIFEST: it treats some as truncated, and hangs on others (seen with 11.8).
 ///
 /// # Errors
-/// As [`check_files`].
-pub fn check_list(dir: &Path) -> Result<(), StorageError> {
-    if dir.join(CURRENT).exists() { read_list(dir, kvorum_rocksdb_manifest::check_list) } else { Ok(()) }
+/// As for [`check_files`].
+pub fn check_manifest(dir: &Path) -> Result<(), StorageError> {
+    if dir.join(CURRENT).exists() {
+        read_manifest(dir, kvorum_rocksdb_manifest::check_manifest)
+    } else {
+        Ok(())
+    }
 }
 
-/// The files that a start of the database in `dir` needs besides their list, which is checked by this.
+/// Verifies the MANIFEST in `dir`, and returns the other files needed to open the database.
 fn data_files(dir: &Path) -> Result<Vec<DataFile>, StorageError> {
-    read_list(dir, kvorum_rocksdb_manifest::data_files)
+    read_manifest(dir, kvorum_rocksdb_manifest::data_files)
 }
 
-/// Has `read` look at name and content of the list of files in `dir`.
-fn read_list<T>(dir: &Path, read: fn(&str, &[u8]) -> Result<T, Fault>) -> Result<T, StorageError> {
-    let mut name = list_name(dir)?;
+/// Passes the name and contents of the MANIFEST in `dir` to `read`.
+fn read_manifest<T>(
+    dir: &Path,
+    read: fn(&str, &[u8]) -> Result<T, ManifestError>,
+) -> Result<T, StorageError> {
+    let mut name = manifest_name(dir)?;
     loop {
-        if let Some(list) = read_if_there(&dir.join(&name))? {
-            return read(&name, &list).map_err(|fault| StorageError::faulty(dir, &fault));
+        if let Some(manifest) = read_if_exists(&dir.join(&name))? {
+            return read(&name, &manifest).map_err(|fault| StorageError::from_manifest_error(dir, &fault));
         }
-        // An open database begins a new list now and then.
-        let before = std::mem::replace(&mut name, list_name(dir)?);
+        // An open database occasionally switches to a new MANIFEST.
+        let before = std::mem::replace(&mut name, manifest_name(dir)?);
         if before == name {
             return Err(missing(&dir.join(name)));
         }
     }
 }
 
-fn list_name(dir: &Path) -> Result<String, StorageError> {
+fn manifest_name(dir: &Path) -> Result<String, StorageError> {
     let path = dir.join(CURRENT);
-    let current = read_if_there(&path)?.ok_or_else(|| missing(&path))?;
-    kvorum_rocksdb_manifest::list_name(&current).map_err(|fault| StorageError::faulty(dir, &fault))
+    let current = read_if_exists(&path)?.ok_or_else(|| missing(&path))?;
+    kvorum_rocksdb_manifest::manifest_name(&current)
+        .map_err(|fault| StorageError::from_manifest_error(dir, &fault))
 }
 
-fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, StorageError> {
+fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, StorageError> {
     let mut content = Vec::new();
-    match open_anew(path).and_then(|mut file| file.read_to_end(&mut content)) {
+    match open_uncached(path).and_then(|mut file| file.read_to_end(&mut content)) {
         Ok(_) => Ok(Some(content)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(StorageError::file("reading", path, &error)),
@@ -197,21 +206,21 @@ fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, StorageError> {
 }
 
 fn missing(path: &Path) -> StorageError {
-    StorageError::DamagedFile { path: path.to_owned(), why: "it is missing".to_owned() }
+    StorageError::CorruptFile { path: path.to_owned(), why: "it is missing".to_owned() }
 }
 
-/// Reads all records, without any cache.
+/// Scans all records, bypassing the block cache.
 fn check_records(dir: &Path) -> Result<(), StorageError> {
     let mut table = BlockBasedOptions::default();
     table.disable_cache();
     let mut options = Options::default();
     options.set_block_based_table_factory(&table);
-    options.set_max_open_files(OPEN_TABLES);
+    options.set_max_open_files(MAX_OPEN_FILES);
     let families =
         DB::list_cf(&options, dir).map_err(|error| database_error("listing the column families", &error))?;
     let outcome = DB::open_cf_for_read_only(&options, dir, &families, false).and_then(|db| {
         families.iter().try_for_each(|family| {
-            let handle = db.cf_handle(family).expect("it was opened with all families");
+            let handle = db.cf_handle(family).expect("the database was opened with all column families");
             let mut records = db.raw_iterator_cf(handle);
             records.seek_to_first();
             while records.item().is_some() {
@@ -220,7 +229,7 @@ fn check_records(dir: &Path) -> Result<(), StorageError> {
             records.status()
         })
     });
-    // It does not always say where.
+    // RocksDB's message does not always include the path.
     outcome.map_err(|error| {
         let reason = format!("{error} (in {})", dir.display());
         StorageError::Database { action: "reading the files", reason }

@@ -1,49 +1,49 @@
-//! The counterpart of `files.rs` for a database in memory, as simulations have it.
+//! Replaces `verify_checksums.rs` in the simulation, whose in-memory database has no files to verify.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use kvorum_core::error::StorageError;
 
-/// Would be told how many bytes more were read.
-pub type Tell<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
+/// Receives the number of bytes read since its last call. The simulation never calls it.
+pub type ProgressFn<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
 
-/// Reads nothing: no bit of a simulated database flips.
+/// Reports zero bytes verified: the simulation injects no bit rot.
 ///
 /// # Errors
-/// None.
-pub fn check_files(dir: &Path, tell: Tell<'_>) -> Result<Option<u64>, StorageError> {
-    Reading::of(dir).go_on(tell)
+/// Never fails.
+pub fn check_files(dir: &Path, progress: ProgressFn<'_>) -> Result<Option<u64>, StorageError> {
+    FileVerifier::new(dir).resume(progress)
 }
 
-/// A reading of nothing.
+/// A verification pass over no files.
 #[derive(Debug)]
-pub struct Reading(PathBuf);
+pub struct FileVerifier(PathBuf);
 
-impl Reading {
-    /// A reading of the database in `dir`.
-    pub fn of(dir: &Path) -> Self {
+impl FileVerifier {
+    /// Creates a verifier for the database in `dir`.
+    pub fn new(dir: &Path) -> Self {
         Self(dir.to_owned())
     }
 
-    /// The folder of the database.
+    /// Returns the directory of the database.
     pub fn dir(&self) -> &Path {
         &self.0
     }
 
-    /// Is over at once.
+    /// Completes the pass immediately.
     ///
     /// # Errors
-    /// None.
-    pub fn go_on(&mut self, _tell: Tell<'_>) -> Result<Option<u64>, StorageError> {
+    /// Never fails.
+    pub fn resume(&mut self, _progress: ProgressFn<'_>) -> Result<Option<u64>, StorageError> {
         Ok(Some(0))
     }
 }
 
-/// The same.
+/// Accepts any directory: a simulated database has no manifest.
 ///
 /// # Errors
-/// None.
-pub fn check_list(_dir: &Path) -> Result<(), StorageError> {
+/// Never fails.
+pub fn check_manifest(_dir: &Path) -> Result<(), StorageError> {
     Ok(())
 }

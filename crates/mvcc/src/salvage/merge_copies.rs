@@ -1,51 +1,53 @@
-//! One whole store out of several damaged copies.
+//! Merges several corrupt copies of a store into an intact one.
 //!
-//! Copies that have come to the same place of the same log hold the same entries. So what a damaged block
-//! hides in one of them is there in another one, unless that is damaged at the same place. They are copied
-//! into a new store entry by entry, and the chain of hashes then proves that they belong together.
+//! Copies at the same position of the same log hold the same entries. What a corrupt block hides in one copy
+//! is therefore readable in another, unless that is corrupt in the same place. The entries are copied into a
+//! new store, and the hash chain then verifies the result.
 //!
-//! A damaged block hides all keys around it from whoever scans, also those that other files have. Large values
-//! come after what names them, so that each can be looked up by itself where no copy can be scanned.
+//! A corrupt block hides its whole key range from scans, including keys in other files. Large values are
+//! copied after the records that reference them, so that each can be fetched by a point lookup where no copy
+//! can be scanned.
 
 use std::path::Path;
 
 use kvorum_core::error::StorageError;
 
-use super::skip_corrupt::{Tried, readable_again};
-use crate::engine::{Batch, Db, Journal, Scan};
+use super::skip_corrupt::{Probe, next_readable_key};
+use crate::engine::{Batch, Db, Scan, Wal};
 use crate::schema::{self, CHANGES, CURRENT, RecordCodec as _, StoredChange, StoredValue, VALUES};
 use crate::view::{corrupt_change, corrupt_record};
 use crate::{Change, EngineOptions, Record, Store};
 
-/// Bytes that are written at a time.
+/// Batch size in bytes.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Makes the store that all `copies` are in the empty folder `place`, and answers how many stretches the first
-/// one could not read. Durable when this returns, and to be [proven](Store::prove) afterwards.
+/// Merges `copies` into a new store in the empty directory `dir`. Returns the number of unreadable ranges
+/// that were filled from another copy. The result is durable on return, and must then be
+/// [verified](Store::verify_hash_chain).
 ///
 /// # Errors
-/// When none of them can read some entry, and when the new store can't be written.
-pub fn merge(copies: &[Store], place: &Path, options: &EngineOptions) -> Result<u64, StorageError> {
-    let whole = Db::open(place, &schema::FAMILIES, Journal::External, options)?;
-    let mut merging = Merging { whole, all: copies, batch: Batch::new(), mended: 0 };
+/// [`StorageError`] if some entry is unreadable in every copy, or if the new store cannot be written.
+pub fn merge(copies: &[Store], dir: &Path, options: &EngineOptions) -> Result<u64, StorageError> {
+    let target = Db::open(dir, &schema::FAMILIES, Wal::External, options)?;
+    let mut merger = Merger { target, all: copies, batch: Batch::new(), repaired: 0 };
     for family in schema::FAMILIES {
-        merging.copy(family.name, Vec::new(), None, copies)?;
+        merger.copy(family.name, Vec::new(), None, copies)?;
     }
-    merging.write()?;
-    merging.whole.flush()?;
-    Ok(merging.mended)
+    merger.write()?;
+    merger.target.flush()?;
+    Ok(merger.repaired)
 }
 
-struct Merging<'a> {
-    whole: Db,
+struct Merger<'a> {
+    target: Db,
     all: &'a [Store],
     batch: Batch,
-    mended: u64,
+    repaired: u64,
 }
 
-impl Merging<'_> {
-    /// Copies the entries of a family from `start` to before `end`: of the first copy, and what that can't read
-    /// of the others.
+impl Merger<'_> {
+    /// Copies a column family's entries in `[start, end)` from the first copy, falling back to the others for
+    /// unreadable ranges.
     fn copy(
         &mut self,
         family: &'static str,
@@ -54,26 +56,26 @@ impl Merging<'_> {
         copies: &[Store],
     ) -> Result<(), StorageError> {
         let Some((copy, others)) = copies.split_first() else { return Ok(()) };
-        // An older release has made it, which knew fewer.
+        // A store that was opened read-only may lack this column family.
         if !copy.shared.db.has_family(family) {
             return Ok(());
         }
-        while let Err(damage) = self.copy_on(family, &mut start, end, copy) {
-            if !damage.is_damage() || (others.is_empty() && family != VALUES) {
-                return Err(damage);
+        while let Err(corruption) = self.copy_readable(family, &mut start, end, copy) {
+            if !corruption.is_corruption() || (others.is_empty() && family != VALUES) {
+                return Err(corruption);
             }
-            let next = readable_again(&start, end, |start| {
-                let mut cursor = copy.shared.db.cursor(copy.shared.family(family), rest(start, end));
+            let next = next_readable_key(&start, end, |start| {
+                let mut cursor = copy.shared.db.cursor(copy.shared.family(family), scan_from(start, end));
                 match cursor.first() {
-                    Ok(()) => Ok(Tried::Read(cursor.key().map(<[u8]>::to_vec))),
-                    Err(error) if error.is_damage() => Ok(Tried::Damaged),
+                    Ok(()) => Ok(Probe::Read(cursor.key().map(<[u8]>::to_vec))),
+                    Err(error) if error.is_corruption() => Ok(Probe::Corrupt),
                     Err(error) => Err(error),
                 }
             })?;
             if others.is_empty() {
-                self.look_up_values(&start, next.as_deref().or(end), &damage)?;
+                self.look_up_values(&start, next.as_deref().or(end), &corruption)?;
             } else {
-                self.mended += 1;
+                self.repaired += 1;
                 self.copy(family, start, next.as_deref().or(end), others)?;
             }
             let Some(next) = next else { return Ok(()) };
@@ -82,18 +84,18 @@ impl Merging<'_> {
         Ok(())
     }
 
-    /// Copies entries from `start` on as far as they can be read, and moves that behind the last one.
-    fn copy_on(
+    /// Copies entries from `start` until a read fails, and advances `start` past the last one copied.
+    fn copy_readable(
         &mut self,
         family: &'static str,
         start: &mut Vec<u8>,
         end: Option<&[u8]>,
         copy: &Store,
     ) -> Result<(), StorageError> {
-        let mut cursor = copy.shared.db.cursor(copy.shared.family(family), rest(start, end));
+        let mut cursor = copy.shared.db.cursor(copy.shared.family(family), scan_from(start, end));
         cursor.first()?;
         while let Some((key, value)) = cursor.entry() {
-            self.batch.put(self.whole.family(family), key, value);
+            self.batch.put(self.target.family(family), key, value);
             start.clear();
             start.extend_from_slice(key);
             start.push(0);
@@ -105,26 +107,26 @@ impl Merging<'_> {
         Ok(())
     }
 
-    /// Copies the large values from `start` to before `end` that anything names, each of whichever copy has it.
+    /// Copies the referenced large values in `[start, end)`, each from whichever copy can read it.
     ///
     /// # Errors
-    /// `damage` if none can read one of them.
+    /// `corruption` if some value is unreadable in every copy.
     fn look_up_values(
         &mut self,
         start: &[u8],
         end: Option<&[u8]>,
-        damage: &StorageError,
+        corruption: &StorageError,
     ) -> Result<(), StorageError> {
         self.write()?;
-        let wanted = self.named_values(start, end)?;
-        // An older release has made some, which kept no values apart.
+        let value_keys = self.referenced_values(start, end)?;
+        // Skip copies that lack the column family for separate values.
         let copies = self.all.iter().filter(|copy| copy.shared.db.has_family(VALUES));
-        for place in wanted {
+        for value_key in value_keys {
             let mut found = copies
                 .clone()
-                .map(|copy| copy.shared.db.get(copy.shared.family(VALUES), &place).ok().flatten());
-            let value = found.find_map(|value| value).ok_or_else(|| damage.clone())?;
-            self.batch.put(self.whole.family(VALUES), &place, &value);
+                .map(|copy| copy.shared.db.get(copy.shared.family(VALUES), &value_key).ok().flatten());
+            let value = found.find_map(|value| value).ok_or_else(|| corruption.clone())?;
+            self.batch.put(self.target.family(VALUES), &value_key, &value);
             if self.batch.size_in_bytes() >= BATCH_BYTES {
                 self.write()?;
             }
@@ -132,42 +134,42 @@ impl Merging<'_> {
         Ok(())
     }
 
-    /// The places of the large values from `start` to before `end` that records and changes name.
-    fn named_values(&self, start: &[u8], end: Option<&[u8]>) -> Result<Vec<Vec<u8>>, StorageError> {
-        let mut wanted = Vec::new();
-        let mut note = |key: &[u8], stored: &[u8]| {
+    /// Returns the value keys in `[start, end)` that records and changes reference.
+    fn referenced_values(&self, start: &[u8], end: Option<&[u8]>) -> Result<Vec<Vec<u8>>, StorageError> {
+        let mut value_keys = Vec::new();
+        let mut collect = |key: &[u8], stored: &[u8]| {
             let (record, value) = Record::decode(stored).map_err(corrupt_record)?;
-            let place = schema::value_key(record.mod_revision, key);
-            let is_inside = place.as_slice() >= start && end.is_none_or(|end| place.as_slice() < end);
-            if is_inside && matches!(value, StoredValue::Apart(_)) {
-                wanted.push(place);
+            let value_key = schema::value_key(record.mod_revision, key);
+            let is_inside = value_key.as_slice() >= start && end.is_none_or(|end| value_key.as_slice() < end);
+            if is_inside && matches!(value, StoredValue::Separate(_)) {
+                value_keys.push(value_key);
             }
             Ok::<_, StorageError>(())
         };
-        let mut records = self.whole.cursor(self.whole.family(CURRENT), Scan::default());
+        let mut records = self.target.cursor(self.target.family(CURRENT), Scan::default());
         records.first()?;
         while let Some((key, stored)) = records.entry() {
-            note(key, stored)?;
+            collect(key, stored)?;
             records.step()?;
         }
-        let mut changes = self.whole.cursor(self.whole.family(CHANGES), Scan::default());
+        let mut changes = self.target.cursor(self.target.family(CHANGES), Scan::default());
         changes.first()?;
         while let Some((position, stored)) = changes.entry() {
             let stored = StoredChange::decode(stored).map_err(corrupt_change)?;
             if let Some(replaced) = stored.replaced {
-                note(&Change::of(position, &stored).map_err(corrupt_change)?.key, replaced)?;
+                collect(&Change::from_stored(position, &stored).map_err(corrupt_change)?.key, replaced)?;
             }
             changes.step()?;
         }
-        Ok(wanted)
+        Ok(value_keys)
     }
 
     fn write(&mut self) -> Result<(), StorageError> {
-        self.whole.write(std::mem::take(&mut self.batch))
+        self.target.write(std::mem::take(&mut self.batch))
     }
 }
 
-fn rest(start: &[u8], end: Option<&[u8]>) -> Scan {
+fn scan_from(start: &[u8], end: Option<&[u8]>) -> Scan {
     Scan { start: Some(start.to_vec()), end: end.map(<[u8]>::to_vec), bypass_cache: true }
 }
 
@@ -179,86 +181,88 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::engine::tests::copy_folder;
+    use crate::engine::tests::copy_dir;
     use crate::salvage::skip_corrupt::tests::{fill, flip_bit};
 
     #[test]
-    fn copies_that_are_damaged_at_different_places_make_a_whole_one() {
-        let (one, two, whole) =
+    fn copies_corrupt_in_different_places_merge_into_intact_store() {
+        let (one, two, merged_dir) =
             (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let options = EngineOptions::default();
-        let told = fill(one.path(), 4_000);
-        copy_folder(one.path(), two.path());
+        let expected = fill(one.path(), 4_000);
+        copy_dir(one.path(), two.path());
         flip_bit(one.path(), 3);
         flip_bit(two.path(), 2);
-        let open = |folder: &Path| Store::open_read_only(folder, &options).unwrap();
+        let open = |dir: &Path| Store::open_read_only(dir, &options).unwrap();
         let (one, two) = (open(one.path()), open(two.path()));
-        assert!(one.prove().is_err() && two.prove().is_err());
+        assert!(one.verify_hash_chain().is_err() && two.verify_hash_chain().is_err());
 
         let alone = tempfile::tempdir().unwrap();
         let error = merge(std::slice::from_ref(&one), alone.path(), &options).unwrap_err();
-        assert!(error.is_damage(), "{error}");
-        assert_eq!(merge(&[one, two], whole.path(), &options).unwrap(), 1);
-        let store = Store::open(whole.path(), &options).unwrap();
-        assert_eq!(store.state_hash(), told);
-        assert_eq!(store.prove().unwrap(), 4_000);
+        assert!(error.is_corruption(), "{error}");
+        assert_eq!(merge(&[one, two], merged_dir.path(), &options).unwrap(), 1);
+        let store = Store::open(merged_dir.path(), &options).unwrap();
+        assert_eq!(store.state_hash(), expected);
+        assert_eq!(store.verify_hash_chain().unwrap(), 4_000);
         let last = store.get(b"key-3999", None).unwrap().record.unwrap();
         assert_eq!(last.value.len(), Bytes::from_static(&[0; 160]).len());
     }
 
-    /// The files in `folder` that end like this.
-    fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
-        let files = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
-        files.filter(|path| path.extension().is_some_and(|extension| extension == ending)).collect()
+    /// Returns the files in `dir` with the given extension.
+    fn files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
+        let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        files.filter(|path| path.extension().is_some_and(|extension| extension == suffix)).collect()
     }
 
     fn flip(path: &Path) {
         let mut bytes = fs::read(path).unwrap();
-        let place = bytes.len() / 3;
-        bytes[place] ^= 1;
+        let offset = bytes.len() / 3;
+        bytes[offset] ^= 1;
         fs::write(path, bytes).unwrap();
     }
 
     #[test]
-    fn a_large_value_is_found_where_one_copy_lacks_it_and_the_other_can_t_be_scanned() {
-        let (dir, options) =
-            (tempfile::tempdir().unwrap(), EngineOptions { merges: false, ..EngineOptions::default() });
-        let sound = dir.path().join("sound");
-        let store = Store::open(&sound, &options).unwrap();
+    fn large_value_is_recovered_by_point_lookup_when_scan_fails() {
+        let (dir, options) = (
+            tempfile::tempdir().unwrap(),
+            EngineOptions { auto_compaction: false, ..EngineOptions::default() },
+        );
+        let intact = dir.path().join("sound");
+        let store = Store::open(&intact, &options).unwrap();
         for round in 0..4_u8 {
             let mut session = store.begin();
             for key in 0..60 {
                 session.put(format!("key-{key}").into(), vec![round; 2_000 + key].into(), 0).unwrap();
             }
             session.commit().unwrap();
-            // Each round has files of its own, whose values are for the same revisions as no other's.
+            // Flush each round to its own files, so that no two files hold values of the same revisions.
             store.flush().unwrap();
         }
-        let told = store.state_hash();
+        let expected = store.state_hash();
         store.close().unwrap();
         let name = |path: &PathBuf| path.file_name().unwrap().to_owned();
         let without_values = dir.path().join("without-values");
-        copy_folder(&sound, &without_values);
+        copy_dir(&intact, &without_values);
         flip(&files(&without_values, "blob")[0]);
         let (mut merged, mut lost) = (0, 0);
-        for table in files(&sound, "sst").iter().map(name) {
-            let (other, whole) = (dir.path().join("other"), dir.path().join("whole"));
-            copy_folder(&sound, &other);
+        for table in files(&intact, "sst").iter().map(name) {
+            let (other, merged_dir) = (dir.path().join("other"), dir.path().join("whole"));
+            copy_dir(&intact, &other);
             flip(&other.join(table));
-            let copies = [&other, &without_values].map(|folder| Store::open_read_only(folder, &options));
-            // A list of what a table holds may be damaged, and then it can't be opened.
+            let copies = [&other, &without_values].map(|dir| Store::open_read_only(dir, &options));
+            // A table with a corrupt index cannot be opened at all.
             if let [Ok(one), Ok(two)] = copies {
-                match merge(&[one, two], &whole, &options) {
+                match merge(&[one, two], &merged_dir, &options) {
                     Ok(_) => {
-                        let store = Store::open(&whole, &options).unwrap();
-                        assert_eq!(store.state_hash(), told);
-                        store.prove().unwrap();
+                        let store = Store::open(&merged_dir, &options).unwrap();
+                        assert_eq!(store.state_hash(), expected);
+                        store.verify_hash_chain().unwrap();
                         merged += 1;
                     }
-                    // Only the table that leads to the value itself.
-                    Err(error) => lost += u32::from(error.is_damage()),
+                    // Only corruption in the table that references the value itself is fatal.
+                    Err(error) => lost += u32::from(error.is_corruption()),
                 }
-                fs::remove_dir_all(whole).unwrap();
+                fs::remove_dir_all(merged_dir).unwrap();
             }
             fs::remove_dir_all(other).unwrap();
         }

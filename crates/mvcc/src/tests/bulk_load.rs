@@ -1,4 +1,4 @@
-//! Stores that begin with what another one held.
+//! Bulk loading.
 
 use std::time::{Duration, Instant};
 
@@ -15,31 +15,31 @@ fn large(byte: u8) -> Vec<u8> {
     vec![byte; 2_000]
 }
 
-/// How many entries a family holds.
+/// Returns the number of entries in a column family.
 fn entries(store: &Store, family: &str) -> u64 {
     let mut cursor = store.shared.db.cursor(store.shared.family(family), Scan::default());
     cursor.first().unwrap();
     cursor.skip(u64::MAX).unwrap()
 }
 
-fn lay(ground: &mut Foundation<'_>, at: (i64, u32), key: &str, record: Option<&Record>) {
-    ground.lay(at.0, at.1, key.as_bytes(), record).unwrap();
+fn load(loader: &mut BulkLoader<'_>, at: (i64, u32), key: &str, record: Option<&Record>) {
+    loader.load(at.0, at.1, key.as_bytes(), record).unwrap();
 }
 
 #[test]
-fn a_store_holds_what_was_laid_down_last_and_goes_on_from_there() {
+fn bulk_load_keeps_last_record_and_accepts_new_writes() {
     let (dir, store) = fresh();
     let a = record(large(1), 2, 3, 7);
     let b = record("small", 4, 5, 0);
-    let mut ground = store.lay_foundation().unwrap();
-    lay(&mut ground, (2, 0), "a", Some(&record("", 2, 2, 8)));
-    lay(&mut ground, (3, 0), "a", Some(&a));
-    lay(&mut ground, (4, 0), "b", Some(&record(large(2), 4, 4, 7)));
-    lay(&mut ground, (5, 0), "b", Some(&b));
-    lay(&mut ground, (5, 1), "gone", Some(&record(large(3), 5, 5, 7)));
-    lay(&mut ground, (6, 0), "gone", None);
-    lay(&mut ground, (6, 1), "never", None);
-    assert_eq!(ground.finish(9).unwrap(), 2);
+    let mut loader = store.bulk_load().unwrap();
+    load(&mut loader, (2, 0), "a", Some(&record("", 2, 2, 8)));
+    load(&mut loader, (3, 0), "a", Some(&a));
+    load(&mut loader, (4, 0), "b", Some(&record(large(2), 4, 4, 7)));
+    load(&mut loader, (5, 0), "b", Some(&b));
+    load(&mut loader, (5, 1), "gone", Some(&record(large(3), 5, 5, 7)));
+    load(&mut loader, (6, 0), "gone", None);
+    load(&mut loader, (6, 1), "never", None);
+    assert_eq!(loader.finish(9).unwrap(), 2);
 
     assert_eq!((store.revision(), store.compacted_revision()), (9, 9));
     for (key, expected) in [("a", Some(a)), ("b", Some(b)), ("gone", None), ("never", None)] {
@@ -60,9 +60,9 @@ fn a_store_holds_what_was_laid_down_last_and_goes_on_from_there() {
         assert_eq!(value(&store, "a", Some(9)).unwrap(), large(1));
         assert_eq!(value(&store, "b", Some(10)).unwrap(), "small");
         assert_eq!(store.hash_at(9).unwrap(), hash);
-        let told = store.events(9, 10, usize::MAX).unwrap();
-        let told: Vec<_> = told.iter().map(|told| (told.revision, told.events.len())).collect();
-        assert_eq!(told, [(9, 0), (10, 1), (11, 1)]);
+        let events = store.events(9, 10, usize::MAX).unwrap();
+        let events: Vec<_> = events.iter().map(|events| (events.revision, events.events.len())).collect();
+        assert_eq!(events, [(9, 0), (10, 1), (11, 1)]);
         assert!(store.wait_reclaimed(Instant::now() + Duration::from_secs(60)).unwrap());
     }
 
@@ -70,7 +70,7 @@ fn a_store_holds_what_was_laid_down_last_and_goes_on_from_there() {
     session.compact(10).unwrap();
     session.commit().unwrap();
     assert!(store.wait_reclaimed(Instant::now() + Duration::from_secs(60)).unwrap());
-    assert_eq!(entries(&store, VALUES), 0, "the replaced value goes with its revision");
+    assert_eq!(entries(&store, VALUES), 0, "the replaced value is reclaimed with its revision");
     let state = store.state_hash();
     drop(store);
     let store = open(dir.path());
@@ -78,15 +78,15 @@ fn a_store_holds_what_was_laid_down_last_and_goes_on_from_there() {
 }
 
 #[test]
-fn what_was_written_already_is_replaced_too() {
+fn bulk_load_replaces_records_from_earlier_batches() {
     let (_dir, store) = fresh();
-    let mut ground = store.lay_foundation().unwrap();
+    let mut loader = store.bulk_load().unwrap();
     let keys = ["a", "b", "c"];
-    // Several times as much as is gathered.
+    // Several batches' worth of data.
     for (main, key) in (2..302).zip(keys.iter().cycle()) {
-        lay(&mut ground, (main, 0), key, Some(&record(vec![0; 50_000], main, main, main)));
+        load(&mut loader, (main, 0), key, Some(&record(vec![0; 50_000], main, main, main)));
     }
-    assert_eq!(ground.finish(301).unwrap(), 3);
+    assert_eq!(loader.finish(301).unwrap(), 3);
     assert_eq!(entries(&store, VALUES), 3);
     for (main, key) in (299..302).zip(keys) {
         assert_eq!(store.get(key.as_bytes(), None).unwrap().record.unwrap().mod_revision, main);
@@ -96,15 +96,15 @@ fn what_was_written_already_is_replaced_too() {
 }
 
 #[test]
-fn the_hash_depends_on_all_that_was_laid_down() {
+fn bulk_load_hash_depends_on_every_change() {
     let hash = |changes: &[(i64, &str, Option<&str>)], end: i64| {
         let (_dir, store) = fresh();
-        let mut ground = store.lay_foundation().unwrap();
+        let mut loader = store.bulk_load().unwrap();
         for (main, key, value) in changes {
             let record = value.map(|value| record(value.to_owned(), *main, *main, 0));
-            lay(&mut ground, (*main, 0), key, record.as_ref());
+            load(&mut loader, (*main, 0), key, record.as_ref());
         }
-        ground.finish(end).unwrap();
+        loader.finish(end).unwrap();
         store.state_hash().1
     };
     let changes = [(2, "a", Some("1")), (3, "b", Some("2")), (4, "a", None)];
@@ -120,14 +120,14 @@ fn the_hash_depends_on_all_that_was_laid_down() {
 }
 
 #[test]
-fn only_a_new_store_gets_a_ground() {
+fn bulk_load_requires_new_store() {
     let (_dir, store) = fresh();
-    // Nothing was ever written there, nor is it here.
-    assert_eq!(store.lay_foundation().unwrap().finish(1).unwrap(), 0);
+    // An empty source leaves the store new.
+    assert_eq!(store.bulk_load().unwrap().finish(1).unwrap(), 0);
     assert_eq!((store.state_hash(), store.compacted_revision()), ((1, 0), 0));
-    let mut ground = store.lay_foundation().unwrap();
-    lay(&mut ground, (2, 0), "a", Some(&record("", 2, 2, 0)));
-    ground.finish(2).unwrap();
-    let refused = store.lay_foundation().map(drop).unwrap_err();
-    assert!(refused.to_string().contains("choose an empty folder"), "{refused}");
+    let mut loader = store.bulk_load().unwrap();
+    load(&mut loader, (2, 0), "a", Some(&record("", 2, 2, 0)));
+    loader.finish(2).unwrap();
+    let error = store.bulk_load().map(drop).unwrap_err();
+    assert!(error.to_string().contains("choose an empty directory"), "{error}");
 }

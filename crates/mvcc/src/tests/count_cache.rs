@@ -1,22 +1,22 @@
-//! Counts of keys, which are remembered while keys come and go.
+//! Cached key counts while keys are created and deleted.
 
 use std::thread;
 
 use super::*;
 
-fn of_keys(start: Bytes, end: Option<Bytes>, at: Option<i64>) -> RangeQuery {
-    RangeQuery { start, end, at, count_only: true, ..ANYTHING }
+fn count_query(start: Bytes, end: Option<Bytes>, at: Option<i64>) -> RangeQuery {
+    RangeQuery { start, end, at, count_only: true, ..ALL_KEYS }
 }
 
 fn count(store: &Store, query: &RangeQuery) -> (i64, u64) {
-    let page = store.range(query, &Meter::unlimited()).unwrap();
+    let page = store.range(query, &ScanBudget::unlimited()).unwrap();
     (page.revision, page.count.unwrap())
 }
 
-/// How many keys the walk from key to key finds.
+/// Counts the keys by a full scan, without the cache.
 fn walked(store: &Store, query: &RangeQuery) -> u64 {
     let query = RangeQuery { count_only: false, keys_only: true, ..query.clone() };
-    store.range(&query, &Meter::unlimited()).unwrap().items.len() as u64
+    store.range(&query, &ScanBudget::unlimited()).unwrap().items.len() as u64
 }
 
 fn number() -> impl Strategy<Value = Bytes> {
@@ -27,7 +27,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_range_is_counted_right_however_often_and_whatever_changes_in_between(
+    fn cached_count_matches_scan_across_changes(
         steps in vec(
             (vec((number(), any::<bool>()), 0..30), vec((number(), proptest::option::of(number()), 0_i64..8), 1..4)),
             1..20,
@@ -47,7 +47,7 @@ proptest! {
             for (start, end, back) in ranges {
                 let at = (store.revision() - back).max(OLDEST_REVISION);
                 for at in [None, Some(at)] {
-                    let query = of_keys(start.clone(), end.clone(), at);
+                    let query = count_query(start.clone(), end.clone(), at);
                     prop_assert_eq!(count(&store, &query).1, walked(&store, &query));
                 }
             }
@@ -56,7 +56,7 @@ proptest! {
 }
 
 #[test]
-fn a_count_is_that_of_its_revision_while_others_write() {
+fn count_matches_its_revision_during_concurrent_writes() {
     let (_dir, store) = fresh();
     let key = |n: u64| Bytes::from(vec![(n % 251) as u8]);
     let is_done = AtomicBool::new(false);
@@ -64,7 +64,7 @@ fn a_count_is_that_of_its_revision_while_others_write() {
     let counted: Vec<_> = thread::scope(|scope| {
         let readers = [0_u8, 70].map(|start| {
             scope.spawn(move || {
-                let query = of_keys(vec![start].into(), Some(vec![200].into()), None);
+                let query = count_query(vec![start].into(), Some(vec![200].into()), None);
                 let mut counted = BTreeSet::new();
                 while !is_done.load(Ordering::Relaxed) {
                     counted.insert(count(store, &query));
@@ -97,16 +97,16 @@ fn a_count_is_that_of_its_revision_while_others_write() {
 }
 
 #[test]
-fn a_count_that_is_cut_off_goes_on_where_it_ended() {
+fn interrupted_count_resumes_from_cache() {
     let (_dir, store) = fresh();
     let mut session = store.begin();
     for n in 0..20_000_u32 {
         session.put(n.to_be_bytes().to_vec().into(), Bytes::new(), 0).unwrap();
     }
     session.commit().unwrap();
-    let everything = of_keys(Bytes::new(), None, None);
-    let cut_off = || store.range(&everything, &Meter::asking(&|| false)).err();
-    let times = std::iter::from_fn(cut_off).take(100).count();
+    let everything = count_query(Bytes::new(), None, None);
+    let interrupted = || store.range(&everything, &ScanBudget::polled(&|| false)).err();
+    let times = std::iter::from_fn(interrupted).take(100).count();
     assert!((1..100).contains(&times), "{times}");
     assert_eq!(count(&store, &everything).1, 20_000);
 }

@@ -1,4 +1,4 @@
-//! The space that a compaction gives back to the disk.
+//! Disk space reclaimed by compaction.
 
 use std::time::{Duration, Instant};
 
@@ -6,14 +6,14 @@ use twox_hash::XxHash3_64;
 
 use super::*;
 
-/// Bytes that no compression makes fewer.
+/// Returns incompressible bytes.
 fn noise(seed: u64, length: usize) -> Bytes {
     let word = |number: usize| XxHash3_64::oneshot_with_seed(seed, &number.to_le_bytes()).to_le_bytes();
     (0..length / 8).flat_map(word).collect()
 }
 
 #[test]
-fn what_was_compacted_leaves_the_disk_without_further_writes() {
+fn compaction_frees_disk_space_without_further_writes() {
     let (_dir, store) = fresh();
     for seed in 0..60 {
         let mut session = store.begin();
@@ -28,7 +28,7 @@ fn what_was_compacted_leaves_the_disk_without_further_writes() {
     session.commit().unwrap();
     let until = Instant::now() + Duration::from_secs(60);
     while store.disk_bytes() > 2 << 20 {
-        assert!(Instant::now() < until, "{} bytes are still there", store.disk_bytes());
+        assert!(Instant::now() < until, "{} bytes are still on disk", store.disk_bytes());
         std::thread::sleep(Duration::from_millis(10));
     }
 }

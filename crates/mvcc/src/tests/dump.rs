@@ -1,4 +1,4 @@
-//! A moment of the store beside what reads of it answer.
+//! Compares dumps with ordinary reads.
 
 use std::collections::BTreeMap;
 
@@ -7,27 +7,27 @@ use kvorum_core::error::StorageError;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::{ANYTHING, RangeQuery, fresh, put};
-use crate::{KeptChange, Lease, Meter, Moment, OLDEST_REVISION, ReadError, Record, Store};
+use super::{ALL_KEYS, RangeQuery, fresh, put};
+use crate::{Dump, DumpedChange, Lease, OLDEST_REVISION, ReadError, Record, ScanBudget, Store};
 
 type State = BTreeMap<Bytes, Record>;
 
 fn state_at(store: &Store, at: i64) -> State {
-    let page = store.range(&RangeQuery { at: Some(at), ..ANYTHING }, &Meter::unlimited()).unwrap();
+    let page = store.range(&RangeQuery { at: Some(at), ..ALL_KEYS }, &ScanBudget::unlimited()).unwrap();
     page.items.into_iter().map(|item| (item.key, item.record)).collect()
 }
 
-/// The state at the compacted revision, and after each later one.
-fn states(moment: &Moment<'_>) -> BTreeMap<i64, State> {
+/// Returns the state at the compacted revision and at each later one.
+fn states(dump: &Dump<'_>) -> BTreeMap<i64, State> {
     let mut state = State::new();
-    let visited: Result<(), ReadError> = moment.base(|item| {
+    let visited: Result<(), ReadError> = dump.base(|item| {
         state.insert(item.key, item.record);
         Ok(())
     });
     visited.unwrap();
-    let mut states = BTreeMap::from([(moment.compacted().max(OLDEST_REVISION), state.clone())]);
-    let visited: Result<(), StorageError> = moment.changes(|change| {
-        let KeptChange { main, key, record, .. } = change;
+    let mut states = BTreeMap::from([(dump.compacted().max(OLDEST_REVISION), state.clone())]);
+    let visited: Result<(), StorageError> = dump.changes(|change| {
+        let DumpedChange { main, key, record, .. } = change;
         match record {
             Some(record) => state.insert(key, record),
             None => state.remove(&key),
@@ -39,13 +39,13 @@ fn states(moment: &Moment<'_>) -> BTreeMap<i64, State> {
     states
 }
 
-/// The writes of a batch: keys that are put (or deleted), several at one revision or not.
+/// One batch. Puts and deletions take one revision each (`Commands`) or share one (`OneRevision`).
 #[derive(Debug, Clone)]
 enum Step {
     Commands(Vec<(u8, bool)>),
-    AtOnce(Vec<(u8, bool)>),
+    OneRevision(Vec<(u8, bool)>),
     Compact(u8),
-    /// Moves the revision on by so many.
+    /// Bumps the revision by this much.
     Bump(i64),
 }
 
@@ -53,7 +53,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let changes = || vec((0..6_u8, any::<bool>()), 1..6);
     let step = prop_oneof![
         3 => changes().prop_map(Step::Commands),
-        3 => changes().prop_map(Step::AtOnce),
+        3 => changes().prop_map(Step::OneRevision),
         1 => (0..=100_u8).prop_map(Step::Compact),
         1 => (1..9_i64).prop_map(Step::Bump),
     ];
@@ -76,7 +76,7 @@ fn run(store: &Store, step: &Step) {
                 change(&mut session, *key, *puts).unwrap();
             }
         }
-        Step::AtOnce(changes) => {
+        Step::OneRevision(changes) => {
             let distinct: BTreeMap<_, _> = changes.iter().copied().collect();
             let done: Result<(), StorageError> = session.at_one_revision(|session| {
                 distinct.iter().try_for_each(|(key, puts)| change(session, *key, *puts))
@@ -84,7 +84,7 @@ fn run(store: &Store, step: &Step) {
             done.unwrap();
         }
         Step::Compact(percent) => {
-            // A revision that was compacted before is refused, and nothing is done.
+            // An already compacted revision is rejected, which is fine here.
             let _ = session.compact(session.revision() * i64::from(*percent) / 100);
         }
         Step::Bump(by) => assert!(session.bump_revision(session.revision() + by).unwrap()),
@@ -94,14 +94,14 @@ fn run(store: &Store, step: &Step) {
 
 proptest! {
     #[test]
-    fn a_moment_gives_the_state_at_every_revision_that_can_be_read(steps in steps()) {
+    fn dump_reproduces_every_readable_revision(steps in steps()) {
         let (_dir, store) = fresh();
         for step in &steps {
             run(&store, step);
         }
-        let moment = store.moment().unwrap();
+        let dump = store.dump().unwrap();
         let oldest = store.compacted_revision().max(OLDEST_REVISION);
-        let states = states(&moment);
+        let states = states(&dump);
         prop_assert_eq!(states.keys().copied().collect::<Vec<_>>(), (oldest..=store.revision()).collect::<Vec<_>>());
         for (at, state) in states {
             prop_assert_eq!(state, state_at(&store, at), "at {}", at);
@@ -110,13 +110,13 @@ proptest! {
 }
 
 #[test]
-fn a_moment_does_not_see_what_comes_after_it() {
+fn dump_does_not_see_later_writes() {
     let (_dir, store) = fresh();
     put(&store, "a", "one");
     put(&store, "b", "one");
     let before =
         BTreeMap::from([(1, state_at(&store, 1)), (2, state_at(&store, 2)), (3, state_at(&store, 3))]);
-    let moment = store.moment().unwrap();
+    let dump = store.dump().unwrap();
     let latest = put(&store, "a", "two");
     let mut session = store.begin();
     session.set_lease(Lease { id: 1, ttl: 9, expires_at: 9_000, ending: false });
@@ -124,14 +124,15 @@ fn a_moment_does_not_see_what_comes_after_it() {
     session.commit().unwrap();
     let reclaimed = store.wait_reclaimed(std::time::Instant::now() + std::time::Duration::from_secs(30));
     assert!(reclaimed.unwrap());
-    assert_eq!(states(&moment), before);
-    let visited: Result<(), StorageError> = moment.leases(|lease, _| panic!("{lease:?} came later"));
+    assert_eq!(states(&dump), before);
+    let visited: Result<(), StorageError> =
+        dump.leases(|lease, _| panic!("{lease:?} was granted after the dump"));
     visited.unwrap();
-    assert_eq!((moment.revision(), moment.compacted()), (3, 0));
+    assert_eq!((dump.revision(), dump.compacted()), (3, 0));
 }
 
 #[test]
-fn leases_are_visited_with_the_time_that_they_have_left() {
+fn dump_reports_remaining_lease_time() {
     let (_dir, store) = fresh();
     let lease = |id, expires_at| Lease { id, ttl: 60, expires_at, ending: false };
     let mut session = store.begin();
@@ -140,8 +141,8 @@ fn leases_are_visited_with_the_time_that_they_have_left() {
     session.set_lease_clock(10_000);
     session.commit().unwrap();
     let mut visited = Vec::new();
-    let all: Result<(), StorageError> = store.moment().unwrap().leases(|lease, left| {
-        visited.push((lease.id, left));
+    let all: Result<(), StorageError> = store.dump().unwrap().leases(|lease, remaining| {
+        visited.push((lease.id, remaining));
         Ok(())
     });
     all.unwrap();

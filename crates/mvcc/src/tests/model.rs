@@ -1,5 +1,5 @@
-//! The answers that the store should give, in the plainest form: all versions of all keys
-//! in memory. And the strategies that drive both.
+//! The reference model, which keeps every version of every key in memory, and the strategies that drive it
+//! and the store.
 
 use std::collections::BTreeMap;
 
@@ -19,11 +19,11 @@ pub(super) enum Op {
         lease: i64,
     },
     Delete(Bytes),
-    /// Moves the revision on by so many, or asks for one that was reached.
+    /// Bumps the revision by this much. Zero or less requests a revision already reached.
     Bump(i64),
 }
 
-/// One step in a store's life.
+/// One step of a test run.
 #[derive(Debug, Clone)]
 pub(super) enum Step {
     Batch(Vec<Op>),
@@ -32,8 +32,8 @@ pub(super) enum Step {
     Crash,
 }
 
-/// Few keys, so that they meet often; prefixes of one another and bytes that the
-/// stored form escapes.
+/// Uses few keys so that they collide often. They include prefixes of one another and bytes that the encoding
+/// escapes.
 fn key() -> impl Strategy<Value = Bytes> {
     proptest::sample::select(vec![
         Bytes::from_static(b"a"),
@@ -47,7 +47,7 @@ fn key() -> impl Strategy<Value = Bytes> {
     ])
 }
 
-/// Mostly small; sometimes large enough to make the store flush by itself.
+/// Mostly small values, and sometimes one large enough to trigger a flush.
 fn value() -> impl Strategy<Value = Bytes> {
     prop_oneof![
         9 => vec(any::<u8>(), 0..6).prop_map(Bytes::from),
@@ -95,13 +95,13 @@ pub(super) fn query() -> impl Strategy<Value = RangeQuery> {
         })
 }
 
-/// All that was ever written.
+/// The full write history.
 #[derive(Debug, Clone)]
 pub(super) struct Model {
     pub(super) revision: i64,
-    /// The oldest revision that can be read.
+    /// The oldest readable revision.
     pub(super) oldest: i64,
-    /// Since then.
+    /// The changes since `oldest`.
     pub(super) changes: Vec<(i64, ChangeKind, Bytes)>,
     versions: BTreeMap<Bytes, BTreeMap<i64, Option<Record>>>,
 }
@@ -144,27 +144,27 @@ impl Model {
         }
     }
 
-    /// Forgets what was there before `revision`.
+    /// Discards the history before `revision`.
     pub(super) fn compact(&mut self, revision: i64) {
         self.oldest = revision;
         self.changes.retain(|(at, _, _)| *at >= revision);
     }
 
-    /// Forgets what came after `revision`. Keys that were attached to the lease `ended` have none then.
-    pub(super) fn rewind(&mut self, revision: i64, ended: i64) {
+    /// Discards the history after `revision`, and detaches keys from the `revoked` lease.
+    pub(super) fn rewind(&mut self, revision: i64, revoked: i64) {
         self.revision = revision;
         self.changes.retain(|(at, _, _)| *at <= revision);
         for versions in self.versions.values_mut() {
             versions.retain(|at, _| *at <= revision);
             if let Some((_, Some(record))) = versions.iter_mut().next_back()
-                && record.lease == ended
+                && record.lease == revoked
             {
                 record.lease = 0;
             }
         }
     }
 
-    /// Every key that ever was.
+    /// Returns every key that ever existed.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.versions.keys()
     }
@@ -173,11 +173,11 @@ impl Model {
         self.versions.get(key)?.range(..=at).next_back()?.1.clone()
     }
 
-    /// The versions of `key` that can be read, the newest first.
+    /// Returns the readable versions of `key`, newest first.
     pub(super) fn versions(&self, key: &[u8]) -> Vec<KeyVersion> {
         let Some(all) = self.versions.get(key) else { return Vec::new() };
         let since = all.range(self.oldest + 1..).rev();
-        // The version that was there at the oldest revision, if there was one.
+        // The version that was current at the oldest revision, if any.
         let first = all.range(..=self.oldest).next_back().filter(|(_, record)| record.is_some());
         let version = |(revision, record): (&i64, &Option<Record>)| KeyVersion {
             revision: *revision,

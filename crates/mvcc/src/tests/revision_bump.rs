@@ -1,4 +1,4 @@
-//! Revisions that are moved on.
+//! Revision bumps.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ fn bump(store: &Store, revision: i64) -> Committed {
 }
 
 #[test]
-fn a_store_whose_revision_was_moved_on_begins_anew_there() {
+fn bump_compacts_all_earlier_revisions() {
     let (dir, store) = fresh();
     put(&store, "k", "old");
     put(&store, "gone", "");
@@ -21,7 +21,7 @@ fn a_store_whose_revision_was_moved_on_begins_anew_there() {
     let committed = bump(&store, 1_000);
     assert_eq!(committed.revisions, Some(vec![RevisionEvents { revision: 1_000, events: Vec::new() }]));
     assert_eq!((store.revision(), store.compacted_revision()), (1_000, 1_000));
-    assert_ne!(store.state_hash().1, before.1, "the leap is in the hash chain");
+    assert_ne!(store.state_hash().1, before.1, "the bump is part of the hash chain");
 
     assert_eq!(value(&store, "k", Some(1_000)).unwrap(), "old");
     assert_eq!(value(&store, "gone", Some(1_000)), None);
@@ -35,9 +35,9 @@ fn a_store_whose_revision_was_moved_on_begins_anew_there() {
     let at_bump = store.state_hash().1;
     assert_eq!(put(&store, "k", "new"), 1_001);
     for _ in 0..2 {
-        let told: Vec<_> = store.events(1_000, 10, usize::MAX).unwrap();
-        let told: Vec<_> = told.iter().map(|told| (told.revision, told.events.len())).collect();
-        assert_eq!(told, [(1_000, 0), (1_001, 1)]);
+        let events: Vec<_> = store.events(1_000, 10, usize::MAX).unwrap();
+        let events: Vec<_> = events.iter().map(|events| (events.revision, events.events.len())).collect();
+        assert_eq!(events, [(1_000, 0), (1_001, 1)]);
         assert_eq!(value(&store, "k", Some(1_000)).unwrap(), "old");
         assert_eq!(store.hash_at(1_000).unwrap(), at_bump);
         assert!(store.wait_reclaimed(Instant::now() + Duration::from_secs(60)).unwrap());
@@ -49,7 +49,7 @@ fn a_store_whose_revision_was_moved_on_begins_anew_there() {
 }
 
 #[test]
-fn a_revision_that_was_reached_is_not_moved_to() {
+fn bump_to_reached_revision_is_noop() {
     let (_dir, store) = fresh();
     put(&store, "k", "v");
     let before = store.state_hash();
@@ -63,7 +63,7 @@ fn a_revision_that_was_reached_is_not_moved_to() {
 }
 
 #[test]
-fn a_batch_tells_what_it_changed_before_and_after_a_leap() {
+fn batch_reports_events_before_and_after_bump() {
     let (_dir, store) = fresh();
     let mut session = store.begin();
     session.collect_events();
@@ -71,8 +71,8 @@ fn a_batch_tells_what_it_changed_before_and_after_a_leap() {
     session.bump_revision(50).unwrap();
     session.put("a".into(), "2".into(), 0).unwrap();
     let committed = session.commit().unwrap().revisions.unwrap();
-    let told: Vec<_> = committed.iter().map(|told| (told.revision, told.events.len())).collect();
-    assert_eq!(told, [(2, 1), (50, 0), (51, 1)]);
+    let events: Vec<_> = committed.iter().map(|events| (events.revision, events.events.len())).collect();
+    assert_eq!(events, [(2, 1), (50, 0), (51, 1)]);
     assert_eq!(value(&store, "a", Some(50)).unwrap(), "1");
     let record = store.get(b"a", None).unwrap().record.unwrap();
     assert_eq!((record.create_revision, record.mod_revision, record.version), (2, 51, 2));

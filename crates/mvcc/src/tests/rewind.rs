@@ -1,4 +1,4 @@
-//! Stores that are taken back to an earlier revision, beside the model and beside stores that never went on.
+//! Compares rewound stores with the model and with stores that never advanced.
 
 use std::time::{Duration, Instant};
 
@@ -6,26 +6,26 @@ use super::*;
 use crate::engine::Scan;
 use crate::schema::{CHANGES, CURRENT, HISTORY, LEASE_KEYS, RecordCodec as _, VALUES};
 
-/// A lease that lives on, and one that ends after all else has happened.
-const LIVING: i64 = 1;
-const ENDING: i64 = 2;
+/// One lease that stays alive, and one that is revoked at the end of the test.
+const LIVE_LEASE: i64 = 1;
+const REVOKED_LEASE: i64 = 2;
 
 fn grant(store: &Store) {
     let mut session = store.begin();
-    for id in [LIVING, ENDING] {
+    for id in [LIVE_LEASE, REVOKED_LEASE] {
         session.set_lease(Lease { id, ttl: 60, expires_at: 60_000, ending: false });
     }
     session.commit().unwrap();
 }
 
-/// Ends the lease [`ENDING`] and removes its keys.
+/// Revokes the lease [`REVOKED_LEASE`] and deletes its keys.
 fn revoke(store: &Store, model: &mut Model) {
     let mut session = store.begin();
-    for key in session.lease_keys(ENDING, usize::MAX).unwrap() {
+    for key in session.lease_keys(REVOKED_LEASE, usize::MAX).unwrap() {
         session.delete(key.clone()).unwrap();
         model.delete(&key);
     }
-    session.remove_lease(ENDING);
+    session.remove_lease(REVOKED_LEASE);
     session.commit().unwrap();
 }
 
@@ -33,21 +33,21 @@ fn compact(store: &Store, revision: i64) {
     let mut session = store.begin();
     session.compact(revision).unwrap();
     session.commit().unwrap();
-    settle(store);
+    wait_reclaimed(store);
 }
 
-fn settle(store: &Store) {
+fn wait_reclaimed(store: &Store) {
     assert!(store.wait_reclaimed(Instant::now() + Duration::from_secs(60)).unwrap());
 }
 
-/// Takes the store back and opens it again.
+/// Rewinds the store and reopens it.
 fn rewound(dir: &Path, store: Store, revision: i64) -> Store {
     store.rewind(revision).unwrap();
     store.close().unwrap();
     open(dir)
 }
 
-/// All that is stored for keys.
+/// Returns the raw contents of all column families that hold key data.
 fn content(store: &Store) -> Vec<(&'static str, Vec<u8>, Vec<u8>)> {
     let mut content = Vec::new();
     for family in [CURRENT, HISTORY, CHANGES, VALUES, LEASE_KEYS] {
@@ -61,16 +61,16 @@ fn content(store: &Store) -> Vec<(&'static str, Vec<u8>, Vec<u8>)> {
     content
 }
 
-/// A revision that can be read, so many hundredths of the way from the oldest to the newest.
-fn at(model: &Model, hundredths: i64) -> i64 {
-    model.oldest + (model.revision - model.oldest) * hundredths / 100
+/// Returns the readable revision that is `percent` of the way from the oldest to the newest.
+fn at(model: &Model, percent: i64) -> i64 {
+    model.oldest + (model.revision - model.oldest) * percent / 100
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn a_rewound_store_is_as_it_was_then_and_goes_on_from_there(
+    fn rewound_store_matches_model_and_accepts_new_writes(
         batches in vec(vec(model::op(), 1..8), 1..16),
         compacted in 0_i64..=100,
         wanted in 0_i64..=100,
@@ -95,31 +95,31 @@ proptest! {
         let differing = model.keys().filter(|key| model.get(key, revision) != model.get(key, model.revision));
         prop_assert_eq!(store.keys_changed_since(revision).unwrap(), differing.count() as u64);
         let store = rewound(dir.path(), store, revision);
-        model.rewind(revision, ENDING);
+        model.rewind(revision, REVOKED_LEASE);
         prop_assert_eq!(store.state_hash(), (revision, hash));
         assert_equal(&store, &model, &queries);
         let attached = |lease| {
             let lease_of = |key: &Bytes| model.get(key, revision).map_or(0, |record| record.lease);
             model.keys().filter(|key| lease_of(key) == lease).cloned().collect::<Vec<_>>()
         };
-        prop_assert_eq!(store.lease_keys(LIVING, None, usize::MAX).unwrap(), attached(LIVING));
-        prop_assert!(store.lease_keys(ENDING, None, usize::MAX).unwrap().is_empty());
+        prop_assert_eq!(store.lease_keys(LIVE_LEASE, None, usize::MAX).unwrap(), attached(LIVE_LEASE));
+        prop_assert!(store.lease_keys(REVOKED_LEASE, None, usize::MAX).unwrap().is_empty());
 
         apply(&store, &mut model, &later, 1);
         assert_equal(&store, &model, &queries);
     }
 
     #[test]
-    fn nothing_is_left_of_what_was_taken_back(ops in vec(model::op(), 1..60), wanted in 0_i64..=100) {
+    fn rewind_leaves_no_trace_of_undone_changes(ops in vec(model::op(), 1..60), wanted in 0_i64..=100) {
         let (dir, store) = fresh();
         grant(&store);
         let mut model = Model::default();
         apply(&store, &mut model, &ops, 0);
-        prop_assert_eq!(store.prove().unwrap(), (model.revision - model.oldest) as u64);
-        settle(&store);
+        prop_assert_eq!(store.verify_hash_chain().unwrap(), (model.revision - model.oldest) as u64);
+        wait_reclaimed(&store);
         let revision = at(&model, wanted);
         let store = rewound(dir.path(), store, revision);
-        prop_assert_eq!(store.prove().unwrap(), (revision - model.oldest) as u64);
+        prop_assert_eq!(store.verify_hash_chain().unwrap(), (revision - model.oldest) as u64);
 
         let (_dir, twin) = fresh();
         grant(&twin);
@@ -129,14 +129,14 @@ proptest! {
                 apply(&twin, &mut model, std::slice::from_ref(op), 0);
             }
         }
-        settle(&twin);
+        wait_reclaimed(&twin);
         prop_assert_eq!(store.state_hash(), twin.state_hash());
         prop_assert_eq!(content(&store), content(&twin));
     }
 }
 
 #[test]
-fn revisions_of_more_changes_than_a_batch_are_taken_back_whole() {
+fn rewind_undoes_revisions_larger_than_one_batch() {
     let (dir, mut store) = fresh();
     let mut before = vec![(store.state_hash(), content(&store))];
     for round in 0..3_usize {
@@ -157,7 +157,7 @@ fn revisions_of_more_changes_than_a_batch_are_taken_back_whole() {
         session.commit().unwrap();
         before.push((store.state_hash(), content(&store)));
     }
-    assert!(store.prove().unwrap() > 10_000);
+    assert!(store.verify_hash_chain().unwrap() > 10_000);
     for (state, content_then) in before.into_iter().rev() {
         store = rewound(dir.path(), store, state.0);
         assert_eq!(store.state_hash(), state);
@@ -166,7 +166,7 @@ fn revisions_of_more_changes_than_a_batch_are_taken_back_whole() {
 }
 
 #[test]
-fn a_revision_that_can_t_be_read_is_not_gone_back_to() {
+fn rewind_to_unreadable_revision_fails() {
     let (_dir, store) = fresh();
     for value in ["1", "2", "3"] {
         put(&store, "k", value);
@@ -181,7 +181,7 @@ fn a_revision_that_can_t_be_read_is_not_gone_back_to() {
 }
 
 #[test]
-fn answers_are_forgotten_with_the_commands_that_were_taken_back() {
+fn rewind_clears_idempotency_table() {
     let (dir, store) = fresh();
     let remember = |key: &'static str| {
         let mut session = store.begin();
@@ -191,7 +191,7 @@ fn answers_are_forgotten_with_the_commands_that_were_taken_back() {
     };
     remember("c");
     remember("t");
-    // The present is not gone back to.
+    // Rewinding to the current revision is a no-op.
     store.rewind(3).unwrap();
     assert!(store.dedup(b"t").unwrap().is_some());
     let store = rewound(dir.path(), store, 2);
@@ -200,24 +200,24 @@ fn answers_are_forgotten_with_the_commands_that_were_taken_back() {
 }
 
 #[test]
-fn a_change_that_is_not_what_it_was_does_not_prove_itself() {
+fn verification_detects_forged_record() {
     let (_dir, store) = fresh();
     for value in ["1", "2", "3"] {
         put(&store, "k", value);
     }
-    assert_eq!(store.prove().unwrap(), 3);
+    assert_eq!(store.verify_hash_chain().unwrap(), 3);
     let mut forged = Vec::new();
     let record = store.get(b"k", None).unwrap().record.unwrap();
     Record { value: "4".into(), ..record }.encode_to(1, &mut forged);
     let mut batch = Batch::new();
     batch.put(store.shared.family(CURRENT), b"k", &forged);
     store.shared.db.write(batch).unwrap();
-    let found = store.prove().unwrap_err().to_string();
+    let found = store.verify_hash_chain().unwrap_err().to_string();
     assert!(found.contains("revision 4"), "{found}");
 }
 
 #[test]
-fn a_proof_reads_values_that_are_older_than_all_changes() {
+fn verification_reads_values_older_than_all_changes() {
     let (dir, store) = fresh();
     let mut noise = 1_u32;
     let value: Vec<u8> = std::iter::repeat_with(|| {
@@ -231,7 +231,7 @@ fn a_proof_reads_values_that_are_older_than_all_changes() {
     session.commit().unwrap();
     let newest = put(&store, "new", "v");
     compact(&store, newest);
-    assert_eq!(store.prove().unwrap(), 0);
+    assert_eq!(store.verify_hash_chain().unwrap(), 0);
     store.close().unwrap();
 
     let files = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
@@ -240,5 +240,5 @@ fn a_proof_reads_values_that_are_older_than_all_changes() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&largest, bytes).unwrap();
-    assert!(open(dir.path()).prove().is_err(), "{} is damaged", largest.display());
+    assert!(open(dir.path()).verify_hash_chain().is_err(), "{} is corrupt", largest.display());
 }

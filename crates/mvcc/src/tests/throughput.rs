@@ -1,15 +1,15 @@
-//! Rates and memory, by `cargo test --release -- --ignored --nocapture rates`.
-//! `KVORUM_RATES_KEYS` sets how many keys there are.
+//! Throughput and memory benchmark. Run it with `cargo test --release -- --ignored --nocapture rates`.
+//! `KVORUM_RATES_KEYS` sets the number of keys.
 
 use std::time::{Duration, Instant};
 
-use super::ANYTHING;
-use crate::{EngineOptions, Meter, RangeQuery, Store};
+use super::ALL_KEYS;
+use crate::{EngineOptions, RangeQuery, ScanBudget, Store};
 
 const VALUE_BYTES: usize = 256;
 const DEFAULT_KEYS: u64 = 1_000_000;
 
-/// Spreads numbers over the keyspace the same way in every run.
+/// Spreads numbers deterministically over the keyspace.
 fn scatter(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23).wrapping_mul(0xbf58_476d_1ce4_e5b9)
 }
@@ -18,7 +18,7 @@ fn key(number: u64) -> Vec<u8> {
     format!("key/{:016x}", scatter(number)).into_bytes()
 }
 
-/// A value that compresses to about half.
+/// Returns a value that compresses to about half its size.
 fn value(number: u64) -> Vec<u8> {
     (0..VALUE_BYTES as u64 / 8)
         .flat_map(|word| if word % 2 == 0 { scatter(number ^ word << 48).to_le_bytes() } else { [b'.'; 8] })
@@ -32,35 +32,34 @@ fn resident_mib() -> u64 {
     kib.unwrap_or(0_u64) / 1024
 }
 
-/// Time that passed, and time of it that this thread had a processor: on a
-/// busy machine the second one says more.
+/// Measures wall time and this thread's CPU time. CPU time is more meaningful on a busy machine.
 struct Stopwatch {
     start: Instant,
-    start_on_processor: Duration,
+    start_cpu: Duration,
 }
 
 impl Stopwatch {
     fn start() -> Self {
-        Self { start: Instant::now(), start_on_processor: on_processor() }
+        Self { start: Instant::now(), start_cpu: cpu_time() }
     }
 
     fn stop(self) -> (Duration, Duration) {
-        (self.start.elapsed(), on_processor().saturating_sub(self.start_on_processor))
+        (self.start.elapsed(), cpu_time().saturating_sub(self.start_cpu))
     }
 }
 
-fn on_processor() -> Duration {
-    let figures = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    let nanos = figures.split_whitespace().next().and_then(|nanos| nanos.parse().ok());
+fn cpu_time() -> Duration {
+    let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    let nanos = schedstat.split_whitespace().next().and_then(|nanos| nanos.parse().ok());
     Duration::from_nanos(nanos.unwrap_or(0))
 }
 
-fn report(what: &str, count: u64, (took, processor): (Duration, Duration)) {
+fn report(what: &str, count: u64, (elapsed, cpu): (Duration, Duration)) {
     println!(
-        "{what:<44} {:>9.0}/s  {:>7.2} us each, {:>6.2} on a processor  {:>5} MiB resident",
-        count as f64 / took.as_secs_f64(),
-        took.as_secs_f64() * 1e6 / count as f64,
-        processor.as_secs_f64() * 1e6 / count as f64,
+        "{what:<44} {:>9.0}/s  {:>7.2} us each, {:>6.2} us CPU  {:>5} MiB resident",
+        count as f64 / elapsed.as_secs_f64(),
+        elapsed.as_secs_f64() * 1e6 / count as f64,
+        cpu.as_secs_f64() * 1e6 / count as f64,
         resident_mib()
     );
 }
@@ -81,7 +80,7 @@ fn puts(store: &Store, numbers: std::ops::Range<u64>, batch: u64, salt: u64) -> 
 }
 
 #[test]
-#[ignore = "a measurement, not a check"]
+#[ignore = "a benchmark, not a test"]
 fn rates_of_puts_gets_and_scans() {
     let keys = std::env::var("KVORUM_RATES_KEYS").ok().map_or(DEFAULT_KEYS, |keys| keys.parse().unwrap());
     let dir = tempfile::tempdir().unwrap();
@@ -91,10 +90,10 @@ fn rates_of_puts_gets_and_scans() {
     for first in (0..keys).step_by(1_000_000) {
         let numbers = first..keys.min(first + 1_000_000);
         let count = numbers.end - numbers.start;
-        report("put of a new key, 64 a batch", count, puts(&store, numbers, 64, 0));
+        report("put of a new key, 64 per batch", count, puts(&store, numbers, 64, 0));
     }
-    report("put of an old key, 64 a batch", some, puts(&store, 0..some, 64, 1));
-    report("put of an old key, 1 a batch", some, puts(&store, 0..some, 1, 2));
+    report("put of an old key, 64 per batch", some, puts(&store, 0..some, 64, 1));
+    report("put of an old key, 1 per batch", some, puts(&store, 0..some, 1, 2));
 
     let watch = Stopwatch::start();
     store.flush().unwrap();
@@ -126,12 +125,13 @@ fn rates_of_puts_gets_and_scans() {
 
     for (what, at) in [("now", None), ("at an old revision", Some(old))] {
         let watch = Stopwatch::start();
-        let page = store.range(&RangeQuery { at, limit: 10_000, ..ANYTHING }, &Meter::unlimited()).unwrap();
+        let page =
+            store.range(&RangeQuery { at, limit: 10_000, ..ALL_KEYS }, &ScanBudget::unlimited()).unwrap();
         report(&format!("scan of a page of 10,000, {what}"), page.items.len() as u64, watch.stop());
     }
     let watch = Stopwatch::start();
     let count = store
-        .range(&RangeQuery { count_only: true, ..ANYTHING }, &Meter::unlimited())
+        .range(&RangeQuery { count_only: true, ..ALL_KEYS }, &ScanBudget::unlimited())
         .unwrap()
         .count
         .unwrap();

@@ -1,5 +1,5 @@
-//! Transactions, range reads and compaction beside a model that keeps the whole
-//! state of every revision and does everything the slow way.
+//! Compares transactions, range reads and compaction with a naive model that keeps the full state of every
+//! revision.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,17 +9,19 @@ use kvorum_core::command::{
     Compare, DeleteOp, Op, OpOutcome, PutOp, Rejection, Relation, Target, Txn, TxnOutcome,
 };
 use kvorum_core::keyspace::{KeyRange, RangeRequest, RangeResult, RevisionBounds, Sort, SortBy};
-use kvorum_core::memory_budget::InflightBytes;
+use kvorum_core::memory_budget::MemoryBudget;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::fresh;
 use crate::range::ITEM_BYTES;
-use crate::{Extent, KeyValue, Meter, OLDEST_REVISION, ReadError, Record, Room, Store, TxnLimits};
+use crate::{
+    Extent, KeyValue, OLDEST_REVISION, ReadError, Record, ResponseBudget, ScanBudget, Store, TxnLimits,
+};
 
-const PLENTY: usize = 1 << 20;
+const LARGE_BUDGET: usize = 1 << 20;
 const ALL: Extent = Extent { keys: u64::MAX, bytes: u64::MAX };
-const ANY: TxnLimits = TxnLimits { removed: ALL, scanned: ALL };
+const NO_LIMITS: TxnLimits = TxnLimits { removed: ALL, scanned: ALL };
 
 type State = BTreeMap<Bytes, Record>;
 
@@ -41,7 +43,7 @@ impl Model {
         &self.states[&self.revision]
     }
 
-    fn why_unreadable(&self, at: i64) -> Option<Rejection> {
+    fn read_rejection(&self, at: i64) -> Option<Rejection> {
         if at > self.revision {
             return Some(Rejection::FutureRevision { requested: at, current: self.revision });
         }
@@ -62,9 +64,9 @@ impl Model {
         Ok(outcome)
     }
 
-    /// The first operation of the branches that will be taken which can't be done.
+    /// Returns the rejection of the first invalid operation in the chosen branches.
     fn check(&self, txn: &Txn) -> Result<(), Rejection> {
-        for op in taken(self.now(), txn).1 {
+        for op in chosen_branch(self.now(), txn).1 {
             match op {
                 Op::Txn(nested) => self.check(nested)?,
                 Op::Put(put) => {
@@ -78,7 +80,7 @@ impl Model {
                     }
                 }
                 Op::Range(RangeRequest { at: Some(at), .. }) => {
-                    if let Some(rejection) = self.why_unreadable(*at) {
+                    if let Some(rejection) = self.read_rejection(*at) {
                         return Err(rejection);
                     }
                 }
@@ -89,21 +91,21 @@ impl Model {
     }
 }
 
-/// True if the compares hold, and the operations that are then carried out.
-fn taken<'t>(state: &State, txn: &'t Txn) -> (bool, &'t [Op]) {
+/// Returns whether the compares hold, and the operations of the chosen branch.
+fn chosen_branch<'t>(state: &State, txn: &'t Txn) -> (bool, &'t [Op]) {
     let holds = txn.compares.iter().all(|compare| {
         let within: Vec<_> = state.iter().filter(|(key, _)| compare.keys.contains(key)).collect();
         if within.is_empty() {
             let absent =
                 Record { value: Bytes::new(), create_revision: 0, mod_revision: 0, version: 0, lease: 0 };
-            return !matches!(compare.target, Target::Value(_)) && stands(compare, &absent);
+            return !matches!(compare.target, Target::Value(_)) && record_matches(compare, &absent);
         }
-        within.iter().all(|(_, record)| stands(compare, record))
+        within.iter().all(|(_, record)| record_matches(compare, record))
     });
     (holds, if holds { &txn.success } else { &txn.failure })
 }
 
-fn stands(compare: &Compare, record: &Record) -> bool {
+fn record_matches(compare: &Compare, record: &Record) -> bool {
     let (equal, less) = match &compare.target {
         Target::Version(given) => (record.version == *given, record.version < *given),
         Target::CreateRevision(given) => (record.create_revision == *given, record.create_revision < *given),
@@ -119,7 +121,7 @@ fn stands(compare: &Compare, record: &Record) -> bool {
     }
 }
 
-/// A transaction that is under way.
+/// A transaction in progress.
 struct Run<'m> {
     model: &'m Model,
     before: &'m State,
@@ -133,7 +135,7 @@ impl Run<'_> {
     }
 
     fn branch(&mut self, txn: &Txn) -> TxnOutcome {
-        let (succeeded, ops) = taken(self.before, txn);
+        let (succeeded, ops) = chosen_branch(self.before, txn);
         let responses = ops.iter().map(|op| self.op(op)).collect();
         TxnOutcome { succeeded, responses, ..TxnOutcome::default() }
     }
@@ -151,7 +153,7 @@ impl Run<'_> {
                 let revision = self.revision();
                 let kept = previous.as_ref();
                 let record = Record {
-                    // Nothing is left to keep of a key that the same transaction removed.
+                    // A key that the same transaction deleted has no value or lease to keep.
                     value: put.value.clone().or(kept.map(|kept| kept.value.clone())).unwrap_or_default(),
                     create_revision: kept.map_or(revision, |kept| kept.create_revision),
                     mod_revision: revision,
@@ -191,7 +193,7 @@ fn find(state: &State, request: &RangeRequest) -> RangeResult {
     if request.count_only {
         return result;
     }
-    let admitted = |record: &Record| request.revisions.admit(record.create_revision, record.mod_revision);
+    let admitted = |record: &Record| request.revisions.matches(record.create_revision, record.mod_revision);
     let mut items: Vec<_> = within
         .into_iter()
         .filter(|(_, record)| admitted(record))
@@ -202,7 +204,7 @@ fn find(state: &State, request: &RangeRequest) -> RangeResult {
         if let Some(limit) = request.limit.filter(|_| first_only) {
             items.truncate(limit as usize + 1);
         }
-        // Numbers sort as their big-endian bytes do, being positive here.
+        // The numbers are positive, so their big-endian bytes sort correctly.
         let sort_key = |item: &KeyValue| match by {
             SortBy::Key => item.key.to_vec(),
             SortBy::Value => item.record.value.to_vec(),
@@ -320,7 +322,7 @@ enum Step {
     /// Applied as one batch.
     Txns(Vec<Txn>),
     Compact(i64),
-    /// Moves the revision on by so many.
+    /// Bumps the revision by this much.
     Bump(i64),
     Reclaim,
     Read(RangeRequest),
@@ -339,10 +341,10 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     vec(step, 1..12)
 }
 
-fn reads_the_past(ops: &[Op]) -> bool {
+fn reads_history(ops: &[Op]) -> bool {
     ops.iter().any(|op| match op {
         Op::Range(request) => request.at.is_some(),
-        Op::Txn(txn) => reads_the_past(&txn.success) || reads_the_past(&txn.failure),
+        Op::Txn(txn) => reads_history(&txn.success) || reads_history(&txn.failure),
         Op::Put(_) | Op::Delete(_) => false,
     })
 }
@@ -350,11 +352,11 @@ fn reads_the_past(ops: &[Op]) -> bool {
 fn apply(store: &Store, model: &mut Model, txns: &[Txn]) {
     let mut session = store.begin();
     for txn in txns {
-        if (reads_the_past(&txn.success) || reads_the_past(&txn.failure)) && !session.is_untouched() {
+        if (reads_history(&txn.success) || reads_history(&txn.failure)) && !session.is_untouched() {
             session.commit().unwrap();
             session = store.begin();
         }
-        let found = session.run(txn, true, &mut Room::of(PLENTY), ANY).unwrap();
+        let found = session.run(txn, true, &mut ResponseBudget::new(LARGE_BUDGET), NO_LIMITS).unwrap();
         assert_eq!(found, model.run(txn), "{txn:?}");
         assert_eq!(session.revision(), model.revision);
     }
@@ -377,7 +379,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(250))]
 
     #[test]
-    fn transactions_reads_and_compactions_do_what_the_model_does(steps in steps()) {
+    fn txns_reads_and_compactions_match_model(steps in steps()) {
         let (_dir, store) = fresh();
         let mut model = Model::new();
         for step in steps {
@@ -409,32 +411,32 @@ proptest! {
                 }
                 Step::Reclaim => reclaim(&store),
                 Step::Read(request) => {
-                    let expected = match request.at.and_then(|at| model.why_unreadable(at)) {
+                    let expected = match request.at.and_then(|at| model.read_rejection(at)) {
                         Some(rejection) => Err(rejection),
                         None => Ok((
                             model.revision,
                             find(request.at.map_or(model.now(), |at| &model.states[&at]), &request),
                         )),
                     };
-                    prop_assert_eq!(store.read(&request, &mut Room::of(PLENTY), &Meter::unlimited()).map_err(rejection), expected, "{:?}", request);
+                    prop_assert_eq!(store.read(&request, &mut ResponseBudget::new(LARGE_BUDGET), &ScanBudget::unlimited()).map_err(rejection), expected, "{:?}", request);
                 }
                 Step::ReadTxn(txn) if txn.is_read_only() => {
-                    let found = store.read_txn(&txn, &mut Room::of(PLENTY), &Meter::unlimited()).map_err(rejection);
+                    let found = store.read_txn(&txn, &mut ResponseBudget::new(LARGE_BUDGET), &ScanBudget::unlimited()).map_err(rejection);
                     let expected = model.run(&txn).map(|outcome| (model.revision, outcome));
                     prop_assert_eq!(found, expected, "{:?}", txn);
                 }
                 Step::ReadTxn(_) => {}
             }
         }
-        // All that was not compacted can still be read, and nothing else.
+        // Exactly the uncompacted revisions are still readable.
         reclaim(&store);
         for at in 0..=model.revision + 1 {
-            let request = RangeRequest { at: Some(at), ..RangeRequest::of(KeyRange::all()) };
-            let expected = match model.why_unreadable(at) {
+            let request = RangeRequest { at: Some(at), ..RangeRequest::new(KeyRange::all()) };
+            let expected = match model.read_rejection(at) {
                 Some(rejection) => Err(rejection),
                 None => Ok((model.revision, find(&model.states[&at], &request))),
             };
-            prop_assert_eq!(store.read(&request, &mut Room::of(PLENTY), &Meter::unlimited()).map_err(rejection), expected);
+            prop_assert_eq!(store.read(&request, &mut ResponseBudget::new(LARGE_BUDGET), &ScanBudget::unlimited()).map_err(rejection), expected);
         }
     }
 }
@@ -450,50 +452,51 @@ fn range_of(items: usize) -> (tempfile::TempDir, Store) {
 }
 
 #[test]
-fn an_answer_that_grows_too_large_is_cut_and_says_so() {
+fn oversized_response_is_truncated() {
     let (_dir, store) = range_of(200);
-    let all = RangeRequest::of(KeyRange::all());
-    let (_, found) = store.read(&all, &mut Room::of(10_000), &Meter::unlimited()).unwrap();
+    let all = RangeRequest::new(KeyRange::all());
+    let (_, found) = store.read(&all, &mut ResponseBudget::new(10_000), &ScanBudget::unlimited()).unwrap();
     assert!(found.truncated && found.items.len() < 200);
     let few = RangeRequest { limit: Some(3), ..all.clone() };
-    let (_, found) = store.read(&few, &mut Room::of(10_000), &Meter::unlimited()).unwrap();
+    let (_, found) = store.read(&few, &mut ResponseBudget::new(10_000), &ScanBudget::unlimited()).unwrap();
     assert_eq!((found.items.len(), found.more, found.count, found.truncated), (3, true, 200, false));
-    // To sort for a few takes the room of a few, however many there are.
+    // A sorted read with a small limit needs only a small budget, however large the range is.
     let sort = Some(Sort::descending(SortBy::ModRevision));
-    let (_, found) =
-        store.read(&RangeRequest { sort, ..few }, &mut Room::of(10_000), &Meter::unlimited()).unwrap();
+    let (_, found) = store
+        .read(&RangeRequest { sort, ..few }, &mut ResponseBudget::new(10_000), &ScanBudget::unlimited())
+        .unwrap();
     assert_eq!((found.items[0].key.as_ref(), found.truncated), (b"key 0199".as_slice(), false));
 }
 
 #[test]
-fn what_is_read_counts_as_in_flight_and_is_cut_if_it_does_not_fit() {
+fn read_reserves_inflight_memory_and_truncates_when_denied() {
     let (_dir, store) = range_of(2_000);
-    let all = RangeRequest::of(KeyRange::all());
-    let inflight = InflightBytes::new(room_of(2_100));
+    let all = RangeRequest::new(KeyRange::all());
+    let inflight = MemoryBudget::new(size_of_items(2_100));
     let read = |request: &RangeRequest| {
-        let mut room = Room::counted(PLENTY, &inflight);
-        let (_, found) = store.read(request, &mut room, &Meter::unlimited()).unwrap();
-        assert_eq!(found.truncated, room.is_refused());
-        (found, room)
+        let mut budget = ResponseBudget::tracked(LARGE_BUDGET, &inflight);
+        let (_, found) = store.read(request, &mut budget, &ScanBudget::unlimited()).unwrap();
+        assert_eq!(found.truncated, budget.is_denied());
+        (found, budget)
     };
-    let (found, room) = read(&all);
-    let counted = room.into_counted();
+    let (found, budget) = read(&all);
+    let counted = budget.into_reservation();
     assert_eq!(
-        (found.items.len(), counted.count(), inflight.held()),
-        (2_000, room_of(2_000), room_of(2_000))
+        (found.items.len(), counted.count(), inflight.reserved()),
+        (2_000, size_of_items(2_000), size_of_items(2_000))
     );
-    let (found, room) = read(&all);
+    let (found, budget) = read(&all);
     assert!(found.truncated && found.items.len() < 2_000);
-    drop(room);
-    // Short answers are not counted, nor what was only read to be sorted for one.
+    drop(budget);
+    // Small responses reserve nothing, even if more was read to sort them.
     let sort = Some(Sort::descending(SortBy::Value));
     for few in [RangeRequest { limit: Some(9), ..all.clone() }, RangeRequest { limit: Some(9), sort, ..all }]
     {
-        let (found, room) = read(&few);
-        assert_eq!((found.items.len(), room.into_counted().count()), (9, 0));
+        let (found, budget) = read(&few);
+        assert_eq!((found.items.len(), budget.into_reservation().count()), (9, 0));
     }
     drop(counted);
-    assert_eq!(inflight.held(), 0);
+    assert_eq!(inflight.reserved(), 0);
 }
 
 fn one(key: &'static str) -> KeyRange {
@@ -508,94 +511,105 @@ fn all_of(ops: Vec<Op>) -> Txn {
     Txn { success: ops, ..Txn::default() }
 }
 
-/// The room that items of [`range_of`] take.
-fn room_of(items: usize) -> usize {
+/// Returns the budget that `items` items of [`range_of`] use.
+fn size_of_items(items: usize) -> usize {
     items * ("key 0000".len() + 100 + ITEM_BYTES)
 }
 
-/// How many items each range found, and whether it was cut.
-fn found_by_ranges(done: &TxnOutcome) -> Vec<(usize, bool)> {
-    let of = |response: &OpOutcome| match response {
+/// Returns each range's item count and whether it was truncated.
+fn range_results(done: &TxnOutcome) -> Vec<(usize, bool)> {
+    let results_of = |response: &OpOutcome| match response {
         OpOutcome::Range { revision: _, found } => vec![(found.items.len(), found.truncated)],
-        OpOutcome::Txn(nested) => found_by_ranges(nested),
+        OpOutcome::Txn(nested) => range_results(nested),
         OpOutcome::Put { .. } | OpOutcome::Deleted { .. } => Vec::new(),
     };
-    done.responses.iter().flat_map(of).collect()
+    done.responses.iter().flat_map(results_of).collect()
 }
 
 #[test]
-fn all_ranges_of_a_transaction_share_one_room() {
+fn txn_ranges_share_one_response_budget() {
     let (_dir, store) = range_of(20);
-    let range = |keys| Op::Range(RangeRequest::of(keys));
+    let range = |keys| Op::Range(RangeRequest::new(keys));
     let txn = all_of(vec![
         range(KeyRange::all()),
-        Op::Txn(all_of(vec![range(one("key 0007")), Op::Txn(Txn::of(range(KeyRange::all())))])),
+        Op::Txn(all_of(vec![range(one("key 0007")), Op::Txn(Txn::from_op(range(KeyRange::all())))])),
         range(one("key 0008")),
     ]);
     let read = |max_bytes| {
-        found_by_ranges(&store.read_txn(&txn, &mut Room::of(max_bytes), &Meter::unlimited()).unwrap().1)
+        range_results(
+            &store.read_txn(&txn, &mut ResponseBudget::new(max_bytes), &ScanBudget::unlimited()).unwrap().1,
+        )
     };
-    assert_eq!(read(room_of(42)), [(20, false), (1, false), (20, false), (1, false)]);
-    assert_eq!(read(room_of(42) - 1), [(20, false), (1, false), (20, false), (0, true)]);
-    assert_eq!(read(room_of(41) - 1), [(20, false), (1, false), (20, true), (0, true)]);
-    assert_eq!(read(room_of(21) - 1), [(20, false), (0, true), (0, true), (0, true)]);
+    assert_eq!(read(size_of_items(42)), [(20, false), (1, false), (20, false), (1, false)]);
+    assert_eq!(read(size_of_items(42) - 1), [(20, false), (1, false), (20, false), (0, true)]);
+    assert_eq!(read(size_of_items(41) - 1), [(20, false), (1, false), (20, true), (0, true)]);
+    assert_eq!(read(size_of_items(21) - 1), [(20, false), (0, true), (0, true), (0, true)]);
 
     let mut session = store.begin();
-    let whole = session.run(&txn, true, &mut Room::of(room_of(42)), ANY).unwrap().unwrap();
-    assert_eq!(found_by_ranges(&whole), read(PLENTY));
-    let cut = session.run(&txn, true, &mut Room::of(room_of(42) - 1), ANY).unwrap();
-    assert_eq!(cut, Err(Rejection::ResponseUnavailable { revision: 21 }));
+    let whole =
+        session.run(&txn, true, &mut ResponseBudget::new(size_of_items(42)), NO_LIMITS).unwrap().unwrap();
+    assert_eq!(range_results(&whole), read(LARGE_BUDGET));
+    let truncated =
+        session.run(&txn, true, &mut ResponseBudget::new(size_of_items(42) - 1), NO_LIMITS).unwrap();
+    assert_eq!(truncated, Err(Rejection::ResponseUnavailable { revision: 21 }));
 }
 
 #[test]
-fn what_a_range_does_not_keep_gives_its_room_back() {
+fn discarded_range_items_release_their_budget() {
     let (_dir, store) = range_of(20);
     let sort = Some(Sort::descending(SortBy::Key));
-    let last = RangeRequest { sort, limit: Some(2), ..RangeRequest::of(KeyRange::all()) };
+    let last = RangeRequest { sort, limit: Some(2), ..RangeRequest::new(KeyRange::all()) };
     let txn = all_of(vec![Op::Range(last); 8]);
     let mut session = store.begin();
-    let mut room = Room::of(room_of(20));
-    session.run(&txn, true, &mut room, ANY).unwrap().unwrap();
-    // The last one holds five for a moment, beside the fourteen of the others.
-    assert!(room.used_more_than(room_of(19) - 1) && !room.used_more_than(room_of(19)));
+    let mut budget = ResponseBudget::new(size_of_items(20));
+    session.run(&txn, true, &mut budget, NO_LIMITS).unwrap().unwrap();
+    // The last range briefly holds five items, on top of the others' fourteen.
+    assert!(budget.used_more_than(size_of_items(19) - 1) && !budget.used_more_than(size_of_items(19)));
 }
 
 #[test]
-fn what_is_replaced_and_removed_shares_the_room_and_the_change_happens_all_the_same() {
+fn previous_values_share_budget_and_txn_still_applies() {
     let (_dir, store) = range_of(20);
     let key = Bytes::from("key 0000");
     let put = PutOp { key, value: Some("new".into()), lease: Some(0), want_previous: true };
     let delete = DeleteOp { keys: between("key 0001", "l"), want_previous: true };
-    let txn = all_of(vec![Op::Put(put), Op::Txn(Txn::of(Op::Delete(delete)))]);
+    let txn = all_of(vec![Op::Put(put), Op::Txn(Txn::from_op(Op::Delete(delete)))]);
 
-    // A session that is dropped changes nothing.
-    let whole = store.begin().run(&txn, true, &mut Room::of(room_of(20)), ANY).unwrap();
+    // Dropping the session discards the changes.
+    let whole =
+        store.begin().run(&txn, true, &mut ResponseBudget::new(size_of_items(20)), NO_LIMITS).unwrap();
     assert_eq!(whole.map(|done| done.responses.len()), Ok(2));
-    let mut room = Room::of(0);
-    let unasked = store.begin().run(&txn, false, &mut room, ANY).unwrap();
-    assert_eq!(unasked, Ok(TxnOutcome { succeeded: true, ..TxnOutcome::default() }));
-    assert!(!room.used_more_than(0), "nobody hears of it");
+    let mut budget = ResponseBudget::new(0);
+    let without_responses = store.begin().run(&txn, false, &mut budget, NO_LIMITS).unwrap();
+    assert_eq!(without_responses, Ok(TxnOutcome { succeeded: true, ..TxnOutcome::default() }));
+    assert!(!budget.used_more_than(0), "no response was requested");
 
     let mut session = store.begin();
-    let cut = session.run(&txn, true, &mut Room::of(room_of(20) - 1), ANY).unwrap();
-    assert_eq!(cut, Err(Rejection::ResponseUnavailable { revision: 22 }));
+    let truncated =
+        session.run(&txn, true, &mut ResponseBudget::new(size_of_items(20) - 1), NO_LIMITS).unwrap();
+    assert_eq!(truncated, Err(Rejection::ResponseUnavailable { revision: 22 }));
     session.commit().unwrap();
-    let (_, left) =
-        store.read(&RangeRequest::of(KeyRange::all()), &mut Room::of(PLENTY), &Meter::unlimited()).unwrap();
-    let left: Vec<_> = left.items.into_iter().map(|item| (item.key, item.record.value)).collect();
-    assert_eq!(left, [(Bytes::from("key 0000"), Bytes::from("new"))]);
+    let (_, remaining) = store
+        .read(
+            &RangeRequest::new(KeyRange::all()),
+            &mut ResponseBudget::new(LARGE_BUDGET),
+            &ScanBudget::unlimited(),
+        )
+        .unwrap();
+    let remaining: Vec<_> = remaining.items.into_iter().map(|item| (item.key, item.record.value)).collect();
+    assert_eq!(remaining, [(Bytes::from("key 0000"), Bytes::from("new"))]);
 }
 
 #[test]
-fn of_several_impossible_operations_the_first_is_named() {
+fn txn_reports_first_invalid_op() {
     let (_dir, store) = range_of(1);
-    let future = Op::Range(RangeRequest { at: Some(99), ..RangeRequest::of(KeyRange::all()) });
+    let future = Op::Range(RangeRequest { at: Some(99), ..RangeRequest::new(KeyRange::all()) });
     let keeps_nothing =
         Op::Put(PutOp { key: "absent".into(), value: Some("v".into()), lease: None, want_previous: false });
     let within = |op: &Op| Op::Txn(all_of(vec![op.clone()]));
     let run = |ops: Vec<Op>| {
-        let mut room = Room::of(PLENTY);
-        store.begin().run(&all_of(ops), true, &mut room, ANY).unwrap().unwrap_err()
+        let mut budget = ResponseBudget::new(LARGE_BUDGET);
+        store.begin().run(&all_of(ops), true, &mut budget, NO_LIMITS).unwrap().unwrap_err()
     };
     let is_future = |rejection| matches!(rejection, Rejection::FutureRevision { requested: 99, .. });
     assert!(is_future(run(vec![future.clone(), keeps_nothing.clone()])));
@@ -605,7 +619,7 @@ fn of_several_impossible_operations_the_first_is_named() {
 }
 
 #[test]
-fn a_transaction_that_would_remove_too_much_is_refused_before_it_changes_anything() {
+fn txn_over_delete_limit_is_rejected_without_changes() {
     let (_dir, store) = range_of(10);
     let delete = |keys| Op::Delete(DeleteOp { keys, want_previous: false });
     let put = PutOp { key: "a".into(), value: Some("v".into()), lease: Some(0), want_previous: false };
@@ -618,26 +632,26 @@ fn a_transaction_that_would_remove_too_much_is_refused_before_it_changes_anythin
     let bytes = 9 * 108;
     let run = |txn: &Txn, removed| {
         let mut session = store.begin();
-        let limits = TxnLimits { removed, ..ANY };
-        let done = session.run(txn, true, &mut Room::of(PLENTY), limits).unwrap();
+        let limits = TxnLimits { removed, ..NO_LIMITS };
+        let done = session.run(txn, true, &mut ResponseBudget::new(LARGE_BUDGET), limits).unwrap();
         assert_eq!(done.is_err(), session.is_untouched() && session.revision() == 11, "{done:?}");
         done.map(|_| ())
     };
     assert_eq!(run(&txn, Extent { keys: 9, bytes }), Ok(()));
-    for most in [Extent { keys: 8, bytes }, Extent { keys: 9, bytes: bytes - 1 }] {
-        let refused = Rejection::DeletionTooLarge { max_keys: most.keys, max_bytes: most.bytes };
-        assert_eq!(run(&txn, most), Err(refused));
+    for limit in [Extent { keys: 8, bytes }, Extent { keys: 9, bytes: bytes - 1 }] {
+        let rejection = Rejection::DeletionTooLarge { max_keys: limit.keys, max_bytes: limit.bytes };
+        assert_eq!(run(&txn, limit), Err(rejection));
     }
 }
 
 #[test]
-fn a_transaction_that_would_look_at_too_much_is_refused_on_every_replica_before_it_changes_anything() {
+fn txn_over_scan_limit_is_rejected_deterministically_without_changes() {
     let (_dir, store) = range_of(10);
     let mut session = store.begin();
     session.delete("key 0009".into()).unwrap();
     session.commit().unwrap();
     let put = PutOp { key: "a".into(), value: Some("v".into()), lease: Some(0), want_previous: false };
-    let count = |at| RangeRequest { count_only: true, at, ..RangeRequest::of(KeyRange::all()) };
+    let count = |at| RangeRequest { count_only: true, at, ..RangeRequest::new(KeyRange::all()) };
     let exist =
         Compare { keys: between("key", "key 0005"), target: Target::Version(0), relation: Relation::Greater };
     let txn = Txn {
@@ -645,33 +659,34 @@ fn a_transaction_that_would_look_at_too_much_is_refused_on_every_replica_before_
         success: vec![
             Op::Put(put),
             Op::Range(RangeRequest { limit: Some(1), ..count(None) }),
-            Op::Txn(Txn::of(Op::Range(count(Some(11))))),
-            Op::Range(RangeRequest::of(one("key 0001"))),
+            Op::Txn(Txn::from_op(Op::Range(count(Some(11))))),
+            Op::Range(RangeRequest::new(one("key 0001"))),
         ],
         failure: vec![Op::Range(count(None)); 9],
     };
-    // 5 keys compared, 9 that are there now, and 10 that were. Of the latter one left an image.
+    // 5 compared keys, 9 current keys and 10 historical keys, one of which has since been deleted.
     let scanned = Extent { keys: 24, bytes: u64::MAX };
-    for wants_answers in [true, false] {
-        for (scanned, is_carried_out) in [
+    for wants_responses in [true, false] {
+        for (scanned, is_executed) in [
             (scanned, true),
             (Extent { keys: 23, ..scanned }, false),
             (Extent { bytes: 24 * 100, ..scanned }, false),
         ] {
             let mut session = store.begin();
-            let limits = TxnLimits { scanned, ..ANY };
-            let done = session.run(&txn, wants_answers, &mut Room::of(PLENTY), limits).unwrap();
-            assert_eq!((done.is_ok(), session.is_untouched()), (is_carried_out, !is_carried_out), "{done:?}");
-            if !is_carried_out {
-                let refused = Rejection::ScanTooLarge { max_keys: scanned.keys, max_bytes: scanned.bytes };
-                assert_eq!(done, Err(refused));
+            let limits = TxnLimits { scanned, ..NO_LIMITS };
+            let done =
+                session.run(&txn, wants_responses, &mut ResponseBudget::new(LARGE_BUDGET), limits).unwrap();
+            assert_eq!((done.is_ok(), session.is_untouched()), (is_executed, !is_executed), "{done:?}");
+            if !is_executed {
+                let rejection = Rejection::ScanTooLarge { max_keys: scanned.keys, max_bytes: scanned.bytes };
+                assert_eq!(done, Err(rejection));
             }
         }
     }
 }
 
 #[test]
-fn what_a_compaction_has_not_removed_yet_counts_for_no_limit() {
+fn unreclaimed_history_does_not_count_towards_scan_limit() {
     let (_dir, store) = fresh();
     for key in 0..20 {
         let mut session = store.begin();
@@ -680,9 +695,9 @@ fn what_a_compaction_has_not_removed_yet_counts_for_no_limit() {
         session.commit().unwrap();
     }
     let at = store.revision() - 1;
-    let limits = TxnLimits { scanned: Extent { keys: 1, bytes: 100 }, ..ANY };
-    let past = Txn::of(Op::Range(RangeRequest { at: Some(at), ..RangeRequest::of(KeyRange::all()) }));
-    let run = || store.begin().run(&past, true, &mut Room::of(PLENTY), limits).unwrap();
+    let limits = TxnLimits { scanned: Extent { keys: 1, bytes: 100 }, ..NO_LIMITS };
+    let past = Txn::from_op(Op::Range(RangeRequest { at: Some(at), ..RangeRequest::new(KeyRange::all()) }));
+    let run = || store.begin().run(&past, true, &mut ResponseBudget::new(LARGE_BUDGET), limits).unwrap();
     let before = run();
     assert!(before.is_ok(), "{before:?}");
     let mut session = store.begin();
@@ -693,25 +708,25 @@ fn what_a_compaction_has_not_removed_yet_counts_for_no_limit() {
 }
 
 #[test]
-fn a_deletion_in_a_branch_that_is_not_taken_may_be_of_any_size() {
+fn delete_limit_ignores_branch_not_taken() {
     let (_dir, store) = range_of(10);
     let delete = Op::Delete(DeleteOp { keys: KeyRange::all(), want_previous: false });
     let never = Compare { keys: one("key 0000"), target: Target::Version(7), relation: Relation::Equal };
     let txn = Txn { compares: vec![never], success: vec![delete], failure: Vec::new() };
-    let nothing = TxnLimits { removed: Extent { keys: 0, bytes: 0 }, ..ANY };
-    let done = store.begin().run(&txn, true, &mut Room::of(PLENTY), nothing).unwrap();
+    let nothing = TxnLimits { removed: Extent { keys: 0, bytes: 0 }, ..NO_LIMITS };
+    let done = store.begin().run(&txn, true, &mut ResponseBudget::new(LARGE_BUDGET), nothing).unwrap();
     assert_eq!(done, Ok(TxnOutcome::default()));
 }
 
 #[test]
-fn history_is_read_in_pieces_that_a_few_large_values_fill() {
+fn events_are_batched_by_count_and_size() {
     let (_dir, store) = range_of(50);
     let revisions = |from, limit, max_bytes| {
         let events = store.events(from, limit, max_bytes).unwrap();
-        events.into_iter().map(|of| of.revision).collect::<Vec<_>>()
+        events.into_iter().map(|batch| batch.revision).collect::<Vec<_>>()
     };
-    assert_eq!(revisions(2, 3, PLENTY), [2, 3, 4]);
-    // Each is 108 bytes, and the piece ends with the one that fills it.
+    assert_eq!(revisions(2, 3, LARGE_BUDGET), [2, 3, 4]);
+    // Each event is 108 bytes, and the batch ends with the one that reaches the limit.
     assert_eq!(revisions(2, 50, 109), [2, 3]);
     assert_eq!(revisions(2, 50, 108), [2]);
     assert_eq!(revisions(40, 50, 0), [40], "at least one");
@@ -719,7 +734,7 @@ fn history_is_read_in_pieces_that_a_few_large_values_fill() {
 }
 
 #[test]
-fn compaction_takes_the_past_from_the_disk_and_leaves_what_can_be_read() {
+fn compaction_deletes_old_history_and_keeps_readable_revisions() {
     use crate::engine::Scan;
     use crate::schema;
 

@@ -1,4 +1,4 @@
-//! The versions of a key, beside the model and however they are cut into pages.
+//! Compares a key's version history with the model, under any pagination.
 
 use std::time::{Duration, Instant};
 
@@ -15,10 +15,10 @@ fn query(key: &[u8], limit: usize) -> VersionsQuery {
 }
 
 fn read(store: &Store, query: &VersionsQuery) -> Versions {
-    store.versions(query, &Meter::unlimited()).unwrap()
+    store.versions(query, &ScanBudget::unlimited()).unwrap()
 }
 
-/// All versions of a key, page by page.
+/// Reads all versions of a key, page by page.
 fn pages(store: &Store, mut query: VersionsQuery) -> Vec<KeyVersion> {
     let mut all = Vec::new();
     loop {
@@ -37,12 +37,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn versions_are_told_as_the_model_has_them(
+    fn versions_match_model(
         batches in vec(vec(model::op(), 1..8), 1..16),
         compacted in proptest::option::of(0_i64..=100),
         limit in 1_usize..5,
         max_bytes in prop_oneof![Just(0_usize), Just(40), Just(usize::MAX)],
-        hundredths in -1_i64..=101,
+        percent in -1_i64..=101,
     ) {
         let (_dir, store) = fresh();
         let mut model = Model::default();
@@ -55,12 +55,12 @@ proptest! {
             session.compact(oldest).unwrap();
             session.commit().unwrap();
             model.compact(oldest);
-            // Half of the time, what the compaction has given up is still there.
+            // Half of the time, the compacted history may not be reclaimed yet.
             if limit % 2 == 0 {
                 prop_assert!(store.wait_reclaimed(Instant::now() + Duration::from_secs(60)).unwrap());
             }
         }
-        let before = model.oldest + (model.revision - model.oldest) * hundredths / 100;
+        let before = model.oldest + (model.revision - model.oldest) * percent / 100;
         for key in model.keys() {
             let mut expected = model.versions(key);
             prop_assert_eq!(&read(&store, &query(key, usize::MAX)).items, &expected);
@@ -74,13 +74,13 @@ proptest! {
     }
 }
 
-/// As a transaction makes them: each change has its place among those of its revision.
+/// As in a transaction, each change has its own sub revision.
 #[test]
-fn versions_of_revisions_with_many_changes_are_found() {
+fn versions_are_found_in_multi_change_revisions() {
     const KEYS: usize = 40;
     let (_dir, store) = fresh();
     let key = |number: usize| Bytes::from(format!("key {number:02}"));
-    // The last round but one deletes, and some values lie apart from their records.
+    // The second-to-last round deletes, and some values are stored separately.
     for round in 0..12_usize {
         let mut session = store.begin();
         let changed = session.at_one_revision(|session| {
@@ -99,12 +99,12 @@ fn versions_of_revisions_with_many_changes_are_found() {
     }
     for number in 0..KEYS {
         let versions = pages(&store, query(&key(number), 5));
-        let told: Vec<_> = versions
+        let found: Vec<_> = versions
             .iter()
             .map(|version| (version.revision, version.record.as_ref().map(|record| record.value[0])))
             .collect();
         let expected = (0..12_u8).rev().map(|round| (2 + i64::from(round), Some(round).filter(|r| *r != 10)));
-        assert_eq!(told, expected.collect::<Vec<_>>(), "of key {number}");
+        assert_eq!(found, expected.collect::<Vec<_>>(), "key {number}");
     }
     let bare = read(&store, &VersionsQuery { without_values: true, ..query(&key(0), 99) });
     assert!(bare.items.iter().flat_map(|version| &version.record).all(|record| record.value.is_empty()));
@@ -112,36 +112,36 @@ fn versions_of_revisions_with_many_changes_are_found() {
 }
 
 #[test]
-fn a_long_story_is_ended_by_its_meter() {
+fn version_scan_stops_at_budget() {
     let (_dir, store) = fresh();
     for _ in 0..9 {
         put(&store, "k", "v");
     }
-    let meter = Meter::of(Extent { keys: 5, bytes: u64::MAX });
-    assert!(matches!(store.versions(&query(b"k", 99), &meter), Err(ReadError::Stopped)));
+    let scan_budget = ScanBudget::fixed(Extent { keys: 5, bytes: u64::MAX });
+    assert!(matches!(store.versions(&query(b"k", 99), &scan_budget), Err(ReadError::Stopped)));
 }
 
 #[test]
-fn a_recap_asks_for_the_same_rights_whatever_its_prefix() {
+fn recent_changes_check_same_permissions_for_any_prefix() {
     let (_dir, store) = fresh();
     put(&store, "hidden/a", "v");
     put(&store, "other", "v");
     for prefix in ["hidden/", "absent/"] {
-        let query = RecapQuery {
+        let query = ChangesQuery {
             prefix: prefix.into(),
             after: 0,
             before: None,
             deletions: false,
             limit: 9,
-            names: 9,
+            max_keys: 9,
             max_bytes: 99,
         };
-        let asked = std::cell::RefCell::new(Vec::new());
-        let is_told = |key: &Bytes| {
-            asked.borrow_mut().push(key.clone());
+        let checked = std::cell::RefCell::new(Vec::new());
+        let is_visible = |key: &Bytes| {
+            checked.borrow_mut().push(key.clone());
             false
         };
-        assert!(query.read(&store, is_told, &Meter::unlimited()).unwrap().items.is_empty());
-        assert_eq!(asked.into_inner(), ["other", "hidden/a"]);
+        assert!(query.read(&store, is_visible, &ScanBudget::unlimited()).unwrap().items.is_empty());
+        assert_eq!(checked.into_inner(), ["other", "hidden/a"]);
     }
 }

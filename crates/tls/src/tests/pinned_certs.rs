@@ -1,6 +1,7 @@
-//! Certificates that stand in the trusted file themselves, as those of a plain `openssl req -x509` do.
+//! Tests of directly trusted certificates: those that appear in the CA file themselves, such as the output of
+//! a plain `openssl req -x509`.
 
-use kvorum_client_tls::Fault;
+use kvorum_client_tls::TlsFault;
 use rcgen::ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CustomExtension, DnType, IsCa,
@@ -12,7 +13,7 @@ use super::*;
 
 const SERIAL: u64 = 0xff07;
 
-/// An authority's certificate that names a user and a host, and no usage.
+/// Returns parameters for a CA certificate with a user name and a host, but no key usage.
 fn params() -> CertificateParams {
     let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
     params.distinguished_name.push(DnType::CommonName, "root");
@@ -21,117 +22,147 @@ fn params() -> CertificateParams {
     params
 }
 
-fn made(change: impl FnOnce(&mut CertificateParams)) -> Certified {
+fn self_signed_cert(change: impl FnOnce(&mut CertificateParams)) -> CertAndKey {
     let (mut params, key) = (params(), KeyPair::generate().unwrap());
     change(&mut params);
-    Certified { certificate: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() }
+    CertAndKey { certificate: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() }
 }
 
-fn issuer(own: &Certified) -> Issuer<'static, KeyPair> {
+fn issuer(own: &CertAndKey) -> Issuer<'static, KeyPair> {
     Issuer::from_ca_cert_pem(&own.certificate, KeyPair::from_pem(&own.key).unwrap()).unwrap()
 }
 
-/// A certificate for another user, signed with the key of `by`.
-fn signed(by: &Certified, is_ca: IsCa) -> Certified {
+/// Returns a certificate for a different user, signed with the key of `by`.
+fn signed(by: &CertAndKey, is_ca: IsCa) -> CertAndKey {
     let (mut params, key) = (params(), KeyPair::generate().unwrap());
     params.distinguished_name.push(DnType::CommonName, "other");
     params.is_ca = is_ca;
-    Certified { certificate: params.signed_by(&key, &issuer(by)).unwrap().pem(), key: key.serialize_pem() }
+    CertAndKey { certificate: params.signed_by(&key, &issuer(by)).unwrap().pem(), key: key.serialize_pem() }
 }
 
-/// The settings of a member that shows `own` and trusts `trusted`.
-fn showing(folder: &Folder, name: &str, own: &Certified, trusted: &Certified) -> Settings {
-    let settings = members(folder.member(name));
+/// Returns the settings of a peer that presents `own` and trusts `trusted`.
+fn settings_with(pki: &TestPki, name: &str, own: &CertAndKey, trusted: &CertAndKey) -> Settings {
+    let settings = peer_settings(pki.member(name));
     fs::write(&settings.files.certificate, &own.certificate).unwrap();
     fs::write(&settings.files.key, &own.key).unwrap();
-    fs::write(settings.files.authorities.as_ref().unwrap(), &trusted.certificate).unwrap();
+    fs::write(settings.files.trusted_ca.as_ref().unwrap(), &trusted.certificate).unwrap();
     settings
 }
 
-/// A listener for clients that trusts `trusted` alone.
-async fn door_for(folder: &Folder, trusted: &Certified) -> Door {
-    let settings = folder.member("kv1");
-    folder.write("kv1-authorities.pem", &trusted.certificate);
-    Door::of(&Tls::load(settings).unwrap()).await
+/// Starts a server for clients that trusts only `trusted`.
+async fn server_trusting(pki: &TestPki, trusted: &CertAndKey) -> TestServer {
+    let settings = pki.member("kv1");
+    pki.write("kv1-authorities.pem", &trusted.certificate);
+    TestServer::for_clients(&Tls::load(settings).unwrap()).await
 }
 
-async fn members_door(settings: Settings) -> Door {
-    Door::new(None, Some(Policy { tls: Some(Tls::load(settings).unwrap()), allows_plain_text: false })).await
+async fn peer_server(settings: Settings) -> TestServer {
+    TestServer::new(None, Some(Policy { tls: Some(Tls::load(settings).unwrap()), allows_plain_text: false }))
+        .await
 }
 
-/// The outcome of a call between two members that share `own`, which is their trusted file too.
-async fn shared(own: &Certified, host: &str, caller: Names, answering: Names) -> Result<String, String> {
-    let folder = Folder::new();
-    let settings = showing(&folder, "kv1", own, own);
-    let door = members_door(Settings { names: answering, ..settings.clone() }).await;
-    call(&Tls::load(Settings { names: caller, ..settings }).unwrap(), &door, host).await.1
+/// Connects two peers that both use `own` as their certificate and as their CA file.
+async fn connect_with_shared_cert(
+    own: &CertAndKey,
+    host: &str,
+    caller: AllowedNames,
+    callee: AllowedNames,
+) -> Result<String, String> {
+    let pki = TestPki::new();
+    let settings = settings_with(&pki, "kv1", own, own);
+    let server = peer_server(Settings { names: callee, ..settings.clone() }).await;
+    connect_as_peer(&Tls::load(Settings { names: caller, ..settings }).unwrap(), &server, host).await.1
 }
 
-/// The fault that a client of ours finds with a server that shows `own`.
-async fn fault(own: &Certified, trusted: &Certified) -> Option<Fault> {
-    let folder = Folder::new();
-    let settings = Settings { requires_client_cert: false, ..showing(&folder, "kv1", own, trusted) };
-    let config = kvorum_client_tls::Tls::new().ca(folder.path("kv1-authorities.pem")).config(&[]).unwrap();
-    let (_, told) = Door::of(&Tls::load(settings).unwrap()).await.greet(config).await;
-    told.err().map(|error| Fault::of(&error).unwrap())
+/// Returns the error that Kvorum's client reports for a server that presents `own`.
+async fn client_error(own: &CertAndKey, trusted: &CertAndKey) -> Option<TlsFault> {
+    let pki = TestPki::new();
+    let settings = Settings { requires_client_cert: false, ..settings_with(&pki, "kv1", own, trusted) };
+    let config = kvorum_client_tls::Tls::new().ca(pki.path("kv1-authorities.pem")).config(&[]).unwrap();
+    let (_, result) = TestServer::for_clients(&Tls::load(settings).unwrap()).await.handshake(config).await;
+    result.err().map(|error| TlsFault::from_error(&error).unwrap())
 }
 
 #[track_caller]
-fn assert_refused(told: &Result<String, String>, why: &str) {
-    assert!(told.as_ref().is_err_and(|error| error.contains(why)), "{why}: {told:?}");
+fn assert_rejected(result: &Result<String, String>, expected: &str) {
+    assert!(result.as_ref().is_err_and(|error| error.contains(expected)), "{expected}: {result:?}");
 }
 
 #[tokio::test]
-async fn a_certificate_in_the_trusted_file_serves_clients_members_and_servers() {
-    let folder = Folder::new();
-    for own in [made(|_| ()), made(|it| it.extended_key_usages = vec![Any])] {
-        let accepted = door_for(&folder, &own).await.accepts(client(&folder.authority, Some(&own))).await;
+async fn pinned_certificate_works_for_clients_peers_and_servers() {
+    let pki = TestPki::new();
+    for own in [self_signed_cert(|_| ()), self_signed_cert(|it| it.extended_key_usages = vec![Any])] {
+        let accepted = server_trusting(&pki, &own).await.accepts(client(&pki.ca, Some(&own))).await;
         assert_eq!(*accepted.names, ["root"]);
-        assert_eq!(shared(&own, "localhost", Names::Any, Names::Any).await.as_deref(), Ok("welcome"));
-        assert_eq!(fault(&own, &own).await, None);
+        assert_eq!(
+            connect_with_shared_cert(&own, "localhost", AllowedNames::Any, AllowedNames::Any)
+                .await
+                .as_deref(),
+            Ok("welcome")
+        );
+        assert_eq!(client_error(&own, &own).await, None);
     }
 }
 
 #[tokio::test]
-async fn dates_and_usage_count_for_a_certificate_in_the_trusted_file() {
-    let folder = Folder::new();
+async fn pinned_certificate_validity_and_usage_are_checked() {
+    let pki = TestPki::new();
     let mut unknown = CustomExtension::from_oid_content(&[1, 3, 9999], vec![5, 0]);
     unknown.set_criticality(true);
-    let ended = made(|it| it.not_after = date_time_ymd(2001, 1, 1));
-    let early = made(|it| it.not_before = date_time_ymd(4000, 1, 1));
-    let for_servers = made(|it| it.extended_key_usages = vec![ServerAuth]);
-    for (own, cause) in [(&ended, Cause::Expired), (&early, Cause::Expired), (&for_servers, Cause::Purpose)] {
-        assert_eq!(door_for(&folder, own).await.refuses(client(&folder.authority, Some(own))).await, cause);
+    let expired = self_signed_cert(|it| it.not_after = date_time_ymd(2001, 1, 1));
+    let early = self_signed_cert(|it| it.not_before = date_time_ymd(4000, 1, 1));
+    let for_servers = self_signed_cert(|it| it.extended_key_usages = vec![ServerAuth]);
+    for (own, cause) in [
+        (&expired, HandshakeError::Expired),
+        (&early, HandshakeError::Expired),
+        (&for_servers, HandshakeError::KeyUsage),
+    ] {
+        assert_eq!(server_trusting(&pki, own).await.rejects(client(&pki.ca, Some(own))).await, cause);
     }
-    assert_eq!(fault(&ended, &ended).await, Some(Fault::Expired(String::new())));
-    assert_eq!(fault(&early, &early).await, Some(Fault::NotValidYet));
-    let for_clients = made(|it| it.extended_key_usages = vec![ClientAuth]);
-    assert!(fault(&for_clients, &for_clients).await.is_some());
-    let strange = made(|it| it.custom_extensions.push(unknown));
-    let config = posing(&folder, &strange, &strange, &rustls::version::TLS13);
-    assert_eq!(door_for(&folder, &strange).await.refuses(config).await, Cause::Unreadable);
+    assert_eq!(client_error(&expired, &expired).await, Some(TlsFault::Expired(String::new())));
+    assert_eq!(client_error(&early, &early).await, Some(TlsFault::NotValidYet));
+    let for_clients = self_signed_cert(|it| it.extended_key_usages = vec![ClientAuth]);
+    assert!(client_error(&for_clients, &for_clients).await.is_some());
+    let strange = self_signed_cert(|it| it.custom_extensions.push(unknown));
+    let config = client_presenting(&pki, &strange, &strange, &rustls::version::TLS13);
+    assert_eq!(server_trusting(&pki, &strange).await.rejects(config).await, HandshakeError::Unreadable);
 }
 
 #[tokio::test]
-async fn names_count_for_a_certificate_in_the_trusted_file() {
-    let own = made(|_| ());
-    assert_refused(&shared(&own, "kv2", Names::Any, Names::Any).await, "is for localhost and not for kv2");
+async fn pinned_certificate_names_are_checked() {
+    let own = self_signed_cert(|_| ());
+    assert_rejected(
+        &connect_with_shared_cert(&own, "kv2", AllowedNames::Any, AllowedNames::Any).await,
+        "is for localhost and not for kv2",
+    );
     let (common, host) =
-        (|it: &str| Names::Common(vec![it.into()]), |it: &str| Names::Hosts(vec![it.into()]));
-    assert_eq!(shared(&own, "localhost", common("root"), host("localhost")).await.as_deref(), Ok("welcome"));
+        (|it: &str| AllowedNames::Common(vec![it.into()]), |it: &str| AllowedNames::Hosts(vec![it.into()]));
+    assert_eq!(
+        connect_with_shared_cert(&own, "localhost", common("root"), host("localhost")).await.as_deref(),
+        Ok("welcome")
+    );
     for other in [common("kv2"), host("kv2")] {
-        assert_refused(&shared(&own, "localhost", other.clone(), Names::Any).await, "allowed names");
-        assert_refused(&shared(&own, "localhost", Names::Any, other).await, "names that it allows");
+        assert_rejected(
+            &connect_with_shared_cert(&own, "localhost", other.clone(), AllowedNames::Any).await,
+            "allowed names",
+        );
+        assert_rejected(
+            &connect_with_shared_cert(&own, "localhost", AllowedNames::Any, other).await,
+            "names that it allows",
+        );
     }
-    let nameless = made(|it| it.subject_alt_names.clear());
-    assert_refused(&shared(&nameless, "localhost", Names::Any, Names::Any).await, "names no host");
-    let told = fault(&nameless, &nameless).await.unwrap().to_string();
-    assert!(told.contains("names no host") && told.contains("-addext subjectAltName="), "{told}");
+    let nameless = self_signed_cert(|it| it.subject_alt_names.clear());
+    assert_rejected(
+        &connect_with_shared_cert(&nameless, "localhost", AllowedNames::Any, AllowedNames::Any).await,
+        "names no host",
+    );
+    let result = client_error(&nameless, &nameless).await.unwrap().to_string();
+    assert!(result.contains("names no host") && result.contains("-addext subjectAltName="), "{result}");
 }
 
 #[tokio::test]
-async fn a_certificate_in_the_trusted_file_can_be_revoked() {
-    let (folder, own, then) = (Folder::new(), made(|_| ()), date_time_ymd(2020, 1, 1));
+async fn pinned_certificate_can_be_revoked() {
+    let (pki, own, then) = (TestPki::new(), self_signed_cert(|_| ()), date_time_ymd(2020, 1, 1));
     let list = CertificateRevocationListParams {
         this_update: then,
         next_update: date_time_ymd(4000, 1, 1),
@@ -145,99 +176,109 @@ async fn a_certificate_in_the_trusted_file_can_be_revoked() {
         }],
         key_identifier_method: KeyIdMethod::Sha256,
     };
-    let (knowing, unaware) = (showing(&folder, "kv1", &own, &own), showing(&folder, "kv2", &own, &own));
-    folder.write("kv1-revoked.pem", &list.signed_by(&issuer(&own)).unwrap().pem().unwrap());
-    for (caller, answering, why) in [(&knowing, &unaware, "its"), (&unaware, &knowing, "this node's")] {
-        let door = members_door(answering.clone()).await;
-        let (_, told) = call(&Tls::load(caller.clone()).unwrap(), &door, "localhost").await;
-        assert_refused(&told, &format!("{why} certificate was revoked"));
+    let (with_crl, without_crl) =
+        (settings_with(&pki, "kv1", &own, &own), settings_with(&pki, "kv2", &own, &own));
+    pki.write("kv1-revoked.pem", &list.signed_by(&issuer(&own)).unwrap().pem().unwrap());
+    for (caller, callee, expected) in
+        [(&with_crl, &without_crl, "its"), (&without_crl, &with_crl, "this node's")]
+    {
+        let server = peer_server(callee.clone()).await;
+        let (_, result) = connect_as_peer(&Tls::load(caller.clone()).unwrap(), &server, "localhost").await;
+        assert_rejected(&result, &format!("{expected} certificate was revoked"));
     }
 }
 
-/// The certificate of `shown` with the key of `signer`.
-fn pair(shown: &Certified, signer: &Certified) -> Arc<SingleCertAndKey> {
-    let chain = vec![CertificateDer::from_pem_slice(shown.certificate.as_bytes()).unwrap()];
+/// Pairs the certificate of `presented` with the key of `signer`.
+fn pair(presented: &CertAndKey, signer: &CertAndKey) -> Arc<SingleCertAndKey> {
+    let chain = vec![CertificateDer::from_pem_slice(presented.certificate.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(signer.key.as_bytes()).unwrap();
     Arc::new(CertifiedKey::new(chain, provider().key_provider.load_private_key(key).unwrap()).into())
 }
 
-/// A client that shows such a pair.
-fn posing(
-    folder: &Folder,
-    shown: &Certified,
-    signer: &Certified,
+/// Builds a client that presents the certificate of `presented` and signs with the key of `signer`.
+fn client_presenting(
+    pki: &TestPki,
+    presented: &CertAndKey,
+    signer: &CertAndKey,
     version: &'static rustls::SupportedProtocolVersion,
 ) -> ClientConfig {
     let mut roots = RootCertStore::empty();
-    let authority = folder.authority.certified().certificate;
-    roots.add(CertificateDer::from_pem_slice(authority.as_bytes()).unwrap()).unwrap();
+    let ca = pki.ca.cert_and_key().certificate;
+    roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).unwrap()).unwrap();
     let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[version]).unwrap();
-    builder.with_root_certificates(roots).with_client_cert_resolver(pair(shown, signer))
+    builder.with_root_certificates(roots).with_client_cert_resolver(pair(presented, signer))
 }
 
 #[tokio::test]
-async fn a_certificate_in_the_trusted_file_is_worth_nothing_without_its_key() {
-    let (folder, own, thief) = (Folder::new(), made(|_| ()), made(|_| ()));
-    let door = door_for(&folder, &own).await;
-    let ours = kvorum_client_tls::Tls::new().ca(folder.path("kv1-authorities.pem")).config(&[]).unwrap();
+async fn pinned_certificate_requires_its_private_key() {
+    let (pki, own, thief) = (TestPki::new(), self_signed_cert(|_| ()), self_signed_cert(|_| ()));
+    let server = server_trusting(&pki, &own).await;
+    let ours = kvorum_client_tls::Tls::new().ca(pki.path("kv1-authorities.pem")).config(&[]).unwrap();
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
-        door.accepts(posing(&folder, &own, &own, version)).await;
-        assert_eq!(door.refuses(posing(&folder, &own, &thief, version)).await, Cause::UnknownAuthority);
-        for (signer, is_believed) in [(&own, true), (&thief, false)] {
+        server.accepts(client_presenting(&pki, &own, &own, version)).await;
+        assert_eq!(
+            server.rejects(client_presenting(&pki, &own, &thief, version)).await,
+            HandshakeError::UnknownCa
+        );
+        for (signer, is_trusted) in [(&own, true), (&thief, false)] {
             let server = rustls::ServerConfig::builder_with_provider(provider());
             let server = server.with_protocol_versions(&[version]).unwrap().with_no_client_auth();
             let server = Arc::new(server.with_cert_resolver(pair(&own, signer)));
             let (near, far) = tokio::io::duplex(1 << 16);
             let name = ServerName::try_from("localhost").unwrap();
             let calling = TlsConnector::from(Arc::new(ours.clone())).connect(name, near);
-            let (answering, _) = tokio::join!(calling, tokio_rustls::TlsAcceptor::from(server).accept(far));
-            assert_eq!(answering.is_ok(), is_believed);
+            let (callee, _) = tokio::join!(calling, tokio_rustls::TlsAcceptor::from(server).accept(far));
+            assert_eq!(callee.is_ok(), is_trusted);
         }
     }
 }
 
 #[tokio::test]
-async fn any_other_certificate_of_an_authority_is_refused_with_the_command_for_a_good_one() {
-    let (folder, own) = (Folder::new(), made(|_| ()));
-    let door = door_for(&folder, &own).await;
+async fn unpinned_ca_certificate_is_rejected_with_advice() {
+    let (pki, own) = (TestPki::new(), self_signed_cert(|_| ()));
+    let server = server_trusting(&pki, &own).await;
     let mut renewed = params();
     renewed.not_after = date_time_ymd(4000, 1, 1);
     let certificate = renewed.self_signed(&KeyPair::from_pem(&own.key).unwrap()).unwrap().pem();
-    let same_key = Certified { certificate, ..own.clone() };
-    for other in [made(|_| ()), same_key, signed(&own, params().is_ca)] {
-        let cause = door.refuses(client(&folder.authority, Some(&other))).await;
-        assert_eq!(cause, Cause::Flawed(Flaw::Authority));
+    let same_key = CertAndKey { certificate, ..own.clone() };
+    for other in [self_signed_cert(|_| ()), same_key, signed(&own, params().is_ca)] {
+        let cause = server.rejects(client(&pki.ca, Some(&other))).await;
+        assert_eq!(cause, HandshakeError::BadCertificate(CertLint::CaUsedAsLeaf));
         let advice = cause.explain(None);
         assert!(advice.contains("CA:TRUE") && advice.ends_with("extendedKeyUsage=clientAuth`"), "{advice}");
-        let told = fault(&other, &own).await.unwrap().to_string();
-        assert!(told.contains("CA:TRUE") && told.contains("serverAuth"), "{told}");
+        let result = client_error(&other, &own).await.unwrap().to_string();
+        assert!(result.contains("CA:TRUE") && result.contains("serverAuth"), "{result}");
     }
 }
 
 #[tokio::test]
-async fn a_trusted_certificate_that_is_no_authority_signs_nothing_and_makes_no_member() {
-    let (folder, authority) = (Folder::new(), made(|_| ()));
-    let config = |own: &Certified| client(&folder.authority, Some(own));
-    door_for(&folder, &authority).await.accepts(config(&signed(&authority, IsCa::NoCa))).await;
-    let plain = made(|it| it.is_ca = IsCa::ExplicitNoCa);
+async fn pinned_leaf_cannot_sign_or_act_as_peer() {
+    let (pki, ca) = (TestPki::new(), self_signed_cert(|_| ()));
+    let config = |own: &CertAndKey| client(&pki.ca, Some(own));
+    server_trusting(&pki, &ca).await.accepts(config(&signed(&ca, IsCa::NoCa))).await;
+    let plain = self_signed_cert(|it| it.is_ca = IsCa::ExplicitNoCa);
     let mut chain = signed(&plain, IsCa::NoCa);
     chain.certificate += &plain.certificate;
-    let told = fault(&chain, &folder.authority.certified()).await.unwrap().to_string();
-    assert!(told.contains("signed by a certificate that is no authority's"), "{told}");
+    let result = client_error(&chain, &pki.ca.cert_and_key()).await.unwrap().to_string();
+    assert!(result.contains("signed by a certificate that is not a CA"), "{result}");
     for own in [
         plain,
-        made(|it| it.is_ca = IsCa::NoCa),
-        made(|it| it.key_usages = vec![KeyUsagePurpose::DigitalSignature]),
-        signed(&authority, IsCa::NoCa),
+        self_signed_cert(|it| it.is_ca = IsCa::NoCa),
+        self_signed_cert(|it| it.key_usages = vec![KeyUsagePurpose::DigitalSignature]),
+        signed(&ca, IsCa::NoCa),
     ] {
-        let (door, forged) = (door_for(&folder, &own).await, signed(&own, IsCa::NoCa));
-        door.accepts(config(&own)).await;
-        assert_eq!(door.refuses(config(&forged)).await, Cause::UnknownAuthority);
-        assert_eq!(fault(&forged, &own).await, Some(Fault::UnknownAuthority));
-        let door =
-            members_door(members(showing(&folder, "kv2", &folder.issue("kv2", Role::Member, &[]), &own)));
-        let mut posing = config(&own);
-        posing.alpn_protocols = vec![PEER_PROTOCOL.to_vec()];
-        assert_eq!(door.await.refuses(posing).await, Cause::Purpose);
+        let (server, forged) = (server_trusting(&pki, &own).await, signed(&own, IsCa::NoCa));
+        server.accepts(config(&own)).await;
+        assert_eq!(server.rejects(config(&forged)).await, HandshakeError::UnknownCa);
+        assert_eq!(client_error(&forged, &own).await, Some(TlsFault::UnknownCa));
+        let server = peer_server(peer_settings(settings_with(
+            &pki,
+            "kv2",
+            &pki.issue("kv2", Role::Member, &[]),
+            &own,
+        )));
+        let mut impostor = config(&own);
+        impostor.alpn_protocols = vec![PEER_PROTOCOL.to_vec()];
+        assert_eq!(server.await.rejects(impostor).await, HandshakeError::KeyUsage);
     }
 }

@@ -1,13 +1,13 @@
-//! Members prove the cluster's secret to each other, with the operator's certificates and without.
+//! Tests of peer authentication with the cluster secret, with and without operator-provided certificates.
 
 use std::net::SocketAddr;
 
 use tokio_rustls::TlsAcceptor;
 
-use self::Link::{Encrypted, Plain, Proven, Refused};
+use self::Security::{Authenticated, Encrypted, Plain, Rejected};
 use super::*;
 
-/// A node, by what it has and allows.
+/// A node's security configuration.
 #[derive(Debug, Clone, Copy)]
 struct Node {
     secrets: &'static [&'static str],
@@ -20,13 +20,13 @@ const BARE: Node =
     Node { secrets: &[], secret_is_optional: false, has_files: false, allows_plain_text: false };
 const OLD: Node = Node { secrets: &["old"], ..BARE };
 
-/// The outcome of a call, as the node that is called sees it.
+/// The outcome of a connection, as the server sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Link {
-    Proven,
+enum Security {
+    Authenticated,
     Encrypted,
     Plain,
-    Refused,
+    Rejected,
 }
 
 impl Node {
@@ -35,14 +35,15 @@ impl Node {
         Some(ClusterSecret::new(1, self.secrets.first()?, other, !self.secret_is_optional).unwrap())
     }
 
-    fn policy(self, folder: &Folder) -> Policy {
-        let tls = self.has_files.then(|| Tls::load(members(folder.member("kv"))).unwrap());
+    fn policy(self, pki: &TestPki) -> Policy {
+        let tls = self.has_files.then(|| Tls::load(peer_settings(pki.member("kv"))).unwrap());
         Policy { tls, allows_plain_text: self.allows_plain_text }
     }
 
-    /// Tells each caller the kind of its link. Without any TLS it answers a handshake as HTTP does.
-    async fn serve(self, folder: &Folder) -> SocketAddr {
-        let acceptor = Acceptor::new("test", &[HTTP_1], None, Some(self.policy(folder)), Arc::default());
+    /// Starts a server that sends each caller the security level of its connection. Without TLS, it responds
+    /// to a handshake as an HTTP server would.
+    async fn serve(self, pki: &TestPki) -> SocketAddr {
+        let acceptor = Acceptor::new("test", &[HTTP_1], None, Some(self.policy(pki)), Arc::default());
         let acceptor = Arc::new(acceptor.with_secret(self.secret()));
         listen(move |stream| {
             let acceptor = Arc::clone(&acceptor);
@@ -50,13 +51,13 @@ impl Node {
                 let Some(Accepted { mut stream, knows_secret, .. }) = acceptor.accept(stream).await else {
                     return Ok(());
                 };
-                let link = match stream.read_u8().await? {
+                let security = match stream.read_u8().await? {
                     b'?' if knows_secret => "proven",
                     b'?' if stream.is_encrypted() => "encrypted",
                     b'?' => "plain",
                     _ => "HTTP/1.1 400 Bad Request",
                 };
-                stream.write_all(link.as_bytes()).await?;
+                stream.write_all(security.as_bytes()).await?;
                 stream.shutdown().await?;
                 stream.read_to_end(&mut Vec::new()).await.map(drop)
             }
@@ -64,28 +65,28 @@ impl Node {
         .await
     }
 
-    async fn connect(self, folder: &Folder, addr: SocketAddr) -> Result<Stream<TcpStream>, ConnectError> {
-        let connector = Connector::new(self.policy(folder), self.secret());
+    async fn connect(self, pki: &TestPki, addr: SocketAddr) -> Result<Stream<TcpStream>, ConnectError> {
+        let connector = Connector::new(self.policy(pki), self.secret());
         connector.connect(|| TcpStream::connect(addr), "localhost").await
     }
 
-    async fn call(self, folder: &Folder, addr: SocketAddr) -> Link {
-        let mut told = String::new();
-        if let Ok(mut stream) = self.connect(folder, addr).await {
-            // One that is refused after its handshake breaks.
+    async fn call(self, pki: &TestPki, addr: SocketAddr) -> Security {
+        let mut received = String::new();
+        if let Ok(mut stream) = self.connect(pki, addr).await {
+            // I/O fails if the connection is rejected after its handshake.
             let _ = stream.write_all(b"?").await;
-            let _ = stream.read_to_string(&mut told).await;
+            let _ = stream.read_to_string(&mut received).await;
         }
-        match told.as_str() {
-            "proven" => Proven,
+        match received.as_str() {
+            "proven" => Authenticated,
             "encrypted" => Encrypted,
             "plain" => Plain,
-            _ => Refused,
+            _ => Rejected,
         }
     }
 }
 
-/// Has `serve` see to each connection, until the test is over.
+/// Spawns a listener that handles each connection with `serve` until the test ends.
 async fn listen<Served: Future<Output = io::Result<()>> + Send + 'static>(
     serve: impl Fn(TcpStream) -> Served + Send + 'static,
 ) -> SocketAddr {
@@ -100,56 +101,56 @@ async fn listen<Served: Future<Output = io::Result<()>> + Send + 'static>(
 }
 
 #[tokio::test]
-async fn two_nodes_make_the_best_link_that_both_allow() {
-    let folder = Folder::new();
+async fn peers_negotiate_strongest_common_security() {
+    let pki = TestPki::new();
     let (both, new) = (Node { secrets: &["old", "new"], ..BARE }, Node { secrets: &["new"], ..BARE });
     let files = |node| Node { has_files: true, ..node };
-    let getting_files = |node| Node { has_files: true, allows_plain_text: true, ..node };
-    let getting_a_secret = Node { secret_is_optional: true, ..OLD };
-    // One node calls the other, and then the other way round. The server refuses members whose link is not
-    // proven, where it demands the secret.
+    let adopting_certs = |node| Node { has_files: true, allows_plain_text: true, ..node };
+    let adopting_secret = Node { secret_is_optional: true, ..OLD };
+    // Each node connects to the other in turn. Where the secret is required, the layer above rejects peers
+    // whose connection is not authenticated.
     for (one, other, expected) in [
         (BARE, BARE, [Plain; 2]),
-        (OLD, OLD, [Proven; 2]),
-        (OLD, new, [Refused; 2]),
-        (OLD, BARE, [Refused, Plain]),
-        (OLD, both, [Proven; 2]),
-        (both, new, [Proven; 2]),
-        (getting_a_secret, BARE, [Plain; 2]),
-        (getting_a_secret, OLD, [Proven; 2]),
-        (getting_a_secret, new, [Refused; 2]),
-        (files(OLD), files(OLD), [Proven; 2]),
-        (files(OLD), files(new), [Refused; 2]),
-        (files(OLD), files(BARE), [Refused, Encrypted]),
-        (files(OLD), OLD, [Refused; 2]),
-        (files(BARE), BARE, [Refused; 2]),
-        (files(getting_a_secret), files(BARE), [Encrypted; 2]),
-        (files(getting_a_secret), files(OLD), [Proven; 2]),
-        (getting_files(BARE), BARE, [Plain; 2]),
-        (getting_files(OLD), OLD, [Proven; 2]),
-        (getting_files(OLD), files(OLD), [Proven; 2]),
-        (getting_files(OLD), BARE, [Refused, Plain]),
+        (OLD, OLD, [Authenticated; 2]),
+        (OLD, new, [Rejected; 2]),
+        (OLD, BARE, [Rejected, Plain]),
+        (OLD, both, [Authenticated; 2]),
+        (both, new, [Authenticated; 2]),
+        (adopting_secret, BARE, [Plain; 2]),
+        (adopting_secret, OLD, [Authenticated; 2]),
+        (adopting_secret, new, [Rejected; 2]),
+        (files(OLD), files(OLD), [Authenticated; 2]),
+        (files(OLD), files(new), [Rejected; 2]),
+        (files(OLD), files(BARE), [Rejected, Encrypted]),
+        (files(OLD), OLD, [Rejected; 2]),
+        (files(BARE), BARE, [Rejected; 2]),
+        (files(adopting_secret), files(BARE), [Encrypted; 2]),
+        (files(adopting_secret), files(OLD), [Authenticated; 2]),
+        (adopting_certs(BARE), BARE, [Plain; 2]),
+        (adopting_certs(OLD), OLD, [Authenticated; 2]),
+        (adopting_certs(OLD), files(OLD), [Authenticated; 2]),
+        (adopting_certs(OLD), BARE, [Rejected, Plain]),
     ] {
-        let there = one.call(&folder, other.serve(&folder).await).await;
-        let back = other.call(&folder, one.serve(&folder).await).await;
+        let there = one.call(&pki, other.serve(&pki).await).await;
+        let back = other.call(&pki, one.serve(&pki).await).await;
         assert_eq!([there, back], expected, "{one:?}, {other:?}");
     }
 }
 
 #[tokio::test]
-async fn the_secret_is_not_enough_where_certificates_are_demanded_too() {
+async fn secret_does_not_replace_required_certificate() {
     let member = Node { has_files: true, ..OLD };
-    let (folder, strangers) = (Folder::new(), Folder::new());
-    let addr = member.serve(&folder).await;
-    let settings = members(strangers.member("kv"));
-    strangers.write("kv-authorities.pem", &folder.authority.certified().certificate);
+    let (pki, other_pki) = (TestPki::new(), TestPki::new());
+    let addr = member.serve(&pki).await;
+    let settings = peer_settings(other_pki.member("kv"));
+    other_pki.write("kv-authorities.pem", &pki.ca.cert_and_key().certificate);
     let policy = Policy { tls: Some(Tls::load(settings).unwrap()), allows_plain_text: false };
     let connector = Connector::new(policy, member.secret());
-    let refusal = connector.connect(|| TcpStream::connect(addr), "localhost").await.unwrap_err();
-    assert!(refusal.to_string().contains("does not know the authority"), "{refusal}");
+    let error = connector.connect(|| TcpStream::connect(addr), "localhost").await.unwrap_err();
+    assert!(error.to_string().contains("does not trust the CA"), "{error}");
 }
 
-/// A listener of somebody who has no secret, and shakes hands as a node does.
+/// Starts an attacker's listener, which performs a node's TLS handshake but does not know the secret.
 async fn impostor<Served: Future<Output = io::Result<()>> + Send + 'static>(
     serve: impl Fn(tokio_rustls::server::TlsStream<TcpStream>) -> Served + Copy + Send + Sync + 'static,
 ) -> SocketAddr {
@@ -161,45 +162,45 @@ async fn impostor<Served: Future<Output = io::Result<()>> + Send + 'static>(
     .await
 }
 
-/// A connection of the same somebody to a node.
-async fn approach(addr: SocketAddr) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
+/// Connects to a node as an attacker who does not know the secret.
+async fn connect_as_attacker(addr: SocketAddr) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
     let (config, name) = ClusterSecret::new(9, "a guess", None, true).unwrap().client();
     TlsConnector::from(config).connect(name, TcpStream::connect(addr).await?).await
 }
 
 #[tokio::test]
-async fn a_proof_that_is_passed_on_or_sent_back_proves_nothing() {
-    let folder = Folder::new();
-    let member = OLD.serve(&folder).await;
-    let between = impostor(move |mut caller| async move {
-        tokio::io::copy_bidirectional(&mut caller, &mut approach(member).await?).await.map(drop)
+async fn relayed_or_reflected_proof_is_rejected() {
+    let pki = TestPki::new();
+    let member = OLD.serve(&pki).await;
+    let relay = impostor(move |mut caller| async move {
+        tokio::io::copy_bidirectional(&mut caller, &mut connect_as_attacker(member).await?).await.map(drop)
     });
     let mirror = impostor(|caller| async move {
-        let (mut heard, mut said) = tokio::io::split(caller);
-        tokio::io::copy(&mut heard, &mut said).await.map(drop)
+        let (mut reader, mut writer) = tokio::io::split(caller);
+        tokio::io::copy(&mut reader, &mut writer).await.map(drop)
     });
-    for addr in [between.await, mirror.await] {
-        let refusal = OLD.connect(&folder, addr).await.unwrap_err();
-        assert!(matches!(refusal, ConnectError::OtherSecret), "{refusal}");
+    for addr in [relay.await, mirror.await] {
+        let error = OLD.connect(&pki, addr).await.unwrap_err();
+        assert!(matches!(error, ConnectError::SecretMismatch), "{error}");
     }
-    assert_eq!(OLD.call(&folder, member).await, Proven);
+    assert_eq!(OLD.call(&pki, member).await, Authenticated);
 }
 
 #[tokio::test]
-async fn a_stranger_who_connects_is_shown_nothing_to_test_guesses_against() {
-    let mut stream = approach(OLD.serve(&Folder::new()).await).await.unwrap();
+async fn failed_proof_reveals_nothing_to_attacker() {
+    let mut stream = connect_as_attacker(OLD.serve(&TestPki::new()).await).await.unwrap();
     stream.write_all(&[7; 64]).await.unwrap();
-    let mut told = Vec::new();
-    // It is hung up on.
-    let _ = stream.read_to_end(&mut told).await;
-    assert_eq!(told, [0; 32]);
+    let mut received = Vec::new();
+    // The server closes the connection.
+    let _ = stream.read_to_end(&mut received).await;
+    assert_eq!(received, [0; 32]);
 }
 
 #[tokio::test]
-async fn a_client_that_speaks_tls_to_a_port_in_plain_text_hears_so_beside_a_secret() {
-    let folder = Folder::new();
-    let stream = TcpStream::connect(OLD.serve(&folder).await).await.unwrap();
-    let connector = TlsConnector::from(Arc::new(client(&folder.authority, None)));
+async fn tls_client_gets_plaintext_error_on_secret_only_port() {
+    let pki = TestPki::new();
+    let stream = TcpStream::connect(OLD.serve(&pki).await).await.unwrap();
+    let connector = TlsConnector::from(Arc::new(client(&pki.ca, None)));
     let error = connector.connect(ServerName::try_from("localhost").unwrap(), stream).await.unwrap_err();
     let plain = rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType);
     assert_eq!(handshake_error::tls_error(&error), Some(&plain));

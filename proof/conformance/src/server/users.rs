@@ -1,4 +1,4 @@
-//! Users and roles of a server that is compared, and the tokens that it gave.
+//! Auth requests to a server under comparison, and the tokens that it has issued.
 
 use std::collections::HashMap;
 
@@ -7,20 +7,20 @@ use kvorum_etcd_proto::etcdserverpb as pb;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Request, Status};
 
-use super::{Server, refused, wrap};
+use super::{Server, rejected, wrap};
 use crate::generate::{ROOT, ROOT_PASSWORDS};
 use crate::response::Reply;
-use crate::users::{Name, Roles, Users, Who};
+use crate::users::{Caller, Name, RoleOp, UserOp};
 
 type Token = MetadataValue<Ascii>;
 
-/// The tokens that each name was given in a sequence, the last one last.
+/// The tokens issued to each user during a sequence, oldest first.
 #[derive(Default)]
 pub(super) struct Logins(HashMap<Name, Vec<Token>>);
 
 impl Logins {
-    /// The request as this caller sends it.
-    pub(super) fn sent<T>(&self, by: Who, message: T) -> Request<T> {
+    /// Builds a request that carries the caller's token.
+    pub(super) fn request_as<T>(&self, by: Caller, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = self.token(by) {
             request.metadata_mut().insert("token", token);
@@ -28,20 +28,20 @@ impl Logins {
         request
     }
 
-    fn token(&self, by: Who) -> Option<Token> {
-        let (name, later) = match by {
-            Who::Nobody => return None,
-            Who::Stranger => return Some(MetadataValue::from_static("neverGivenToAny.1")),
-            Who::User(name) => (name, 0),
-            Who::Formerly(name) => (name, 1),
+    fn token(&self, by: Caller) -> Option<Token> {
+        let (name, age) = match by {
+            Caller::Anonymous => return None,
+            Caller::UnknownToken => return Some(MetadataValue::from_static("neverGivenToAny.1")),
+            Caller::User(name) => (name, 0),
+            Caller::PreviousLogin(name) => (name, 1),
         };
-        self.0.get(name)?.iter().nth_back(later).cloned()
+        self.0.get(name)?.iter().nth_back(age).cloned()
     }
 }
 
 impl Server {
-    /// Switches authentication off, removes all users and roles, and tells the revision of these.
-    pub(super) async fn sweep_users(&mut self) -> Result<u64, Status> {
+    /// Disables authentication, removes all users and roles, and returns the auth revision.
+    pub(super) async fn reset_auth(&mut self) -> Result<u64, Status> {
         if self.auth.auth_disable(pb::AuthDisableRequest {}).await.is_err() {
             let token = self.root_token().await?;
             let mut request = Request::new(pb::AuthDisableRequest {});
@@ -55,145 +55,153 @@ impl Server {
             self.auth.role_delete(pb::AuthRoleDeleteRequest { role }).await?;
         }
         match self.auth.auth_status(pb::AuthStatusRequest {}).await {
-            Ok(answer) => Ok(answer.into_inner().auth_revision),
-            // etcd 3.4 never tells it.
+            Ok(response) => Ok(response.into_inner().auth_revision),
+            // etcd 3.4 does not implement `AuthStatus`.
             Err(status) if status.code() == tonic::Code::Unimplemented => Ok(0),
             Err(status) => Err(status),
         }
     }
 
-    /// A token of the user who is always there while authentication is on.
+    /// Logs in as root, which always exists while authentication is enabled.
     async fn root_token(&mut self) -> Result<Token, Status> {
-        let mut refusal = Status::unauthenticated("there is no password to try");
+        let mut last_error = Status::unauthenticated("no root password to try");
         for password in ROOT_PASSWORDS {
             let request = pb::AuthenticateRequest { name: ROOT.into(), password: password.into() };
             match self.auth.authenticate(request).await {
-                Ok(answer) => return token(&answer.get_ref().token),
-                Err(status) => refusal = status,
+                Ok(response) => return token(&response.get_ref().token),
+                Err(status) => last_error = status,
             }
         }
-        Err(refusal)
+        Err(last_error)
     }
 
-    pub(super) async fn answer_users(&mut self, by: Who, users: Users) -> Reply {
-        self.has_users |= !users.only_reads();
+    pub(super) async fn execute_user_call(&mut self, by: Caller, users: UserOp) -> Reply {
+        self.has_users |= !users.is_read_only();
         let (auth, logins) = (&mut self.auth, &self.logins);
         match users {
-            Users::Enable => wrap(auth.auth_enable(logins.sent(by, pb::AuthEnableRequest {})).await, |a| {
-                Reply::Done(a.header)
-            }),
-            Users::Disable => {
-                wrap(auth.auth_disable(logins.sent(by, pb::AuthDisableRequest {})).await, |a| {
+            UserOp::Enable => {
+                wrap(auth.auth_enable(logins.request_as(by, pb::AuthEnableRequest {})).await, |a| {
                     Reply::Done(a.header)
                 })
             }
-            Users::Status => {
-                let answer = auth.auth_status(logins.sent(by, pb::AuthStatusRequest {})).await;
-                let since = self.users_since;
-                wrap(answer, |answer| {
+            UserOp::Disable => {
+                wrap(auth.auth_disable(logins.request_as(by, pb::AuthDisableRequest {})).await, |a| {
+                    Reply::Done(a.header)
+                })
+            }
+            UserOp::Status => {
+                let response = auth.auth_status(logins.request_as(by, pb::AuthStatusRequest {})).await;
+                let since = self.base_auth_revision;
+                wrap(response, |response| {
                     Reply::AuthStatus(pb::AuthStatusResponse {
-                        auth_revision: answer.auth_revision.wrapping_sub(since),
-                        ..answer
+                        auth_revision: response.auth_revision.wrapping_sub(since),
+                        ..response
                     })
                 })
             }
-            Users::LogIn { user, password } => self.log_in(by, user, password).await,
-            Users::Add { user, password } => {
+            UserOp::LogIn { user, password } => self.log_in(by, user, password).await,
+            UserOp::Add { user, password } => {
                 let request = pb::AuthUserAddRequest {
                     name: user.into(),
                     password: password.unwrap_or_default().into(),
                     options: Some(UserAddOptions { no_password: password.is_none() }),
                     ..Default::default()
                 };
-                wrap(auth.user_add(logins.sent(by, request)).await, |a| Reply::Done(a.header))
+                wrap(auth.user_add(logins.request_as(by, request)).await, |a| Reply::Done(a.header))
             }
-            Users::Delete { user } => {
+            UserOp::Delete { user } => {
                 let request = pb::AuthUserDeleteRequest { name: user.into() };
-                wrap(auth.user_delete(logins.sent(by, request)).await, |a| Reply::Done(a.header))
+                wrap(auth.user_delete(logins.request_as(by, request)).await, |a| Reply::Done(a.header))
             }
-            Users::SetPassword { user, password } => {
+            UserOp::SetPassword { user, password } => {
                 let request = pb::AuthUserChangePasswordRequest {
                     name: user.into(),
                     password: password.into(),
                     ..Default::default()
                 };
-                wrap(auth.user_change_password(logins.sent(by, request)).await, |a| Reply::Done(a.header))
+                wrap(auth.user_change_password(logins.request_as(by, request)).await, |a| {
+                    Reply::Done(a.header)
+                })
             }
-            Users::Get { user } => {
+            UserOp::Get { user } => {
                 let request = pb::AuthUserGetRequest { name: user.into() };
-                wrap(auth.user_get(logins.sent(by, request)).await, |a| Reply::Names(a.header, a.roles))
+                wrap(auth.user_get(logins.request_as(by, request)).await, |a| Reply::Names(a.header, a.roles))
             }
-            Users::List => {
-                let answer = auth.user_list(logins.sent(by, pb::AuthUserListRequest {})).await;
-                wrap(answer, |a| Reply::Names(a.header, a.users))
+            UserOp::List => {
+                let response = auth.user_list(logins.request_as(by, pb::AuthUserListRequest {})).await;
+                wrap(response, |a| Reply::Names(a.header, a.users))
             }
-            Users::GrantRole { user, role } => {
+            UserOp::GrantRole { user, role } => {
                 let request = pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-                wrap(auth.user_grant_role(logins.sent(by, request)).await, |a| Reply::Done(a.header))
+                wrap(auth.user_grant_role(logins.request_as(by, request)).await, |a| Reply::Done(a.header))
             }
-            Users::RevokeRole { user, role } => {
+            UserOp::RevokeRole { user, role } => {
                 let request = pb::AuthUserRevokeRoleRequest { name: user.into(), role: role.into() };
-                wrap(auth.user_revoke_role(logins.sent(by, request)).await, |a| Reply::Done(a.header))
+                wrap(auth.user_revoke_role(logins.request_as(by, request)).await, |a| Reply::Done(a.header))
             }
         }
     }
 
-    /// Keeps the token, which is no part of the answer: it is another on each server.
-    async fn log_in(&mut self, by: Who, user: Name, password: &str) -> Reply {
+    /// Logs in and stores the token. The token is left out of the reply, because it differs on each server.
+    async fn log_in(&mut self, by: Caller, user: Name, password: &str) -> Reply {
         let request = pb::AuthenticateRequest { name: user.into(), password: password.into() };
-        let answer = self.auth.authenticate(self.logins.sent(by, request)).await;
-        let given = answer.and_then(|answer| Ok((token(&answer.get_ref().token)?, answer)));
-        match given {
-            Ok((token, answer)) => {
+        let response = self.auth.authenticate(self.logins.request_as(by, request)).await;
+        let issued = response.and_then(|response| Ok((token(&response.get_ref().token)?, response)));
+        match issued {
+            Ok((token, response)) => {
                 self.logins.0.entry(user).or_default().push(token);
-                Reply::Done(answer.into_inner().header)
+                Reply::Done(response.into_inner().header)
             }
-            Err(status) => refused(&status),
+            Err(status) => rejected(&status),
         }
     }
 
-    pub(super) async fn answer_roles(&mut self, by: Who, roles: &Roles) -> Reply {
-        self.has_users |= !roles.only_reads();
+    pub(super) async fn execute_role_call(&mut self, by: Caller, roles: &RoleOp) -> Reply {
+        self.has_users |= !roles.is_read_only();
         let (auth, logins) = (&mut self.auth, &self.logins);
         match roles {
-            Roles::Add { role } => {
+            RoleOp::Add { role } => {
                 let request = pb::AuthRoleAddRequest { name: (*role).into() };
-                wrap(auth.role_add(logins.sent(by, request)).await, |a| Reply::Done(a.header))
+                wrap(auth.role_add(logins.request_as(by, request)).await, |a| Reply::Done(a.header))
             }
-            Roles::Delete { role } => {
+            RoleOp::Delete { role } => {
                 let request = pb::AuthRoleDeleteRequest { role: (*role).into() };
-                wrap(auth.role_delete(logins.sent(by, request)).await, |a| Reply::Done(a.header))
+                wrap(auth.role_delete(logins.request_as(by, request)).await, |a| Reply::Done(a.header))
             }
-            Roles::Get { role } => {
+            RoleOp::Get { role } => {
                 let request = pb::AuthRoleGetRequest { role: (*role).into() };
-                wrap(auth.role_get(logins.sent(by, request)).await, Reply::Rights)
+                wrap(auth.role_get(logins.request_as(by, request)).await, Reply::Permissions)
             }
-            Roles::List => {
-                let answer = auth.role_list(logins.sent(by, pb::AuthRoleListRequest {})).await;
-                wrap(answer, |a| Reply::Names(a.header, a.roles))
+            RoleOp::List => {
+                let response = auth.role_list(logins.request_as(by, pb::AuthRoleListRequest {})).await;
+                wrap(response, |a| Reply::Names(a.header, a.roles))
             }
-            Roles::Grant { role, right, keys } => {
+            RoleOp::Grant { role, permission, keys } => {
                 let perm = Permission {
-                    perm_type: *right as i32,
+                    perm_type: *permission as i32,
                     key: keys.key.clone(),
                     range_end: keys.end.clone(),
                 };
                 let request = pb::AuthRoleGrantPermissionRequest { name: (*role).into(), perm: Some(perm) };
-                wrap(auth.role_grant_permission(logins.sent(by, request)).await, |a| Reply::Done(a.header))
+                wrap(auth.role_grant_permission(logins.request_as(by, request)).await, |a| {
+                    Reply::Done(a.header)
+                })
             }
-            Roles::Revoke { role, keys } => {
+            RoleOp::Revoke { role, keys } => {
                 let request = pb::AuthRoleRevokePermissionRequest {
                     role: (*role).into(),
                     key: keys.key.clone(),
                     range_end: keys.end.clone(),
                 };
-                wrap(auth.role_revoke_permission(logins.sent(by, request)).await, |a| Reply::Done(a.header))
+                wrap(auth.role_revoke_permission(logins.request_as(by, request)).await, |a| {
+                    Reply::Done(a.header)
+                })
             }
         }
     }
 }
 
-/// The token in the form in which it is sent.
+/// Converts a token to a gRPC metadata value.
 fn token(text: &str) -> Result<Token, Status> {
-    text.parse().map_err(|_| Status::unknown(format!("{text:?} is a token that can't be sent")))
+    text.parse().map_err(|_| Status::unknown(format!("token {text:?} is not valid gRPC metadata")))
 }

@@ -1,6 +1,6 @@
-//! A data folder with a control file, and programs that run with the library.
+//! Test fixture that runs programs with the library preloaded.
 //!
-//! Must never be used by two tests at once: each has its own.
+//! A fixture must not be shared: each test creates its own.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -11,20 +11,20 @@ use tempfile::TempDir;
 
 use crate::layout;
 
-/// A data folder with a control file.
-pub(crate) struct Bench {
+/// A data directory with a control file.
+pub(crate) struct Fixture {
     pub(crate) root: TempDir,
     control: File,
 }
 
-impl Bench {
+impl Fixture {
     pub(crate) fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
-        for folder in ["log", "state", "snapshots"] {
-            fs::create_dir_all(root.path().join("data").join(folder)).unwrap();
+        for dir in ["log", "state", "snapshots"] {
+            fs::create_dir_all(root.path().join("data").join(dir)).unwrap();
         }
-        for folder in ["archive", "elsewhere"] {
-            fs::create_dir(root.path().join(folder)).unwrap();
+        for dir in ["archive", "elsewhere"] {
+            fs::create_dir(root.path().join(dir)).unwrap();
         }
         let control = File::options()
             .create_new(true)
@@ -33,40 +33,40 @@ impl Bench {
             .open(root.path().join("control"))
             .unwrap();
         control.set_len((layout::WORDS * 8) as u64).unwrap();
-        let bench = Self { root, control };
-        bench.set(layout::MAGIC, layout::MAGIC_VALUE);
-        bench
+        let fixture = Self { root, control };
+        fixture.set(layout::MAGIC, layout::MAGIC_VALUE);
+        fixture
     }
 
-    pub(crate) fn set(&self, place: usize, value: u64) {
-        self.control.write_all_at(&value.to_ne_bytes(), (place * 8) as u64).unwrap();
+    pub(crate) fn set(&self, index: usize, value: u64) {
+        self.control.write_all_at(&value.to_ne_bytes(), (index * 8) as u64).unwrap();
     }
 
-    pub(crate) fn get(&self, place: usize) -> u64 {
+    pub(crate) fn get(&self, index: usize) -> u64 {
         let mut word = [0; 8];
-        self.control.read_exact_at(&mut word, (place * 8) as u64).unwrap();
+        self.control.read_exact_at(&mut word, (index * 8) as u64).unwrap();
         u64::from_ne_bytes(word)
     }
 
     pub(crate) fn run(&self, program: &str, args: &[&str]) -> Output {
-        let folder = |name: &str| self.root.path().join(name).canonicalize().unwrap();
+        let dir = |name: &str| self.root.path().join(name).canonicalize().unwrap();
         Command::new(program)
             .args(args)
             .current_dir(self.root.path())
             .env("LD_PRELOAD", library())
             .env(layout::ENV_CONTROL.to_str().unwrap(), self.root.path().join("control"))
-            .env(layout::ENV_DATA.to_str().unwrap(), folder("data"))
-            .env(layout::ENV_ARCHIVE.to_str().unwrap(), folder("archive"))
+            .env(layout::ENV_DATA.to_str().unwrap(), dir("data"))
+            .env(layout::ENV_ARCHIVE.to_str().unwrap(), dir("archive"))
             .env("LC_ALL", "C")
             .output()
             .unwrap()
     }
 
     /// Writes ten blocks of a thousand bytes.
-    pub(crate) fn dd(&self, file: &str, more: &[&str]) -> Result<u64, String> {
-        let of = format!("of={file}");
-        let mut args = vec!["if=/dev/zero", &of, "bs=1000", "count=10", "status=none"];
-        args.extend_from_slice(more);
+    pub(crate) fn dd(&self, file: &str, extra_args: &[&str]) -> Result<u64, String> {
+        let output_arg = format!("of={file}");
+        let mut args = vec!["if=/dev/zero", &output_arg, "bs=1000", "count=10", "status=none"];
+        args.extend_from_slice(extra_args);
         let output = self.run("dd", &args);
         let size = fs::metadata(self.root.path().join(file)).unwrap().len();
         if output.status.success() {
@@ -82,11 +82,11 @@ impl Bench {
     }
 }
 
-/// The library beside this test.
+/// Finds the built library next to this test binary.
 fn library() -> PathBuf {
     let name = "libkvorum_torture_preload.so";
     let test = std::env::current_exe().unwrap();
-    let folders = test.ancestors().skip(1).take(2);
-    let found = folders.map(|folder| folder.join(name)).find(|path| path.exists());
+    let dirs = test.ancestors().skip(1).take(2);
+    let found = dirs.map(|dir| dir.join(name)).find(|path| path.exists());
     found.expect("cargo builds the library before this test")
 }

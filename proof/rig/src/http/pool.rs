@@ -1,4 +1,4 @@
-//! A pool of connections to any node, for calls that nobody writes down.
+//! A connection pool to any node, for requests that are not recorded in a history.
 
 use std::time::Duration;
 
@@ -10,31 +10,31 @@ use hyper_util::client::legacy::connect::Connect;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tokio::time::timeout;
 
-use super::{Answer, Trouble};
+use super::{HttpResponse, SendError};
 use crate::dial::{Connector, Dialer, Protocol};
 
-/// How long connections are kept that nobody uses.
-const IDLE: Duration = Duration::from_secs(5);
-/// How long a connection may take to be made; calls have limits of their own.
-const CONNECT: Duration = Duration::from_secs(10);
+/// Idle timeout of pooled connections.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connect timeout. Each request has its own timeout.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A pool of connections; clones share them.
+/// A connection pool. Clones share the connections.
 #[derive(Debug, Clone)]
 pub struct Pool<C = Connector> {
     client: Client<C, Full<Bytes>>,
-    /// The cluster's secret, which lets a caller do everything where nodes require a login.
+    /// The cluster secret, which grants full access when authentication is enabled.
     pub secret: Option<String>,
 }
 
 impl<C: Connect + Clone + Send + Sync + 'static> Pool<C> {
-    /// A pool whose connections `connector` makes, and which keeps unused ones for `idle`.
-    pub fn over(connector: C, idle: Duration) -> Self {
+    /// Creates a pool that connects with `connector` and keeps unused connections for `idle`.
+    pub fn with_connector(connector: C, idle: Duration) -> Self {
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_idle_timeout(idle).pool_timer(TokioTimer::new());
         Self { client: builder.build(connector), secret: None }
     }
 
-    /// Sends once, and waits for the whole answer no longer than `limit`.
+    /// Sends the request once, and waits up to `limit` for the complete response.
     pub async fn send(
         &self,
         method: &str,
@@ -42,7 +42,7 @@ impl<C: Connect + Clone + Send + Sync + 'static> Pool<C> {
         headers: &[(&str, &str)],
         body: Bytes,
         limit: Duration,
-    ) -> Result<Answer, Trouble> {
+    ) -> Result<HttpResponse, SendError> {
         let mut request = Request::builder().method(method).uri(url);
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -51,53 +51,56 @@ impl<C: Connect + Clone + Send + Sync + 'static> Pool<C> {
             request = request.header("authorization", format!("Bearer {secret}"));
         }
         let request = request.body(Full::new(body));
-        let request = request.map_err(|error| Trouble::NotSent(format!("{method} {url}: {error}")))?;
-        let lost = |why: String| Trouble::Lost(format!("{method} {url}: {why}"));
+        let request = request.map_err(|error| SendError::NotSent(format!("{method} {url}: {error}")))?;
+        let lost = |reason: String| SendError::Lost(format!("{method} {url}: {reason}"));
         let exchange = async {
             let response = self.client.request(request).await.map_err(|error| {
-                let why = format!("{method} {url}: {error:?}");
-                if error.is_connect() { Trouble::NotSent(why) } else { Trouble::Lost(why) }
+                let reason = format!("{method} {url}: {error:?}");
+                if error.is_connect() { SendError::NotSent(reason) } else { SendError::Lost(reason) }
             })?;
-            let (head, body) = response.into_parts();
+            let (parts, body) = response.into_parts();
             let body = body.collect().await.map_err(|error| lost(error.to_string()))?.to_bytes();
-            Ok(Answer { status: head.status.as_u16(), headers: head.headers, body })
+            Ok(HttpResponse { status: parts.status.as_u16(), headers: parts.headers, body })
         };
-        timeout(limit, exchange).await.unwrap_or_else(|_| Err(lost(format!("no answer in {limit:?}"))))
+        timeout(limit, exchange).await.unwrap_or_else(|_| Err(lost(format!("no response within {limit:?}"))))
     }
 }
 
 impl Pool {
-    /// A pool whose connections go the way of `dialer`.
+    /// Creates a pool that connects through `dialer`.
     pub fn new(secret: Option<String>, dialer: &Dialer) -> Self {
-        Self { secret, ..Self::over(dialer.connector(Protocol::Http1, CONNECT), IDLE) }
+        Self {
+            secret,
+            ..Self::with_connector(dialer.connector(Protocol::Http1, CONNECT_TIMEOUT), IDLE_TIMEOUT)
+        }
     }
 
-    /// Sends JSON to `HOST:PORT`; the error says why there is no answer.
-    pub async fn ask(
+    /// Sends a JSON request to `HOST:PORT`. The error says why there was no response.
+    pub async fn send_json(
         &self,
         method: &str,
         addr: &str,
         path: &str,
         body: String,
         limit: Duration,
-    ) -> Result<Answer, String> {
+    ) -> Result<HttpResponse, String> {
         let (url, headers) = (format!("http://{addr}{path}"), [("content-type", "application/json")]);
-        self.send(method, &url, &headers, body.into(), limit).await.map_err(|trouble| trouble.to_string())
+        self.send(method, &url, &headers, body.into(), limit).await.map_err(|error| error.to_string())
     }
 
-    /// Asks with `GET`.
-    pub async fn get(&self, addr: &str, path: &str, limit: Duration) -> Result<Answer, String> {
-        self.ask("GET", addr, path, String::new(), limit).await
+    /// Sends a `GET` request.
+    pub async fn get(&self, addr: &str, path: &str, limit: Duration) -> Result<HttpResponse, String> {
+        self.send_json("GET", addr, path, String::new(), limit).await
     }
 
-    /// Asks with `POST`.
+    /// Sends a `POST` request.
     pub async fn post(
         &self,
         addr: &str,
         path: &str,
         body: String,
         limit: Duration,
-    ) -> Result<Answer, String> {
-        self.ask("POST", addr, path, body, limit).await
+    ) -> Result<HttpResponse, String> {
+        self.send_json("POST", addr, path, body, limit).await
     }
 }

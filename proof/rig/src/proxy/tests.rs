@@ -1,4 +1,4 @@
-//! Proxies between a sender and a receiver of bytes.
+//! Tests of the proxy between a plain TCP sender and receiver.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -10,21 +10,21 @@ use tokio::time::{Instant, timeout};
 use super::{Callers, Proxy, address_of};
 use crate::links::{CLIENTS, Effect, Links, between};
 
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Longer than anything takes on a link that is whole.
-const SILENCE: Duration = Duration::from_millis(200);
+const TEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than any delivery on a healthy link.
+const QUIET_PERIOD: Duration = Duration::from_millis(200);
 
-/// Two ends of a connection through a proxy before node 2.
-struct Ends {
+/// Both ends of a connection through a proxy in front of node 2.
+struct ProxiedPair {
     sender: TcpStream,
     receiver: TcpStream,
     target: TcpListener,
     links: Links,
-    /// Breaks the connection when it is dropped.
+    /// Closes the connection when dropped.
     proxy: Proxy,
 }
 
-async fn connect(callers: Callers, first: &[u8]) -> Ends {
+async fn connect(callers: Callers, first: &[u8]) -> ProxiedPair {
     let target = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = free_address();
     let links = Links::default();
@@ -32,15 +32,15 @@ async fn connect(callers: Callers, first: &[u8]) -> Ends {
     proxy.set_open(true);
     let mut sender = dial(proxy.address()).await;
     sender.write_all(first).await.unwrap();
-    let (mut receiver, _) = timeout(PATIENCE, target.accept()).await.unwrap().unwrap();
+    let (mut receiver, _) = timeout(TEST_TIMEOUT, target.accept()).await.unwrap().unwrap();
     let mut seen = vec![0; first.len()];
     receiver.read_exact(&mut seen).await.unwrap();
     assert_eq!(seen, first);
-    Ends { sender, receiver, target, links, proxy }
+    ProxiedPair { sender, receiver, target, links, proxy }
 }
 
-/// Not of the range for outgoing connections: whoever dials a port of it before somebody
-/// listens there may reach itself.
+/// Returns a free address outside the ephemeral port range. Dialing an ephemeral port before anything listens
+/// on it can result in a TCP self-connect.
 fn free_address() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let next =
@@ -50,11 +50,11 @@ fn free_address() -> String {
 }
 
 async fn dial(address: &str) -> TcpStream {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match TcpStream::connect(address).await {
             Ok(stream) => return stream,
-            Err(error) => assert!(begun.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(started.elapsed() < TEST_TIMEOUT, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -62,7 +62,7 @@ async fn dial(address: &str) -> TcpStream {
 
 async fn arrives(to: &mut TcpStream, text: &[u8]) -> bool {
     let mut seen = vec![0; text.len()];
-    match timeout(SILENCE, to.read_exact(&mut seen)).await {
+    match timeout(QUIET_PERIOD, to.read_exact(&mut seen)).await {
         Ok(read) => {
             read.unwrap();
             assert_eq!(seen, text);
@@ -75,158 +75,158 @@ async fn arrives(to: &mut TcpStream, text: &[u8]) -> bool {
 const PEER_HEAD: &[u8] = b"POST /append HTTP/1.1\r\nX-Kvorum-From: 7\r\ncontent-length: 0\r\n\r\n";
 
 #[tokio::test]
-async fn a_cut_holds_one_direction_back_and_delivers_late() {
+async fn cut_delays_one_direction_until_removed() {
     for (callers, from, head) in
         [(Callers::Clients, CLIENTS, b"hello".as_slice()), (Callers::Peers, 7, PEER_HEAD)]
     {
-        let mut ends = connect(callers, head).await;
-        let cut = ends.links.lay([(from, 2)], Effect::cut());
-        ends.sender.write_all(b"there").await.unwrap();
-        ends.receiver.write_all(b"back").await.unwrap();
-        assert!(arrives(&mut ends.sender, b"back").await, "the other direction is whole");
-        assert!(!arrives(&mut ends.receiver, b"there").await, "{callers:?}");
-        // A second fault on the same link ends before the first.
-        let other = ends.links.lay(between(&[2], &[from]), Effect::cut());
-        ends.links.lift(other);
-        assert!(!arrives(&mut ends.receiver, b"there").await);
-        ends.links.lift(cut);
-        assert!(arrives(&mut ends.receiver, b"there").await, "held back, not lost");
+        let mut pair = connect(callers, head).await;
+        let cut = pair.links.add_rule([(from, 2)], Effect::cut());
+        pair.sender.write_all(b"there").await.unwrap();
+        pair.receiver.write_all(b"back").await.unwrap();
+        assert!(arrives(&mut pair.sender, b"back").await, "the other direction is unaffected");
+        assert!(!arrives(&mut pair.receiver, b"there").await, "{callers:?}");
+        // A second fault on the same link is removed before the first.
+        let other = pair.links.add_rule(between(&[2], &[from]), Effect::cut());
+        pair.links.remove_rule(other);
+        assert!(!arrives(&mut pair.receiver, b"there").await);
+        pair.links.remove_rule(cut);
+        assert!(arrives(&mut pair.receiver, b"there").await, "held back, not lost");
     }
 }
 
 #[tokio::test]
-async fn a_node_is_known_by_its_address_whatever_it_says() {
+async fn sender_is_identified_by_source_address() {
     let target = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let links = Links::default();
     let inner = target.local_addr().unwrap().to_string();
     let proxy = Proxy::new(&links, Callers::Peers, 2, free_address(), inner);
     proxy.set_open(true);
     drop(dial(proxy.address()).await);
-    links.lay([(7, 2)], Effect::cut());
+    links.add_rule([(7, 2)], Effect::cut());
     for (node, passes) in [(6, true), (7, false)] {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind((address_of(node), 0).into()).unwrap();
         let mut sender = socket.connect(proxy.address().parse().unwrap()).await.unwrap();
-        // As TLS begins.
+        // The start of a TLS handshake.
         sender.write_all(&[0x16, 3, 1]).await.unwrap();
-        assert_eq!(timeout(SILENCE, target.accept()).await.is_ok(), passes, "node {node}");
+        assert_eq!(timeout(QUIET_PERIOD, target.accept()).await.is_ok(), passes, "node {node}");
     }
 }
 
 #[tokio::test]
-async fn who_can_not_call_a_node_is_still_called_by_it() {
-    let mut ends = connect(Callers::Peers, PEER_HEAD).await;
-    ends.links.lay([(2, 7)], Effect::unreachable());
-    ends.sender.write_all(b"there").await.unwrap();
-    ends.receiver.write_all(b"back").await.unwrap();
-    assert!(arrives(&mut ends.receiver, b"there").await && arrives(&mut ends.sender, b"back").await);
-    let cut = ends.links.lay([(7, 2)], Effect::unreachable());
-    ends.sender.write_all(b"there").await.unwrap();
-    ends.receiver.write_all(b"back").await.unwrap();
-    assert!(!arrives(&mut ends.receiver, b"there").await && !arrives(&mut ends.sender, b"back").await);
-    ends.links.lift(cut);
-    assert!(arrives(&mut ends.receiver, b"there").await && arrives(&mut ends.sender, b"back").await);
+async fn unreachable_affects_only_connections_of_the_sender() {
+    let mut pair = connect(Callers::Peers, PEER_HEAD).await;
+    pair.links.add_rule([(2, 7)], Effect::unreachable());
+    pair.sender.write_all(b"there").await.unwrap();
+    pair.receiver.write_all(b"back").await.unwrap();
+    assert!(arrives(&mut pair.receiver, b"there").await && arrives(&mut pair.sender, b"back").await);
+    let cut = pair.links.add_rule([(7, 2)], Effect::unreachable());
+    pair.sender.write_all(b"there").await.unwrap();
+    pair.receiver.write_all(b"back").await.unwrap();
+    assert!(!arrives(&mut pair.receiver, b"there").await && !arrives(&mut pair.sender, b"back").await);
+    pair.links.remove_rule(cut);
+    assert!(arrives(&mut pair.receiver, b"there").await && arrives(&mut pair.sender, b"back").await);
 }
 
 #[tokio::test]
-async fn what_is_held_back_arrives_though_the_sender_is_gone() {
-    let mut ends = connect(Callers::Clients, b"hello").await;
-    let cut = ends.links.lay([(CLIENTS, 2)], Effect::cut());
-    ends.sender.write_all(b"late").await.unwrap();
-    drop(ends.sender);
-    assert!(!arrives(&mut ends.receiver, b"late").await);
-    ends.links.lift(cut);
-    assert!(arrives(&mut ends.receiver, b"late").await);
+async fn held_bytes_arrive_after_sender_closes() {
+    let mut pair = connect(Callers::Clients, b"hello").await;
+    let cut = pair.links.add_rule([(CLIENTS, 2)], Effect::cut());
+    pair.sender.write_all(b"late").await.unwrap();
+    drop(pair.sender);
+    assert!(!arrives(&mut pair.receiver, b"late").await);
+    pair.links.remove_rule(cut);
+    assert!(arrives(&mut pair.receiver, b"late").await);
     let mut rest = Vec::new();
-    timeout(PATIENCE, ends.receiver.read_to_end(&mut rest)).await.unwrap().unwrap();
-    assert!(rest.is_empty(), "then it ends");
+    timeout(TEST_TIMEOUT, pair.receiver.read_to_end(&mut rest)).await.unwrap().unwrap();
+    assert!(rest.is_empty(), "EOF follows");
 }
 
 #[tokio::test]
-async fn a_delay_adds_to_latency_and_not_to_each_piece() {
-    let mut ends = connect(Callers::Clients, b"hello").await;
+async fn delay_does_not_accumulate_per_chunk() {
+    let mut pair = connect(Callers::Clients, b"hello").await;
     let delay = Duration::from_millis(150);
-    ends.links.lay([(CLIENTS, 2)], Effect { delay, ..Effect::default() });
-    let begun = Instant::now();
+    pair.links.add_rule([(CLIENTS, 2)], Effect { delay, ..Effect::default() });
+    let started = Instant::now();
     for _ in 0..10 {
-        ends.sender.write_all(b"piece").await.unwrap();
+        pair.sender.write_all(b"piece").await.unwrap();
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let mut seen = [0; 50];
-    ends.receiver.read_exact(&mut seen).await.unwrap();
-    assert!(begun.elapsed() >= delay && begun.elapsed() < delay * 5, "{:?}", begun.elapsed());
+    pair.receiver.read_exact(&mut seen).await.unwrap();
+    assert!(started.elapsed() >= delay && started.elapsed() < delay * 5, "{:?}", started.elapsed());
 }
 
 #[tokio::test]
-async fn a_trickle_bounds_the_bytes_of_a_second() {
-    let mut ends = connect(Callers::Clients, b"hello").await;
-    ends.links.lay([(2, CLIENTS)], Effect { bytes_per_second: Some(2_000), ..Effect::default() });
-    let begun = Instant::now();
-    ends.receiver.write_all(&[1; 1_000]).await.unwrap();
+async fn bandwidth_limit_throttles_transfer() {
+    let mut pair = connect(Callers::Clients, b"hello").await;
+    pair.links.add_rule([(2, CLIENTS)], Effect { bytes_per_second: Some(2_000), ..Effect::default() });
+    let started = Instant::now();
+    pair.receiver.write_all(&[1; 1_000]).await.unwrap();
     let mut seen = [0; 1_000];
-    ends.sender.read_exact(&mut seen).await.unwrap();
-    assert!(begun.elapsed() >= Duration::from_millis(400), "{:?}", begun.elapsed());
-    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
+    pair.sender.read_exact(&mut seen).await.unwrap();
+    assert!(started.elapsed() >= Duration::from_millis(400), "{:?}", started.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
 }
 
 #[tokio::test]
-async fn a_reset_breaks_connections_of_its_link_alone() {
-    let mut ends = connect(Callers::Peers, PEER_HEAD).await;
-    ends.links.reset([(8, 2), (CLIENTS, 2)]);
-    ends.sender.write_all(b"on").await.unwrap();
-    assert!(arrives(&mut ends.receiver, b"on").await);
-    ends.links.reset([(7, 2)]);
+async fn reset_affects_only_its_link() {
+    let mut pair = connect(Callers::Peers, PEER_HEAD).await;
+    pair.links.reset([(8, 2), (CLIENTS, 2)]);
+    pair.sender.write_all(b"on").await.unwrap();
+    assert!(arrives(&mut pair.receiver, b"on").await);
+    pair.links.reset([(7, 2)]);
     let mut end = [0];
-    for side in [&mut ends.sender, &mut ends.receiver] {
-        let error = timeout(PATIENCE, side.read(&mut end)).await.unwrap().unwrap_err();
+    for side in [&mut pair.sender, &mut pair.receiver] {
+        let error = timeout(TEST_TIMEOUT, side.read(&mut end)).await.unwrap().unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
     }
 }
 
 #[tokio::test]
-async fn a_reset_of_what_one_node_opened_spares_what_the_other_did() {
-    let mut ends = connect(Callers::Peers, PEER_HEAD).await;
-    ends.links.reset_opened([(2, 7)]);
-    ends.sender.write_all(b"on").await.unwrap();
-    assert!(arrives(&mut ends.receiver, b"on").await);
-    ends.links.reset([(2, 7)]);
-    timeout(PATIENCE, ends.sender.read(&mut [0])).await.unwrap().unwrap_err();
+async fn reset_opened_spares_connections_of_other_side() {
+    let mut pair = connect(Callers::Peers, PEER_HEAD).await;
+    pair.links.reset_opened([(2, 7)]);
+    pair.sender.write_all(b"on").await.unwrap();
+    assert!(arrives(&mut pair.receiver, b"on").await);
+    pair.links.reset([(2, 7)]);
+    timeout(TEST_TIMEOUT, pair.sender.read(&mut [0])).await.unwrap().unwrap_err();
 }
 
 #[tokio::test]
-async fn a_barred_link_holds_new_connections_back_and_keeps_those_there_are() {
-    let mut ends = connect(Callers::Peers, PEER_HEAD).await;
-    let bar = ends.links.lay([(7, 2)], Effect::barred());
-    ends.sender.write_all(b"on").await.unwrap();
-    assert!(arrives(&mut ends.receiver, b"on").await);
-    let mut second = dial(ends.proxy.address()).await;
+async fn blocked_link_holds_new_connections_only() {
+    let mut pair = connect(Callers::Peers, PEER_HEAD).await;
+    let rule = pair.links.add_rule([(7, 2)], Effect::blocks_connect());
+    pair.sender.write_all(b"on").await.unwrap();
+    assert!(arrives(&mut pair.receiver, b"on").await);
+    let mut second = dial(pair.proxy.address()).await;
     second.write_all(PEER_HEAD).await.unwrap();
-    assert!(timeout(SILENCE, ends.target.accept()).await.is_err());
-    ends.links.lift(bar);
-    timeout(PATIENCE, ends.target.accept()).await.unwrap().unwrap();
-    assert_eq!(ends.links.connections(), 2);
+    assert!(timeout(QUIET_PERIOD, pair.target.accept()).await.is_err());
+    pair.links.remove_rule(rule);
+    timeout(TEST_TIMEOUT, pair.target.accept()).await.unwrap().unwrap();
+    assert_eq!(pair.links.connections(), 2);
 }
 
 #[tokio::test]
-async fn a_closed_proxy_refuses_connections_and_keeps_those_there_are() {
-    let mut ends = connect(Callers::Clients, b"hello").await;
-    ends.proxy.set_open(false);
-    let begun = Instant::now();
-    while TcpStream::connect(ends.proxy.address()).await.is_ok() {
-        assert!(begun.elapsed() < PATIENCE);
+async fn closed_proxy_rejects_new_connections_only() {
+    let mut pair = connect(Callers::Clients, b"hello").await;
+    pair.proxy.set_open(false);
+    let started = Instant::now();
+    while TcpStream::connect(pair.proxy.address()).await.is_ok() {
+        assert!(started.elapsed() < TEST_TIMEOUT);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    ends.sender.write_all(b"on").await.unwrap();
-    assert!(arrives(&mut ends.receiver, b"on").await);
-    ends.proxy.set_open(true);
-    dial(ends.proxy.address()).await;
+    pair.sender.write_all(b"on").await.unwrap();
+    assert!(arrives(&mut pair.receiver, b"on").await);
+    pair.proxy.set_open(true);
+    dial(pair.proxy.address()).await;
 }
 
 #[tokio::test]
-async fn the_end_of_a_receiver_reaches_the_sender() {
-    let mut ends = connect(Callers::Peers, PEER_HEAD).await;
-    drop(ends.receiver);
+async fn receiver_close_reaches_sender() {
+    let mut pair = connect(Callers::Peers, PEER_HEAD).await;
+    drop(pair.receiver);
     let mut end = [0];
-    let read = timeout(PATIENCE, ends.sender.read(&mut end)).await.unwrap();
+    let read = timeout(TEST_TIMEOUT, pair.sender.read(&mut end)).await.unwrap();
     assert!(matches!(read, Ok(0)) || read.is_err());
 }

@@ -1,20 +1,20 @@
-//! Copies of a database in files.
+//! Checkpoints: copies of a database in real files.
 
 use std::fs;
 use std::path::Path;
 
 use crate::db::{CHECKPOINT, CURRENT, DB, Error, TABLE};
 
-/// Makes copies of a database.
+/// Creates checkpoints of a database.
 pub struct Checkpoint<'a>(&'a DB);
 
 impl<'a> Checkpoint<'a> {
-    /// For copies of `db`.
+    /// Creates a checkpoint handle for `db`.
     pub fn new(db: &'a DB) -> Result<Self, Error> {
         Ok(Self(db))
     }
 
-    /// Writes a copy of the database as it is now into the new folder `dir`.
+    /// Writes a checkpoint of the current state to the new directory `dir`.
     pub fn create_checkpoint(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
         let dir = dir.as_ref();
         let content = self.0.content()?;

@@ -1,5 +1,5 @@
-//! The content of a database: ordered maps of which a copy costs next to nothing, the
-//! changes to them, and their form in a file.
+//! Database contents: persistent ordered maps that are cheap to clone, changes to them, and their file
+//! encoding.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ pub(crate) type Bytes = Arc<[u8]>;
 /// One column family.
 pub(crate) type Family = RedBlackTreeMapSync<Bytes, Bytes>;
 
-/// All families by name.
+/// All column families, by name.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Content(pub(crate) BTreeMap<String, Family>);
 
-/// One change.
+/// One operation of a write batch.
 #[derive(Debug, Clone)]
 pub(crate) enum Change {
     Put { family: Arc<str>, key: Bytes, value: Bytes },
@@ -25,10 +25,10 @@ pub(crate) enum Change {
 
 impl Content {
     fn family(&mut self, name: &str) -> &mut Family {
-        self.0.get_mut(name).expect("a change is to a family of its database")
+        self.0.get_mut(name).expect("the column family belongs to this database")
     }
 
-    /// Carries the changes of one batch out, in their order.
+    /// Applies the changes of one batch in order.
     pub(crate) fn apply(&mut self, changes: &[Change]) {
         for change in changes {
             match change {
@@ -45,16 +45,16 @@ impl Content {
         }
     }
 
-    /// Removes the keys of a family that `is_gone` names.
-    pub(crate) fn delete(&mut self, family: &str, is_gone: impl Fn(&[u8]) -> bool) {
+    /// Removes the keys of a column family that match `should_delete`.
+    pub(crate) fn delete(&mut self, family: &str, should_delete: impl Fn(&[u8]) -> bool) {
         let family = self.family(family);
-        let gone: Vec<Bytes> = family.keys().filter(|key| is_gone(key)).cloned().collect();
-        for key in gone {
+        let matching: Vec<Bytes> = family.keys().filter(|key| should_delete(key)).cloned().collect();
+        for key in matching {
             family.remove_mut(&key);
         }
     }
 
-    /// All of it as the content of a file.
+    /// Serializes the contents for a table file.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for (name, family) in &self.0 {
@@ -68,7 +68,7 @@ impl Content {
         out
     }
 
-    /// The content that [`Self::encode`] wrote; `None` if it is damaged.
+    /// Decodes the output of [`Self::encode`]. Returns `None` if it is corrupt.
     pub(crate) fn decode(mut file: &[u8]) -> Option<Self> {
         let mut content = Self::default();
         while !file.is_empty() {
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_holds_what_was_written_to_it() {
+    fn content_encoding_round_trips() {
         let mut content = Content::default();
         content.0.insert("empty".to_owned(), Family::new_sync());
         content.0.insert("full".to_owned(), Family::new_sync());

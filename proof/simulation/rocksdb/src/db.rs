@@ -1,4 +1,4 @@
-//! The database, its batches, snapshots and walks.
+//! The database, with its write batches, snapshots and iterators.
 
 use std::fmt;
 use std::fs;
@@ -10,18 +10,18 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::content::{Bytes, Change, Content, Family};
-use crate::disk::{self, Lasting, Open};
+use crate::disk::{self, OpenDb, Persisted};
 use crate::options::{ColumnFamilyDescriptor, FlushOptions, Options, ReadOptions, ReadTier, WriteOptions};
 use crate::properties::{ESTIMATE_NUM_KEYS, Named};
 
-/// The file that says whose folder it is.
+/// The file that identifies the database in a directory.
 pub(crate) const CURRENT: &str = "CURRENT";
-/// The file of a copy's content; files of this kind are never written again.
+/// The table file that holds a checkpoint's contents. SST files are immutable.
 pub(crate) const TABLE: &str = "000001.sst";
-/// The text of [`CURRENT`] in a copy: the name of a list of files, which is there and empty.
+/// Contents of [`CURRENT`] in a checkpoint: the name of a MANIFEST, which exists but is empty.
 pub(crate) const CHECKPOINT: &str = "MANIFEST-000002\n";
 
-/// Why something was not done.
+/// A database error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error(String);
 
@@ -30,7 +30,7 @@ impl Error {
         Self(reason.into())
     }
 
-    /// The reason.
+    /// Returns the error message.
     pub fn into_string(self) -> String {
         self.0
     }
@@ -48,9 +48,9 @@ impl std::error::Error for Error {}
 #[derive(Debug, Clone)]
 pub struct ColumnFamily(Arc<str>);
 
-/// A name of a column family.
+/// A reference to a column family.
 pub trait AsColumnFamilyRef {
-    /// Its name.
+    /// Returns the column family's name.
     fn name(&self) -> &Arc<str>;
 }
 
@@ -66,7 +66,7 @@ impl<T: AsColumnFamilyRef> AsColumnFamilyRef for &T {
     }
 }
 
-/// Changes that are made together.
+/// A set of changes that is applied atomically.
 #[derive(Debug, Clone, Default)]
 pub struct WriteBatch {
     changes: Vec<Change>,
@@ -74,7 +74,7 @@ pub struct WriteBatch {
 }
 
 impl WriteBatch {
-    /// An empty batch.
+    /// Creates an empty batch.
     pub fn with_capacity_bytes(_capacity: usize) -> Self {
         Self::default()
     }
@@ -93,7 +93,7 @@ impl WriteBatch {
         self.changes.push(Change::Delete { family: Arc::clone(cf.name()), key: key.as_ref().into() });
     }
 
-    /// Removes the keys from `start` up to, and without, `end`.
+    /// Removes the keys in `start..end`.
     pub fn delete_range_cf(
         &mut self,
         cf: &impl AsColumnFamilyRef,
@@ -106,18 +106,18 @@ impl WriteBatch {
         self.changes.push(Change::DeleteRange { family, start: start.into(), end: end.into() });
     }
 
-    /// True if it changes nothing.
+    /// Returns whether the batch has no changes.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
-    /// Roughly its size.
+    /// Returns the approximate size of the batch.
     pub fn size_in_bytes(&self) -> usize {
         self.bytes
     }
 }
 
-/// A value.
+/// A value read from the database.
 pub struct DBPinnableSlice<'a>(Bytes, PhantomData<&'a ()>);
 
 impl Deref for DBPinnableSlice<'_> {
@@ -132,7 +132,7 @@ impl Deref for DBPinnableSlice<'_> {
 pub struct DB {
     number: u64,
     families: Vec<ColumnFamily>,
-    open: Arc<Mutex<Open>>,
+    open: Arc<Mutex<OpenDb>>,
     is_read_only: bool,
 }
 
@@ -149,30 +149,30 @@ impl DB {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => return Err(Error::new(error.to_string())),
         };
-        let (number, lasting) = match text {
+        let (number, persisted) = match text {
             Some(text) if text != CHECKPOINT => {
                 let number = parse(&text)?;
-                let lasting = disk::acquire(number)
+                let persisted = disk::acquire(number)
                     .ok_or_else(|| Error::new(format!("{} is locked by another process", dir.display())))?;
-                (number, lasting)
+                (number, persisted)
             }
-            copied => {
+            checkpoint => {
                 let number = disk::new_number();
-                let flushed = if copied.is_some() { read_table(dir)? } else { Content::default() };
+                let flushed = if checkpoint.is_some() { read_table(dir)? } else { Content::default() };
                 fs::write(dir.join(CURRENT), number.to_string())
                     .map_err(|error| Error::new(error.to_string()))?;
-                (number, Lasting { flushed, ..Lasting::default() })
+                (number, Persisted { flushed, ..Persisted::default() })
             }
         };
-        Ok(Self::start(number, dir, lasting, families, false))
+        Ok(Self::start(number, dir, persisted, families, false))
     }
 
-    /// Opens the database in `dir` to look at it.
+    /// Opens the database in `dir` read-only.
     pub fn open_cf_descriptors_read_only(
         _options: &Options,
         dir: impl AsRef<Path>,
         families: impl IntoIterator<Item = ColumnFamilyDescriptor>,
-        _fail_if_journal_exists: bool,
+        _fail_if_wal_exists: bool,
     ) -> Result<Self, Error> {
         let dir = dir.as_ref();
         let text = fs::read_to_string(dir.join(CURRENT)).map_err(|error| Error::new(error.to_string()))?;
@@ -181,33 +181,40 @@ impl DB {
         } else {
             disk::peek(parse(&text)?).ok_or_else(|| Error::new("the database is in use"))?
         };
-        let lasting = Lasting { flushed, ..Lasting::default() };
-        Ok(Self::start(disk::new_number(), dir, lasting, families, true))
+        let persisted = Persisted { flushed, ..Persisted::default() };
+        Ok(Self::start(disk::new_number(), dir, persisted, families, true))
     }
 
     fn start(
         number: u64,
         dir: &Path,
-        mut lasting: Lasting,
+        mut persisted: Persisted,
         families: impl IntoIterator<Item = ColumnFamilyDescriptor>,
         is_read_only: bool,
     ) -> Self {
         let families: Vec<_> = families.into_iter().map(|family| ColumnFamily(family.name.into())).collect();
         for family in &families {
-            lasting.flushed.0.entry(family.0.to_string()).or_insert_with(Family::new_sync);
+            persisted.flushed.0.entry(family.0.to_string()).or_insert_with(Family::new_sync);
         }
-        // Recovery writes what it finds in the journal into synced files.
-        for batch in std::mem::take(&mut lasting.journal) {
-            lasting.flushed.apply(&batch);
+        // Recovery replays the WAL and flushes the result to synced files.
+        for batch in std::mem::take(&mut persisted.wal) {
+            persisted.flushed.apply(&batch);
         }
-        lasting.synced = 0;
-        let memory = lasting.flushed.clone();
-        let open = Open { dir: dir.to_owned(), memory, lasting, is_alive: true, fails: false, lies: false };
+        persisted.synced = 0;
+        let memory = persisted.flushed.clone();
+        let open = OpenDb {
+            dir: dir.to_owned(),
+            memory,
+            persisted,
+            is_alive: true,
+            fail_next_sync: false,
+            ignores_syncs: false,
+        };
         let open = disk::register(number, open);
         Self { number, families, open, is_read_only }
     }
 
-    /// The names of the families in `dir`.
+    /// Returns the names of the column families in `dir`.
     pub fn list_cf(_options: &Options, dir: impl AsRef<Path>) -> Result<Vec<String>, Error> {
         let dir = dir.as_ref();
         let text = fs::read_to_string(dir.join(CURRENT)).map_err(|error| Error::new(error.to_string()))?;
@@ -216,18 +223,18 @@ impl DB {
         Ok(content.0.into_keys().collect())
     }
 
-    /// The family called `name`.
+    /// Returns the column family called `name`.
     pub fn cf_handle(&self, name: &str) -> Option<&ColumnFamily> {
         self.families.iter().find(|family| &*family.0 == name)
     }
 
-    /// All of it as it is now.
+    /// Returns the current contents.
     pub(crate) fn content(&self) -> Result<Content, Error> {
         let open = self.open.lock();
-        if open.is_alive { Ok(open.memory.clone()) } else { Err(gone()) }
+        if open.is_alive { Ok(open.memory.clone()) } else { Err(crashed_error()) }
     }
 
-    /// The value of a key.
+    /// Returns the value of a key.
     pub fn get_pinned_cf_opt(
         &self,
         cf: &impl AsColumnFamilyRef,
@@ -236,16 +243,16 @@ impl DB {
     ) -> Result<Option<DBPinnableSlice<'_>>, Error> {
         let open = self.open.lock();
         if !open.is_alive {
-            return Err(gone());
+            return Err(crashed_error());
         }
         let content = match options.tier {
             ReadTier::All => &open.memory,
-            ReadTier::Persisted => &open.lasting.flushed,
+            ReadTier::Persisted => &open.persisted.flushed,
         };
         Ok(lookup(content, cf, key.as_ref()))
     }
 
-    /// The value of a key, copied.
+    /// Returns a copy of the value of a key.
     pub fn get_cf(
         &self,
         cf: &impl AsColumnFamilyRef,
@@ -255,62 +262,62 @@ impl DB {
         Ok(found.map(|value| value.to_vec()))
     }
 
-    /// A walk over a family as it is now.
+    /// Returns an iterator over the current state of a column family.
     pub fn raw_iterator_cf(&self, cf: &impl AsColumnFamilyRef) -> DBRawIterator<'_> {
         self.raw_iterator_cf_opt(cf, ReadOptions::default())
     }
 
-    /// A walk over a family as it is now.
+    /// Returns an iterator over the current state of a column family, within the bounds of `options`.
     pub fn raw_iterator_cf_opt(
         &self,
         cf: &impl AsColumnFamilyRef,
         options: ReadOptions,
     ) -> DBRawIterator<'_> {
         let content = self.content();
-        DBRawIterator::new(content.map(|content| family_of(&content, cf)), options)
+        DBRawIterator::new(content.map(|content| clone_family(&content, cf)), options)
     }
 
-    /// All families as they are now.
+    /// Returns a snapshot of all column families.
     pub fn snapshot(&self) -> Snapshot<'_> {
         Snapshot { content: self.content(), lifetime: PhantomData }
     }
 
-    /// Makes a batch visible.
+    /// Applies a batch atomically.
     pub fn write_opt(&self, batch: WriteBatch, options: &WriteOptions) -> Result<(), Error> {
         if self.is_read_only {
-            return Err(Error::new("the database is open for reading only"));
+            return Err(Error::new("the database is read-only"));
         }
-        let flushes = options.without_journal && disk::flushes_by_itself();
+        let flushes = options.skip_wal && disk::should_flush_in_background();
         let mut open = self.open.lock();
         if !open.is_alive {
-            return Err(gone());
+            return Err(crashed_error());
         }
         let open = &mut *open;
         open.memory.apply(&batch.changes);
-        if options.without_journal {
+        if options.skip_wal {
             if flushes {
-                open.lasting.flushed = open.memory.clone();
+                open.persisted.flushed = open.memory.clone();
             }
             return Ok(());
         }
-        open.lasting.journal.push(batch.changes);
+        open.persisted.wal.push(batch.changes);
         if !options.sync {
             return Ok(());
         }
-        if std::mem::take(&mut open.fails) {
-            return Err(Error::new("IO error: the disk does not answer"));
+        if std::mem::take(&mut open.fail_next_sync) {
+            return Err(Error::new("IO error: injected fsync failure"));
         }
-        if !open.lies {
-            // All of it is synced: there is no telling it from what is flushed.
-            for batch in open.lasting.journal.drain(..) {
-                open.lasting.flushed.apply(&batch);
+        if !open.ignores_syncs {
+            // The whole WAL is now synced, which is indistinguishable from being flushed.
+            for batch in open.persisted.wal.drain(..) {
+                open.persisted.flushed.apply(&batch);
             }
         }
         Ok(())
     }
 
-    /// Removes what lies in files that hold nothing but the given keys: here, drawn
-    /// anew each time, all keys up to one of them.
+    /// Deletes the files that lie entirely within the key range. Simulated by deleting a random prefix of the
+    /// keys in the range.
     pub fn delete_file_in_range_cf(
         &self,
         cf: &impl AsColumnFamilyRef,
@@ -320,17 +327,17 @@ impl DB {
         let (start, end) = (start.as_ref(), end.as_ref());
         let is_within = |key: &[u8]| start <= key && key <= end;
         let keys: Vec<Bytes> =
-            family_of(&self.content()?, cf).keys().filter(|key| is_within(key)).cloned().collect();
-        let files = disk::draw(keys.len() + 1);
+            clone_family(&self.content()?, cf).keys().filter(|key| is_within(key)).cloned().collect();
+        let files = disk::random_below(keys.len() + 1);
         let Some(last) = keys.into_iter().take(files).last() else { return Ok(()) };
         let mut open = self.open.lock();
-        let is_gone = |key: &[u8]| is_within(key) && *key <= *last;
-        open.memory.delete(cf.name(), is_gone);
-        open.lasting.flushed.delete(cf.name(), is_gone);
+        let should_delete = |key: &[u8]| is_within(key) && *key <= *last;
+        open.memory.delete(cf.name(), should_delete);
+        open.persisted.flushed.delete(cf.name(), should_delete);
         Ok(())
     }
 
-    /// Writes all that is in memory to synced files.
+    /// Flushes all memtables to synced files.
     pub fn flush_cfs_opt<C: AsColumnFamilyRef>(
         &self,
         _families: &[&C],
@@ -338,38 +345,38 @@ impl DB {
     ) -> Result<(), Error> {
         let mut open = self.open.lock();
         if !open.is_alive {
-            return Err(gone());
+            return Err(crashed_error());
         }
-        if std::mem::take(&mut open.fails) {
-            return Err(Error::new("IO error: the disk does not answer"));
+        if std::mem::take(&mut open.fail_next_sync) {
+            return Err(Error::new("IO error: injected fsync failure"));
         }
-        open.lasting.flushed = open.memory.clone();
-        open.lasting.journal.clear();
-        open.lasting.synced = 0;
+        open.persisted.flushed = open.memory.clone();
+        open.persisted.wal.clear();
+        open.persisted.synced = 0;
         Ok(())
     }
 
-    /// A figure of a family.
+    /// Returns an integer property of a column family.
     pub fn property_int_value_cf(
         &self,
         cf: &impl AsColumnFamilyRef,
         name: impl Named,
     ) -> Result<Option<u64>, Error> {
-        let keys = || self.content().map(|content| family_of(&content, cf).size() as u64);
+        let keys = || self.content().map(|content| clone_family(&content, cf).size() as u64);
         if name.is(ESTIMATE_NUM_KEYS) { keys().map(Some) } else { Ok(None) }
     }
 
-    /// There is none.
+    /// Does nothing: there is no background work.
     pub fn cancel_all_background_work(&self, _wait: bool) {}
 
-    /// Takes a family away. Its entries stay where nobody finds them: only a database whose
-    /// folder goes is treated so.
+    /// Drops a column family. Its entries merely become unreachable, which suffices because Kvorum only does
+    /// this to a database whose directory it is about to remove.
     pub fn drop_cf(&mut self, name: &str) -> Result<(), Error> {
         self.families.retain(|family| &*family.0 != name);
         Ok(())
     }
 
-    /// Nothing is deleted.
+    /// Does nothing: no files are ever deleted.
     pub fn disable_file_deletions(&self) -> Result<(), Error> {
         Ok(())
     }
@@ -380,28 +387,28 @@ impl Drop for DB {
         let mut open = self.open.lock();
         if open.is_alive {
             open.is_alive = false;
-            let lasting = std::mem::take(&mut open.lasting);
+            let persisted = std::mem::take(&mut open.persisted);
             drop(open);
-            // Closing does not sync; what a process has written survives its end.
-            disk::release(self.number, lasting);
+            // Closing does not sync, but written data survives the exit of the process.
+            disk::release(self.number, persisted);
         }
     }
 }
 
-fn gone() -> Error {
+fn crashed_error() -> Error {
     Error::new("IO error: the machine is down")
 }
 
 fn parse(text: &str) -> Result<u64, Error> {
-    text.trim().parse().map_err(|_| Error::new(format!("Corruption: CURRENT says {text:?}")))
+    text.trim().parse().map_err(|_| Error::new(format!("Corruption: CURRENT contains {text:?}")))
 }
 
 fn read_table(dir: &Path) -> Result<Content, Error> {
     let file = fs::read(dir.join(TABLE)).map_err(|error| Error::new(error.to_string()))?;
-    Content::decode(&file).ok_or_else(|| Error::new("Corruption: a table file is damaged"))
+    Content::decode(&file).ok_or_else(|| Error::new("Corruption: malformed table file"))
 }
 
-fn family_of(content: &Content, cf: &impl AsColumnFamilyRef) -> Family {
+fn clone_family(content: &Content, cf: &impl AsColumnFamilyRef) -> Family {
     content.0.get(&**cf.name()).cloned().unwrap_or_else(Family::new_sync)
 }
 
@@ -410,14 +417,14 @@ fn lookup<'a>(content: &Content, cf: &impl AsColumnFamilyRef, key: &[u8]) -> Opt
     Some(DBPinnableSlice(Arc::clone(found), PhantomData))
 }
 
-/// All families at one moment.
+/// A point-in-time view of all column families.
 pub struct Snapshot<'a> {
     content: Result<Content, Error>,
     lifetime: PhantomData<&'a DB>,
 }
 
 impl Snapshot<'_> {
-    /// The value of a key.
+    /// Returns the value of a key.
     pub fn get_pinned_cf(
         &self,
         cf: &impl AsColumnFamilyRef,
@@ -429,32 +436,33 @@ impl Snapshot<'_> {
         }
     }
 
-    /// A walk over a family.
+    /// Returns an iterator over a column family.
     pub fn raw_iterator_cf_opt(
         &self,
         cf: &impl AsColumnFamilyRef,
         options: ReadOptions,
     ) -> DBRawIterator<'_> {
         let content = self.content.as_ref().map_err(Clone::clone);
-        DBRawIterator::new(content.map(|content| family_of(content, cf)), options)
+        DBRawIterator::new(content.map(|content| clone_family(content, cf)), options)
     }
 }
 
-/// A walk over a family.
+/// An iterator over a column family.
 pub struct DBRawIterator<'a> {
     family: Result<Family, Error>,
     options: ReadOptions,
-    at: Option<(Bytes, Bytes)>,
+    current: Option<(Bytes, Bytes)>,
     lifetime: PhantomData<&'a DB>,
 }
 
 impl DBRawIterator<'_> {
     fn new(family: Result<Family, Error>, options: ReadOptions) -> Self {
-        Self { family, options, at: None, lifetime: PhantomData }
+        Self { family, options, current: None, lifetime: PhantomData }
     }
 
-    /// Goes to the first or the last entry from `from` to `to` that is within bounds.
-    fn go(&mut self, from: Bound<&[u8]>, to: Bound<&[u8]>, forwards: bool) {
+    /// Seeks to the first (if `forwards`) or last entry between `from` and `to` that is within the iterator's
+    /// bounds.
+    fn seek_within(&mut self, from: Bound<&[u8]>, to: Bound<&[u8]>, forwards: bool) {
         let lower = self.options.lower.as_deref();
         let upper = self.options.upper.as_deref();
         let from = match (from, lower) {
@@ -478,7 +486,7 @@ impl DBRawIterator<'_> {
             }
             (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
         };
-        self.at = match &self.family {
+        self.current = match &self.family {
             Ok(family) if !is_empty => {
                 let mut range = family.range::<[u8], _>((from, to));
                 let entry = if forwards { range.next() } else { range.next_back() };
@@ -488,56 +496,56 @@ impl DBRawIterator<'_> {
         };
     }
 
-    /// Goes to the first entry.
+    /// Seeks to the first entry.
     pub fn seek_to_first(&mut self) {
-        self.go(Bound::Unbounded, Bound::Unbounded, true);
+        self.seek_within(Bound::Unbounded, Bound::Unbounded, true);
     }
 
-    /// Goes to the last entry.
+    /// Seeks to the last entry.
     pub fn seek_to_last(&mut self) {
-        self.go(Bound::Unbounded, Bound::Unbounded, false);
+        self.seek_within(Bound::Unbounded, Bound::Unbounded, false);
     }
 
-    /// Goes to the first entry at or after `key`.
+    /// Seeks to the first entry at or after `key`.
     pub fn seek(&mut self, key: impl AsRef<[u8]>) {
-        self.go(Bound::Included(key.as_ref()), Bound::Unbounded, true);
+        self.seek_within(Bound::Included(key.as_ref()), Bound::Unbounded, true);
     }
 
-    /// Goes to the last entry at or before `key`.
+    /// Seeks to the last entry at or before `key`.
     pub fn seek_for_prev(&mut self, key: impl AsRef<[u8]>) {
-        self.go(Bound::Unbounded, Bound::Included(key.as_ref()), false);
+        self.seek_within(Bound::Unbounded, Bound::Included(key.as_ref()), false);
     }
 
-    /// Goes one entry on.
+    /// Moves to the next entry.
     pub fn next(&mut self) {
-        if let Some((key, _)) = self.at.take() {
-            self.go(Bound::Excluded(&key), Bound::Unbounded, true);
+        if let Some((key, _)) = self.current.take() {
+            self.seek_within(Bound::Excluded(&key), Bound::Unbounded, true);
         }
     }
 
-    /// Goes one entry back.
+    /// Moves to the previous entry.
     pub fn prev(&mut self) {
-        if let Some((key, _)) = self.at.take() {
-            self.go(Bound::Unbounded, Bound::Excluded(&key), false);
+        if let Some((key, _)) = self.current.take() {
+            self.seek_within(Bound::Unbounded, Bound::Excluded(&key), false);
         }
     }
 
-    /// True if it is at an entry.
+    /// Returns whether the iterator is positioned at an entry.
     pub fn valid(&self) -> bool {
-        self.at.is_some()
+        self.current.is_some()
     }
 
-    /// The key here.
+    /// Returns the current key.
     pub fn key(&self) -> Option<&[u8]> {
-        self.at.as_ref().map(|(key, _)| &**key)
+        self.current.as_ref().map(|(key, _)| &**key)
     }
 
-    /// The key and the value here.
+    /// Returns the current key and value.
     pub fn item(&self) -> Option<(&[u8], &[u8])> {
-        self.at.as_ref().map(|(key, value)| (&**key, &**value))
+        self.current.as_ref().map(|(key, value)| (&**key, &**value))
     }
 
-    /// Why the walk is no good, if so.
+    /// Returns the iterator's error, if any.
     pub fn status(&self) -> Result<(), Error> {
         self.family.as_ref().map(|_| ()).map_err(Clone::clone)
     }

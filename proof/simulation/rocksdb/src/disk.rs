@@ -1,9 +1,9 @@
-//! The disks under the databases, and what crashes do to them.
+//! Simulated disks under the databases, and the effect of crashes on them.
 //!
-//! A database's lasting content is held here, by a number that stands in the file
-//! `CURRENT` of its folder, so that folders can be renamed and removed like real ones.
-//! A crash ends the databases below a folder for good: what still holds one can
-//! neither read nor write any more, like a process that is no more.
+//! A database's persisted contents are kept here, under a number stored in the `CURRENT` file of its
+//! directory, so directories can be renamed and removed like real ones. A crash permanently invalidates the
+//! open databases under a directory: remaining handles can neither read nor write, as if their process had
+//! died.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,84 +14,88 @@ use parking_lot::Mutex;
 
 use crate::content::{Change, Content};
 
-/// The events of databases in use.
-pub trait Fate {
-    /// A number below `bound`.
-    fn draw(&mut self, bound: usize) -> usize;
+/// Source of the random decisions that the simulated disks make.
+pub trait DiskRandomness {
+    /// Returns a random number below `bound`.
+    fn random_below(&mut self, bound: usize) -> usize;
 
-    /// How often, of a hundred batches, what is in memory reaches the disk by itself
-    /// after one.
+    /// Returns the probability, in percent, of a background flush after a batch.
     fn flush_percent(&self) -> usize;
 }
 
-/// How a process ends.
+/// The kind of a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Crash {
-    /// The process alone: what it has written is with the system and survives.
+    /// Only the process dies: its writes are in the OS page cache and survive.
     Process,
-    /// The machine: what was not synced may be gone.
+    /// The machine loses power: unsynced writes may be lost.
     Machine,
 }
 
-/// The part of a database that survives, and the part that may.
+/// The part of a database that survives a crash, and the part that may.
 #[derive(Debug, Default)]
-pub(crate) struct Lasting {
-    /// Is in synced files.
+pub(crate) struct Persisted {
+    /// Contents of the synced files.
     pub(crate) flushed: Content,
-    /// Batches of the journal after them; the first `synced` are synced.
-    pub(crate) journal: Vec<Vec<Change>>,
+    /// WAL batches written since; the first `synced` of them are synced.
+    pub(crate) wal: Vec<Vec<Change>>,
     pub(crate) synced: usize,
 }
 
 /// An open database, as the disk sees it.
 #[derive(Debug)]
-pub(crate) struct Open {
+pub(crate) struct OpenDb {
     pub(crate) dir: PathBuf,
     pub(crate) memory: Content,
-    pub(crate) lasting: Lasting,
+    pub(crate) persisted: Persisted,
     /// Cleared by a crash.
     pub(crate) is_alive: bool,
-    /// True if the next sync fails.
-    pub(crate) fails: bool,
-    /// True if syncs are answered and not done.
-    pub(crate) lies: bool,
+    /// Whether the next sync fails.
+    pub(crate) fail_next_sync: bool,
+    /// Whether syncs are acknowledged without being performed.
+    pub(crate) ignores_syncs: bool,
 }
 
 #[derive(Default)]
 struct Disks {
     next: u64,
-    closed: BTreeMap<u64, Lasting>,
-    open: BTreeMap<u64, Arc<Mutex<Open>>>,
-    fate: Option<Box<dyn Fate>>,
-    liars: bool,
+    closed: BTreeMap<u64, Persisted>,
+    open: BTreeMap<u64, Arc<Mutex<OpenDb>>>,
+    randomness: Option<Box<dyn DiskRandomness>>,
+    ignore_syncs: bool,
 }
 
 thread_local! {
     static DISKS: RefCell<Disks> = RefCell::default();
 }
 
-/// Begins a run on empty disks.
-pub fn begin(fate: impl Fate + 'static) {
-    DISKS.set(Disks { fate: Some(Box::new(fate)), ..Disks::default() });
+/// Starts a run with empty disks.
+pub fn begin(randomness: impl DiskRandomness + 'static) {
+    DISKS.set(Disks { randomness: Some(Box::new(randomness)), ..Disks::default() });
 }
 
-/// Lets all disks answer syncs that they have not done: what none may do.
-pub fn lie() {
-    DISKS.with_borrow_mut(|disks| disks.liars = true);
+/// Makes all disks acknowledge syncs without performing them, which no real disk may do.
+pub fn ignore_syncs() {
+    DISKS.with_borrow_mut(|disks| disks.ignore_syncs = true);
 }
 
-pub(crate) fn draw(limit: usize) -> usize {
-    DISKS.with_borrow_mut(|disks| disks.fate.as_mut().map_or(0, |fate| fate.draw(bound)))
-}
-
-/// True if memory reaches the disk by itself now.
-pub(crate) fn flushes_by_itself() -> bool {
+pub(crate) fn random_below(limit: usize) -> usize {
     DISKS.with_borrow_mut(|disks| {
-        disks.fate.as_mut().is_some_and(|fate| fate.draw(100) < fate.flush_percent())
+        disks.randomness.as_mut().map_or(0, |randomness| randomness.random_below(limit))
     })
 }
 
-/// Ends the databases below `root` as `crash` does.
+/// Decides whether a background flush happens now.
+pub(crate) fn should_flush_in_background() -> bool {
+    DISKS.with_borrow_mut(|disks| {
+        disks
+            .randomness
+            .as_mut()
+            .is_some_and(|randomness| randomness.random_below(100) < randomness.flush_percent())
+    })
+}
+
+/// Crashes the databases under `root`.
 pub fn crash(root: &Path, crash: Crash) {
     let open: Vec<_> = DISKS.with_borrow(|disks| {
         let below = disks.open.iter().filter(|(_, open)| open.lock().dir.starts_with(root));
@@ -100,49 +104,49 @@ pub fn crash(root: &Path, crash: Crash) {
     for (number, open) in open {
         let mut open = open.lock();
         open.is_alive = false;
-        let mut lasting = std::mem::take(&mut open.lasting);
+        let mut persisted = std::mem::take(&mut open.persisted);
         if crash == Crash::Machine {
-            let unsynced = lasting.journal.len() - lasting.synced;
-            let kept = lasting.synced + draw(unsynced + 1);
-            lasting.journal.truncate(kept);
+            let unsynced = persisted.wal.len() - persisted.synced;
+            let kept = persisted.synced + random_below(unsynced + 1);
+            persisted.wal.truncate(kept);
         }
-        lasting.synced = lasting.journal.len();
-        release(number, lasting);
+        persisted.synced = persisted.wal.len();
+        release(number, persisted);
     }
 }
 
-/// Lets the next sync of a database below `root` that has a journal fail; answers
-/// whether there is one.
+/// Makes the next sync or flush of each open database under `root` fail. Returns whether there is such a
+/// database.
 pub fn fail_next_sync(root: &Path) -> bool {
     let open: Vec<_> = DISKS.with_borrow(|disks| disks.open.values().map(Arc::clone).collect());
     let mut found = false;
     for open in open {
         let mut open = open.lock();
         if open.dir.starts_with(root) {
-            open.fails = true;
+            open.fail_next_sync = true;
             found = true;
         }
     }
     found
 }
 
-/// The content that is kept under `number`, which no one else then has; `None` if it is
-/// in use or unknown.
-pub(crate) fn acquire(number: u64) -> Option<Lasting> {
+/// Takes exclusive ownership of the contents stored under `number`. Returns `None` if they are in use or
+/// unknown.
+pub(crate) fn acquire(number: u64) -> Option<Persisted> {
     DISKS.with_borrow_mut(|disks| disks.closed.remove(&number))
 }
 
-/// The content that is kept under `number`, to look at.
+/// Returns a copy of the contents stored under `number`.
 pub(crate) fn peek(number: u64) -> Option<Content> {
     DISKS.with_borrow(|disks| {
-        let lasting = disks.closed.get(&number)?;
-        let mut content = lasting.flushed.clone();
-        lasting.journal.iter().for_each(|batch| content.apply(batch));
+        let persisted = disks.closed.get(&number)?;
+        let mut content = persisted.flushed.clone();
+        persisted.wal.iter().for_each(|batch| content.apply(batch));
         Some(content)
     })
 }
 
-/// A number for a new database.
+/// Allocates a number for a new database.
 pub(crate) fn new_number() -> u64 {
     DISKS.with_borrow_mut(|disks| {
         disks.next += 1;
@@ -150,18 +154,18 @@ pub(crate) fn new_number() -> u64 {
     })
 }
 
-pub(crate) fn register(number: u64, open: Open) -> Arc<Mutex<Open>> {
+pub(crate) fn register(number: u64, open: OpenDb) -> Arc<Mutex<OpenDb>> {
     DISKS.with_borrow_mut(|disks| {
-        let open = Arc::new(Mutex::new(Open { lies: disks.liars, ..open }));
+        let open = Arc::new(Mutex::new(OpenDb { ignores_syncs: disks.ignore_syncs, ..open }));
         disks.open.insert(number, Arc::clone(&open));
         open
     })
 }
 
-/// Takes an open database back.
-pub(crate) fn release(number: u64, lasting: Lasting) {
+/// Closes an open database and stores its persisted contents.
+pub(crate) fn release(number: u64, persisted: Persisted) {
     DISKS.with_borrow_mut(|disks| {
         disks.open.remove(&number);
-        disks.closed.insert(number, lasting);
+        disks.closed.insert(number, persisted);
     });
 }

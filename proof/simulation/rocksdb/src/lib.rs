@@ -1,11 +1,9 @@
-//! A database in memory with the interface of the `rocksdb` crate, as far as Kvorum
-//! uses it, that can be crashed.
+//! In-memory, crashable stand-in for the parts of the `rocksdb` crate that Kvorum uses.
 //!
-//! It keeps the promises on which Kvorum builds and no more: a batch is written whole
-//! or not at all; with a journal, what was synced survives a crash and the rest as a
-//! prefix; without one, all families survive at one batch that is not older than the
-//! last flush. The rest that a crash may leave is drawn by [`disk::Fate`]. It must never
-//! keep more than the real one promises.
+//! It provides the guarantees that Kvorum relies on and no more. A batch is atomic. With the WAL, synced
+//! writes survive a crash, along with some prefix of the unsynced ones. Without the WAL, all column families
+//! recover to the same batch, which is no older than the last flush. Beyond that, [`disk::Fate`] decides at
+//! random what survives. It must never preserve more than RocksDB guarantees.
 
 pub mod checkpoint;
 pub mod disk;

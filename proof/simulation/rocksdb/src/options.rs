@@ -1,7 +1,7 @@
-//! Options: all are taken, and those that decide what a crash leaves are kept.
+//! Options. All are accepted, but only those that affect reads or crash recovery are stored.
 
-/// Defines an options type whose setters do nothing: they tune what is not there.
-macro_rules! deaf {
+/// Defines an options type with no-op setters, for tuning that the simulation does not model.
+macro_rules! noop_options {
     ($(#[$doc:meta])* $name:ident { $($setter:ident($($kind:ty),*);)* }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Default)]
@@ -9,15 +9,15 @@ macro_rules! deaf {
 
         impl $name {
             $(
-                /// Changes nothing here.
+                /// Has no effect in the simulation.
                 pub fn $setter(&mut self $(, _: $kind)*) {}
             )*
         }
     };
 }
 
-deaf! {
-    /// Options of a table's format.
+noop_options! {
+    /// Table format options.
     BlockBasedOptions {
         set_block_cache(&Cache);
         set_cache_index_and_filter_blocks(bool);
@@ -31,22 +31,22 @@ deaf! {
     }
 }
 
-deaf! {
-    /// Options of a cache.
+noop_options! {
+    /// Cache options.
     LruCacheOptions {
         set_capacity(usize);
     }
 }
 
-deaf! {
-    /// Options of a flush.
+noop_options! {
+    /// Flush options.
     FlushOptions {
         set_wait(bool);
     }
 }
 
-deaf! {
-    /// Options of a database or a column family.
+noop_options! {
+    /// Database or column family options.
     Options {
         create_if_missing(bool);
         create_missing_column_families(bool);
@@ -101,7 +101,7 @@ deaf! {
 }
 
 impl Options {
-    /// Options that would say the same.
+    /// Returns default options; the string is ignored.
     pub fn get_options_from_string(&mut self, _options: &str) -> Result<Self, crate::Error> {
         Ok(Self)
     }
@@ -112,94 +112,94 @@ impl Options {
 pub struct Cache;
 
 impl Cache {
-    /// A cache.
+    /// Creates a cache.
     pub fn new_lru_cache(_capacity: usize) -> Self {
         Self
     }
 
-    /// A cache.
+    /// Creates a cache from options.
     pub fn new_lru_cache_opts(_options: &LruCacheOptions) -> Self {
         Self
     }
 
-    /// Bytes in use.
+    /// Returns the bytes in use, which is always 0.
     pub fn get_usage(&self) -> usize {
         0
     }
 }
 
-/// The place to which warnings would go.
+/// A sink for RocksDB's info log.
 #[derive(Debug, Clone)]
 pub struct InfoLogger;
 
 impl InfoLogger {
-    /// A logger that is never called.
+    /// Creates a logger that is never called.
     pub fn new_callback_logger(_level: LogLevel, _log: impl Fn(LogLevel, &str)) -> Self {
         Self
     }
 }
 
-/// Levels of warnings.
+/// Info log levels.
 #[derive(Debug, Clone, Copy)]
 pub enum LogLevel {
-    /// Of no interest.
+    /// Debugging details.
     Debug,
-    /// Of little interest.
+    /// Informational messages.
     Info,
-    /// Of interest.
+    /// Warnings.
     Warn,
-    /// Bad.
+    /// Errors.
     Error,
-    /// Worse.
+    /// Fatal errors.
     Fatal,
-    /// A heading.
+    /// The log header.
     Header,
 }
 
-/// Kinds of compression.
+/// Compression algorithms.
 #[derive(Debug, Clone, Copy)]
 pub enum DBCompressionType {
-    /// None.
+    /// No compression.
     None,
-    /// Quick.
+    /// LZ4.
     Lz4,
-    /// Thorough.
+    /// Zstandard.
     Zstd,
 }
 
-/// Kinds of indexes in blocks.
+/// Data block index types.
 #[derive(Debug, Clone, Copy)]
 pub enum DataBlockIndexType {
-    /// With hashes.
+    /// Binary search plus a hash index.
     BinaryAndHash,
 }
 
-/// Which files are merged first.
+/// Which files are compacted first.
 #[derive(Debug, Clone, Copy)]
 pub enum CompactionPri {
-    /// The files that overlap least.
+    /// The files that overlap least with the next level.
     MinOverlappingRatio,
-    /// The oldest.
+    /// The files with the oldest data.
     OldestSmallestSeqFirst,
 }
 
-/// The way in which recovery treats a damaged journal.
+/// How recovery treats a corrupt WAL.
 #[derive(Debug, Clone, Copy)]
 pub enum DBRecoveryMode {
-    /// It ends at the first damage.
+    /// Replay stops at the first corrupt record.
     PointInTime,
 }
 
 /// Which data a read may see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadTier {
-    /// All of it.
+    /// All data.
     All,
-    /// The data that a crash would leave.
+    /// Only data that would survive a crash.
     Persisted,
 }
 
-/// Options of reads.
+/// Read options.
 #[derive(Debug, Clone)]
 pub struct ReadOptions {
     pub(crate) lower: Option<Vec<u8>>,
@@ -214,52 +214,52 @@ impl Default for ReadOptions {
 }
 
 impl ReadOptions {
-    /// The first key that may be seen.
+    /// Sets the iterator's inclusive lower bound.
     pub fn set_iterate_lower_bound(&mut self, key: impl Into<Vec<u8>>) {
         self.lower = Some(key.into());
     }
 
-    /// The key before which a walk ends.
+    /// Sets the iterator's exclusive upper bound.
     pub fn set_iterate_upper_bound(&mut self, key: impl Into<Vec<u8>>) {
         self.upper = Some(key.into());
     }
 
-    /// Changes nothing here.
+    /// Has no effect in the simulation.
     pub fn fill_cache(&mut self, _fill: bool) {}
 
-    /// Which data may be seen.
+    /// Sets which data the read may see.
     pub fn set_read_tier(&mut self, tier: ReadTier) {
         self.tier = tier;
     }
 }
 
-/// Options of writes.
+/// Write options.
 #[derive(Debug, Clone, Default)]
 pub struct WriteOptions {
     pub(crate) sync: bool,
-    pub(crate) without_journal: bool,
+    pub(crate) skip_wal: bool,
 }
 
 impl WriteOptions {
-    /// True if the write returns only once it is on disk.
+    /// Sets whether the write is synced before it returns.
     pub fn set_sync(&mut self, sync: bool) {
         self.sync = sync;
     }
 
-    /// True if the write goes to memory only.
+    /// Sets whether the write skips the WAL and goes to the memtable only.
     pub fn disable_wal(&mut self, disable: bool) {
-        self.without_journal = disable;
+        self.skip_wal = disable;
     }
 }
 
-/// A column family that is to be opened.
+/// Describes a column family to open.
 #[derive(Debug, Clone)]
 pub struct ColumnFamilyDescriptor {
     pub(crate) name: String,
 }
 
 impl ColumnFamilyDescriptor {
-    /// The family called `name`.
+    /// Creates a descriptor for the column family `name`.
     pub fn new(name: impl Into<String>, _options: Options) -> Self {
         Self { name: name.into() }
     }

@@ -1,14 +1,14 @@
-//! Names of figures.
+//! Names of database properties.
 
 use std::ffi::CStr;
 
-/// The name of a figure.
+/// The name of a property.
 #[derive(Debug, PartialEq, Eq)]
 pub struct PropName(&'static str);
 
-/// Something that names a figure.
+/// A value that names a property.
 pub trait Named {
-    /// Whether it names this one.
+    /// Returns whether this is the property `name`.
     fn is(&self, name: &PropName) -> bool;
 }
 
@@ -19,21 +19,21 @@ impl Named for &PropName {
 }
 
 impl Named for &CStr {
-    /// Figures that the library has no names for are not kept here.
+    /// Properties that the `rocksdb` crate has no constant for are not simulated.
     fn is(&self, _: &PropName) -> bool {
         false
     }
 }
 
-/// Bytes in memory.
+/// Bytes in memtables.
 pub const CUR_SIZE_ALL_MEM_TABLES: &PropName = &PropName("memtables");
-/// Bytes of files without what waits to be merged.
+/// Bytes of live data, excluding what compaction will reclaim.
 pub const ESTIMATE_LIVE_DATA_SIZE: &PropName = &PropName("live data");
-/// Keys of a family.
+/// Number of keys in a column family.
 pub const ESTIMATE_NUM_KEYS: &PropName = &PropName("keys");
-/// Bytes of open files' descriptions.
+/// Bytes of memory used by table readers.
 pub const ESTIMATE_TABLE_READERS_MEM: &PropName = &PropName("readers");
-/// Bytes of files in use.
+/// Bytes of live SST files.
 pub const LIVE_SST_FILES_SIZE: &PropName = &PropName("live files");
-/// Bytes of files.
+/// Bytes of all SST files.
 pub const TOTAL_SST_FILES_SIZE: &PropName = &PropName("files");

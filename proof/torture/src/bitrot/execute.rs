@@ -1,185 +1,199 @@
-//! Carries the script of a run out, and waits until the nodes have mended themselves.
+//! Executes a run's script and waits for the nodes to repair themselves.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 use tokio::task::JoinHandle;
 
 use super::recover;
-use super::script::{During, Event, Hit, Script};
-use super::unreadable::unreadable;
+use super::script::{BitFlip, Event, NodeCondition, Script};
+use super::unreadable::describe_unreadable;
 use crate::bit_flip::flip;
-use crate::cluster::{Cluster, Node, Way, read_records};
-use crate::history::{Moment, Nanos, NodeId, NodeState, RestoredState};
+use crate::cluster::{Cluster, Node, ReplaceMode, read_records};
+use crate::history::{Nanos, NodeId, NodeState, RestoreTarget, RestoredState};
 use crate::restores;
-use crate::timeline::{Kind, Mishap};
-use crate::workload::{Recorded, Shared, stock};
+use crate::timeline::{FaultKind, FaultRecord};
+use crate::workload::{Recorded, Shared, write_cold_data};
 
-/// Keys that lie there when the first bit flips, and how many are written at once.
-const OLD: (usize, usize) = (240, 12);
-/// Keys that are written while a node is away, one by one: more log entries than are kept.
-const MEANWHILE: (usize, usize) = (130, 1);
-/// How long a call of an operator may take.
-const CALL: Duration = Duration::from_secs(20);
-/// Within this time a cluster serves again, and a new node has taken the place of an old one.
-const SERVED: Duration = Duration::from_secs(60);
-/// Within this time all nodes are whole again, on a busy machine.
-const MENDED: Duration = Duration::from_secs(60);
-/// Within this time two nodes elect a leader if they may, on a busy machine.
-const ELECTED: Duration = Duration::from_secs(6);
-/// How often it is looked.
-const LOOK: Duration = Duration::from_millis(100);
+/// Number of keys written before the first bit flips, and how many are written at once.
+const INITIAL_WRITES: (usize, usize) = (240, 12);
+/// Number of keys written, one at a time, while a node is down: more than the log retains.
+const WRITES_WHILE_DOWN: (usize, usize) = (130, 1);
+/// Timeout of an admin request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time allowed for the cluster to serve again, or for a node replacement to finish.
+const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for all nodes to become healthy, on a busy machine.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time within which two nodes elect a leader, if they are able to, on a busy machine.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(6);
+/// Polling interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The events of a run, and the violations that were found outside the checkers.
 #[derive(Debug, Default)]
-pub(super) struct Account {
-    pub(super) mishaps: Vec<Mishap>,
-    pub(super) broken: Vec<String>,
+pub(super) struct RunOutcome {
+    pub(super) fault_records: Vec<FaultRecord>,
+    pub(super) violations: Vec<String>,
 }
 
-/// A run that goes on.
-pub(super) struct Play<'c> {
+/// A run in progress.
+pub(super) struct ScriptRunner<'c> {
     cluster: &'c mut Cluster,
     script: Script,
     shared: Arc<Shared>,
-    dice: Dice,
-    /// Nodes by their ranks in the script.
+    rng: SeededRng,
+    /// Nodes, indexed by their rank in the script.
     order: Vec<NodeId>,
-    /// Writers whose time was over before they were done: they end with the clients.
-    late: Vec<JoinHandle<Recorded>>,
+    /// Writers that timed out before finishing; they stop together with the clients.
+    late_writers: Vec<JoinHandle<Recorded>>,
     recorded: Recorded,
     backups: Vec<PathBuf>,
-    /// True if a majority can't go on, and only a person can help.
-    is_stuck: bool,
-    pub(super) account: Account,
+    /// Whether the quorum is lost, so that only an operator can help.
+    has_lost_quorum: bool,
+    pub(super) outcome: RunOutcome,
 }
 
-/// The data that is there in the end.
-pub(super) enum Rest {
-    /// All nodes, each with what it shows as of an earlier revision too.
-    Whole(Vec<(NodeState, RestoredState)>),
-    /// The only node of a new cluster.
+/// The data at the end of a run.
+pub(super) enum FinalState {
+    /// Every node's state, each with a read at an earlier revision.
+    Healthy(Vec<(NodeState, RestoredState)>),
+    /// The only node of the cluster that `kvorum recover` created.
     Recovered(NodeState),
-    /// Nothing that could be judged.
-    Broken,
+    /// No state could be read.
+    Unavailable,
 }
 
-impl<'c> Play<'c> {
-    pub(super) fn new(cluster: &'c mut Cluster, script: Script, shared: Arc<Shared>, dice: Dice) -> Self {
+impl<'c> ScriptRunner<'c> {
+    pub(super) fn new(cluster: &'c mut Cluster, script: Script, shared: Arc<Shared>, rng: SeededRng) -> Self {
         Self {
             cluster,
             script,
             shared,
-            dice,
+            rng,
             order: Vec::new(),
-            late: Vec::new(),
+            late_writers: Vec::new(),
             recorded: Recorded::default(),
             backups: Vec::new(),
-            is_stuck: false,
-            account: Account::default(),
+            has_lost_quorum: false,
+            outcome: RunOutcome::default(),
         }
     }
 
-    /// Lets everything happen.
-    pub(super) async fn act(&mut self) -> Result<()> {
-        ensure!(self.write(OLD).await?, "a sound cluster takes no writes");
-        self.snapshots().await;
+    /// Executes the script.
+    pub(super) async fn run_script(&mut self) -> Result<()> {
+        ensure!(self.write(INITIAL_WRITES).await?, "the healthy cluster accepts no writes");
+        self.build_snapshots().await;
         self.order = self.cluster.ids();
         let leader = self.cluster.leader().await;
-        if let Some(place) = self.order.iter().position(|id| Some(*id) == leader) {
-            self.order.swap(place, usize::from(!self.script.strikes_leader));
+        if let Some(rank) = self.order.iter().position(|id| Some(*id) == leader) {
+            self.order.swap(rank, usize::from(!self.script.targets_leader));
         }
-        let Script { is_one_away, hits, events, .. } = self.script.clone();
+        let Script { is_one_down: is_one_away, flips, events, .. } = self.script.clone();
         if is_one_away {
             self.on_node(2, Node::kill)?;
-            self.write(MEANWHILE).await?;
-            self.snapshots().await;
+            self.write(WRITES_WHILE_DOWN).await?;
+            self.build_snapshots().await;
         }
-        for (rank, hit) in hits.iter().enumerate() {
-            self.strike(rank, hit).await?;
+        for (rank, bit_flip) in flips.iter().enumerate() {
+            self.flip_bit(rank, bit_flip).await?;
         }
         for event in events {
-            self.happen(event).await?;
+            self.run_event(event).await?;
         }
         self.cluster.heal()?;
         if !self.write((1, 1)).await? {
-            let told = self.status().await;
-            self.is_stuck = self.has_way_out(&told);
-            if !self.is_stuck {
-                let text = format!("nothing was written for {SERVED:?}; `kvorum status`: {told}");
-                self.account.broken.push(text);
+            let status = self.status().await;
+            self.has_lost_quorum = self.advises_recovery(&status);
+            if !self.has_lost_quorum {
+                let text =
+                    format!("no write succeeded for {AVAILABILITY_TIMEOUT:?}; `kvorum status`: {status}");
+                self.outcome.violations.push(text);
             }
         }
         Ok(())
     }
 
     /// Adds an event that ends now to the report's timeline.
-    fn record(&mut self, (fault, kind, rank): (&str, Kind, Option<usize>), begun: Nanos, detail: String) {
-        let (fault, ended) = (fault.to_owned(), self.cluster.now());
+    fn record(
+        &mut self,
+        (fault, kind, rank): (&str, FaultKind, Option<usize>),
+        started_at: Nanos,
+        detail: String,
+    ) {
+        let (fault, end) = (fault.to_owned(), self.cluster.now());
         let nodes = rank.and_then(|rank| self.order.get(rank)).copied().into_iter().collect();
-        self.account.mishaps.push(Mishap { fault, kind, detail, nodes, count: 1, begun, ended });
+        self.outcome.fault_records.push(FaultRecord {
+            fault,
+            kind,
+            detail,
+            nodes,
+            count: 1,
+            start: started_at,
+            end,
+        });
     }
 
-    /// True if a majority was damaged, and people are told what to do about it.
-    fn has_way_out(&self, status: &str) -> bool {
-        self.script.hits.len() > 1 && status.contains("`kvorum recover`")
+    /// Returns whether a majority was corrupted and `status` advises disaster recovery.
+    fn advises_recovery(&self, status: &str) -> bool {
+        self.script.flips.len() > 1 && status.contains("`kvorum recover`")
     }
 
-    async fn strike(&mut self, rank: usize, hit: &Hit) -> Result<()> {
-        match hit.during {
-            During::Run => {}
-            During::Stop => self.on_node(rank, Node::terminate)?,
-            During::Crash => self.on_node(rank, Node::kill)?,
+    async fn flip_bit(&mut self, rank: usize, bit_flip: &BitFlip) -> Result<()> {
+        match bit_flip.condition {
+            NodeCondition::Running => {}
+            NodeCondition::Stopped => self.on_node(rank, Node::terminate)?,
+            NodeCondition::Crashed => self.on_node(rank, Node::kill)?,
         }
-        if hit.during != During::Run {
+        if bit_flip.condition != NodeCondition::Running {
             self.wait_until_down(rank).await?;
         }
-        // It starts when the one that has everything is down.
-        let starts_later = self.script.events.contains(&Event::Relief);
+        // In this script the node only starts once the up-to-date node is down.
+        let starts_later = self.script.events.contains(&Event::RejoinWhileHealthyNodeDown);
         let Some(node) = self.order.get(rank).and_then(|id| self.cluster.node_mut(*id)) else {
             return Ok(());
         };
-        let damage = flip(&node.disk.data(), hit.place, hit.seed, 1)?;
-        let damage = damage.unwrap_or_else(|| "nothing".to_owned());
-        node.note(&format!("damaged {damage}"))?;
-        node.set_damage(damage.clone());
-        let detail = format!("node {} {}: {damage}", node.id, hit.during);
-        if hit.during != During::Run && !starts_later {
-            node.let_run();
+        let corruption = flip(&node.disk.data(), bit_flip.file_kind, bit_flip.seed, 1)?;
+        let corruption = corruption.unwrap_or_else(|| "nothing".to_owned());
+        node.log_line(&format!("corrupted {corruption}"))?;
+        node.set_corruption(corruption.clone());
+        let detail = format!("node {} {}: {corruption}", node.id, bit_flip.condition);
+        if bit_flip.condition != NodeCondition::Running && !starts_later {
+            node.release();
         }
-        self.record(("bit-flip", Kind::BitFlip, Some(rank)), self.cluster.now(), detail);
+        self.record(("bit-flip", FaultKind::BitFlip, Some(rank)), self.cluster.now(), detail);
         self.cluster.tick().await
     }
 
-    async fn happen(&mut self, event: Event) -> Result<()> {
+    async fn run_event(&mut self, event: Event) -> Result<()> {
         let order = self.order.clone();
         let id = |rank: usize| order.get(rank).copied().unwrap_or_default();
-        let begun = self.cluster.now();
-        let told = match event {
-            Event::Return => {
-                self.let_run(2);
-                format!("node {} came back", id(2))
+        let started_at = self.cluster.now();
+        let description = match event {
+            Event::Rejoin => {
+                self.release(2);
+                format!("node {} rejoined", id(2))
             }
-            Event::Relief => {
+            Event::RejoinWhileHealthyNodeDown => {
                 self.on_node(1, Node::kill)?;
-                self.let_run(0);
-                self.let_run(2);
-                let end = Instant::now() + ELECTED;
-                while self.cluster.leader().await.is_none() && Instant::now() < end {
-                    self.cluster.tend(LOOK).await?;
+                self.release(0);
+                self.release(2);
+                let deadline = Instant::now() + ELECTION_TIMEOUT;
+                while self.cluster.leader().await.is_none() && Instant::now() < deadline {
+                    self.cluster.supervise_for(POLL_INTERVAL).await?;
                 }
-                let time = self.dice.millis(1_000, 3_000);
-                self.cluster.tend(time).await?;
-                self.let_run(1);
-                format!("node {} came back while node {} was down", id(2), id(1))
+                let time = self.rng.millis(1_000, 3_000);
+                self.cluster.supervise_for(time).await?;
+                self.release(1);
+                format!("node {} rejoined while node {} was down", id(2), id(1))
             }
             Event::Restart(rank) => {
                 self.on_node(rank, Node::terminate)?;
                 self.wait_until_down(rank).await?;
-                self.let_run(rank);
+                self.release(rank);
                 format!("node {} was restarted", id(rank))
             }
             Event::PowerCut => {
@@ -187,63 +201,63 @@ impl<'c> Play<'c> {
                     self.on_node(rank, Node::kill)?;
                 }
                 for rank in 0..self.order.len() {
-                    self.let_run(rank);
+                    self.release(rank);
                 }
                 "all nodes crashed at once".to_owned()
             }
             Event::Replace(rank) => self.replace(rank).await?,
             Event::Snapshots => {
-                self.snapshots().await;
-                "all made snapshots".to_owned()
+                self.build_snapshots().await;
+                "all nodes built snapshots".to_owned()
             }
             Event::Backup(rank) => self.back_up(rank).await,
         };
-        self.record(event.fault(), begun, told);
-        // Some time for what it sets off.
-        let pause = self.dice.millis(200, 2_000);
-        self.cluster.tend(pause).await
+        self.record(event.fault(), started_at, description);
+        // Allow time for the event's consequences.
+        let delay = self.rng.millis(200, 2_000);
+        self.cluster.supervise_for(delay).await
     }
 
     async fn replace(&mut self, rank: usize) -> Result<String> {
         let Some(old) = self.order.get(rank).copied() else { return Ok(String::new()) };
-        // A node that still joins would be removed, and its own replacement would never end.
+        // Removing a node that is still joining would keep its own replacement from ever finishing.
         if self.cluster.is_replacing(old) {
-            return Ok(format!("node {old} was not replaced, as it had not taken its own place yet"));
+            return Ok(format!("node {old} was not replaced because it was still joining"));
         }
-        let new = self.cluster.replace(old, Way::AtOnce, Duration::ZERO)?;
+        let new = self.cluster.replace(old, ReplaceMode::SingleStep, Duration::ZERO)?;
         if let Some(slot) = self.order.get_mut(rank) {
             *slot = new;
         }
-        let end = Instant::now() + SERVED;
+        let deadline = Instant::now() + AVAILABILITY_TIMEOUT;
         while self.cluster.is_replacing(new) {
-            if Instant::now() > end {
-                return Ok(format!("node {new} did not take the place of node {old} within {SERVED:?}"));
+            if Instant::now() > deadline {
+                return Ok(format!("node {new} did not replace node {old} within {AVAILABILITY_TIMEOUT:?}"));
             }
-            self.cluster.tend(LOOK).await?;
+            self.cluster.supervise_for(POLL_INTERVAL).await?;
         }
-        Ok(format!("node {new} took the place of node {old}"))
+        Ok(format!("node {new} replaced node {old}"))
     }
 
-    /// Makes a backup through a node. It may fail; if it does not, it must be good.
+    /// Takes a backup through a node. It may fail, but a backup that succeeds must be correct.
     async fn back_up(&mut self, rank: usize) -> String {
         let Some(node) = self.node(rank) else {
             return String::new();
         };
         let id = node.id;
-        let path = self.cluster.settings.folder.join(format!("{}.backup", self.backups.len()));
+        let path = self.cluster.settings.dir.join(format!("{}.backup", self.backups.len()));
         let mut command = restores::command(&self.cluster.settings.binary);
         command.args(["backup", "create"]).arg(&path).args(["--endpoints", node.direct()]);
         if !restores::run(command).await.is_ok_and(|output| output.status.success()) {
-            return format!("node {id} gave no backup");
+            return format!("the backup through node {id} failed");
         }
         self.backups.push(path);
-        format!("a backup was made through node {id}")
+        format!("a backup was taken through node {id}")
     }
 
-    async fn snapshots(&self) {
+    async fn build_snapshots(&self) {
         for node in self.cluster.nodes() {
-            // A node that is down or damaged makes none.
-            self.cluster.ask(node, "/v1/snapshot", String::new(), CALL).await;
+            // A node that is down or corrupt builds none.
+            self.cluster.post_and_forget(node, "/v1/snapshot", String::new(), REQUEST_TIMEOUT).await;
         }
     }
 
@@ -251,46 +265,47 @@ impl<'c> Play<'c> {
         self.cluster.node(*self.order.get(rank)?)
     }
 
-    fn on_node(&mut self, rank: usize, act: fn(&mut Node) -> Result<()>) -> Result<()> {
-        self.order.get(rank).and_then(|id| self.cluster.node_mut(*id)).map_or(Ok(()), act)
+    fn on_node(&mut self, rank: usize, action: fn(&mut Node) -> Result<()>) -> Result<()> {
+        self.order.get(rank).and_then(|id| self.cluster.node_mut(*id)).map_or(Ok(()), action)
     }
 
-    fn let_run(&mut self, rank: usize) {
+    fn release(&mut self, rank: usize) {
         if let Some(node) = self.order.get(rank).and_then(|id| self.cluster.node_mut(*id)) {
-            node.let_run();
+            node.release();
         }
     }
 
     async fn wait_until_down(&mut self, rank: usize) -> Result<()> {
         while self.node(rank).is_some_and(Node::is_running) {
-            self.cluster.tend(LOOK).await?;
+            self.cluster.supervise_for(POLL_INTERVAL).await?;
         }
         Ok(())
     }
 
-    /// Writes new keys, and looks after the cluster meanwhile. False if that took too long.
-    async fn write(&mut self, (count, together): (usize, usize)) -> Result<bool> {
-        let writing = tokio::spawn(stock(Arc::clone(&self.shared), self.dice.fork(), count, together));
-        let end = Instant::now() + SERVED;
-        while !writing.is_finished() {
-            if Instant::now() > end {
-                self.late.push(writing);
+    /// Writes new keys while supervising the cluster. Returns false on timeout.
+    async fn write(&mut self, (count, batch_size): (usize, usize)) -> Result<bool> {
+        let writer =
+            tokio::spawn(write_cold_data(Arc::clone(&self.shared), self.rng.fork(), count, batch_size));
+        let deadline = Instant::now() + AVAILABILITY_TIMEOUT;
+        while !writer.is_finished() {
+            if Instant::now() > deadline {
+                self.late_writers.push(writer);
                 return Ok(false);
             }
-            self.cluster.tend(LOOK).await?;
+            self.cluster.supervise_for(POLL_INTERVAL).await?;
         }
-        self.take_in(writing).await;
+        self.join_writer(writer).await;
         Ok(true)
     }
 
-    async fn take_in(&mut self, writing: JoinHandle<Recorded>) {
-        match writing.await {
-            Ok(recorded) => self.recorded.take_in(recorded),
-            Err(error) => self.account.broken.push(format!("a client failed: {error}")),
+    async fn join_writer(&mut self, writer: JoinHandle<Recorded>) {
+        match writer.await {
+            Ok(recorded) => self.recorded.merge(recorded),
+            Err(error) => self.outcome.violations.push(format!("a client failed: {error}")),
         }
     }
 
-    /// The words of `kvorum status` for people.
+    /// Returns the human-readable output of `kvorum status`.
     async fn status(&self) -> String {
         let addresses = self.cluster.nodes().map(Node::direct);
         let mut command = restores::command(&self.cluster.settings.binary);
@@ -301,88 +316,97 @@ impl<'c> Play<'c> {
         }
     }
 
-    /// Starts all nodes anew, so that none has anything in memory, and waits until each of them is whole
-    /// and can be read in full, now and as of an earlier revision.
-    pub(super) async fn rest(&mut self) -> Rest {
-        let (begun, restarted) = (Instant::now(), self.cluster.now());
+    /// Restarts all nodes to clear their caches, then waits until each is healthy and fully readable, at the
+    /// current and at an earlier revision.
+    pub(super) async fn read_final_state(&mut self) -> FinalState {
+        let (started_at, restarted) = (Instant::now(), self.cluster.now());
         let started = self.cluster.stop().await.and_then(|()| self.cluster.heal());
-        let mut seen = started.err().map(|error| format!("{error:#}")).unwrap_or_default();
-        while begun.elapsed() < MENDED && !self.cluster.nodes().any(Node::is_given_up) && !self.is_stuck {
-            match self.look().await {
+        let mut last_error = started.err().map(|error| format!("{error:#}")).unwrap_or_default();
+        while started_at.elapsed() < REPAIR_TIMEOUT
+            && !self.cluster.nodes().any(Node::is_crash_looping)
+            && !self.has_lost_quorum
+        {
+            match self.try_read_all().await {
                 Ok(states) => {
-                    let detail = format!("all nodes were healthy {:.0?} after a restart", begun.elapsed());
-                    self.record(("restart", Kind::Restart, None), restarted, detail);
-                    return Rest::Whole(states);
+                    let detail =
+                        format!("all nodes were healthy {:.0?} after a restart", started_at.elapsed());
+                    self.record(("restart", FaultKind::Restart, None), restarted, detail);
+                    return FinalState::Healthy(states);
                 }
-                Err(error) => seen = format!("{error:#}"),
+                Err(error) => last_error = format!("{error:#}"),
             }
-            if let Err(error) = self.cluster.tend(LOOK).await {
-                seen = format!("{error:#}");
+            if let Err(error) = self.cluster.supervise_for(POLL_INTERVAL).await {
+                last_error = format!("{error:#}");
             }
         }
-        let time = begun.elapsed();
-        let left = unreadable(self.cluster, &self.recorded.operations).await;
-        let told = self.status().await;
-        if self.is_stuck || self.has_way_out(&told) {
-            let detail = "`kvorum recover`, as `kvorum status` said".to_owned();
-            self.record(("recover", Kind::Maintenance, None), self.cluster.now(), detail);
+        let time = started_at.elapsed();
+        let unreadable_summary = describe_unreadable(self.cluster, &self.recorded.operations).await;
+        let status = self.status().await;
+        if self.has_lost_quorum || self.advises_recovery(&status) {
+            let detail = "`kvorum recover`, as advised by `kvorum status`".to_owned();
+            self.record(("recover", FaultKind::Maintenance, None), self.cluster.now(), detail);
             match recover::recover(self.cluster).await {
-                Ok(state) => return Rest::Recovered(state),
-                Err(error) => self.account.broken.push(format!("{error:#}")),
+                Ok(state) => return FinalState::Recovered(state),
+                Err(error) => self.outcome.violations.push(format!("{error:#}")),
             }
         }
-        let text = format!("the nodes are not whole after {time:?}: {seen}; {left}; `kvorum status`: {told}");
-        self.account.broken.push(text);
-        Rest::Broken
+        let text = format!(
+            "the nodes are not healthy after {time:?}: {last_error}; {unreadable_summary}; `kvorum status`: {status}"
+        );
+        self.outcome.violations.push(text);
+        FinalState::Unavailable
     }
 
-    async fn look(&mut self) -> Result<Vec<(NodeState, RestoredState)>> {
+    async fn try_read_all(&mut self) -> Result<Vec<(NodeState, RestoredState)>> {
         for (id, status) in self.cluster.statuses().await {
-            if let Some(damage) = status.map_err(|error| anyhow!("node {id}: {error}"))?.corruption {
-                bail!("node {id} is damaged: {damage}");
+            if let Some(corruption) = status.map_err(|error| anyhow!("node {id}: {error}"))?.corruption {
+                bail!("node {id} is corrupt: {corruption}");
             }
         }
         let mut all = Vec::new();
         for state in self.cluster.final_states(Duration::from_secs(10)).await? {
-            let past = self.past(&state).await?;
-            all.push((state, past));
+            let earlier = self.read_earlier_revision(&state).await?;
+            all.push((state, earlier));
         }
         Ok(all)
     }
 
-    /// The records of a node as of an earlier revision.
-    async fn past(&mut self, state: &NodeState) -> Result<RestoredState> {
-        let revision = 2 + self.dice.below(state.revision.max(3) as usize - 2) as i64;
-        let node = self.cluster.node(state.node).context("there is no such node")?;
+    /// Reads a node's records at a random earlier revision.
+    async fn read_earlier_revision(&mut self, state: &NodeState) -> Result<RestoredState> {
+        let revision = 2 + self.rng.below(state.revision.max(3) as usize - 2) as i64;
+        let node = self.cluster.node(state.node).context("no such node")?;
         let at = format!("&revision={revision}");
         let (id, records) = (node.id, read_records(&self.cluster.http, node.direct(), &at, revision).await);
         let records = records.with_context(|| format!("node {id} at revision {revision}"))?;
-        let records = records.with_context(|| format!("node {id} does not show revision {revision}"))?;
-        Ok(RestoredState { wanted: Moment::Revision(revision), revision, records })
+        let records = records.with_context(|| format!("node {id} does not serve revision {revision}"))?;
+        Ok(RestoredState { wanted: RestoreTarget::Revision(revision), revision, records })
     }
 
-    /// The calls of those who wrote for the script. The clients must have been told to end.
+    /// Returns the operations of the script's own writers. The clients must have been told to stop.
     pub(super) async fn take_recorded(&mut self) -> Recorded {
-        for writing in std::mem::take(&mut self.late) {
-            self.take_in(writing).await;
+        for writer in std::mem::take(&mut self.late_writers) {
+            self.join_writer(writer).await;
         }
         std::mem::take(&mut self.recorded)
     }
 
-    /// Damage must stay where it struck, also if it is mended elsewhere.
-    fn look_for_spread(&mut self) {
-        for node in self.cluster.nodes().filter(|node| node.damage.is_none()) {
+    /// Checks that corruption has not spread to other nodes, even if they have repaired it since.
+    fn check_no_spread(&mut self) {
+        for node in self.cluster.nodes().filter(|node| node.corruption.is_none()) {
             if let Some(line) = node.log().lines().find(|line| line.contains(r#"event="storage_corrupt""#)) {
-                let text = format!("node {}, on which no bit flipped, has damage: {line}", node.id);
-                self.account.broken.push(text);
+                let text = format!(
+                    "node {} reports corruption although none of its bits were flipped: {line}",
+                    node.id
+                );
+                self.outcome.violations.push(text);
             }
         }
     }
 
-    /// Ends all nodes; gives the account, and the backups that are to be good.
-    pub(super) async fn end(mut self) -> (Account, Vec<PathBuf>) {
+    /// Stops all nodes. Returns the outcome and the backups to verify.
+    pub(super) async fn finish(mut self) -> (RunOutcome, Vec<PathBuf>) {
         self.cluster.shut_down().await;
-        self.look_for_spread();
-        (self.account, self.backups)
+        self.check_no_spread();
+        (self.outcome, self.backups)
     }
 }

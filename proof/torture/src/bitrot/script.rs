@@ -1,155 +1,161 @@
-//! The script of a run: which bits flip when, and what an operator or a power cut does next.
+//! The script of a run: which bits flip when, and which routine events follow.
 //!
-//! All of it follows from the seed alone. Nodes stand in it by rank: the leader of the moment at which the
-//! first bit flips has rank 0 or 1, as drawn.
+//! The script depends only on the seed. It refers to nodes by rank; the leader at the time of the first flip
+//! has rank 0 or 1.
 
 use std::fmt;
 
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 
 use crate::bit_flip::FileKind;
-use crate::timeline::Kind;
+use crate::timeline::FaultKind;
 
-/// Ranks of the nodes. One bit flips on the first, in runs of the other kind another one on the second.
+/// Number of nodes. A bit flips on rank 0 and, in two-node runs, another on rank 1.
 const NODES: usize = 3;
 
-/// All that is drawn for a run.
+/// All random choices of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Script {
-    /// True if the leader has rank 0.
-    pub(super) strikes_leader: bool,
-    /// True if the node of the last rank is down from before the bits flip, for longer than the others' logs
-    /// reach back.
-    pub(super) is_one_away: bool,
-    /// The bits that flip.
-    pub(super) hits: Vec<Hit>,
-    /// The events afterwards, one after the other.
+    /// Whether the leader has rank 0.
+    pub(super) targets_leader: bool,
+    /// Whether the last node is down from before the flips, for longer than the others retain their logs.
+    pub(super) is_one_down: bool,
+    /// The bit flips.
+    pub(super) flips: Vec<BitFlip>,
+    /// The subsequent events, in order.
     pub(super) events: Vec<Event>,
 }
 
-/// A bit that flips.
+/// One bit flip.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Hit {
-    /// In which kind of file.
-    pub(super) place: FileKind,
-    /// The seed of the choice of a file and a bit.
+pub(super) struct BitFlip {
+    /// The kind of file.
+    pub(super) file_kind: FileKind,
+    /// Seed that selects the file and the bit.
     pub(super) seed: u64,
-    /// The state of the node at that moment.
-    pub(super) during: During,
+    /// The node's state when the bit flips.
+    pub(super) condition: NodeCondition,
 }
 
-/// The state of a node whose bit flips.
+/// The state of a node when its bit flips.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum During {
-    /// It runs.
-    Run,
-    /// It was stopped in order, and starts afterwards.
-    Stop,
-    /// It was killed, and starts afterwards.
-    Crash,
+pub(super) enum NodeCondition {
+    /// It is running.
+    Running,
+    /// It was shut down gracefully, and restarts afterwards.
+    Stopped,
+    /// It was killed, and restarts afterwards.
+    Crashed,
 }
 
-/// Something that happens to a cluster now and then.
+/// A routine event in a cluster's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Event {
-    /// The node that was away comes back.
-    Return,
-    /// The same, but the one sound node that has everything is down for a while. What the others had
-    /// acknowledged must not go with it.
-    Relief,
-    /// A node is started again.
+    /// The node that was down rejoins.
+    Rejoin,
+    /// The node that was down rejoins while the only healthy, up-to-date node is down for a while.
+    /// Acknowledged writes must survive this.
+    RejoinWhileHealthyNodeDown,
+    /// A node is restarted.
     Restart(usize),
-    /// All nodes crash at once, and start.
+    /// All nodes crash at once and restart.
     PowerCut,
-    /// A new node takes the place of one, whose folder is deleted.
+    /// A node is replaced by a new one, and its data directory is deleted.
     Replace(usize),
-    /// All nodes make a snapshot.
+    /// All nodes build a snapshot.
     Snapshots,
-    /// Somebody makes a backup through a node.
+    /// A backup is taken through a node.
     Backup(usize),
 }
 
 impl Event {
     /// Returns the event's name and category in the report, and the rank of its node (`None` for all).
-    pub(super) fn fault(self) -> (&'static str, Kind, Option<usize>) {
+    pub(super) fn fault(self) -> (&'static str, FaultKind, Option<usize>) {
         match self {
-            Self::Return => ("restart", Kind::Restart, Some(2)),
-            Self::Relief => ("kill-one", Kind::Kill, Some(1)),
-            Self::Restart(rank) => ("restart", Kind::Restart, Some(rank)),
-            Self::PowerCut => ("kill-all", Kind::Kill, None),
-            Self::Replace(rank) => ("membership", Kind::Membership, Some(rank)),
-            Self::Snapshots => ("snapshot", Kind::Maintenance, None),
-            Self::Backup(rank) => ("backup", Kind::Maintenance, Some(rank)),
+            Self::Rejoin => ("restart", FaultKind::Restart, Some(2)),
+            Self::RejoinWhileHealthyNodeDown => ("kill-one", FaultKind::Kill, Some(1)),
+            Self::Restart(rank) => ("restart", FaultKind::Restart, Some(rank)),
+            Self::PowerCut => ("kill-all", FaultKind::Kill, None),
+            Self::Replace(rank) => ("membership", FaultKind::Membership, Some(rank)),
+            Self::Snapshots => ("snapshot", FaultKind::Maintenance, None),
+            Self::Backup(rank) => ("backup", FaultKind::Maintenance, Some(rank)),
         }
     }
 }
 
 impl Script {
-    /// Draws a run in which bits flip on so many nodes.
-    pub(super) fn draw(dice: &mut Dice, damaged: usize) -> Self {
-        let is_one_away = dice.chance(40);
-        let is_relieved = is_one_away && damaged == 1 && dice.chance(40);
-        let hits = (0..damaged.clamp(1, NODES - 1)).map(|_| Hit {
-            place: draw_place(dice),
-            seed: dice.next(),
-            during: *dice.pick(&[During::Run, During::Run, During::Stop, During::Crash]),
+    /// Generates a script in which bits flip on `corrupt_nodes` nodes.
+    pub(super) fn generate(rng: &mut SeededRng, corrupt_nodes: usize) -> Self {
+        let is_one_down = rng.chance(40);
+        let is_healthy_node_down = is_one_down && corrupt_nodes == 1 && rng.chance(40);
+        let flips = (0..corrupt_nodes.clamp(1, NODES - 1)).map(|_| BitFlip {
+            file_kind: random_file_kind(rng),
+            seed: rng.next(),
+            condition: *rng.pick(&[
+                NodeCondition::Running,
+                NodeCondition::Running,
+                NodeCondition::Stopped,
+                NodeCondition::Crashed,
+            ]),
         });
-        let mut hits: Vec<_> = hits.collect();
-        if is_relieved && dice.chance(50) {
-            // The others can only miss what came last.
-            for hit in &mut hits {
-                (hit.place, hit.during) = (FileKind::LogEnd, During::Crash);
+        let mut flips: Vec<_> = flips.collect();
+        if is_healthy_node_down && rng.chance(50) {
+            // Corrupt the log's tail: only the most recent entries can be missing from the other nodes.
+            for flip in &mut flips {
+                (flip.file_kind, flip.condition) = (FileKind::LogWalTail, NodeCondition::Crashed);
             }
         }
-        let strikes_leader = dice.chance(60);
-        let mut events = match (is_one_away, is_relieved) {
+        let targets_leader = rng.chance(60);
+        let mut events = match (is_one_down, is_healthy_node_down) {
             (false, _) => Vec::new(),
-            (true, false) => vec![Event::Return],
-            (true, true) => vec![Event::Relief],
+            (true, false) => vec![Event::Rejoin],
+            (true, true) => vec![Event::RejoinWhileHealthyNodeDown],
         };
-        for _ in 0..=dice.below(3) {
-            events.push(match dice.below(10) {
-                0 | 1 => Event::Restart(dice.below(NODES)),
+        for _ in 0..=rng.below(3) {
+            events.push(match rng.below(10) {
+                0 | 1 => Event::Restart(rng.below(NODES)),
                 2 | 3 => Event::PowerCut,
-                // Never one that is damaged: that is the way out, and not what spreads the damage.
-                4..=6 => Event::Replace(damaged + dice.below(NODES - damaged)),
+                // Never replace a corrupt node: that would cure the corruption rather than risk spreading it.
+                4..=6 => Event::Replace(corrupt_nodes + rng.below(NODES - corrupt_nodes)),
                 7 => Event::Snapshots,
-                _ => Event::Backup(dice.below(NODES)),
+                _ => Event::Backup(rng.below(NODES)),
             });
         }
-        Self { strikes_leader, is_one_away, hits, events }
+        Self { targets_leader, is_one_down, flips, events }
     }
 
-    /// True if it can show the planted bug of that name.
-    pub(super) fn can_show(&self, mutant: &str) -> bool {
-        let (hit, event) = (self.hits.first().map(|hit| (hit.place, hit.during)), self.events.first());
+    /// Returns whether this script can expose the named mutant.
+    pub(super) fn can_expose(&self, mutant: &str) -> bool {
+        let (flip, event) =
+            (self.flips.first().map(|flip| (flip.file_kind, flip.condition)), self.events.first());
         match mutant {
             "vote-after-loss" => {
-                hit == Some((FileKind::LogEnd, During::Crash)) && event == Some(&Event::Relief)
+                flip == Some((FileKind::LogWalTail, NodeCondition::Crashed))
+                    && event == Some(&Event::RejoinWhileHealthyNodeDown)
             }
-            // The leader sends its state before it has read it.
+            // The leader must send its state before it has read the corrupt part.
             "take-over-unread" => {
-                matches!(hit, Some((FileKind::StateTable | FileKind::StateBlob, During::Run)))
-                    && matches!(event, Some(Event::Return | Event::Replace(_)))
-                    && self.strikes_leader
+                matches!(flip, Some((FileKind::StateTable | FileKind::StateBlob, NodeCondition::Running)))
+                    && matches!(event, Some(Event::Rejoin | Event::Replace(_)))
+                    && self.targets_leader
             }
             _ => true,
         }
     }
 }
 
-/// Half of all bits are those of data, as on disks.
-fn draw_place(dice: &mut Dice) -> FileKind {
+/// Picks a file kind. Half of the picks are data files, which take up most of a real disk.
+fn random_file_kind(rng: &mut SeededRng) -> FileKind {
     let data = [FileKind::StateTable, FileKind::StateTable, FileKind::StateBlob];
-    if dice.chance(50) { *dice.pick(&data) } else { *dice.pick(&FileKind::ALL) }
+    if rng.chance(50) { *rng.pick(&data) } else { *rng.pick(&FileKind::ALL) }
 }
 
-impl fmt::Display for During {
+impl fmt::Display for NodeCondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Run => "while it ran",
-            Self::Stop => "while it was stopped",
-            Self::Crash => "after a crash",
+            Self::Running => "while running",
+            Self::Stopped => "while stopped",
+            Self::Crashed => "after a crash",
         })
     }
 }
@@ -159,31 +165,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_repeats_its_script_and_all_that_can_happen_comes_up() {
-        let draw = |seed, damaged| Script::draw(&mut Dice::new(seed), damaged);
-        let scripts: Vec<_> = (0..300).map(|seed| draw(seed, 1 + seed as usize % 2)).collect();
+    fn scripts_are_deterministic_and_cover_all_cases() {
+        let generate = |seed, corrupt_nodes| Script::generate(&mut SeededRng::new(seed), corrupt_nodes);
+        let scripts: Vec<_> = (0..300).map(|seed| generate(seed, 1 + seed as usize % 2)).collect();
         for (seed, script) in scripts.iter().enumerate() {
-            assert_eq!(draw(seed as u64, 1 + seed % 2), *script);
-            assert_eq!(script.hits.len(), 1 + seed % 2);
+            assert_eq!(generate(seed as u64, 1 + seed % 2), *script);
+            assert_eq!(script.flips.len(), 1 + seed % 2);
         }
-        let places = scripts.iter().flat_map(|script| &script.hits).map(|hit| hit.place);
-        let mut places: Vec<_> = places.collect();
-        places.sort_unstable();
-        places.dedup();
-        assert_eq!(places, FileKind::ALL);
-        let came_up = |event| scripts.iter().any(|script| script.events.contains(&event));
+        let file_kinds = scripts.iter().flat_map(|script| &script.flips).map(|flip| flip.file_kind);
+        let mut file_kinds: Vec<_> = file_kinds.collect();
+        file_kinds.sort_unstable();
+        file_kinds.dedup();
+        assert_eq!(file_kinds, FileKind::ALL);
+        let occurs = |event| scripts.iter().any(|script| script.events.contains(&event));
         for event in [
-            Event::Return,
-            Event::Relief,
+            Event::Rejoin,
+            Event::RejoinWhileHealthyNodeDown,
             Event::Restart(0),
             Event::PowerCut,
             Event::Snapshots,
             Event::Backup(2),
         ] {
-            assert!(came_up(event), "{event:?}");
+            assert!(occurs(event), "{event:?}");
         }
-        for (damaged, script) in scripts.iter().map(|script| (script.hits.len(), script)) {
-            let spared = (0..damaged).all(|rank| !script.events.contains(&Event::Replace(rank)));
+        for (corrupt_nodes, script) in scripts.iter().map(|script| (script.flips.len(), script)) {
+            let spared = (0..corrupt_nodes).all(|rank| !script.events.contains(&Event::Replace(rank)));
             assert!(spared, "{script:?}");
         }
     }

@@ -1,36 +1,38 @@
-//! The end: all nodes are alike, and the last acknowledged write of every register is
-//! there.
+//! Final state checker: all nodes are identical, and the last acknowledged write of every register is
+//! present.
 //!
-//! Looks at no watcher, so that a lie that watchers and clients share is seen.
+//! Ignores the watchers, so it also catches errors on which watchers and clients agree.
 
 use std::collections::BTreeMap;
 
 use super::Verdict;
-use super::txn_response::{Answered, Effect, effect};
-use crate::history::{Call, History, Nanos, NodeState, Operation, Outcome, keys};
+use super::txn_response::{Effect, TxnResponse, effect};
+use crate::history::{ClientRequest, History, Nanos, NodeState, Operation, Outcome, keys};
 
 const CHECK: &str = "finals";
 
-/// Judges the nodes' states.
+/// Checks the nodes' final states.
 pub(super) fn check(history: &History, verdict: &mut Verdict) {
     verdict.count("finals.nodes", history.final_states.len() as u64);
     let Some((first, others)) = history.final_states.split_first() else {
-        verdict
-            .problem((CHECK, "no-nodes"), None, &[], || "nobody looked at the nodes in the end".to_owned());
+        verdict.problem((CHECK, "no-nodes"), None, &[], || "no final node states were recorded".to_owned());
         return;
     };
     verdict.count("finals.records", first.records.len() as u64);
     for other in others {
-        alike(first, other, verdict);
+        check_identical(first, other, verdict);
     }
-    registers(history, first, verdict);
-    seed_keys(history, first, verdict);
+    check_registers(history, first, verdict);
+    check_base_keys(history, first, verdict);
 }
 
-fn alike(one: &NodeState, other: &NodeState, verdict: &mut Verdict) {
+fn check_identical(one: &NodeState, other: &NodeState, verdict: &mut Verdict) {
     let mut differ = |kind: &str, one_has: &dyn std::fmt::Debug, other_has: &dyn std::fmt::Debug| {
         verdict.problem((CHECK, kind), None, &[], || {
-            format!("node {} ends with {one_has:?} and node {} with {other_has:?}", one.node, other.node)
+            format!(
+                "final states differ: node {} has {one_has:?}, node {} has {other_has:?}",
+                one.node, other.node
+            )
         });
     };
     if one.revision != other.revision {
@@ -56,18 +58,18 @@ fn alike(one: &NodeState, other: &NodeState, verdict: &mut Verdict) {
 /// The known writes of a register.
 #[derive(Debug, Default)]
 struct Writes<'h> {
-    /// The last acknowledged one: its revision, what it set, the operation.
+    /// The last acknowledged write: revision, value and operation index.
     last: Option<(i64, Option<&'h str>, usize)>,
     /// The values that writes of unknown outcome would set.
     unknown: Vec<Option<&'h str>>,
-    /// It may end with a lease.
+    /// Whether the key may be deleted by lease expiry.
     leased: bool,
 }
 
-fn registers(history: &History, state: &NodeState, verdict: &mut Verdict) {
+fn check_registers(history: &History, state: &NodeState, verdict: &mut Verdict) {
     let mut by_key: BTreeMap<&str, Writes<'_>> = BTreeMap::new();
     for (index, operation) in history.operations.iter().enumerate() {
-        for (key, change) in operation.call.steps().filter_map(effect) {
+        for (key, change) in operation.request.steps().filter_map(effect) {
             if !key.starts_with(keys::REGISTER) {
                 continue;
             }
@@ -77,11 +79,11 @@ fn registers(history: &History, state: &NodeState, verdict: &mut Verdict) {
                 writes.unknown.push(change.value());
             }
         }
-        let Some(answer) = Answered::of(operation) else { continue };
-        for (key, change) in answer.effects().filter(|(key, _)| key.starts_with(keys::REGISTER)) {
+        let Some(response) = TxnResponse::from_operation(operation) else { continue };
+        for (key, change) in response.effects().filter(|(key, _)| key.starts_with(keys::REGISTER)) {
             let writes = by_key.entry(key).or_default();
-            if writes.last.is_none_or(|(revision, ..)| revision < answer.revision) {
-                writes.last = Some((answer.revision, change.value(), index));
+            if writes.last.is_none_or(|(revision, ..)| revision < response.revision) {
+                writes.last = Some((response.revision, change.value(), index));
             }
         }
     }
@@ -96,53 +98,53 @@ fn registers(history: &History, state: &NodeState, verdict: &mut Verdict) {
         if !as_written && !excused {
             verdict.problem((CHECK, "lost-write"), Some(key), &[index], || {
                 format!(
-                    "the last acknowledged write of {key} set {value:?} at revision {revision}, and the nodes end \
-                     with {record:?}"
+                    "the last acknowledged write of {key} set {value:?} at revision {revision}, but the final state \
+                     is {record:?}"
                 )
             });
         }
     }
 }
 
-/// A write of the seed's.
+/// A write through the base API.
 #[derive(Debug, Clone, Copy)]
-struct SeedWrite<'h> {
+struct BaseWrite<'h> {
     value: Option<&'h str>,
-    begun: Nanos,
-    /// `None` if it may take effect at any later time.
-    ended: Option<Nanos>,
+    start: Nanos,
+    /// `None` if the write may take effect at any later time.
+    end: Option<Nanos>,
     index: usize,
 }
 
-fn seed_write(index: usize, operation: &Operation) -> Option<(&str, SeedWrite<'_>)> {
-    let Call::SeedWrite { key, value } = &operation.call else { return None };
-    let ended = match operation.outcome {
-        Outcome::SeedWritten => Some(operation.ended),
+fn base_write(index: usize, operation: &Operation) -> Option<(&str, BaseWrite<'_>)> {
+    let ClientRequest::BaseWrite { key, value } = &operation.request else { return None };
+    let end = match operation.outcome {
+        Outcome::BaseWritten => Some(operation.end),
         Outcome::Unknown { .. } => None,
-        Outcome::Failed { .. } | Outcome::Done { .. } | Outcome::SeedFound { .. } => return None,
+        Outcome::Failed { .. } | Outcome::Done { .. } | Outcome::BaseFound { .. } => return None,
     };
-    Some((key, SeedWrite { value: value.as_deref(), begun: operation.begun, ended, index }))
+    Some((key, BaseWrite { value: value.as_deref(), start: operation.start, end, index }))
 }
 
-/// The last write of a key must not have ended before another one that was acknowledged
-/// began.
-fn seed_keys(history: &History, state: &NodeState, verdict: &mut Verdict) {
-    let mut by_key: BTreeMap<&str, Vec<SeedWrite<'_>>> = BTreeMap::new();
+/// Checks base API keys: the write that produced a key's final value must not have completed before another
+/// acknowledged write started.
+fn check_base_keys(history: &History, state: &NodeState, verdict: &mut Verdict) {
+    let mut by_key: BTreeMap<&str, Vec<BaseWrite<'_>>> = BTreeMap::new();
     for (index, operation) in history.operations.iter().enumerate() {
-        if let Some((key, write)) = seed_write(index, operation) {
+        if let Some((key, write)) = base_write(index, operation) {
             by_key.entry(key).or_default().push(write);
         }
     }
-    verdict.count("finals.seed_keys", by_key.len() as u64);
+    verdict.count("finals.base_keys", by_key.len() as u64);
     for (key, writes) in by_key {
-        let acknowledged = writes.iter().filter(|write| write.ended.is_some());
-        let Some(last) = acknowledged.max_by_key(|write| write.begun) else { continue };
+        let acknowledged = writes.iter().filter(|write| write.end.is_some());
+        let Some(last) = acknowledged.max_by_key(|write| write.start) else { continue };
         let found = state.records.get(key).map(|record| record.value.as_str());
         let mut candidates = writes.iter().filter(|write| write.value == found);
-        if !candidates.any(|write| write.ended.is_none_or(|ended| ended >= last.begun)) {
+        if !candidates.any(|write| write.end.is_none_or(|end| end >= last.start)) {
             verdict.problem((CHECK, "lost-write"), Some(key), &[last.index], || {
                 format!(
-                    "the last acknowledged write of {key} set {:?} and the nodes end with {found:?}",
+                    "the last acknowledged write of {key} set {:?}, but the final value is {found:?}",
                     last.value
                 )
             });

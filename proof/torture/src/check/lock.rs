@@ -1,45 +1,45 @@
-//! Locks: nobody believes to hold one while another one does, and fencing numbers grow.
+//! Lock checker: mutual exclusion, and monotonic fencing tokens.
 //!
-//! Also the promise on which that rests: a key whose lease is kept alive is not seen to be
-//! gone before the lease can have ended.
+//! Also checks the underlying guarantee: a key whose lease is kept alive is never observed as deleted before
+//! the lease can have expired.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::Verdict;
-use super::event_order::Truth;
-use crate::history::{History, Holding, Nanos, WatchNote, keys};
+use super::event_order::EventOrder;
+use crate::history::{History, LockHold, Nanos, WatchLogEntry, keys};
 
 const CHECK: &str = "lock";
 
-/// Judges all times during which a lock was held.
-pub(super) fn check(history: &History, truth: &Truth<'_>, verdict: &mut Verdict) {
-    let mut by_lock: BTreeMap<&str, Vec<&Holding>> = BTreeMap::new();
-    for holding in &history.holdings {
-        by_lock.entry(&holding.lock).or_default().push(holding);
+/// Checks all intervals during which a lock was held.
+pub(super) fn check(history: &History, order: &EventOrder<'_>, verdict: &mut Verdict) {
+    let mut by_lock: BTreeMap<&str, Vec<&LockHold>> = BTreeMap::new();
+    for hold in &history.lock_holds {
+        by_lock.entry(&hold.lock).or_default().push(hold);
     }
     verdict.count("lock.locks", by_lock.len() as u64);
-    verdict.count("lock.holdings", history.holdings.len() as u64);
-    let gone = seen_gone(history, truth);
-    for (lock, mut holdings) in by_lock {
-        holdings.sort_by_key(|holding| (holding.from, holding.until));
-        one_at_a_time(lock, &holdings, verdict);
-        fencing_grows(lock, &holdings, verdict);
-        for holding in holdings {
-            rests_on_a_key(lock, holding, truth, &gone, verdict);
+    verdict.count("lock.holds", history.lock_holds.len() as u64);
+    let deleted_at = deletion_times(history, order);
+    for (lock, mut holds) in by_lock {
+        holds.sort_by_key(|hold| (hold.from, hold.until));
+        check_mutual_exclusion(lock, &holds, verdict);
+        check_fencing_tokens(lock, &holds, verdict);
+        for hold in holds {
+            check_lock_key(lock, hold, order, &deleted_at, verdict);
         }
     }
 }
 
-fn one_at_a_time(lock: &str, holdings: &[&Holding], verdict: &mut Verdict) {
-    let mut longest: Option<&Holding> = None;
-    for holding in holdings {
-        if holding.until < holding.from {
+fn check_mutual_exclusion(lock: &str, holds: &[&LockHold], verdict: &mut Verdict) {
+    let mut longest: Option<&LockHold> = None;
+    for hold in holds {
+        if hold.until < hold.from {
             verdict.problem((CHECK, "malformed"), Some(lock), &[], || {
-                format!("client {} held {lock} from {} until {}", holding.client, holding.from, holding.until)
+                format!("client {} held {lock} from {} until {}", hold.client, hold.from, hold.until)
             });
         }
         if let Some(other) = longest
-            && holding.from < other.until
+            && hold.from < other.until
         {
             verdict.problem((CHECK, "overlap"), Some(lock), &[], || {
                 format!(
@@ -48,28 +48,28 @@ fn one_at_a_time(lock: &str, holdings: &[&Holding], verdict: &mut Verdict) {
                     other.from,
                     other.until,
                     other.fencing,
-                    holding.client,
-                    holding.from,
-                    holding.until,
-                    holding.fencing
+                    hold.client,
+                    hold.from,
+                    hold.until,
+                    hold.fencing
                 )
             });
         }
-        if longest.is_none_or(|longest| longest.until < holding.until) {
-            longest = Some(holding);
+        if longest.is_none_or(|longest| longest.until < hold.until) {
+            longest = Some(hold);
         }
     }
 }
 
-fn fencing_grows(lock: &str, holdings: &[&Holding], verdict: &mut Verdict) {
-    for pair in holdings.windows(2) {
+fn check_fencing_tokens(lock: &str, holds: &[&LockHold], verdict: &mut Verdict) {
+    for pair in holds.windows(2) {
         let [earlier, later] = pair else { continue };
-        // One that is held on is the same one.
+        // The same client with the same lease still holds the same lock.
         let same = (earlier.client, earlier.lease) == (later.client, later.lease);
         if later.fencing < earlier.fencing || (later.fencing == earlier.fencing && !same) {
             verdict.problem((CHECK, "fencing"), Some(lock), &[], || {
                 format!(
-                    "client {} held {lock} from {} with fencing {}, and client {} later, from {}, with {}",
+                    "client {} held {lock} from {} with fencing token {}, and client {} later, from {}, with {}",
                     earlier.client, earlier.from, earlier.fencing, later.client, later.from, later.fencing
                 )
             });
@@ -77,54 +77,54 @@ fn fencing_grows(lock: &str, holdings: &[&Holding], verdict: &mut Verdict) {
     }
 }
 
-fn is_of_a_lock(key: &str) -> bool {
+fn is_lock_key(key: &str) -> bool {
     key.starts_with(keys::LOCK) || key.starts_with(keys::MUTEX)
 }
 
-/// When anybody was first told that a lock's key was gone, by the revision at which the
-/// key had come to be and its lease.
-fn seen_gone(history: &History, truth: &Truth<'_>) -> HashMap<(i64, i64), Nanos> {
-    let mut gone: HashMap<(i64, i64), Nanos> = HashMap::new();
-    for note in history.watches.iter().flat_map(|watch| &watch.notes) {
-        let WatchNote::Events { at, events, .. } = note else { continue };
-        for event in events.iter().filter(|event| event.record.is_none() && is_of_a_lock(&event.key)) {
-            if let Some(record) = truth.record(&event.key, event.mod_revision.saturating_sub(1)) {
-                let first = gone.entry((record.create_revision, record.lease)).or_insert(*at);
+/// Returns when a watcher first saw each lock key deleted, indexed by the key's create revision and lease.
+fn deletion_times(history: &History, order: &EventOrder<'_>) -> HashMap<(i64, i64), Nanos> {
+    let mut deleted_at: HashMap<(i64, i64), Nanos> = HashMap::new();
+    for entry in history.watches.iter().flat_map(|watch| &watch.entries) {
+        let WatchLogEntry::Events { at, events, .. } = entry else { continue };
+        for event in events.iter().filter(|event| event.record.is_none() && is_lock_key(&event.key)) {
+            if let Some(record) = order.record(&event.key, event.mod_revision.saturating_sub(1)) {
+                let first = deleted_at.entry((record.create_revision, record.lease)).or_insert(*at);
                 *first = (*first).min(*at);
             }
         }
     }
-    gone
+    deleted_at
 }
 
-fn rests_on_a_key(
+fn check_lock_key(
     lock: &str,
-    holding: &Holding,
-    truth: &Truth<'_>,
-    gone: &HashMap<(i64, i64), Nanos>,
+    hold: &LockHold,
+    order: &EventOrder<'_>,
+    deleted_at: &HashMap<(i64, i64), Nanos>,
     verdict: &mut Verdict,
 ) {
-    let created = truth.at(holding.fencing).into_iter().flatten().any(|fact| {
-        is_of_a_lock(&fact.event.key)
-            && fact.event.record.as_ref().is_some_and(|record| {
-                record.create_revision == holding.fencing && record.lease == holding.lease
-            })
-    });
+    let created =
+        order.at(hold.fencing).into_iter().flatten().any(|key_change| {
+            is_lock_key(&key_change.event.key)
+                && key_change.event.record.as_ref().is_some_and(|record| {
+                    record.create_revision == hold.fencing && record.lease == hold.lease
+                })
+        });
     if !created {
         verdict.problem((CHECK, "no-key"), Some(lock), &[], || {
             format!(
-                "client {} held {lock} with fencing {} and lease {:x}, and no key of a lock came to be so",
-                holding.client, holding.fencing, holding.lease
+                "client {} held {lock} with fencing token {} and lease {:x}, but no such lock key was created",
+                hold.client, hold.fencing, hold.lease
             )
         });
     }
-    if let Some(at) = gone.get(&(holding.fencing, holding.lease))
-        && *at < holding.until
+    if let Some(at) = deleted_at.get(&(hold.fencing, hold.lease))
+        && *at < hold.until
     {
         verdict.problem((CHECK, "ended-early"), Some(lock), &[], || {
             format!(
-                "client {} had reason to hold {lock} until {}, and a watcher saw at {at} that its key was gone",
-                holding.client, holding.until
+                "client {} was entitled to hold {lock} until {}, but a watcher saw its key deleted at {at}",
+                hold.client, hold.until
             )
         });
     }

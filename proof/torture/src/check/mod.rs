@@ -1,13 +1,13 @@
-//! The checkers: is what clients were told one story?
+//! History checkers: verify that all responses are consistent with a single execution.
 //!
-//! Each looks at a [`History`] in its own way, so that one lie usually shows in several.
-//! None knows which faults there were. All of them are near-linear in the length of the
-//! history, but for the searches of `wgl` and the smallest parts of what they find,
-//! which are bounded: what was given up is counted.
+//! Each checker examines a [`History`] independently, so one violation usually shows up in several. None
+//! knows which faults were injected. All are near-linear in the length of the history, except for the
+//! linearizability search and the shrinking of its counterexamples. Those are bounded, and abandoned searches
+//! are counted.
 //!
-//! The form that a run must have for them is written down in [`crate::history`]. Besides,
-//! the bank opens with one transaction that sets all accounts, and keys of the seed's
-//! calls and registers with a lease are left to the checkers that can judge them.
+//! [`crate::history`] documents the structure that the checkers require of a run. In addition, the bank is
+//! opened by one transaction that sets all accounts, and base API keys and leased registers are left to the
+//! checkers that can handle them.
 
 mod append;
 mod attribute_writes;
@@ -33,29 +33,29 @@ mod tests;
 pub use verdict::{Problem, Verdict};
 
 use crate::history::History;
-use event_order::Truth;
+use event_order::EventOrder;
 
-/// Judges what nodes hold by the acknowledged writes alone: where a cluster was made anew of what was left,
-/// watchers did not see the end.
-pub fn check_holdings(history: &History) -> Verdict {
+/// Checks the nodes' final states against the acknowledged writes only. For use after disaster recovery,
+/// where the watchers did not see the end of the history.
+pub fn check_final_states(history: &History) -> Verdict {
     let mut verdict = Verdict::default();
     final_state::check(history, &mut verdict);
     verdict
 }
 
-/// Judges a run by all checkers.
+/// Runs all checkers on a history.
 pub fn check(history: &History) -> Verdict {
     let mut verdict = Verdict::default();
     verdict.count("history.operations", history.operations.len() as u64);
-    let truth = Truth::gather(history, &mut verdict);
-    truth.check(history, &mut verdict);
-    revision::check(history, &truth, &mut verdict);
+    let order = EventOrder::from_history(history, &mut verdict);
+    order.check(history, &mut verdict);
+    revision::check(history, &order, &mut verdict);
     register::check(history, &mut verdict);
     append::check(history, &mut verdict);
-    bank::check(history, &truth, &mut verdict);
-    lock::check(history, &truth, &mut verdict);
-    watch::check(history, &truth, &mut verdict);
+    bank::check(history, &order, &mut verdict);
+    lock::check(history, &order, &mut verdict);
+    watch::check(history, &order, &mut verdict);
     final_state::check(history, &mut verdict);
-    restores::check(history, &truth, &mut verdict);
+    restores::check(history, &order, &mut verdict);
     verdict
 }

@@ -1,149 +1,148 @@
-//! The order of real time, in revisions: what had been told to anybody before an
-//! operation began, and what can't have happened yet when it ended.
+//! Real-time bounds on revisions: the floor that clients had observed before an operation started, and the
+//! ceiling that can have existed when it completed.
 //!
-//! One pass over all beginnings and ends, in the order of time, keeps the greatest
-//! revision told so far. An operation that begins later must not be answered from before
-//! it. So no pair of operations is ever compared. An end at the very nanosecond at which
-//! something else begins counts as concurrent with it.
+//! A single chronological pass over all starts and completions tracks the highest revision observed so far.
+//! An operation that starts later must not return an older one, so operations are never compared pairwise. A
+//! completion and a start in the same nanosecond count as concurrent.
 
 use super::event_order::EMPTY_REVISION;
-use crate::history::{History, Nanos, WatchNote};
+use crate::history::{History, Nanos, WatchLogEntry};
 
-/// The source of a revision that was told.
+/// Where a revision was observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Teller {
-    /// Nobody yet.
-    Nobody,
-    /// The answer to an operation.
+pub(super) enum FloorSource {
+    /// Nothing has been observed yet.
+    Initial,
+    /// The response to an operation.
     Operation(usize),
     /// A message to a watcher.
     Watcher(u32),
 }
 
-/// The revisions that had been told before an operation began.
+/// The highest revision observed before an operation started.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Floor {
-    /// The greatest revision.
+    /// The revision.
     pub(super) revision: i64,
-    /// By whom it was told first.
-    pub(super) by: Teller,
+    /// Where it was first observed.
+    pub(super) source: FloorSource,
 }
 
 impl Floor {
-    /// The operation that told it, and `index`: what contradicts what.
-    pub(super) fn with(&self, index: usize) -> Vec<usize> {
-        match self.by {
-            Teller::Operation(other) => vec![other, index],
-            Teller::Nobody | Teller::Watcher(_) => vec![index],
+    /// Returns the conflicting operations: the one that observed this floor, if any, and `index`.
+    pub(super) fn conflict_with(&self, index: usize) -> Vec<usize> {
+        match self.source {
+            FloorSource::Operation(other) => vec![other, index],
+            FloorSource::Initial | FloorSource::Watcher(_) => vec![index],
         }
     }
 
-    /// The source, for people.
-    pub(super) fn teller(&self) -> String {
-        match self.by {
-            Teller::Nobody => "nobody".to_owned(),
-            Teller::Operation(index) => format!("operation {index}"),
-            Teller::Watcher(watcher) => format!("a message to watcher {watcher}"),
+    /// Describes the source, for problem reports.
+    pub(super) fn describe_source(&self) -> String {
+        match self.source {
+            FloorSource::Initial => "the initial state".to_owned(),
+            FloorSource::Operation(index) => format!("operation {index}"),
+            FloorSource::Watcher(watcher) => format!("a message to watcher {watcher}"),
         }
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Moment {
-    // Beginnings sort before ends of the same time.
+enum TimePoint {
+    // Starts sort before completions with the same timestamp.
     Begin(u32),
     End(u32),
     Seen(i64, u32),
 }
 
-/// For each operation what had been told before it began. `told` is asked in the order
-/// of ends what an operation's answer told, given its own floor; `None` is nothing.
+/// Returns the floor of each operation. `observed` is called in completion order with an operation's index
+/// and floor, and returns the revision that its response revealed, if any.
 pub(super) fn floors(
     history: &History,
     last: i64,
-    mut told: impl FnMut(usize, Floor) -> Option<i64>,
+    mut observed: impl FnMut(usize, Floor) -> Option<i64>,
 ) -> Vec<Floor> {
-    let mut moments = moments(history, last);
-    moments.sort_unstable();
-    let mut highest = Floor { revision: 0, by: Teller::Nobody };
+    let mut time_points = time_points(history, last);
+    time_points.sort_unstable();
+    let mut highest = Floor { revision: 0, source: FloorSource::Initial };
     let mut floors = vec![highest; history.operations.len()];
-    for (_, moment) in moments {
-        match moment {
-            Moment::Begin(index) => {
+    for (_, point) in time_points {
+        match point {
+            TimePoint::Begin(index) => {
                 if let Some(floor) = floors.get_mut(index as usize) {
                     *floor = highest;
                 }
             }
-            Moment::End(index) => {
+            TimePoint::End(index) => {
                 let index = index as usize;
                 let Some(floor) = floors.get(index) else { continue };
-                if let Some(revision) = told(index, *floor)
+                if let Some(revision) = observed(index, *floor)
                     && revision > highest.revision
                     && revision <= last
                 {
-                    highest = Floor { revision, by: Teller::Operation(index) };
+                    highest = Floor { revision, source: FloorSource::Operation(index) };
                 }
             }
-            Moment::Seen(revision, watcher) if revision > highest.revision => {
-                highest = Floor { revision, by: Teller::Watcher(watcher) };
+            TimePoint::Seen(revision, watcher) if revision > highest.revision => {
+                highest = Floor { revision, source: FloorSource::Watcher(watcher) };
             }
-            Moment::Seen(..) => {}
+            TimePoint::Seen(..) => {}
         }
     }
     floors
 }
 
-fn moments(history: &History, last: i64) -> Vec<(Nanos, Moment)> {
-    let mut moments = Vec::with_capacity(history.operations.len() * 2);
+fn time_points(history: &History, last: i64) -> Vec<(Nanos, TimePoint)> {
+    let mut time_points = Vec::with_capacity(history.operations.len() * 2);
     for (index, operation) in history.operations.iter().enumerate() {
         let index = u32::try_from(index).expect("a run has fewer than 2^32 operations");
-        moments.push((operation.begun, Moment::Begin(index)));
-        moments.push((operation.ended, Moment::End(index)));
+        time_points.push((operation.start, TimePoint::Begin(index)));
+        time_points.push((operation.end, TimePoint::End(index)));
     }
     for watch in &history.watches {
-        for note in &watch.notes {
-            let seen = match note {
-                WatchNote::Events { at, events, .. } => {
+        for entry in &watch.entries {
+            let seen = match entry {
+                WatchLogEntry::Events { at, events, .. } => {
                     events.iter().map(|event| event.mod_revision).max().map(|revision| (*at, revision))
                 }
-                WatchNote::Progress { at, revision } => Some((*at, *revision)),
-                WatchNote::Opened { .. }
-                | WatchNote::Created { .. }
-                | WatchNote::Compacted { .. }
-                | WatchNote::Lost { .. } => None,
+                WatchLogEntry::Progress { at, revision } => Some((*at, *revision)),
+                WatchLogEntry::Opened { .. }
+                | WatchLogEntry::Created { .. }
+                | WatchLogEntry::Compacted { .. }
+                | WatchLogEntry::Lost { .. } => None,
             };
-            // A revision that is newer than everything is a problem of its own, told
-            // elsewhere; it must not make one of every later answer.
+            // A revision beyond the last one is reported elsewhere. Ignore it here, or every later response
+            // would be flagged too.
             if let Some((at, revision)) = seen.filter(|(_, revision)| *revision <= last) {
-                moments.push((at, Moment::Seen(revision, watch.watcher)));
+                time_points.push((at, TimePoint::Seen(revision, watch.watcher)));
             }
         }
     }
-    moments
+    time_points
 }
 
-/// For each revision the time before which it can't have existed: when the last of the
-/// operations began that made it or what came before it.
+/// The earliest possible time of each revision: the latest start among the operations that produced it or an
+/// earlier revision.
 #[derive(Debug)]
 pub(super) struct Ceilings(Vec<(Nanos, i64)>);
 
 impl Ceilings {
-    /// From all revisions in their order, each with a time before which it can't have come.
+    /// Builds the ceilings from all revisions in order, each with a lower bound on its time.
     pub(super) fn new(revisions: impl Iterator<Item = (Nanos, i64)>) -> Self {
         let mut latest = 0;
-        let known = revisions.map(|(begun, revision)| {
-            latest = latest.max(begun);
+        let known = revisions.map(|(start, revision)| {
+            latest = latest.max(start);
             (latest, revision)
         });
         Self(known.collect())
     }
 
-    /// The greatest revision that can have existed at a time.
+    /// Returns the highest revision that can have existed at `time`.
     pub(super) fn at(&self, time: Nanos) -> i64 {
-        let count = self.0.partition_point(|(begun, _)| *begun <= time);
+        let count = self.0.partition_point(|(start, _)| *start <= time);
         count
             .checked_sub(1)
-            .and_then(|place| self.0.get(place))
+            .and_then(|position| self.0.get(position))
             .map_or(EMPTY_REVISION, |(_, revision)| *revision)
     }
 }

@@ -1,56 +1,57 @@
-//! States that were restored out of the archive: each is exactly what was there at its revision.
+//! Point-in-time recovery checker: each state restored from the archive equals the state at its revision.
 //!
-//! The order of changes gives the state at every revision, whatever was compacted since. A restored state has
-//! the same keys with the same values, revisions, versions and leases. Only a lease may be missing that ended
-//! later: where later changes had to be taken back, it was gone already.
+//! The event order gives the state at every revision, regardless of later compactions. A restored state must
+//! have the same keys, values, revisions, versions and leases. The only exception is a lease that expired
+//! later: if the restore had to roll back later changes, that lease was already gone.
 
 use super::Verdict;
-use super::event_order::Truth;
-use super::txn_response::Answered;
-use crate::history::{History, Moment, Nanos, Record, RestoredState};
+use super::event_order::EventOrder;
+use super::txn_response::TxnResponse;
+use crate::history::{History, Nanos, Record, RestoreTarget, RestoredState};
 
 const CHECK: &str = "restores";
 
-/// How far the clocks of nodes and clients, which are those of one machine, may be apart.
-const SLACK: Nanos = 100_000_000;
+/// Tolerated clock difference between nodes and clients, which run on one machine.
+const CLOCK_TOLERANCE: Nanos = 100_000_000;
 
-/// Judges all restored states.
-pub(super) fn check(history: &History, truth: &Truth<'_>, verdict: &mut Verdict) {
+/// Checks all restored states.
+pub(super) fn check(history: &History, order: &EventOrder<'_>, verdict: &mut Verdict) {
     for state in &history.restored {
         verdict.count("restores.states", 1);
         verdict.count("restores.records", state.records.len() as u64);
-        moment(history, state, truth.last_revision(), verdict);
-        records(state, truth, verdict);
+        check_target(history, state, order.last_revision(), verdict);
+        check_records(state, order, verdict);
     }
 }
 
-/// Judges whether it is the moment that was asked for.
-fn moment(history: &History, state: &RestoredState, last: i64, verdict: &mut Verdict) {
+/// Checks that the restored revision matches the requested revision or time.
+fn check_target(history: &History, state: &RestoredState, last: i64, verdict: &mut Verdict) {
     let revision = state.revision;
     if revision > last {
         verdict.problem((CHECK, "future-revision"), None, &[], || {
-            format!("revision {revision} was restored, and the last one is {last}")
+            format!("restored revision {revision} is beyond the last revision {last}")
         });
     }
     match state.wanted {
-        Moment::Revision(wanted) => {
-            if revision != wanted {
+        RestoreTarget::Revision(requested) => {
+            if revision != requested {
                 verdict.problem((CHECK, "wrong-revision"), None, &[], || {
-                    format!("revision {wanted} was asked for, and {revision} restored")
+                    format!("requested revision {requested}, but restored {revision}")
                 });
             }
         }
-        Moment::Time(time) => {
+        RestoreTarget::Time(time) => {
             let later = history.operations.iter().enumerate().find(|(_, operation)| {
-                let answer = Answered::of(operation).filter(Answered::writes);
-                operation.begun > time + SLACK && answer.is_some_and(|answer| answer.revision <= revision)
+                let response = TxnResponse::from_operation(operation).filter(TxnResponse::writes);
+                operation.start > time + CLOCK_TOLERANCE
+                    && response.is_some_and(|response| response.revision <= revision)
             });
             if let Some((index, write)) = later {
                 verdict.problem((CHECK, "too-late"), None, &[index], || {
                     format!(
-                        "the state at {time} ns was asked for, and revision {revision} restored, which has a \
-                         write that began at {} ns",
-                        write.begun
+                        "requested the state at {time} ns, but restored revision {revision}, which includes a \
+                         write that started at {} ns",
+                        write.start
                     )
                 });
             }
@@ -58,31 +59,35 @@ fn moment(history: &History, state: &RestoredState, last: i64, verdict: &mut Ver
     }
 }
 
-fn records(state: &RestoredState, truth: &Truth<'_>, verdict: &mut Verdict) {
+fn check_records(state: &RestoredState, order: &EventOrder<'_>, verdict: &mut Verdict) {
     let revision = state.revision;
-    let mut expected = truth.state(revision);
+    let mut expected = order.state(revision);
     for (key, record) in &state.records {
-        let was = expected.remove(key.as_str());
-        if was == Some(record) {
+        let original = expected.remove(key.as_str());
+        if original == Some(record) {
             continue;
         }
-        let is_released = was.is_some_and(|was| is_without_lease(record, was));
-        if is_released && truth.after(key, revision).next().is_some() {
+        let is_released = original.is_some_and(|original| is_without_lease(record, original));
+        if is_released && order.after(key, revision).next().is_some() {
             verdict.count("restores.leases_that_ended_later", 1);
             continue;
         }
         verdict.problem((CHECK, "record"), Some(key), &[], || {
-            format!("restored as of revision {revision}, {key} is {record:?}, and it was {was:?}")
+            format!(
+                "in the state restored at revision {revision}, {key} is {record:?}, expected {original:?}"
+            )
         });
     }
-    for (key, was) in expected {
+    for (key, original) in expected {
         verdict.problem((CHECK, "lost-key"), Some(key), &[], || {
-            format!("restored as of revision {revision}, {key} is missing, and it was {was:?}")
+            format!("in the state restored at revision {revision}, {key} is missing, expected {original:?}")
         });
     }
 }
 
-/// True if a record is what it was but for its lease, which it has lost.
-fn is_without_lease(record: &Record, was: &Record) -> bool {
-    record.lease == 0 && was.lease != 0 && Record { lease: was.lease, ..record.clone() } == *was
+/// Returns whether `record` equals `original` except that it has lost its lease.
+fn is_without_lease(record: &Record, original: &Record) -> bool {
+    record.lease == 0
+        && original.lease != 0
+        && Record { lease: original.lease, ..record.clone() } == *original
 }

@@ -1,201 +1,210 @@
-//! Linearizability by revision: strict serializability of all that was answered.
+//! Revision-based linearizability checker: strict serializability of all completed operations.
 //!
-//! The order of changes says in which order writes took effect, and every answer names
-//! the revision that it reflects. So there is nothing to search for: each answer must be
-//! exactly what the state at its revision gives, each change must be somebody's work, and
-//! revisions must follow real time. Only the seed's calls, which tell no revision, have
-//! some room: between what had been told before they began and what can have happened
-//! before they ended.
+//! The event order fixes the order of writes, and every response carries the revision that it reflects, so no
+//! search is needed. Each response must match the state at its revision, each change must be attributable to
+//! an operation, and revisions must respect real time. Only base API requests, which return no revision, have
+//! a range: from the highest revision observed before they started to the highest that can have existed when
+//! they completed.
 
 use super::Verdict;
 use super::attribute_writes::Owners;
-use super::event_order::{Fact, Truth};
+use super::event_order::{EventOrder, KeyChange};
 use super::realtime_bounds::{Ceilings, Floor, floors};
-use super::txn_response::{Answered, CHECK};
-use crate::history::{Call, History, Operation, Outcome, Record, Step};
+use super::txn_response::{CHECK, TxnResponse};
+use crate::history::{ClientRequest, History, Operation, Outcome, Record, Step};
 
-/// Judges all operations.
-pub(super) fn check(history: &History, truth: &Truth<'_>, verdict: &mut Verdict) {
-    let last = truth.last_revision();
-    let mut owners = Owners::claimed(history, truth, verdict);
-    let first = floors(history, last, |index, _| answered(history, index));
-    owners.settle_puts(&first);
+/// Checks all operations.
+pub(super) fn check(history: &History, order: &EventOrder<'_>, verdict: &mut Verdict) {
+    let last = order.last_revision();
+    let mut owners = Owners::claimed(history, order, verdict);
+    let txn_floors = floors(history, last, |index, _| response_revision(history, index));
+    owners.attribute_puts(&txn_floors);
     let ceilings = owners.ceilings();
-    let told = floors(history, last, |index, floor| {
+    let all_floors = floors(history, last, |index, floor| {
         let operation = history.operations.get(index)?;
         match &operation.outcome {
-            Outcome::Done { .. } => answered(history, index),
-            Outcome::SeedWritten => {
-                owners.settled(index).or_else(|| deleted_at(truth, operation, floor, &ceilings))
+            Outcome::Done { .. } => response_revision(history, index),
+            Outcome::BaseWritten => {
+                owners.inferred_revision(index).or_else(|| deleted_at(order, operation, floor, &ceilings))
             }
-            Outcome::SeedFound { value } => found_at(truth, operation, value, floor, &ceilings),
+            Outcome::BaseFound { value } => found_at(order, operation, value, floor, &ceilings),
             Outcome::Failed { .. } | Outcome::Unknown { .. } => None,
         }
     });
-    owners.settle_deletes(&told, &ceilings);
-    owners.check_all_owned(&told, verdict);
-    let judge = Judge { truth, owners: &owners, ceilings: &ceilings };
-    for (index, (operation, floor)) in history.operations.iter().zip(&told).enumerate() {
-        judge.operation(index, operation, *floor, verdict);
+    owners.attribute_deletes(&all_floors, &ceilings);
+    owners.check_all_attributed(&all_floors, verdict);
+    let checker = OperationChecker { order, owners: &owners, ceilings: &ceilings };
+    for (index, (operation, floor)) in history.operations.iter().zip(&all_floors).enumerate() {
+        checker.check_operation(index, operation, *floor, verdict);
     }
 }
 
-/// The revision with which a transaction was answered.
-fn answered(history: &History, index: usize) -> Option<i64> {
-    history.operations.get(index).and_then(Answered::of).map(|answer| answer.revision)
+/// Returns the revision in a transaction's response.
+fn response_revision(history: &History, index: usize) -> Option<i64> {
+    history.operations.get(index).and_then(TxnResponse::from_operation).map(|response| response.revision)
 }
 
-/// The first revision at which the seed's read can have found that value.
+/// Returns the first revision at which a base API read can have found `value`.
 fn found_at(
-    truth: &Truth<'_>,
+    order: &EventOrder<'_>,
     operation: &Operation,
     value: &str,
     floor: Floor,
     ceilings: &Ceilings,
 ) -> Option<i64> {
-    let Call::SeedRead { key } = &operation.call else { return None };
-    first_state(truth, key, floor.revision, ceilings.at(operation.ended), |record| {
+    let ClientRequest::BaseRead { key } = &operation.request else { return None };
+    first_state(order, key, floor.revision, ceilings.at(operation.end), |record| {
         record.map_or("", |record| record.value.as_str()) == value
     })
 }
 
-/// The first revision at which the key of the seed's deletion was gone, by that or before.
-fn deleted_at(truth: &Truth<'_>, operation: &Operation, floor: Floor, ceilings: &Ceilings) -> Option<i64> {
-    let Call::SeedWrite { key, value: None } = &operation.call else { return None };
-    first_state(truth, key, floor.revision, ceilings.at(operation.ended), |record| record.is_none())
+/// Returns the first revision, within a base API delete's real-time bounds, at which its key was absent.
+fn deleted_at(
+    order: &EventOrder<'_>,
+    operation: &Operation,
+    floor: Floor,
+    ceilings: &Ceilings,
+) -> Option<i64> {
+    let ClientRequest::BaseWrite { key, value: None } = &operation.request else { return None };
+    first_state(order, key, floor.revision, ceilings.at(operation.end), |record| record.is_none())
 }
 
-/// The first revision of a range at which a key's state is such.
+/// Returns the first revision in `from..=to` at which the key's state satisfies `predicate`.
 fn first_state(
-    truth: &Truth<'_>,
+    order: &EventOrder<'_>,
     key: &str,
     from: i64,
     to: i64,
-    such: impl Fn(Option<&Record>) -> bool,
+    predicate: impl Fn(Option<&Record>) -> bool,
 ) -> Option<i64> {
-    if such(truth.record(key, from)) {
+    if predicate(order.record(key, from)) {
         return Some(from);
     }
-    let record = |fact: &Fact<'_>| (fact.event.mod_revision, such(fact.event.record.as_ref()));
-    let later = truth.after(key, from).map(record).take_while(|(revision, _)| *revision <= to);
-    later.filter(|(_, such)| *such).map(|(revision, _)| revision).next()
+    let record = |key_change: &KeyChange<'_>| {
+        (key_change.event.mod_revision, predicate(key_change.event.record.as_ref()))
+    };
+    let later = order.after(key, from).map(record).take_while(|(revision, _)| *revision <= to);
+    later.filter(|(_, is_match)| *is_match).map(|(revision, _)| revision).next()
 }
 
-struct Judge<'a, 'h> {
-    truth: &'a Truth<'h>,
+struct OperationChecker<'a, 'h> {
+    order: &'a EventOrder<'h>,
     owners: &'a Owners<'a, 'h>,
     ceilings: &'a Ceilings,
 }
 
-impl Judge<'_, '_> {
-    fn operation(&self, index: usize, operation: &Operation, floor: Floor, verdict: &mut Verdict) {
-        if operation.ended < operation.begun {
+impl OperationChecker<'_, '_> {
+    fn check_operation(&self, index: usize, operation: &Operation, floor: Floor, verdict: &mut Verdict) {
+        if operation.end < operation.start {
             verdict.problem((CHECK, "malformed"), None, &[index], || {
-                format!("an operation ended at {} and began at {}", operation.ended, operation.begun)
+                format!(
+                    "an operation completed at {}, before it started at {}",
+                    operation.end, operation.start
+                )
             });
         }
-        match (&operation.call, &operation.outcome) {
-            (Call::Txn { .. }, Outcome::Done { .. }) => {
-                let Some(answer) = Answered::of(operation) else { return };
-                self.answer(index, &answer, floor, verdict);
+        match (&operation.request, &operation.outcome) {
+            (ClientRequest::Txn { .. }, Outcome::Done { .. }) => {
+                let Some(response) = TxnResponse::from_operation(operation) else { return };
+                self.check_response(index, &response, floor, verdict);
             }
-            (Call::SeedWrite { key, value: Some(_) }, Outcome::SeedWritten) => {
-                verdict.count("revision.seed_writes", 1);
-                self.seed_put(index, key, floor, verdict);
+            (ClientRequest::BaseWrite { key, value: Some(_) }, Outcome::BaseWritten) => {
+                verdict.count("revision.base_writes", 1);
+                self.check_base_put(index, key, floor, verdict);
             }
-            (Call::SeedWrite { key, value: None }, Outcome::SeedWritten) => {
-                verdict.count("revision.seed_writes", 1);
-                self.seed_delete(index, operation, key, floor, verdict);
+            (ClientRequest::BaseWrite { key, value: None }, Outcome::BaseWritten) => {
+                verdict.count("revision.base_writes", 1);
+                self.check_base_delete(index, operation, key, floor, verdict);
             }
-            (Call::SeedRead { key }, Outcome::SeedFound { value }) => {
-                verdict.count("revision.seed_reads", 1);
-                if found_at(self.truth, operation, value, floor, self.ceilings).is_none() {
-                    let to = self.ceilings.at(operation.ended);
-                    verdict.problem((CHECK, "stale-read"), Some(key), &floor.with(index), || {
+            (ClientRequest::BaseRead { key }, Outcome::BaseFound { value }) => {
+                verdict.count("revision.base_reads", 1);
+                if found_at(self.order, operation, value, floor, self.ceilings).is_none() {
+                    let to = self.ceilings.at(operation.end);
+                    verdict.problem((CHECK, "stale-read"), Some(key), &floor.conflict_with(index), || {
                         format!(
-                            "the seed's read of {key} found {value:?}, which it was at no revision from {}, told by \
-                             {} before it began, to {to}, the last that can have been there when it ended",
+                            "a base API read of {key} returned {value:?}, a value it had at no revision from {} (reported by \
+                             {} before the read started) to {to} (the last possible when it completed)",
                             floor.revision,
-                            floor.teller()
+                            floor.describe_source()
                         )
                     });
                 }
             }
             (_, Outcome::Failed { .. }) => verdict.count("revision.failed", 1),
             (_, Outcome::Unknown { .. }) => {
-                let settled = self.owners.settled(index).is_some();
+                let took_effect = self.owners.inferred_revision(index).is_some();
                 verdict.count("revision.unknown", 1);
-                verdict.count("revision.unknown_that_happened", u64::from(settled));
+                verdict.count("revision.unknown_that_happened", u64::from(took_effect));
             }
-            (_, Outcome::Done { .. } | Outcome::SeedWritten | Outcome::SeedFound { .. }) => {
+            (_, Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. }) => {
                 verdict.problem((CHECK, "malformed"), None, &[index], || {
-                    "the outcome is not one of such a call".to_owned()
+                    "the outcome does not match the request type".to_owned()
                 });
             }
         }
     }
 
-    fn answer(&self, index: usize, answer: &Answered<'_>, floor: Floor, verdict: &mut Verdict) {
-        let (writes, revision) = (answer.writes(), answer.revision);
-        let what = match (writes, answer.local) {
+    fn check_response(&self, index: usize, response: &TxnResponse<'_>, floor: Floor, verdict: &mut Verdict) {
+        let (writes, revision) = (response.writes(), response.revision);
+        let counter = match (writes, response.local) {
             (true, _) => "revision.writes",
             (false, true) => "revision.local_reads",
             (false, false) => "revision.reads",
         };
-        verdict.count(what, 1);
-        verdict.count("revision.compares_that_failed", u64::from(!answer.succeeded));
-        let key = answer.steps.first().map(Step::key);
-        if !answer.is_well_formed() {
+        verdict.count(counter, 1);
+        verdict.count("revision.compares_that_failed", u64::from(!response.succeeded));
+        let key = response.steps.first().map(Step::key);
+        if !response.is_well_formed() {
             verdict.problem((CHECK, "malformed"), key, &[index], || {
-                format!("the steps {:?} can't give {:?}", answer.steps, answer.results)
+                format!("the steps {:?} cannot produce {:?}", response.steps, response.results)
             });
             return;
         }
-        let last = self.truth.last_revision();
+        let last = self.order.last_revision();
         if revision > last {
-            // A lost write is told of already.
+            // A write has already been reported as lost.
             if !writes {
                 verdict.problem((CHECK, "future-revision"), key, &[index], || {
-                    format!("an answer names revision {revision}, and the last change has revision {last}")
+                    format!("a response has revision {revision}, but the last change has revision {last}")
                 });
             }
             return;
         }
         if writes && revision <= floor.revision {
-            verdict.problem((CHECK, "real-time"), key, &floor.with(index), || {
+            verdict.problem((CHECK, "real-time"), key, &floor.conflict_with(index), || {
                 format!(
-                    "a write was acknowledged at revision {revision}, and before it began {} had told revision {}",
-                    floor.teller(),
+                    "a write was acknowledged at revision {revision}, but before it started {} had reported revision {}",
+                    floor.describe_source(),
                     floor.revision
                 )
             });
         }
-        if !writes && !answer.local && revision < floor.revision {
-            verdict.problem((CHECK, "stale-read"), key, &floor.with(index), || {
+        if !writes && !response.local && revision < floor.revision {
+            verdict.problem((CHECK, "stale-read"), key, &floor.conflict_with(index), || {
                 format!(
-                    "a linearizable read reflects revision {revision}, and before it began {} had told revision {}",
-                    floor.teller(),
+                    "a linearizable read reflects revision {revision}, but before it started {} had reported revision {}",
+                    floor.describe_source(),
                     floor.revision
                 )
             });
         }
-        answer.judge(index, self.truth, verdict);
+        response.check(index, self.order, verdict);
     }
 
-    fn seed_put(&self, index: usize, key: &str, floor: Floor, verdict: &mut Verdict) {
-        match self.owners.settled(index) {
+    fn check_base_put(&self, index: usize, key: &str, floor: Floor, verdict: &mut Verdict) {
+        match self.owners.inferred_revision(index) {
             None => verdict.problem((CHECK, "lost-write"), Some(key), &[index], || {
                 format!(
-                    "the seed's write of {key} was acknowledged, and no change after revision {} is its work",
+                    "a base API write of {key} was acknowledged, but no change after revision {} matches it",
                     floor.revision
                 )
             }),
             Some(revision) if revision <= floor.revision => {
-                verdict.problem((CHECK, "real-time"), Some(key), &floor.with(index), || {
+                verdict.problem((CHECK, "real-time"), Some(key), &floor.conflict_with(index), || {
                     format!(
-                        "the seed's write of {key} took effect at revision {revision}, and before it began {} had \
-                         told revision {}",
-                        floor.teller(),
+                        "a base API write of {key} took effect at revision {revision}, but before it started {} had \
+                         reported revision {}",
+                        floor.describe_source(),
                         floor.revision
                     )
                 });
@@ -204,7 +213,7 @@ impl Judge<'_, '_> {
         }
     }
 
-    fn seed_delete(
+    fn check_base_delete(
         &self,
         index: usize,
         operation: &Operation,
@@ -212,14 +221,14 @@ impl Judge<'_, '_> {
         floor: Floor,
         verdict: &mut Verdict,
     ) {
-        if deleted_at(self.truth, operation, floor, self.ceilings).is_none() {
-            let to = self.ceilings.at(operation.ended);
-            verdict.problem((CHECK, "lost-write"), Some(key), &floor.with(index), || {
+        if deleted_at(self.order, operation, floor, self.ceilings).is_none() {
+            let to = self.ceilings.at(operation.end);
+            verdict.problem((CHECK, "lost-write"), Some(key), &floor.conflict_with(index), || {
                 format!(
-                    "the seed's deletion of {key} was acknowledged, and the key was there at all revisions from {}, \
-                     told by {} before it began, to {to}, the last that can have been there when it ended",
+                    "a base API delete of {key} was acknowledged, but the key existed at every revision from {} \
+                     (reported by {} before the delete started) to {to} (the last possible when it completed)",
                     floor.revision,
-                    floor.teller()
+                    floor.describe_source()
                 )
             });
         }

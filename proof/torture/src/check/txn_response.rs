@@ -1,44 +1,43 @@
-//! The account that a transaction gives of itself: what it asked, what it was told, what
-//! it changed.
+//! Transaction responses: what a transaction requested, returned and changed.
 //!
-//! Reads an operation without judging it, and judges it by the state that the order of
-//! changes gives at its revision. Nothing here knows times.
+//! Provides accessors for a completed operation, and checks it against the state that the event order gives
+//! at its revision. Real time plays no part here.
 
 use super::Verdict;
-use super::event_order::{Fact, Truth};
-use crate::history::{Call, Compare, History, Operation, Outcome, Record, Step, StepResult};
+use super::event_order::{EventOrder, KeyChange};
+use crate::history::{ClientRequest, Compare, History, Operation, Outcome, Record, Step, StepResult};
 
-/// The checker that judges answers.
+/// Name of the checker under which these problems are reported.
 pub(super) const CHECK: &str = "revision";
 
-/// A transaction that was answered.
+/// A transaction together with its response.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Answered<'h> {
-    /// The revision that was told.
+pub(super) struct TxnResponse<'h> {
+    /// The revision in the response.
     pub(super) revision: i64,
-    /// True if the compares were said to hold.
+    /// Whether the response says that the compares held.
     pub(super) succeeded: bool,
     /// The compares.
     pub(super) compares: &'h [Compare],
-    /// The steps of the branch that was said to be taken.
+    /// The steps of the branch that the response says was taken.
     pub(super) steps: &'h [Step],
     /// The results of those steps.
     pub(super) results: &'h [StepResult],
-    /// True if it read the node's own state.
+    /// Whether it was a local (serializable) read.
     pub(super) local: bool,
 }
 
 /// The effect of a step on a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect<'h> {
-    /// It was set, with a lease or with 0.
+    /// The key was set to a value, with a lease id or 0.
     Put(&'h str, i64),
-    /// It was deleted.
+    /// The key was deleted.
     Delete,
 }
 
 impl<'h> Effect<'h> {
-    /// The value that it leaves, if any.
+    /// Returns the resulting value, if any.
     pub(super) fn value(self) -> Option<&'h str> {
         match self {
             Self::Put(value, _) => Some(value),
@@ -47,30 +46,30 @@ impl<'h> Effect<'h> {
     }
 }
 
-impl<'h> Answered<'h> {
-    /// The answer, if the operation is a transaction that was answered.
-    pub(super) fn of(operation: &'h Operation) -> Option<Self> {
-        let Call::Txn { compares, then, otherwise, local } = &operation.call else { return None };
+impl<'h> TxnResponse<'h> {
+    /// Returns the response, if the operation is a completed transaction.
+    pub(super) fn from_operation(operation: &'h Operation) -> Option<Self> {
+        let ClientRequest::Txn { compares, then, otherwise, local } = &operation.request else { return None };
         let Outcome::Done { revision, succeeded, results } = &operation.outcome else { return None };
         let steps = if *succeeded { then } else { otherwise };
         Some(Self { revision: *revision, succeeded: *succeeded, compares, steps, results, local: *local })
     }
 
-    /// All transactions that were answered, each with the index of its operation.
+    /// Returns all completed transactions, each with its operation index.
     pub(super) fn all(history: &'h History) -> impl Iterator<Item = (usize, Self)> {
         history
             .operations
             .iter()
             .enumerate()
-            .filter_map(|(index, operation)| Some((index, Self::of(operation)?)))
+            .filter_map(|(index, operation)| Some((index, Self::from_operation(operation)?)))
     }
 
-    /// Each step with its result.
+    /// Returns each step with its result.
     pub(super) fn pairs(&self) -> impl Iterator<Item = (&'h Step, &'h StepResult)> + use<'h> {
         self.steps.iter().zip(self.results)
     }
 
-    /// Its changes, by its own account.
+    /// Returns the changes that the response claims.
     pub(super) fn effects(&self) -> impl Iterator<Item = (&'h str, Effect<'h>)> + use<'h> {
         self.pairs().filter_map(|(step, result)| match (step, result) {
             (Step::Delete { .. }, StepResult::Deleted(0)) => None,
@@ -78,12 +77,12 @@ impl<'h> Answered<'h> {
         })
     }
 
-    /// True if it changed anything.
+    /// Returns whether the transaction changed anything.
     pub(super) fn writes(&self) -> bool {
         self.effects().next().is_some()
     }
 
-    /// Its reads: keys and what was there.
+    /// Returns the keys read and the records found.
     pub(super) fn gets(&self) -> impl Iterator<Item = (&'h str, Option<&'h Record>)> + use<'h> {
         self.pairs().filter_map(|(step, result)| match (step, result) {
             (Step::Get { key }, StepResult::Got(record)) => Some((key.as_str(), record.as_ref())),
@@ -91,7 +90,7 @@ impl<'h> Answered<'h> {
         })
     }
 
-    /// The values that it read or set: each with its key, and the revision at which it is said to be set.
+    /// Returns the values read or written, each as key, value and reported `mod_revision`.
     pub(super) fn values(&self) -> impl Iterator<Item = (&'h str, &'h str, i64)> {
         self.pairs().filter_map(|(step, result)| match (step, result) {
             (Step::Get { key }, StepResult::Got(Some(got))) => Some((&**key, &*got.value, got.mod_revision)),
@@ -100,7 +99,7 @@ impl<'h> Answered<'h> {
         })
     }
 
-    /// True if each step was answered as such a step is.
+    /// Returns whether each step has a result of the matching kind.
     pub(super) fn is_well_formed(&self) -> bool {
         self.steps.len() == self.results.len()
             && self.pairs().all(|(step, result)| {
@@ -114,44 +113,44 @@ impl<'h> Answered<'h> {
             && !(self.local && self.writes())
     }
 
-    /// Judges compares and results by the state at the revision that was told.
-    pub(super) fn judge(&self, index: usize, truth: &Truth<'_>, verdict: &mut Verdict) {
+    /// Checks compares and results against the state at the response's revision.
+    pub(super) fn check(&self, index: usize, order: &EventOrder<'_>, verdict: &mut Verdict) {
         let before = if self.writes() { self.revision - 1 } else { self.revision };
-        let held = self.compares.iter().all(|compare| holds(compare, truth, before));
+        let held = self.compares.iter().all(|compare| holds(compare, order, before));
         if held != self.succeeded {
             verdict.problem((CHECK, "compare"), self.compares.first().map(Compare::key), &[index], || {
-                let state: Vec<_> = self.compares.iter().map(Compare::key).map(|key| truth.record(key, before)).collect();
+                let state: Vec<_> = self.compares.iter().map(Compare::key).map(|key| order.record(key, before)).collect();
                 format!(
-                    "a transaction at revision {} was told succeeded = {}, and its compares {:?} say {held} of the \
-                     state {state:?}",
+                    "a transaction at revision {} returned succeeded = {}, but its compares {:?} evaluate to {held} on \
+                     the state {state:?}",
                     self.revision, self.succeeded, self.compares
                 )
             });
         }
-        // The changes of the steps before.
+        // Changes made by earlier steps of this transaction.
         let mut changed: Vec<(&str, Option<&Record>)> = Vec::new();
         for (step, result) in self.pairs() {
             let key = step.key();
             let earlier = changed.iter().rev().find(|(other, _)| *other == key);
-            let state = earlier.map_or_else(|| truth.record(key, before), |(_, record)| *record);
+            let state = earlier.map_or_else(|| order.record(key, before), |(_, record)| *record);
             match (step, result) {
                 (Step::Get { .. }, StepResult::Got(got)) => {
                     if got.as_ref() != state {
                         let kind = if self.local { "local-read" } else { "wrong-read" };
                         verdict.problem((CHECK, kind), Some(key), &[index], || {
                             format!(
-                                "a read at revision {} found {key} = {got:?}, and the state there is {state:?}",
+                                "a read at revision {} returned {key} = {got:?}, expected {state:?}",
                                 self.revision
                             )
                         });
                     }
                 }
-                (Step::Put { .. }, _) => changed.push((key, truth.record(key, self.revision))),
+                (Step::Put { .. }, _) => changed.push((key, order.record(key, self.revision))),
                 (Step::Delete { .. }, StepResult::Deleted(count)) => {
                     if *count != i64::from(state.is_some()) {
                         verdict.problem((CHECK, "wrong-delete"), Some(key), &[index], || {
                             format!(
-                                "a deletion of {key} at revision {} was told {count}, and the state before is \
+                                "a delete of {key} at revision {} returned count {count}, but the previous state is \
                                  {state:?}",
                                 self.revision
                             )
@@ -165,7 +164,7 @@ impl<'h> Answered<'h> {
     }
 }
 
-/// The effect of a step, if it is more than a read.
+/// Returns the effect of a step, or `None` for a read.
 pub(super) fn effect(step: &Step) -> Option<(&str, Effect<'_>)> {
     match step {
         Step::Get { .. } => None,
@@ -174,18 +173,20 @@ pub(super) fn effect(step: &Step) -> Option<(&str, Effect<'_>)> {
     }
 }
 
-/// All that a call could change, whatever its compares say.
-pub(super) fn possible_effects(call: &Call) -> Vec<(&str, Effect<'_>)> {
-    match call {
-        Call::SeedWrite { key, value: Some(value) } => vec![(key, Effect::Put(value, 0))],
-        Call::SeedWrite { key, value: None } => vec![(key, Effect::Delete)],
-        Call::Txn { .. } | Call::SeedRead { .. } => call.steps().filter_map(effect).collect(),
+/// Returns every change that a request could make, regardless of its compares.
+pub(super) fn possible_effects(request: &ClientRequest) -> Vec<(&str, Effect<'_>)> {
+    match request {
+        ClientRequest::BaseWrite { key, value: Some(value) } => vec![(key, Effect::Put(value, 0))],
+        ClientRequest::BaseWrite { key, value: None } => vec![(key, Effect::Delete)],
+        ClientRequest::Txn { .. } | ClientRequest::BaseRead { .. } => {
+            request.steps().filter_map(effect).collect()
+        }
     }
 }
 
-/// True if a compare holds of the state after a revision.
-pub(super) fn holds(compare: &Compare, truth: &Truth<'_>, revision: i64) -> bool {
-    let record = truth.record(compare.key(), revision);
+/// Returns whether a compare holds for the state at `revision`.
+pub(super) fn holds(compare: &Compare, order: &EventOrder<'_>, revision: i64) -> bool {
+    let record = order.record(compare.key(), revision);
     match compare {
         Compare::ModRevision { revision, .. } => record.map_or(0, |record| record.mod_revision) == *revision,
         Compare::CreateRevision { revision, .. } => {
@@ -195,35 +196,35 @@ pub(super) fn holds(compare: &Compare, truth: &Truth<'_>, revision: i64) -> bool
     }
 }
 
-/// True if a fact is what an effect leaves behind.
-pub(super) fn matches(fact: &Fact<'_>, key: &str, effect: Effect<'_>) -> bool {
-    fact.event.key == key
-        && match (&fact.event.record, effect) {
+/// Returns whether `key_change` is the result of applying `effect` to `key`.
+pub(super) fn matches(key_change: &KeyChange<'_>, key: &str, effect: Effect<'_>) -> bool {
+    key_change.event.key == key
+        && match (&key_change.event.record, effect) {
             (Some(record), Effect::Put(value, lease)) => record.value == value && record.lease == lease,
             (None, Effect::Delete) => true,
             (Some(_), Effect::Delete) | (None, Effect::Put(..)) => false,
         }
 }
 
-/// True if an operation, carried out at a revision that exists, would have made exactly
-/// the changes there.
-pub(super) fn explains(operation: &Operation, truth: &Truth<'_>, revision: i64) -> bool {
-    let Some(facts) = truth.at(revision) else { return false };
-    let effects: Vec<(&str, Effect<'_>)> = match &operation.call {
-        Call::Txn { compares, then, otherwise, .. } => {
-            let held = compares.iter().all(|compare| holds(compare, truth, revision - 1));
+/// Returns whether the operation, executed at `revision`, would have produced exactly that revision's
+/// changes.
+pub(super) fn explains(operation: &Operation, order: &EventOrder<'_>, revision: i64) -> bool {
+    let Some(key_changes) = order.at(revision) else { return false };
+    let effects: Vec<(&str, Effect<'_>)> = match &operation.request {
+        ClientRequest::Txn { compares, then, otherwise, .. } => {
+            let held = compares.iter().all(|compare| holds(compare, order, revision - 1));
             (if held { then } else { otherwise }).iter().filter_map(effect).collect()
         }
-        Call::SeedWrite { .. } => possible_effects(&operation.call),
-        Call::SeedRead { .. } => return false,
+        ClientRequest::BaseWrite { .. } => possible_effects(&operation.request),
+        ClientRequest::BaseRead { .. } => return false,
     };
-    let mut left = facts.len();
+    let mut unexplained = key_changes.len();
     for (key, effect) in effects {
-        if facts.iter().any(|fact| matches(fact, key, effect)) {
-            left = left.saturating_sub(1);
-        } else if effect != Effect::Delete || truth.record(key, revision - 1).is_some() {
+        if key_changes.iter().any(|key_change| matches(key_change, key, effect)) {
+            unexplained = unexplained.saturating_sub(1);
+        } else if effect != Effect::Delete || order.record(key, revision - 1).is_some() {
             return false;
         }
     }
-    left == 0
+    unexplained == 0
 }

@@ -1,28 +1,28 @@
-//! The findings of the checkers.
+//! Checker results.
 //!
-//! Nothing here judges. A checker that found very much keeps the first of it and counts
-//! the rest, so that a broken run gives a report that people can read.
+//! Only the first problems of each checker are kept and the rest are counted, so that a badly broken run
+//! still yields a readable report.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Problems that are kept of one checker; what comes after them is only counted.
-const KEPT: u64 = 50;
+/// Maximum problems kept per checker; further ones are only counted.
+const MAX_KEPT_PROBLEMS: u64 = 50;
 
-/// One lie that was found.
+/// One detected violation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     /// The checker, such as `revision`.
     pub check: String,
-    /// Which of its promises was broken, such as `stale-read`.
+    /// The kind of violation, such as `stale-read`.
     pub kind: String,
-    /// The problem, in one sentence.
+    /// A one-sentence description.
     pub text: String,
-    /// The key, if it is about one.
+    /// The affected key, if any.
     pub key: Option<String>,
-    /// The operations that contradict each other, as indexes into the history's.
+    /// The conflicting operations, as indexes into the history.
     pub operations: Vec<usize>,
 }
 
@@ -36,36 +36,36 @@ impl fmt::Display for Problem {
     }
 }
 
-/// All that the checkers found, and how much they looked at.
+/// The problems that the checkers found, and how much they checked.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
-    /// The problems, the first of each checker.
+    /// The first problems of each checker.
     pub problems: Vec<Problem>,
-    /// How much of what was looked at, by `checker.what`: a verdict that rests on nothing
-    /// shows here. `checker.problems` counts all problems, those too that were not kept.
+    /// Coverage counters named `checker.item`, which expose a vacuous pass. `checker.problems` counts all
+    /// problems, including those not kept.
     pub counts: BTreeMap<String, u64>,
 }
 
 impl Verdict {
-    /// True if no lie was found.
+    /// Returns whether no violation was found.
     pub fn passed(&self) -> bool {
         self.problems.is_empty()
     }
 
-    /// How much of `what` was looked at.
-    pub fn counted(&self, what: &str) -> u64 {
-        self.counts.get(what).copied().unwrap_or_default()
+    /// Returns the value of the counter `name`.
+    pub fn counted(&self, name: &str) -> u64 {
+        self.counts.get(name).copied().unwrap_or_default()
     }
 
-    /// Adds to what was looked at.
-    pub(super) fn count(&mut self, what: &str, more: u64) {
-        match self.counts.get_mut(what) {
-            Some(count) => *count += more,
-            None => drop(self.counts.insert(what.to_owned(), more)),
+    /// Adds to the counter `name`.
+    pub(super) fn count(&mut self, name: &str, amount: u64) {
+        match self.counts.get_mut(name) {
+            Some(count) => *count += amount,
+            None => drop(self.counts.insert(name.to_owned(), amount)),
         }
     }
 
-    /// Keeps a problem, or counts it if there are very many already.
+    /// Records a problem, or only counts it if the checker has reached its limit.
     pub(super) fn problem(
         &mut self,
         (check, kind): (&str, &str),
@@ -75,7 +75,7 @@ impl Verdict {
     ) {
         let counter = format!("{check}.problems");
         self.count(&counter, 1);
-        if self.counted(&counter) > KEPT {
+        if self.counted(&counter) > MAX_KEPT_PROBLEMS {
             return;
         }
         self.problems.push(Problem {
@@ -96,8 +96,8 @@ impl fmt::Display for Verdict {
         for problem in &self.problems {
             writeln!(out, "{problem}")?;
         }
-        for (what, count) in &self.counts {
-            writeln!(out, "{what}: {count}")?;
+        for (name, count) in &self.counts {
+            writeln!(out, "{name}: {count}")?;
         }
         Ok(())
     }

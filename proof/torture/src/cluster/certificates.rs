@@ -1,138 +1,138 @@
-//! The certificates of a run whose links speak TLS, and how an operator replaces them.
+//! Certificates for runs with TLS, and their rotation.
 
 use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
-use kvorum_certs::{Authority, Certified, Role, Subject};
+use kvorum_certs::{CertAndKey, CertificateAuthority, Role, Subject};
 use kvorum_client_tls::Tls;
 use kvorum_rig::dial::Dialer;
 use kvorum_rig::links::CLIENTS;
 
 use crate::history::NodeId;
 
-/// Longer than any run, whatever is done to clocks.
-const DAYS: u32 = 30;
-/// The names and addresses by which nodes are called, through proxies and past them.
+/// Certificate validity: longer than any run, even with clock jumps.
+const VALIDITY_DAYS: u32 = 30;
+/// Host names under which nodes are reached, with or without proxies.
 const HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
-/// The name of the authority, and of its files.
-const AUTHORITY: &str = "authority";
-/// The name of the clients' former certificate.
-const FORMER: &str = "clients-before";
-/// The file with the authority's list of revoked certificates.
-const REVOKED: &str = "revoked.pem";
-/// The beginning of errors of the authority.
-const MAKING: &str = "making certificates";
+/// Name of the CA and of its files.
+const CA_NAME: &str = "authority";
+/// Name of the clients' previous certificate.
+const OLD_CLIENT_NAME: &str = "clients-before";
+/// The CA's certificate revocation list (CRL).
+const CRL_FILE: &str = "revoked.pem";
+/// Context for errors from the CA.
+const ERROR_CONTEXT: &str = "issuing certificates";
 
-/// A folder with an authority, what it has signed, and what it has revoked.
+/// A directory with a CA, the certificates it issued, and its CRL.
 #[derive(Debug)]
 pub(super) struct Certificates {
-    folder: PathBuf,
-    /// Those that were replaced and are not revoked yet.
-    former: Vec<String>,
+    dir: PathBuf,
+    /// Certificates that were replaced but not yet revoked.
+    replaced: Vec<String>,
 }
 
 impl Certificates {
-    /// An authority that has revoked nothing, and a certificate for clients.
-    pub(super) fn create(folder: PathBuf) -> Result<Self> {
-        fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;
-        let certificates = Self { folder, former: Vec::new() };
-        let authority = Authority::new(AUTHORITY, DAYS).context(MAKING)?;
-        certificates.save(AUTHORITY, &authority.certified())?;
-        certificates.write(REVOKED, &authority.revoke([], DAYS).context(MAKING)?)?;
+    /// Creates a CA with an empty CRL, and a client certificate.
+    pub(super) fn create(dir: PathBuf) -> Result<Self> {
+        fs::create_dir_all(&dir).with_context(|| format!("creating {}", dir.display()))?;
+        let certificates = Self { dir, replaced: Vec::new() };
+        let ca = CertificateAuthority::new(CA_NAME, VALIDITY_DAYS).context(ERROR_CONTEXT)?;
+        certificates.save(CA_NAME, &ca.cert_and_key())?;
+        certificates.write(CRL_FILE, &ca.revoke([], VALIDITY_DAYS).context(ERROR_CONTEXT)?)?;
         certificates.issue(CLIENTS)?;
         Ok(certificates)
     }
 
-    /// The way of clients to nodes that have certificates of this authority.
+    /// Returns a dialer that trusts this CA and presents the client certificate.
     pub(super) fn dialer(&self) -> Dialer {
-        let [authority, _] = files_of(AUTHORITY).map(|file| self.folder.join(file));
-        let showing = |name: &str| {
-            let [certificate, key] = files_of(name).map(|file| self.folder.join(file));
-            Tls::new().ca(&authority).certificate(certificate, key)
+        let [ca, _] = file_names(CA_NAME).map(|file| self.dir.join(file));
+        let presenting = |name: &str| {
+            let [certificate, key] = file_names(name).map(|file| self.dir.join(file));
+            Tls::new().ca(&ca).certificate(certificate, key)
         };
-        Dialer::secured(showing(&name_of(CLIENTS))).with_former(showing(FORMER))
+        Dialer::secured(presenting(&cert_name(CLIENTS))).with_previous(presenting(OLD_CLIENT_NAME))
     }
 
-    /// Gives a node its first certificate, and the flags by which it uses that on all its links.
-    pub(super) fn introduce(&self, node: NodeId) -> Result<Vec<(String, String)>> {
+    /// Issues a node's first certificate. Returns the flags that enable it for client and peer connections.
+    pub(super) fn issue_for_node(&self, node: NodeId) -> Result<Vec<(String, String)>> {
         self.issue(node)?;
-        let [certificate, key] = files_of(&name_of(node));
-        let [authority, _] = files_of(AUTHORITY);
+        let [certificate, key] = file_names(&cert_name(node));
+        let [ca, _] = file_names(CA_NAME);
         let files: [(&str, &str); 8] = [
             ("cert-file", &certificate),
             ("key-file", &key),
-            ("trusted-ca-file", &authority),
-            ("client-crl-file", REVOKED),
+            ("trusted-ca-file", &ca),
+            ("client-crl-file", CRL_FILE),
             ("peer-cert-file", &certificate),
             ("peer-key-file", &key),
-            ("peer-trusted-ca-file", &authority),
-            ("peer-crl-file", REVOKED),
+            ("peer-trusted-ca-file", &ca),
+            ("peer-crl-file", CRL_FILE),
         ];
-        let path = |file: &str| self.folder.join(file).to_string_lossy().into_owned();
+        let path = |file: &str| self.dir.join(file).to_string_lossy().into_owned();
         Ok(files.map(|(flag, file)| (flag.to_owned(), path(file))).into())
     }
 
-    /// Replaces the certificate of a node, or that of the clients. The former one is still good.
+    /// Replaces the certificate of a node or of the clients. The old one remains valid.
     pub(super) fn replace(&mut self, owner: NodeId) -> Result<()> {
-        let former = self.load(&name_of(owner))?;
+        let replaced = self.load(&cert_name(owner))?;
         if owner == CLIENTS {
-            self.save(FORMER, &former)?;
+            self.save(OLD_CLIENT_NAME, &replaced)?;
         }
         self.issue(owner)?;
-        self.former.push(former.certificate);
+        self.replaced.push(replaced.certificate);
         Ok(())
     }
 
     /// Revokes all certificates that were replaced.
-    pub(super) fn revoke_former(&mut self) -> Result<()> {
-        let earlier = self.read(REVOKED)?;
-        let former = std::mem::take(&mut self.former);
-        let list = self.authority()?.revoke_more(&earlier, former.iter().map(String::as_str), DAYS);
-        self.write(REVOKED, &list.context(MAKING)?)
+    pub(super) fn revoke_replaced(&mut self) -> Result<()> {
+        let earlier = self.read(CRL_FILE)?;
+        let replaced = std::mem::take(&mut self.replaced);
+        let list = self.ca()?.extend_crl(&earlier, replaced.iter().map(String::as_str), VALIDITY_DAYS);
+        self.write(CRL_FILE, &list.context(ERROR_CONTEXT)?)
     }
 
     fn issue(&self, owner: NodeId) -> Result<()> {
-        let (name, hosts) = (name_of(owner), HOSTS.map(str::to_owned));
+        let (name, hosts) = (cert_name(owner), HOSTS.map(str::to_owned));
         let role = if owner == CLIENTS { Role::Client } else { Role::Member };
-        let subject = Subject { name: &name, hosts: &hosts, days: DAYS, ..Subject::default() };
-        self.save(&name, &self.authority()?.issue(&subject, role).context(MAKING)?)
+        let subject = Subject { name: &name, hosts: &hosts, days: VALIDITY_DAYS, ..Subject::default() };
+        self.save(&name, &self.ca()?.issue(&subject, role).context(ERROR_CONTEXT)?)
     }
 
-    fn authority(&self) -> Result<Authority> {
-        Authority::load(&self.load(AUTHORITY)?).context(MAKING)
+    fn ca(&self) -> Result<CertificateAuthority> {
+        CertificateAuthority::load(&self.load(CA_NAME)?).context(ERROR_CONTEXT)
     }
 
-    fn load(&self, name: &str) -> Result<Certified> {
-        let [certificate, key] = files_of(name);
-        Ok(Certified { certificate: self.read(&certificate)?, key: self.read(&key)? })
+    fn load(&self, name: &str) -> Result<CertAndKey> {
+        let [certificate, key] = file_names(name);
+        Ok(CertAndKey { certificate: self.read(&certificate)?, key: self.read(&key)? })
     }
 
-    /// One file after the other, as operators do it: for a moment the two don't belong together.
-    fn save(&self, name: &str, certified: &Certified) -> Result<()> {
-        let [certificate, key] = files_of(name);
+    /// Writes the two files one after the other, as an operator would, so they briefly do not match.
+    fn save(&self, name: &str, certified: &CertAndKey) -> Result<()> {
+        let [certificate, key] = file_names(name);
         self.write(&certificate, &certified.certificate)?;
         self.write(&key, &certified.key)
     }
 
     fn read(&self, file: &str) -> Result<String> {
-        let path = self.folder.join(file);
+        let path = self.dir.join(file);
         fs::read_to_string(&path).with_context(|| format!("reading {}", path.display()))
     }
 
-    /// Nobody ever sees a part of a file.
+    /// Writes a file atomically.
     fn write(&self, file: &str, text: &str) -> Result<()> {
-        let (path, fresh) = (self.folder.join(file), self.folder.join(format!("{file}.new")));
-        let written = fs::write(&fresh, text).and_then(|()| fs::rename(&fresh, &path));
+        let (path, temp_path) = (self.dir.join(file), self.dir.join(format!("{file}.new")));
+        let written = fs::write(&temp_path, text).and_then(|()| fs::rename(&temp_path, &path));
         written.with_context(|| format!("writing {}", path.display()))
     }
 }
 
-fn name_of(owner: NodeId) -> String {
+fn cert_name(owner: NodeId) -> String {
     if owner == CLIENTS { "clients".to_owned() } else { format!("node-{owner}") }
 }
 
-/// The files with a certificate and its key.
-fn files_of(name: &str) -> [String; 2] {
+/// Returns the file names of a certificate and its key.
+fn file_names(name: &str) -> [String; 2] {
     [format!("{name}.pem"), format!("{name}-key.pem")]
 }

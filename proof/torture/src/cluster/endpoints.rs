@@ -1,4 +1,4 @@
-//! The ports of a node, and the proxies through which it is called.
+//! A node's listen addresses and the proxies in front of them.
 
 use anyhow::Result;
 use kvorum_rig::links::Links;
@@ -7,9 +7,9 @@ use kvorum_rig::proxy::{Callers, Proxy};
 use super::ports::Ports;
 use crate::history::NodeId;
 
-/// The ports at which a node listens, and those at which it is called.
+/// The addresses on which a node listens, and the proxies through which peers and clients reach it.
 #[derive(Debug)]
-pub(super) struct Doors {
+pub(super) struct NodeEndpoints {
     pub(super) inner_http: String,
     pub(super) inner_grpc: String,
     pub(super) peers: Proxy,
@@ -17,7 +17,7 @@ pub(super) struct Doors {
     pub(super) grpc: Proxy,
 }
 
-impl Doors {
+impl NodeEndpoints {
     pub(super) fn new(id: NodeId, ports: &mut Ports, links: &Links) -> Result<Self> {
         let (inner_http, inner_grpc) = (ports.address()?, ports.address()?);
         let mut proxy = |callers, inner: &str| {

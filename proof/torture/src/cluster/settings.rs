@@ -1,92 +1,91 @@
-//! How a cluster under torture is made.
+//! Configuration of a cluster under test.
 
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Instant;
 
-/// Room for a node's data, of which only what is used takes any. Nodes keep an eighth of such a disk
-/// free, which must be much more than their databases reserve at once.
+/// Size of a node's sparse disk image. Nodes keep an eighth of such a disk free, which must be far more than
+/// their databases preallocate at once.
 pub const IMAGE_BYTES: u64 = 8 << 30;
 
-/// Protects nothing.
+/// The cluster secret; a test value that protects nothing.
 const SECRET: &str = "the-secret-of-the-torture";
 
-/// The choices for a whole run.
+/// Settings for a whole run.
 #[derive(Debug, Clone)]
-#[expect(clippy::struct_excessive_bools, reason = "choices that do not exclude one another")]
+#[expect(clippy::struct_excessive_bools, reason = "the options are independent of each other")]
 pub struct Settings {
-    /// The server.
+    /// The server binary.
     pub binary: PathBuf,
-    /// The library that makes disks fail and clocks jump; without it such faults are
-    /// skipped.
+    /// The `LD_PRELOAD` library that injects disk and clock faults. Without it, those faults are skipped.
     pub preload: Option<PathBuf>,
-    /// The folder of the run; logs stay there.
-    pub folder: PathBuf,
-    /// How many voters there are.
+    /// The run's directory, where logs are kept.
+    pub dir: PathBuf,
+    /// Number of voters.
     pub nodes: u64,
-    /// Further flags of `kvorum serve`, without dashes, and their values.
+    /// Extra flags for `kvorum serve`, without dashes, and their values.
     pub options: Vec<(String, String)>,
-    /// Further environment variables of the nodes.
+    /// Extra environment variables for the nodes.
     pub environment: Vec<(String, String)>,
     /// Ports to use.
     pub ports: Range<u16>,
-    /// Size of the file system that each node has of its own; without it, nodes use plain
-    /// folders and can't lose power.
+    /// Size of each node's dedicated file system. Without it, nodes use plain directories and cannot lose
+    /// power.
     pub image_bytes: Option<u64>,
-    /// How many files each node may have open; without it, as many as the harness may.
+    /// File descriptor limit of each node; by default the harness's own.
     pub descriptors: Option<u64>,
-    /// All disks say that they have synced and have not. Then a loss of power breaks
-    /// promises, and whoever looks for broken promises must find it: a test of the test.
+    /// Makes all disks acknowledge syncs without performing them. A power loss then violates guarantees,
+    /// which the checkers must detect: a test of the harness itself.
     pub lying_disks: bool,
-    /// The folder in which the nodes archive everything, if they do; see [`Self::with_archive`].
+    /// The directory to which the nodes archive, if any; see [`Self::with_archive`].
     pub archive: Option<PathBuf>,
-    /// True if nodes require a login; see [`Self::with_users`].
-    pub has_users: bool,
-    /// True if all links speak TLS, with certificates that are made for the run.
-    pub has_tls: bool,
-    /// True if a node that ends because of a damaged file is started again, as supervisors do.
+    /// Whether authentication is enabled; see [`Self::with_auth`].
+    pub auth_enabled: bool,
+    /// Whether all links use TLS, with certificates issued for the run.
+    pub tls_enabled: bool,
+    /// Whether a node that exits on a corrupt file is restarted, as under a process supervisor.
     pub is_supervised: bool,
-    /// The start of the run, from which times are counted.
-    pub begun: Instant,
-    /// The seed of random choices that concern no plan.
+    /// The start of the run, from which all times are measured.
+    pub started: Instant,
+    /// Seed for random choices outside the fault plans.
     pub seed: u64,
 }
 
 impl Settings {
-    /// One thread for HTTP and one for Raft in each node, plain folders, and ports below
-    /// those that the system gives to outgoing connections.
-    pub fn new(binary: impl Into<PathBuf>, folder: impl Into<PathBuf>, nodes: u64) -> Self {
+    /// Returns the defaults: one HTTP and one Raft thread per node, plain directories, and ports below the
+    /// ephemeral range.
+    pub fn new(binary: impl Into<PathBuf>, dir: impl Into<PathBuf>, nodes: u64) -> Self {
         let options = [
             ("raft-workers", "1"),
             ("http-workers", "1"),
             ("request-timeout-ms", "2000"),
             ("learner-catch-up-timeout-ms", "10000"),
-            // A difference between nodes is to be found by the harness, and not mended before.
+            // The harness must detect divergence between nodes before they can repair it.
             ("auto-repair", "false"),
         ];
         Self {
             binary: binary.into(),
             preload: None,
-            folder: folder.into(),
+            dir: dir.into(),
             nodes,
             options: options.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec(),
             environment: Vec::new(),
-            // Apart from those of the cluster tests: a client of theirs that asks a node which is down
-            // must not find one of a run that goes on beside them.
+            // Disjoint from the cluster tests' ports, so that a test client that contacts a stopped node
+            // cannot reach a node of a concurrent run.
             ports: 20_000..27_000,
             image_bytes: None,
             descriptors: None,
             lying_disks: false,
             archive: None,
-            has_users: false,
-            has_tls: false,
+            auth_enabled: false,
+            tls_enabled: false,
             is_supervised: false,
-            begun: Instant::now(),
+            started: Instant::now(),
             seed: 0,
         }
     }
 
-    /// Sets an option of all nodes, instead of what it was set to before.
+    /// Sets an option on all nodes, replacing any earlier value.
     #[must_use]
     pub fn option(mut self, name: &str, value: &impl ToString) -> Self {
         self.options.retain(|(other, _)| other != name);
@@ -94,31 +93,31 @@ impl Settings {
         self
     }
 
-    /// A snapshot every few entries, and few entries kept behind it: a node that was away
-    /// needs a snapshot to come back.
+    /// Takes frequent snapshots and retains few log entries, so that a node that was down needs a snapshot to
+    /// catch up.
     #[must_use]
     pub fn short_log(self) -> Self {
         self.option("snapshot-log-entries", &300).option("raft-log-entries-to-keep", &50)
     }
 
-    /// Nodes that archive everything that happens, as often as they can be told to. The path has no symbolic
-    /// links, and the folder is there.
+    /// Enables continuous archiving at the shortest interval. `dir` must exist and its path must not contain
+    /// symbolic links.
     #[must_use]
-    pub fn with_archive(self, folder: PathBuf) -> Self {
-        let settings = self.option("archive-url", &folder.display()).option("archive-interval-seconds", &1);
-        Self { archive: Some(folder), ..settings }
+    pub fn with_archive(self, dir: PathBuf) -> Self {
+        let settings = self.option("archive-url", &dir.display()).option("archive-interval-seconds", &1);
+        Self { archive: Some(dir), ..settings }
     }
 
-    /// Nodes that require a login. The harness has the cluster's secret then, and clients are users.
+    /// Enables authentication. The harness then uses the cluster secret, and clients log in as users.
     #[must_use]
-    pub fn with_users(mut self) -> Self {
-        self.has_users = true;
+    pub fn with_auth(mut self) -> Self {
+        self.auth_enabled = true;
         self.environment.push(("KVORUM_CLUSTER_SECRET".to_owned(), SECRET.to_owned()));
-        // The least that there is: logins are not what is tested.
+        // The minimum cost: password hashing is not under test.
         self.option("bcrypt-cost", &4)
     }
 
-    /// Nodes in which a planted bug is awake, if one is named and their build has it.
+    /// Activates the named mutant (an injected bug) in the nodes, if their build contains it.
     #[must_use]
     pub fn with_mutant(mut self, name: Option<&str>) -> Self {
         self.environment.extend(name.map(|name| ("KVORUM_MUTANT".to_owned(), name.to_owned())));
@@ -126,6 +125,6 @@ impl Settings {
     }
 
     pub(crate) fn secret(&self) -> Option<String> {
-        self.has_users.then(|| SECRET.to_owned())
+        self.auth_enabled.then(|| SECRET.to_owned())
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of the parts of a cluster, without a server.
+//! Unit tests of the cluster harness, which need no server binary.
 
 mod certificates;
 mod control;
@@ -8,10 +8,10 @@ mod status;
 
 use std::path::PathBuf;
 
-/// The library that is loaded into nodes, which cargo has put beside the running program or into `deps`.
+/// Returns the path of the preload library, which cargo puts next to the test binary or in `deps`.
 fn preload() -> PathBuf {
     let (program, name) = (std::env::current_exe().unwrap(), "libkvorum_torture_preload.so");
-    let folders = program.ancestors().skip(1).take(2);
-    let mut paths = folders.flat_map(|folder| [folder.join(name), folder.join("deps").join(name)]);
+    let dirs = program.ancestors().skip(1).take(2);
+    let mut paths = dirs.flat_map(|dir| [dir.join(name), dir.join("deps").join(name)]);
     paths.find(|path| path.exists()).unwrap()
 }

@@ -1,8 +1,7 @@
-//! The faults of the cluster, drawn from a seed and carried out.
+//! Cluster faults: generated from a seed, then injected.
 //!
-//! A fault is first drawn as a plan ([`plan`]), which depends on the seed and the number
-//! of nodes alone, and then carried out step by step. Nothing here judges what clients
-//! were told.
+//! A fault is first generated as a [`plan`], which depends only on the seed and the number of nodes, and then
+//! executed step by step. This module does not check client responses.
 
 mod execute;
 mod generate;
@@ -13,143 +12,155 @@ mod tests;
 
 use anyhow::{Result, bail};
 
-use self::Overlap::{Alone, Any, First};
-use self::generate::{Draft, disks, links, load, members, processes};
+use self::Overlap::{Any, Exclusive, First};
+use self::generate::{PlanBuilder, disks, links, load, members, processes};
 pub use self::nemesis::Nemesis;
-use crate::timeline::Kind;
+use crate::timeline::FaultKind;
 
-/// A fault, which is one of [`Self::ALL`].
+/// A type of fault; one of [`Self::ALL`].
 #[derive(Debug, Clone, Copy)]
 pub struct Fault {
-    /// Its name, as lists of faults have it.
+    /// The name used in fault lists.
     pub name: &'static str,
-    /// Which kind of thing it counts as.
-    pub kind: Kind,
+    /// The category under which it is counted.
+    pub kind: FaultKind,
     overlap: Overlap,
-    /// Draws its plan.
-    draw: fn(&mut Draft<'_>),
+    /// Generates a plan for this fault.
+    generate: fn(&mut PlanBuilder<'_>),
 }
 
-/// How a fault goes with others.
+/// Whether a fault may overlap with others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Overlap {
-    /// It comes whatever else is wrong.
+    /// It may overlap with any other fault.
     Any,
-    /// Others may follow it, but those before it must be over. It destroys data of a node for good, and there
-    /// must be no second such node before the first one is replaced.
+    /// Others may start after it, but earlier ones must have ended. It permanently destroys a node's data,
+    /// which must not happen to a second node before the first is replaced.
     First,
-    /// Nothing else may be wrong meanwhile: it comes with clients who demand what could not be promised then.
-    Alone,
+    /// No other fault may be active, because its probes check guarantees that would not hold otherwise.
+    Exclusive,
 }
 
 impl Fault {
-    /// All of them. A seed draws them by their place here.
+    /// All faults. The seed selects them by index, so their order matters.
     pub const ALL: [Self; 39] = [
-        // A node is killed and started again.
-        Self::new("kill-one", Kind::Kill, Any, |draft| processes::kill(draft, 1)),
-        // The leader is.
-        Self::new("kill-leader", Kind::Kill, Any, processes::kill_leader),
-        // A majority is, at about the same time.
-        Self::new("kill-majority", Kind::Kill, Any, |draft| processes::kill(draft, draft.majority())),
-        // All nodes are.
-        Self::new("kill-all", Kind::Kill, Any, |draft| processes::kill(draft, draft.nodes)),
+        // A node is killed and restarted.
+        Self::new("kill-one", FaultKind::Kill, Any, |builder| processes::kill(builder, 1)),
+        // The leader is killed.
+        Self::new("kill-leader", FaultKind::Kill, Any, processes::kill_leader),
+        // A majority is killed at about the same time.
+        Self::new("kill-majority", FaultKind::Kill, Any, |builder| {
+            processes::kill(builder, builder.majority())
+        }),
+        // All nodes are killed.
+        Self::new("kill-all", FaultKind::Kill, Any, |builder| processes::kill(builder, builder.nodes)),
         // A node loses power.
-        Self::new("power-loss-one", Kind::PowerLoss, Any, processes::one_loses_power),
-        // A majority does, at about the same time.
-        Self::new("power-loss-majority", Kind::PowerLoss, Any, processes::majority_loses_power),
-        // All nodes do.
-        Self::new("power-loss-all", Kind::PowerLoss, Any, |draft| processes::lose_power(draft, draft.nodes)),
-        // A node stands still for longer than an election takes.
-        Self::new("pause", Kind::Pause, Any, processes::pause),
-        // The leader does.
-        Self::new("pause-leader", Kind::Pause, Any, processes::pause_leader),
-        // A minority, often with the leader, and a majority don't reach each other.
-        Self::new("partition-majority", Kind::Partition, Any, links::partition),
-        // The leader reaches nobody and nobody reaches it.
-        Self::new("isolate-leader", Kind::Partition, Any, links::isolate),
-        // One node does not reach another one, which reaches it.
-        Self::new("one-way", Kind::PartialPartition, Any, links::one_way),
-        // The leader sends and does not hear, or the reverse.
-        Self::new("one-way-leader", Kind::PartialPartition, Any, links::one_way_leader),
-        // No other node can call one, which can call them all.
-        Self::new("one-way-inbound", Kind::PartialPartition, Alone, links::inbound),
-        // Two groups don't reach each other, and one node in the middle reaches all.
-        Self::new("bridge", Kind::PartialPartition, Any, links::bridge),
-        // Links come and go.
-        Self::new("flapping", Kind::BadLink, Any, links::flapping),
-        // Links are slow.
-        Self::new("slow-link", Kind::BadLink, Any, links::slow),
-        // Connections break.
-        Self::new("drop-connections", Kind::BadLink, Any, links::drop_connections),
-        // Links let a few bytes pass in a second.
-        Self::new("trickle", Kind::BadLink, Any, links::trickle),
+        Self::new("power-loss-one", FaultKind::PowerLoss, Any, processes::one_loses_power),
+        // A majority loses power at about the same time.
+        Self::new("power-loss-majority", FaultKind::PowerLoss, Any, processes::majority_loses_power),
+        // All nodes lose power.
+        Self::new("power-loss-all", FaultKind::PowerLoss, Any, |builder| {
+            processes::lose_power(builder, builder.nodes)
+        }),
+        // A node is paused for longer than the election timeout.
+        Self::new("pause", FaultKind::Pause, Any, processes::pause),
+        // The leader is paused.
+        Self::new("pause-leader", FaultKind::Pause, Any, processes::pause_leader),
+        // A minority, often including the leader, is partitioned from the majority.
+        Self::new("partition-majority", FaultKind::Partition, Any, links::partition),
+        // The leader is partitioned from all other nodes.
+        Self::new("isolate-leader", FaultKind::Partition, Any, links::isolate),
+        // The link between two nodes is cut in one direction.
+        Self::new("one-way", FaultKind::PartialPartition, Any, links::one_way),
+        // The leader can send but not receive, or the reverse.
+        Self::new("one-way-leader", FaultKind::PartialPartition, Any, links::one_way_leader),
+        // One node accepts no peer connections, but can connect to all peers.
+        Self::new("one-way-inbound", FaultKind::PartialPartition, Exclusive, links::inbound),
+        // Two groups are partitioned, but one bridge node reaches both.
+        Self::new("bridge", FaultKind::PartialPartition, Any, links::bridge),
+        // Links go up and down repeatedly.
+        Self::new("flapping", FaultKind::BadLink, Any, links::flapping),
+        // Links have high latency.
+        Self::new("slow-link", FaultKind::BadLink, Any, links::slow),
+        // Connections are reset.
+        Self::new("drop-connections", FaultKind::BadLink, Any, links::drop_connections),
+        // Links have very low bandwidth.
+        Self::new("trickle", FaultKind::BadLink, Any, links::trickle),
         // A disk is full.
-        Self::new("disk-full", Kind::Disk, Any, disks::full),
-        // All disks are, or nearly.
-        Self::new("disk-full-all", Kind::Disk, Alone, disks::all_full),
+        Self::new("disk-full", FaultKind::Disk, Any, disks::full),
+        // All disks are full, or nearly so.
+        Self::new("disk-full-all", FaultKind::Disk, Exclusive, disks::all_full),
         // Writes to a disk fail.
-        Self::new("write-error", Kind::Disk, Any, disks::write_error),
+        Self::new("write-error", FaultKind::Disk, Any, disks::write_error),
         // Syncs of a disk fail.
-        Self::new("fsync-error", Kind::Disk, Any, disks::sync_error),
+        Self::new("fsync-error", FaultKind::Disk, Any, disks::sync_error),
         // A disk is slow.
-        Self::new("slow-disk", Kind::Disk, Any, disks::slow),
-        // The archive of backups is bad, for a node or for all.
-        Self::new("backup-target", Kind::Disk, Any, disks::archive),
-        // It is bad for all nodes, and nothing else is.
-        Self::new("backup-target-all", Kind::Disk, Alone, disks::archive_of_all),
+        Self::new("slow-disk", FaultKind::Disk, Any, disks::slow),
+        // The backup archive fails or is slow, for one node or for all.
+        Self::new("backup-target", FaultKind::Disk, Any, disks::archive),
+        // The backup archive fails or is slow for all nodes, with no other fault active.
+        Self::new("backup-target-all", FaultKind::Disk, Exclusive, disks::archive_all),
         // The wall clock jumps.
-        Self::new("clock-jump", Kind::Clock, Any, processes::clock_jump),
+        Self::new("clock-jump", FaultKind::Clock, Any, processes::clock_jump),
         // A member is replaced by a new one.
-        Self::new("membership", Kind::Membership, Any, members::membership),
+        Self::new("membership", FaultKind::Membership, Any, members::membership),
         // A disk is lost and its node replaced by a new one.
-        Self::new("wipe", Kind::Membership, First, members::wipe),
-        // A node comes back under its id with an empty folder, while others lag.
-        Self::new("wipe-same-id", Kind::Membership, Alone, members::wipe_same_id),
-        // Leadership is handed over.
-        Self::new("transfer", Kind::Transfer, Any, members::transfer),
+        Self::new("wipe", FaultKind::Membership, First, members::wipe),
+        // A node restarts with its id and an empty data directory while others lag.
+        Self::new("wipe-same-id", FaultKind::Membership, Exclusive, members::wipe_same_id),
+        // Leadership is transferred.
+        Self::new("transfer", FaultKind::Transfer, Any, members::transfer),
         // A snapshot is built.
-        Self::new("snapshot", Kind::Maintenance, Any, members::snapshot),
+        Self::new("snapshot", FaultKind::Maintenance, Any, members::snapshot),
         // History is compacted.
-        Self::new("compact", Kind::Maintenance, Any, members::compact),
-        // All nodes are stopped and started, one after the other.
-        Self::new("restart", Kind::Restart, Any, processes::restart),
-        // Bits of a file turn.
-        Self::new("bit-flip", Kind::BitFlip, First, members::bit_flip),
-        // Idle clients take all connections that nodes give.
-        Self::new("idle-clients", Kind::Load, Alone, load::idle_clients),
-        // One client asks for thousands of things at once.
-        Self::new("burst", Kind::Load, Alone, load::burst),
-        // A user's right is taken away and given back, under load.
-        Self::new("revoke-permission", Kind::Maintenance, Any, load::take_right),
-        // Certificates are replaced, and then revoked, under load.
-        Self::new("replace-certificate", Kind::Maintenance, Alone, members::replace_certificate),
+        Self::new("compact", FaultKind::Maintenance, Any, members::compact),
+        // Rolling restart of all nodes.
+        Self::new("restart", FaultKind::Restart, Any, processes::restart),
+        // Bits in a file are flipped.
+        Self::new("bit-flip", FaultKind::BitFlip, First, members::bit_flip),
+        // Idle clients exhaust the nodes' connection limits.
+        Self::new("idle-clients", FaultKind::Load, Exclusive, load::idle_clients),
+        // One client sends thousands of requests at once.
+        Self::new("burst", FaultKind::Load, Exclusive, load::burst),
+        // A user's permission is revoked and granted again, under load.
+        Self::new("revoke-permission", FaultKind::Maintenance, Any, load::revoke_permission),
+        // Certificates are rotated and the old ones revoked, under load.
+        Self::new("replace-certificate", FaultKind::Maintenance, Exclusive, members::replace_certificate),
     ];
 
-    const fn new(name: &'static str, kind: Kind, overlap: Overlap, draw: fn(&mut Draft<'_>)) -> Self {
-        Self { name, kind, overlap, draw }
+    const fn new(
+        name: &'static str,
+        kind: FaultKind,
+        overlap: Overlap,
+        generate: fn(&mut PlanBuilder<'_>),
+    ) -> Self {
+        Self { name, kind, overlap, generate }
     }
 
-    /// The faults of these names. A word such as `kill` takes all that begin with it; `all` and `none` mean
-    /// what they say.
+    /// Returns the faults with the given names. A prefix such as `kill` selects all `kill-*` faults; `all`
+    /// and `none` are also accepted.
     pub fn select(names: &[String]) -> Result<Vec<Self>> {
-        let means = |name: &String, fault: &Self| {
+        let is_match = |name: &String, fault: &Self| {
             name == "all" || fault.name == name || fault.name.starts_with(&format!("{name}-"))
         };
-        let is_known = |name: &String| name == "none" || Self::ALL.iter().any(|fault| means(name, fault));
+        let is_known = |name: &String| name == "none" || Self::ALL.iter().any(|fault| is_match(name, fault));
         if let Some(name) = names.iter().find(|name| !is_known(name)) {
-            bail!("there is no fault {name:?}; there are {}", Self::ALL.map(|fault| fault.name).join(", "));
+            bail!(
+                "unknown fault {name:?}; available faults: {}",
+                Self::ALL.map(|fault| fault.name).join(", ")
+            );
         }
-        Ok(Self::ALL.into_iter().filter(|fault| names.iter().any(|name| means(name, fault))).collect())
+        Ok(Self::ALL.into_iter().filter(|fault| names.iter().any(|name| is_match(name, fault))).collect())
     }
 
-    /// True if nothing else may be wrong meanwhile.
-    pub fn stands_alone(self) -> bool {
-        self.overlap == Alone
+    /// Returns whether no other fault may be active at the same time.
+    pub fn is_exclusive(self) -> bool {
+        self.overlap == Exclusive
     }
 
-    /// How often it is drawn, in proportion to others: less if it holds them up.
+    /// Returns the relative probability of this fault, which is lower if it blocks others.
     fn weight(self) -> usize {
-        if self.stands_alone() { 1 } else { 2 }
+        if self.is_exclusive() { 1 } else { 2 }
     }
 }
 

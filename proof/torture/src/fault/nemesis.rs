@@ -1,230 +1,233 @@
-//! Does one thing after the other, and several at once, until it is told to end.
+//! The nemesis: injects rounds of possibly overlapping faults until its deadline.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 
-use super::execute::Ongoing;
+use super::execute::ActiveFault;
 use super::generate;
-use super::plan::{Act, Plan};
+use super::plan::{Action, Plan};
 use super::{Fault, Overlap};
 use crate::cluster::{Cluster, Settings};
-use crate::timeline::Mishap;
-use crate::workload::probes::{Demand, Scene};
+use crate::timeline::FaultRecord;
+use crate::workload::probes::{Probe, ProbeContext};
 use crate::workload::{Recorded, Shared};
 
-/// How often it is looked what is due.
-const LOOK: Duration = Duration::from_millis(15);
-/// How long a cluster that is whole may take to recover.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(90);
+/// Interval at which due steps are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(15);
+/// Time allowed for a healed cluster to recover.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// True if a cluster was made with all that a plan needs.
-fn is_possible(plan: &Plan, settings: &Settings) -> bool {
+/// Returns whether the cluster's settings support everything that a plan needs.
+fn is_supported(plan: &Plan, settings: &Settings) -> bool {
     let has_preload = settings.preload.is_some();
-    plan.steps.iter().all(|step| match &step.act {
-        Act::LosePower(..) | Act::FillDisk(..) => settings.image_bytes.is_some(),
-        Act::BreakDisk(_, faults) if faults.archive.is_some() => has_preload && settings.archive.is_some(),
-        Act::BreakDisk(..) | Act::ShiftClock(..) => has_preload,
-        Act::Begin(Demand::Rights { .. }, _) => settings.has_users,
-        Act::ReplaceCertificates(_) | Act::RevokeCertificates => settings.has_tls,
-        Act::Begin(..)
-        | Act::Await
-        | Act::Kill(_)
-        | Act::Terminate(_)
-        | Act::LetRun(_)
-        | Act::Pause(_)
-        | Act::Resume(_)
-        | Act::Lay { .. }
-        | Act::LiftAll
-        | Act::Reset(_)
-        | Act::MendDisks
-        | Act::ShiftClocksBack
-        | Act::Transfer { .. }
-        | Act::Snapshot(_)
-        | Act::Compact(_)
-        | Act::Replace { .. }
-        | Act::Wipe(_)
-        | Act::LoseData(_)
-        | Act::NoteLog(_)
-        | Act::CompareLog(_)
-        | Act::Flip { .. } => true,
+    plan.steps.iter().all(|step| match &step.action {
+        Action::LosePower(..) | Action::FillDisk(..) => settings.image_bytes.is_some(),
+        Action::BreakDisk(_, faults) if faults.archive.is_some() => has_preload && settings.archive.is_some(),
+        Action::BreakDisk(..) | Action::ShiftClock(..) => has_preload,
+        Action::StartProbe(Probe::Permissions { .. }, _) => settings.auth_enabled,
+        Action::ReplaceCertificates(_) | Action::RevokeCertificates => settings.tls_enabled,
+        Action::StartProbe(..)
+        | Action::AwaitProbes
+        | Action::Kill(_)
+        | Action::Terminate(_)
+        | Action::Release(_)
+        | Action::Pause(_)
+        | Action::Resume(_)
+        | Action::DisruptLinks { .. }
+        | Action::HealLinks
+        | Action::ResetConnections(_)
+        | Action::RestoreDisks
+        | Action::RestoreClocks
+        | Action::Transfer { .. }
+        | Action::Snapshot(_)
+        | Action::Compact(_)
+        | Action::Replace { .. }
+        | Action::Wipe(_)
+        | Action::LoseData(_)
+        | Action::SaveAppliedIndex(_)
+        | Action::CheckLog(_)
+        | Action::FlipBits { .. } => true,
     })
 }
 
-/// Some plans that overlap, and what comes after them.
+/// A group of overlapping plans and the quiet period after them.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Round {
-    /// Each with the time after the beginning of the round at which it begins.
+    /// Each plan with its start offset within the round.
     pub(super) plans: Vec<(Duration, Plan)>,
-    /// How long nothing new happens afterwards; `None` is until the cluster has
-    /// recovered.
-    pub(super) rest: Option<Duration>,
+    /// The quiet period after the plans; `None` waits until the cluster has recovered.
+    pub(super) quiet_period: Option<Duration>,
 }
 
-/// The source of all faults.
+/// The fault injector.
 pub struct Nemesis {
     faults: Vec<Fault>,
-    /// The state of the clients, whom those of a fault join.
+    /// State shared with the workload clients, which probes also use.
     shared: Arc<Shared>,
-    ongoing: Vec<Ongoing>,
-    /// The faults that are over.
-    pub mishaps: Vec<Mishap>,
-    /// The records of clients that came with faults, and their demands that failed.
+    active: Vec<ActiveFault>,
+    /// The faults that have finished.
+    pub fault_records: Vec<FaultRecord>,
+    /// What the faults' probes recorded, including failed checks.
     pub recorded: Recorded,
     skipped: BTreeMap<&'static str, u64>,
 }
 
 impl Nemesis {
-    /// Does these faults and no others.
+    /// Creates a nemesis that injects only `faults`.
     pub fn new(faults: Vec<Fault>, shared: Arc<Shared>) -> Self {
-        let (ongoing, mishaps, recorded) = (Vec::new(), Vec::new(), Recorded::default());
-        Self { faults, shared, ongoing, mishaps, recorded, skipped: BTreeMap::new() }
+        let (active, fault_records, recorded) = (Vec::new(), Vec::new(), Recorded::default());
+        Self { faults, shared, active, fault_records, recorded, skipped: BTreeMap::new() }
     }
 
-    /// Which faults were drawn and could not be done on this machine, and how often.
+    /// Returns the faults that were selected but are unsupported on this machine, and how often.
     pub fn skipped(&self) -> Vec<(&'static str, u64)> {
         self.faults.iter().filter_map(|fault| Some((fault.name, *self.skipped.get(fault.name)?))).collect()
     }
 
-    /// Does one round of faults after the other until `until`, then makes everything
-    /// whole and waits until the cluster has recovered.
+    /// Injects rounds of faults until `until`, then heals everything and waits for the cluster to recover.
     ///
     /// # Errors
-    /// When the cluster does not recover though everything is whole, or the harness
-    /// itself fails; [`Self::mishaps`] then tells what was done before.
-    pub async fn run(&mut self, cluster: &mut Cluster, until: Instant, dice: &mut Dice) -> Result<()> {
+    /// An `anyhow::Error` if the healed cluster does not recover or the harness itself fails.
+    /// [`Self::fault_records`] then lists the faults that had finished.
+    pub async fn run(&mut self, cluster: &mut Cluster, until: Instant, rng: &mut SeededRng) -> Result<()> {
         while Instant::now() < until && !self.faults.is_empty() {
-            let round = draw_round(&self.faults, cluster.settings.nodes as usize, &mut dice.fork());
-            self.play(cluster, round, until).await?;
+            let round = generate_round(&self.faults, cluster.settings.nodes as usize, &mut rng.fork());
+            self.run_round(cluster, round, until).await?;
         }
-        self.end(cluster).await
+        self.heal_and_recover(cluster).await
     }
 
-    /// Does one fault, makes everything whole and waits until each node carries writes out again. False if
-    /// the fault can't be done on this machine.
+    /// Injects one fault, heals everything, and waits until every node executes writes again. Returns false
+    /// if the fault is unsupported on this machine.
     ///
     /// # Errors
-    /// When the cluster does not recover, or the fault has left a problem.
-    pub async fn inflict(&mut self, cluster: &mut Cluster, fault: Fault, dice: &mut Dice) -> Result<bool> {
-        let plan = generate::plan(fault, cluster.settings.nodes as usize, dice);
-        let is_done = is_possible(&plan, &cluster.settings);
-        let until = Instant::now() + plan.length() + RECOVERY_LIMIT;
-        let round = Round { plans: vec![(Duration::ZERO, plan)], rest: Some(Duration::ZERO) };
-        self.play(cluster, round, until).await?;
-        self.end(cluster).await?;
+    /// An `anyhow::Error` if the cluster does not recover or the fault caused a problem.
+    pub async fn inject_one(
+        &mut self,
+        cluster: &mut Cluster,
+        fault: Fault,
+        rng: &mut SeededRng,
+    ) -> Result<bool> {
+        let plan = generate::plan(fault, cluster.settings.nodes as usize, rng);
+        let was_supported = is_supported(&plan, &cluster.settings);
+        let until = Instant::now() + plan.duration() + RECOVERY_TIMEOUT;
+        let round = Round { plans: vec![(Duration::ZERO, plan)], quiet_period: Some(Duration::ZERO) };
+        self.run_round(cluster, round, until).await?;
+        self.heal_and_recover(cluster).await?;
         let (nodes, shared) = (cluster.endpoints().borrow().clone(), Arc::clone(&self.shared));
-        let scene = Scene { nodes, shared, safe_revision: None, dice: dice.fork() };
-        self.recorded.take_in(Demand::PromptWrites { keys: dice.next() }.look(scene).await.recorded);
-        let problem = self.recorded.broken.first().or(cluster.problems.first());
-        problem.map_or(Ok(is_done), |problem| Err(anyhow!("after {}: {problem}", fault.name)))
+        let context = ProbeContext { nodes, shared, safe_revision: None, rng: rng.fork() };
+        self.recorded.merge(Probe::PromptWrites { keys: rng.next() }.run(context).await.recorded);
+        let problem = self.recorded.violations.first().or(cluster.problems.first());
+        problem.map_or(Ok(was_supported), |problem| Err(anyhow!("after {}: {problem}", fault.name)))
     }
 
-    async fn play(&mut self, cluster: &mut Cluster, round: Round, until: Instant) -> Result<()> {
-        let begun = Instant::now();
+    async fn run_round(&mut self, cluster: &mut Cluster, round: Round, until: Instant) -> Result<()> {
+        let started = Instant::now();
         let mut waiting = round.plans.into_iter().peekable();
         loop {
-            while let Some((_, plan)) = waiting.next_if(|(after, _)| begun.elapsed() >= *after) {
-                self.begin(cluster, plan).await?;
+            while let Some((_, plan)) = waiting.next_if(|(after, _)| started.elapsed() >= *after) {
+                self.start_plan(cluster, plan).await?;
             }
-            self.look(cluster, false).await?;
-            let is_played = waiting.peek().is_none() && self.ongoing.iter().all(Ongoing::is_done);
-            if is_played || Instant::now() >= until {
+            self.poll(cluster, false).await?;
+            let is_finished = waiting.peek().is_none() && self.active.iter().all(ActiveFault::is_done);
+            if is_finished || Instant::now() >= until {
                 break;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let Some(rest) = round.rest else { return self.finish(cluster).await };
-        let end = until.min(Instant::now() + rest);
-        while Instant::now() < end {
-            self.look(cluster, false).await?;
-            tokio::time::sleep(LOOK).await;
+        let Some(quiet_period) = round.quiet_period else { return self.finish(cluster).await };
+        let deadline = until.min(Instant::now() + quiet_period);
+        while Instant::now() < deadline {
+            self.poll(cluster, false).await?;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    async fn begin(&mut self, cluster: &mut Cluster, plan: Plan) -> Result<()> {
-        if !is_possible(&plan, &cluster.settings) {
+    async fn start_plan(&mut self, cluster: &mut Cluster, plan: Plan) -> Result<()> {
+        if !is_supported(&plan, &cluster.settings) {
             *self.skipped.entry(plan.fault.name).or_default() += 1;
             return Ok(());
         }
         if plan.fault.overlap != Overlap::Any {
-            // Data that is lost now must be on all the others.
+            // Any data that this fault destroys must first be replicated to all other nodes.
             self.finish(cluster).await?;
         }
         let has_rank = plan.leader_first || plan.leader_last;
         let leader = if has_rank { cluster.leader().await } else { None };
-        // All nodes but those that are still to become members.
+        // All nodes except those that are still joining.
         let members: Vec<_> = cluster.endpoints().borrow().iter().map(|endpoint| endpoint.node).collect();
-        self.ongoing.push(Ongoing::begin(plan, &members, leader));
+        self.active.push(ActiveFault::start(plan, &members, leader));
         Ok(())
     }
 
-    /// Does what is due, or `at_once` all that is left, and notes what is over.
-    async fn look(&mut self, cluster: &mut Cluster, at_once: bool) -> Result<()> {
-        for ongoing in &mut self.ongoing {
-            ongoing.go_on(cluster, &self.shared, at_once).await?;
+    /// Executes the due steps (or, with `immediately`, all remaining ones) and records finished faults.
+    async fn poll(&mut self, cluster: &mut Cluster, immediately: bool) -> Result<()> {
+        for active in &mut self.active {
+            active.advance(cluster, &self.shared, immediately).await?;
         }
         cluster.tick().await?;
-        for ongoing in self.ongoing.extract_if(.., |ongoing| ongoing.is_over(cluster)) {
-            self.mishaps.push(ongoing.mishap(cluster));
-            self.recorded.take_in(ongoing.recorded);
+        for active in self.active.extract_if(.., |active| active.is_over(cluster)) {
+            self.fault_records.push(active.to_record(cluster));
+            self.recorded.merge(active.recorded);
         }
         Ok(())
     }
 
-    /// Does all that is left of what has begun, and waits until the cluster has
-    /// recovered from it.
+    /// Executes the remaining steps of all active faults and waits for the cluster to recover.
     async fn finish(&mut self, cluster: &mut Cluster) -> Result<()> {
-        let end = Instant::now() + RECOVERY_LIMIT;
-        while !self.ongoing.is_empty()
-            && (Instant::now() < end || self.ongoing.iter().any(Ongoing::is_looked_at))
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        while !self.active.is_empty()
+            && (Instant::now() < deadline || self.active.iter().any(ActiveFault::has_running_probes))
         {
-            self.look(cluster, true).await?;
-            tokio::time::sleep(LOOK).await;
+            self.poll(cluster, true).await?;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        cluster.settle(RECOVERY_LIMIT).await
+        cluster.wait_for_convergence(RECOVERY_TIMEOUT).await
     }
 
-    async fn end(&mut self, cluster: &mut Cluster) -> Result<()> {
+    async fn heal_and_recover(&mut self, cluster: &mut Cluster) -> Result<()> {
         self.finish(cluster).await?;
         cluster.heal()?;
-        cluster.settle(RECOVERY_LIMIT).await
+        cluster.wait_for_convergence(RECOVERY_TIMEOUT).await
     }
 }
 
-/// Draws what happens next.
-pub(super) fn draw_round(faults: &[Fault], nodes: usize, dice: &mut Dice) -> Round {
-    let count = match dice.below(100) {
+/// Generates the next round.
+pub(super) fn generate_round(faults: &[Fault], nodes: usize, rng: &mut SeededRng) -> Round {
+    let count = match rng.below(100) {
         0..60 => 1,
         60..88 => 2,
         _ => 3,
     };
-    let mut chosen: Vec<_> = (0..count).map(|_| choose(faults, dice)).collect();
-    if let Some(alone) = chosen.iter().copied().find(|fault| fault.stands_alone()) {
-        chosen = vec![alone];
+    let mut chosen: Vec<_> = (0..count).map(|_| choose(faults, rng)).collect();
+    if let Some(exclusive) = chosen.iter().copied().find(|fault| fault.is_exclusive()) {
+        chosen = vec![exclusive];
     }
     let mut plans = Vec::new();
     let mut after = Duration::ZERO;
     for fault in chosen {
-        let plan = generate::plan(fault, nodes, dice);
-        let length = plan.length().as_millis() as usize;
+        let plan = generate::plan(fault, nodes, rng);
+        let length = plan.duration().as_millis() as usize;
         plans.push((after, plan));
-        // The next one begins before this one is over.
-        after += dice.millis(0, length.clamp(1, 4_000));
+        // Start the next plan before this one ends.
+        after += rng.millis(0, length.clamp(1, 4_000));
     }
-    let rest = match dice.below(100) {
-        0..35 => Some(dice.millis(20, 500)),
-        35..75 => Some(dice.millis(500, 3_000)),
+    let quiet_period = match rng.below(100) {
+        0..35 => Some(rng.millis(20, 500)),
+        35..75 => Some(rng.millis(500, 3_000)),
         _ => None,
     };
-    Round { plans, rest }
+    Round { plans, quiet_period }
 }
 
-/// Any of the faults, in proportion to their weights.
-fn choose(faults: &[Fault], dice: &mut Dice) -> Fault {
-    let lots: Vec<_> = faults.iter().flat_map(|fault| std::iter::repeat_n(*fault, fault.weight())).collect();
-    *dice.pick(&lots)
+/// Picks a fault at random, in proportion to the weights.
+fn choose(faults: &[Fault], rng: &mut SeededRng) -> Fault {
+    let weighted: Vec<_> =
+        faults.iter().flat_map(|fault| std::iter::repeat_n(*fault, fault.weight())).collect();
+    *rng.pick(&weighted)
 }

@@ -1,8 +1,8 @@
-//! The plan of a fault: its steps and their times, before it is known whom they strike.
+//! Fault plans: the steps of a fault and their times, independent of concrete nodes.
 //!
-//! Nodes stand in the plan by their rank in an order that the plan itself draws; who has
-//! which rank is settled when it begins, and the leader comes first where the fault is
-//! meant for it. So the same seed gives the same plan, whatever the cluster does.
+//! A plan refers to nodes by their rank in a random order that is part of the plan. Ranks are mapped to nodes
+//! when the plan starts, with the leader first if the fault targets it. The same seed therefore gives the
+//! same plan, whatever the cluster does.
 
 use std::time::Duration;
 
@@ -11,140 +11,139 @@ use kvorum_rig::links::Effect;
 use super::Fault;
 use crate::bit_flip::FileKind;
 use crate::cluster::{DiskFaults, Journal, WhenFull};
-use crate::workload::probes::Demand;
+use crate::workload::probes::Probe;
 
-/// A place in the plan's order of nodes.
+/// A position in the plan's node order.
 pub type Rank = usize;
 
 /// A fault with all its parameters.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
-    /// Which fault.
+    /// The type of fault.
     pub fault: Fault,
-    /// The order: places in the list of members, sorted by id.
+    /// The node order, as indexes into the members sorted by id.
     pub order: Vec<usize>,
-    /// The leader is moved to rank 0.
+    /// Whether the leader is moved to rank 0.
     pub leader_first: bool,
-    /// The leader is moved to the last rank.
+    /// Whether the leader is moved to the last rank.
     pub leader_last: bool,
-    /// How many nodes are struck; they have the first ranks.
-    pub struck: usize,
-    /// How many such things it counts as.
+    /// Number of targeted nodes, which have the first ranks.
+    pub targets: usize,
+    /// Number of faults that this plan counts as in statistics.
     pub count: u64,
-    /// The fault, for people.
+    /// Human-readable description.
     pub detail: String,
-    /// The steps, by time. After the last one all is whole again.
+    /// The steps in time order. After the last one, the fault is healed.
     pub steps: Vec<Step>,
 }
 
-/// One thing that is done.
+/// One timed action.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Step {
-    /// How long after the beginning of the plan.
+    /// Offset from the start of the plan.
     pub after: Duration,
-    /// The act.
-    pub act: Act,
+    /// The action.
+    pub action: Action,
 }
 
 /// One end of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum End {
+pub enum LinkEnd {
     /// All clients.
     Clients,
     /// A node.
     Node(Rank),
 }
 
-/// An act on a node or on links.
+/// An action on a node or on links.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Act {
+pub enum Action {
     /// Kills a node, which stays down.
     Kill(Rank),
-    /// Takes its disk's power, and it stays down.
+    /// Cuts the power of a node, which stays down.
     LosePower(Rank, Journal),
-    /// Tells it to stop, and it stays down.
+    /// Sends SIGTERM to a node, which stays down.
     Terminate(Rank),
-    /// Lets it run again after one of these.
-    LetRun(Rank),
-    /// Makes it stand still.
+    /// Lets a node restart after `Kill`, `LosePower` or `Terminate`.
+    Release(Rank),
+    /// Pauses a node with SIGSTOP.
     Pause(Rank),
-    /// Lets it go on.
+    /// Resumes a paused node.
     Resume(Rank),
-    /// Something happens on links from now on.
-    Lay {
-        /// From whom to whom.
-        links: Vec<(End, End)>,
+    /// Applies a fault to links.
+    DisruptLinks {
+        /// The links, as source and destination.
+        links: Vec<(LinkEnd, LinkEnd)>,
         /// The effect.
         effect: Effect,
     },
-    /// Nothing of what this plan laid on links happens any more.
-    LiftAll,
-    /// Connections over links break.
-    Reset(Vec<(End, End)>),
-    /// A disk goes wrong from now on.
+    /// Removes all link faults of this plan.
+    HealLinks,
+    /// Resets the connections on these links.
+    ResetConnections(Vec<(LinkEnd, LinkEnd)>),
+    /// Injects disk faults.
     BreakDisk(Rank, DiskFaults),
-    /// A disk is filled up but for so many bytes.
+    /// Fills a disk, leaving this many bytes free.
     FillDisk(Rank, u64, WhenFull),
-    /// Disks that this plan broke or filled are good again.
-    MendDisks,
-    /// A wall clock jumps by so many seconds.
+    /// Restores the disks that this plan broke or filled.
+    RestoreDisks,
+    /// Shifts a wall clock by this many seconds.
     ShiftClock(Rank, i64),
-    /// Wall clocks that this plan shifted jump back.
-    ShiftClocksBack,
-    /// A node is asked to make a node the leader.
+    /// Undoes this plan's clock shifts.
+    RestoreClocks,
+    /// Requests a leadership transfer.
     Transfer {
-        /// The node that is asked.
-        through: Rank,
-        /// The node that is to lead.
+        /// The node that receives the request.
+        via: Rank,
+        /// The new leader.
         to: Rank,
     },
-    /// A node is asked to build a snapshot.
+    /// Asks a node to build a snapshot.
     Snapshot(Rank),
-    /// A node is asked to compact what nobody needs any more.
+    /// Asks a node to compact the revisions that no client needs any more.
     Compact(Rank),
-    /// A member begins to be replaced by a new node.
+    /// Starts replacing a member with a new node.
     Replace {
         /// The member.
         rank: Rank,
-        /// In one step, or with one voter more in between.
-        at_once: bool,
-        /// How long it runs on after its removal.
+        /// Whether to use a single membership change, rather than promote first and then remove.
+        single_step: bool,
+        /// How long the old node keeps running after its removal.
         linger: Duration,
     },
-    /// A node ends and its disk is lost.
+    /// Kills a node permanently and destroys its disk.
     Wipe(Rank),
-    /// A node comes back under its id with an empty folder.
+    /// Restarts a node with the same id and an empty data directory.
     LoseData(Rank),
-    /// A node and the clients get new certificates.
+    /// Issues new certificates to a node and to the clients.
     ReplaceCertificates(Rank),
-    /// The ones that they had are revoked.
+    /// Revokes the replaced certificates.
     RevokeCertificates,
-    /// Clients begin to look whether something holds. Their choices follow from the seed.
-    Begin(Demand, u64),
-    /// Waits until those clients know.
-    Await,
-    /// Notes how far a node has applied its log.
-    NoteLog(Rank),
-    /// Demands of a node that runs though a file of it is damaged that its log still goes
-    /// as far as was noted. Nobody must reach it meanwhile, who could send it again what
-    /// it forgot.
-    CompareLog(Rank),
-    /// Bits of a file of a node that is down turn.
-    Flip {
+    /// Starts a probe with this RNG seed.
+    StartProbe(Probe, u64),
+    /// Waits for all running probes.
+    AwaitProbes,
+    /// Saves a node's applied index for `CheckLog`.
+    SaveAppliedIndex(Rank),
+    /// Checks that a node that runs despite a corrupt file still has its log up to the saved index. The node
+    /// must be partitioned meanwhile, or the leader could resend what it lost.
+    CheckLog(Rank),
+    /// Flips bits in a file of a stopped node.
+    FlipBits {
         /// The node.
         rank: Rank,
-        /// Which kind of file.
-        place: FileKind,
-        /// Which file of that kind, and which bits.
+        /// The kind of file.
+        file_kind: FileKind,
+        /// Seed that selects the file and the bits.
         seed: u64,
-        /// How many bits.
+        /// Number of bits to flip.
         bits: usize,
     },
 }
 
 impl Plan {
     /// How long it takes, if nothing holds it up.
-    pub fn length(&self) -> Duration {
+    pub fn duration(&self) -> Duration {
         self.steps.iter().map(|step| step.after).max().unwrap_or_default()
     }
 }

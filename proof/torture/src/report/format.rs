@@ -1,60 +1,62 @@
-//! Calls and answers in a few words, as far as one key is concerned.
+//! Short descriptions of requests and responses, optionally restricted to one key.
 
-use crate::history::{Call, Compare, Operation, Outcome, Record, Step, StepResult};
+use crate::history::{ClientRequest, Compare, Operation, Outcome, Record, Step, StepResult};
 
-/// The longest value that is shown whole.
-const LONGEST: usize = 28;
-/// The most parts of a transaction that are shown.
-const PARTS: usize = 6;
+/// Maximum length of a value that is shown in full.
+const MAX_VALUE_CHARS: usize = 28;
+/// Maximum number of transaction parts that are shown.
+const MAX_PARTS: usize = 6;
 
-/// The end of a long value, which is where lists differ.
-fn short(value: &str) -> String {
+/// Truncates a long value to its tail, which is where lists differ.
+fn truncate_value(value: &str) -> String {
     let length = value.chars().count();
-    if length <= LONGEST {
+    if length <= MAX_VALUE_CHARS {
         return value.to_owned();
     }
-    format!("…{}", value.chars().skip(length - LONGEST).collect::<String>())
+    format!("…{}", value.chars().skip(length - MAX_VALUE_CHARS).collect::<String>())
 }
 
-/// True if `key` is of interest: the wanted one, or any if none is wanted.
-fn wanted(key: &str, only: Option<&str>) -> bool {
+/// Returns whether `key` passes the filter `only`.
+fn is_selected(key: &str, only: Option<&str>) -> bool {
     only.is_none_or(|only| only == key)
 }
 
-/// The key before a part, where it does not go without saying.
-fn named(key: &str, only: Option<&str>, text: &str) -> String {
+/// Prefixes `text` with the key, unless the filter already implies it.
+fn with_key(key: &str, only: Option<&str>, text: &str) -> String {
     if only.is_some() { text.to_owned() } else { format!("{key} {text}") }
 }
 
-fn joined(parts: Vec<String>) -> String {
-    let more = parts.len().saturating_sub(PARTS);
-    let text = parts.into_iter().take(PARTS).collect::<Vec<_>>().join(", ");
+fn join_parts(parts: Vec<String>) -> String {
+    let more = parts.len().saturating_sub(MAX_PARTS);
+    let text = parts.into_iter().take(MAX_PARTS).collect::<Vec<_>>().join(", ");
     if more > 0 { format!("{text}, {more} more") } else { text }
 }
 
-/// The question, of all keys or `only` of one.
-pub(super) fn asked(call: &Call, only: Option<&str>) -> String {
-    match call {
-        Call::Txn { compares, then, otherwise, local } => {
+/// Describes a request, for all keys or `only` one.
+pub(super) fn describe_request(request: &ClientRequest, only: Option<&str>) -> String {
+    match request {
+        ClientRequest::Txn { compares, then, otherwise, local } => {
             let compares = compares.iter().filter_map(|compare| condition(compare, only)).collect::<Vec<_>>();
             let then = then.iter().filter_map(|step| step_text(step, only)).collect::<Vec<_>>();
             let otherwise = otherwise.iter().filter_map(|step| step_text(step, only)).collect::<Vec<_>>();
             let mut text = String::new();
             if !compares.is_empty() {
-                text = format!("if {}: ", joined(compares));
+                text = format!("if {}: ", join_parts(compares));
             }
-            text.push_str(&joined(then));
+            text.push_str(&join_parts(then));
             if !otherwise.is_empty() {
-                text = format!("{text}; else {}", joined(otherwise));
+                text = format!("{text}; else {}", join_parts(otherwise));
             }
             if *local {
                 text.push_str(" (local)");
             }
             text
         }
-        Call::SeedWrite { key, value: Some(value) } => named(key, only, &format!("write {}", short(value))),
-        Call::SeedWrite { key, value: None } => named(key, only, "delete"),
-        Call::SeedRead { key } => named(key, only, "read"),
+        ClientRequest::BaseWrite { key, value: Some(value) } => {
+            with_key(key, only, &format!("write {}", truncate_value(value)))
+        }
+        ClientRequest::BaseWrite { key, value: None } => with_key(key, only, "delete"),
+        ClientRequest::BaseRead { key } => with_key(key, only, "read"),
     }
 }
 
@@ -65,39 +67,41 @@ fn condition(compare: &Compare, only: Option<&str>) -> Option<String> {
         }
         Compare::ModRevision { key, revision } => (key, format!("mod={revision}")),
         Compare::CreateRevision { key, revision } => (key, format!("create={revision}")),
-        Compare::Value { key, value } => (key, format!("value={}", short(value))),
+        Compare::Value { key, value } => (key, format!("value={}", truncate_value(value))),
     };
-    wanted(key, only).then(|| named(key, only, &text))
+    is_selected(key, only).then(|| with_key(key, only, &text))
 }
 
 fn step_text(step: &Step, only: Option<&str>) -> Option<String> {
     let (key, text) = match step {
         Step::Get { key } => (key, "get".to_owned()),
-        Step::Put { key, value, lease: None } => (key, format!("put {}", short(value))),
-        Step::Put { key, value, lease: Some(lease) } => (key, format!("put {} lease {lease}", short(value))),
+        Step::Put { key, value, lease: None } => (key, format!("put {}", truncate_value(value))),
+        Step::Put { key, value, lease: Some(lease) } => {
+            (key, format!("put {} lease {lease}", truncate_value(value)))
+        }
         Step::Delete { key } => (key, "delete".to_owned()),
     };
-    wanted(key, only).then(|| named(key, only, &text))
+    is_selected(key, only).then(|| with_key(key, only, &text))
 }
 
-/// The answer, of all keys or `only` of one.
-pub(super) fn told(operation: &Operation, only: Option<&str>) -> String {
+/// Describes a response, for all keys or `only` one.
+pub(super) fn describe_response(operation: &Operation, only: Option<&str>) -> String {
     match &operation.outcome {
         Outcome::Done { revision, succeeded, results } => {
-            let steps: &[Step] = match &operation.call {
-                Call::Txn { then, .. } if *succeeded => then,
-                Call::Txn { otherwise, .. } => otherwise,
-                Call::SeedWrite { .. } | Call::SeedRead { .. } => &[],
+            let steps: &[Step] = match &operation.request {
+                ClientRequest::Txn { then, .. } if *succeeded => then,
+                ClientRequest::Txn { otherwise, .. } => otherwise,
+                ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => &[],
             };
-            let parts = steps.iter().zip(results).filter(|(step, _)| wanted(step.key(), only));
-            let parts = parts.map(|(step, result)| named(step.key(), only, &result_text(result)));
-            let text = joined(parts.collect());
-            let held = if *succeeded { "" } else { "did not hold; " };
+            let parts = steps.iter().zip(results).filter(|(step, _)| is_selected(step.key(), only));
+            let parts = parts.map(|(step, result)| with_key(step.key(), only, &result_text(result)));
+            let text = join_parts(parts.collect());
+            let held = if *succeeded { "" } else { "compare failed; " };
             format!("@{revision} {held}{text}").trim_end_matches([' ', ';']).to_owned()
         }
-        Outcome::SeedWritten => "ok".to_owned(),
-        Outcome::SeedFound { value } if value.is_empty() => "absent".to_owned(),
-        Outcome::SeedFound { value } => short(value),
+        Outcome::BaseWritten => "ok".to_owned(),
+        Outcome::BaseFound { value } if value.is_empty() => "absent".to_owned(),
+        Outcome::BaseFound { value } => truncate_value(value),
         Outcome::Failed { reason } => format!("failed: {reason}"),
         Outcome::Unknown { reason } => format!("unknown: {reason}"),
     }
@@ -107,7 +111,7 @@ fn result_text(result: &StepResult) -> String {
     match result {
         StepResult::Got(None) => "absent".to_owned(),
         StepResult::Got(Some(Record { value, mod_revision, .. })) => {
-            format!("{} mod={mod_revision}", short(value))
+            format!("{} mod={mod_revision}", truncate_value(value))
         }
         StepResult::Put => "ok".to_owned(),
         StepResult::Deleted(count) => format!("deleted {count}"),
@@ -117,11 +121,11 @@ fn result_text(result: &StepResult) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::Way;
+    use crate::history::ClientApi;
 
     fn operation(outcome: Outcome) -> Operation {
         let key = |name: &str| format!("list/{name}");
-        let call = Call::Txn {
+        let request = ClientRequest::Txn {
             compares: vec![
                 Compare::ModRevision { key: key("a"), revision: 7 },
                 Compare::ModRevision { key: key("b"), revision: 0 },
@@ -133,36 +137,36 @@ mod tests {
             otherwise: vec![Step::Get { key: key("a") }],
             local: false,
         };
-        Operation { client: 1, node: 1, way: Way::Http, begun: 0, ended: 1, call, outcome }
+        Operation { client: 1, node: 1, api: ClientApi::Http, start: 0, end: 1, request, outcome }
     }
 
     #[test]
-    fn a_transaction_is_told_of_one_key_or_of_all() {
+    fn txn_is_described_for_one_key_or_all() {
         let results = vec![StepResult::Put, StepResult::Got(None)];
         let done = operation(Outcome::Done { revision: 9, succeeded: true, results });
-        assert_eq!(asked(&done.call, Some("list/a")), "if mod=7: put 1,2; else get");
-        assert_eq!(told(&done, Some("list/a")), "@9 ok");
+        assert_eq!(describe_request(&done.request, Some("list/a")), "if mod=7: put 1,2; else get");
+        assert_eq!(describe_response(&done, Some("list/a")), "@9 ok");
         assert_eq!(
-            asked(&done.call, None),
+            describe_request(&done.request, None),
             "if list/a mod=7, list/b absent: list/a put 1,2, list/b get; else list/a get"
         );
-        assert_eq!(told(&done, None), "@9 list/a ok, list/b absent");
+        assert_eq!(describe_response(&done, None), "@9 list/a ok, list/b absent");
         let record =
             Record { value: "1".to_owned(), create_revision: 2, mod_revision: 8, version: 1, lease: 0 };
         let results = vec![StepResult::Got(Some(record))];
         let missed = operation(Outcome::Done { revision: 9, succeeded: false, results });
-        assert_eq!(told(&missed, Some("list/a")), "@9 did not hold; 1 mod=8");
+        assert_eq!(describe_response(&missed, Some("list/a")), "@9 compare failed; 1 mod=8");
         let empty = operation(Outcome::Done { revision: 9, succeeded: false, results: Vec::new() });
-        assert_eq!(told(&empty, Some("list/a")), "@9 did not hold");
-        let unknown = operation(Outcome::Unknown { reason: "no answer".to_owned() });
-        assert_eq!(told(&unknown, None), "unknown: no answer");
+        assert_eq!(describe_response(&empty, Some("list/a")), "@9 compare failed");
+        let unknown = operation(Outcome::Unknown { reason: "no response".to_owned() });
+        assert_eq!(describe_response(&unknown, None), "unknown: no response");
     }
 
     #[test]
-    fn of_long_values_the_end_is_shown() {
+    fn long_values_keep_their_tail() {
         let value = (0..100).map(|number| number.to_string()).collect::<Vec<_>>().join(",");
-        assert_eq!(short(&value).chars().count(), LONGEST + 1);
-        assert!(short(&value).ends_with("98,99"));
-        assert_eq!(asked(&Call::SeedRead { key: "k".to_owned() }, None), "k read");
+        assert_eq!(truncate_value(&value).chars().count(), MAX_VALUE_CHARS + 1);
+        assert!(truncate_value(&value).ends_with("98,99"));
+        assert_eq!(describe_request(&ClientRequest::BaseRead { key: "k".to_owned() }, None), "k read");
     }
 }

@@ -1,8 +1,7 @@
-//! One page that shows a run to people: what was done to the cluster, what clients were told
-//! meanwhile, and what the checkers say of it.
+//! HTML report of a run: the injected faults, the clients' results over time, and the checkers' verdict.
 //!
-//! The page needs nothing but itself: no network, no fonts, no files. It is the same for every run but for
-//! the JSON in it, out of which `page.js` draws it. Nothing here judges.
+//! The page is self-contained: no network, fonts or other files. It is identical for every run except for the
+//! embedded JSON, which `page.js` renders. This module does no checking.
 
 mod format;
 mod problem;
@@ -15,84 +14,89 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use self::stats::{Figures, Workload};
 pub use self::stats::{Recovery, Spread, recoveries, spread};
+use self::stats::{RunStats, Workload};
 use crate::history::{History, Nanos};
-use crate::timeline::Mishap;
+use crate::timeline::FaultRecord;
 
-/// The facts about a run.
+/// Metadata of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run {
-    /// The commit of the nodes' program.
+pub struct RunMetadata {
+    /// The commit of the server.
     pub commit: String,
-    /// When it began, as it is to be read.
+    /// The start date, formatted for display.
     pub date: String,
-    /// How many nodes there were.
+    /// Number of nodes.
     pub nodes: usize,
-    /// The seed of all choices.
+    /// The seed of all random choices.
     pub seed: u64,
-    /// How long clients worked.
+    /// Duration of the workload.
     pub duration: Nanos,
-    /// The command that repeats it.
+    /// The command that reproduces the run.
     pub command: String,
-    /// The mistake that was built into the nodes on purpose, if any.
+    /// The mutant that was activated in the nodes, if any.
     pub mutant: Option<String>,
 }
 
 /// The verdict of the checkers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
-    /// Every promise that was broken.
+    /// All violations.
     pub problems: Vec<Problem>,
-    /// The checks that were made at all.
+    /// The checks that were run.
     pub checks: Vec<Check>,
 }
 
-/// A promise that was broken.
+/// A violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     /// The checker that found it.
     pub check: String,
-    /// The problem, for people.
+    /// Human-readable description.
     pub text: String,
-    /// The key that it is about, if it is about one.
+    /// The affected key, if any.
     pub key: Option<String>,
-    /// Places in [`History::operations`] that show it; as few as possible.
+    /// Indexes into [`History::operations`] of a minimal set that demonstrates it.
     pub operations: Vec<usize>,
 }
 
-/// A checker, and how much it looked at.
+/// A checker and its coverage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
     /// Its name.
     pub name: String,
-    /// How many things it looked at.
+    /// Number of items checked.
     pub checked: u64,
     /// The unit of that count, such as `operations`.
     pub unit: String,
-    /// How many problems it found.
+    /// Number of problems found.
     pub problems: u64,
 }
 
-/// The page of a run.
-pub fn page(run: &Run, history: &History, mishaps: &[Mishap], verdict: &Verdict) -> String {
-    let problems = verdict.problems.iter().map(|problem| problem::with_calls(problem, history));
+/// Renders the report page of a run.
+pub fn page(
+    run: &RunMetadata,
+    history: &History,
+    fault_records: &[FaultRecord],
+    verdict: &Verdict,
+) -> String {
+    let problems = verdict.problems.iter().map(|problem| problem::with_operations(problem, history));
     let data = json!({
         "run": run,
-        // A number of JavaScript does not hold every seed.
+        // As a string, because a JavaScript number cannot represent every seed.
         "seed": run.seed.to_string(),
         "problems": problems.collect::<Vec<_>>(),
         "checks": verdict.checks,
-        "mishaps": mishaps,
-        "kinds": mishaps.iter().map(|mishap| mishap.kind).collect::<BTreeSet<_>>(),
+        "fault_records": fault_records,
+        "kinds": fault_records.iter().map(|fault_record| fault_record.kind).collect::<BTreeSet<_>>(),
         "workloads": Workload::ALL,
-        "figures": Figures::of(history, mishaps, run.duration),
+        "stats": RunStats::new(history, fault_records, run.duration),
     });
     format!(
         include_str!("page.html"),
         style = include_str!("page.css"),
         script = include_str!("page.js"),
-        // Words of nodes and checkers come from outside, and none may end the element in which they stand.
+        // Text from nodes and checkers is untrusted, and must not be able to close the `<script>` element.
         data = data.to_string().replace('<', "\\u003c"),
     )
 }

@@ -1,58 +1,61 @@
-//! A problem with the calls that show it, as the page draws them.
+//! JSON of a problem and the operations that demonstrate it, for the report page.
 
 use serde_json::{Value, json};
 
 use super::Problem;
-use super::format::{asked, told};
+use super::format::{describe_request, describe_response};
 use crate::history::{History, Operation, Outcome};
 
-/// The most calls of a problem that are drawn.
-const CALLS: usize = 40;
-/// The most characters of a label on a bar.
-const LONGEST: usize = 64;
+/// Maximum number of operations drawn per problem.
+const MAX_OPERATIONS: usize = 40;
+/// Maximum length of a bar's label, in characters.
+const MAX_LABEL_CHARS: usize = 64;
 
-/// The problem, and the first of its calls in the order of time.
-pub(super) fn with_calls(problem: &Problem, history: &History) -> Value {
-    let mut calls: Vec<_> = problem
+/// Returns the problem with its earliest operations, in time order.
+pub(super) fn with_operations(problem: &Problem, history: &History) -> Value {
+    let mut operations: Vec<_> = problem
         .operations
         .iter()
-        .filter_map(|place| Some((*place, history.operations.get(*place)?)))
+        .filter_map(|index| Some((*index, history.operations.get(*index)?)))
         .collect();
-    calls.sort_by_key(|(_, operation)| (operation.begun, operation.ended));
-    let left_out = calls.len().saturating_sub(CALLS);
-    calls.truncate(CALLS);
-    // A key that none of them names tells nothing of what they did.
-    let is_named = |key: &&str| calls.iter().any(|(_, call)| !asked(&call.call, Some(key)).is_empty());
+    operations.sort_by_key(|(_, operation)| (operation.start, operation.end));
+    let omitted = operations.len().saturating_sub(MAX_OPERATIONS);
+    operations.truncate(MAX_OPERATIONS);
+    // Filtering by a key that none of the operations mentions would leave the labels empty.
+    let is_named = |key: &&str| {
+        operations.iter().any(|(_, operation)| !describe_request(&operation.request, Some(key)).is_empty())
+    };
     let only = problem.key.as_deref().filter(is_named);
-    let calls: Vec<_> = calls.iter().map(|(place, operation)| call(*place, operation, only)).collect();
+    let operations: Vec<_> =
+        operations.iter().map(|(index, operation)| operation_json(*index, operation, only)).collect();
     let Problem { check, text, key, .. } = problem;
-    json!({ "check": check, "text": text, "key": key, "calls": calls, "left_out": left_out })
+    json!({ "check": check, "text": text, "key": key, "operations": operations, "omitted": omitted })
 }
 
-/// A call in whole, and with labels that tell `only` of one key.
-fn call(place: usize, operation: &Operation, only: Option<&str>) -> Value {
+/// Returns an operation's full description, and labels restricted to the key `only`.
+fn operation_json(index: usize, operation: &Operation, only: Option<&str>) -> Value {
     let outcome = match operation.outcome {
-        Outcome::Done { .. } | Outcome::SeedWritten | Outcome::SeedFound { .. } => "ok",
+        Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. } => "ok",
         Outcome::Failed { .. } => "failed",
         Outcome::Unknown { .. } => "unknown",
     };
     json!({
-        "place": place,
+        "index": index,
         "client": operation.client,
         "node": operation.node,
-        "way": operation.way,
-        "begun": operation.begun,
-        "ended": operation.ended,
+        "api": operation.api,
+        "start": operation.start,
+        "end": operation.end,
         "outcome": outcome,
-        "asked": asked(&operation.call, None),
-        "told": told(operation, None),
-        "labels": [cut(asked(&operation.call, only)), cut(told(operation, only))],
+        "request": describe_request(&operation.request, None),
+        "response": describe_response(operation, None),
+        "labels": [truncate_label(describe_request(&operation.request, only)), truncate_label(describe_response(operation, only))],
     })
 }
 
-fn cut(text: String) -> String {
-    if text.chars().count() <= LONGEST {
+fn truncate_label(text: String) -> String {
+    if text.chars().count() <= MAX_LABEL_CHARS {
         return text;
     }
-    text.chars().take(LONGEST - 1).chain(['…']).collect()
+    text.chars().take(MAX_LABEL_CHARS - 1).chain(['…']).collect()
 }

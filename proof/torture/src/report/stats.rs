@@ -1,27 +1,28 @@
-//! Numbers out of a history: what is drawn and listed, without how.
+//! Statistics of a history, for the report's charts and tables.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
 use crate::history::{
-    Call, Compare, History, Nanos, Operation, Outcome, Step, StepResult, WatchLog, WatchNote, Way, keys,
+    ClientApi, ClientRequest, Compare, History, Nanos, Operation, Outcome, Step, StepResult, WatchLog,
+    WatchLogEntry, keys,
 };
-use crate::timeline::{Kind, Mishap};
+use crate::timeline::{FaultKind, FaultRecord};
 
-/// The most columns that a chart has.
-const COLUMNS: u64 = 240;
+/// Maximum number of columns in a chart.
+const MAX_COLUMNS: u64 = 240;
 const SECOND: Nanos = 1_000_000_000;
 
-/// The workload to which a call belongs.
+/// The workload to which a request belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Workload {
     /// Registers.
     Registers,
-    /// The seed's calls.
-    #[serde(rename = "seed calls")]
-    Seed,
+    /// Base API requests.
+    #[serde(rename = "base API")]
+    Base,
     /// Lists that transactions append to.
     Lists,
     /// Counters.
@@ -35,24 +36,24 @@ pub(super) enum Workload {
 }
 
 impl Workload {
-    /// All of them, in the order in which they are drawn.
+    /// All workloads, in display order.
     pub(super) const ALL: [Self; 7] =
-        [Self::Registers, Self::Seed, Self::Lists, Self::Counters, Self::Bank, Self::Locks, Self::Other];
+        [Self::Registers, Self::Base, Self::Lists, Self::Counters, Self::Bank, Self::Locks, Self::Other];
 
-    /// The workload of a call, by the prefix of its keys.
-    fn of(call: &Call) -> Self {
-        let key = match call {
-            Call::Txn { compares, .. } => call
+    /// Classifies a request by its key prefix.
+    fn from_request(request: &ClientRequest) -> Self {
+        let key = match request {
+            ClientRequest::Txn { compares, .. } => request
                 .steps()
                 .map(Step::key)
                 .chain(compares.iter().map(Compare::key))
                 .next()
                 .unwrap_or_default(),
-            Call::SeedWrite { key, .. } | Call::SeedRead { key } => key,
+            ClientRequest::BaseWrite { key, .. } | ClientRequest::BaseRead { key } => key,
         };
         let known = [
             (keys::REGISTER, Self::Registers),
-            (keys::SEED, Self::Seed),
+            (keys::BASE, Self::Base),
             (keys::LIST, Self::Lists),
             (keys::COUNTER, Self::Counters),
             (keys::BANK, Self::Bank),
@@ -65,103 +66,103 @@ impl Workload {
     }
 }
 
-/// True if a client was told that its write was carried out.
+/// Returns whether the operation is an acknowledged write.
 fn is_acknowledged_write(operation: &Operation) -> bool {
     match &operation.outcome {
         Outcome::Done { results, .. } => {
             results.iter().any(|result| matches!(result, StepResult::Put | StepResult::Deleted(_)))
         }
-        Outcome::SeedWritten => true,
-        Outcome::SeedFound { .. } | Outcome::Failed { .. } | Outcome::Unknown { .. } => false,
+        Outcome::BaseWritten => true,
+        Outcome::BaseFound { .. } | Outcome::Failed { .. } | Outcome::Unknown { .. } => false,
     }
 }
 
-/// Calls by their outcome.
+/// Request counts by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-struct Tally {
-    /// Carried out.
+struct OutcomeCounts {
+    /// Executed.
     ok: u64,
-    /// Certainly not carried out.
+    /// Definitely not executed.
     failed: u64,
-    /// Nobody knows.
+    /// Outcome unknown.
     unknown: u64,
 }
 
-impl Tally {
+impl OutcomeCounts {
     fn count(&mut self, outcome: &Outcome) {
         match outcome {
-            Outcome::Done { .. } | Outcome::SeedWritten | Outcome::SeedFound { .. } => self.ok += 1,
+            Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. } => self.ok += 1,
             Outcome::Failed { .. } => self.failed += 1,
             Outcome::Unknown { .. } => self.unknown += 1,
         }
     }
 }
 
-/// How long it took after a fault until a client was told that a new write was carried out.
+/// Recovery time of a fault: until the first newly started write was acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
     /// The fault's name.
     pub fault: String,
     /// Its kind.
-    pub kind: Kind,
-    /// Since it began; `None` if no write was acknowledged any more.
+    pub kind: FaultKind,
+    /// Measured from the fault's start; `None` if no later write was acknowledged.
     pub from_begin: Option<Nanos>,
-    /// Since it ended.
+    /// Measured from the fault's end.
     pub from_end: Option<Nanos>,
 }
 
-/// Of each fault, the time to recover from it, in the order of `mishaps`.
-pub fn recoveries(history: &History, mishaps: &[Mishap]) -> Vec<Recovery> {
+/// Returns the recovery time of each fault, in the order of `fault_records`.
+pub fn recoveries(history: &History, fault_records: &[FaultRecord]) -> Vec<Recovery> {
     let writes = history.operations.iter().filter(|operation| is_acknowledged_write(operation));
-    let mut writes: Vec<_> = writes.map(|operation| (operation.begun, operation.ended)).collect();
+    let mut writes: Vec<_> = writes.map(|operation| (operation.start, operation.end)).collect();
     writes.sort_unstable();
-    // For each write, the first end of all that did not begin before it.
+    // For each write, the earliest completion among the writes that did not start before it.
     let mut first = Nanos::MAX;
-    for (_, ended) in writes.iter_mut().rev() {
-        first = first.min(*ended);
-        *ended = first;
+    for (_, end) in writes.iter_mut().rev() {
+        first = first.min(*end);
+        *end = first;
     }
-    let after = |moment: Nanos| {
-        let place = writes.partition_point(|(begun, _)| *begun < moment);
-        writes.get(place).map(|(_, ended)| ended.saturating_sub(moment))
+    let after = |time: Nanos| {
+        let index = writes.partition_point(|(start, _)| *start < time);
+        writes.get(index).map(|(_, end)| end.saturating_sub(time))
     };
-    let recovery = |mishap: &Mishap| Recovery {
-        fault: mishap.fault.clone(),
-        kind: mishap.kind,
-        from_begin: after(mishap.begun),
-        from_end: after(mishap.ended),
+    let recovery = |fault_record: &FaultRecord| Recovery {
+        fault: fault_record.fault.clone(),
+        kind: fault_record.kind,
+        from_begin: after(fault_record.start),
+        from_end: after(fault_record.end),
     };
-    mishaps.iter().map(recovery).collect()
+    fault_records.iter().map(recovery).collect()
 }
 
-/// The middle and the largest of several times.
+/// The median and maximum of several durations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Spread {
-    /// The middle one; of two, the larger.
+    /// The median; the upper one for an even count.
     pub median: Nanos,
-    /// The largest.
+    /// The maximum.
     pub largest: Nanos,
 }
 
-/// The middle and the largest of `times`; `None` if there are none.
+/// Returns the median and maximum of `times`, or `None` if it is empty.
 pub fn spread(times: impl IntoIterator<Item = Nanos>) -> Option<Spread> {
     let mut times: Vec<_> = times.into_iter().collect();
     times.sort_unstable();
     Some(Spread { median: *times.get(times.len() / 2)?, largest: *times.last()? })
 }
 
-/// The times to recover from all faults of one name.
+/// Recovery times of all faults with the same name.
 #[derive(Debug, Serialize)]
 struct Recoveries {
     fault: String,
-    kind: Kind,
+    kind: FaultKind,
     times: usize,
     from_begin: Option<Spread>,
     from_end: Option<Spread>,
 }
 
 fn by_fault(recoveries: &[Recovery]) -> Vec<Recoveries> {
-    let mut groups = BTreeMap::<(Kind, &str), Vec<&Recovery>>::new();
+    let mut groups = BTreeMap::<(FaultKind, &str), Vec<&Recovery>>::new();
     for recovery in recoveries {
         groups.entry((recovery.kind, &recovery.fault)).or_default().push(recovery);
     }
@@ -175,58 +176,58 @@ fn by_fault(recoveries: &[Recovery]) -> Vec<Recoveries> {
     summed.collect()
 }
 
-/// Latencies of a column.
+/// Median and 99th percentile latency of a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 struct Latency {
     median: Nanos,
     high: Nanos,
 }
 
-/// The calls that ended within a column.
+/// The requests that completed within one chart column.
 #[derive(Debug, Clone, Default, Serialize)]
 struct Column {
-    outcomes: Tally,
+    outcomes: OutcomeCounts,
     by_workload: [u64; Workload::ALL.len()],
     reads: Option<Latency>,
     writes: Option<Latency>,
 }
 
-/// All numbers of a run.
+/// All statistics of a run.
 #[derive(Debug, Serialize)]
-pub(super) struct Figures {
-    /// From the first call to the last one or the run's end.
+pub(super) struct RunStats {
+    /// Time from the start of the run to its end, or to the last request or fault if that is later.
     span: Nanos,
-    /// How much time a column has.
+    /// The time span of one column.
     column: Nanos,
     columns: Vec<Column>,
-    total: Tally,
-    by_workload: Vec<((Workload, Way), Tally)>,
+    total: OutcomeCounts,
+    by_workload: Vec<((Workload, ClientApi), OutcomeCounts)>,
     failed: Vec<(String, u64)>,
     unknown: Vec<(String, u64)>,
     recoveries: Vec<Recoveries>,
-    /// By whether they watched only a part, and by way: how many watchers, and how often they opened and were
-    /// told messages, events, progress and compactions.
-    watchers: Vec<((bool, Way), [u64; 6])>,
-    /// The longest time in which no write was acknowledged.
+    /// Grouped by partial or full watch and by API: the number of watchers, opens, responses, events,
+    /// progress notifications and compaction errors.
+    watchers: Vec<((bool, ClientApi), [u64; 6])>,
+    /// The longest interval without an acknowledged write.
     longest_gap: Option<Nanos>,
-    holdings: usize,
+    lock_holds: usize,
 }
 
-impl Figures {
-    pub(super) fn of(history: &History, mishaps: &[Mishap], duration: Nanos) -> Self {
-        let ends = history.operations.iter().map(|operation| operation.ended);
+impl RunStats {
+    pub(super) fn new(history: &History, fault_records: &[FaultRecord], duration: Nanos) -> Self {
+        let ends = history.operations.iter().map(|operation| operation.end);
         let span = ends
-            .chain(mishaps.iter().map(|mishap| mishap.ended))
+            .chain(fault_records.iter().map(|fault_record| fault_record.end))
             .max()
             .unwrap_or(0)
             .max(duration)
             .max(SECOND);
-        let column = SECOND * span.div_ceil(SECOND * COLUMNS);
+        let column = SECOND * span.div_ceil(SECOND * MAX_COLUMNS);
         let outcomes = || history.operations.iter().map(|operation| &operation.outcome);
-        let (mut total, mut by_workload) = (Tally::default(), BTreeMap::<_, Tally>::new());
+        let (mut total, mut by_workload) = (OutcomeCounts::default(), BTreeMap::<_, OutcomeCounts>::new());
         for operation in &history.operations {
-            let place = (Workload::of(&operation.call), operation.way);
-            by_workload.entry(place).or_default().count(&operation.outcome);
+            let group = (Workload::from_request(&operation.request), operation.api);
+            by_workload.entry(group).or_default().count(&operation.outcome);
             total.count(&operation.outcome);
         }
         Self {
@@ -237,10 +238,10 @@ impl Figures {
             by_workload: by_workload.into_iter().collect(),
             failed: reasons(outcomes().filter(|outcome| !outcome.is_unknown())),
             unknown: reasons(outcomes().filter(|outcome| outcome.is_unknown())),
-            recoveries: by_fault(&recoveries(history, mishaps)),
+            recoveries: by_fault(&recoveries(history, fault_records)),
             watchers: watchers(&history.watches),
             longest_gap: longest_gap(&history.operations),
-            holdings: history.holdings.len(),
+            lock_holds: history.lock_holds.len(),
         }
     }
 }
@@ -250,18 +251,18 @@ fn columns(operations: &[Operation], span: Nanos, width: Nanos) -> Vec<Column> {
     let mut columns = vec![Column::default(); count];
     let mut times: Vec<[Vec<Nanos>; 2]> = vec![Default::default(); count];
     for operation in operations {
-        let place = ((operation.ended / width) as usize).min(count - 1);
-        let (Some(column), Some([reads, writes])) = (columns.get_mut(place), times.get_mut(place)) else {
+        let index = ((operation.end / width) as usize).min(count - 1);
+        let (Some(column), Some([reads, writes])) = (columns.get_mut(index), times.get_mut(index)) else {
             continue;
         };
         column.outcomes.count(&operation.outcome);
         if operation.outcome.reason().is_none() {
-            let workload = Workload::of(&operation.call);
+            let workload = Workload::from_request(&operation.request);
             if let Some(count) = column.by_workload.get_mut(workload as usize) {
                 *count += 1;
             }
-            let times = if operation.call.only_reads() { reads } else { writes };
-            times.push(operation.ended.saturating_sub(operation.begun));
+            let times = if operation.request.is_read_only() { reads } else { writes };
+            times.push(operation.end.saturating_sub(operation.start));
         }
     }
     for (column, [mut reads, mut writes]) in columns.iter_mut().zip(times) {
@@ -277,7 +278,7 @@ fn latency(times: &mut [Nanos]) -> Option<Latency> {
     Some(Latency { median: *times.get(times.len() / 2)?, high: *times.get(high)? })
 }
 
-/// Each reason with how often it came, the most frequent first.
+/// Returns each reason with its count, most frequent first.
 fn reasons<'a>(outcomes: impl Iterator<Item = &'a Outcome>) -> Vec<(String, u64)> {
     let mut counts = BTreeMap::<&str, u64>::new();
     for reason in outcomes.filter_map(Outcome::reason) {
@@ -288,24 +289,24 @@ fn reasons<'a>(outcomes: impl Iterator<Item = &'a Outcome>) -> Vec<(String, u64)
     counts
 }
 
-fn watchers(watches: &[WatchLog]) -> Vec<((bool, Way), [u64; 6])> {
-    let mut groups = BTreeMap::<(bool, Way), [u64; 6]>::new();
+fn watchers(watches: &[WatchLog]) -> Vec<((bool, ClientApi), [u64; 6])> {
+    let mut groups = BTreeMap::<(bool, ClientApi), [u64; 6]>::new();
     for watch in watches {
-        let whole = watch.prefix.is_empty()
-            && matches!(watch.notes.first(), Some(WatchNote::Opened { from_revision: 2, .. }));
+        let is_full_watch = watch.prefix.is_empty()
+            && matches!(watch.entries.first(), Some(WatchLogEntry::Opened { from_revision: 2, .. }));
         let [count, opened, messages, events, progress, compacted] =
-            groups.entry((!whole, watch.way)).or_default();
+            groups.entry((!is_full_watch, watch.api)).or_default();
         *count += 1;
-        for note in &watch.notes {
-            match note {
-                WatchNote::Opened { .. } => *opened += 1,
-                WatchNote::Events { events: told, .. } => {
+        for entry in &watch.entries {
+            match entry {
+                WatchLogEntry::Opened { .. } => *opened += 1,
+                WatchLogEntry::Events { events: received, .. } => {
                     *messages += 1;
-                    *events += told.len() as u64;
+                    *events += received.len() as u64;
                 }
-                WatchNote::Progress { .. } => *progress += 1,
-                WatchNote::Compacted { .. } => *compacted += 1,
-                WatchNote::Created { .. } | WatchNote::Lost { .. } => {}
+                WatchLogEntry::Progress { .. } => *progress += 1,
+                WatchLogEntry::Compacted { .. } => *compacted += 1,
+                WatchLogEntry::Created { .. } | WatchLogEntry::Lost { .. } => {}
             }
         }
     }
@@ -314,7 +315,7 @@ fn watchers(watches: &[WatchLog]) -> Vec<((bool, Way), [u64; 6])> {
 
 fn longest_gap(operations: &[Operation]) -> Option<Nanos> {
     let writes = operations.iter().filter(|operation| is_acknowledged_write(operation));
-    let mut ends: Vec<_> = writes.map(|operation| operation.ended).collect();
+    let mut ends: Vec<_> = writes.map(|operation| operation.end).collect();
     ends.sort_unstable();
     ends.windows(2).filter_map(|pair| Some(pair.last()? - pair.first()?)).max()
 }
@@ -323,34 +324,34 @@ fn longest_gap(operations: &[Operation]) -> Option<Nanos> {
 mod tests {
     use super::*;
 
-    fn write(begun: Nanos, ended: Nanos, outcome: Outcome) -> Operation {
+    fn write(start: Nanos, end: Nanos, outcome: Outcome) -> Operation {
         let then = vec![Step::Put { key: "reg/1/0".to_owned(), value: "v".to_owned(), lease: None }];
-        let call = Call::Txn { compares: Vec::new(), then, otherwise: Vec::new(), local: false };
-        Operation { client: 1, node: 1, way: Way::Grpc, begun, ended, call, outcome }
+        let request = ClientRequest::Txn { compares: Vec::new(), then, otherwise: Vec::new(), local: false };
+        Operation { client: 1, node: 1, api: ClientApi::Grpc, start, end, request, outcome }
     }
 
     fn done() -> Outcome {
         Outcome::Done { revision: 3, succeeded: true, results: vec![StepResult::Put] }
     }
 
-    fn mishap(begun: Nanos, ended: Nanos) -> Mishap {
-        Mishap {
+    fn fault_record(start: Nanos, end: Nanos) -> FaultRecord {
+        FaultRecord {
             fault: "kill-leader".to_owned(),
-            kind: Kind::Kill,
+            kind: FaultKind::Kill,
             detail: String::new(),
             nodes: vec![1],
             count: 1,
-            begun,
-            ended,
+            start,
+            end,
         }
     }
 
     #[test]
-    fn recovery_is_the_first_acknowledged_write_that_began_later() {
+    fn recovery_ends_with_first_acknowledged_later_write() {
         let unknown = Outcome::Unknown { reason: "x".to_owned() };
         let not_held = Outcome::Done { revision: 3, succeeded: false, results: Vec::new() };
         let operations = vec![
-            // It began before the fault, so its end says nothing.
+            // Started before the fault, so its completion does not count.
             write(90, 120, done()),
             write(101, 103, unknown),
             write(102, 104, not_held),
@@ -359,7 +360,7 @@ mod tests {
             write(400, 410, done()),
         ];
         let history = History { operations, ..History::default() };
-        let found = recoveries(&history, &[mishap(100, 200), mishap(395, 500)]);
+        let found = recoveries(&history, &[fault_record(100, 200), fault_record(395, 500)]);
         let times: Vec<_> = found.iter().map(|recovery| (recovery.from_begin, recovery.from_end)).collect();
         assert_eq!(times, [(Some(50), Some(210)), (Some(15), None)]);
         assert_eq!(spread([5, 1, 9]), Some(Spread { median: 5, largest: 9 }));
@@ -367,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_counted_where_they_ended() {
+    fn requests_are_bucketed_by_completion_time() {
         let failed = Outcome::Failed { reason: "503 unavailable".to_owned() };
         let operations = vec![
             write(0, SECOND / 2, done()),
@@ -376,26 +377,26 @@ mod tests {
             write(SECOND, 3 * SECOND, done()),
         ];
         let history = History { operations, ..History::default() };
-        let figures = Figures::of(&history, &[], 3 * SECOND);
-        assert_eq!((figures.columns.len(), figures.column), (3, SECOND));
-        let outcomes: Vec<_> = figures.columns.iter().map(|column| column.outcomes).collect();
-        let ok = Tally { ok: 1, ..Tally::default() };
-        assert_eq!(outcomes, [ok, Tally { failed: 2, ..Tally::default() }, ok]);
-        assert_eq!(figures.columns[0].writes, Some(Latency { median: SECOND / 2, high: SECOND / 2 }));
-        assert_eq!((figures.columns[0].reads, figures.columns[1].writes), (None, None));
-        assert_eq!(figures.columns[2].by_workload, [1, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(figures.failed, [("503 unavailable".to_owned(), 2)]);
+        let stats = RunStats::new(&history, &[], 3 * SECOND);
+        assert_eq!((stats.columns.len(), stats.column), (3, SECOND));
+        let outcomes: Vec<_> = stats.columns.iter().map(|column| column.outcomes).collect();
+        let ok = OutcomeCounts { ok: 1, ..OutcomeCounts::default() };
+        assert_eq!(outcomes, [ok, OutcomeCounts { failed: 2, ..OutcomeCounts::default() }, ok]);
+        assert_eq!(stats.columns[0].writes, Some(Latency { median: SECOND / 2, high: SECOND / 2 }));
+        assert_eq!((stats.columns[0].reads, stats.columns[1].writes), (None, None));
+        assert_eq!(stats.columns[2].by_workload, [1, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(stats.failed, [("503 unavailable".to_owned(), 2)]);
         assert_eq!(
-            figures.by_workload,
-            [((Workload::Registers, Way::Grpc), Tally { ok: 2, failed: 2, unknown: 0 })]
+            stats.by_workload,
+            [((Workload::Registers, ClientApi::Grpc), OutcomeCounts { ok: 2, failed: 2, unknown: 0 })]
         );
-        assert_eq!(figures.longest_gap, Some(5 * SECOND / 2));
-        assert_eq!(Figures::of(&History::default(), &[], 0).columns.len(), 1);
-        assert_eq!(Figures::of(&History::default(), &[], 3_600 * SECOND).columns.len(), 240);
+        assert_eq!(stats.longest_gap, Some(5 * SECOND / 2));
+        assert_eq!(RunStats::new(&History::default(), &[], 0).columns.len(), 1);
+        assert_eq!(RunStats::new(&History::default(), &[], 3_600 * SECOND).columns.len(), 240);
     }
 
     #[test]
-    fn a_high_latency_is_one_that_one_in_a_hundred_exceeds() {
+    fn high_latency_is_99th_percentile() {
         let mut times: Vec<_> = (1..=1_000).rev().collect();
         assert_eq!(latency(&mut times), Some(Latency { median: 501, high: 991 }));
         assert_eq!(latency(&mut [7]), Some(Latency { median: 7, high: 7 }));

@@ -13,16 +13,16 @@ use clap::Args;
 use futures_util::future::try_join_all;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_rig::dial::Dialer;
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 use pb::kv_client::KvClient;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::network::Network;
 use super::session::{Phase, Session, Shared};
 use super::watch::{Placement, until_end};
-use super::{Endpoint, Recorded, grpc_client, strange_answers};
+use super::{Endpoint, Recorded, grpc_client, unexpected_responses};
 use crate::check::{Problem, Verdict, check};
-use crate::history::{Call, NodeState, Operation, Outcome, Step, WatchLog, WatchOptions};
+use crate::history::{ClientRequest, NodeState, Operation, Outcome, Step, WatchLog, WatchOptions};
 use crate::record::Clock;
 
 /// The number of keys that are written.
@@ -84,16 +84,16 @@ pub async fn run(plan: &Plan) -> Result<Verdict> {
     let (phase, phases) = tokio::sync::watch::channel(Phase::Work);
     let shared = Shared::new(Clock::new(), TIMEOUT, known, phases);
     let shared = Arc::new(Shared { external: Some(plan.exemptions), ..shared });
-    let mut dice = Dice::new(plan.seed);
+    let mut rng = SeededRng::new(plan.seed);
 
     let watchers = (0..plan.watchers).zip(STAYS.into_iter().cycle());
     let mut watchers: Vec<_> = watchers
-        .map(|(number, stay)| tokio::spawn(watch(Arc::clone(&shared), dice.fork(), number, stay)))
+        .map(|(number, stay)| tokio::spawn(watch(Arc::clone(&shared), rng.fork(), number, stay)))
         .collect();
     let end = Instant::now() + Duration::from_secs(plan.seconds);
-    let writers = (0..plan.writers).map(|_| tokio::spawn(write(Network::session(&shared, dice.fork()), end)));
+    let writers = (0..plan.writers).map(|_| tokio::spawn(write(Network::session(&shared, rng.fork()), end)));
     let mut operations = try_join_all(writers).await?.concat();
-    let mut session = Network::session(&shared, dice.fork());
+    let mut session = Network::session(&shared, rng.fork());
     let (revision, states) = write_last(&mut session, &nodes).await?;
     operations.extend(session.into_operations());
 
@@ -101,13 +101,13 @@ pub async fn run(plan: &Plan) -> Result<Verdict> {
     for node in nodes.iter() {
         let all = (String::new(), WatchOptions { prev_kv: true, ..WatchOptions::default() });
         let replay =
-            until_end(Arc::clone(&shared), dice.fork(), all, Some(2), Placement::Pinned(node.clone()));
+            until_end(Arc::clone(&shared), rng.fork(), all, Some(2), Placement::Pinned(node.clone()));
         watchers.push(tokio::spawn(replay));
     }
     let watches = try_join_all(watchers).await?.into_iter();
     let watches = watches.map(|log| WatchLog { until: Some(revision), ..log }).collect();
     let recorded = Recorded { operations, watches, ..Recorded::default() };
-    let malformed = strange_answers(&recorded);
+    let malformed = unexpected_responses(&recorded);
     let mut verdict = check(&recorded.into_history(states));
     verdict.problems.extend(malformed.into_iter().map(|text| {
         let (check, kind) = ("responses".to_owned(), "malformed".to_owned());
@@ -121,35 +121,35 @@ fn key(number: usize) -> String {
 }
 
 /// Watches all keys, one key or a range, with options that depend on `number`.
-async fn watch(shared: Arc<Shared>, mut dice: Dice, number: usize, stay_ms: u64) -> WatchLog {
+async fn watch(shared: Arc<Shared>, mut rng: SeededRng, number: usize, stay_ms: u64) -> WatchLog {
     let (key, range_end) = match number % 3 {
         0 => (PREFIX.to_owned(), None),
-        1 => (key(dice.below(KEYS)), Some(String::new())),
-        _ => (key(dice.below(KEYS)), Some(format!("{PREFIX}{KEYS}"))),
+        1 => (key(rng.below(KEYS)), Some(String::new())),
+        _ => (key(rng.below(KEYS)), Some(format!("{PREFIX}{KEYS}"))),
     };
     let (fragment, require_leader) = (number % 4 == 3, number.is_multiple_of(2));
-    let options = WatchOptions { range_end, prev_kv: dice.chance(50), fragment, require_leader };
+    let options = WatchOptions { range_end, prev_kv: rng.chance(50), fragment, require_leader };
     // To a watcher that starts in the future, every node looks like one that lags.
-    let ahead = if dice.chance(50) { 0 } else { dice.below(300) as i64 };
-    let from = dice.chance(50).then_some(2 + ahead);
-    until_end(shared, dice, (key, options), from, Placement::Moving(Duration::from_millis(stay_ms))).await
+    let ahead = if rng.chance(50) { 0 } else { rng.below(300) as i64 };
+    let from = rng.chance(50).then_some(2 + ahead);
+    until_end(shared, rng, (key, options), from, Placement::Moving(Duration::from_millis(stay_ms))).await
 }
 
 /// Puts and deletes keys until `end`: mostly one, sometimes several in one revision.
 async fn write(mut session: Session<Network>, end: Instant) -> Vec<Operation> {
     while Instant::now() < end {
-        let Session { dice, shared, .. } = &mut session;
-        let (first, count) = (dice.below(KEYS), if dice.chance(25) { 2 + dice.below(3) } else { 1 });
+        let Session { rng, shared, .. } = &mut session;
+        let (first, count) = (rng.below(KEYS), if rng.chance(25) { 2 + rng.below(3) } else { 1 });
         let steps = (0..count).map(|offset| {
             // A transaction starts with a put, whose unique value identifies it if its outcome is unknown.
-            if (count > 1 && offset == 0) || dice.chance(80) {
+            if (count > 1 && offset == 0) || rng.chance(80) {
                 Step::put(key(first + offset), shared.new_value().to_string())
             } else {
                 Step::Delete { key: key(first + offset) }
             }
         });
-        let call = Call::txn(Vec::new(), steps.collect(), Vec::new());
-        session.call(call).await;
+        let request = ClientRequest::txn(Vec::new(), steps.collect(), Vec::new());
+        session.call(request).await;
     }
     session.into_operations()
 }
@@ -160,8 +160,8 @@ async fn write_last(session: &mut Session<Network>, nodes: &[Endpoint]) -> Resul
     let end = Instant::now() + SETTLE;
     loop {
         let puts = (0..KEYS).map(|number| Step::put(key(number), session.shared.new_value().to_string()));
-        let call = Call::txn(Vec::new(), puts.collect(), Vec::new());
-        let outcome = session.call(call).await;
+        let request = ClientRequest::txn(Vec::new(), puts.collect(), Vec::new());
+        let outcome = session.call(request).await;
         if let Outcome::Done { revision, .. } = outcome {
             let states = read_states(nodes).await?;
             // A write that had timed out may have been committed later.
@@ -189,7 +189,7 @@ async fn read_states(nodes: &[Endpoint]) -> Result<Vec<NodeState>> {
 
 async fn read_state(node: &Endpoint) -> Result<NodeState> {
     let mut kv = KvClient::new(grpc_client::channel(&node.grpc, &Dialer::default())?);
-    let (key, range_end) = grpc_client::range_of("");
+    let (key, range_end) = grpc_client::prefix_range("");
     let request = kv.range(pb::RangeRequest { key, range_end, ..Default::default() });
     let response = timeout(TIMEOUT, request).await??.into_inner();
     let records =

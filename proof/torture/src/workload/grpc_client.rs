@@ -1,14 +1,14 @@
-//! Calls as etcd's API wants them, over one channel to a node, and what its answers mean.
+//! Encodes workload requests for etcd's gRPC API and decodes the responses, over one channel per node.
 //!
-//! A channel connects anew by itself, but repeats no call. Operations that have a call of
-//! their own may go by it or as a transaction, so that both are proved.
+//! A channel reconnects automatically but never retries a request. An operation with a dedicated RPC is sent
+//! either as that RPC or as a transaction, so both paths are tested.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
-use kvorum_rig::dial::{CONNECT, Dialer, Protocol};
-use kvorum_rig::rng::Dice;
+use kvorum_rig::dial::{CONNECT_TIMEOUT, Dialer, Protocol};
+use kvorum_rig::rng::SeededRng;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::kv_client::KvClient;
 use pb::request_op::Request;
@@ -19,30 +19,30 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
 use super::outcome;
-use super::users::Badge;
-use crate::history::{Call, Compare, Outcome, Record, Step, StepResult};
+use super::users::AuthInterceptor;
+use crate::history::{ClientRequest, Compare, Outcome, Record, Step, StepResult};
 
-/// After which silence a connection is asked whether it still stands.
-const PROBE_AFTER: Duration = Duration::from_secs(2);
-/// How long it has to answer.
-const PROBE_LIMIT: Duration = Duration::from_secs(3);
+/// Idle time before an HTTP/2 keep-alive ping is sent.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout of a keep-alive ping.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A channel whose calls say who makes them.
-pub(super) type Calls = InterceptedService<Channel, Badge>;
+/// A channel that attaches credentials to every request.
+pub(super) type AuthChannel = InterceptedService<Channel, AuthInterceptor>;
 
-/// A channel to `HOST:PORT`, which is not connected yet.
+/// Creates a lazily connected channel to `HOST:PORT`.
 ///
 /// # Errors
-/// When that is no address.
+/// [`tonic::transport::Error`] if `addr` is not a valid address.
 pub(super) fn channel(addr: &str, dialer: &Dialer) -> Result<Channel, tonic::transport::Error> {
     Ok(Endpoint::from_shared(format!("http://{addr}"))?
-        .http2_keep_alive_interval(PROBE_AFTER)
-        .keep_alive_timeout(PROBE_LIMIT)
-        .connect_with_connector_lazy(dialer.connector(Protocol::Http2, CONNECT)))
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .connect_with_connector_lazy(dialer.connector(Protocol::Http2, CONNECT_TIMEOUT)))
 }
 
-/// The range of all keys that begin with `prefix`.
-pub(crate) fn range_of(prefix: &str) -> (Bytes, Bytes) {
+/// Returns the key range that covers `prefix`.
+pub(crate) fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
     if prefix.is_empty() {
         return (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
     }
@@ -54,21 +54,21 @@ pub(crate) fn range_of(prefix: &str) -> (Bytes, Bytes) {
     (Bytes::copy_from_slice(prefix.as_bytes()), end.into())
 }
 
-/// The form of a request, where several mean the same.
+/// Equivalent ways to encode a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
-    /// The call's own method, if there is one.
+pub(super) enum Encoding {
+    /// The dedicated RPC, if there is one.
     Plain,
     /// A transaction.
     Txn,
-    /// A transaction inside another one.
+    /// A nested transaction.
     Nested,
 }
 
-impl Form {
-    /// Any of them.
-    pub(super) fn draw(dice: &mut Dice) -> Self {
-        match dice.below(100) {
+impl Encoding {
+    /// Picks an encoding at random.
+    pub(super) fn random(rng: &mut SeededRng) -> Self {
+        match rng.below(100) {
             0..65 => Self::Plain,
             65..85 => Self::Txn,
             _ => Self::Nested,
@@ -76,63 +76,72 @@ impl Form {
     }
 }
 
-/// Makes a call once.
-pub(super) async fn call(channel: Calls, call: &Call, form: Form, limit: Duration) -> Outcome {
-    let Call::Txn { compares, then, otherwise, local } = call else {
-        return Outcome::Failed { reason: "not sent: the seed's calls are none of etcd's".to_owned() };
+/// Sends a request once, without retries.
+pub(super) async fn call(
+    channel: AuthChannel,
+    request: &ClientRequest,
+    encoding: Encoding,
+    time_limit: Duration,
+) -> Outcome {
+    let ClientRequest::Txn { compares, then, otherwise, local } = request else {
+        return Outcome::Failed { reason: "not sent: the base API has no gRPC equivalent".to_owned() };
     };
     let mut kv = KvClient::new(channel);
-    let answer = async {
-        if form == Form::Plain
+    let response = async {
+        if encoding == Encoding::Plain
             && compares.is_empty()
             && otherwise.is_empty()
             && let [step] = then.as_slice()
         {
-            return ask_plainly(kv, step, *local).await;
+            return call_dedicated_rpc(kv, step, *local).await;
         }
-        let mut request = pb::TxnRequest {
+        let mut txn = pb::TxnRequest {
             compare: compares.iter().map(condition).collect(),
             success: then.iter().map(|step| operation(step, *local)).collect(),
             failure: otherwise.iter().map(|step| operation(step, *local)).collect(),
         };
-        if form == Form::Nested {
-            let inside = pb::RequestOp { request: Some(Request::RequestTxn(request)) };
-            request = pb::TxnRequest { success: vec![inside], ..Default::default() };
+        if encoding == Encoding::Nested {
+            let nested = pb::RequestOp { request: Some(Request::RequestTxn(txn)) };
+            txn = pb::TxnRequest { success: vec![nested], ..Default::default() };
         }
-        let answer = kv.txn(request).await?.into_inner();
-        let answer = if form == Form::Nested { inner(answer) } else { Some(answer) };
-        Ok(answer.and_then(|answer| done(then, otherwise, &answer)))
+        let response = kv.txn(txn).await?.into_inner();
+        let response = if encoding == Encoding::Nested { inner(response) } else { Some(response) };
+        Ok(response.and_then(|response| txn_outcome(then, otherwise, &response)))
     };
-    match timeout(limit, answer).await {
+    match timeout(time_limit, response).await {
         Ok(Ok(Some(outcome))) => outcome,
         Ok(Ok(None)) => outcome::unknown(format!("{}response over gRPC", outcome::MALFORMED)),
-        Ok(Err(status)) => outcome::status(call, &status),
-        Err(_) => outcome::unknown(format!("no answer within {limit:?}")),
+        Ok(Err(status)) => outcome::status(request, &status),
+        Err(_) => outcome::unknown(format!("no response within {time_limit:?}")),
     }
 }
 
-/// The answer to the transaction inside another one, with the header of the outer one.
+/// Unwraps the response of a nested transaction, keeping the outer header.
 fn inner(outer: pb::TxnResponse) -> Option<pb::TxnResponse> {
     let Response::ResponseTxn(inner) = outer.responses.into_iter().next()?.response? else { return None };
     Some(pb::TxnResponse { header: outer.header, ..inner })
 }
 
-async fn ask_plainly(mut kv: KvClient<Calls>, step: &Step, local: bool) -> Result<Option<Outcome>, Status> {
+async fn call_dedicated_rpc(
+    mut kv: KvClient<AuthChannel>,
+    step: &Step,
+    local: bool,
+) -> Result<Option<Outcome>, Status> {
     let (header, result) = match step {
         Step::Get { key } => {
-            let answer = kv.range(range(key, local)).await?.into_inner();
-            let result = got(key, &answer);
-            (answer.header, result)
+            let response = kv.range(range(key, local)).await?.into_inner();
+            let result = get_result(key, &response);
+            (response.header, result)
         }
         Step::Put { key, value, lease } => {
             (kv.put(put(key, value, *lease)).await?.into_inner().header, Some(StepResult::Put))
         }
         Step::Delete { key } => {
-            let answer = kv.delete_range(delete(key)).await?.into_inner();
-            (answer.header, Some(StepResult::Deleted(answer.deleted)))
+            let response = kv.delete_range(delete(key)).await?.into_inner();
+            (response.header, Some(StepResult::Deleted(response.deleted)))
         }
     };
-    Ok(header.zip(result).map(|(header, result)| Outcome::of_step(header.revision, result)))
+    Ok(header.zip(result).map(|(header, result)| Outcome::from_step(header.revision, result)))
 }
 
 fn bytes(text: &str) -> Bytes {
@@ -179,34 +188,36 @@ fn operation(step: &Step, local: bool) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
-/// The outcome in a transaction's answer; `None` if it does not fit what was asked.
-fn done(then: &[Step], otherwise: &[Step], answer: &pb::TxnResponse) -> Option<Outcome> {
-    let asked = if answer.succeeded { then } else { otherwise };
-    if asked.len() != answer.responses.len() {
+/// Decodes a transaction response. Returns `None` if it does not match the request.
+fn txn_outcome(then: &[Step], otherwise: &[Step], response: &pb::TxnResponse) -> Option<Outcome> {
+    let steps = if response.succeeded { then } else { otherwise };
+    if steps.len() != response.responses.len() {
         return None;
     }
-    let results = asked.iter().zip(&answer.responses).map(|(step, told)| {
-        Some(match (step, told.response.as_ref()?) {
-            (Step::Get { key }, Response::ResponseRange(told)) => got(key, told)?,
+    let results = steps.iter().zip(&response.responses).map(|(step, op_response)| {
+        Some(match (step, op_response.response.as_ref()?) {
+            (Step::Get { key }, Response::ResponseRange(op_response)) => get_result(key, op_response)?,
             (Step::Put { .. }, Response::ResponsePut(_)) => StepResult::Put,
-            (Step::Delete { .. }, Response::ResponseDeleteRange(told)) => StepResult::Deleted(told.deleted),
+            (Step::Delete { .. }, Response::ResponseDeleteRange(op_response)) => {
+                StepResult::Deleted(op_response.deleted)
+            }
             _ => return None,
         })
     });
     let results = results.collect::<Option<_>>()?;
-    let revision = answer.header.as_ref()?.revision;
-    Some(Outcome::Done { revision, succeeded: answer.succeeded, results })
+    let revision = response.header.as_ref()?.revision;
+    Some(Outcome::Done { revision, succeeded: response.succeeded, results })
 }
 
-fn got(key: &str, answer: &pb::RangeResponse) -> Option<StepResult> {
-    match answer.kvs.as_slice() {
+fn get_result(key: &str, response: &pb::RangeResponse) -> Option<StepResult> {
+    match response.kvs.as_slice() {
         [] => Some(StepResult::Got(None)),
         [found] if found.key == key.as_bytes() => Some(StepResult::Got(Some(record(found)?))),
         _ => None,
     }
 }
 
-/// A key's record; `None` if its value is no text, which nobody has written.
+/// Converts a key-value pair to a record. Returns `None` for a non-UTF-8 value, which no client writes.
 pub(super) fn record(found: &mvccpb::KeyValue) -> Option<Record> {
     Some(Record {
         value: String::from_utf8(found.value.to_vec()).ok()?,
@@ -237,14 +248,14 @@ mod tests {
     }
 
     #[test]
-    fn answers_of_transactions_are_read() {
+    fn txn_responses_are_decoded() {
         let get = Step::Get { key: "a".to_owned() };
         let set = Step::Put { key: "b".to_owned(), value: "w".to_owned(), lease: None };
         let remove = Step::Delete { key: "c".to_owned() };
         let then = [get.clone(), set, remove];
         let read = |kvs| Response::ResponseRange(pb::RangeResponse { kvs, ..Default::default() });
         let deleted = pb::DeleteRangeResponse { deleted: 1, ..Default::default() };
-        let whole = pb::TxnResponse {
+        let valid = pb::TxnResponse {
             header: Some(pb::ResponseHeader { revision: 8, ..Default::default() }),
             succeeded: true,
             responses: vec![
@@ -257,34 +268,34 @@ mod tests {
             Record { value: "v".to_owned(), create_revision: 5, mod_revision: 7, version: 2, lease: 9 };
         let results = vec![StepResult::Got(Some(record)), StepResult::Put, StepResult::Deleted(1)];
         let expected = Outcome::Done { revision: 8, succeeded: true, results };
-        assert_eq!(done(&then, &[], &whole), Some(expected));
+        assert_eq!(txn_outcome(&then, &[], &valid), Some(expected));
 
-        let missed = pb::TxnResponse {
+        let compare_failed = pb::TxnResponse {
             succeeded: false,
             responses: vec![response(read(Vec::new()))],
-            ..whole.clone()
+            ..valid.clone()
         };
         let expected = Outcome::Done { revision: 8, succeeded: false, results: vec![StepResult::Got(None)] };
-        assert_eq!(done(&then, std::slice::from_ref(&get), &missed), Some(expected));
+        assert_eq!(txn_outcome(&then, std::slice::from_ref(&get), &compare_failed), Some(expected));
 
-        let strange = [
-            pb::TxnResponse { header: None, ..whole.clone() },
-            pb::TxnResponse { responses: whole.responses[..2].to_vec(), ..whole.clone() },
-            pb::TxnResponse { succeeded: false, ..whole.clone() },
+        let malformed = [
+            pb::TxnResponse { header: None, ..valid.clone() },
+            pb::TxnResponse { responses: valid.responses[..2].to_vec(), ..valid.clone() },
+            pb::TxnResponse { succeeded: false, ..valid.clone() },
         ];
-        for answer in strange {
-            assert_eq!(done(&then, &[], &answer), None, "{answer:?}");
+        for response in malformed {
+            assert_eq!(txn_outcome(&then, &[], &response), None, "{response:?}");
         }
         let another = pb::RangeResponse { kvs: vec![found("z")], ..Default::default() };
-        assert_eq!(got("a", &another), None);
+        assert_eq!(get_result("a", &another), None);
     }
 
     #[tokio::test]
-    async fn the_seeds_calls_are_not_sent() {
-        let call = Call::SeedRead { key: "a".to_owned() };
+    async fn base_api_requests_are_not_sent() {
+        let request = ClientRequest::BaseRead { key: "a".to_owned() };
         let channel = channel("127.0.0.1:1", &Dialer::default()).unwrap();
-        let channel = InterceptedService::new(channel, Badge::default());
-        let outcome = super::call(channel, &call, Form::Plain, Duration::from_secs(1)).await;
+        let channel = InterceptedService::new(channel, AuthInterceptor::default());
+        let outcome = super::call(channel, &request, Encoding::Plain, Duration::from_secs(1)).await;
         assert!(matches!(outcome, Outcome::Failed { .. }));
     }
 }

@@ -1,65 +1,70 @@
-//! Calls as the HTTP API wants them, and what its answers mean.
+//! Encodes workload requests for the HTTP API and decodes the responses.
 //!
-//! Operations that have a call of their own (a plain get, put or delete, with or without a
-//! condition) may go by it or as a transaction, so that both are proved. An answer that
-//! does not have the documented form is never taken for one: its call's outcome is unknown.
+//! An operation with a dedicated route (a single get, put or delete, conditional or not) is sent either to
+//! that route or as a transaction, so both paths are tested. A response that does not match the documented
+//! format is never trusted: the outcome of its request is unknown.
 
 use hyper::Method;
-use kvorum_rig::http::{Answer, Question};
+use kvorum_rig::http::{HttpRequest, HttpResponse};
 use serde_json::{Value, json};
 
 use super::outcome;
-use crate::history::{Call, Compare, Outcome, Record, Step, StepResult};
+use crate::history::{ClientRequest, Compare, Outcome, Record, Step, StepResult};
 
-/// Which of the API's calls a call went by, and so what its answer looks like.
+/// The route a request was sent to, which determines the response format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Route {
     Get,
     Put,
     Delete,
     Txn,
-    SeedWrite,
-    SeedRead,
+    BaseWrite,
+    BaseRead,
 }
 
-/// How fresh a read that is not local is asked to be: the word of the API.
+/// The `consistency` parameter of a non-local read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Freshness {
+pub(super) enum ReadConsistency {
     /// `linearizable`.
-    Confirmed,
-    /// `lease`: the same as long as clocks run at about the same rate.
-    Leased,
+    Linearizable,
+    /// `lease`: must give the same guarantee as `linearizable`.
+    Lease,
 }
 
-/// The question for a call; `plain` prefers the call's own route to a transaction.
-pub(super) fn question(call: &Call, plain: bool, freshness: Freshness) -> (Route, Question) {
-    match call {
-        Call::Txn { compares, then, otherwise, local } => {
-            let consistency = match (local, freshness) {
+/// Builds the HTTP request for `request`. With `plain`, prefers the dedicated route to a transaction.
+pub(super) fn request(
+    request: &ClientRequest,
+    plain: bool,
+    read_consistency: ReadConsistency,
+) -> (Route, HttpRequest) {
+    match request {
+        ClientRequest::Txn { compares, then, otherwise, local } => {
+            let consistency = match (local, read_consistency) {
                 (true, _) => "local",
-                (false, Freshness::Confirmed) => "linearizable",
-                (false, Freshness::Leased) => "lease",
+                (false, ReadConsistency::Linearizable) => "linearizable",
+                (false, ReadConsistency::Lease) => "lease",
             };
-            let own = plain && otherwise.is_empty();
-            own.then(|| own_route(compares, then, consistency))
+            let use_dedicated = plain && otherwise.is_empty();
+            use_dedicated
+                .then(|| dedicated_route(compares, then, consistency))
                 .flatten()
-                .unwrap_or_else(|| txn(call, compares, then, otherwise, consistency))
+                .unwrap_or_else(|| txn(request, compares, then, otherwise, consistency))
         }
-        Call::SeedWrite { key, value } => {
+        ClientRequest::BaseWrite { key, value } => {
             let body = match value {
                 Some(value) => json!({ "Put": { "key": key, "value": value } }),
                 None => json!({ "Del": { "key": key } }),
             };
-            (Route::SeedWrite, Question::new(Method::POST, "/write").with_body(body.to_string()))
+            (Route::BaseWrite, HttpRequest::new(Method::POST, "/write").with_body(body.to_string()))
         }
-        Call::SeedRead { key } => {
-            let question = Question::new(Method::POST, "/read?consistency=linearizable");
-            (Route::SeedRead, question.with_body(json!(key).to_string()))
+        ClientRequest::BaseRead { key } => {
+            let read = HttpRequest::new(Method::POST, "/read?consistency=linearizable");
+            (Route::BaseRead, read.with_body(json!(key).to_string()))
         }
     }
 }
 
-fn own_route(compares: &[Compare], then: &[Step], consistency: &str) -> Option<(Route, Question)> {
+fn dedicated_route(compares: &[Compare], then: &[Step], consistency: &str) -> Option<(Route, HttpRequest)> {
     let [step] = then else { return None };
     let condition = match compares {
         [] => None,
@@ -73,31 +78,31 @@ fn own_route(compares: &[Compare], then: &[Step], consistency: &str) -> Option<(
         _ => return None,
     };
     let path = format!("/v1/kv/{}", step.key());
-    let (route, mut question) = match step {
-        // A condition of a get means something else.
+    let (route, mut request) = match step {
+        // Preconditions on a GET have different semantics.
         Step::Get { .. } if condition.is_some() => return None,
         Step::Get { .. } => {
-            (Route::Get, Question::new(Method::GET, format!("{path}?consistency={consistency}")))
+            (Route::Get, HttpRequest::new(Method::GET, format!("{path}?consistency={consistency}")))
         }
         Step::Put { value, lease, .. } => {
             let path = lease.map_or(path.clone(), |lease| format!("{path}?lease={lease}"));
-            (Route::Put, Question::new(Method::PUT, path).with_body(value.clone()))
+            (Route::Put, HttpRequest::new(Method::PUT, path).with_body(value.clone()))
         }
-        // Only a key that exists can be deleted under a condition.
+        // A conditional delete requires an existing key.
         Step::Delete { .. } if matches!(condition, Some(("if-none-match", _))) => return None,
-        Step::Delete { .. } => (Route::Delete, Question::new(Method::DELETE, path)),
+        Step::Delete { .. } => (Route::Delete, HttpRequest::new(Method::DELETE, path)),
     };
-    question.headers.extend(condition);
-    Some((route, question))
+    request.headers.extend(condition);
+    Some((route, request))
 }
 
 fn txn(
-    call: &Call,
+    request: &ClientRequest,
     compares: &[Compare],
     then: &[Step],
     otherwise: &[Step],
     consistency: &str,
-) -> (Route, Question) {
+) -> (Route, HttpRequest) {
     let compare = |compare: &Compare| {
         let (target, field, operand) = match compare {
             Compare::ModRevision { revision, .. } => ("mod_revision", "number", json!(revision)),
@@ -119,109 +124,112 @@ fn txn(
         "else": otherwise.iter().map(step).collect::<Vec<_>>(),
     });
     let path =
-        if call.only_reads() { format!("/v1/txn?consistency={consistency}") } else { "/v1/txn".into() };
-    (Route::Txn, Question::new(Method::POST, path).with_body(body.to_string()))
+        if request.is_read_only() { format!("/v1/txn?consistency={consistency}") } else { "/v1/txn".into() };
+    (Route::Txn, HttpRequest::new(Method::POST, path).with_body(body.to_string()))
 }
 
-/// The outcome of a call that went by `route`, from its answer.
-pub(super) fn outcome(call: &Call, route: Route, answer: &Answer) -> Outcome {
-    let told = match route {
-        Route::Get => got(answer),
-        Route::Put => put(answer),
-        Route::Delete => deleted(answer),
-        Route::Txn => txn_done(call, answer),
-        Route::SeedWrite => {
-            (answer.status == 200 && answer.json() == json!("Ok")).then_some(Outcome::SeedWritten)
+/// Decodes the response to a request that was sent to `route`.
+pub(super) fn outcome(request: &ClientRequest, route: Route, response: &HttpResponse) -> Outcome {
+    let decoded = match route {
+        Route::Get => get_outcome(response),
+        Route::Put => put(response),
+        Route::Delete => delete_outcome(response),
+        Route::Txn => txn_outcome(request, response),
+        Route::BaseWrite => {
+            (response.status == 200 && response.json() == json!("Ok")).then_some(Outcome::BaseWritten)
         }
-        Route::SeedRead => (answer.status == 200)
-            .then(|| Some(Outcome::SeedFound { value: answer.json().get("Ok")?.as_str()?.to_owned() }))
+        Route::BaseRead => (response.status == 200)
+            .then(|| Some(Outcome::BaseFound { value: response.json().get("Ok")?.as_str()?.to_owned() }))
             .flatten(),
     };
-    told.unwrap_or_else(|| {
-        if (200..300).contains(&answer.status) {
-            let text = answer.text();
-            outcome::unknown(format!("{}response {} {text}", outcome::MALFORMED, answer.status))
+    decoded.unwrap_or_else(|| {
+        if (200..300).contains(&response.status) {
+            let text = response.text();
+            outcome::unknown(format!("{}response {} {text}", outcome::MALFORMED, response.status))
         } else {
-            outcome::refusal(call, answer)
+            outcome::classify_http_error(request, response)
         }
     })
 }
 
-fn got(answer: &Answer) -> Option<Outcome> {
-    let revision = answer.number("x-kvorum-revision")?;
-    let record = match answer.status {
+fn get_outcome(response: &HttpResponse) -> Option<Outcome> {
+    let revision = response.number("x-kvorum-revision")?;
+    let record = match response.status {
         200 => Some(Record {
-            value: String::from_utf8(answer.body.to_vec()).ok()?,
-            create_revision: answer.number("x-kvorum-create-revision")?,
-            mod_revision: answer.number("etag")?,
-            version: answer.number("x-kvorum-version")?,
-            lease: answer.number("x-kvorum-lease").unwrap_or(0),
+            value: String::from_utf8(response.body.to_vec()).ok()?,
+            create_revision: response.number("x-kvorum-create-revision")?,
+            mod_revision: response.number("etag")?,
+            version: response.number("x-kvorum-version")?,
+            lease: response.number("x-kvorum-lease").unwrap_or(0),
         }),
-        404 if answer.code().as_deref() == Some("not_found") => None,
+        404 if response.code().as_deref() == Some("not_found") => None,
         _ => return None,
     };
-    Some(Outcome::of_step(revision, StepResult::Got(record)))
+    Some(Outcome::from_step(revision, StepResult::Got(record)))
 }
 
-/// Of a condition that did not hold, which is an answer as good as any.
-fn condition_failed(answer: &Answer) -> Option<Outcome> {
-    if answer.status != 412 || answer.code()? != "condition_failed" {
+/// Decodes a failed precondition, which is a definite outcome like any success.
+fn condition_failed(response: &HttpResponse) -> Option<Outcome> {
+    if response.status != 412 || response.code()? != "condition_failed" {
         return None;
     }
-    let revision = answer.json().pointer("/error/details/revision")?.as_i64()?;
+    let revision = response.json().pointer("/error/details/revision")?.as_i64()?;
     Some(Outcome::Done { revision, succeeded: false, results: Vec::new() })
 }
 
-fn put(answer: &Answer) -> Option<Outcome> {
-    match answer.status {
-        200 | 201 => Some(Outcome::of_step(number(&answer.json(), "revision")?, StepResult::Put)),
-        _ => condition_failed(answer),
+fn put(response: &HttpResponse) -> Option<Outcome> {
+    match response.status {
+        200 | 201 => Some(Outcome::from_step(number(&response.json(), "revision")?, StepResult::Put)),
+        _ => condition_failed(response),
     }
 }
 
-fn deleted(answer: &Answer) -> Option<Outcome> {
-    if answer.status != 200 {
-        return condition_failed(answer);
+fn delete_outcome(response: &HttpResponse) -> Option<Outcome> {
+    if response.status != 200 {
+        return condition_failed(response);
     }
-    let body = answer.json();
-    Some(Outcome::of_step(number(&body, "revision")?, StepResult::Deleted(number(&body, "deleted")?)))
+    let body = response.json();
+    Some(Outcome::from_step(number(&body, "revision")?, StepResult::Deleted(number(&body, "deleted")?)))
 }
 
-fn number(of: &Value, name: &str) -> Option<i64> {
-    of.get(name)?.as_i64()
+fn number(object: &Value, name: &str) -> Option<i64> {
+    object.get(name)?.as_i64()
 }
 
-fn txn_done(call: &Call, answer: &Answer) -> Option<Outcome> {
-    let Call::Txn { then, otherwise, .. } = call else { return None };
-    if answer.status != 200 {
+fn txn_outcome(request: &ClientRequest, response: &HttpResponse) -> Option<Outcome> {
+    let ClientRequest::Txn { then, otherwise, .. } = request else { return None };
+    if response.status != 200 {
         return None;
     }
-    let body = answer.json();
+    let body = response.json();
     let succeeded = body.get("succeeded")?.as_bool()?;
-    let asked = if succeeded { then } else { otherwise };
-    let told = body.get("results")?.as_array()?;
-    if told.len() != asked.len() {
+    let steps = if succeeded { then } else { otherwise };
+    let op_responses = body.get("results")?.as_array()?;
+    if op_responses.len() != steps.len() {
         return None;
     }
-    let results =
-        asked.iter().zip(told).map(|(step, told)| step_result(step, told)).collect::<Option<_>>()?;
+    let results = steps
+        .iter()
+        .zip(op_responses)
+        .map(|(step, op_responses)| step_result(step, op_responses))
+        .collect::<Option<_>>()?;
     Some(Outcome::Done { revision: number(&body, "revision")?, succeeded, results })
 }
 
-fn step_result(step: &Step, told: &Value) -> Option<StepResult> {
+fn step_result(step: &Step, op_response: &Value) -> Option<StepResult> {
     Some(match step {
-        Step::Get { key } => match told.pointer("/get/items")?.as_array()?.as_slice() {
+        Step::Get { key } => match op_response.pointer("/get/items")?.as_array()?.as_slice() {
             [] => StepResult::Got(None),
-            [item] if item.get("key")?.as_str()? == key => StepResult::Got(Some(record_of(item)?)),
+            [item] if item.get("key")?.as_str()? == key => StepResult::Got(Some(parse_record(item)?)),
             _ => return None,
         },
-        Step::Put { .. } => told.get("put").map(|_| StepResult::Put)?,
-        Step::Delete { .. } => StepResult::Deleted(number(told.get("delete")?, "deleted")?),
+        Step::Put { .. } => op_response.get("put").map(|_| StepResult::Put)?,
+        Step::Delete { .. } => StepResult::Deleted(number(op_response.get("delete")?, "deleted")?),
     })
 }
 
-/// The record of an item, as listings, transactions and watches show it.
-pub(crate) fn record_of(item: &Value) -> Option<Record> {
+/// Decodes an item of a listing, transaction or watch response.
+pub(crate) fn parse_record(item: &Value) -> Option<Record> {
     Some(Record {
         value: item.get("value")?.as_str()?.to_owned(),
         create_revision: number(item, "create_revision")?,
@@ -235,8 +243,8 @@ pub(crate) fn record_of(item: &Value) -> Option<Record> {
 mod tests {
     use super::*;
 
-    fn call(compares: Vec<Compare>, then: Vec<Step>, otherwise: Vec<Step>) -> Call {
-        Call::Txn { compares, then, otherwise, local: false }
+    fn call(compares: Vec<Compare>, then: Vec<Step>, otherwise: Vec<Step>) -> ClientRequest {
+        ClientRequest::Txn { compares, then, otherwise, local: false }
     }
 
     fn get() -> Step {
@@ -251,22 +259,22 @@ mod tests {
         Compare::ModRevision { key: "a/b".to_owned(), revision }
     }
 
-    fn asked(call: &Call, plain: bool) -> (Route, String, Vec<(&'static str, String)>) {
-        let (route, question) = question(call, plain, Freshness::Confirmed);
-        (route, format!("{} {}", question.method, question.path), question.headers)
+    fn encode(request: &ClientRequest, plain: bool) -> (Route, String, Vec<(&'static str, String)>) {
+        let (route, http) = super::request(request, plain, ReadConsistency::Linearizable);
+        (route, format!("{} {}", http.method, http.path), http.headers)
     }
 
     #[test]
-    fn simple_calls_go_by_their_own_routes() {
-        let (route, line, _) = asked(&call(vec![], vec![get()], vec![]), true);
+    fn single_operations_use_dedicated_routes() {
+        let (route, line, _) = encode(&call(vec![], vec![get()], vec![]), true);
         assert_eq!((route, line.as_str()), (Route::Get, "GET /v1/kv/a/b?consistency=linearizable"));
-        let (route, line, headers) = asked(&call(vec![at(7)], vec![set()], vec![]), true);
+        let (route, line, headers) = encode(&call(vec![at(7)], vec![set()], vec![]), true);
         assert_eq!((route, line.as_str()), (Route::Put, "PUT /v1/kv/a/b?lease=9"));
         assert_eq!(headers, [("if-match", "\"7\"".to_owned())]);
-        let (_, _, headers) = asked(&call(vec![at(0)], vec![set()], vec![]), true);
+        let (_, _, headers) = encode(&call(vec![at(0)], vec![set()], vec![]), true);
         assert_eq!(headers, [("if-none-match", "*".to_owned())]);
         let delete = Step::Delete { key: "a/b".to_owned() };
-        assert_eq!(asked(&call(vec![], vec![delete.clone()], vec![]), true).0, Route::Delete);
+        assert_eq!(encode(&call(vec![], vec![delete.clone()], vec![]), true).0, Route::Delete);
         let others = [
             call(vec![at(7)], vec![set()], vec![get()]),
             call(vec![at(7)], vec![get()], vec![]),
@@ -276,82 +284,95 @@ mod tests {
             call(vec![Compare::Value { key: "a/b".to_owned(), value: "w".to_owned() }], vec![set()], vec![]),
         ];
         for other in others {
-            assert_eq!(asked(&other, true).0, Route::Txn, "{other:?}");
+            assert_eq!(encode(&other, true).0, Route::Txn, "{other:?}");
         }
-        let (route, line, _) = asked(&call(vec![], vec![get()], vec![]), false);
+        let (route, line, _) = encode(&call(vec![], vec![get()], vec![]), false);
         assert_eq!((route, line.as_str()), (Route::Txn, "POST /v1/txn?consistency=linearizable"));
     }
 
     #[test]
-    fn answers_of_own_routes_are_read() {
+    fn dedicated_route_responses_are_decoded() {
         let read = call(vec![], vec![get()], vec![]);
-        let answer = Answer::of(200, "v")
-            .with("etag", "\"7\"")
-            .with("x-kvorum-revision", "9")
-            .with("x-kvorum-create-revision", "5")
-            .with("x-kvorum-version", "2")
-            .with("x-kvorum-lease", "-4");
+        let response = HttpResponse::new(200, "v")
+            .with_header("etag", "\"7\"")
+            .with_header("x-kvorum-revision", "9")
+            .with_header("x-kvorum-create-revision", "5")
+            .with_header("x-kvorum-version", "2")
+            .with_header("x-kvorum-lease", "-4");
         let record =
             Record { value: "v".to_owned(), create_revision: 5, mod_revision: 7, version: 2, lease: -4 };
-        assert_eq!(outcome(&read, Route::Get, &answer), Outcome::of_step(9, StepResult::Got(Some(record))));
-        let absent = Answer::of(404, r#"{"error":{"code":"not_found","details":{"revision":9}}}"#);
-        let absent = absent.with("x-kvorum-revision", "9");
-        assert_eq!(outcome(&read, Route::Get, &absent), Outcome::of_step(9, StepResult::Got(None)));
+        assert_eq!(
+            outcome(&read, Route::Get, &response),
+            Outcome::from_step(9, StepResult::Got(Some(record)))
+        );
+        let absent = HttpResponse::new(404, r#"{"error":{"code":"not_found","details":{"revision":9}}}"#);
+        let absent = absent.with_header("x-kvorum-revision", "9");
+        assert_eq!(outcome(&read, Route::Get, &absent), Outcome::from_step(9, StepResult::Got(None)));
 
         let write = call(vec![at(7)], vec![set()], vec![]);
-        let created = Answer::of(201, r#"{"revision":7,"created":true,"version":1}"#);
-        assert_eq!(outcome(&write, Route::Put, &created), Outcome::of_step(7, StepResult::Put));
+        let created = HttpResponse::new(201, r#"{"revision":7,"created":true,"version":1}"#);
+        assert_eq!(outcome(&write, Route::Put, &created), Outcome::from_step(7, StepResult::Put));
         let other = r#"{"error":{"code":"condition_failed","details":{"mod_revision":0,"revision":9}}}"#;
-        let lost = Outcome::Done { revision: 9, succeeded: false, results: Vec::new() };
-        assert_eq!(outcome(&write, Route::Put, &Answer::of(412, other)), lost);
-        assert_eq!(outcome(&write, Route::Delete, &Answer::of(412, other)), lost);
-        let gone = Answer::of(200, r#"{"revision":8,"deleted":1}"#);
-        assert_eq!(outcome(&write, Route::Delete, &gone), Outcome::of_step(8, StepResult::Deleted(1)));
+        let compare_failed = Outcome::Done { revision: 9, succeeded: false, results: Vec::new() };
+        assert_eq!(outcome(&write, Route::Put, &HttpResponse::new(412, other)), compare_failed);
+        assert_eq!(outcome(&write, Route::Delete, &HttpResponse::new(412, other)), compare_failed);
+        let delete_response = HttpResponse::new(200, r#"{"revision":8,"deleted":1}"#);
+        assert_eq!(
+            outcome(&write, Route::Delete, &delete_response),
+            Outcome::from_step(8, StepResult::Deleted(1))
+        );
     }
 
     #[test]
-    fn answers_of_transactions_are_read() {
+    fn txn_responses_are_decoded() {
         let both = call(vec![at(7)], vec![set(), get()], vec![get()]);
         let body = r#"{"revision":9,"succeeded":true,"results":[{"put":{"revision":9}},{"get":{"revision":9,
             "items":[{"key":"a/b","value":"v","create_revision":5,"mod_revision":9,"version":2}],"count":1,"more":false}}]}"#;
         let Outcome::Done { revision: 9, succeeded: true, results } =
-            outcome(&both, Route::Txn, &Answer::of(200, body))
+            outcome(&both, Route::Txn, &HttpResponse::new(200, body))
         else {
-            panic!("not done")
+            panic!("expected a successful transaction at revision 9")
         };
         assert!(matches!(&results[..], [StepResult::Put, StepResult::Got(Some(found))] if found.lease == 0));
         let body = r#"{"revision":9,"succeeded":false,"results":[{"get":{"items":[]}}]}"#;
-        let missed = Outcome::Done { revision: 9, succeeded: false, results: vec![StepResult::Got(None)] };
-        assert_eq!(outcome(&both, Route::Txn, &Answer::of(200, body)), missed);
+        let compare_failed =
+            Outcome::Done { revision: 9, succeeded: false, results: vec![StepResult::Got(None)] };
+        assert_eq!(outcome(&both, Route::Txn, &HttpResponse::new(200, body)), compare_failed);
     }
 
     #[test]
-    fn what_has_not_the_documented_form_is_unknown() {
+    fn malformed_response_has_unknown_outcome() {
         let write = call(vec![], vec![set()], vec![]);
         for (route, status, body) in [
             (Route::Put, 200, "{}"),
             (Route::Put, 204, ""),
             (Route::Txn, 200, r#"{"revision":9,"succeeded":true,"results":[]}"#),
             (Route::Txn, 200, r#"{"revision":9,"succeeded":true,"results":[{"get":{"items":[]}}]}"#),
-            (Route::SeedWrite, 200, r#""No""#),
-            (Route::SeedRead, 200, r#"{"Ok":7}"#),
-            (Route::SeedRead, 200, r#""v""#),
+            (Route::BaseWrite, 200, r#""No""#),
+            (Route::BaseRead, 200, r#"{"Ok":7}"#),
+            (Route::BaseRead, 200, r#""v""#),
             (Route::Get, 200, "v"),
         ] {
-            let judged = outcome(&write, route, &Answer::of(status, body));
-            assert!(matches!(judged, Outcome::Unknown { .. }), "{route:?} {body}: {judged:?}");
+            let decoded = outcome(&write, route, &HttpResponse::new(status, body));
+            assert!(matches!(decoded, Outcome::Unknown { .. }), "{route:?} {body}: {decoded:?}");
         }
     }
 
     #[test]
-    fn the_seeds_calls_speak_json_strings() {
-        let (_, question) =
-            super::question(&Call::SeedWrite { key: "k".to_owned(), value: None }, true, Freshness::Leased);
-        assert_eq!((question.path.as_str(), question.body.as_str()), ("/write", r#"{"Del":{"key":"k"}}"#));
-        let read = Call::SeedRead { key: "k".to_owned() };
-        let found = Outcome::SeedFound { value: String::new() };
-        assert_eq!(outcome(&read, Route::SeedRead, &Answer::of(200, r#"{"Ok":""}"#)), found);
-        let written = Call::SeedWrite { key: "k".to_owned(), value: Some("v".to_owned()) };
-        assert_eq!(outcome(&written, Route::SeedWrite, &Answer::of(200, "\"Ok\"")), Outcome::SeedWritten);
+    fn base_api_uses_json_strings() {
+        let (_, request) = super::request(
+            &ClientRequest::BaseWrite { key: "k".to_owned(), value: None },
+            true,
+            ReadConsistency::Lease,
+        );
+        assert_eq!((request.path.as_str(), request.body.as_str()), ("/write", r#"{"Del":{"key":"k"}}"#));
+        let read = ClientRequest::BaseRead { key: "k".to_owned() };
+        let found = Outcome::BaseFound { value: String::new() };
+        assert_eq!(outcome(&read, Route::BaseRead, &HttpResponse::new(200, r#"{"Ok":""}"#)), found);
+        let written = ClientRequest::BaseWrite { key: "k".to_owned(), value: Some("v".to_owned()) };
+        assert_eq!(
+            outcome(&written, Route::BaseWrite, &HttpResponse::new(200, "\"Ok\"")),
+            Outcome::BaseWritten
+        );
     }
 }

@@ -1,41 +1,42 @@
-//! Names of keys that are used by many clients for a while, and then never again.
+//! Rotating key names: many clients share a key for a while, then it is never used again.
 //!
-//! A checker's work grows much faster than the history of one key, so a key is given up
-//! when it has had its share of calls.
+//! Checking cost grows much faster than the length of a key's history, so a key is retired after a fixed
+//! number of requests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 
-/// A number of slots, each of which is one key after another.
+/// A fixed number of slots, each mapping to a sequence of keys.
 #[derive(Debug)]
 pub(super) struct Slots {
     prefix: &'static str,
-    share: u64,
+    requests_per_key: u64,
     used: Vec<AtomicU64>,
 }
 
 impl Slots {
-    /// `count` slots below `prefix`, whose keys last for `share` calls each.
-    pub(super) fn new(prefix: &'static str, count: usize, share: u64) -> Self {
-        Self { prefix, share, used: (0..count).map(|_| AtomicU64::new(0)).collect() }
+    /// Creates `count` slots under `prefix`, each of which moves to a new key every `requests_per_key`
+    /// requests.
+    pub(super) fn new(prefix: &'static str, count: usize, requests_per_key: u64) -> Self {
+        Self { prefix, requests_per_key, used: (0..count).map(|_| AtomicU64::new(0)).collect() }
     }
 
-    /// Any slot's number.
-    pub(super) fn any(&self, dice: &mut Dice) -> usize {
-        dice.below(self.used.len())
+    /// Picks a random slot.
+    pub(super) fn random(&self, rng: &mut SeededRng) -> usize {
+        rng.below(self.used.len())
     }
 
-    /// The key that a slot is now.
+    /// Returns the slot's current key.
     pub(super) fn key(&self, slot: usize) -> String {
         let used = self.used.get(slot).map_or(0, |used| used.load(Ordering::Relaxed));
-        format!("{}{slot}/{}", self.prefix, used / self.share)
+        format!("{}{slot}/{}", self.prefix, used / self.requests_per_key)
     }
 
-    /// Counts a call to a slot, and gives the key that it is.
+    /// Counts a request against the slot and returns the key to use.
     pub(super) fn take(&self, slot: usize) -> String {
         let used = self.used.get(slot).map_or(0, |used| used.fetch_add(1, Ordering::Relaxed));
-        format!("{}{slot}/{}", self.prefix, used / self.share)
+        format!("{}{slot}/{}", self.prefix, used / self.requests_per_key)
     }
 }
 
@@ -44,11 +45,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_given_up_after_its_share() {
+    fn key_is_retired_after_its_request_quota() {
         let slots = Slots::new("reg/", 2, 3);
         let keys: Vec<_> = (0..7).map(|_| slots.take(1)).collect();
         assert_eq!(keys, ["reg/1/0", "reg/1/0", "reg/1/0", "reg/1/1", "reg/1/1", "reg/1/1", "reg/1/2"]);
         assert_eq!((slots.key(0), slots.key(1)), ("reg/0/0".to_owned(), "reg/1/2".to_owned()));
-        assert!((0..20).all(|seed| slots.any(&mut Dice::new(seed)) < 2));
+        assert!((0..20).all(|seed| slots.random(&mut SeededRng::new(seed)) < 2));
     }
 }

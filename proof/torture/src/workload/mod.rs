@@ -1,8 +1,8 @@
-//! Clients that work on a cluster whatever happens to it, and write down what they were told.
+//! Workload clients: they run against a cluster under any faults and record every response.
 //!
-//! Every call is made once, at one node, within a short time; no library repeats anything. The
-//! answers to a client are judged strictly. Nothing here but [`demands`] knows what is being
-//! done to the cluster meanwhile, or decides whether an answer was right.
+//! Each request is sent once, to one node, with a short timeout; no client library retries it. Responses are
+//! classified conservatively. Only [`demands`] knows which faults are active or decides whether a response
+//! was correct.
 
 mod cold_data;
 pub mod external;
@@ -28,29 +28,31 @@ use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
 use kvorum_rig::dial::Dialer;
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 use tokio::task::JoinHandle;
 
-pub use self::cold_data::stock;
-pub(crate) use self::grpc_client::range_of;
-pub(crate) use self::http_client::record_of;
+pub use self::cold_data::write_cold_data;
+pub(crate) use self::grpc_client::prefix_range;
+pub(crate) use self::http_client::parse_record;
 use self::network::Network;
-pub use self::permissions::{Change, Changed, Host, entertain, wrongly_refused};
+pub use self::permissions::{
+    AdminTransport, AuthChangeOutcome, RbacChange, run_rbac_workload, wrongful_denials,
+};
 pub use self::session::{Phase, Shared};
-pub use self::tasks::Crew;
-pub use self::transport::{Granted, Renewal, Wire};
+pub use self::tasks::ClientWorkload;
+pub use self::transport::{ClientTransport, GrantedLease, Renewal};
 pub use self::users::User;
 pub use crate::cluster::Endpoint;
-use crate::history::{History, Holding, NodeState, Operation, WatchLog, WatchNote, Way};
+use crate::history::{ClientApi, History, LockHold, NodeState, Operation, WatchLog, WatchLogEntry};
 use crate::record::Clock;
 
-/// How much of what is done: numbers that stand to each other as the calls shall.
+/// Relative frequencies of the workloads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Weights {
     /// Registers.
     pub registers: usize,
-    /// The seed's calls.
-    pub seeds: usize,
+    /// Base API requests.
+    pub base_api: usize,
     /// Lists that transactions read and append to.
     pub lists: usize,
     /// Counters.
@@ -61,34 +63,34 @@ pub struct Weights {
 
 impl Default for Weights {
     fn default() -> Self {
-        Self { registers: 40, seeds: 15, lists: 18, counters: 12, bank: 15 }
+        Self { registers: 40, base_api: 15, lists: 18, counters: 12, bank: 15 }
     }
 }
 
-/// How many clients there are, and how fast they work.
+/// Number and request rate of the clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
-    /// Clients that read and write.
+    /// Number of clients that read and write.
     pub clients: usize,
-    /// Clients that take locks.
+    /// Number of clients that take locks.
     pub lockers: usize,
-    /// Watchers of everything.
+    /// Number of watchers of all keys.
     pub complete_watchers: usize,
-    /// Watchers that come and go.
+    /// Number of short-lived watchers.
     pub casual_watchers: usize,
-    /// The weights of the clients' tasks.
+    /// The workload mix.
     pub weights: Weights,
-    /// Registers at a time.
+    /// Number of registers in use at a time.
     pub registers: usize,
-    /// The mean of the pause of a client after a call.
-    pub pause: Duration,
-    /// How long a call may take.
-    pub limit: Duration,
-    /// How long watchers of everything may take to see the last revision.
-    pub patience: Duration,
-    /// True if nodes require a login.
-    pub has_users: bool,
-    /// The way to the nodes.
+    /// A client's mean think time after a request.
+    pub think_time: Duration,
+    /// Timeout of a request.
+    pub request_timeout: Duration,
+    /// Time allowed for the watchers of all keys to reach the last revision.
+    pub watcher_timeout: Duration,
+    /// Whether authentication is enabled.
+    pub auth_enabled: bool,
+    /// The dialer that connects to the nodes.
     pub dialer: Dialer,
 }
 
@@ -101,45 +103,45 @@ impl Default for Options {
             casual_watchers: 4,
             weights: Weights::default(),
             registers: 12,
-            pause: Duration::from_millis(12),
-            limit: Duration::from_millis(2_500),
-            patience: Duration::from_secs(60),
-            has_users: false,
+            think_time: Duration::from_millis(12),
+            request_timeout: Duration::from_millis(2_500),
+            watcher_timeout: Duration::from_secs(60),
+            auth_enabled: false,
             dialer: Dialer::default(),
         }
     }
 }
 
-/// The calls of the clients, and the answers to them.
+/// What the clients recorded.
 #[derive(Debug, Default)]
 pub struct Recorded {
-    /// All calls.
+    /// All operations.
     pub operations: Vec<Operation>,
     /// All watchers.
     pub watches: Vec<WatchLog>,
-    /// All times during which a lock was held.
-    pub holdings: Vec<Holding>,
+    /// All intervals during which a lock was held.
+    pub lock_holds: Vec<LockHold>,
     /// The sum of all accounts of the bank, if there is one.
     pub bank_total: Option<i64>,
-    /// Promises that were broken where no checker looks, in words: a lease that ended before
-    /// its time, an answer that has not the documented form. Each of them is a problem.
-    pub broken: Vec<String>,
+    /// Descriptions of violations that no checker covers, such as a lease that expired early or a malformed
+    /// response. Each is a problem.
+    pub violations: Vec<String>,
 }
 
 impl Recorded {
-    /// Adds what another client did.
-    pub fn take_in(&mut self, mut more: Self) {
-        self.operations.append(&mut more.operations);
-        self.watches.append(&mut more.watches);
-        self.holdings.append(&mut more.holdings);
-        self.bank_total = self.bank_total.or(more.bank_total);
-        self.broken.append(&mut more.broken);
+    /// Appends another client's records.
+    pub fn merge(&mut self, mut other: Self) {
+        self.operations.append(&mut other.operations);
+        self.watches.append(&mut other.watches);
+        self.lock_holds.append(&mut other.lock_holds);
+        self.bank_total = self.bank_total.or(other.bank_total);
+        self.violations.append(&mut other.violations);
     }
 
-    /// The history that the checkers judge, but for [`Self::broken`].
+    /// Converts the records to a history for the checkers, dropping [`Self::violations`].
     pub fn into_history(self, final_states: Vec<NodeState>) -> History {
-        let Self { operations, watches, holdings, bank_total, broken: _ } = self;
-        History { operations, watches, holdings, bank_total, final_states, restored: Vec::new() }
+        let Self { operations, watches, lock_holds, bank_total, violations: _ } = self;
+        History { operations, watches, lock_holds, bank_total, final_states, restored: Vec::new() }
     }
 }
 
@@ -150,53 +152,67 @@ pub struct Clients {
     phase: tokio::sync::watch::Sender<Phase>,
     workers: Vec<JoinHandle<Recorded>>,
     watchers: Vec<JoinHandle<WatchLog>>,
-    patience: Duration,
+    watcher_timeout: Duration,
     recorded: Recorded,
 }
 
 impl Clients {
-    /// Starts clients at these nodes. All of their choices follow from `dice`; how they fall
-    /// together is up to the machine.
+    /// Starts clients against these nodes. All their choices derive from `rng`; their interleaving is up to
+    /// the scheduler.
     ///
-    /// Must be called within a tokio runtime.
-    pub fn start(endpoints: Vec<Endpoint>, options: &Options, clock: Clock, mut dice: Dice) -> Self {
+    /// Must be called within a Tokio runtime.
+    pub fn start(endpoints: Vec<Endpoint>, options: &Options, clock: Clock, mut rng: SeededRng) -> Self {
         let nodes: Vec<_> = endpoints.iter().map(|endpoint| endpoint.node).collect();
-        let (endpoints, known) = tokio::sync::watch::channel(Arc::from(endpoints));
-        let (phase, told) = tokio::sync::watch::channel(Phase::Work);
+        let (endpoints, endpoints_rx) = tokio::sync::watch::channel(Arc::from(endpoints));
+        let (phase, phase_rx) = tokio::sync::watch::channel(Phase::Work);
         let seen = (0..options.complete_watchers).map(|_| Arc::new(AtomicI64::new(1))).collect();
-        let (has_users, dialer) = (options.has_users, options.dialer.clone());
-        let shared = Shared { seen, has_users, dialer, ..Shared::new(clock, options.limit, known, told) };
+        let (auth_enabled, dialer) = (options.auth_enabled, options.dialer.clone());
+        let shared = Shared {
+            watched_revisions: seen,
+            auth_enabled,
+            dialer,
+            ..Shared::new(clock, options.request_timeout, endpoints_rx, phase_rx)
+        };
         let shared = Arc::new(shared);
-        let crew = Crew::new(Arc::clone(&shared), options.registers, options.weights.clone(), options.pause);
-        let crew = Arc::new(crew);
+        let workload = ClientWorkload::new(
+            Arc::clone(&shared),
+            options.registers,
+            options.weights.clone(),
+            options.think_time,
+        );
+        let workload = Arc::new(workload);
 
         let mut watchers = Vec::new();
-        for (number, (node, seen)) in nodes.iter().cycle().zip(&shared.seen).enumerate() {
-            let way = if number % 2 == 0 { Way::Grpc } else { Way::Http };
-            let watcher = watch::complete(Arc::clone(&shared), dice.fork(), way, *node, Arc::clone(seen));
+        for (number, (node, seen)) in nodes.iter().cycle().zip(&shared.watched_revisions).enumerate() {
+            let api = if number % 2 == 0 { ClientApi::Grpc } else { ClientApi::Http };
+            let watcher = watch::watch_all(Arc::clone(&shared), rng.fork(), api, *node, Arc::clone(seen));
             watchers.push(tokio::spawn(watcher));
         }
         let mut workers = Vec::new();
         for number in 0..options.clients + options.lockers {
-            let (crew, network) = (Arc::clone(&crew), Network::new(Arc::clone(&shared)));
-            let (dice, takes_locks) = (dice.fork(), number >= options.clients);
+            let (workload, transport) = (Arc::clone(&workload), Network::new(Arc::clone(&shared)));
+            let (rng, takes_locks) = (rng.fork(), number >= options.clients);
             workers.push(tokio::spawn(async move {
-                if takes_locks { crew.lock(dice, network).await } else { crew.work(dice, network).await }
+                if takes_locks {
+                    workload.run_lock_client(rng, transport).await
+                } else {
+                    workload.run_client(rng, transport).await
+                }
             }));
         }
         for _ in 0..options.casual_watchers {
-            let watching = watch::casual(Arc::clone(&shared), dice.fork());
+            let watching = watch::watch_short_lived(Arc::clone(&shared), rng.fork());
             workers.push(tokio::spawn(
                 async move { Recorded { watches: watching.await, ..Recorded::default() } },
             ));
         }
-        let bank_total = crew.bank_total().filter(|_| options.clients > 0);
+        let bank_total = workload.bank_total().filter(|_| options.clients > 0);
         let recorded = Recorded { bank_total, ..Recorded::default() };
-        let patience = options.patience;
-        Self { shared, endpoints, phase, workers, watchers, patience, recorded }
+        let watcher_timeout = options.watcher_timeout;
+        Self { shared, endpoints, phase, workers, watchers, watcher_timeout, recorded }
     }
 
-    /// Does something, and tells the clients meanwhile which nodes there are.
+    /// Runs `work` while forwarding endpoint changes to the clients.
     pub async fn follow<T>(
         &self,
         mut endpoints: tokio::sync::watch::Receiver<Vec<Endpoint>>,
@@ -213,66 +229,66 @@ impl Clients {
         }
     }
 
-    /// The state that all of them share, for others who join them.
+    /// Returns the state that the clients share, for additional clients such as probes.
     pub fn shared(&self) -> Arc<Shared> {
         Arc::clone(&self.shared)
     }
 
-    /// Adds what others did who had joined them.
-    pub fn take_in(&mut self, recorded: Recorded) {
-        self.recorded.take_in(recorded);
+    /// Appends the records of such additional clients.
+    pub fn merge(&mut self, recorded: Recorded) {
+        self.recorded.merge(recorded);
     }
 
-    /// Ends all calls; only the watchers of everything go on. Returns when the last call is
-    /// over, which takes at most a few time limits.
+    /// Stops all clients except the watchers of all keys. Returns when the last request has completed, which
+    /// takes at most a few timeouts.
     ///
     /// # Panics
-    /// If a client did.
+    /// If a client panicked.
     pub async fn halt(&mut self) {
         self.phase.send_if_modified(|phase| std::mem::replace(phase, Phase::Halt) != Phase::Halt);
         for worker in self.workers.drain(..) {
-            self.recorded.take_in(worker.await.expect("a client does not panic"));
+            self.recorded.merge(worker.await.expect("a client does not panic"));
         }
     }
 
-    /// Ends all clients, once the watchers of everything have seen `final_revision` or their
-    /// patience is over, and gives what was recorded.
+    /// Stops all clients once the watchers of all keys have reached `final_revision` or timed out, and
+    /// returns the records.
     ///
     /// # Panics
-    /// If a client did.
+    /// If a client panicked.
     pub async fn stop(mut self, final_revision: i64) -> Recorded {
         self.halt().await;
-        let deadline = tokio::time::Instant::now() + self.patience;
+        let deadline = tokio::time::Instant::now() + self.watcher_timeout;
         self.phase.send_replace(Phase::Finish { revision: final_revision, deadline });
         for watcher in self.watchers.drain(..) {
             let log = watcher.await.expect("a watcher does not panic");
             self.recorded.watches.push(log);
         }
-        let strange = strange_answers(&self.recorded);
-        self.recorded.broken.extend(strange);
-        let refused = wrongly_refused(&self.recorded.operations);
-        self.recorded.broken.extend(refused);
+        let unexpected = unexpected_responses(&self.recorded);
+        self.recorded.violations.extend(unexpected);
+        let denied = wrongful_denials(&self.recorded.operations);
+        self.recorded.violations.extend(denied);
         self.recorded
     }
 }
 
-/// Answers that no call of these workloads may get, each kind once.
-fn strange_answers(recorded: &Recorded) -> Vec<String> {
-    let answers = recorded.operations.iter().filter_map(|operation| operation.outcome.reason());
-    let notes = recorded.watches.iter().flat_map(|watch| &watch.notes);
-    let notes =
-        notes.filter_map(|note| if let WatchNote::Lost { reason, .. } = note { Some(reason) } else { None });
-    // Malformed requests are none of what clients send, so being told of one is strange, too.
-    let is_strange = |reason: &&String| {
-        [outcome::MALFORMED, "400 ", "InvalidArgument "].iter().any(|word| reason.starts_with(word))
+/// Reports responses that these workloads must never get, once per kind.
+fn unexpected_responses(recorded: &Recorded) -> Vec<String> {
+    let responses = recorded.operations.iter().filter_map(|operation| operation.outcome.reason());
+    let entries = recorded.watches.iter().flat_map(|watch| &watch.entries);
+    let entries = entries
+        .filter_map(|entry| if let WatchLogEntry::Lost { reason, .. } = entry { Some(reason) } else { None });
+    // The clients never send malformed requests, so such an error is unexpected too.
+    let is_unexpected = |reason: &&String| {
+        [outcome::MALFORMED, "400 ", "InvalidArgument "].iter().any(|prefix| reason.starts_with(prefix))
     };
     let mut counts = BTreeMap::<&String, u64>::new();
-    for reason in answers.chain(notes).filter(is_strange) {
+    for reason in responses.chain(entries).filter(is_unexpected) {
         *counts.entry(reason).or_default() += 1;
     }
     counts
         .into_iter()
-        .map(|(reason, count)| format!("told {count} times what none may be told: {reason}"))
+        .map(|(reason, count)| format!("received an invalid response {count} times: {reason}"))
         .collect()
 }
 

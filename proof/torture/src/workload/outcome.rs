@@ -1,19 +1,18 @@
-//! The conclusion from an answer, or from none, on whether a call was carried out.
+//! Classifies errors and timeouts by whether the request may have been executed.
 //!
-//! Invariant: "failed" is said only where the server's documents say that the call was
-//! certainly not carried out, or where it was certainly never sent. Everything that is not
-//! known to mean that is "unknown": a checker can live with too little knowledge, not with
-//! false knowledge.
+//! Invariant: an outcome is "failed" only if the server's documentation guarantees that the request was not
+//! executed, or if it was definitely never sent. Everything else is "unknown": a checker can cope with
+//! missing information, but not with false information.
 
 use std::error::Error as _;
 
-use kvorum_rig::http::{Answer, Trouble};
+use kvorum_rig::http::{HttpResponse, SendError};
 use tonic::{Code, ConnectError, Status};
 
-use crate::history::{Call, Outcome};
+use crate::history::{ClientRequest, Outcome};
 
-/// Codes of HTTP errors that say that nothing was changed, whatever was asked.
-const REFUSALS: [&str; 26] = [
+/// HTTP error codes that guarantee that nothing was changed, for any request.
+const DEFINITE_FAILURE_CODES: [&str; 26] = [
     "invalid_request",
     "future_revision",
     "duplicate_key",
@@ -42,7 +41,7 @@ const REFUSALS: [&str; 26] = [
     "quota_exceeded",
 ];
 
-/// How the reason of what was never sent begins.
+/// Prefix of the reason for a request that was never sent.
 pub(super) const NOT_SENT: &str = "not sent: ";
 
 /// The prefix of the reason for a response that the API does not allow.
@@ -51,54 +50,58 @@ pub(super) const MALFORMED: &str = "malformed ";
 /// The gRPC metadata with Kvorum's error code, on errors that etcd does not have.
 const ERROR_CODE: &str = "kvorum-error";
 
-/// The longest text that is remembered of what was told.
-const LONGEST: usize = 200;
+/// Maximum length of a recorded error text.
+const MAX_REASON_CHARS: usize = 200;
 
 fn failed(reason: impl Into<String>) -> Outcome {
-    Outcome::Failed { reason: cut(reason.into()) }
+    Outcome::Failed { reason: truncate(reason.into()) }
 }
 
-/// An outcome of which nothing is known, and why.
+/// Creates an unknown outcome with the given reason.
 pub(super) fn unknown(reason: impl Into<String>) -> Outcome {
-    Outcome::Unknown { reason: cut(reason.into()) }
+    Outcome::Unknown { reason: truncate(reason.into()) }
 }
 
-fn cut(text: String) -> String {
-    if text.chars().count() <= LONGEST { text } else { text.chars().take(LONGEST).collect() }
-}
-
-/// Of an answer over HTTP that is an error.
-pub(super) fn refusal(call: &Call, answer: &Answer) -> Outcome {
-    let Some(code) = answer.code() else {
-        return unknown(format!("{} without an error's form", answer.status));
-    };
-    let told = format!("{} {code}", answer.status);
-    let certain = REFUSALS.contains(&code.as_str())
-        || match (answer.status, code.as_str()) {
-            (408, "timeout") => true,
-            (504, "timeout") | (413, "response_too_large") => call.only_reads(),
-            _ => false,
-        };
-    if certain { failed(told) } else { unknown(told) }
-}
-
-/// Of a call over HTTP that has no answer.
-pub(super) fn trouble(trouble: &Trouble) -> Outcome {
-    match trouble {
-        Trouble::NotSent(reason) => failed(format!("{NOT_SENT}{reason}")),
-        Trouble::Lost(reason) => unknown(reason.clone()),
+fn truncate(text: String) -> String {
+    if text.chars().count() <= MAX_REASON_CHARS {
+        text
+    } else {
+        text.chars().take(MAX_REASON_CHARS).collect()
     }
 }
 
-/// Of a call over gRPC that did not succeed.
-pub(super) fn status(call: &Call, status: &Status) -> Outcome {
+/// Classifies an HTTP error response.
+pub(super) fn classify_http_error(request: &ClientRequest, response: &HttpResponse) -> Outcome {
+    let Some(code) = response.code() else {
+        return unknown(format!("{} without a valid error body", response.status));
+    };
+    let reason = format!("{} {code}", response.status);
+    let is_definite = DEFINITE_FAILURE_CODES.contains(&code.as_str())
+        || match (response.status, code.as_str()) {
+            (408, "timeout") => true,
+            (504, "timeout") | (413, "response_too_large") => request.is_read_only(),
+            _ => false,
+        };
+    if is_definite { failed(reason) } else { unknown(reason) }
+}
+
+/// Classifies an HTTP request that got no response.
+pub(super) fn classify_transport_error(error: &SendError) -> Outcome {
+    match error {
+        SendError::NotSent(reason) => failed(format!("{NOT_SENT}{reason}")),
+        SendError::Lost(reason) => unknown(reason.clone()),
+    }
+}
+
+/// Classifies a failed gRPC request.
+pub(super) fn status(request: &ClientRequest, status: &Status) -> Outcome {
     if was_not_sent(status) {
         return failed(format!("{NOT_SENT}{}", status.message()));
     }
     let message = status.message();
-    let told = words(status);
-    // Messages that do not come from the server itself do not begin so.
-    let certain = message.starts_with("etcdserver: ")
+    let reason = describe_status(status);
+    // Only messages from the server itself have this prefix.
+    let is_definite = message.starts_with("etcdserver: ")
         && match status.code() {
             Code::InvalidArgument
             | Code::NotFound
@@ -110,7 +113,7 @@ pub(super) fn status(call: &Call, status: &Status) -> Outcome {
             | Code::Unimplemented => true,
             Code::Unavailable => {
                 message == "etcdserver: no leader"
-                    || message == "etcdserver: request timed out" && call.only_reads()
+                    || message == "etcdserver: request timed out" && request.is_read_only()
             }
             Code::ResourceExhausted => {
                 matches!(
@@ -118,7 +121,7 @@ pub(super) fn status(call: &Call, status: &Status) -> Outcome {
                     "etcdserver: too many requests" | "etcdserver: mvcc: database space exceeded"
                 ) || matches!(
                     status.metadata().get(ERROR_CODE).and_then(|code| code.to_str().ok()),
-                    Some("overloaded" | "user_overloaded" | "deletion_too_large")
+                    Some("overloaded" | "throttled" | "deletion_too_large")
                 )
             }
             Code::DataLoss => message == "etcdserver: corrupt cluster",
@@ -129,15 +132,15 @@ pub(super) fn status(call: &Call, status: &Status) -> Outcome {
             | Code::Aborted
             | Code::Internal => false,
         };
-    if certain { failed(told) } else { unknown(told) }
+    if is_definite { failed(reason) } else { unknown(reason) }
 }
 
-/// The code and the message of a status, as they are written down.
-pub(super) fn words(status: &Status) -> String {
+/// Formats a status's code and message for the history.
+pub(super) fn describe_status(status: &Status) -> String {
     format!("{:?} {}", status.code(), status.message())
 }
 
-/// True if there was no connection over which it could have been sent.
+/// Returns whether the request failed to connect, and so was never sent.
 fn was_not_sent(status: &Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {
@@ -154,32 +157,32 @@ mod tests {
     use super::*;
     use crate::history::Step;
 
-    fn write() -> Call {
+    fn write() -> ClientRequest {
         let put = Step::Put { key: "k".to_owned(), value: "v".to_owned(), lease: None };
         let read = Step::Get { key: "k".to_owned() };
-        Call::Txn { compares: Vec::new(), then: vec![put], otherwise: vec![read], local: false }
+        ClientRequest::Txn { compares: Vec::new(), then: vec![put], otherwise: vec![read], local: false }
     }
 
-    fn read() -> Call {
+    fn read() -> ClientRequest {
         let then = vec![Step::Get { key: "k".to_owned() }];
-        Call::Txn { compares: Vec::new(), then, otherwise: Vec::new(), local: false }
+        ClientRequest::Txn { compares: Vec::new(), then, otherwise: Vec::new(), local: false }
     }
 
     fn is_failed(outcome: &Outcome) -> bool {
         match outcome {
             Outcome::Failed { .. } => true,
             Outcome::Unknown { .. } => false,
-            Outcome::Done { .. } | Outcome::SeedWritten | Outcome::SeedFound { .. } => {
+            Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. } => {
                 panic!("an error became {outcome:?}")
             }
         }
     }
 
     #[test]
-    fn only_documented_refusals_over_http_are_certain() {
-        let judged = |call: &Call, code: u16, text: &str| {
+    fn http_only_documented_errors_are_definite() {
+        let is_definite_failure = |request: &ClientRequest, code: u16, text: &str| {
             let body = format!(r#"{{"error":{{"code":"{text}","message":"m","details":{{}}}}}}"#);
-            is_failed(&refusal(call, &Answer::of(code, &body)))
+            is_failed(&classify_http_error(request, &HttpResponse::new(code, &body)))
         };
         for (code, text) in [
             (503, "not_leader"),
@@ -193,7 +196,7 @@ mod tests {
             (507, "quota_exceeded"),
             (500, "corrupt_alarm"),
         ] {
-            assert!(judged(&write(), code, text), "{text}");
+            assert!(is_definite_failure(&write(), code, text), "{text}");
         }
         for (code, text) in [
             (504, "outcome_unknown"),
@@ -204,25 +207,30 @@ mod tests {
             (413, "response_too_large"),
             (503, "something_new"),
         ] {
-            assert!(!judged(&write(), code, text), "{text}");
+            assert!(!is_definite_failure(&write(), code, text), "{text}");
         }
-        assert!(judged(&read(), 504, "timeout"));
-        assert!(!judged(&read(), 500, "internal"));
-        assert!(!judged(&Call::SeedWrite { key: "k".to_owned(), value: None }, 504, "timeout"));
+        assert!(is_definite_failure(&read(), 504, "timeout"));
+        assert!(!is_definite_failure(&read(), 500, "internal"));
+        assert!(!is_definite_failure(
+            &ClientRequest::BaseWrite { key: "k".to_owned(), value: None },
+            504,
+            "timeout"
+        ));
         for body in ["", "Bad Gateway", "{}", r#"{"error":"unavailable"}"#] {
-            assert!(!is_failed(&refusal(&write(), &Answer::of(503, body))), "{body}");
+            assert!(!is_failed(&classify_http_error(&write(), &HttpResponse::new(503, body))), "{body}");
         }
     }
 
     #[test]
-    fn only_documented_refusals_over_grpc_are_certain() {
-        let judged = |call: &Call, answer: Status| is_failed(&status(call, &answer));
+    fn grpc_only_documented_errors_are_definite() {
+        let is_definite_failure =
+            |request: &ClientRequest, response: Status| is_failed(&status(request, &response));
         let exhausted = |code: &str| {
             let mut status = Status::resource_exhausted("etcdserver: any text");
             status.metadata_mut().insert(ERROR_CODE, code.parse().unwrap());
             status
         };
-        for answer in [
+        for response in [
             Status::unavailable("etcdserver: no leader"),
             Status::resource_exhausted("etcdserver: too many requests"),
             exhausted("deletion_too_large"),
@@ -231,9 +239,9 @@ mod tests {
             Status::not_found("etcdserver: requested lease not found"),
             Status::out_of_range("etcdserver: mvcc: required revision has been compacted"),
         ] {
-            assert!(judged(&write(), answer.clone()), "{answer}");
+            assert!(is_definite_failure(&write(), response.clone()), "{response}");
         }
-        for answer in [
+        for response in [
             Status::unavailable("etcdserver: request timed out"),
             Status::unavailable("etcdserver: server stopped"),
             Status::unavailable("connection reset"),
@@ -242,33 +250,33 @@ mod tests {
             Status::cancelled("Timeout expired"),
             Status::internal("etcdserver: node 1 failed: x"),
             Status::unknown("h2 protocol error"),
-            Status::data_loss("etcdserver: the write was carried out at revision 3"),
-            exhausted("answer_too_large"),
+            Status::data_loss("etcdserver: the write was executed at revision 3"),
+            exhausted("response_too_large"),
             Status::resource_exhausted("message too large"),
         ] {
-            assert!(!judged(&write(), answer.clone()), "{answer}");
+            assert!(!is_definite_failure(&write(), response.clone()), "{response}");
         }
-        assert!(judged(&read(), Status::unavailable("etcdserver: request timed out")));
-        assert!(!judged(&read(), Status::unavailable("etcdserver: server stopped")));
+        assert!(is_definite_failure(&read(), Status::unavailable("etcdserver: request timed out")));
+        assert!(!is_definite_failure(&read(), Status::unavailable("etcdserver: server stopped")));
     }
 
     #[tokio::test]
-    async fn a_refused_connection_is_known_not_to_have_carried_anything() {
-        let gone = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let addr = gone.local_addr().unwrap();
-        drop(gone);
+    async fn connection_refused_is_definite_failure() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        drop(listener);
         let channel =
             tonic::transport::Endpoint::from_shared(format!("http://{addr}")).unwrap().connect_lazy();
         let mut kv = kvorum_etcd_proto::etcdserverpb::kv_client::KvClient::new(channel);
-        let answer = kv.put(kvorum_etcd_proto::etcdserverpb::PutRequest::default()).await.unwrap_err();
-        assert!(is_failed(&status(&write(), &answer)), "{answer:?}");
+        let response = kv.put(kvorum_etcd_proto::etcdserverpb::PutRequest::default()).await.unwrap_err();
+        assert!(is_failed(&status(&write(), &response)), "{response:?}");
     }
 
     #[tokio::test]
-    async fn a_connection_that_breaks_under_a_call_says_nothing() {
+    async fn connection_reset_during_request_is_unknown() {
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = server.local_addr().unwrap();
-        let breaks = tokio::spawn(async move {
+        let closer = tokio::spawn(async move {
             use tokio::io::AsyncReadExt as _;
             let (mut stream, _) = server.accept().await.unwrap();
             let _ = stream.read(&mut [0; 512]).await;
@@ -276,14 +284,14 @@ mod tests {
         let channel =
             tonic::transport::Endpoint::from_shared(format!("http://{addr}")).unwrap().connect_lazy();
         let mut kv = kvorum_etcd_proto::etcdserverpb::kv_client::KvClient::new(channel);
-        let answer = kv.put(kvorum_etcd_proto::etcdserverpb::PutRequest::default()).await.unwrap_err();
-        assert!(!is_failed(&status(&write(), &answer)), "{answer:?}");
-        breaks.await.unwrap();
+        let response = kv.put(kvorum_etcd_proto::etcdserverpb::PutRequest::default()).await.unwrap_err();
+        assert!(!is_failed(&status(&write(), &response)), "{response:?}");
+        closer.await.unwrap();
     }
 
     #[test]
-    fn long_texts_are_cut() {
+    fn long_reasons_are_truncated() {
         let Outcome::Unknown { reason } = unknown("ä".repeat(5000)) else { panic!("not unknown") };
-        assert_eq!(reason.chars().count(), LONGEST);
+        assert_eq!(reason.chars().count(), MAX_REASON_CHARS);
     }
 }

@@ -1,355 +1,400 @@
-//! Guests: users whose right to some keys is taken away and given back while they work on them.
+//! RBAC workload: guest users work on keys while their permission is revoked and granted again.
 //!
-//! Their host notes when they certainly may use the keys and when they certainly may not, and writes
-//! to the keys itself while they may not: nobody may change that, and nobody may be told of it. The
-//! calls of the guests are written down like all others, and held to those times at the end.
+//! An admin records the intervals in which the guests definitely have access and definitely do not. While
+//! they do not, it writes to the keys itself: no guest may overwrite or observe those values. Guest requests
+//! are recorded like all others, and checked against the intervals at the end.
 //!
-//! Each round has keys and a role of its own. So a change of the rules of which nobody heard whether
-//! it was made, and which is made later, concerns no other round.
+//! Each round uses its own keys and role, so an auth change with an unknown outcome that commits late cannot
+//! affect another round.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::session::{Session, Shared};
-use super::transport::Wire;
+use super::transport::ClientTransport;
 use super::{Endpoint, Recorded};
-use crate::history::{Call, Compare, Nanos, Operation, Outcome, Step, StepResult, keys};
+use crate::history::{ClientRequest, Compare, Nanos, Operation, Outcome, Step, StepResult, keys};
 
-/// Keys of a round; few, so that guests and host meet.
+/// Keys per round. Kept small, so that guests and admin contend.
 const KEYS: usize = 2;
-/// In how many of a hundred steps a guest watches for a while.
-const WATCHES: usize = 4;
-/// Longest pause of a guest after a call, in milliseconds.
-const PAUSE: usize = 40;
+/// Percentage of steps in which a guest opens a short watch.
+const WATCH_PERCENT: usize = 4;
+/// Maximum delay between a guest's requests, in milliseconds.
+const MAX_DELAY_MS: usize = 40;
 
-/// A change of users and roles.
+/// A change to the auth store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum RbacChange {
     /// Adds a role.
     AddRole(String),
-    /// Removes a role, also from its users.
+    /// Deletes a role, which also revokes it from its users.
     DeleteRole(String),
-    /// Lets a role read and write all keys that begin with a prefix.
+    /// Grants a role read and write permission on a key prefix.
     GrantKeys(String, String),
-    /// Takes that from a role.
+    /// Revokes a role's permission on a key prefix.
     RevokeKeys(String, String),
-    /// Gives the guests a role.
+    /// Grants a role to the guest user.
     GrantRole(String),
-    /// Takes a role from the guests.
+    /// Revokes a role from the guest user.
     RevokeRole(String),
 }
 
-/// The outcome of a change.
+/// The outcome of an auth change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Changed {
-    /// The rules are as wished.
-    Yes,
-    /// The change was certainly not made, and never will be.
-    No,
-    /// It may have been made, or may yet be.
+pub enum AuthChangeOutcome {
+    /// The auth store is in the requested state.
+    Applied,
+    /// The change was not applied, and never will be.
+    NotApplied,
+    /// The change may have been applied, or may still commit.
     Unknown,
 }
 
-/// Somebody who may do everything.
-#[expect(async_fn_in_trait, reason = "as for `Wire`")]
-pub trait Host: Wire {
-    /// Changes users and roles; tried once.
-    async fn change(&mut self, endpoint: &Endpoint, change: &Change, dice: &mut Dice) -> Changed;
+/// A client with root permissions.
+#[expect(async_fn_in_trait, reason = "same reason as for `ClientTransport`")]
+pub trait AdminTransport: ClientTransport {
+    /// Applies an auth change, without retries.
+    async fn change(
+        &mut self,
+        endpoint: &Endpoint,
+        change: &RbacChange,
+        rng: &mut SeededRng,
+    ) -> AuthChangeOutcome;
 }
 
-/// The calls of a guest, and the values that it was told while it watched, with the time of each.
-type Visit = (Vec<Operation>, Vec<(Nanos, String)>);
+/// A guest's operations, and the timestamped values that its watches received.
+type GuestHistory = (Vec<Operation>, Vec<(Nanos, String)>);
 
-/// A time during which guests certainly had no right to keys.
+/// An interval in which guests definitely had no permission on a key prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Ban {
-    /// The beginning of the keys.
+struct DeniedInterval {
+    /// The key prefix.
     prefix: String,
-    /// When the last right was acknowledged to be taken.
+    /// When the revocation was acknowledged.
     from: Nanos,
-    /// When it began to be given back.
+    /// When the request to grant the permission again was first sent.
     until: Nanos,
-    /// The values that the host wrote meanwhile.
+    /// The values that the admin wrote during the interval.
     written: Vec<String>,
 }
 
-/// A time during which they certainly had it.
+/// An interval in which guests definitely had permission on a key prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Leave {
+struct AllowedInterval {
     prefix: String,
     from: Nanos,
     until: Nanos,
 }
 
-/// Lets guests work, and takes their right away now and then, until `end` or as long as clients work.
+/// Runs the guests while repeatedly revoking their permission, until `end` or the end of the workload.
 ///
-/// The outcome tells in [`Recorded::broken`] what was done without a right, or refused with one.
-pub async fn entertain<G: Wire>(
+/// Unauthorized accesses and wrongful denials are reported in [`Recorded::violations`].
+pub async fn run_rbac_workload<G: ClientTransport>(
     shared: Arc<Shared>,
-    mut dice: Dice,
+    mut rng: SeededRng,
     guests: Vec<G>,
-    host: impl Host,
+    admin: impl AdminTransport,
     end: Option<Instant>,
 ) -> Recorded {
-    let (invite, invited) = watch::channel(None);
-    let visits = guests.into_iter().map(|guest| {
-        let session = Session::new(Arc::clone(&shared), dice.fork(), guest);
-        visit(session, invited.clone())
+    let (prefix_tx, prefix_rx) = watch::channel(None);
+    let guest_ops = guests.into_iter().map(|guest| {
+        let session = Session::new(Arc::clone(&shared), rng.fork(), guest);
+        run_guest(session, prefix_rx.clone())
     });
-    let visits: Vec<_> = visits.collect();
-    let hosting = async {
-        let session = Session::new(Arc::clone(&shared), dice.fork(), host);
-        let mut hosting = Hosting { session, end, leaves: Vec::new(), bans: Vec::new(), broken: Vec::new() };
-        while hosting.round(&invite).await.is_some() {}
-        // The guests go when nobody invites them any more.
-        drop(invite);
-        hosting
+    let guest_ops: Vec<_> = guest_ops.collect();
+    let admin_task = async {
+        let session = Session::new(Arc::clone(&shared), rng.fork(), admin);
+        let mut admin_task = Admin {
+            session,
+            end,
+            allowed_intervals: Vec::new(),
+            denied_intervals: Vec::new(),
+            violations: Vec::new(),
+        };
+        while admin_task.round(&prefix_tx).await.is_some() {}
+        // Closing the channel stops the guests.
+        drop(prefix_tx);
+        admin_task
     };
-    let (hosting, visits) = join(hosting, join_all(visits)).await;
-    let Hosting { session, leaves, bans, mut broken, .. } = hosting;
-    let (visits, told): (Vec<_>, Vec<_>) = visits.into_iter().unzip();
-    let visits: Vec<_> = visits.into_iter().flatten().collect();
-    broken.extend(judge(&visits, &bans, &leaves));
-    broken.extend(told.iter().flatten().filter_map(|(at, value)| overheard(*at, value, &bans)));
-    let operations = session.into_operations().into_iter().chain(visits).collect();
-    Recorded { operations, broken, ..Recorded::default() }
+    let (admin_task, guest_ops) = join(admin_task, join_all(guest_ops)).await;
+    let Admin { session, allowed_intervals, denied_intervals, mut violations, .. } = admin_task;
+    let (guest_ops, watched): (Vec<_>, Vec<_>) = guest_ops.into_iter().unzip();
+    let guest_ops: Vec<_> = guest_ops.into_iter().flatten().collect();
+    violations.extend(check_access(&guest_ops, &denied_intervals, &allowed_intervals));
+    violations.extend(
+        watched.iter().flatten().filter_map(|(at, value)| check_watched_value(*at, value, &denied_intervals)),
+    );
+    let operations = session.into_operations().into_iter().chain(guest_ops).collect();
+    Recorded { operations, violations, ..Recorded::default() }
 }
 
-/// Works on the keys of each round, whatever is told.
-async fn visit(mut session: Session<impl Wire>, invited: watch::Receiver<Option<String>>) -> Visit {
-    let mut told = Vec::new();
-    while invited.has_changed().is_ok() {
-        let prefix = invited.borrow().clone();
-        if let Some(prefix) = prefix.as_ref().filter(|_| session.dice.chance(WATCHES)) {
-            let time = session.dice.millis(200, 2_500);
-            told.append(&mut session.watch(prefix, time).await);
+/// Works on the keys of the current round, regardless of denials.
+async fn run_guest(
+    mut session: Session<impl ClientTransport>,
+    prefix_rx: watch::Receiver<Option<String>>,
+) -> GuestHistory {
+    let mut watched = Vec::new();
+    while prefix_rx.has_changed().is_ok() {
+        let prefix = prefix_rx.borrow().clone();
+        if let Some(prefix) = prefix.as_ref().filter(|_| session.rng.chance(WATCH_PERCENT)) {
+            let time = session.rng.millis(200, 2_500);
+            watched.append(&mut session.watch(prefix, time).await);
         } else if let Some(prefix) = prefix {
-            let call = choose(&mut session, &prefix);
-            session.call(call).await;
+            let request = choose(&mut session, &prefix);
+            session.call(request).await;
         }
-        session.pause(1, PAUSE).await;
-        if !session.shared.goes_on() {
-            // The host is about to notice it too.
+        session.sleep(1, MAX_DELAY_MS).await;
+        if !session.shared.is_running() {
+            // The admin is about to notice the end of the workload too.
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
-    (session.into_operations(), told)
+    (session.into_operations(), watched)
 }
 
-fn choose(session: &mut Session<impl Wire>, prefix: &str) -> Call {
-    let mut key = || format!("{prefix}{}", session.dice.below(KEYS));
+fn choose(session: &mut Session<impl ClientTransport>, prefix: &str) -> ClientRequest {
+    let mut key = || format!("{prefix}{}", session.rng.below(KEYS));
     let (key, other) = (key(), key());
     let value = format!("v{}", session.shared.new_value());
     let (get, put) = (Step::get(&key), Step::put(&key, value));
-    match session.dice.below(100) {
-        0..30 => Call::one(get),
-        30..40 => Call::read(&[key], true),
-        40..65 => Call::one(put),
-        65..80 => Call::txn(Vec::new(), vec![Step::get(other), put], Vec::new()),
-        80..90 => Call::txn(vec![Compare::CreateRevision { key: other, revision: 0 }], vec![put], vec![get]),
-        _ => Call::read(&[key, other], false),
+    match session.rng.below(100) {
+        0..30 => ClientRequest::single_step(get),
+        30..40 => ClientRequest::read(&[key], true),
+        40..65 => ClientRequest::single_step(put),
+        65..80 => ClientRequest::txn(Vec::new(), vec![Step::get(other), put], Vec::new()),
+        80..90 => ClientRequest::txn(
+            vec![Compare::CreateRevision { key: other, revision: 0 }],
+            vec![put],
+            vec![get],
+        ),
+        _ => ClientRequest::read(&[key, other], false),
     }
 }
 
-/// The host at work.
-struct Hosting<H> {
+/// State of the admin task.
+struct Admin<H> {
     session: Session<H>,
     end: Option<Instant>,
-    leaves: Vec<Leave>,
-    bans: Vec<Ban>,
-    broken: Vec<String>,
+    allowed_intervals: Vec<AllowedInterval>,
+    denied_intervals: Vec<DeniedInterval>,
+    violations: Vec<String>,
 }
 
-impl<H: Host> Hosting<H> {
+impl<H: AdminTransport> Admin<H> {
     fn now(&self) -> Nanos {
         self.session.shared.clock.now()
     }
 
-    /// Makes a change however often it must be tried. Answers whether no attempt is left that may yet
-    /// be carried out; `None` if there is no time for more.
-    async fn insist(&mut self, change: &Change) -> Option<bool> {
-        let mut is_certain = true;
+    /// Retries a change until it succeeds. Returns `false` if an earlier attempt may still commit, and `None`
+    /// if the workload ends first.
+    async fn apply_with_retry(&mut self, change: &RbacChange) -> Option<bool> {
+        let mut is_definite = true;
         loop {
-            if !self.session.shared.goes_on() || self.end.is_some_and(|end| Instant::now() >= end) {
+            if !self.session.shared.is_running() || self.end.is_some_and(|end| Instant::now() >= end) {
                 return None;
             }
             match self.session.change(change).await {
-                Changed::Yes => return Some(is_certain),
-                Changed::No => {}
-                Changed::Unknown => is_certain = false,
+                AuthChangeOutcome::Applied => return Some(is_definite),
+                AuthChangeOutcome::NotApplied => {}
+                AuthChangeOutcome::Unknown => is_definite = false,
             }
-            self.session.pause(10, 200).await;
+            self.session.sleep(10, 200).await;
         }
     }
 
-    /// One right that is given, taken, given back, and given up.
-    async fn round(&mut self, invite: &watch::Sender<Option<String>>) -> Option<()> {
-        let name = format!("{:016x}", self.session.dice.next());
+    /// Runs one round: grants a permission, revokes it, grants it again, and deletes the role.
+    async fn round(&mut self, prefix_tx: &watch::Sender<Option<String>>) -> Option<()> {
+        let name = format!("{:016x}", self.session.rng.next());
         let prefix = format!("{}{name}/", keys::GUEST);
         let role = format!("guests-{name}");
-        let grant_keys = Change::GrantKeys(role.clone(), prefix.clone());
-        let grant_role = Change::GrantRole(role.clone());
-        let (give, take) = if self.session.dice.chance(50) {
-            (&grant_keys, Change::RevokeKeys(role.clone(), prefix.clone()))
+        let grant_keys = RbacChange::GrantKeys(role.clone(), prefix.clone());
+        let grant_role = RbacChange::GrantRole(role.clone());
+        let (grant, revoke) = if self.session.rng.chance(50) {
+            (&grant_keys, RbacChange::RevokeKeys(role.clone(), prefix.clone()))
         } else {
-            (&grant_role, Change::RevokeRole(role.clone()))
+            (&grant_role, RbacChange::RevokeRole(role.clone()))
         };
-        let mut is_given = true;
-        for change in [&Change::AddRole(role.clone()), &grant_keys, &grant_role] {
-            is_given &= self.insist(change).await?;
+        let mut grant_is_definite = true;
+        for change in [&RbacChange::AddRole(role.clone()), &grant_keys, &grant_role] {
+            grant_is_definite &= self.apply_with_retry(change).await?;
         }
-        invite.send_replace(Some(prefix.clone()));
-        self.leave(&prefix, 200, 1_500).await;
+        prefix_tx.send_replace(Some(prefix.clone()));
+        self.allow(&prefix, 200, 1_500).await;
 
-        let is_taken = self.insist(&take).await?;
+        let revoke_is_definite = self.apply_with_retry(&revoke).await?;
         let from = self.now();
         let written = self.write(&prefix).await;
-        self.session.pause(50, 1_000).await;
-        // One that may be given once more, by an attempt that is still on its way, forbids nothing.
-        if is_given {
-            self.compare(&written).await;
+        self.session.sleep(50, 1_000).await;
+        // If a grant may still be in flight, it could undo the revocation, so denial is not guaranteed.
+        if grant_is_definite {
+            self.check_unchanged(&written).await;
             let (until, written) = (self.now(), written.into_iter().map(|(_, value)| value).collect());
-            self.bans.push(Ban { prefix: prefix.clone(), from, until, written });
+            self.denied_intervals.push(DeniedInterval { prefix: prefix.clone(), from, until, written });
         }
 
-        self.insist(give).await?;
-        if is_taken {
-            self.leave(&prefix, 50, 700).await;
+        self.apply_with_retry(grant).await?;
+        if revoke_is_definite {
+            self.allow(&prefix, 50, 700).await;
         }
-        self.insist(&Change::DeleteRole(role)).await.map(drop)
+        self.apply_with_retry(&RbacChange::DeleteRole(role)).await.map(drop)
     }
 
-    /// Lets the guests use the keys for a while.
-    async fn leave(&mut self, prefix: &str, least: usize, most: usize) {
+    /// Lets the guests use the keys for a while, and records the interval.
+    async fn allow(&mut self, prefix: &str, min_ms: usize, max_ms: usize) {
         let from = self.now();
-        self.session.pause(least, most).await;
-        self.leaves.push(Leave { prefix: prefix.to_owned(), from, until: self.now() });
+        self.session.sleep(min_ms, max_ms).await;
+        self.allowed_intervals.push(AllowedInterval { prefix: prefix.to_owned(), from, until: self.now() });
     }
 
-    /// Writes a value to each of the keys; gives those that are certainly there.
+    /// Writes a value to each key. Returns the acknowledged writes.
     async fn write(&mut self, prefix: &str) -> Vec<(String, String)> {
         let mut written = Vec::new();
         for number in 0..KEYS {
             let (key, value) = (format!("{prefix}{number}"), format!("v{}", self.session.shared.new_value()));
-            if let Outcome::Done { .. } = self.session.call(Call::one(Step::put(&key, value.clone()))).await {
+            if let Outcome::Done { .. } =
+                self.session.call(ClientRequest::single_step(Step::put(&key, value.clone()))).await
+            {
                 written.push((key, value));
             }
         }
         written
     }
 
-    /// Demands that the keys still have the values that were written.
-    async fn compare(&mut self, written: &[(String, String)]) {
+    /// Checks that the keys still hold the written values.
+    async fn check_unchanged(&mut self, written: &[(String, String)]) {
         for (key, value) in written {
-            let Outcome::Done { results, .. } = self.session.call(Call::one(Step::get(key))).await else {
+            let Outcome::Done { results, .. } =
+                self.session.call(ClientRequest::single_step(Step::get(key))).await
+            else {
                 continue;
             };
             let found = results.first();
             if !matches!(found, Some(StepResult::Got(Some(record))) if record.value == *value) {
-                self.broken.push(format!(
-                    "{key} was changed by somebody whose right to it had been taken away: {value} had been written, found was {found:?}"
+                self.violations.push(format!(
+                    "{key} was modified by a user whose permission had been revoked: wrote {value}, found {found:?}"
                 ));
             }
         }
     }
 }
 
-/// The calls of guests that broke a promise.
-fn judge(visits: &[Operation], bans: &[Ban], leaves: &[Leave]) -> Vec<String> {
-    let mut broken = Vec::new();
-    for visit in visits {
-        let Operation { begun, ended, node, .. } = visit;
-        let is_local = matches!(visit.call, Call::Txn { local: true, .. });
-        for ban in bans.iter().filter(|ban| is_about(&visit.call, &ban.prefix) && *ended <= ban.until) {
-            let Outcome::Done { results, .. } = &visit.outcome else { continue };
-            if !is_local && *begun >= ban.from {
-                broken.push(format!(
-                    "node {node} carried out what began {:?} after the right to it had been taken away: {:?}",
-                    Duration::from_nanos(begun - ban.from),
-                    visit.call
+/// Returns the access control violations among the guests' operations.
+fn check_access(
+    guest_ops: &[Operation],
+    denied_intervals: &[DeniedInterval],
+    allowed_intervals: &[AllowedInterval],
+) -> Vec<String> {
+    let mut violations = Vec::new();
+    for operation in guest_ops {
+        let Operation { start, end, node, .. } = operation;
+        let is_local = matches!(operation.request, ClientRequest::Txn { local: true, .. });
+        for interval in denied_intervals
+            .iter()
+            .filter(|interval| touches_prefix(&operation.request, &interval.prefix) && *end <= interval.until)
+        {
+            let Outcome::Done { results, .. } = &operation.outcome else { continue };
+            if !is_local && *start >= interval.from {
+                violations.push(format!(
+                    "node {node} executed a request that started {:?} after its permission had been revoked: {:?}",
+                    Duration::from_nanos(start - interval.from),
+                    operation.request
                 ));
-            } else if let Some(value) = results.iter().find_map(|result| told(result, &ban.written)) {
-                broken.push(format!(
-                    "node {node} told a user of {value}, which was written after the right to read it had been taken away: {:?}",
-                    visit.call
+            } else if let Some(value) =
+                results.iter().find_map(|result| leaked_value(result, &interval.written))
+            {
+                violations.push(format!(
+                    "node {node} returned {value}, which was written after the user's read permission had been revoked: {:?}",
+                    operation.request
                 ));
             }
         }
-        if is_unheard(&visit.outcome) {
-            broken.push(format!("node {node} did not recognize a user: {:?}", visit.outcome));
+        if is_unauthenticated(&operation.outcome) {
+            violations
+                .push(format!("node {node} failed to authenticate a valid user: {:?}", operation.outcome));
         }
-        let has_leave = |leave: &Leave| {
-            is_about(&visit.call, &leave.prefix) && *begun >= leave.from && *ended <= leave.until
+        let is_allowed = |interval: &AllowedInterval| {
+            touches_prefix(&operation.request, &interval.prefix)
+                && *start >= interval.from
+                && *end <= interval.until
         };
-        if is_denied(&visit.outcome) && !is_local && leaves.iter().any(has_leave) {
-            broken.push(format!("node {node} refused what was allowed: {:?}", visit.call));
+        if is_denied(&operation.outcome) && !is_local && allowed_intervals.iter().any(is_allowed) {
+            violations.push(format!("node {node} denied a permitted request: {:?}", operation.request));
         }
     }
-    broken
+    violations
 }
 
-/// A value that a watcher was told without a right to it.
-fn overheard(at: Nanos, value: &str, bans: &[Ban]) -> Option<String> {
-    let ban =
-        bans.iter().find(|ban| at <= ban.until && ban.written.iter().any(|written| written == value))?;
+/// Reports a violation if a watcher received `value` without permission to read it.
+fn check_watched_value(at: Nanos, value: &str, denied_intervals: &[DeniedInterval]) -> Option<String> {
+    let interval = denied_intervals
+        .iter()
+        .find(|interval| at <= interval.until && interval.written.iter().any(|written| written == value))?;
     Some(format!(
-        "a watcher below {} was told of {value}, which was written after the right to read it had been taken away",
-        ban.prefix
+        "a watcher on {} received {value}, which was written after its read permission had been revoked",
+        interval.prefix
     ))
 }
 
-fn is_about(call: &Call, prefix: &str) -> bool {
-    let Call::Txn { then, .. } = call else { return false };
+fn touches_prefix(request: &ClientRequest, prefix: &str) -> bool {
+    let ClientRequest::Txn { then, .. } = request else { return false };
     then.iter().any(|step| step.key().starts_with(prefix))
 }
 
-fn told<'w>(result: &StepResult, written: &'w [String]) -> Option<&'w String> {
+fn leaked_value<'w>(result: &StepResult, written: &'w [String]) -> Option<&'w String> {
     let StepResult::Got(Some(record)) = result else { return None };
     written.iter().find(|value| **value == record.value)
 }
 
-/// True if a client was told that it has no right to do what it asked for.
+/// Returns whether the request was denied for lack of permission.
 fn is_denied(outcome: &Outcome) -> bool {
     let Outcome::Failed { reason } = outcome else { return false };
     reason.contains("permission_denied") || reason.starts_with("PermissionDenied")
 }
 
-/// True if a client that said who it is was told that it did not, or not truly. A token may have
-/// ended, and no more is said of it.
-fn is_unheard(outcome: &Outcome) -> bool {
+/// Returns whether a request was rejected for missing or wrong credentials. Invalid tokens do not count,
+/// because a token may have expired.
+fn is_unauthenticated(outcome: &Outcome) -> bool {
     let Outcome::Failed { reason } = outcome else { return false };
-    let answers = ["unauthenticated", "wrong_password", "user name is empty", "invalid user ID or password"];
-    answers.iter().any(|answer| reason.contains(answer))
+    let markers = ["unauthenticated", "wrong_password", "user name is empty", "invalid user ID or password"];
+    markers.iter().any(|marker| reason.contains(marker))
 }
 
-/// Refusals of users who may do all that they asked for, each kind once.
-pub fn wrongly_refused(operations: &[Operation]) -> Vec<String> {
-    let mut told: Vec<_> = operations
+/// Returns the distinct auth errors received by users who had every permission they needed.
+pub fn wrongful_denials(operations: &[Operation]) -> Vec<String> {
+    let mut denials: Vec<_> = operations
         .iter()
-        .filter(|operation| !is_about(&operation.call, keys::GUEST))
+        .filter(|operation| !touches_prefix(&operation.request, keys::GUEST))
         .map(|operation| &operation.outcome)
-        .filter(|outcome| is_denied(outcome) || is_unheard(outcome))
-        .map(|outcome| format!("a user was refused what is always allowed: {outcome:?}"))
+        .filter(|outcome| is_denied(outcome) || is_unauthenticated(outcome))
+        .map(|outcome| format!("a fully authorized user was denied: {outcome:?}"))
         .collect();
-    told.sort_unstable();
-    told.dedup();
-    told
+    denials.sort_unstable();
+    denials.dedup();
+    denials
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Record, Way};
+    use crate::history::{ClientApi, Record};
 
     const PREFIX: &str = "reg/guest/1/";
 
-    fn visit(begun: Nanos, ended: Nanos, step: Step, outcome: Outcome) -> Operation {
-        Operation { client: 1, node: 1, way: Way::Grpc, begun, ended, call: Call::one(step), outcome }
+    fn guest_op(start: Nanos, end: Nanos, step: Step, outcome: Outcome) -> Operation {
+        Operation {
+            client: 1,
+            node: 1,
+            api: ClientApi::Grpc,
+            start,
+            end,
+            request: ClientRequest::single_step(step),
+            outcome,
+        }
     }
 
     fn get() -> Step {
@@ -366,44 +411,63 @@ mod tests {
         Outcome::Failed { reason: "403 permission_denied".to_owned() }
     }
 
-    fn judged(visit: Operation) -> usize {
+    fn violation_count(operation: Operation) -> usize {
         let prefix = PREFIX.to_owned();
-        let ban = Ban { prefix: prefix.clone(), from: 100, until: 200, written: vec!["secret".to_owned()] };
-        let leaves = [Leave { prefix: prefix.clone(), from: 10, until: 90 }];
-        judge(&[visit], &[ban], &leaves).len()
+        let interval = DeniedInterval {
+            prefix: prefix.clone(),
+            from: 100,
+            until: 200,
+            written: vec!["secret".to_owned()],
+        };
+        let allowed_intervals = [AllowedInterval { prefix: prefix.clone(), from: 10, until: 90 }];
+        check_access(&[operation], &[interval], &allowed_intervals).len()
     }
 
     #[test]
-    fn what_is_done_without_a_right_is_found() {
-        assert_eq!(judged(visit(100, 200, get(), done("v"))), 1);
-        for (begun, ended) in [(99, 150), (150, 201), (20, 30)] {
-            assert_eq!(judged(visit(begun, ended, get(), done("v"))), 0, "{begun} to {ended}");
+    fn access_without_permission_is_detected() {
+        assert_eq!(violation_count(guest_op(100, 200, get(), done("v"))), 1);
+        for (start, end) in [(99, 150), (150, 201), (20, 30)] {
+            assert_eq!(violation_count(guest_op(start, end, get(), done("v"))), 0, "{start} to {end}");
         }
-        assert_eq!(judged(visit(120, 150, get(), denied())), 0);
+        assert_eq!(violation_count(guest_op(120, 150, get(), denied())), 0);
         let other = Step::Get { key: "reg/guest/2/0".to_owned() };
-        assert_eq!(judged(visit(120, 150, other, done("v"))), 0);
+        assert_eq!(violation_count(guest_op(120, 150, other, done("v"))), 0);
     }
 
     #[test]
-    fn what_was_written_meanwhile_is_told_to_nobody() {
-        assert_eq!(judged(visit(50, 150, get(), done("secret"))), 1);
-        assert_eq!(judged(visit(50, 201, get(), done("secret"))), 0, "the right may be back");
+    fn read_of_value_written_while_denied_is_detected() {
+        assert_eq!(violation_count(guest_op(50, 150, get(), done("secret"))), 1);
+        assert_eq!(
+            violation_count(guest_op(50, 201, get(), done("secret"))),
+            0,
+            "the permission may have been granted again"
+        );
     }
 
     #[test]
-    fn a_watcher_is_told_nothing_of_it_either() {
+    fn watch_event_written_while_denied_is_detected() {
         let secret = "secret".to_owned();
-        let ban = Ban { prefix: PREFIX.to_owned(), from: 100, until: 200, written: vec![secret.clone()] };
-        let heard = |at, value: &str| overheard(at, value, std::slice::from_ref(&ban)).is_some();
-        assert!(heard(200, &secret) && !heard(201, &secret) && !heard(150, "v"));
+        let interval = DeniedInterval {
+            prefix: PREFIX.to_owned(),
+            from: 100,
+            until: 200,
+            written: vec![secret.clone()],
+        };
+        let is_leak =
+            |at, value: &str| check_watched_value(at, value, std::slice::from_ref(&interval)).is_some();
+        assert!(is_leak(200, &secret) && !is_leak(201, &secret) && !is_leak(150, "v"));
     }
 
     #[test]
-    fn a_refusal_of_what_is_allowed_is_found() {
-        assert_eq!(judged(visit(10, 90, get(), denied())), 1);
-        assert_eq!(judged(visit(9, 90, get(), denied())) + judged(visit(10, 91, get(), denied())), 0);
+    fn wrongful_denial_is_detected() {
+        assert_eq!(violation_count(guest_op(10, 90, get(), denied())), 1);
+        assert_eq!(
+            violation_count(guest_op(9, 90, get(), denied()))
+                + violation_count(guest_op(10, 91, get(), denied())),
+            0
+        );
         let other = Step::Get { key: "reg/1".to_owned() };
-        let refused = [visit(10, 90, other, denied()), visit(10, 90, get(), denied())];
-        assert_eq!(wrongly_refused(&refused).len(), 1);
+        let denials = [guest_op(10, 90, other, denied()), guest_op(10, 90, get(), denied())];
+        assert_eq!(wrongful_denials(&denials).len(), 1);
     }
 }

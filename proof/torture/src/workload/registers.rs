@@ -1,66 +1,70 @@
-//! Registers: put, get, compare-and-set and delete, over etcd's and Kvorum's own calls, and
-//! set, delete and get over the seed's.
+//! Register workload: put, get, compare-and-set and delete over the etcd and `/v1` APIs, and set, delete and
+//! get over the base API.
 
 use std::collections::BTreeMap;
 
 use super::key_rotation::Slots;
 use super::session::Session;
-use super::transport::Wire;
-use crate::history::{Call, Compare, Outcome, Record, Step, StepResult, keys};
+use super::transport::ClientTransport;
+use crate::history::{ClientRequest, Compare, Outcome, Record, Step, StepResult, keys};
 
-/// Calls to a key.
-const SHARE: u64 = 150;
-/// Bytes of a long value.
-const LONG_VALUE: usize = 1_100;
-/// Keys of which a client remembers what it was told last.
-const REMEMBERED: usize = 64;
+/// Requests per key before it is retired.
+const REQUESTS_PER_KEY: u64 = 150;
+/// Size of a large value, in bytes.
+const LARGE_VALUE_BYTES: usize = 1_100;
+/// Maximum number of keys in a client's cache.
+const MAX_CACHED_KEYS: usize = 64;
 
-/// The registers that all clients share.
+/// The registers shared by all clients.
 #[derive(Debug)]
 pub(super) struct Registers {
     slots: Slots,
-    seeds: Slots,
+    base_slots: Slots,
 }
 
 impl Registers {
-    /// `count` keys at a time; few, so that clients get into each other's way.
+    /// Uses `count` keys at a time. Keep it small, so that clients contend.
     pub(super) fn new(count: usize) -> Self {
         Self {
-            slots: Slots::new(keys::REGISTER, count, SHARE),
-            seeds: Slots::new(keys::SEED, count.div_ceil(2), SHARE),
+            slots: Slots::new(keys::REGISTER, count, REQUESTS_PER_KEY),
+            base_slots: Slots::new(keys::BASE, count.div_ceil(2), REQUESTS_PER_KEY),
         }
     }
 
-    /// One call to a register.
-    pub(super) async fn step(&self, session: &mut Session<impl Wire>, memory: &mut Memory) {
-        let slot = self.slots.any(&mut session.dice);
+    /// Sends one request to a register.
+    pub(super) async fn step(
+        &self,
+        session: &mut Session<impl ClientTransport>,
+        observed: &mut ObservedValues,
+    ) {
+        let slot = self.slots.random(&mut session.rng);
         let key = self.slots.take(slot);
-        let call = choose(session, memory, &key);
-        let outcome = session.call(call.clone()).await;
-        memory.learn(&key, &call, &outcome);
+        let request = choose(session, observed, &key);
+        let outcome = session.call(request.clone()).await;
+        observed.update(&key, &request, &outcome);
     }
 
-    /// One of the seed's calls.
-    pub(super) async fn seed_step(&self, session: &mut Session<impl Wire>) {
-        let slot = self.seeds.any(&mut session.dice);
-        let key = self.seeds.take(slot);
-        let call = match session.dice.below(10) {
-            0..5 => Call::SeedRead { key },
-            5 => Call::SeedWrite { key, value: None },
-            _ => Call::SeedWrite { key, value: Some(new_value(session)) },
+    /// Sends one request over the base API.
+    pub(super) async fn base_step(&self, session: &mut Session<impl ClientTransport>) {
+        let slot = self.base_slots.random(&mut session.rng);
+        let key = self.base_slots.take(slot);
+        let request = match session.rng.below(10) {
+            0..5 => ClientRequest::BaseRead { key },
+            5 => ClientRequest::BaseWrite { key, value: None },
+            _ => ClientRequest::BaseWrite { key, value: Some(new_value(session)) },
         };
-        session.call(call).await;
+        session.call(request).await;
     }
 }
 
-/// The revision and value of each key that a client was told last.
+/// The last revision and value that a client observed for each key.
 #[derive(Debug, Default)]
-pub(super) struct Memory(BTreeMap<String, (i64, String)>);
+pub(super) struct ObservedValues(BTreeMap<String, (i64, String)>);
 
-impl Memory {
-    fn learn(&mut self, key: &str, call: &Call, outcome: &Outcome) {
+impl ObservedValues {
+    fn update(&mut self, key: &str, request: &ClientRequest, outcome: &Outcome) {
         let Outcome::Done { revision, succeeded, results } = outcome else { return };
-        let Call::Txn { then, otherwise, .. } = call else { return };
+        let ClientRequest::Txn { then, otherwise, .. } = request else { return };
         let steps = if *succeeded { then } else { otherwise };
         for (step, result) in steps.iter().zip(results) {
             match (step, result) {
@@ -75,7 +79,7 @@ impl Memory {
                 }
             }
         }
-        if self.0.len() > REMEMBERED {
+        if self.0.len() > MAX_CACHED_KEYS {
             self.0.pop_first();
         }
     }
@@ -89,32 +93,36 @@ impl Memory {
     }
 }
 
-pub(super) fn new_value(session: &Session<impl Wire>) -> String {
+pub(super) fn new_value(session: &Session<impl ClientTransport>) -> String {
     let number = session.shared.new_value();
-    // Some are so long that nodes store them apart from their keys.
-    let length = if number.is_multiple_of(8) { LONG_VALUE } else { 0 };
+    // Some values are large enough for nodes to store them separately from their keys.
+    let length = if number.is_multiple_of(8) { LARGE_VALUE_BYTES } else { 0 };
     format!("{:.<length$}", format!("v{number}"))
 }
 
-fn choose<W: Wire>(session: &mut Session<W>, memory: &Memory, key: &str) -> Call {
-    let own = || key.to_owned();
-    let unchanged = Compare::ModRevision { key: own(), revision: memory.revision(key) };
-    let same_value = match memory.value(key) {
-        Some(value) => Compare::Value { key: own(), value: value.to_owned() },
-        None => Compare::CreateRevision { key: own(), revision: 0 },
+fn choose<W: ClientTransport>(
+    session: &mut Session<W>,
+    observed: &ObservedValues,
+    key: &str,
+) -> ClientRequest {
+    let owned_key = || key.to_owned();
+    let unchanged = Compare::ModRevision { key: owned_key(), revision: observed.revision(key) };
+    let same_value = match observed.value(key) {
+        Some(value) => Compare::Value { key: owned_key(), value: value.to_owned() },
+        None => Compare::CreateRevision { key: owned_key(), revision: 0 },
     };
-    let (compare, then) = match session.dice.below(100) {
-        0..24 => return Call::one(Step::put(key, new_value(session))),
-        24..52 => return Call::read(&[own()], false),
-        52..60 => return Call::read(&[own()], true),
+    let (compare, then) = match session.rng.below(100) {
+        0..24 => return ClientRequest::single_step(Step::put(key, new_value(session))),
+        24..52 => return ClientRequest::read(&[owned_key()], false),
+        52..60 => return ClientRequest::read(&[owned_key()], true),
         60..78 => (unchanged, Step::put(key, new_value(session))),
         78..90 => (same_value, Step::put(key, new_value(session))),
-        90..94 => (unchanged, Step::Delete { key: own() }),
-        _ => return Call::one(Step::Delete { key: own() }),
+        90..94 => (unchanged, Step::Delete { key: owned_key() }),
+        _ => return ClientRequest::single_step(Step::Delete { key: owned_key() }),
     };
-    // Half of the compares read if they do not hold; the others can go by a call of their own.
-    let otherwise = if session.dice.chance(50) { vec![Step::get(key)] } else { Vec::new() };
-    Call::txn(vec![compare], vec![then], otherwise)
+    // Half of the compare-and-sets read the key on failure. The rest can use a dedicated route.
+    let otherwise = if session.rng.chance(50) { vec![Step::get(key)] } else { Vec::new() };
+    ClientRequest::txn(vec![compare], vec![then], otherwise)
 }
 
 #[cfg(test)]
@@ -122,21 +130,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_remembers_what_it_was_told_last() {
-        let mut memory = Memory::default();
+    fn cache_holds_last_observed_value() {
+        let mut observed = ObservedValues::default();
         let set = Step::Put { key: "k".to_owned(), value: "v1".to_owned(), lease: None };
         let get = Step::Get { key: "k".to_owned() };
-        let call = Call::Txn { compares: Vec::new(), then: vec![set], otherwise: vec![get], local: false };
+        let request =
+            ClientRequest::Txn { compares: Vec::new(), then: vec![set], otherwise: vec![get], local: false };
         let done = |succeeded, result| Outcome::Done { revision: 8, succeeded, results: vec![result] };
-        memory.learn("k", &call, &done(true, StepResult::Put));
-        assert_eq!((memory.revision("k"), memory.value("k")), (8, Some("v1")));
+        observed.update("k", &request, &done(true, StepResult::Put));
+        assert_eq!((observed.revision("k"), observed.value("k")), (8, Some("v1")));
         let record =
             Record { value: "v2".to_owned(), create_revision: 3, mod_revision: 6, version: 2, lease: 0 };
-        memory.learn("k", &call, &done(false, StepResult::Got(Some(record))));
-        assert_eq!((memory.revision("k"), memory.value("k")), (6, Some("v2")));
-        memory.learn("k", &call, &Outcome::Unknown { reason: String::new() });
-        assert_eq!(memory.revision("k"), 6);
-        memory.learn("k", &call, &done(false, StepResult::Got(None)));
-        assert_eq!((memory.revision("k"), memory.value("k")), (0, None));
+        observed.update("k", &request, &done(false, StepResult::Got(Some(record))));
+        assert_eq!((observed.revision("k"), observed.value("k")), (6, Some("v2")));
+        observed.update("k", &request, &Outcome::Unknown { reason: String::new() });
+        assert_eq!(observed.revision("k"), 6);
+        observed.update("k", &request, &done(false, StepResult::Got(None)));
+        assert_eq!((observed.revision("k"), observed.value("k")), (0, None));
     }
 }

@@ -1,72 +1,78 @@
-//! How a client reaches nodes: what is asked and noted does not depend on it.
+//! The transport between workload clients and nodes. Requests and their recording do not depend on it.
 //!
-//! The torture reaches processes over their interfaces, the simulation calls the services of
-//! its nodes; what they do and how it is judged is the same.
+//! The torture test talks to real processes over the network, and the simulation calls its nodes' services
+//! directly. Both share the workloads and the checkers.
 
 use std::time::Duration;
 
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 
 use super::Endpoint;
-use crate::history::{Call, Outcome, Way};
+use crate::history::{ClientApi, ClientRequest, Outcome};
 
-/// The answer to a keep-alive.
+/// The outcome of a keep-alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Renewal {
-    /// The lease lives for this long from then on.
+    /// The lease was renewed with this TTL.
     Renewed(Duration),
-    /// There is no such lease.
-    Gone,
-    /// Nothing is known.
+    /// The lease does not exist.
+    NotFound,
+    /// The outcome is unknown.
     Unknown,
 }
 
-/// A lease that was granted.
+/// A granted lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Granted {
-    /// Its id.
+pub struct GrantedLease {
+    /// The lease ID.
     pub id: i64,
-    /// Its time to live.
+    /// The granted TTL.
     pub ttl: Duration,
 }
 
-/// The way of one client to all nodes. Each call is made once, and ends within a bounded time.
+/// One client's transport to all nodes. Each request takes effect at most once and returns within a bounded
+/// time.
 #[expect(
     async_fn_in_trait,
-    reason = "the futures of the simulation are not `Send`, and nobody may ask for it"
+    reason = "the simulation's futures are not `Send`, so callers must not require it"
 )]
-pub trait Wire {
-    /// Draws the interface over which a call goes.
-    fn choose_way(&mut self, call: &Call, dice: &mut Dice) -> Way;
+pub trait ClientTransport {
+    /// Picks the API for a request at random.
+    fn choose_api(&mut self, request: &ClientRequest, rng: &mut SeededRng) -> ClientApi;
 
-    /// Makes a call, and says what became of it: [`Outcome::Failed`] only if it was certainly
-    /// not carried out and never will be.
-    async fn call(&mut self, way: Way, endpoint: &Endpoint, call: &Call, dice: &mut Dice) -> Outcome;
+    /// Sends a request and returns its outcome. Returns [`Outcome::Failed`] only if it was not executed and
+    /// never will be.
+    async fn call(
+        &mut self,
+        api: ClientApi,
+        endpoint: &Endpoint,
+        request: &ClientRequest,
+        rng: &mut SeededRng,
+    ) -> Outcome;
 
-    /// Asks for a lease of `ttl` seconds; `None` unless one was certainly granted.
-    async fn grant(&mut self, endpoint: &Endpoint, ttl: i64, dice: &mut Dice) -> Option<Granted>;
+    /// Requests a lease of `ttl` seconds. Returns `None` unless the grant was acknowledged.
+    async fn grant(&mut self, endpoint: &Endpoint, ttl: i64, rng: &mut SeededRng) -> Option<GrantedLease>;
 
-    /// Asks for a lease's time to begin anew.
-    async fn keep_alive(&mut self, endpoint: &Endpoint, id: i64, dice: &mut Dice) -> Renewal;
+    /// Renews a lease.
+    async fn keep_alive(&mut self, endpoint: &Endpoint, id: i64, rng: &mut SeededRng) -> Renewal;
 
-    /// Asks for a lease's end. One whose end nobody heard of ends by itself.
-    async fn revoke(&mut self, endpoint: &Endpoint, id: i64, dice: &mut Dice);
+    /// Revokes a lease. If the request is lost, the lease expires anyway.
+    async fn revoke(&mut self, endpoint: &Endpoint, id: i64, rng: &mut SeededRng);
 
-    /// Waits for the lock `name` of etcd's lock service, and gives the key that it is held
-    /// by; `None` unless it was certainly given, and where there is no such service.
+    /// Acquires the lock `name` from etcd's lock service and returns the ownership key. Returns `None` unless
+    /// the lock was definitely acquired, or if the service is unavailable on this transport.
     async fn acquire(&mut self, endpoint: &Endpoint, name: &str, lease: i64) -> Option<String>;
 
-    /// Watches all keys that begin with `prefix`, from now on and for so long at most, and hands on each
-    /// value that is told.
+    /// Watches `prefix` from the current revision for at most `time`, passing each value to `on_value`.
     async fn watch(
         &mut self,
         endpoint: &Endpoint,
         prefix: &str,
         time: Duration,
-        dice: &mut Dice,
-        tell: &mut (dyn FnMut(String) + Send),
+        rng: &mut SeededRng,
+        on_value: &mut (dyn FnMut(String) + Send),
     );
 
-    /// Gives up what is held by `key`; whether it came is not asked.
+    /// Releases the lock owned by `key`, ignoring the outcome.
     async fn release(&mut self, endpoint: &Endpoint, key: &str);
 }

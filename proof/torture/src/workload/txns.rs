@@ -1,33 +1,33 @@
-//! Transactions over several keys: lists that are appended to, counters, and a bank.
+//! Multi-key transaction workloads: list append, counters and bank transfers.
 //!
-//! All of them read first, and then write under compares of the revisions that they read, so
-//! that each is one transaction of a serial order if the store keeps its promise.
+//! Each one reads first, then writes conditionally on the revisions it read. If the store is serializable,
+//! the pair behaves as one transaction in a serial order.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::key_rotation::Slots;
 use super::session::Session;
-use super::transport::Wire;
-use crate::history::{Call, Compare, Outcome, Record, Step, StepResult, keys};
+use super::transport::ClientTransport;
+use crate::history::{ClientRequest, Compare, Outcome, Record, Step, StepResult, keys};
 
-/// Lists at a time.
+/// Number of lists in use at a time.
 const LISTS: usize = 6;
-/// Appends to a list.
-const ELEMENTS: u64 = 50;
-/// Counters at a time.
+/// Appends per list.
+const APPENDS_PER_LIST: u64 = 50;
+/// Number of counters in use at a time.
 const COUNTERS: usize = 3;
-/// Attempts to count up a counter.
-const COUNTS: u64 = 200;
-/// Accounts of the bank.
+/// Increment attempts per counter.
+const INCREMENTS_PER_COUNTER: u64 = 200;
+/// Number of bank accounts.
 const ACCOUNTS: usize = 6;
-/// The balance of an account in the beginning.
-const BALANCE: i64 = 100;
+/// Initial balance of each account.
+const INITIAL_BALANCE: i64 = 100;
 
-/// The sum of all accounts.
-pub(super) const BANK_TOTAL: i64 = ACCOUNTS as i64 * BALANCE;
+/// The sum of all balances.
+pub(super) const BANK_TOTAL: i64 = ACCOUNTS as i64 * INITIAL_BALANCE;
 
-/// The records that a read found, if it was answered.
-fn found(outcome: Outcome) -> Option<Vec<Option<Record>>> {
+/// Returns the records of a successful read.
+fn read_records(outcome: Outcome) -> Option<Vec<Option<Record>>> {
     let Outcome::Done { results, .. } = outcome else { return None };
     let records = results.into_iter().map(|result| match result {
         StepResult::Got(record) => Some(record),
@@ -36,7 +36,7 @@ fn found(outcome: Outcome) -> Option<Vec<Option<Record>>> {
     records.collect()
 }
 
-/// That keys are as they were read.
+/// Builds compares that hold if the keys are unchanged since they were read.
 fn unchanged(keys: &[String], records: &[Option<Record>]) -> Vec<Compare> {
     let compare = |(key, record): (&String, &Option<Record>)| Compare::ModRevision {
         key: key.clone(),
@@ -45,46 +45,47 @@ fn unchanged(keys: &[String], records: &[Option<Record>]) -> Vec<Compare> {
     keys.iter().zip(records).map(compare).collect()
 }
 
-/// `count` different numbers below `bound`.
-fn several(session: &mut Session<impl Wire>, count: usize, bound: usize) -> Vec<usize> {
+/// Samples `count` distinct numbers below `bound`.
+fn sample_distinct(session: &mut Session<impl ClientTransport>, count: usize, bound: usize) -> Vec<usize> {
     let mut numbers: Vec<_> = (0..bound).collect();
     while numbers.len() > count {
-        let gone = session.dice.below(numbers.len());
-        numbers.swap_remove(gone);
+        let removed = session.rng.below(numbers.len());
+        numbers.swap_remove(removed);
     }
     numbers
 }
 
-/// Lists, counters and accounts that all clients share.
+/// The lists, counters and accounts shared by all clients.
 #[derive(Debug)]
-pub(super) struct Books {
+pub(super) struct TxnWorkloads {
     lists: Slots,
     counters: Slots,
     is_bank_open: AtomicBool,
 }
 
-impl Books {
+impl TxnWorkloads {
     pub(super) fn new() -> Self {
         Self {
-            lists: Slots::new(keys::LIST, LISTS, ELEMENTS),
-            counters: Slots::new(keys::COUNTER, COUNTERS, COUNTS),
+            lists: Slots::new(keys::LIST, LISTS, APPENDS_PER_LIST),
+            counters: Slots::new(keys::COUNTER, COUNTERS, INCREMENTS_PER_COUNTER),
             is_bank_open: AtomicBool::new(false),
         }
     }
 
-    /// Reads up to three lists in one transaction; then, mostly, appends to one or two of
-    /// them in another one.
-    pub(super) async fn list_step(&self, session: &mut Session<impl Wire>) {
-        let count = 1 + session.dice.below(3);
-        let slots = several(session, count, LISTS);
+    /// Reads up to three lists in one transaction, then usually appends to one or two of them in a second.
+    pub(super) async fn list_step(&self, session: &mut Session<impl ClientTransport>) {
+        let count = 1 + session.rng.below(3);
+        let slots = sample_distinct(session, count, LISTS);
         let lists: Vec<_> = slots.iter().map(|slot| self.lists.key(*slot)).collect();
-        let only_reads = session.dice.chance(30);
-        let local = only_reads && session.dice.chance(20);
-        let Some(records) = found(session.call(Call::read(&lists, local)).await) else { return };
-        if only_reads {
+        let read_only = session.rng.chance(30);
+        let local = read_only && session.rng.chance(20);
+        let Some(records) = read_records(session.call(ClientRequest::read(&lists, local)).await) else {
+            return;
+        };
+        if read_only {
             return;
         }
-        let appended = (1 + session.dice.below(2)).min(count);
+        let appended = (1 + session.rng.below(2)).min(count);
         let then = slots.iter().zip(&lists).zip(&records).take(appended);
         let then = then.map(|((slot, list), record)| {
             self.lists.take(*slot);
@@ -97,72 +98,82 @@ impl Books {
         });
         let then = then.collect();
         let otherwise =
-            if session.dice.chance(40) { lists.iter().map(Step::get).collect() } else { Vec::new() };
-        session.call(Call::txn(unchanged(&lists, &records), then, otherwise)).await;
+            if session.rng.chance(40) { lists.iter().map(Step::get).collect() } else { Vec::new() };
+        session.call(ClientRequest::txn(unchanged(&lists, &records), then, otherwise)).await;
     }
 
-    /// Counts a counter up.
-    pub(super) async fn counter_step(&self, session: &mut Session<impl Wire>) {
-        let slot = self.counters.any(&mut session.dice);
+    /// Increments a counter.
+    pub(super) async fn counter_step(&self, session: &mut Session<impl ClientTransport>) {
+        let slot = self.counters.random(&mut session.rng);
         let key = [self.counters.take(slot)];
-        let local = session.dice.chance(10);
-        let Some(records) = found(session.call(Call::read(&key, local)).await) else { return };
+        let local = session.rng.chance(10);
+        let Some(records) = read_records(session.call(ClientRequest::read(&key, local)).await) else {
+            return;
+        };
         let [key_] = &key;
-        // Only this workload writes counters; what is no number is not counted on.
+        // Only this workload writes counters. A non-numeric value is not incremented.
         let next = match records.first() {
             Some(Some(record)) => record.value.parse::<i64>().ok().map(|count| count + 1),
             _ => Some(1),
         };
         let Some(next) = next else { return };
         let compares = match records.first() {
-            Some(Some(record)) if session.dice.chance(30) => {
+            Some(Some(record)) if session.rng.chance(30) => {
                 vec![Compare::Value { key: key_.clone(), value: record.value.clone() }]
             }
             _ => unchanged(&key, &records),
         };
         let then = vec![Step::put(key_, next.to_string())];
-        session.call(Call::txn(compares, then, Vec::new())).await;
+        session.call(ClientRequest::txn(compares, then, Vec::new())).await;
     }
 
-    /// Reads all accounts, or moves money from one to another.
-    pub(super) async fn bank_step(&self, session: &mut Session<impl Wire>) {
+    /// Reads all accounts, or transfers money between two.
+    pub(super) async fn bank_step(&self, session: &mut Session<impl ClientTransport>) {
         let accounts: Vec<_> = (0..ACCOUNTS).map(|number| format!("{}{number}", keys::BANK)).collect();
         if !self.is_bank_open.load(Ordering::Relaxed) {
             self.open_bank(session, &accounts).await;
             return;
         }
-        if session.dice.chance(35) {
-            let local = session.dice.chance(20);
-            session.call(Call::read(&accounts, local)).await;
+        if session.rng.chance(35) {
+            let local = session.rng.chance(20);
+            session.call(ClientRequest::read(&accounts, local)).await;
             return;
         }
-        let mut chosen = several(session, 2, ACCOUNTS);
-        if session.dice.chance(50) {
+        let mut chosen = sample_distinct(session, 2, ACCOUNTS);
+        if session.rng.chance(50) {
             chosen.reverse();
         }
         let pair: Vec<_> = chosen.iter().filter_map(|number| accounts.get(*number).cloned()).collect();
-        let Some(records) = found(session.call(Call::read(&pair, false)).await) else { return };
+        let Some(records) = read_records(session.call(ClientRequest::read(&pair, false)).await) else {
+            return;
+        };
         let ([from, to], [Some(source), Some(target)]) = (pair.as_slice(), records.as_slice()) else {
             return;
         };
-        let (Ok(has), Ok(gets)) = (source.value.parse::<i64>(), target.value.parse::<i64>()) else { return };
-        if has <= 0 {
+        let (Ok(source_balance), Ok(target_balance)) =
+            (source.value.parse::<i64>(), target.value.parse::<i64>())
+        else {
+            return;
+        };
+        if source_balance <= 0 {
             return;
         }
-        let amount = 1 + session.dice.below(has.min(20) as usize) as i64;
-        let then =
-            vec![Step::put(from, (has - amount).to_string()), Step::put(to, (gets + amount).to_string())];
-        session.call(Call::txn(unchanged(&pair, &records), then, Vec::new())).await;
+        let amount = 1 + session.rng.below(source_balance.min(20) as usize) as i64;
+        let then = vec![
+            Step::put(from, (source_balance - amount).to_string()),
+            Step::put(to, (target_balance + amount).to_string()),
+        ];
+        session.call(ClientRequest::txn(unchanged(&pair, &records), then, Vec::new())).await;
     }
 
-    /// Creates all accounts in one transaction, which can take effect only once.
-    async fn open_bank(&self, session: &mut Session<impl Wire>, accounts: &[String]) {
+    /// Creates all accounts in one transaction, which can succeed only once.
+    async fn open_bank(&self, session: &mut Session<impl ClientTransport>, accounts: &[String]) {
         let compares = accounts.iter().map(|key| Compare::CreateRevision { key: key.clone(), revision: 0 });
-        let then = accounts.iter().map(|key| Step::put(key, BALANCE.to_string()));
+        let then = accounts.iter().map(|key| Step::put(key, INITIAL_BALANCE.to_string()));
         let otherwise = accounts.iter().take(1).map(Step::get);
-        let call = Call::txn(compares.collect(), then.collect(), otherwise.collect());
-        // Somebody else's creation opens the bank as well.
-        if matches!(session.call(call).await, Outcome::Done { .. }) {
+        let request = ClientRequest::txn(compares.collect(), then.collect(), otherwise.collect());
+        // A failed compare means that another client has created the accounts.
+        if matches!(session.call(request).await, Outcome::Done { .. }) {
             self.is_bank_open.store(true, Ordering::Relaxed);
         }
     }
@@ -173,19 +184,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_read_is_compared() {
+    fn compares_use_revisions_read() {
         let record =
             Record { value: "5".to_owned(), create_revision: 3, mod_revision: 7, version: 2, lease: 0 };
         let keys = ["a".to_owned(), "b".to_owned()];
         let results = vec![StepResult::Got(Some(record.clone())), StepResult::Got(None)];
-        let records = found(Outcome::Done { revision: 9, succeeded: true, results }).unwrap();
+        let records = read_records(Outcome::Done { revision: 9, succeeded: true, results }).unwrap();
         assert_eq!(records, [Some(record), None]);
         let expected = [
             Compare::ModRevision { key: "a".to_owned(), revision: 7 },
             Compare::ModRevision { key: "b".to_owned(), revision: 0 },
         ];
         assert_eq!(unchanged(&keys, &records), expected);
-        assert_eq!(found(Outcome::Failed { reason: String::new() }), None);
+        assert_eq!(read_records(Outcome::Failed { reason: String::new() }), None);
         assert_eq!(BANK_TOTAL, 600);
     }
 }

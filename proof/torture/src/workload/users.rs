@@ -1,4 +1,4 @@
-//! The users of a run whose nodes require a login.
+//! The users of a run with authentication enabled.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -7,22 +7,22 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-/// Somebody who calls nodes. The password of a user is its name.
+/// A test user, whose password is its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum User {
-    /// May do everything.
+    /// Has all permissions.
     Root,
-    /// May read and write all keys that clients work on.
+    /// May read and write all workload keys.
     Worker,
-    /// May read and write what it is allowed to at times.
+    /// Has permissions that are granted and revoked during the run.
     Guest,
 }
 
 impl User {
-    /// All of them.
+    /// All users.
     pub const ALL: [Self; 3] = [Self::Root, Self::Worker, Self::Guest];
 
-    /// Its name.
+    /// Returns the user name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Root => "root",
@@ -31,29 +31,29 @@ impl User {
         }
     }
 
-    /// Its name and password, as a header has them.
+    /// Returns the `Authorization` header value for Basic authentication.
     pub(super) fn authorization(self) -> String {
         format!("Basic {}", STANDARD.encode(format!("{name}:{name}", name = self.name())))
     }
 }
 
-/// Says with each call over gRPC who makes it, if it is to say so.
+/// A gRPC interceptor that attaches credentials, if any, to each request.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Badge(Option<AsciiMetadataValue>);
+pub(super) struct AuthInterceptor(Option<AsciiMetadataValue>);
 
-impl Badge {
-    /// With the text that a header has.
-    pub(super) fn of(authorization: Option<&str>) -> Self {
+impl AuthInterceptor {
+    /// Creates an interceptor from an `Authorization` header value.
+    pub(super) fn new(authorization: Option<&str>) -> Self {
         Self(authorization.and_then(|text| text.parse().ok()))
     }
 
-    /// The same for what sends headers itself.
+    /// Returns the credentials as a header, for callers that build HTTP requests themselves.
     pub(super) fn header(&self) -> Option<HeaderValue> {
         self.0.as_ref().and_then(|value| HeaderValue::from_bytes(value.as_bytes()).ok())
     }
 }
 
-impl Interceptor for Badge {
+impl Interceptor for AuthInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(value) = &self.0 {
             request.metadata_mut().insert("authorization", value.clone());
@@ -67,13 +67,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_badge_says_who_calls() {
+    fn interceptor_attaches_credentials() {
         let authorization = User::Guest.authorization();
         assert_eq!(authorization, "Basic Z3Vlc3Q6Z3Vlc3Q=");
-        let mut badge = Badge::of(Some(&authorization));
-        assert_eq!(badge.header().unwrap(), authorization.as_str());
-        let request = badge.call(Request::new(())).unwrap();
+        let mut interceptor = AuthInterceptor::new(Some(&authorization));
+        assert_eq!(interceptor.header().unwrap(), authorization.as_str());
+        let request = interceptor.call(Request::new(())).unwrap();
         assert_eq!(request.metadata().get("authorization").unwrap(), authorization.as_str());
-        assert!(Badge::default().call(Request::new(())).unwrap().metadata().is_empty());
+        assert!(AuthInterceptor::default().call(Request::new(())).unwrap().metadata().is_empty());
     }
 }

@@ -1,8 +1,8 @@
-//! The text of changes, written as the client takes it.
+//! Incremental encoder for `change` events, driven by the client's reads.
 //!
-//! A revision may remove a million keys, a key may hold megabytes, and each of many clients may
-//! read as slowly as it likes. So none has more than a part of its messages as text at a time:
-//! the rest is the revision, which all share.
+//! A revision may delete a million keys, a value may be megabytes long, and many clients may read arbitrarily
+//! slowly. Each client therefore holds only one encoded chunk at a time; the rest stays in the revision's
+//! events, which all watchers share.
 
 use std::collections::VecDeque;
 use std::vec;
@@ -16,65 +16,66 @@ use super::event::EventBody;
 use crate::network::v1::kv::Item;
 use crate::watch::WatchEvent;
 
-/// Bytes of text that a part has at least, if there are so many.
-pub(super) const PART_BYTES: usize = 32 << 10;
-/// Bytes of a value that are written at once. A multiple of three, so that parts in base64 join.
+/// Minimum size of a chunk, unless less data is available.
+pub(super) const CHUNK_BYTES: usize = 32 << 10;
+/// Bytes of a value encoded at a time. A multiple of three, so that base64 segments can be concatenated.
 const VALUE_BYTES: usize = 24 << 10;
 
-/// Changes on their way to the client.
+/// Encodes pending changes for one client.
 #[derive(Default)]
-pub(super) struct Changes {
+pub(super) struct ChangeEncoder {
     events: vec::IntoIter<WatchEvent>,
-    /// True if more events of the last revision are to be added.
+    /// Whether more events of the last revision will follow.
     more: bool,
-    /// The revision whose message has begun and not ended.
+    /// The revision whose message is partly written.
     open: Option<i64>,
-    /// The rest of an event that is too long to be written at once.
-    event: VecDeque<Piece>,
-    /// The last revision that was written as a whole.
-    pub(super) told: i64,
+    /// The remaining segments of an event too large to encode at once.
+    event: VecDeque<Segment>,
+    /// The last revision that was written completely.
+    pub(super) sent: i64,
 }
 
-enum Piece {
+enum Segment {
     Json(Vec<u8>),
-    /// The rest of a value, inside the quotes.
+    /// The unwritten part of a value, without the surrounding quotes.
     Value {
         rest: Bytes,
         is_text: bool,
     },
 }
 
-impl Changes {
-    /// Nothing yet; everything up to `told` is known.
-    pub(super) fn after(told: i64) -> Self {
-        Self { told, ..Self::default() }
+impl ChangeEncoder {
+    /// Creates an encoder for a client that has seen everything up to revision `sent`.
+    pub(super) fn after(sent: i64) -> Self {
+        Self { sent, ..Self::default() }
     }
 
-    /// Adds events once those before are written. The last revision goes on if there are `more`.
+    /// Queues `events`. All earlier events must have been written. If `more` is set, the last revision
+    /// continues in the next call.
     pub(super) fn add(&mut self, events: Vec<WatchEvent>, more: bool) {
         self.events = events.into_iter();
         self.more = more;
     }
 
-    /// Tells whether nothing else can be written now, because a message has not ended.
+    /// Returns whether a message is partly written, so that nothing else may be sent.
     pub(super) fn is_open(&self) -> bool {
         self.open.is_some()
     }
 
-    /// The next part of the text; `None` once all that was added is written.
-    pub(super) fn part(&mut self) -> Option<Bytes> {
+    /// Returns the next chunk, or `None` once all queued events are written.
+    pub(super) fn next_chunk(&mut self) -> Option<Bytes> {
         let mut text = Vec::new();
-        while text.len() < PART_BYTES {
-            if let Some(piece) = self.event.front_mut() {
-                if piece.write(&mut text) {
+        while text.len() < CHUNK_BYTES {
+            if let Some(segment) = self.event.front_mut() {
+                if segment.write(&mut text) {
                     self.event.pop_front();
                 }
             } else if let Some(event) = self.events.next() {
                 self.begin(event.revision(), &mut text);
                 if event.bytes() <= VALUE_BYTES {
-                    write_json(&mut text, &EventBody::of(&event));
+                    write_json(&mut text, &EventBody::new(&event));
                 } else {
-                    self.event = pieces(&event);
+                    self.event = segments(&event);
                 }
             } else {
                 if !self.more {
@@ -86,7 +87,7 @@ impl Changes {
         (!text.is_empty()).then(|| text.into())
     }
 
-    /// Writes what comes before an event of `revision`.
+    /// Writes the separator or message header that precedes an event of `revision`.
     fn begin(&mut self, revision: i64, text: &mut Vec<u8>) {
         if self.open == Some(revision) {
             return text.push(b',');
@@ -100,13 +101,13 @@ impl Changes {
     fn end(&mut self, text: &mut Vec<u8>) {
         if let Some(revision) = self.open.take() {
             text.extend_from_slice(b"]}\n\n");
-            self.told = revision;
+            self.sent = revision;
         }
     }
 }
 
-impl Piece {
-    /// Writes some of it; answers whether that was the last.
+impl Segment {
+    /// Writes part of the segment, and returns whether it is complete.
     fn write(&mut self, text: &mut Vec<u8>) -> bool {
         let (rest, is_text) = match self {
             Self::Json(json) => {
@@ -117,7 +118,7 @@ impl Piece {
         };
         let part = rest.slice(..rest.len().min(VALUE_BYTES));
         let written = if is_text {
-            // The whole is UTF-8, so that only a character that is cut at the end is none.
+            // The whole value is valid UTF-8, so only a character split at the end can be invalid.
             let valid = part.utf8_chunks().next().map_or("", |chunk| chunk.valid());
             let quote = text.len();
             write_json(text, valid);
@@ -133,44 +134,44 @@ impl Piece {
     }
 }
 
-/// An event as [`EventBody`] shows it, with its values still to be written.
-fn pieces(event: &WatchEvent) -> VecDeque<Piece> {
-    let mut pieces = VecDeque::new();
-    let mut json = unfinished(&EventBody::without_values(event));
+/// Splits an event into segments that encode to the same JSON as [`EventBody`], with values left unencoded.
+fn segments(event: &WatchEvent) -> VecDeque<Segment> {
+    let mut segments = VecDeque::new();
+    let mut json = open_object(&EventBody::without_values(event));
     if let Some(record) = event.record() {
-        push_value(&mut pieces, &mut json, &record.value);
+        push_value(&mut segments, &mut json, &record.value);
     }
     if let Some(previous) = event.previous() {
         json.extend_from_slice(b",\"previous\":");
-        json.append(&mut unfinished(&Item::of_parts(event.key(), previous, true)));
-        push_value(&mut pieces, &mut json, &previous.value);
+        json.append(&mut open_object(&Item::from_parts(event.key(), previous, true)));
+        push_value(&mut segments, &mut json, &previous.value);
         json.push(b'}');
     }
     json.push(b'}');
-    pieces.push_back(Piece::Json(json));
-    pieces
+    segments.push_back(Segment::Json(json));
+    segments
 }
 
-/// An object without its last brace.
-fn unfinished(object: &impl Serialize) -> Vec<u8> {
+/// Serializes an object without its closing brace.
+fn open_object(object: &impl Serialize) -> Vec<u8> {
     let mut json = Vec::new();
     write_json(&mut json, object);
     json.pop();
     json
 }
 
-fn push_value(pieces: &mut VecDeque<Piece>, json: &mut Vec<u8>, value: &Bytes) {
+fn push_value(segments: &mut VecDeque<Segment>, json: &mut Vec<u8>, value: &Bytes) {
     let is_text = std::str::from_utf8(value).is_ok();
     let name: &[u8] = if is_text { b",\"value\":\"" } else { b",\"value_base64\":\"" };
     json.extend_from_slice(name);
-    pieces.push_back(Piece::Json(std::mem::take(json)));
-    pieces.push_back(Piece::Value { rest: value.clone(), is_text });
+    segments.push_back(Segment::Json(std::mem::take(json)));
+    segments.push_back(Segment::Value { rest: value.clone(), is_text });
     json.push(b'"');
 }
 
-/// Writes JSON, which has no line breaks.
+/// Appends `data` as single-line JSON.
 pub(super) fn write_json(text: &mut Vec<u8>, data: &(impl Serialize + ?Sized)) {
-    serde_json::to_writer(text, data).expect("the data is made of strings and numbers");
+    serde_json::to_writer(text, data).expect("event data always serializes to JSON");
 }
 
 #[cfg(test)]
@@ -192,16 +193,16 @@ mod tests {
         Event { kind, key: "k".into(), record, previous }
     }
 
-    fn told(revision: i64, events: Vec<Event>) -> Vec<WatchEvent> {
-        WatchEvent::all_of(&Arc::new(RevisionEvents { revision, events }))
+    fn watch_events(revision: i64, events: Vec<Event>) -> Vec<WatchEvent> {
+        WatchEvent::from_revision(&Arc::new(RevisionEvents { revision, events }))
     }
 
-    fn parts(changes: &mut Changes) -> Vec<Bytes> {
-        std::iter::from_fn(|| changes.part()).collect()
+    fn chunks(encoder: &mut ChangeEncoder) -> Vec<Bytes> {
+        std::iter::from_fn(|| encoder.next_chunk()).collect()
     }
 
     #[test]
-    fn a_long_event_is_written_in_parts_as_a_short_one_at_once() {
+    fn large_event_encodes_to_same_json_in_chunks() {
         let text = "a\u{1}é\"\u{10ffff}\n".repeat(20_000);
         let bytes: Vec<u8> = (0..=255).cycle().take(100_001).collect();
         for (value, previous) in
@@ -213,43 +214,43 @@ mod tests {
                 event(Some(record(previous.clone())), None),
                 event(None, Some(record(previous))),
             ] {
-                let events = told(3, vec![event]);
-                let expected = serde_json::to_value(EventBody::of(&events[0])).unwrap();
-                let mut changes = Changes::after(2);
-                changes.add(events, false);
-                let text = parts(&mut changes).concat();
+                let events = watch_events(3, vec![event]);
+                let expected = serde_json::to_value(EventBody::new(&events[0])).unwrap();
+                let mut encoder = ChangeEncoder::after(2);
+                encoder.add(events, false);
+                let text = chunks(&mut encoder).concat();
                 let text = std::str::from_utf8(&text).unwrap();
                 let data =
                     text.strip_prefix("event: change\nid: 3\ndata: ").unwrap().strip_suffix("\n\n").unwrap();
                 let data: Value = serde_json::from_str(data).unwrap();
                 assert_eq!(data, json!({"revision": 3, "events": [expected]}));
-                assert_eq!(changes.told, 3);
+                assert_eq!(encoder.sent, 3);
             }
         }
     }
 
     #[test]
-    fn a_client_that_is_told_much_has_little_of_it_as_text() {
+    fn chunks_stay_small_for_huge_revision() {
         let long = event(None, Some(record("\u{1}".repeat(1 << 20))));
         let short = event(Some(record("v")), None);
-        let mut changes = Changes::default();
-        changes.add(told(3, [vec![long; 4], vec![short; 50_000]].concat()), false);
-        let parts = parts(&mut changes);
-        assert!(parts.iter().map(Bytes::len).sum::<usize>() > 24 << 20);
-        let most = parts.iter().map(Bytes::len).max().unwrap();
-        assert!(most <= PART_BYTES + 6 * VALUE_BYTES, "{most}");
+        let mut encoder = ChangeEncoder::default();
+        encoder.add(watch_events(3, [vec![long; 4], vec![short; 50_000]].concat()), false);
+        let chunks = chunks(&mut encoder);
+        assert!(chunks.iter().map(Bytes::len).sum::<usize>() > 24 << 20);
+        let largest = chunks.iter().map(Bytes::len).max().unwrap();
+        assert!(largest <= CHUNK_BYTES + 6 * VALUE_BYTES, "{largest}");
     }
 
     #[test]
-    fn a_revision_that_comes_in_fragments_is_one_message() {
-        let of = |revision| told(revision, vec![event(Some(record("v")), None)]);
-        let mut changes = Changes::after(1);
-        changes.add(of(3), true);
-        let first = parts(&mut changes).concat();
-        assert!(changes.is_open() && changes.told == 1);
-        changes.add([of(3), of(4)].concat(), false);
-        let text = [first, parts(&mut changes).concat()].concat();
-        assert!(!changes.is_open() && changes.told == 4);
+    fn fragmented_revision_is_one_message() {
+        let events_at = |revision| watch_events(revision, vec![event(Some(record("v")), None)]);
+        let mut encoder = ChangeEncoder::after(1);
+        encoder.add(events_at(3), true);
+        let first = chunks(&mut encoder).concat();
+        assert!(encoder.is_open() && encoder.sent == 1);
+        encoder.add([events_at(3), events_at(4)].concat(), false);
+        let text = [first, chunks(&mut encoder).concat()].concat();
+        assert!(!encoder.is_open() && encoder.sent == 4);
         let text = String::from_utf8(text).unwrap();
         let messages: Vec<&str> = text.split_terminator("\n\n").collect();
         assert_eq!(messages.len(), 2);

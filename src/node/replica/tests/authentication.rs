@@ -1,5 +1,4 @@
-//! The ways in which callers say who they are: certificates, signed tokens, and built-in roles. And the
-//! worth of what somebody may get hold of.
+//! Authentication by certificate and JWT, built-in roles, and the impact of leaked credentials.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
@@ -9,38 +8,38 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::admission::client_info::Client;
-use crate::auth::{AccessChange, AccessRefusal, Grant, MONITORING, ROOT, Right};
-use crate::limit::Bound;
-use crate::service::{Caller, Credentials, NotWatched};
+use crate::auth::{AuthChange, AuthError, MONITORING, Permission, PermissionType, ROOT};
+use crate::limit::LimitKind;
+use crate::service::{Caller, Credentials, WatchCallError};
 use crate::watch::WatchRequest;
 
 const SECRET: &str = "5f1d8c0b7a3e49d2b6c4e8f09a7d3b15";
 
-/// A node that requires a login: `root` and `bob`, who may read and write `b`, and `prom`, who may
-/// look at the whole. Each has its name as its password.
-pub(super) fn guarded(change: impl FnOnce(&mut Config)) -> Node {
-    let node = Node::start_alone(NOWHERE, |config| {
+/// Starts a node with authentication enabled and three users: `root`; `bob`, who may read and write `b`; and
+/// `prom`, who has the monitoring role. Each user's password is its name.
+pub(super) fn with_auth(change: impl FnOnce(&mut Config)) -> Node {
+    let node = Node::start_single_voter(NOWHERE, |config| {
         config.security.bcrypt_cost = 4;
         change(config);
     });
-    let caller = node.anyone();
+    let caller = node.anonymous();
     let text = str::to_owned;
     for name in [ROOT, "bob", "prom"] {
         node.run(caller.add_user(text(name), Some(text(name)))).unwrap();
     }
-    let grant_role = |user, role| AccessChange::GrantRole { user: text(user), role: text(role) };
+    let grant_role = |user, role| AuthChange::GrantRole { user: text(user), role: text(role) };
     for change in [
-        AccessChange::AddRole { name: text("b") },
-        AccessChange::GrantKeys {
+        AuthChange::AddRole { name: text("b") },
+        AuthChange::GrantKeys {
             role: text("b"),
-            grant: Grant { keys: KeyRange::One("b".into()), permission: Right::ReadWrite },
+            grant: Permission { keys: KeyRange::One("b".into()), permission: PermissionType::ReadWrite },
         },
         grant_role("bob", "b"),
         grant_role("prom", MONITORING),
         grant_role(ROOT, ROOT),
-        AccessChange::Enable,
+        AuthChange::Enable,
     ] {
-        node.run(caller.change_access(change)).unwrap();
+        node.run(caller.change_auth(change)).unwrap();
     }
     node
 }
@@ -60,17 +59,17 @@ pub(super) fn with_names(node: &Node, names: &[&str], token: Option<&str>) -> Ca
     })
 }
 
-/// The options for signed tokens, whose key is in a file in `dir`.
-pub(super) fn signing(dir: &Path) -> String {
+/// Returns the JWT options, with a signing key written to `dir`.
+pub(super) fn jwt_options(dir: &Path) -> String {
     let key = dir.join("key");
     std::fs::write(&key, "a secret").unwrap();
     format!("jwt,sign-method=HS256,priv-key={}", key.display())
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(answer: Result<T, Error>) -> AccessRefusal {
-    match answer {
-        Err(Error::Access(refusal)) => refusal,
+fn auth_error<T: std::fmt::Debug>(result: Result<T, Error>) -> AuthError {
+    match result {
+        Err(Error::Access(error)) => error,
         other => panic!("{other:?}"),
     }
 }
@@ -84,101 +83,109 @@ fn put(node: &Node, caller: &Caller, key: &'static str) -> Result<(), Error> {
 }
 
 #[test]
-fn the_first_name_of_a_certificate_that_is_a_users_counts_if_nothing_else_was_shown() {
-    let node = guarded(|_| {});
+fn certificate_authenticates_as_first_matching_user_unless_token_is_sent() {
+    let node = with_auth(|_| {});
     for names in [&["bob"][..], &["gateway", "bob"], &["bob", "root"]] {
         let caller = with_names(&node, names, None);
         put(&node, &caller, "b").unwrap();
-        assert_eq!(refused(put(&node, &caller, "c")), AccessRefusal::Denied, "{names:?}");
+        assert_eq!(auth_error(put(&node, &caller, "c")), AuthError::Denied, "{names:?}");
         assert!(node.run(caller.get(b"b", None, Consistency::Local)).is_ok());
     }
-    let nobody = with_names(&node, &["gateway", "spiffe://example.org/billing"], None);
-    assert_eq!(refused(put(&node, &nobody, "b")), AccessRefusal::Denied);
-    assert_eq!(refused(node.run(nobody.status())), AccessRefusal::Denied);
-    assert_eq!(refused(put(&node, &with_names(&node, &[], None), "b")), AccessRefusal::Anonymous);
+    let unknown = with_names(&node, &["gateway", "spiffe://example.org/billing"], None);
+    assert_eq!(auth_error(put(&node, &unknown, "b")), AuthError::Denied);
+    assert_eq!(auth_error(node.run(unknown.status())), AuthError::Denied);
+    assert_eq!(auth_error(put(&node, &with_names(&node, &[], None), "b")), AuthError::Anonymous);
 
     let token = log_in(&node, "prom", "prom").unwrap();
     let other = with_names(&node, &["bob"], Some(&token));
-    assert_eq!(refused(put(&node, &other, "b")), AccessRefusal::Denied, "the token wins");
+    assert_eq!(auth_error(put(&node, &other, "b")), AuthError::Denied, "the token takes precedence");
     let bad = with_names(&node, &["bob"], Some("bad"));
-    assert_eq!(refused(put(&node, &bad, "b")), AccessRefusal::InvalidToken, "a bad one too");
+    assert_eq!(
+        auth_error(put(&node, &bad, "b")),
+        AuthError::InvalidToken,
+        "even an invalid token takes precedence"
+    );
 
-    // A user who is added later is found by the same connection.
+    // An existing connection picks up a user that is added later.
     let root = with_names(&node, &["root"], None);
     node.run(root.add_user("spiffe://example.org/billing".to_owned(), None)).unwrap();
-    assert!(node.run(nobody.status()).is_ok());
+    assert!(node.run(unknown.status()).is_ok());
 }
 
 #[test]
-fn a_signed_token_is_good_until_the_rules_change() {
+fn jwt_is_valid_until_auth_store_changes() {
     let dir = tempfile::tempdir().unwrap();
-    let options = signing(dir.path());
-    let node = guarded(|config| config.security.auth_token.clone_from(&options));
+    let options = jwt_options(dir.path());
+    let node = with_auth(|config| config.security.auth_token.clone_from(&options));
     let log_in = || log_in(&node, "bob", "bob").unwrap();
     let token = log_in();
     let bob = with_token(&node, &token);
     put(&node, &bob, "b").unwrap();
-    assert_eq!(refused(put(&node, &bob, "c")), AccessRefusal::Denied);
+    assert_eq!(auth_error(put(&node, &bob, "c")), AuthError::Denied);
     assert_eq!(
-        refused(put(&node, &with_token(&node, &format!("{token}x")), "b")),
-        AccessRefusal::InvalidToken
+        auth_error(put(&node, &with_token(&node, &format!("{token}x")), "b")),
+        AuthError::InvalidToken
     );
 
     let root = with_names(&node, &["root"], None);
-    node.run(root.change_access(AccessChange::AddRole { name: "other".to_owned() })).unwrap();
-    assert_eq!(refused(put(&node, &bob, "b")), AccessRefusal::OldRevision);
-    assert_eq!(refused(node.run(bob.status())), AccessRefusal::OldRevision, "for every call");
-    let watched = node.run(bob.watches().create(WatchRequest::of(KeyRange::One("b".into()))));
-    let is_old = matches!(watched, Err(NotWatched::Failed(Error::Access(AccessRefusal::OldRevision))));
+    node.run(root.change_auth(AuthChange::AddRole { name: "other".to_owned() })).unwrap();
+    assert_eq!(auth_error(put(&node, &bob, "b")), AuthError::OldRevision);
+    assert_eq!(
+        auth_error(node.run(bob.status())),
+        AuthError::OldRevision,
+        "the token is outdated for every request"
+    );
+    let watched = node.run(bob.watches().create(WatchRequest::new(KeyRange::One("b".into()))));
+    let is_old = matches!(watched, Err(WatchCallError::Failed(Error::Access(AuthError::OldRevision))));
     assert!(is_old, "{watched:?}");
     put(&node, &with_token(&node, &log_in()), "b").unwrap();
 
-    // Of a state that this cluster does not have any more.
-    let signed = SignedTokens::of_options(&options).unwrap().unwrap();
+    // A token from a later auth revision, as after a restore.
+    let signed = JwtProvider::from_options(&options).unwrap().unwrap();
     let later = signed.sign_for_tests("bob", 1_000);
-    assert_eq!(refused(put(&node, &with_token(&node, &later), "b")), AccessRefusal::OldRevision);
+    assert_eq!(auth_error(put(&node, &with_token(&node, &later), "b")), AuthError::OldRevision);
 }
 
 #[test]
-fn who_has_the_key_of_signed_tokens_may_be_any_user() {
+fn jwt_signing_key_can_impersonate_any_user() {
     let dir = tempfile::tempdir().unwrap();
-    let options = signing(dir.path());
-    let node = guarded(|config| config.security.auth_token.clone_from(&options));
-    let (_, revision) = node.run(node.anyone().access_status()).unwrap();
-    let thief = SignedTokens::of_options(&options).unwrap().unwrap();
+    let options = jwt_options(dir.path());
+    let node = with_auth(|config| config.security.auth_token.clone_from(&options));
+    let (_, revision) = node.run(node.anonymous().auth_status()).unwrap();
+    let thief = JwtProvider::from_options(&options).unwrap().unwrap();
     put(&node, &with_token(&node, &thief.sign_for_tests(ROOT, revision)), "c").unwrap();
 }
 
 #[test]
-fn an_operators_token_makes_another_administrator() {
-    let node = guarded(|_| {});
-    node.replica.service.trust_operator("operator".to_owned());
+fn operator_token_can_create_administrator() {
+    let node = with_auth(|_| {});
+    node.replica.service.set_operator_token("operator".to_owned());
     let operator = with_token(&node, "operator");
     node.run(operator.add_user("eve".to_owned(), None)).unwrap();
     let eve = with_names(&node, &["eve"], None);
-    assert_eq!(refused(put(&node, &eve, "c")), AccessRefusal::Denied);
-    let grant = AccessChange::GrantRole { user: "eve".to_owned(), role: ROOT.to_owned() };
-    node.run(operator.change_access(grant)).unwrap();
+    assert_eq!(auth_error(put(&node, &eve, "c")), AuthError::Denied);
+    let grant = AuthChange::GrantRole { user: "eve".to_owned(), role: ROOT.to_owned() };
+    node.run(operator.change_auth(grant)).unwrap();
     put(&node, &eve, "c").unwrap();
 }
 
 #[test]
-fn a_wrong_password_and_a_name_that_nobody_has_are_answered_alike() {
-    let node = guarded(|_| {});
+fn wrong_password_and_unknown_user_are_indistinguishable() {
+    let node = with_auth(|_| {});
     for name in ["bob", "nobody"] {
-        let answer = log_in(&node, name, "wrong");
-        assert_eq!(refused(answer), AccessRefusal::WrongPassword, "{name}");
+        let result = log_in(&node, name, "wrong");
+        assert_eq!(auth_error(result), AuthError::WrongPassword, "{name}");
     }
 }
 
 #[test]
-fn passwords_are_hashed_at_etcds_cost_and_each_with_a_salt_of_its_own() {
-    let node = alone();
-    let caller = node.anyone();
+fn passwords_use_etcd_bcrypt_cost_and_unique_salts() {
+    let node = single_voter();
+    let caller = node.anonymous();
     let hash = |name: &str| {
         node.run(caller.add_user(name.to_owned(), Some("password".to_owned()))).unwrap();
-        let rules = node.run(caller.rules()).unwrap();
-        rules.user(name).unwrap().hash.clone()
+        let auth_store = node.run(caller.auth_store()).unwrap();
+        auth_store.user(name).unwrap().hash.clone()
     };
     let (one, other) = (hash("one"), hash("other"));
     assert!(one.starts_with("$2a$10$") && other.starts_with("$2a$10$"), "{one} {other}");
@@ -186,43 +193,43 @@ fn passwords_are_hashed_at_etcds_cost_and_each_with_a_salt_of_its_own() {
 }
 
 #[test]
-fn a_snapshot_for_etcd_holds_hashes_and_no_token_and_users_are_no_keys() {
-    let node = guarded(|_| {});
+fn etcd_snapshot_has_password_hashes_but_no_tokens() {
+    let node = with_auth(|_| {});
     let token = log_in(&node, "bob", "bob").unwrap();
-    let (letters, _) = token.rsplit_once('.').unwrap();
+    let (secret_part, _) = token.rsplit_once('.').unwrap();
     let root = with_names(&node, &["root"], None);
-    let rules = node.run(root.rules()).unwrap();
+    let auth_store = node.run(root.auth_store()).unwrap();
 
     let export = node.run(root.etcd_export()).unwrap();
-    let snapshot = node.run(export.make()).unwrap();
+    let snapshot = node.run(export.create()).unwrap();
     let mut bytes = vec![0; usize::try_from(snapshot.size).unwrap()];
     snapshot.file.read_exact_at(&mut bytes, 0).unwrap();
     let holds = |text: &str| bytes.windows(text.len()).any(|window| window == text.as_bytes());
-    assert!(holds(&rules.user("bob").unwrap().hash));
-    assert!(!holds(letters) && !holds(rules.members_key().unwrap()));
+    assert!(holds(&auth_store.user("bob").unwrap().hash));
+    assert!(!holds(secret_part) && !holds(auth_store.peer_key().unwrap()));
 
-    let all = RangeRequest::of(KeyRange::all());
+    let all = RangeRequest::new(KeyRange::all());
     let (_, found) = node.run(root.read(all, Consistency::Linearizable)).unwrap();
     assert!(found.items.is_empty());
 }
 
 #[test]
-fn the_monitoring_role_sees_members_and_alarms_and_neither_key_nor_hash() {
-    let node = guarded(|_| {});
+fn monitoring_role_sees_members_and_alarms_but_no_keys_or_hashes() {
+    let node = with_auth(|_| {});
     let (prom, bob) = (with_names(&node, &["prom"], None), with_names(&node, &["bob"], None));
-    assert_eq!(refused(node.run(prom.hash_at(0))), AccessRefusal::Denied);
+    assert_eq!(auth_error(node.run(prom.hash_at(0))), AuthError::Denied);
     assert!(node.run(prom.status()).is_ok());
     assert!(node.run(prom.members()).is_ok());
     assert!(node.run(prom.alarms()).is_ok());
-    assert_eq!(refused(node.run(bob.hash_at(0))), AccessRefusal::Denied);
-    assert_eq!(refused(node.run(prom.get(b"b", None, Consistency::Local))), AccessRefusal::Denied);
-    assert_eq!(refused(node.run(prom.rules())), AccessRefusal::Denied);
-    assert_eq!(refused(node.run(prom.may_manage())), AccessRefusal::Denied);
+    assert_eq!(auth_error(node.run(bob.hash_at(0))), AuthError::Denied);
+    assert_eq!(auth_error(node.run(prom.get(b"b", None, Consistency::Local))), AuthError::Denied);
+    assert_eq!(auth_error(node.run(prom.auth_store())), AuthError::Denied);
+    assert_eq!(auth_error(node.run(prom.may_manage())), AuthError::Denied);
 }
 
-/// A guarded node with a user `slow`, whose check takes many times what a write does.
-fn with_a_slow_user() -> Node {
-    let node = guarded(|_| {});
+/// Like [`with_auth`], plus a user `slow` whose password check takes far longer than a write.
+fn with_slow_user() -> Node {
+    let node = with_auth(|_| {});
     let root = with_names(&node, &[ROOT], None);
     node.run(root.add_user_with_hash("slow".to_owned(), bcrypt::hash("slow", 10).unwrap())).unwrap();
     node
@@ -234,62 +241,68 @@ fn begin_login(node: &Node, name: &'static str, password: String) -> JoinHandle<
 }
 
 #[test]
-fn writes_and_logins_of_others_go_on_while_more_guesses_wait_than_may() {
-    let node = with_a_slow_user();
-    // All of them together take the better part of a minute.
+fn password_guess_flood_does_not_block_other_users() {
+    let node = with_slow_user();
+    // Checking all of them would take most of a minute.
     let guesses: Vec<_> = (0..1_300).map(|guess| begin_login(&node, "slow", guess.to_string())).collect();
     let waiting = || guesses.iter().filter(|guess| !guess.is_finished()).count();
-    // The last ones find no place to wait, so that all the others have theirs.
+    // The last guesses are rejected only once the queue is full.
     eventually(|| waiting() <= 1_024);
 
     let bob = with_token(&node, &log_in(&node, "bob", "bob").unwrap());
     for _ in 0..20 {
         put(&node, &bob, "b").unwrap();
     }
-    assert!(waiting() > 0, "the others have waited for the guesses");
+    assert!(waiting() > 0, "the other requests waited for the guesses");
     guesses.iter().for_each(JoinHandle::abort);
 }
 
 #[test]
-fn logins_that_are_checked_together_make_one_token() {
-    let node = with_a_slow_user();
+fn concurrent_logins_share_one_token() {
+    let node = with_slow_user();
     let logins: Vec<_> = (0..200).map(|_| begin_login(&node, "slow", "slow".to_owned())).collect();
     let tokens: BTreeSet<_> = logins.into_iter().map(|login| node.run(login).unwrap().unwrap()).collect();
-    // A busy machine may let some come after the first check.
+    // On a busy machine, some logins may arrive after the first check has finished.
     assert!(tokens.len() < 100, "{}", tokens.len());
     assert_eq!(node.replica.store.tokens().len(), tokens.len());
     assert!(!tokens.contains(&log_in(&node, "slow", "slow").unwrap()));
 }
 
 #[test]
-fn a_password_is_waited_for_beyond_the_time_of_a_request_and_no_longer_than_its_caller_stays() {
-    let node = with_a_slow_user();
+fn password_check_is_bounded_by_client_deadline_not_request_timeout() {
+    let node = with_slow_user();
     let with = |password: String| {
         let login = Some(("slow".to_owned(), password));
-        node.replica.service.caller(Credentials { login, ..Credentials::default() }).within(Duration::ZERO)
+        node.replica
+            .service
+            .caller(Credentials { login, ..Credentials::default() })
+            .with_timeout(Duration::ZERO)
     };
     node.run(with("slow".to_owned()).status()).unwrap();
-    // A busy machine may end a check before it looks at the time.
-    let is_refused_in_time = |guess: u8| {
-        let hasty = with(guess.to_string()).staying(Some(Duration::ZERO));
-        matches!(node.run(hasty.status()), Err(Error::Overloaded { bound: Bound::Logins, .. }))
+    // On a busy machine, a check may finish before the timeout is polled.
+    let times_out = |guess: u8| {
+        let impatient = with(guess.to_string()).with_client_deadline(Some(Duration::ZERO));
+        matches!(
+            node.run(impatient.status()),
+            Err(Error::Overloaded { limit: LimitKind::PasswordChecks, .. })
+        )
     };
-    assert!((0..20).any(is_refused_in_time));
+    assert!((0..20).any(times_out));
 }
 
 #[test]
-fn the_load_is_told_of_prefixes_that_the_caller_may_read() {
-    let node = guarded(|_| {});
+fn load_report_lists_only_readable_prefixes() {
+    let node = with_auth(|_| {});
     let [root, bob] = [ROOT, "bob"].map(|name| with_names(&node, &[name], None));
-    let grant = Grant { keys: KeyRange::prefix("b/"), permission: Right::Read };
-    node.run(root.change_access(AccessChange::GrantKeys { role: "b".to_owned(), grant })).unwrap();
+    let grant = Permission { keys: KeyRange::prefix("b/"), permission: PermissionType::Read };
+    node.run(root.change_auth(AuthChange::GrantKeys { role: "b".to_owned(), grant })).unwrap();
     for key in ["a/1", "b/1/x", "b/2"] {
         put(&node, &root, key).unwrap();
     }
     node.run(bob.get(b"b/2", None, Consistency::Linearizable)).unwrap();
-    assert_eq!(refused(put(&node, &bob, "b/2")), AccessRefusal::Denied);
+    assert_eq!(auth_error(put(&node, &bob, "b/2")), AuthError::Denied);
 
-    let told = |caller: &Caller| {
+    let report = |caller: &Caller| {
         let load = node.run(caller.load_by_prefix()).unwrap();
         let sum = |counts: &[u64]| counts.iter().sum::<u64>();
         let each = load.prefixes.iter().map(|one| {
@@ -299,17 +312,17 @@ fn the_load_is_told_of_prefixes_that_the_caller_may_read() {
         each.collect::<Vec<_>>()
     };
     let of_b = ["b/ 1 read, 1 written", "b/1/ 0 read, 1 written"];
-    assert_eq!(told(&root), [&["a/ 0 read, 1 written"], &of_b[..]].concat());
-    assert_eq!(told(&bob), of_b);
-    assert_eq!(refused(node.run(node.anyone().load_by_prefix())), AccessRefusal::Anonymous);
+    assert_eq!(report(&root), [&["a/ 0 read, 1 written"], &of_b[..]].concat());
+    assert_eq!(report(&bob), of_b);
+    assert_eq!(auth_error(node.run(node.anonymous().load_by_prefix())), AuthError::Anonymous);
 }
 
 #[test]
-fn members_are_proven_by_a_secret_or_an_authority_unless_that_is_optional() {
-    let node = alone();
-    assert!(!node.run(node.anyone().status()).unwrap().peers_authenticated);
-    // The secret and the authority, each absent, optional or demanded.
-    for (secret, authority, is_proven) in [
+fn peers_are_authenticated_by_required_secret_or_ca() {
+    let node = single_voter();
+    assert!(!node.run(node.anonymous().status()).unwrap().peers_authenticated);
+    // The secret and the CA are each absent, optional or required.
+    for (secret, ca, is_authenticated) in [
         (Some(true), None, true),
         (None, Some(true), true),
         (Some(true), Some(false), true),
@@ -319,15 +332,15 @@ fn members_are_proven_by_a_secret_or_an_authority_unless_that_is_optional() {
         let mut security = node.replica.service.node.config.security.clone();
         security.cluster_secret = secret.map(|_| SECRET.to_owned().into());
         security.cluster_secret_optional = secret == Some(false);
-        security.tls.peers.trusted_ca_file = authority.map(|_| "ca.crt".into());
-        security.tls.peers.allows_plaintext = authority == Some(false);
-        assert_eq!(security.proves_members(), is_proven, "{secret:?} {authority:?}");
+        security.tls.peers.trusted_ca_file = ca.map(|_| "ca.crt".into());
+        security.tls.peers.allows_plaintext = ca == Some(false);
+        assert_eq!(security.authenticates_peers(), is_authenticated, "{secret:?} {ca:?}");
     }
 }
 
 #[test]
-fn users_and_their_hashes_need_the_secret_from_beyond_loopback_while_nobody_is_asked() {
-    let node = Node::start_alone(NOWHERE, |config| {
+fn remote_user_management_needs_secret_while_auth_is_off() {
+    let node = Node::start_single_voter(NOWHERE, |config| {
         config.security.bcrypt_cost = 4;
         config.security.cluster_secret = Some(SECRET.to_owned().into());
     });
@@ -335,8 +348,11 @@ fn users_and_their_hashes_need_the_secret_from_beyond_loopback_while_nobody_is_a
         let client = Client { addr: addr.parse().ok(), ..Client::default() };
         node.replica.service.caller(Credentials { token: token.map(str::to_owned), login: None, client })
     };
-    assert!(node.run(at(&node, "10.0.0.1:1", None).etcd_export()).is_ok(), "it holds no hash yet");
-    node.run(node.anyone().add_user(ROOT.to_owned(), Some(ROOT.to_owned()))).unwrap();
+    assert!(
+        node.run(at(&node, "10.0.0.1:1", None).etcd_export()).is_ok(),
+        "there are no password hashes yet"
+    );
+    node.run(node.anonymous().add_user(ROOT.to_owned(), Some(ROOT.to_owned()))).unwrap();
     for (number, (addr, token, is_allowed)) in [
         ("10.0.0.1:1", None, false),
         ("10.0.0.1:1", Some("wrong"), false),
@@ -346,25 +362,25 @@ fn users_and_their_hashes_need_the_secret_from_beyond_loopback_while_nobody_is_a
         ("127.0.0.9:1", None, true),
         ("[::1]:1", None, true),
         ("[::ffff:127.0.0.1]:1", None, true),
-        ("a socket of the machine", None, true),
+        ("a Unix socket", None, true),
     ]
     .into_iter()
     .enumerate()
     {
         let caller = at(&node, addr, token);
-        for answer in [
+        for result in [
             node.run(caller.add_user(format!("user-{number}"), None)),
             node.run(caller.set_password(ROOT.to_owned(), "mine".to_owned())),
-            node.run(caller.change_access(AccessChange::AddRole { name: format!("role-{number}") })),
-            node.run(caller.change_access(AccessChange::Disable)),
+            node.run(caller.change_auth(AuthChange::AddRole { name: format!("role-{number}") })),
+            node.run(caller.change_auth(AuthChange::Disable)),
             node.run(caller.may_export()),
         ] {
-            let is_refused = matches!(answer, Err(Error::Unauthorized(_)));
-            assert_eq!((answer.is_ok(), is_refused), (is_allowed, !is_allowed), "{addr}: {answer:?}");
+            let is_rejected = matches!(result, Err(Error::Unauthorized(_)));
+            assert_eq!((result.is_ok(), is_rejected), (is_allowed, !is_allowed), "{addr}: {result:?}");
         }
         put(&node, &caller, "k").unwrap();
     }
-    // Without a secret everybody may, as in etcd.
-    let open = alone();
-    open.run(at(&open, "10.0.0.1:1", None).add_user(ROOT.to_owned(), None)).unwrap();
+    // Without a secret, any client may manage users, as in etcd.
+    let unsecured = single_voter();
+    unsecured.run(at(&unsecured, "10.0.0.1:1", None).add_user(ROOT.to_owned(), None)).unwrap();
 }

@@ -1,4 +1,4 @@
-//! Callers who ask for too much, beside others who do not.
+//! Fair sharing and rate limits: greedy clients next to well-behaved ones.
 
 use std::net::IpAddr;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -8,10 +8,10 @@ use tokio::task::JoinHandle;
 use super::*;
 use crate::admission::client_info::Client;
 use crate::command::Outcome;
-use crate::config::{CallKind, RateLimit};
+use crate::config::{RateLimit, RequestClass};
 use crate::service::{Caller, Credentials};
 
-/// Somebody who calls from 10.0.0.`last`.
+/// Returns a caller with the source address 10.0.0.`last`.
 fn from(node: &Node, last: u8) -> Caller {
     let from = Some(IpAddr::from([10, 0, 0, last]));
     node.replica.service.caller(Credentials {
@@ -20,24 +20,24 @@ fn from(node: &Node, last: u8) -> Caller {
     })
 }
 
-/// Lets Raft stand still until the answer is dropped: no write has an outcome meanwhile.
-fn hold_writes(node: &Node) -> SyncSender<()> {
-    let (go_on, held) = sync_channel(1);
-    let (stopping, stopped) = sync_channel(1);
+/// Pauses Raft until the returned sender is dropped, so that no write completes.
+fn pause_writes(node: &Node) -> SyncSender<()> {
+    let (resume, resume_rx) = sync_channel(1);
+    let (paused_tx, paused_rx) = sync_channel(1);
     let raft = node.replica.raft.clone();
     node.runtime.spawn(async move {
-        crate::raft_types::look_at(&raft, move |_| {
-            stopping.send(()).unwrap();
-            // It ends when the other side is dropped.
-            let _ = held.recv();
+        crate::raft_types::with_raft_state(&raft, move |_| {
+            paused_tx.send(()).unwrap();
+            // Returns when the sender is dropped.
+            let _ = resume_rx.recv();
         })
         .await
     });
-    stopped.recv().unwrap();
-    go_on
+    paused_rx.recv().unwrap();
+    resume
 }
 
-/// Begins so many writes of `caller`, all at once.
+/// Starts `count` concurrent writes as `caller`.
 fn write(node: &Node, caller: &Caller, count: usize) -> Vec<JoinHandle<Result<Outcome, Error>>> {
     let write = |number| {
         let caller = caller.clone();
@@ -48,28 +48,28 @@ fn write(node: &Node, caller: &Caller, count: usize) -> Vec<JoinHandle<Result<Ou
 }
 
 #[test]
-fn a_greedy_client_is_refused_and_a_modest_one_never() {
-    let node = Node::start_alone(NOWHERE, |config| config.limits.max_inflight_requests = 300);
-    let waiting = || node.replica.service.vitals().waiting_writes;
-    let go_on = hold_writes(&node);
+fn fair_share_sheds_only_the_greedy_client() {
+    let node = Node::start_single_voter(NOWHERE, |config| config.limits.max_inflight_requests = 300);
+    let waiting = || node.replica.service.etcd_metrics().pending_writes;
+    let resume = pause_writes(&node);
     let greedy = write(&node, &from(&node, 1), 400);
-    // Each is refused at once, or waits for its outcome.
-    let refused = || greedy.iter().filter(|write| write.is_finished()).count();
-    eventually(|| refused() + waiting() == 400);
-    assert!((1..=399).contains(&refused()));
+    // Each write is either rejected immediately or pending.
+    let rejected = || greedy.iter().filter(|write| write.is_finished()).count();
+    eventually(|| rejected() + waiting() == 400);
+    assert!((1..=399).contains(&rejected()));
     let before = waiting();
     let modest = write(&node, &from(&node, 2), 10);
     eventually(|| waiting() == before + 10);
     assert!(modest.iter().all(|write| !write.is_finished()));
-    drop(go_on);
+    drop(resume);
     for write in modest {
         node.run(write).unwrap().unwrap();
     }
     for write in greedy {
         match node.run(write).unwrap() {
             Ok(_) => {}
-            Err(refusal @ Error::Overloaded { bound: crate::limit::Bound::Share, .. }) => {
-                assert!(refusal.to_string().starts_with("the client at 10.0.0.1 has "), "{refusal}");
+            Err(error @ Error::Overloaded { limit: crate::limit::LimitKind::FairShare, .. }) => {
+                assert!(error.to_string().starts_with("client 10.0.0.1 exceeds its fair share "), "{error}");
             }
             Err(other) => panic!("{other}"),
         }
@@ -78,22 +78,22 @@ fn a_greedy_client_is_refused_and_a_modest_one_never() {
 }
 
 #[test]
-fn a_limit_of_rate_holds_back_those_calls_of_each_caller_and_no_others() {
-    let writes = RateLimit { user: "*".to_owned(), class: Some(CallKind::Writes), per_second: 1 };
-    let node = Node::start_alone(NOWHERE, |config| config.limits.rates = vec![writes]);
+fn rate_limit_applies_per_caller_and_request_class() {
+    let writes = RateLimit { user: "*".to_owned(), class: Some(RequestClass::Writes), per_second: 1 };
+    let node = Node::start_single_voter(NOWHERE, |config| config.limits.rates = vec![writes]);
     let write = |caller: &Caller| node.run(caller.write(Command::put("k", "v")));
     for caller in [from(&node, 1), from(&node, 2)] {
         write(&caller).unwrap();
-        // A busy machine may take a second for a write, but not for each of many.
-        let refusal = (0..100).find_map(|_| write(&caller).err()).unwrap();
-        assert_eq!(refusal.code(), "throttled");
-        let all = RangeRequest::of(KeyRange::all());
+        // On a busy machine one write may take a second, but not every one of many.
+        let error = (0..100).find_map(|_| write(&caller).err()).unwrap();
+        assert_eq!(error.code(), "throttled");
+        let all = RangeRequest::new(KeyRange::all());
         node.run(caller.read(all, Consistency::Linearizable)).unwrap();
         let gone = node.run(caller.lease_revoke(7)).unwrap_err();
         assert!(matches!(gone, Error::LeaseNotFound { id: 7 }), "{gone}");
     }
-    // Callers who came by no connection are the node itself.
+    // Callers without a connection are internal, and are not rate-limited.
     for _ in 0..3 {
-        write(&node.anyone()).unwrap();
+        write(&node.anonymous()).unwrap();
     }
 }

@@ -1,5 +1,5 @@
-//! Whatever the configuration accepts, a node starts with; what it could not start with,
-//! the configuration refuses by the option's own name.
+//! A node must start with every configuration that validation accepts, and validation must name the offending
+//! option otherwise.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -11,7 +11,7 @@ use crate::config::{ConfigError, Limits, Options, ServeArgs};
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Every option that is a number, and the values that it may have beside suitable others.
+/// Every numeric option, and its valid range when the other options are compatible.
 const NUMBERS: [(&str, RangeInclusive<u64>); 36] = [
     ("heartbeat_interval_ms", 10..=60_000),
     ("election_timeout_min_ms", 20..=599_999),
@@ -50,7 +50,7 @@ const NUMBERS: [(&str, RangeInclusive<u64>); 36] = [
     ("corrupt_check_interval_ms", 0..=HOUR_MS),
     ("scrub_interval_seconds", 0..=365 * 24 * 3_600),
 ];
-/// The same, and zero for no bound.
+/// Like [`NUMBERS`], for the one option where zero additionally means unlimited.
 const RATE: (&str, RangeInclusive<u64>) = ("snapshot_rate_bytes_per_second", 64 << 10..=1 << 40);
 
 type Numbers = BTreeMap<&'static str, u64>;
@@ -62,8 +62,8 @@ fn load(numbers: &Numbers, data: &str) -> Result<Config, ConfigError> {
     Config::load(ServeArgs { options, ..ServeArgs::default() })
 }
 
-/// `numbers`, with those that depend on others raised or lowered until they suit.
-fn suited(mut numbers: Numbers) -> Numbers {
+/// Adjusts the options that depend on others until all of them are compatible.
+fn make_compatible(mut numbers: Numbers) -> Numbers {
     let at = |numbers: &Numbers, option| numbers[option];
     let heartbeat = at(&numbers, "heartbeat_interval_ms");
     let min = at(&numbers, "election_timeout_min_ms").max(2 * heartbeat);
@@ -83,7 +83,7 @@ fn suited(mut numbers: Numbers) -> Numbers {
     numbers
 }
 
-/// Each end of a range, its neighbour, and what lies between: as often small as large.
+/// Generates both ends of a range, their neighbours, and values of all magnitudes in between.
 fn within(range: RangeInclusive<u64>) -> impl Strategy<Value = u64> {
     let (low, high) = range.into_inner();
     let between = (0..64_u32, any::<u64>()).prop_map(move |(bits, any)| (any >> bits).clamp(low, high));
@@ -102,8 +102,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn raft_takes_whatever_the_configuration_accepts(numbers in numbers()) {
-        let config = load(&suited(numbers.clone()), "/data").unwrap();
+    fn raft_accepts_every_valid_config(numbers in numbers()) {
+        let config = load(&make_compatible(numbers.clone()), "/data").unwrap();
         prop_assert!(raft_config(&config).is_ok(), "{:?}", config);
         match load(&numbers, "/data") {
             Ok(config) => prop_assert!(raft_config(&config).is_ok(), "{:?}", config),
@@ -114,7 +114,7 @@ proptest! {
 }
 
 #[test]
-fn the_ranges_above_are_those_of_the_configuration() {
+fn listed_ranges_match_validation() {
     let defaults = toml::Table::try_from(Options::defaults()).unwrap();
     let bytes = |name: &str| name.contains("_bytes");
     let numeric = defaults.iter().filter(|(name, value)| value.is_integer() || bytes(name));
@@ -124,7 +124,7 @@ fn the_ranges_above_are_those_of_the_configuration() {
 
     for (option, range) in NUMBERS.into_iter().chain([RATE]) {
         let outside = range.start().checked_sub(1).into_iter().chain([range.end() + 1]);
-        // Beside others that leave the most room.
+        // Set all other options to their minimum, which constrains this one least.
         let low = |number| {
             let all = NUMBERS.into_iter().map(|(option, range)| (option, *range.start()));
             all.chain([(option, number)]).collect::<Numbers>()
@@ -135,26 +135,26 @@ fn the_ranges_above_are_those_of_the_configuration() {
             assert!(error.to_string().contains(option), "{option} = {number}: {error}");
         }
         for number in [*range.start(), *range.end()] {
-            load(&suited(low(number)), "/data").unwrap();
+            load(&make_compatible(low(number)), "/data").unwrap();
         }
     }
 }
 
 #[test]
-fn a_node_starts_and_writes_with_the_least_and_the_most_of_everything() {
+fn node_starts_with_minimum_and_maximum_settings() {
     let ends: [fn(&RangeInclusive<u64>) -> u64; 2] = [|range| *range.start(), |range| *range.end()];
     for end in ends {
         let numbers = NUMBERS.iter().map(|(option, range)| (*option, end(range))).collect();
-        let loaded = load(&suited(numbers), "/data").unwrap();
-        let node = Node::start_alone(NOWHERE, |config| {
-            // A time limit of a millisecond is accepted, and says nothing of the start.
+        let loaded = load(&make_compatible(numbers), "/data").unwrap();
+        let node = Node::start_single_voter(NOWHERE, |config| {
+            // A request timeout of 1 ms is valid, but would fail the write for reasons unrelated to startup.
             let limits = Limits { request_timeout: config.limits.request_timeout, ..loaded.limits.clone() };
             let data_dir = config.data_dir.clone();
             *config = Config { data_dir, limits, ..loaded };
-            // Nor does a reserve that no disk has, but for refusing writes.
+            // Likewise, a disk reserve larger than any disk would only reject writes.
             config.storage.disk_reserve_bytes = 0;
         });
-        node.run(node.anyone().write(Command::put("k", "v"))).unwrap();
+        node.run(node.anonymous().write(Command::put("k", "v"))).unwrap();
         node.run(node.replica.raft.shutdown()).unwrap();
     }
 }

@@ -1,27 +1,27 @@
-//! Watchers of a whole node: their tokens, permissions and limits.
+//! Watches on a full replica: tokens, permissions and limits.
 
-use super::authentication::{guarded, log_in, signing, with_names, with_token};
+use super::authentication::{jwt_options, log_in, with_auth, with_names, with_token};
 use super::*;
-use crate::auth::{AccessChange, AccessRefusal, Grant, ROOT, Right};
+use crate::auth::{AuthChange, AuthError, Permission, PermissionType, ROOT};
 use crate::command::{DeleteOp, Op, Txn};
-use crate::service::{NotWatched, Watches};
+use crate::service::{WatchCallError, Watches};
 use crate::watch::{CancelReason, WatchMessage, WatchRequest};
 
 fn key(name: &'static str) -> WatchRequest {
-    WatchRequest::of(KeyRange::One(name.into()))
+    WatchRequest::new(KeyRange::One(name.into()))
 }
 
 #[test]
-fn progress_follows_the_cancellation_of_a_watcher_whose_events_are_withheld() {
-    let node = guarded(|_| {});
+fn progress_follows_cancellation_of_forbidden_watcher() {
+    let node = with_auth(|_| {});
     let root = with_names(&node, &[ROOT], None);
-    let grant = Grant { keys: KeyRange::One("c".into()), permission: Right::ReadWrite };
+    let permission = Permission { keys: KeyRange::One("c".into()), permission: PermissionType::ReadWrite };
     for change in [
-        AccessChange::AddRole { name: "c".to_owned() },
-        AccessChange::GrantKeys { role: "c".to_owned(), grant },
-        AccessChange::GrantRole { user: "bob".to_owned(), role: "c".to_owned() },
+        AuthChange::AddRole { name: "c".to_owned() },
+        AuthChange::GrantKeys { role: "c".to_owned(), grant: permission },
+        AuthChange::GrantRole { user: "bob".to_owned(), role: "c".to_owned() },
     ] {
-        node.run(root.change_access(change)).unwrap();
+        node.run(root.change_auth(change)).unwrap();
     }
     let (mut watches, mut witness) = (with_names(&node, &["bob"], None).watches(), root.watches());
     for name in ["b", "c"] {
@@ -33,8 +33,8 @@ fn progress_follows_the_cancellation_of_a_watcher_whose_events_are_withheld() {
     // Once the witness has the event, it is in bob's queue too, and his progress is queued behind it.
     while !matches!(node.run(witness.next()), WatchMessage::Events { .. }) {}
     watches.request_progress();
-    let revoke = AccessChange::RevokeRole { user: "bob".to_owned(), role: "c".to_owned() };
-    node.run(root.change_access(revoke)).unwrap();
+    let revoke = AuthChange::RevokeRole { user: "bob".to_owned(), role: "c".to_owned() };
+    node.run(root.change_auth(revoke)).unwrap();
 
     let first = node.run(watches.next());
     assert!(
@@ -46,10 +46,10 @@ fn progress_follows_the_cancellation_of_a_watcher_whose_events_are_withheld() {
 
 /// Checks that a stream with one watcher of `b` cannot create another, and that the first continues.
 #[track_caller]
-fn assert_only_running_watcher_continues(node: &Node, mut watches: Watches, expected: AccessRefusal) {
+fn assert_only_running_watcher_continues(node: &Node, mut watches: Watches, expected: AuthError) {
     let second = node.run(watches.create(WatchRequest { from: Some(1), ..key("b") }));
     assert!(
-        matches!(second, Err(NotWatched::Failed(Error::Access(refusal))) if refusal == expected),
+        matches!(second, Err(WatchCallError::Failed(Error::Access(error))) if error == expected),
         "{second:?}"
     );
     node.run(with_names(node, &[ROOT], None).write(Command::put("b", "v"))).unwrap();
@@ -59,36 +59,36 @@ fn assert_only_running_watcher_continues(node: &Node, mut watches: Watches, expe
 
 #[test]
 fn expired_token_creates_no_watcher_on_an_open_stream() {
-    let node = guarded(|_| {});
+    let node = with_auth(|_| {});
     let mut watches = with_token(&node, &log_in(&node, "bob", "bob").unwrap()).watches();
     node.run(watches.create(key("b"))).unwrap();
     node.replica.store.tokens().set_ttl(Duration::ZERO);
-    assert_only_running_watcher_continues(&node, watches, AccessRefusal::InvalidToken);
+    assert_only_running_watcher_continues(&node, watches, AuthError::InvalidToken);
 }
 
 #[test]
 fn outdated_signed_token_creates_no_watcher_on_an_open_stream() {
     let dir = tempfile::tempdir().unwrap();
-    let node = guarded(|config| config.security.auth_token = signing(dir.path()));
+    let node = with_auth(|config| config.security.auth_token = jwt_options(dir.path()));
     let mut watches = with_token(&node, &log_in(&node, "bob", "bob").unwrap()).watches();
     node.run(watches.create(key("b"))).unwrap();
-    let change = AccessChange::AddRole { name: "other".to_owned() };
-    node.run(with_names(&node, &[ROOT], None).change_access(change)).unwrap();
-    assert_only_running_watcher_continues(&node, watches, AccessRefusal::OldRevision);
+    let change = AuthChange::AddRole { name: "other".to_owned() };
+    node.run(with_names(&node, &[ROOT], None).change_auth(change)).unwrap();
+    assert_only_running_watcher_continues(&node, watches, AuthError::OldRevision);
 }
 
 #[test]
 fn fragments_exceed_the_value_limit_by_at_most_512_kib() {
-    let node = Node::start_alone(NOWHERE, |config| config.limits.max_value_bytes = 200_000);
-    let caller = node.anyone();
+    let node = Node::start_single_voter(NOWHERE, |config| config.limits.max_value_bytes = 200_000);
+    let caller = node.anonymous();
     for nth in 0..12 {
         node.run(caller.write(Command::put(format!("k{nth}"), vec![0; 70_000]))).unwrap();
     }
     let mut watches = caller.watches();
-    let request = WatchRequest { with_previous: true, fragment: true, ..WatchRequest::of(KeyRange::all()) };
+    let request = WatchRequest { with_previous: true, fragment: true, ..WatchRequest::new(KeyRange::all()) };
     node.run(watches.create(request)).unwrap();
     let delete = Op::Delete(DeleteOp { keys: KeyRange::all(), want_previous: false });
-    node.run(caller.txn(Txn::of(delete), None, Consistency::Linearizable)).unwrap();
+    node.run(caller.txn(Txn::from_op(delete), None, Consistency::Linearizable)).unwrap();
     node.run(watches.next());
     let WatchMessage::Events { events, more, .. } = node.run(watches.next()) else { panic!("no events") };
     assert_eq!((events.len(), more), (10, true));

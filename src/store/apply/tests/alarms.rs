@@ -1,4 +1,4 @@
-//! What raised alarms forbid, and what goes on.
+//! Tests which writes an active alarm rejects and which it allows.
 
 use super::*;
 use crate::command::{DeleteOp, PutOp, Txn};
@@ -8,7 +8,7 @@ const NO_SPACE: AlarmKind = AlarmKind::NoSpace;
 const CORRUPT: AlarmKind = AlarmKind::Corrupt;
 
 fn alarm(kind: AlarmKind, member: u64, raised: bool) -> Command {
-    Command::of(Write::Alarm { kind, member, raised })
+    Command::new(Write::Alarm { kind, member, raised })
 }
 
 fn raise(machine: &Machine, kind: AlarmKind, member: u64) -> OutcomeResult {
@@ -40,42 +40,41 @@ fn delete_op() -> Op {
 }
 
 fn txn(success: Vec<Op>, failure: Vec<Op>) -> Command {
-    Command::of(Write::Txn(Txn { compares: Vec::new(), success, failure }))
+    Command::new(Write::Txn(Txn { compares: Vec::new(), success, failure }))
 }
 
-/// What takes room, also if only in a branch that is not taken.
+/// Returns commands that add data, even if only in a branch that is not taken.
 fn storing() -> Vec<Command> {
     vec![
         Command::put("k", "v"),
         Command::put("k", "v").only_if(Condition::Exists),
-        Command::of(Write::LeaseGrant { id: 9, ttl: 60 }),
+        Command::new(Write::LeaseGrant { id: 9, ttl: 60 }),
         txn(vec![put_op()], Vec::new()),
         txn(vec![delete_op()], vec![put_op()]),
         txn(vec![Op::Txn(Txn { failure: vec![put_op()], ..Txn::default() })], Vec::new()),
     ]
 }
 
-/// What changes something without taking room. All of it works after one lease,
-/// 7, was granted and a key was set.
+/// Returns commands that change state without adding data. They succeed once lease 7 and one key exist.
 fn removing() -> Vec<Command> {
     vec![
-        Command::of(Write::Compact { revision: 2 }),
-        Command::of(Write::BumpRevision { revision: 9 }),
-        txn(vec![delete_op(), Op::Range(RangeRequest::of(KeyRange::all()))], Vec::new()),
+        Command::new(Write::Compact { revision: 2 }),
+        Command::new(Write::BumpRevision { revision: 9 }),
+        txn(vec![delete_op(), Op::Range(RangeRequest::new(KeyRange::all()))], Vec::new()),
         Command::delete("k"),
-        Command::of(Write::LeaseRevoke { id: 7 }),
+        Command::new(Write::LeaseRevoke { id: 7 }),
     ]
 }
 
 fn filled() -> Machine {
     let machine = Machine::new();
     machine.put("k", "v");
-    machine.run(&Command::of(Write::LeaseGrant { id: 7, ttl: 60 }));
+    machine.run(&Command::new(Write::LeaseGrant { id: 7, ttl: 60 }));
     machine
 }
 
 #[test]
-fn alarms_are_kept_by_kind_and_member_and_take_no_revision() {
+fn alarms_persist_by_kind_and_member_without_revision() {
     let mut machine = Machine::new();
     assert_eq!(machine.run(&alarm(CORRUPT, 1, true)), outcome(1, set_before(false)));
     for member in [3, 0] {
@@ -95,7 +94,7 @@ fn alarms_are_kept_by_kind_and_member_and_take_no_revision() {
 }
 
 #[test]
-fn a_session_that_is_dropped_raises_nothing() {
+fn dropped_session_raises_no_alarm() {
     let machine = Machine::new();
     let mut session = machine.store().begin();
     session.set_alarm(Alarm { kind: NO_SPACE, member: 1 }, true);
@@ -105,7 +104,7 @@ fn a_session_that_is_dropped_raises_nothing() {
 }
 
 #[test]
-fn without_space_nothing_is_stored_and_the_rest_goes_on() {
+fn nospace_alarm_rejects_only_writes_that_add_data() {
     let machine = filled();
     raise(&machine, NO_SPACE, 3);
     let hash = machine.store().state_hash();
@@ -113,7 +112,7 @@ fn without_space_nothing_is_stored_and_the_rest_goes_on() {
         assert_eq!(machine.run(&command), outcome(2, no_space(3)), "{command:?}");
     }
     assert_eq!(machine.store().state_hash(), hash);
-    let renewed = machine.run(&Command::of(Write::LeaseRenew { ids: vec![7] })).result;
+    let renewed = machine.run(&Command::new(Write::LeaseRenew { ids: vec![7] })).result;
     assert_eq!(renewed, OutcomeResult::LeasesRenewed { ttls: vec![60] });
     for command in removing() {
         let result = machine.run(&command).result;
@@ -123,7 +122,7 @@ fn without_space_nothing_is_stored_and_the_rest_goes_on() {
 }
 
 #[test]
-fn every_alarm_of_a_kind_has_to_be_disarmed() {
+fn writes_resume_only_after_all_alarms_are_disarmed() {
     let machine = Machine::new();
     raise(&machine, NO_SPACE, 3);
     raise(&machine, NO_SPACE, 0);
@@ -135,7 +134,7 @@ fn every_alarm_of_a_kind_has_to_be_disarmed() {
 }
 
 #[test]
-fn damaged_data_is_not_changed_at_all() {
+fn corrupt_alarm_rejects_all_changes() {
     let machine = filled();
     raise(&machine, NO_SPACE, 1);
     raise(&machine, CORRUPT, 2);
@@ -143,8 +142,8 @@ fn damaged_data_is_not_changed_at_all() {
     for command in storing().into_iter().chain(removing()) {
         assert_eq!(machine.run(&command), outcome(2, corrupt(2)), "{command:?}");
     }
-    // Time passes, but it ends nothing.
-    let tick = |clock| Command::of(Write::LeaseTick { term: TERM, clock, expired: vec![7] });
+    // The lease clock advances, but no lease expires.
+    let tick = |clock| Command::new(Write::LeaseTick { term: TERM, clock, expired: vec![7] });
     machine.run(&tick(200_000));
     assert_eq!(machine.store().lease_clock().unwrap(), 200_000);
     assert!(machine.store().lease(7).unwrap().is_some());
@@ -156,7 +155,7 @@ fn damaged_data_is_not_changed_at_all() {
 }
 
 #[test]
-fn an_alarm_counts_from_its_place_in_the_batch() {
+fn alarm_takes_effect_within_batch() {
     let machine = Machine::new();
     let put = || Command::put("k", "v").encode();
     let outcomes = machine.batch(&[
@@ -186,42 +185,42 @@ fn an_alarm_counts_from_its_place_in_the_batch() {
 }
 
 #[test]
-fn a_refusal_by_an_alarm_uses_up_no_token_and_a_known_answer_is_repeated() {
+fn alarm_rejection_is_not_cached_and_cached_outcome_is_replayed() {
     let machine = Machine::new();
-    let done = once("done", 0, 1000, Command::put("k", "1"));
+    let done = idempotent("done", 0, 1000, Command::put("k", "1"));
     let first = machine.run(&done);
     raise(&machine, NO_SPACE, 1);
-    let later = once("later", 5, 1000, Command::put("k", "2"));
+    let later = idempotent("later", 5, 1000, Command::put("k", "2"));
     assert_eq!(machine.run(&later), outcome(2, no_space(1)));
-    assert_eq!((machine.entries(), machine.book()), ((1, 1), (5, 1)));
+    assert_eq!((machine.entries(), machine.dedup_state()), ((1, 1), (5, 1)));
     assert_eq!(machine.run(&done), first);
     disarm(&machine, NO_SPACE, 1);
     assert_eq!(machine.run(&later), outcome(3, set(false, 2)));
 }
 
 #[test]
-fn an_expired_token_that_an_alarm_keeps_out_is_forgotten_whole_and_once() {
+fn expired_key_rejected_by_alarm_is_evicted_once() {
     let machine = Machine::new();
     let tokens = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
     for token in tokens {
-        machine.run(&once(token, 0, 10, Command::put("k", "v")));
+        machine.run(&idempotent(token, 0, 10, Command::put("k", "v")));
     }
     raise(&machine, NO_SPACE, 1);
-    // The first eight are cleared, the last is asked for again, and one is left.
-    let again = once("9", 1000, 10, Command::put("k", "v"));
+    // The first eight are cleared, the last is retried, and one remains.
+    let again = idempotent("9", 1000, 10, Command::put("k", "v"));
     assert_eq!(machine.run(&again), outcome(11, no_space(1)));
-    assert_eq!((machine.entries(), machine.book()), ((1, 1), (1000, 1)));
+    assert_eq!((machine.entries(), machine.dedup_state()), ((1, 1), (1000, 1)));
     for _ in 0..2 {
         assert_eq!(machine.run(&again), outcome(11, no_space(1)));
-        assert_eq!((machine.entries(), machine.book()), ((0, 0), (1000, 0)));
+        assert_eq!((machine.entries(), machine.dedup_state()), ((0, 0), (1000, 0)));
     }
     disarm(&machine, NO_SPACE, 1);
     assert_eq!(machine.run(&again), outcome(12, set(false, 11)));
-    assert_eq!((machine.entries(), machine.book()), ((1, 1), (1000, 1)));
+    assert_eq!((machine.entries(), machine.dedup_state()), ((1, 1), (1000, 1)));
 }
 
 #[test]
-fn a_full_disk_forbids_what_the_alarm_of_an_operator_does_and_ends_apart_from_it() {
+fn low_disk_alarm_acts_like_nospace_and_clears_separately() {
     let machine = filled();
     raise(&machine, AlarmKind::LowDisk, 2);
     for command in storing() {

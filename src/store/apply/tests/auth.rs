@@ -1,135 +1,137 @@
-//! Callers are judged where commands are applied, before anything else.
+//! Tests that apply authorizes each command before anything else.
 
 use super::*;
-use crate::auth::{AccessChange, Author, Grant, Right};
+use crate::auth::{AuthChange, Permission, PermissionType, Principal};
 use crate::keyspace::KeyRange;
 
 fn text(text: &str) -> String {
     text.to_owned()
 }
 
-fn change(change: AccessChange) -> Command {
-    Command::of(Write::Access(change)).by(Author::Operator)
+fn change(change: AuthChange) -> Command {
+    Command::new(Write::Access(change)).with_principal(Principal::Operator)
 }
 
 fn add_user(name: &str) -> Command {
-    change(AccessChange::AddUser { name: text(name), hash: text("hash"), no_password: false })
+    change(AuthChange::AddUser { name: text(name), hash: text("hash"), no_password: false })
 }
 
 fn grant_role(user: &str, role: &str) -> Command {
-    change(AccessChange::GrantRole { user: text(user), role: text(role) })
+    change(AuthChange::GrantRole { user: text(user), role: text(role) })
 }
 
-/// A user as of the revision of the rules that [`guarded`] ends with.
-fn by(name: &str) -> Author {
-    Author::User { name: text(name), at: GUARDED }
+/// Returns a principal authenticated at the final auth revision of [`with_auth`].
+fn by(name: &str) -> Principal {
+    Principal::User { name: text(name), at: AUTH_REVISION }
 }
 
-const GUARDED: u64 = 8;
+const AUTH_REVISION: u64 = 8;
 
-/// A machine that requires a login: `bob` may write keys that begin with `b`.
-fn guarded() -> Machine {
+/// Returns a machine with authentication enabled, on which `bob` may write keys with the prefix `b`.
+fn with_auth() -> Machine {
     let machine = Machine::new();
-    let grant = Grant { keys: KeyRange::prefix("b"), permission: Right::Write };
+    let grant = Permission { keys: KeyRange::prefix("b"), permission: PermissionType::Write };
     let outcomes = machine.batch(
         &[
             add_user("root"),
             grant_role("root", "root"),
             add_user("bob"),
             add_user("eve"),
-            change(AccessChange::AddRole { name: text("r") }),
+            change(AuthChange::AddRole { name: text("r") }),
             grant_role("bob", "r"),
-            change(AccessChange::GrantKeys { role: text("r"), grant }),
-            change(AccessChange::Enable),
+            change(AuthChange::GrantKeys { role: text("r"), grant }),
+            change(AuthChange::Enable),
         ]
         .map(|command| command.encode()),
     );
     assert!(outcomes.iter().all(|outcome| outcome.result == OutcomeResult::Nothing), "{outcomes:?}");
-    assert_eq!(stored_rules(machine.store()).unwrap().revision(), GUARDED);
+    assert_eq!(load_auth_store(machine.store()).unwrap().revision(), AUTH_REVISION);
     machine
 }
 
-fn refused(refusal: AccessRefusal) -> OutcomeResult {
-    OutcomeResult::Rejected(Rejection::Access(refusal))
+fn rejected(denial: AuthError) -> OutcomeResult {
+    OutcomeResult::Rejected(Rejection::Access(denial))
 }
 
 #[test]
-fn rules_are_kept_by_the_store() {
-    let mut machine = guarded();
-    assert_eq!(machine.store().revision(), 1, "they take no revision");
+fn auth_store_survives_restart() {
+    let mut machine = with_auth();
+    assert_eq!(machine.store().revision(), 1, "auth changes consume no revision");
     machine.restart();
-    let put = |key: &'static str, author| machine.run(&Command::put(key, "v").by(author)).result;
+    let put =
+        |key: &'static str, principal| machine.run(&Command::put(key, "v").with_principal(principal)).result;
     assert_eq!(put("b", by("bob")), set(true, 1));
-    assert_eq!(put("c", by("bob")), refused(AccessRefusal::Denied));
-    assert_eq!(put("b", by("eve")), refused(AccessRefusal::Denied));
-    assert_eq!(put("b", by("nobody")), refused(AccessRefusal::InvalidToken));
-    assert_eq!(put("b", Author::Anonymous), refused(AccessRefusal::Anonymous));
-    assert_eq!((put("c", by("root")), put("d", Author::Operator)), (set(true, 1), set(true, 1)));
+    assert_eq!(put("c", by("bob")), rejected(AuthError::Denied));
+    assert_eq!(put("b", by("eve")), rejected(AuthError::Denied));
+    assert_eq!(put("b", by("nobody")), rejected(AuthError::InvalidToken));
+    assert_eq!(put("b", Principal::Anonymous), rejected(AuthError::Anonymous));
+    assert_eq!((put("c", by("root")), put("d", Principal::Operator)), (set(true, 1), set(true, 1)));
 }
 
 #[test]
-fn a_right_that_was_taken_away_on_the_way_counts_no_more() {
-    let machine = guarded();
-    let revoke = change(AccessChange::RevokeRole { user: text("bob"), role: text("r") });
-    let put = Command::put("b", "v").by(by("bob"));
+fn permission_revoked_earlier_in_batch_is_denied() {
+    let machine = with_auth();
+    let revoke = change(AuthChange::RevokeRole { user: text("bob"), role: text("r") });
+    let put = Command::put("b", "v").with_principal(by("bob"));
     let outcomes = machine.batch(&[put.encode(), revoke.encode(), put.encode()]);
     let results: Vec<_> = outcomes.into_iter().map(|outcome| outcome.result).collect();
-    assert_eq!(results, [set(true, 1), OutcomeResult::Nothing, refused(AccessRefusal::Denied)]);
+    assert_eq!(results, [set(true, 1), OutcomeResult::Nothing, rejected(AuthError::Denied)]);
 }
 
 #[test]
-fn no_alarm_and_no_remembered_answer_leads_past_the_rules() {
-    let machine = guarded();
-    let put = |name| once("token", 1, 100, Command::put("b", "v").by(by(name)));
+fn alarms_and_cached_outcomes_do_not_bypass_authorization() {
+    let machine = with_auth();
+    let put = |name| idempotent("token", 1, 100, Command::put("b", "v").with_principal(by(name)));
     assert_eq!(machine.run(&put("bob")).result, set(true, 1));
-    assert_eq!(machine.run(&put("bob")).result, set(true, 1), "his own answer");
-    assert_eq!(machine.run(&put("eve")).result, refused(AccessRefusal::Denied));
-    let another = OutcomeResult::Rejected(Rejection::IdempotencyMismatch);
-    assert_eq!(machine.run(&put("root")).result, another, "nobody hears what somebody else was told");
+    assert_eq!(machine.run(&put("bob")).result, set(true, 1), "a retry returns the cached outcome");
+    assert_eq!(machine.run(&put("eve")).result, rejected(AuthError::Denied));
+    let mismatch = OutcomeResult::Rejected(Rejection::IdempotencyMismatch);
+    assert_eq!(machine.run(&put("root")).result, mismatch, "another user never gets the cached outcome");
     for kind in [AlarmKind::NoSpace, AlarmKind::Corrupt] {
-        machine.run(&Command::of(Write::Alarm { kind, member: 7, raised: true }).by(Author::Operator));
-        let denied = machine.run(&Command::put("b", "v").by(by("eve"))).result;
-        assert_eq!(denied, refused(AccessRefusal::Denied), "{kind:?}");
-        // Who may do what is needed most when something is wrong.
+        machine.run(
+            &Command::new(Write::Alarm { kind, member: 7, raised: true }).with_principal(Principal::Operator),
+        );
+        let denied = machine.run(&Command::put("b", "v").with_principal(by("eve"))).result;
+        assert_eq!(denied, rejected(AuthError::Denied), "{kind:?}");
+        // Auth changes must keep working under an alarm, when they are needed most.
         let name = format!("{kind:?}");
-        let added = machine.run(&change(AccessChange::AddRole { name }));
+        let added = machine.run(&change(AuthChange::AddRole { name }));
         assert_eq!(added.result, OutcomeResult::Nothing);
         assert_eq!(
-            machine.run(&Command::of(Write::Alarm { kind, member: 7, raised: false })).result,
-            refused(AccessRefusal::Anonymous)
+            machine.run(&Command::new(Write::Alarm { kind, member: 7, raised: false })).result,
+            rejected(AuthError::Anonymous)
         );
     }
 }
 
 #[test]
-fn a_lease_is_ended_by_who_may_write_all_of_its_keys() {
-    let machine = guarded();
+fn lease_revoke_requires_write_permission_on_all_keys() {
+    let machine = with_auth();
     let put = |key: &'static str| Write::Put { key: key.into(), value: Bytes::new(), lease: 7 };
-    let run = |write, author| machine.run(&Command::of(write).by(author)).result;
+    let run = |write, principal| machine.run(&Command::new(write).with_principal(principal)).result;
     run(Write::LeaseGrant { id: 7, ttl: 60 }, by("eve"));
     run(put("b"), by("bob"));
-    assert_eq!(run(Write::LeaseRevoke { id: 7 }, by("eve")), refused(AccessRefusal::Denied));
+    assert_eq!(run(Write::LeaseRevoke { id: 7 }, by("eve")), rejected(AuthError::Denied));
     run(put("c"), by("root"));
-    assert_eq!(run(put("ba"), by("bob")), refused(AccessRefusal::Denied), "c would live on by it");
-    assert_eq!(run(Write::LeaseRevoke { id: 7 }, by("bob")), refused(AccessRefusal::Denied));
+    assert_eq!(run(put("ba"), by("bob")), rejected(AuthError::Denied), "the lease also holds c");
+    assert_eq!(run(Write::LeaseRevoke { id: 7 }, by("bob")), rejected(AuthError::Denied));
     assert_eq!(machine.value("b"), Some(Bytes::new()));
     assert_eq!(run(Write::LeaseRevoke { id: 7 }, by("root")), OutcomeResult::LeaseRevoked { more: false });
 }
 
 #[test]
-fn a_login_makes_a_token_known_unless_the_user_has_changed() {
-    let machine = guarded();
-    let rules = Arc::new(stored_rules(machine.store()).unwrap());
-    let mut access = Access { rules, logins: Vec::new() };
+fn login_is_rejected_if_user_changed() {
+    let machine = with_auth();
+    let auth_store = Arc::new(load_auth_store(machine.store()).unwrap());
+    let mut auth = AuthBatch { auth_store, logins: Vec::new() };
     let mut session = machine.store().begin();
-    let mut run =
-        |command: &Command| apply_with(&mut session, &mut access, &command.encode()).unwrap().result;
-    let login = |name: &str, at| Command::of(Write::Login { name: text(name), token: "t".into(), at });
-    assert_eq!(run(&login("bob", GUARDED)), OutcomeResult::Nothing);
-    run(&change(AccessChange::SetPassword { name: text("bob"), hash: text("new") }));
-    assert_eq!(run(&login("bob", GUARDED)), refused(AccessRefusal::WrongPassword));
-    assert_eq!(run(&login("nobody", GUARDED)), refused(AccessRefusal::WrongPassword));
-    run(&change(AccessChange::Disable));
-    assert_eq!(run(&login("bob", GUARDED + 2)), refused(AccessRefusal::NotEnabled));
-    assert_eq!(access.logins, [Login { token: "t".into(), name: text("bob"), at: GUARDED }]);
+    let mut run = |command: &Command| apply_with(&mut session, &mut auth, &command.encode()).unwrap().result;
+    let login = |name: &str, at| Command::new(Write::Login { name: text(name), token: "t".into(), at });
+    assert_eq!(run(&login("bob", AUTH_REVISION)), OutcomeResult::Nothing);
+    run(&change(AuthChange::SetPassword { name: text("bob"), hash: text("new") }));
+    assert_eq!(run(&login("bob", AUTH_REVISION)), rejected(AuthError::WrongPassword));
+    assert_eq!(run(&login("nobody", AUTH_REVISION)), rejected(AuthError::WrongPassword));
+    run(&change(AuthChange::Disable));
+    assert_eq!(run(&login("bob", AUTH_REVISION + 2)), rejected(AuthError::NotEnabled));
+    assert_eq!(auth.logins, [Login { token: "t".into(), name: text("bob"), at: AUTH_REVISION }]);
 }

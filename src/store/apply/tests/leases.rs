@@ -1,4 +1,4 @@
-//! What the commands of leases do to leases, their keys and their clock.
+//! Tests the effect of lease commands on leases, their keys and the lease clock.
 
 use super::*;
 use crate::command::{PutOp, Txn};
@@ -8,24 +8,24 @@ use crate::store::lease_table::SLACK_MS;
 use crate::store::lease_table::expiry;
 
 fn grant(machine: &Machine, id: i64, ttl: i64) -> OutcomeResult {
-    machine.run(&Command::of(Write::LeaseGrant { id, ttl })).result
+    machine.run(&Command::new(Write::LeaseGrant { id, ttl })).result
 }
 
 fn attach(machine: &Machine, key: &'static str, lease: i64) -> OutcomeResult {
-    machine.run(&Command::of(Write::Put { key: key.into(), value: "v".into(), lease })).result
+    machine.run(&Command::new(Write::Put { key: key.into(), value: "v".into(), lease })).result
 }
 
 fn revoke(machine: &Machine, id: i64) -> Outcome {
-    machine.run(&Command::of(Write::LeaseRevoke { id }))
+    machine.run(&Command::new(Write::LeaseRevoke { id }))
 }
 
 fn renew(machine: &Machine, ids: &[i64]) -> OutcomeResult {
-    machine.run(&Command::of(Write::LeaseRenew { ids: ids.to_vec() })).result
+    machine.run(&Command::new(Write::LeaseRenew { ids: ids.to_vec() })).result
 }
 
 fn tick(machine: &Machine, term: u64, clock: u64, expired: &[i64]) {
     let write = Write::LeaseTick { term, clock, expired: expired.to_vec() };
-    assert_eq!(machine.run(&Command::of(write)).result, OutcomeResult::Nothing);
+    assert_eq!(machine.run(&Command::new(write)).result, OutcomeResult::Nothing);
 }
 
 fn lease(machine: &Machine, id: i64) -> Option<Lease> {
@@ -40,29 +40,29 @@ fn no_lease(id: i64) -> OutcomeResult {
     OutcomeResult::Rejected(Rejection::LeaseNotFound { id })
 }
 
-/// Attaches so many keys in batches.
+/// Attaches `count` keys to a lease, in batches.
 fn attach_many(machine: &Machine, id: i64, count: usize) {
     let keys: Vec<_> = (0..count).map(|number| Bytes::from(format!("key {number:05}"))).collect();
     for keys in keys.chunks(500) {
         let put = |key: &Bytes| {
-            Command::of(Write::Put { key: key.clone(), value: Bytes::new(), lease: id }).encode()
+            Command::new(Write::Put { key: key.clone(), value: Bytes::new(), lease: id }).encode()
         };
         machine.batch(&keys.iter().map(put).collect::<Vec<_>>());
     }
 }
 
 #[test]
-fn a_grant_raises_a_short_time_to_live_and_refuses_an_id_that_is_taken() {
+fn grant_enforces_min_ttl_and_rejects_duplicate_id() {
     let machine = Machine::new();
     assert_eq!(grant(&machine, 7, -3), OutcomeResult::LeaseGranted { id: 7, ttl: MIN_LEASE_TTL });
     assert_eq!(grant(&machine, 7, 60), OutcomeResult::Rejected(Rejection::LeaseExists { id: 7 }));
     let granted = Lease { id: 7, ttl: 2, expires_at: 2_000 + SLACK_MS, ending: false };
     assert_eq!(lease(&machine, 7), Some(granted));
-    assert_eq!(machine.store().revision(), 1, "a lease is not a change of a key");
+    assert_eq!(machine.store().revision(), 1, "a grant consumes no revision");
 }
 
 #[test]
-fn a_key_belongs_to_the_lease_that_it_was_last_set_with() {
+fn key_belongs_to_lease_of_last_put() {
     let mut machine = Machine::new();
     assert_eq!(attach(&machine, "k", 7), no_lease(7));
     grant(&machine, 7, 60);
@@ -80,19 +80,19 @@ fn a_key_belongs_to_the_lease_that_it_was_last_set_with() {
 }
 
 #[test]
-fn a_transaction_with_an_unknown_lease_changes_nothing() {
+fn txn_with_unknown_lease_changes_nothing() {
     let machine = Machine::new();
     let put = |key: &'static str, lease| {
         let value = Some(Bytes::new());
         Op::Put(PutOp { key: key.into(), value, lease: Some(lease), want_previous: false })
     };
     let txn = Txn { success: vec![put("a", 0), put("b", 7)], ..Txn::default() };
-    assert_eq!(machine.run(&Command::of(Write::Txn(txn))), outcome(1, no_lease(7)));
+    assert_eq!(machine.run(&Command::new(Write::Txn(txn))), outcome(1, no_lease(7)));
     assert_eq!(machine.value("a"), None);
 }
 
 #[test]
-fn revoking_removes_the_keys_in_order_at_one_revision() {
+fn revoke_deletes_keys_in_order_at_one_revision() {
     let machine = Machine::new();
     grant(&machine, 7, 60);
     for key in ["b", "a", "c"] {
@@ -109,30 +109,30 @@ fn revoking_removes_the_keys_in_order_at_one_revision() {
 }
 
 #[test]
-fn a_lease_with_very_many_keys_ends_at_once_and_loses_them_bit_by_bit() {
+fn large_lease_is_revoked_at_once_and_deleted_incrementally() {
     let mut machine = Machine::new();
     grant(&machine, 7, 60);
     attach_many(&machine, 7, 2 * MAX_KEYS_REVOKED + 1);
     assert_eq!(revoke(&machine, 7).result, OutcomeResult::LeaseRevoked { more: true });
-    let left = 2 * MAX_KEYS_REVOKED + 1 - KEYS_IN_PART;
-    assert_eq!(keys(&machine, 7).len(), left);
-    // It has ended for all but whoever removes the rest.
+    let remaining = 2 * MAX_KEYS_REVOKED + 1 - KEYS_PER_REVOKE_STEP;
+    assert_eq!(keys(&machine, 7).len(), remaining);
+    // The lease now behaves as revoked, although its remaining keys are still being deleted.
     assert_eq!(renew(&machine, &[7]), OutcomeResult::LeasesRenewed { ttls: vec![0] });
     assert_eq!(attach(&machine, "late", 7), no_lease(7));
     assert_eq!(grant(&machine, 7, 60), OutcomeResult::Rejected(Rejection::LeaseExists { id: 7 }));
     tick(&machine, TERM, 1, &[7]);
-    assert_eq!(keys(&machine, 7).len(), left - KEYS_IN_PART);
+    assert_eq!(keys(&machine, 7).len(), remaining - KEYS_PER_REVOKE_STEP);
     machine.restart();
-    // A part for each time that it is named, and of all no more than a command may remove.
+    // One step for each time the lease is listed, up to the per-command limit.
     tick(&machine, TERM, 2, &[7, 7]);
-    let left = left - 3 * KEYS_IN_PART;
-    assert_eq!(keys(&machine, 7).len(), left);
+    let remaining = remaining - 3 * KEYS_PER_REVOKE_STEP;
+    assert_eq!(keys(&machine, 7).len(), remaining);
     tick(&machine, TERM, 3, &[7; 50]);
-    assert_eq!(keys(&machine, 7).len(), left - MAX_KEYS_REVOKED);
+    assert_eq!(keys(&machine, 7).len(), remaining - MAX_KEYS_REVOKED);
     tick(&machine, TERM, 4, &[7; 50]);
     assert_eq!((keys(&machine, 7).len(), lease(&machine, 7)), (0, None));
 
-    // The same id begins anew, with keys that come before those.
+    // The id can be reused, even with keys that sort before the deleted ones.
     grant(&machine, 7, 60);
     attach(&machine, "a", 7);
     assert_eq!(revoke(&machine, 7).result, OutcomeResult::LeaseRevoked { more: false });
@@ -140,14 +140,14 @@ fn a_lease_with_very_many_keys_ends_at_once_and_loses_them_bit_by_bit() {
 }
 
 #[test]
-fn a_lease_loses_its_keys_at_one_revision_unless_they_are_very_many() {
+fn lease_expiry_deletes_keys_at_one_revision() {
     let machine = Machine::new();
     for (id, prefix) in [(1, "a"), (2, "b")] {
         grant(&machine, id, 2);
         for part in 0..6 {
             let put = |number| {
                 let key = Bytes::from(format!("{prefix}{part}{number:03}"));
-                Command::of(Write::Put { key, value: Bytes::new(), lease: id }).encode()
+                Command::new(Write::Put { key, value: Bytes::new(), lease: id }).encode()
             };
             machine.batch(&(0..100).map(put).collect::<Vec<_>>());
         }
@@ -155,16 +155,16 @@ fn a_lease_loses_its_keys_at_one_revision_unless_they_are_very_many() {
     let before = machine.store().revision();
     tick(&machine, TERM, 9_000, &[1, 2]);
     assert_eq!((machine.store().revision(), lease(&machine, 1)), (before + 1, None));
-    // There was no room for all of the second's, so it waits.
+    // The second lease's keys exceeded the remaining budget, so it is deferred.
     assert_eq!((lease(&machine, 2).map(|lease| lease.ending), keys(&machine, 2).len()), (Some(false), 600));
     tick(&machine, TERM, 9_000, &[2]);
     assert_eq!((machine.store().revision(), lease(&machine, 2)), (before + 2, None));
 }
 
 #[test]
-fn one_command_ends_no_more_than_it_may() {
+fn tick_respects_lease_and_key_limits() {
     let machine = Machine::new();
-    let ids: Vec<i64> = (1..=MAX_LEASES_ENDED as i64 + 1).collect();
+    let ids: Vec<i64> = (1..=MAX_LEASES_EXPIRED as i64 + 1).collect();
     for id in &ids {
         grant(&machine, *id, 2);
     }
@@ -182,12 +182,12 @@ fn one_command_ends_no_more_than_it_may() {
 }
 
 #[test]
-fn a_renewal_that_the_log_holds_first_saves_the_lease() {
+fn renewal_earlier_in_log_prevents_expiry() {
     let machine = Machine::new();
     grant(&machine, 7, 2);
     let due = 2_000 + SLACK_MS;
     tick(&machine, TERM, due - 1, &[7]);
-    assert!(lease(&machine, 7).is_some(), "not due, whatever the leader held it for");
+    assert!(lease(&machine, 7).is_some(), "the lease is not due, even though the leader listed it");
     assert_eq!(renew(&machine, &[8, 7, 7]), OutcomeResult::LeasesRenewed { ttls: vec![0, 2, 2] });
     tick(&machine, TERM, due, &[7]);
     assert_eq!(lease(&machine, 7).map(|lease| lease.expires_at), Some(2 * due - 1));
@@ -197,7 +197,7 @@ fn a_renewal_that_the_log_holds_first_saves_the_lease() {
 }
 
 #[test]
-fn the_clock_obeys_the_leader_of_the_term_and_never_goes_back() {
+fn lease_clock_is_monotonic_and_ignores_other_terms() {
     let machine = Machine::new();
     grant(&machine, 7, 2);
     for other in [TERM - 1, TERM + 1] {
@@ -210,7 +210,7 @@ fn the_clock_obeys_the_leader_of_the_term_and_never_goes_back() {
 }
 
 #[test]
-fn within_a_batch_leases_keys_and_clock_are_as_the_commands_before_left_them() {
+fn lease_commands_see_earlier_commands_in_batch() {
     let machine = Machine::new();
     let put = |key: &'static str, lease| Write::Put { key: key.into(), value: Bytes::new(), lease };
     let proposals: Vec<_> = [
@@ -224,7 +224,7 @@ fn within_a_batch_leases_keys_and_clock_are_as_the_commands_before_left_them() {
         Write::LeaseGrant { id: 7, ttl: 9 },
     ]
     .into_iter()
-    .map(|write| Command::of(write).encode())
+    .map(|write| Command::new(write).encode())
     .collect();
     let mut session = machine.store().begin();
     let results: Vec<_> =

@@ -1,50 +1,50 @@
-//! The cards of members, which last until they are changed or the state is another cluster's.
+//! Tests member attributes, which persist until they are changed or the state moves to another cluster.
 
 use super::*;
-use crate::command::{MemberCard, MemberChange, MemberMove};
+use crate::command::{AddressUpdate, MemberAttributes, MemberChange};
 
-fn card(name: &str) -> MemberCard {
+fn attributes(name: &str) -> MemberAttributes {
     let url = format!("http://{name}:2380");
-    MemberCard { name: name.to_owned(), peer_urls: vec![url], ..MemberCard::default() }
+    MemberAttributes { name: name.to_owned(), peer_urls: vec![url], ..MemberAttributes::default() }
 }
 
 fn write(id: u64, name: &str) -> Command {
-    Command::of(Write::Member(MemberChange::Write { id, attributes: card(name) }))
+    Command::new(Write::Member(MemberChange::Write { id, attributes: attributes(name) }))
 }
 
 #[test]
-fn cards_change_one_by_one_also_within_a_batch_and_take_no_revision() {
+fn attributes_change_per_member_without_revision() {
     let mut machine = Machine::new();
-    let cards = |machine: &Machine| stored_cards(machine.store()).unwrap();
-    assert!(cards(&machine).is_empty());
+    let stored = |machine: &Machine| stored_attributes(machine.store()).unwrap();
+    assert!(stored(&machine).is_empty());
     let before = machine.store().state_hash();
-    let remove = Command::of(Write::Member(MemberChange::Remove { id: 1 }));
+    let remove = Command::new(Write::Member(MemberChange::Remove { id: 1 }));
     let changes = [write(1, "a"), write(2, "b"), write(2, "c"), remove, write(3, "d")];
     machine.batch(&changes.each_ref().map(Command::encode));
     machine.restart();
-    assert_eq!(cards(&machine), MemberCards::from([(2, card("c")), (3, card("d"))]));
+    assert_eq!(stored(&machine), AttributesByMember::from([(2, attributes("c")), (3, attributes("d"))]));
     assert_eq!(machine.store().state_hash(), before);
 
     let mut session = machine.store().begin();
-    forget_cards(&mut session);
+    clear_member_attributes(&mut session);
     session.commit().unwrap();
-    assert!(cards(&machine).is_empty());
+    assert!(stored(&machine).is_empty());
 }
 
 #[test]
-fn of_two_moves_that_are_announced_at_once_the_first_counts() {
+fn first_of_concurrent_address_updates_wins() {
     let mut machine = Machine::new();
-    let of = |id| Some(MemberMove { id, addr: "b:1".to_owned() });
+    let update = |id| Some(AddressUpdate { id, addr: "b:1".to_owned() });
     let change =
-        |expected, next| Command::of(Write::Member(MemberChange::UpdateAddress { expected, next })).encode();
-    machine.batch(&[change(None, of(1)), change(None, of(2)), change(of(2), None)]);
+        |expected, next| Command::new(Write::Member(MemberChange::UpdateAddress { expected, next })).encode();
+    machine.batch(&[change(None, update(1)), change(None, update(2)), change(update(2), None)]);
     machine.restart();
-    assert_eq!(stored_move(machine.store()).unwrap(), of(1));
-    machine.batch(&[change(of(1), None), change(None, of(2))]);
-    assert_eq!(stored_move(machine.store()).unwrap(), of(2));
+    assert_eq!(stored_address_update(machine.store()).unwrap(), update(1));
+    machine.batch(&[change(update(1), None), change(None, update(2))]);
+    assert_eq!(stored_address_update(machine.store()).unwrap(), update(2));
 
     let mut session = machine.store().begin();
-    forget_cards(&mut session);
+    clear_member_attributes(&mut session);
     session.commit().unwrap();
-    assert_eq!(stored_move(machine.store()).unwrap(), None);
+    assert_eq!(stored_address_update(machine.store()).unwrap(), None);
 }

@@ -1,9 +1,9 @@
-//! A write with a stamp executes at most once, whenever and however its key is forgotten.
+//! Tests that a stamped write executes at most once, whenever and however its key is evicted.
 
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::auth::AccessChange;
+use crate::auth::AuthChange;
 use crate::command::QuotaChange;
 
 const STALE: OutcomeResult = OutcomeResult::Rejected(Rejection::StaleStamp);
@@ -14,7 +14,7 @@ struct Log {
     machine: Machine,
     /// The last applied index, which is what a node issues as a stamp.
     applied: u64,
-    /// The leader's clock of idempotency keys.
+    /// The leader's idempotency clock.
     now: u64,
 }
 
@@ -26,13 +26,13 @@ impl Log {
     /// Applies the commands as one log entry.
     fn entry(&mut self, commands: &[Command]) -> Vec<OutcomeResult> {
         self.applied += 1;
-        let rules = Arc::new(stored_rules(self.machine.store()).unwrap());
-        let mut access = Access { rules, logins: Vec::new() };
+        let auth_store = Arc::new(load_auth_store(self.machine.store()).unwrap());
+        let mut auth = AuthBatch { auth_store, logins: Vec::new() };
         let mut session = self.machine.store().begin();
         let apply = |command: &Command| {
             let proposal = &command.encode().proposed_at(self.now);
-            let context = Context { proposal, term: TERM, index: self.applied, wants_answer: true };
-            apply(&mut session, &mut access, &proposal.decode().unwrap(), context).unwrap().result
+            let context = Context { proposal, term: TERM, index: self.applied, wants_response: true };
+            apply(&mut session, &mut auth, &proposal.decode().unwrap(), context).unwrap().result
         };
         let results = commands.iter().map(apply).collect();
         session.commit().unwrap();
@@ -45,18 +45,18 @@ impl Log {
 
     /// Gives `command` a key and a stamp issued now.
     fn stamped(&self, token: &'static str, command: Command) -> Command {
-        with_stamp(self.applied, once(token, 0, LIFETIME, command))
+        with_stamp(self.applied, idempotent(token, 0, LIFETIME, command))
     }
 
-    /// Lets all keys expire, and has a command clear them.
-    fn forget(&mut self) {
+    /// Expires all keys, and runs a command that clears them.
+    fn expire_all(&mut self) {
         self.now += LIFETIME;
-        self.run(&once("clear", 0, 0, Command::delete("absent")));
+        self.run(&idempotent("clear", 0, 0, Command::delete("absent")));
     }
 
     fn fill_up(&self) {
         let mut session = self.machine.store().begin();
-        TokenBook { clock: self.now, count: MAX_TOKENS }.save(&mut session);
+        DedupTable { clock: self.now, count: MAX_RECORDS }.save(&mut session);
         session.commit().unwrap();
     }
 }
@@ -73,9 +73,9 @@ fn duplicate_is_rejected_after_its_key_expired() {
         let first = log.stamped("t", Command::put("k", "first"));
         assert_eq!(log.run(&first), set(true, 1));
         log.run(&Command::put("k", "second"));
-        assert_eq!(log.run(&first), set(true, 1), "the outcome is still remembered");
+        assert_eq!(log.run(&first), set(true, 1), "the outcome is still cached");
         if is_cleared_before {
-            log.forget();
+            log.expire_all();
             log.machine.restart();
         } else {
             log.now += LIFETIME;
@@ -86,11 +86,11 @@ fn duplicate_is_rejected_after_its_key_expired() {
 }
 
 #[test]
-fn duplicate_is_rejected_when_its_expired_key_is_not_cleared_yet() {
+fn duplicate_is_rejected_before_expired_key_is_cleared() {
     let mut log = Log::new();
     let others = ["a", "b", "c", "d", "e", "f", "g", "h"];
     assert_eq!(others.len(), CLEARED_PER_COMMAND);
-    log.entry(&others.map(|token| once(token, 0, 1, Command::delete("absent"))));
+    log.entry(&others.map(|token| idempotent(token, 0, 1, Command::delete("absent"))));
     let first = log.stamped("t", Command::put("k", "v"));
     log.run(&first);
     log.now += LIFETIME;
@@ -98,7 +98,7 @@ fn duplicate_is_rejected_when_its_expired_key_is_not_cleared_yet() {
 }
 
 #[test]
-fn replay_just_before_expiry_does_not_invalidate_other_clients_stamps() {
+fn replay_just_before_expiry_keeps_other_stamps_valid() {
     for renews_stamp in [false, true] {
         let mut log = Log::new();
         let first = log.stamped("t", Command::put("k", "v"));
@@ -117,76 +117,76 @@ fn duplicate_is_rejected_after_its_key_was_evicted() {
     let first = log.stamped("t", Command::put("k", "first"));
     log.run(&first);
     log.fill_up();
-    log.run(&once("plain", 0, LIFETIME, Command::put("k", "second")));
+    log.run(&idempotent("plain", 0, LIFETIME, Command::put("k", "second")));
     assert_eq!(log.run(&first), STALE);
     assert_eq!(log.machine.value("k"), Some("second".into()));
 }
 
 #[test]
-fn new_stamps_and_plain_keys_are_accepted_after_keys_were_forgotten() {
+fn new_stamps_and_plain_keys_are_accepted_after_eviction() {
     let mut log = Log::new();
     let early = log.stamped("early", Command::put("e", "v"));
-    log.run(&once("plain", 0, LIFETIME, Command::put("p", "v")));
-    log.forget();
-    assert_eq!(log.run(&early), set(true, 1), "a forgotten plain key makes no stamp stale");
+    log.run(&idempotent("plain", 0, LIFETIME, Command::put("p", "v")));
+    log.expire_all();
+    assert_eq!(log.run(&early), set(true, 1), "evicting a plain key makes no stamp stale");
 
-    // The oldest stamp that is still valid is the index of the forgotten key.
+    // The oldest valid stamp is the index of the evicted key.
     let next = log.stamped("next", Command::put("n", "v"));
-    log.forget();
+    log.expire_all();
     assert_eq!(log.run(&with_stamp(log.applied - 2, next.clone())), STALE);
     assert_eq!(log.run(&next), set(true, 1), "a rejection does not use up the key");
-    assert_eq!(log.run(&once("plain", 0, LIFETIME, Command::put("p", "v"))), set(false, 2));
+    assert_eq!(log.run(&idempotent("plain", 0, LIFETIME, Command::put("p", "v"))), set(false, 2));
 }
 
 #[test]
-fn remembered_outcome_is_returned_whatever_else_was_forgotten() {
+fn cached_outcome_is_returned_after_other_evictions() {
     let mut log = Log::new();
     let first = log.stamped("t", Command::put("k", "v"));
     log.run(&first);
-    log.run(&with_stamp(log.applied, once("short", 0, 1, Command::delete("absent"))));
+    log.run(&with_stamp(log.applied, idempotent("short", 0, 1, Command::delete("absent"))));
     log.now += 1;
     assert_eq!(log.run(&first), set(true, 1));
 }
 
 #[test]
-fn horizon_does_not_move_back_when_an_older_key_is_forgotten_later() {
+fn horizon_is_monotonic() {
     let mut log = Log::new();
     log.run(&log.stamped("long", Command::delete("absent")));
-    let short = with_stamp(log.applied, once("short", 0, 1, Command::put("k", "v")));
+    let short = with_stamp(log.applied, idempotent("short", 0, 1, Command::put("k", "v")));
     log.run(&short);
-    log.forget();
+    log.expire_all();
     assert_eq!(log.run(&short), STALE);
 }
 
 #[test]
-fn duplicate_of_a_rejected_write_does_not_succeed_later() {
+fn duplicate_of_rejected_write_does_not_succeed_later() {
     let mut log = Log::new();
     let conditional = log.stamped("t", Command::put("k", "late").only_if(Condition::Exists));
     assert_eq!(log.run(&conditional), failed(0));
     log.run(&Command::put("k", "second"));
-    log.forget();
+    log.expire_all();
     assert_eq!(log.run(&conditional), STALE);
 }
 
 #[test]
-fn key_reused_with_a_newer_stamp_covers_the_duplicates_of_that_call() {
+fn key_reused_with_newer_stamp_rejects_its_duplicates() {
     for (value, expected) in [("first", set(true, 1)), ("other", MISMATCH)] {
         let mut log = Log::new();
-        log.run(&once("t", 0, LIFETIME, Command::put("k", "first")));
+        log.run(&idempotent("t", 0, LIFETIME, Command::put("k", "first")));
         let again = log.stamped("t", Command::put("k", value));
         assert_eq!(log.run(&again), expected);
-        log.forget();
+        log.expire_all();
         assert_eq!(log.run(&again), STALE);
     }
 }
 
 #[test]
-fn stamp_from_the_future_is_rejected_and_harms_no_other_write() {
+fn future_stamp_is_rejected_without_affecting_other_writes() {
     let mut log = Log::new();
     for stamp in [log.applied + 1, u64::MAX] {
-        assert_eq!(log.run(&with_stamp(stamp, once("t", 0, LIFETIME, Command::put("k", "v")))), STALE);
+        assert_eq!(log.run(&with_stamp(stamp, idempotent("t", 0, LIFETIME, Command::put("k", "v")))), STALE);
     }
-    log.forget();
+    log.expire_all();
     assert_eq!(log.run(&log.stamped("t", Command::put("k", "v"))), set(true, 1));
 }
 
@@ -194,16 +194,16 @@ fn stamp_from_the_future_is_rejected_and_harms_no_other_write() {
 fn duplicates_of_administrative_writes_are_rejected() {
     let writes = [
         Write::Quota(QuotaChange::Set { prefix: "team/".into(), limit: 1 }),
-        Write::Access(AccessChange::AddRole { name: "app".to_owned() }),
+        Write::Access(AuthChange::AddRole { name: "app".to_owned() }),
         Write::LeaseRevoke { id: 7 },
         Write::Compact { revision: 9 },
         Write::Alarm { kind: AlarmKind::NoSpace, member: 1, raised: true },
     ];
     for write in writes {
         let mut log = Log::new();
-        let command = log.stamped("t", Command::of(write));
+        let command = log.stamped("t", Command::new(write));
         assert_ne!(log.run(&command), STALE);
-        log.forget();
+        log.expire_all();
         assert_eq!(log.run(&command), STALE, "{command:?}");
     }
 }
@@ -223,10 +223,10 @@ proptest! {
             log.fill_up();
         }
         let (mut stamps, mut succeeded) = ([None; TOKENS.len()], BTreeSet::new());
-        for (write, lag, lifetime, pause) in steps {
+        for (write, lag, lifetime, delay) in steps {
             let (token, stamp) = (TOKENS[write], *stamps[write].get_or_insert(log.applied.saturating_sub(lag)));
-            log.now += pause;
-            let result = log.run(&with_stamp(stamp, once(token, 0, lifetime, Command::put(token, "v"))));
+            log.now += delay;
+            let result = log.run(&with_stamp(stamp, idempotent(token, 0, lifetime, Command::put(token, "v"))));
             if result == STALE {
                 prop_assert!(stamp + 1 < log.applied, "a current stamp was rejected");
             } else {

@@ -1,11 +1,11 @@
-//! One promise per test, with the writer stopped where it matters.
+//! Tests one guarantee at a time, pausing the writer at the relevant point.
 
 use std::time::Duration;
 
 use super::*;
 
 #[tokio::test]
-async fn appended_entries_are_readable_but_not_confirmed_before_their_sync() {
+async fn append_is_readable_before_fsync_and_acknowledged_after() {
     let dir = tempfile::tempdir().unwrap();
     let (probe, syncs) = stepper();
     let store = open_with(dir.path(), probe, panicking());
@@ -29,12 +29,12 @@ async fn appended_entries_are_readable_but_not_confirmed_before_their_sync() {
 }
 
 #[tokio::test]
-async fn requests_that_wait_share_one_sync_and_are_confirmed_in_order() {
+async fn queued_requests_share_one_fsync_and_complete_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let (probe, syncs) = stepper();
     let store = open_with(dir.path(), probe, panicking());
     let first = append(&store, entries(1, 0..1)).await;
-    // The writer is busy with the first; the others wait meanwhile.
+    // The writer is blocked on the first request, so the others queue up.
     wait_until(|| store.metrics().queue_length == 0).await;
     let order = Arc::new(Mutex::new(Vec::new()));
     let mut waiting = Vec::new();
@@ -59,7 +59,7 @@ async fn requests_that_wait_share_one_sync_and_are_confirmed_in_order() {
 }
 
 #[tokio::test]
-async fn every_batch_is_synced_also_one_that_nobody_waits_for() {
+async fn every_batch_is_fsynced_even_without_waiter() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     let syncs = |store: &RocksLogStore| store.shared.with_db(|db| Ok(db.syncs())).unwrap();
@@ -79,7 +79,7 @@ async fn every_batch_is_synced_also_one_that_nobody_waits_for() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_confirms_nothing_and_ends_all_work() {
+async fn failed_fsync_acknowledges_nothing_and_poisons_store() {
     let dir = tempfile::tempdir().unwrap();
     let (probe, syncs) = stepper();
     let (hook, failures) = recording();
@@ -99,7 +99,7 @@ async fn a_failed_sync_confirms_nothing_and_ends_all_work() {
     assert!(failing.await.unwrap().is_err());
     assert!(waiting.await.unwrap().is_err());
     assert!(voting.await.unwrap().is_err());
-    // One sync was asked for and none after it.
+    // One fsync was attempted, and none after it.
     assert_eq!(store.metrics().syncs.count(), 0);
     assert_eq!(*store.durable().borrow(), None);
     wait_until(|| !failures.lock().is_empty()).await;
@@ -119,30 +119,30 @@ async fn a_failed_sync_confirms_nothing_and_ends_all_work() {
     assert_eq!(failures.lock().len(), 1, "the hook is called once");
 }
 
-/// A probe that fails before the first write, as a full disk does.
-struct Full;
+/// A probe that fails before the first write, like a full disk.
+struct FullDisk;
 
-impl Probe for Full {
+impl Probe for FullDisk {
     fn before_write(&mut self) -> Result<(), StorageError> {
         Err(StorageError::Database { action: "writing", reason: "no space".to_owned() })
     }
 }
 
 #[tokio::test]
-async fn a_failed_write_that_nobody_waits_for_is_fatal_too() {
+async fn failed_write_without_waiter_is_fatal() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     append_and_wait(&store, entries(1, 0..4)).await;
     store.close().await.unwrap();
     let (hook, failures) = recording();
-    let mut store = open_with(dir.path(), Full, hook);
+    let mut store = open_with(dir.path(), FullDisk, hook);
     store.purge(log_id(1, 2)).await.unwrap();
     wait_until(|| !failures.lock().is_empty()).await;
     assert!(store.get_log_state().await.is_err());
 }
 
 #[tokio::test]
-async fn a_vote_is_told_to_readers_once_it_is_on_disk() {
+async fn vote_is_visible_only_once_durable() {
     let dir = tempfile::tempdir().unwrap();
     let (probe, syncs) = stepper();
     let mut store = open_with(dir.path(), probe, panicking());
@@ -163,7 +163,7 @@ async fn a_vote_is_told_to_readers_once_it_is_on_disk() {
 }
 
 #[tokio::test]
-async fn a_restart_finds_everything_that_was_confirmed() {
+async fn acknowledged_writes_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     append_and_wait(&store, entries(1, 0..20)).await;
@@ -172,11 +172,11 @@ async fn a_restart_finds_everything_that_was_confirmed() {
     append_and_wait(&store, entries(2, 15..18)).await;
     store.purge(log_id(1, 4)).await.unwrap();
     store.save_committed(Some(log_id(1, 9))).await.unwrap();
-    let before = Model::of(&store).await;
+    let before = Model::from_store(&store).await;
     store.close().await.unwrap();
 
     let mut store = open(dir.path());
-    let after = Model::of(&store).await;
+    let after = Model::from_store(&store).await;
     assert_eq!(after, before);
     assert_eq!(indexes(&read(&store, ..).await), (5..18).collect::<Vec<_>>());
     assert_eq!(*store.durable().borrow(), Some(log_id(2, 17)));
@@ -184,7 +184,7 @@ async fn a_restart_finds_everything_that_was_confirmed() {
 }
 
 #[tokio::test]
-async fn truncated_entries_never_come_back() {
+async fn truncated_entries_never_reappear() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     append_and_wait(&store, entries(1, 0..50)).await;
@@ -205,7 +205,7 @@ async fn truncated_entries_never_come_back() {
 }
 
 #[tokio::test]
-async fn a_purge_past_the_end_becomes_the_end_and_durable() {
+async fn purge_past_end_becomes_durable_last_log_id() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     append_and_wait(&store, entries(1, 0..5)).await;
@@ -226,7 +226,7 @@ async fn a_purge_past_the_end_becomes_the_end_and_durable() {
 }
 
 #[tokio::test]
-async fn a_purge_of_the_whole_log_leaves_its_last_log_id() {
+async fn purge_of_whole_log_keeps_last_log_id() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     append_and_wait(&store, entries(1, 0..5)).await;
@@ -240,13 +240,13 @@ async fn a_purge_of_the_whole_log_leaves_its_last_log_id() {
 }
 
 #[tokio::test]
-async fn holes_and_truncated_commits_are_refused() {
+async fn holes_and_truncation_of_committed_entries_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     append_and_wait(&store, entries(1, 0..5)).await;
     for wrong in [6..7, 4..5] {
-        let refused = store.append(entries(1, wrong), IOFlushed::noop()).await.unwrap_err();
-        assert!(refused.to_string().contains("would follow"), "{refused}");
+        let error = store.append(entries(1, wrong), IOFlushed::noop()).await.unwrap_err();
+        assert!(error.to_string().contains("would follow"), "{error}");
     }
     let gap = vec![entry(1, 5, 1), entry(1, 7, 1)];
     assert!(store.append(gap, IOFlushed::noop()).await.is_err());
@@ -257,13 +257,13 @@ async fn holes_and_truncated_commits_are_refused() {
 }
 
 #[tokio::test]
-async fn a_committed_log_id_is_never_on_disk_before_its_entry() {
+async fn committed_log_id_is_never_durable_before_its_entry() {
     let dir = tempfile::tempdir().unwrap();
     let (probe, syncs) = stepper();
     let mut store = open_with(dir.path(), probe, panicking());
     let first = append(&store, entries(1, 0..1)).await;
     wait_until(|| store.metrics().queue_length == 0).await;
-    // As on a leader whose followers were faster than its own disk.
+    // Simulates a leader whose followers are faster than its own disk.
     let second = append(&store, entries(1, 1..3)).await;
     store.save_committed(Some(log_id(1, 2))).await.unwrap();
     assert_eq!(store.read_committed().await.unwrap(), Some(log_id(1, 2)));
@@ -277,7 +277,7 @@ async fn a_committed_log_id_is_never_on_disk_before_its_entry() {
 }
 
 #[tokio::test]
-async fn a_limited_read_stops_at_its_budget_but_never_gives_nothing() {
+async fn limited_read_respects_budget_but_returns_at_least_one_entry() {
     let dir = tempfile::tempdir().unwrap();
     for cache_bytes in [0, 1 << 20] {
         let options = LogOptions { cache_bytes, read_bytes: 10_000, ..LogOptions::default() };
@@ -298,7 +298,7 @@ async fn a_limited_read_stops_at_its_budget_but_never_gives_nothing() {
 }
 
 #[tokio::test]
-async fn appends_wait_when_too_many_bytes_wait_to_be_written() {
+async fn append_waits_when_queue_bytes_are_exhausted() {
     let dir = tempfile::tempdir().unwrap();
     let (probe, syncs) = stepper();
     let options = LogOptions { queue_bytes: 8192, ..LogOptions::default() };
@@ -316,7 +316,7 @@ async fn appends_wait_when_too_many_bytes_wait_to_be_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_see_the_log_of_one_moment_while_it_changes() {
+async fn reads_are_consistent_during_truncate_and_purge() {
     let dir = tempfile::tempdir().unwrap();
     let options = LogOptions { cache_bytes: 20_000, write_buffer_bytes: 64 * 1024, ..LogOptions::default() };
     let mut store = RocksLogStore::open(dir.path(), options, panicking()).unwrap();
@@ -329,7 +329,7 @@ async fn reads_see_the_log_of_one_moment_while_it_changes() {
             while !stop.load(Ordering::Relaxed) {
                 let found = read(&store, start..).await;
                 let terms = found.iter().map(|entry| entry.log_id.committed_leader_id().term);
-                assert!(terms.is_sorted(), "entries of different moments were mixed");
+                assert!(terms.is_sorted(), "the read mixed entries from before and after a truncation");
                 for pair in found.windows(2) {
                     assert_eq!(pair[0].log_id.index() + 1, pair[1].log_id.index());
                 }
@@ -361,7 +361,7 @@ async fn reads_see_the_log_of_one_moment_while_it_changes() {
 }
 
 #[tokio::test]
-async fn purged_files_are_given_back() {
+async fn purge_reclaims_sst_files() {
     let dir = tempfile::tempdir().unwrap();
     let options = LogOptions { write_buffer_bytes: 256 * 1024, ..LogOptions::default() };
     let mut store = RocksLogStore::open(dir.path(), options, panicking()).unwrap();
@@ -370,12 +370,12 @@ async fn purged_files_are_given_back() {
         let tables = files.filter(|file| file.path().extension().is_some_and(|end| end == "sst"));
         tables.map(|file| file.metadata().map_or(0, |metadata| metadata.len())).sum::<u64>()
     };
-    let mut noise = Dice(1);
+    let mut noise = SplitMix64(1);
     let mut written = 0;
     for first in (0..4_000).step_by(20) {
         let entry = |index| {
             // Incompressible, so that files have the size that was written.
-            let bytes = (0..4096).map(|_| noise.roll(256) as u8).collect::<Vec<_>>();
+            let bytes = (0..4096).map(|_| noise.below(256) as u8).collect::<Vec<_>>();
             written += bytes.len() as u64;
             let payload = Payload::Normal(Proposal::from_bytes(bytes.into()));
             Entry { log_id: log_id(1, index), payload }
@@ -383,7 +383,7 @@ async fn purged_files_are_given_back() {
         append_and_wait(&store, (first..first + 20).map(entry).collect()).await;
     }
     assert!(tables() > written / 2);
-    // Flushes and moves happen in the background, and files go after a sync.
+    // Flushes and compactions run in the background, and files are deleted after an fsync.
     for round in 0..400 {
         store.purge(log_id(1, 5_000 + 300 * round)).await.unwrap();
         store.save_vote(&Vote::new(5_000 + round, 1)).await.unwrap();
@@ -392,11 +392,11 @@ async fn purged_files_are_given_back() {
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    panic!("{} of {written} bytes are still there", tables());
+    panic!("{} of {written} bytes were not reclaimed", tables());
 }
 
 #[tokio::test]
-async fn a_closed_store_refuses_everything_and_can_be_opened_again() {
+async fn closed_store_rejects_calls_and_can_be_reopened() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     let mut reader = store.get_log_reader().await;
@@ -416,7 +416,7 @@ async fn a_closed_store_refuses_everything_and_can_be_opened_again() {
 }
 
 #[tokio::test]
-async fn a_log_that_lacks_entries_is_not_opened() {
+async fn log_with_missing_entries_fails_to_open() {
     let dir = tempfile::tempdir().unwrap();
     let db = LogDb::open(dir.path(), 1 << 20).unwrap();
     let mut batch = super::super::db::LogBatch::default();
@@ -424,8 +424,8 @@ async fn a_log_that_lacks_entries_is_not_opened() {
     batch.purged(&db, &log_id(1, 3));
     db.write(batch).unwrap();
     drop(db);
-    let refused = RocksLogStore::open(dir.path(), LogOptions::default(), panicking()).err().unwrap();
-    assert!(refused.to_string().contains("entries are missing"), "{refused}");
+    let error = RocksLogStore::open(dir.path(), LogOptions::default(), panicking()).err().unwrap();
+    assert!(error.to_string().contains("entries are missing"), "{error}");
 
     let db = LogDb::open(dir.path(), 1 << 20).unwrap();
     let mut batch = super::super::db::LogBatch::default();
@@ -433,8 +433,8 @@ async fn a_log_that_lacks_entries_is_not_opened() {
     batch.committed(&db, &log_id(1, 9));
     db.write(batch).unwrap();
     drop(db);
-    let refused = RocksLogStore::open(dir.path(), LogOptions::default(), panicking()).err().unwrap();
-    assert!(refused.to_string().contains("is committed"), "{refused}");
+    let error = RocksLogStore::open(dir.path(), LogOptions::default(), panicking()).err().unwrap();
+    assert!(error.to_string().contains("is committed"), "{error}");
 }
 
 async fn wait_until(mut condition: impl FnMut() -> bool) {
@@ -444,5 +444,5 @@ async fn wait_until(mut condition: impl FnMut() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    panic!("the condition did not come true within five seconds")
+    panic!("the condition did not hold within five seconds")
 }

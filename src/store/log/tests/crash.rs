@@ -1,14 +1,13 @@
-//! Killed processes.
+//! Crash tests that kill a real process.
 //!
-//! The test starts itself again as a child that works on a log at random and says before each step
-//! that it tries it, and after each confirmed one that it is done. The parent kills it with SIGKILL
-//! at a random moment, replays the same steps on the model, and opens the log. The log that it
-//! finds must be the model after some step between the last one confirmed and the last one tried:
-//! nothing confirmed is lost, nothing is half there, nothing truncated or purged is back, and the
-//! vote is the last one. The next round goes on from there, with the same folder, so damage would
-//! pile up.
+//! The test re-executes itself as a child that runs random operations on a log, and prints each step before
+//! attempting it and after it is acknowledged. The parent sends SIGKILL at a random time, replays the same
+//! steps on the model, and opens the log. The log must match the model at some step between the last
+//! acknowledged and the last attempted one: nothing acknowledged is lost, no write is partial, nothing
+//! truncated or purged reappears, and the vote is the latest. The next round continues in the same directory,
+//! so any corruption accumulates.
 //!
-//! `KVORUM_CRASH_ROUNDS` (30) and `KVORUM_CRASH_SEED` choose the run.
+//! `KVORUM_CRASH_ROUNDS` (default 30) and `KVORUM_CRASH_SEED` configure the run.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -17,21 +16,21 @@ use std::time::Duration;
 
 use super::*;
 
-const FOLDER: &str = "KVORUM_CRASH_FOLDER";
+const DIR: &str = "KVORUM_CRASH_DIR";
 const SEED: &str = "KVORUM_CRASH_SEED";
 
 fn options() -> LogOptions {
-    // Small buffers, so that files, flushes and recycled logs are part of it.
+    // Small buffers, so that the test covers SST files, flushes and WAL recycling.
     LogOptions { cache_bytes: 50_000, write_buffer_bytes: 128 * 1024, ..LogOptions::default() }
 }
 
-/// The child; does nothing when run as a test.
+/// The child process; a no-op when run as an ordinary test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn child_of_the_crash_test() {
-    let Ok(folder) = std::env::var(FOLDER) else { return };
-    let mut dice = Dice(seed_of(SEED));
-    let store = RocksLogStore::open(Path::new(&folder), options(), panicking()).unwrap();
-    let mut model = Model::of(&store).await;
+    let Ok(dir) = std::env::var(DIR) else { return };
+    let mut rng = SplitMix64(seed_from_env(SEED));
+    let store = RocksLogStore::open(Path::new(&dir), options(), panicking()).unwrap();
+    let mut model = Model::from_store(&store).await;
     println!("\nopen");
     let (confirm, mut waiting) = mpsc::channel::<(u64, Flushed)>(64);
     tokio::spawn(async move {
@@ -41,29 +40,29 @@ async fn child_of_the_crash_test() {
         }
     });
     for number in 1.. {
-        let step = model.choose(dice.draw());
+        let step = model.choose(rng.random_input());
         println!("try {number}");
         match request(&store, &step).await {
-            // Several appends wait at the same time, as Raft has it.
+            // Several appends are in flight at once, as in Raft.
             Some(flushed) => confirm.send((number, flushed)).await.unwrap(),
-            None if step.is_confirmed() => println!("done {number}"),
+            None if step.is_acknowledged() => println!("done {number}"),
             None => {}
         }
         model.apply(&step);
     }
 }
 
-/// The words of the child: whether it began, and the steps confirmed and tried.
-struct Said {
-    began: bool,
+/// The child's output: whether it opened the log, and its last acknowledged and attempted steps.
+struct ChildProgress {
+    opened_log: bool,
     done: u64,
     tried: u64,
 }
 
-fn run_and_kill(folder: &Path, seed: u64, after: Duration) -> Said {
+fn run_and_kill(dir: &Path, seed: u64, after: Duration) -> ChildProgress {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "store::log::tests::crash::child_of_the_crash_test", "--nocapture"])
-        .env(FOLDER, folder)
+        .env(DIR, dir)
         .env(SEED, seed.to_string())
         .stdout(Stdio::piped())
         .spawn()
@@ -72,99 +71,99 @@ fn run_and_kill(folder: &Path, seed: u64, after: Duration) -> Said {
     let (opened, child_opened) = sync_channel(1);
     let listener = thread::Builder::new()
         .spawn(move || {
-            let mut said = Said { began: false, done: 0, tried: 0 };
+            let mut progress = ChildProgress { opened_log: false, done: 0, tried: 0 };
             for line in output.lines().map(Result::unwrap) {
                 match line.split_once(' ') {
-                    Some(("done", step)) => said.done = said.done.max(step.parse().unwrap()),
-                    Some(("try", step)) => said.tried = step.parse().unwrap(),
+                    Some(("done", step)) => progress.done = progress.done.max(step.parse().unwrap()),
+                    Some(("try", step)) => progress.tried = step.parse().unwrap(),
                     _ if line == "open" => {
-                        said.began = true;
+                        progress.opened_log = true;
                         let _ = opened.send(());
                     }
                     _ => {}
                 }
             }
-            said
+            progress
         })
         .unwrap();
-    // A child that dies at once ends its output, and the wait with it.
+    // If the child dies early, its output closes and ends this wait.
     let _ = child_opened.recv_timeout(Duration::from_secs(60));
     thread::sleep(after);
     child.kill().unwrap();
     let status = child.wait().unwrap();
-    assert!(!status.success(), "the child ended by itself");
+    assert!(!status.success(), "the child exited before it was killed");
     listener.join().unwrap()
 }
 
 #[tokio::test]
-async fn killed_at_any_moment_the_log_is_what_it_was_after_some_step_not_before_the_last_confirmed() {
-    if std::env::var(FOLDER).is_ok() {
+async fn sigkill_loses_no_acknowledged_step() {
+    if std::env::var(DIR).is_ok() {
         return;
     }
     let rounds = std::env::var("KVORUM_CRASH_ROUNDS").map_or(30, |rounds| rounds.parse().unwrap());
-    let seed = seed_of(SEED);
+    let seed = seed_from_env(SEED);
     println!("{SEED}={seed}");
-    let mut dice = Dice(seed);
+    let mut rng = SplitMix64(seed);
     let dir = tempfile::tempdir().unwrap();
     let mut before = {
         let store = open(dir.path());
-        let model = Model::of(&store).await;
+        let model = Model::from_store(&store).await;
         store.close().await.unwrap();
         model
     };
     let mut total = 0;
     for round in 0..rounds {
-        let seed = dice.roll(u64::MAX);
-        let said = run_and_kill(dir.path(), seed, Duration::from_millis(dice.roll(120)));
-        assert!(said.began, "round {round}: the child did not open the log");
-        total += said.done;
+        let seed = rng.below(u64::MAX);
+        let progress = run_and_kill(dir.path(), seed, Duration::from_millis(rng.below(120)));
+        assert!(progress.opened_log, "round {round}: the child did not open the log");
+        total += progress.done;
 
         let store = RocksLogStore::open(dir.path(), options(), panicking()).unwrap();
-        let found = Model::of(&store).await;
+        let found = Model::from_store(&store).await;
         store.close().await.unwrap();
-        let (mut child, mut model) = (Dice(seed), before);
-        // The log id that was known to be committed after the last step that matches what was found.
+        let (mut child, mut model) = (SplitMix64(seed), before);
+        // The model's committed log id at the last step that matches the recovered log.
         let mut known = None;
-        for step in 0..=said.tried {
+        for step in 0..=progress.tried {
             if step > 0 {
-                let next = model.choose(child.draw());
+                let next = model.choose(child.random_input());
                 model.apply(&next);
             }
-            if step >= said.done && found.agrees_with(&model) {
+            if step >= progress.done && found.agrees_with(&model) {
                 known = Some(model.committed);
             }
         }
         let Some(known) = known else {
-            let (done, tried) = (said.done, said.tried);
+            let (done, tried) = (progress.done, progress.tried);
             panic!(
-                "round {round}, child seed {seed}: {done} confirmed, {tried} tried\nfound {found:?}\nlast {model:?}"
+                "round {round}, child seed {seed}: {done} acknowledged, {tried} attempted\nfound {found:?}\nlast {model:?}"
             )
         };
-        // It may lag, but it must not be a guess.
+        // It may lag the model's, but must never be ahead of it.
         assert!(found.committed <= known, "round {round}, child seed {seed}");
         before = found;
     }
-    println!("{rounds} rounds, {total} confirmed steps");
+    println!("{rounds} rounds, {total} acknowledged steps");
 }
 
-/// The child of the next test; does nothing when run as a test.
+/// The child process of the next test; a no-op when run as an ordinary test.
 #[tokio::test]
 async fn child_of_the_failure_test() {
-    let Ok(folder) = std::env::var(FOLDER) else { return };
+    let Ok(dir) = std::env::var(DIR) else { return };
     let (probe, syncs) = stepper();
     let reason = "the disk is gone".to_owned();
     syncs.send(Err(StorageError::Database { action: "syncing", reason })).unwrap();
-    let store = open_with(Path::new(&folder), probe, exit_on_failure());
+    let store = open_with(Path::new(&dir), probe, exit_on_failure());
     drop(append(&store, entries(1, 0..1)).await);
     std::future::pending::<()>().await;
 }
 
 #[test]
-fn a_failed_sync_ends_the_process_with_code_1() {
+fn failed_fsync_exits_with_code_1() {
     let dir = tempfile::tempdir().unwrap();
     let status = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "store::log::tests::crash::child_of_the_failure_test"])
-        .env(FOLDER, dir.path())
+        .env(DIR, dir.path())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .status()

@@ -1,4 +1,4 @@
-//! Random operations with restarts between, compared with the model after each.
+//! Model-based test: random operations and restarts, compared with the model after each.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -6,42 +6,42 @@ use proptest::prelude::*;
 use super::*;
 
 #[derive(Debug, Clone)]
-enum Act {
-    Step(Draw),
+enum Action {
+    Step(RandomInput),
     Restart,
 }
 
-fn acts() -> impl Strategy<Value = Vec<Act>> {
-    let step =
-        (any::<u8>(), any::<u16>(), any::<u16>()).prop_map(|(kind, a, b)| Act::Step(Draw { kind, a, b }));
-    vec(prop_oneof![20 => step, 1 => Just(Act::Restart)], 1..80)
+fn actions() -> impl Strategy<Value = Vec<Action>> {
+    let step = (any::<u8>(), any::<u16>(), any::<u16>())
+        .prop_map(|(kind, a, b)| Action::Step(RandomInput { kind, a, b }));
+    vec(prop_oneof![20 => step, 1 => Just(Action::Restart)], 1..80)
 }
 
-async fn run(acts: Vec<Act>, cache_bytes: usize) {
+async fn run(actions: Vec<Action>, cache_bytes: usize) {
     let dir = tempfile::tempdir().unwrap();
     let options =
         LogOptions { cache_bytes, read_bytes: 4096, write_buffer_bytes: 64 * 1024, ..LogOptions::default() };
     let open = || RocksLogStore::open(dir.path(), options.clone(), panicking()).unwrap();
     let (mut store, mut model) = (open(), Model::default());
-    for act in acts {
-        match act {
-            Act::Step(draw) => {
-                let step = model.choose(draw);
-                carry_out(&store, &step).await;
+    for action in actions {
+        match action {
+            Action::Step(input) => {
+                let step = model.choose(input);
+                execute(&store, &step).await;
                 model.apply(&step);
-                if step.is_confirmed() {
+                if step.is_acknowledged() {
                     assert_eq!(*store.durable().borrow(), model.last());
                 }
             }
-            Act::Restart => {
+            Action::Restart => {
                 store.close().await.unwrap();
                 store = open();
                 assert_eq!(*store.durable().borrow(), model.last());
             }
         }
-        let found = Model::of(&store).await;
+        let found = Model::from_store(&store).await;
         assert!(found.agrees_with(&model), "found {found:?}\nexpected {model:?}");
-        // A committed log id past the end (a purge goes there) is written later.
+        // A committed log id past the end, which a purge can reach, is written later.
         assert_eq!(found.committed, model.committed);
         let start = model.purged.map_or(0, |purged| purged.index() + 1);
         let mut reader = store.get_log_reader().await;
@@ -56,8 +56,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_run_of_operations_and_restarts_matches_the_model(
-        acts in acts(),
+    fn random_operations_and_restarts_match_model(
+        acts in actions(),
         cache_bytes in prop_oneof![Just(0), Just(5_000), Just(1 << 20)],
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -1,4 +1,4 @@
-//! Openraft's own suite, with a state machine that only knows how far it is.
+//! Runs Openraft's storage test suite, with a state machine that only tracks its applied position.
 
 use openraft::StorageError as RaftError;
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
@@ -80,7 +80,7 @@ struct Builder;
 impl StoreBuilder<TypeConfig, RocksLogStore, MemoryMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, RocksLogStore, MemoryMachine), RaftError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        // A cache of nothing: what is written is read from disk.
+        // Disable the cache, so that every read goes to disk.
         let options = LogOptions { cache_bytes: 0, ..LogOptions::default() };
         let store = RocksLogStore::open(dir.path(), options, panicking()).unwrap();
         Ok((dir, store, MemoryMachine::default()))
@@ -88,6 +88,6 @@ impl StoreBuilder<TypeConfig, RocksLogStore, MemoryMachine, TempDir> for Builder
 }
 
 #[tokio::test]
-async fn openraft_s_log_suite_passes() {
+async fn openraft_log_suite_passes() {
     Suite::test_all(Builder).await.unwrap();
 }

@@ -1,5 +1,5 @@
-//! How fast appends become durable. Run by hand:
-//! `cargo test --release throughput -- --ignored --nocapture --test-threads 1`.
+//! Benchmark of durable appends. Run it manually: `cargo test --release throughput -- --ignored --nocapture
+//! --test-threads 1`.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a measurement"]
+#[ignore = "benchmark"]
 async fn throughput_of_durable_appends() {
-    for waiting in [1, 64, 1024] {
+    for in_flight in [1, 64, 1024] {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
         let payload = Payload::Normal(Proposal::from_bytes(vec![7; 256].into()));
@@ -18,20 +18,20 @@ async fn throughput_of_durable_appends() {
         let started = Instant::now();
         let mut index = 0;
         while started.elapsed() < Duration::from_secs(4) {
-            while flushed.len() < waiting {
+            while flushed.len() < in_flight {
                 let entry = Entry { log_id: log_id(1, index), payload: payload.clone() };
                 flushed.push_back((Instant::now(), append(&store, vec![entry]).await));
                 index += 1;
             }
-            let (begun, done) = flushed.pop_front().unwrap();
+            let (sent_at, done) = flushed.pop_front().unwrap();
             done.await.unwrap().unwrap();
-            times.push(begun.elapsed());
+            times.push(sent_at.elapsed());
         }
         let took = started.elapsed();
         times.sort_unstable();
         let metrics = store.metrics();
         println!(
-            "{waiting} waiting: {:.0} appends/s, p50 {:?}, p99 {:?}, {:.0} syncs/s of {} us, {:.1} entries each",
+            "{in_flight} in flight: {:.0} appends/s, p50 {:?}, p99 {:?}, {:.0} fsyncs/s of {} us, {:.1} entries each",
             times.len() as f64 / took.as_secs_f64(),
             times[times.len() / 2],
             times[times.len() * 99 / 100],

@@ -1,25 +1,25 @@
-//! Each file has the meaning that etcd 3.5.30 gives it.
+//! Tests that each file is interpreted as etcd 3.5.30 interprets it.
 
 use std::fs;
 
 use super::*;
 
-/// Reads `content` as a file, and returns the flags that it sets and the notes for the log.
-fn parse(content: impl AsRef<[u8]>) -> Result<(Given, Vec<String>), Refusal> {
+/// Parses `content` as a file, and returns the flags that it sets and the warnings.
+fn parse(content: impl AsRef<[u8]>) -> Result<(FlagValues, Vec<String>), FlagError> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("etcd.yml");
     fs::write(&path, content).unwrap();
-    let mut notes = Vec::new();
-    let mut given = read(&path, &mut notes)?;
-    given.remove("advertise-client-urls");
-    Ok((given, notes))
+    let mut warnings = Vec::new();
+    let mut values = read(&path, &mut warnings)?;
+    values.remove("advertise-client-urls");
+    Ok((values, warnings))
 }
 
 #[track_caller]
 fn assert_sets(content: &str, expected: &[(&'static str, &str)]) {
-    let (given, _) = parse(content).unwrap_or_else(|error| panic!("{content:?}: {error}"));
-    let expected: Given = expected.iter().map(|&(name, value)| (name, value.to_owned())).collect();
-    assert_eq!(given, expected, "{content:?}");
+    let (values, _) = parse(content).unwrap_or_else(|error| panic!("{content:?}: {error}"));
+    let expected: FlagValues = expected.iter().map(|&(name, value)| (name, value.to_owned())).collect();
+    assert_eq!(values, expected, "{content:?}");
 }
 
 #[test]
@@ -93,9 +93,9 @@ fn tls_mapping_may_be_empty_inline_or_merged() {
 
 #[test]
 fn ignored_keys_and_documents_are_logged() {
-    let (_, notes) = parse("data_dir: d\npeer-transport-security: {cert: c}\n---\nname: a\n").unwrap();
-    assert!(notes[0].starts_with("ignored all YAML documents after the first"), "{notes:?}");
-    assert!(notes[1].ends_with(": data_dir") && notes[2].ends_with(": peer-transport-security.cert"));
+    let (_, warnings) = parse("data_dir: d\npeer-transport-security: {cert: c}\n---\nname: a\n").unwrap();
+    assert!(warnings[0].starts_with("ignored all YAML documents after the first"), "{warnings:?}");
+    assert!(warnings[1].ends_with(": data_dir") && warnings[2].ends_with(": peer-transport-security.cert"));
     assert!(parse("---\nname: a\n---\n").unwrap().1.is_empty());
 }
 
@@ -112,7 +112,7 @@ fn invalid_file_is_rejected_with_the_line_or_the_option() {
         ("name: no\n", "name must be a string; put the value in quotes"),
         ("client-transport-security: 7\n", "client-transport-security must be a mapping"),
     ] {
-        let Refusal { code, message } = parse(content).unwrap_err();
+        let FlagError { code, message } = parse(content).unwrap_err();
         assert!(code == 1 && message.contains(expected) && !message.contains("secret"), "{message}");
     }
 }

@@ -1,11 +1,11 @@
-//! `kvorum restore` of archives, which are made of a store's changes.
+//! Tests of `kvorum restore` on archives built from a store's changes.
 
 use std::path::PathBuf;
 
 use kvorum::codec::Writer as _;
-use kvorum::store::recovery::force_new_cluster::former_of;
-use kvorum_archive::{Archive, End, Mark, Position, Segment, SegmentHeader, Target};
-use kvorum_cli::history::Past as _;
+use kvorum::store::recovery::force_new_cluster::former_archive;
+use kvorum_archive::{Archive, ChainEnd, Mark, Position, Segment, SegmentHeader, Target};
+use kvorum_cli::history::HistorySource as _;
 
 use super::*;
 
@@ -14,13 +14,13 @@ const OTHER: &str = "00000000000000cd";
 /// 2030-01-01 12:00:00 UTC.
 const NOON: u64 = 1_893_499_200_000;
 
-/// Archives, in the folder `target` of `dir`, a cluster in which the keys `a` and `b` are set in turn at the
-/// revisions 2 to 11, one a second from `started_ms` on.
+/// Writes an archive to `dir/target` for a cluster that sets the keys `a` and `b` alternately at revisions 2
+/// to 11, one per second from `start_ms`.
 fn write_archive(dir: &Path, cluster: &str, started_ms: u64) -> PathBuf {
     let target = dir.join("target");
     let [store, copy, packed] = ["store", "copy", "packed"].map(|name| dir.join(format!("{cluster}-{name}")));
     fs::create_dir_all(&target).unwrap();
-    let store = Store::open(&store, &OPTIONS).unwrap();
+    let store = Store::open(&store, &ENGINE_OPTIONS).unwrap();
     store.checkpoint(&copy).unwrap();
     let header = Header {
         cluster_id: cluster.to_owned(),
@@ -46,18 +46,18 @@ fn write_archive(dir: &Path, cluster: &str, started_ms: u64) -> PathBuf {
     target
 }
 
-/// Archives that nothing has changed for so long, in milliseconds.
-async fn rest(archive: &Archive, store: &Store, time_ms: u64) {
-    let End { position: begin, sum: previous } = archive.end().await.unwrap().unwrap();
+/// Appends an empty segment that spans `time_ms` milliseconds.
+async fn append_idle(archive: &Archive, store: &Store, time_ms: u64) {
+    let ChainEnd { position: begin, checksum: previous } = archive.end().await.unwrap().unwrap();
     let end = Position { time_ms: begin.time_ms + time_ms, ..begin };
     let (release, state_hash) = ("0.1.0".to_owned(), store.state_hash().1);
     let header = SegmentHeader { node_id: 1, release, begin, end, state_hash, marks: Vec::new(), previous };
     archive.append(&Segment { header, entries: Vec::new().into() }).await.unwrap();
 }
 
-/// Makes so many more changes, and archives them.
+/// Makes `count` more changes and archives them.
 async fn ship(archive: &Archive, store: &Store, count: u64) {
-    let End { position: begin, sum: previous } = archive.end().await.unwrap().unwrap();
+    let ChainEnd { position: begin, checksum: previous } = archive.end().await.unwrap().unwrap();
     let (mut end, mut marks, mut entries) = (begin, Vec::new(), Vec::new());
     for _ in 0..count {
         let revision = store.revision() + 1;
@@ -76,15 +76,15 @@ async fn ship(archive: &Archive, store: &Store, count: u64) {
 }
 
 #[test]
-fn an_archive_gives_back_the_state_of_a_time() {
+fn archive_restores_to_point_in_time() {
     let dir = tempfile::tempdir().unwrap();
-    let (target, folder) = (write_archive(dir.path(), ONE, NOON), dir.path().join("data"));
+    let (target, data_dir) = (write_archive(dir.path(), ONE, NOON), dir.path().join("data"));
     let from = ["--from", text(&target), "--at", "2030-01-01 12:00:03.5"];
 
     let Report { lines, json } = restored(&[&from[..], &["--dry-run"]].concat()).unwrap();
-    let told = ["revision", "time_ms", "last_revision", "revisions_omitted", "keys_omitted"];
+    let fields = ["revision", "time_ms", "last_revision", "revisions_omitted", "keys_omitted"];
     let expected = json!([4, NOON + 3_000, 11, 7, 2]);
-    assert_eq!(json!(told.map(|name| &json[name])), expected, "{lines:?}");
+    assert_eq!(json!(fields.map(|name| &json[name])), expected, "{lines:?}");
     assert_eq!(json["verified_changes"], 3);
     let newest = format!("cluster {ONE}, revision 11 at 2030-01-01 12:00:10 UTC");
     assert!(lines[0].contains(&newest), "{lines:?}");
@@ -93,95 +93,96 @@ fn an_archive_gives_back_the_state_of_a_time() {
         restored(&["--from", text(&target), "--to-revision", "2", "--dry-run"]).unwrap();
     assert_eq!(lines[1], "restored: revision 2 at 2030-01-01 12:00:01 UTC, 1 key");
 
-    let Report { json, .. } = restored(&[&from[..], &["--data-dir", text(&folder)]].concat()).unwrap();
-    let told = ["source", "cluster_id", "revision", "keys_omitted"].map(|name| &json[name]);
-    assert_eq!(json!(told), json!(["archive", ONE, 4, null]));
-    assert_eq!(names(&folder), ["IDENTITY", "LOCK", "state"]);
-    let store = state_of(&folder);
+    let Report { json, .. } = restored(&[&from[..], &["--data-dir", text(&data_dir)]].concat()).unwrap();
+    let fields = ["source", "cluster_id", "revision", "keys_omitted"].map(|name| &json[name]);
+    assert_eq!(json!(fields), json!(["archive", ONE, 4, null]));
+    assert_eq!(names(&data_dir), ["IDENTITY", "LOCK", "state"]);
+    let store = state_of(&data_dir);
     assert_eq!([value(&store, "a"), value(&store, "b")], ["4", "3"]);
     assert!(store.revision() > 1_000_000_000);
 
-    let past = archive_reader::Opened::of(&parsed(&["--from", text(&target), "--to-revision", "9"])).unwrap();
+    let past = archive_reader::ArchiveReader::open(&parsed(&["--from", text(&target), "--to-revision", "9"]))
+        .unwrap();
     assert_eq!((past.revision(), past.time_ms()), (9, Some(NOON + 8_000)));
     assert_eq!([value(&past.store, "a"), value(&past.store, "b")], ["8", "9"]);
-    let times = [1, 2, 6, 9].map(|revision| past.times.of(revision));
+    let times = [1, 2, 6, 9].map(|revision| past.times.time_of(revision));
     assert_eq!(times, [None, Some(NOON + 1_000), Some(NOON + 5_000), Some(NOON + 8_000)]);
 }
 
 #[test]
-fn keys_that_are_left_out_are_counted_up_to_the_end_that_was_told_although_the_archive_has_grown() {
+fn changed_keys_are_counted_up_to_given_end_revision() {
     let dir = tempfile::tempdir().unwrap();
-    let (target, place) = (write_archive(dir.path(), ONE, NOON), dir.path().join("place"));
-    fs::create_dir(&place).unwrap();
-    let archived = from_archive::Archived::open(text(&target), &parsed(&[])).unwrap();
-    let counted = [5, 11].map(|end| archived.keys_changed_between(4, end, &place).unwrap());
+    let (target, scratch) = (write_archive(dir.path(), ONE, NOON), dir.path().join("place"));
+    fs::create_dir(&scratch).unwrap();
+    let archived = from_archive::ArchiveSource::open(text(&target), &parsed(&[])).unwrap();
+    let counted = [5, 11].map(|end| archived.keys_changed_between(4, end, &scratch).unwrap());
     assert_eq!(counted, [Some(1), Some(2)]);
 }
 
-/// Runs what an archive is asked.
+/// Blocks on an archive operation.
 fn run<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
 }
 
-/// The cluster that is restored out of the archive `target`.
+/// Returns the cluster that a restore from `target` selects.
 fn chosen(target: &Path, more: &[&str]) -> Result<String, Failure> {
     let report = restored(&[&["--from", text(target), "--dry-run"], more].concat());
     report.map(|report| report.json["cluster_id"].as_str().unwrap().to_owned())
 }
 
-/// The cluster whose keys come back into the one that is `running`.
-fn put_back(target: &Path, running: &str, more: &[&str]) -> Result<String, Failure> {
+/// Returns the cluster selected for restoring keys into the `running` cluster.
+fn chosen_for_undo(target: &Path, running: &str, more: &[&str]) -> Result<String, Failure> {
     let mut args: source::SourceArgs = parsed(&[&["--from", text(target)], more].concat());
     args.running = Some(running.to_owned());
-    let past = archive_reader::Opened::of(&args)?;
+    let past = archive_reader::ArchiveReader::open(&args)?;
     Ok(past.origin().rsplit(' ').next().unwrap().to_owned())
 }
 
 #[test]
-fn a_new_cluster_beside_a_lost_one_is_never_taken_without_a_question() {
+fn new_cluster_next_to_lost_one_requires_explicit_choice() {
     let dir = tempfile::tempdir().unwrap();
     let target = write_archive(dir.path(), ONE, NOON);
     write_archive(dir.path(), OTHER, NOON + 20_000);
-    let refused = |refused: Result<String, Failure>| {
-        let Failure { message, hint, .. } = refused.unwrap_err();
+    let rejected = |rejected: Result<String, Failure>| {
+        let Failure { message, hint, .. } = rejected.unwrap_err();
         assert!(message.contains(&format!("{ONE}: from 2030-01-01 12:00:00 UTC")), "{message}");
         assert!(message.contains(&format!("{OTHER}: from 2030-01-01 12:00:20 UTC")), "{message}");
-        let look = format!("kvorum restore --from {} --cluster {ONE} --dry-run", text(&target));
-        assert!(hint.unwrap().contains(&look));
+        let dry_run = format!("kvorum restore --from {} --cluster {ONE} --dry-run", text(&target));
+        assert!(hint.unwrap().contains(&dry_run));
     };
-    // Both had the revision, and the lost one was the last that had anything before the later time.
+    // Both have that revision, and the lost cluster is also a candidate for the later time.
     for more in [&[][..], &["--to-revision", "5"], &["--at", "2030-01-01 12:00:25"]] {
-        refused(chosen(&target, more));
-        refused(put_back(&target, OTHER, more));
+        rejected(chosen(&target, more));
+        rejected(chosen_for_undo(&target, OTHER, more));
     }
     assert_eq!(chosen(&target, &["--cluster", ONE]).unwrap(), ONE);
-    assert_eq!(chosen(&target, &["--at", "2030-01-01 12:00:02"]).unwrap(), ONE, "the other had not begun");
-    assert_eq!(put_back(&target, OTHER, &["--at", "2030-01-01 12:00:02"]).unwrap(), ONE);
+    assert_eq!(chosen(&target, &["--at", "2030-01-01 12:00:02"]).unwrap(), ONE, "the other had not started");
+    assert_eq!(chosen_for_undo(&target, OTHER, &["--at", "2030-01-01 12:00:02"]).unwrap(), ONE);
     let unknown = chosen(&target, &["--cluster", "00000000000000ef"]).unwrap_err();
     assert!(unknown.message.contains("no archive of cluster"), "{unknown:?}");
 }
 
 #[test]
-fn of_clusters_that_were_restored_from_each_other_the_one_that_had_the_moment_is_taken() {
+fn restore_selects_ancestor_that_covers_requested_time() {
     let dir = tempfile::tempdir().unwrap();
     let target = write_archive(dir.path(), ONE, NOON);
     write_archive(dir.path(), OTHER, NOON + 8_000);
     let archives = Target::open(text(&target), None).unwrap();
-    run(archives.archive(OTHER).succeed(ONE)).unwrap();
+    run(archives.archive(OTHER).record_predecessor(ONE)).unwrap();
     assert_eq!(chosen(&target, &[]).unwrap(), OTHER);
     assert_eq!(chosen(&target, &["--at", "2030-01-01 12:00:02"]).unwrap(), ONE);
     assert_eq!(chosen(&target, &["--at", "2030-01-01 12:00:15"]).unwrap(), OTHER);
     chosen(&target, &["--at", "2030-01-01 12:00:09"]).unwrap_err();
 
-    // Keys that come back into a running cluster are its own, as far as it was there.
+    // A running cluster gets keys from its own history, as far back as that goes.
     for more in [&[][..], &["--to-revision", "5"], &["--at", "2030-01-01 12:00:09"]] {
-        assert_eq!(put_back(&target, ONE, more).unwrap(), ONE, "{more:?}");
+        assert_eq!(chosen_for_undo(&target, ONE, more).unwrap(), ONE, "{more:?}");
     }
-    assert_eq!(put_back(&target, OTHER, &["--at", "2030-01-01 12:00:02"]).unwrap(), ONE);
+    assert_eq!(chosen_for_undo(&target, OTHER, &["--at", "2030-01-01 12:00:02"]).unwrap(), ONE);
 
-    // One that goes on for hours was not lost: somebody has tried its archive out.
-    let store = Store::open(&dir.path().join("rest"), &OPTIONS).unwrap();
-    run(rest(&archives.archive(ONE), &store, 7_200_000));
+    // A cluster that keeps running for hours was not lost: the restore was only a trial.
+    let store = Store::open(&dir.path().join("rest"), &ENGINE_OPTIONS).unwrap();
+    run(append_idle(&archives.archive(ONE), &store, 7_200_000));
     for more in [&[][..], &["--to-revision", "5"]] {
         let both = chosen(&target, more).unwrap_err();
         assert!(both.message.contains(ONE) && both.message.contains(OTHER), "{both:?}");
@@ -189,51 +190,52 @@ fn of_clusters_that_were_restored_from_each_other_the_one_that_had_the_moment_is
 }
 
 #[test]
-fn of_two_clusters_with_one_id_the_confirmed_one_is_taken_as_far_as_it_goes_back() {
+fn confirmed_timeline_is_selected_back_to_its_start() {
     let dir = tempfile::tempdir().unwrap();
-    let line = format!("{ONE}-0123abcd");
+    let timeline = format!("{ONE}-0123abcd");
     let target = write_archive(dir.path(), ONE, NOON);
-    write_archive(dir.path(), &line, NOON + 5_000);
+    write_archive(dir.path(), &timeline, NOON + 5_000);
     for more in [&[][..], &["--at", "2030-01-01 12:00:12"]] {
         chosen(&target, more).unwrap_err();
-        put_back(&target, ONE, more).unwrap_err();
+        chosen_for_undo(&target, ONE, more).unwrap_err();
     }
-    run(Target::open(text(&target), None).unwrap().archive(&line).confirm()).unwrap();
+    run(Target::open(text(&target), None).unwrap().archive(&timeline).confirm()).unwrap();
     for more in [&[][..], &["--at", "2030-01-01 12:00:12"]] {
-        assert_eq!(chosen(&target, more).unwrap(), line);
-        assert_eq!(put_back(&target, ONE, more).unwrap(), line);
+        assert_eq!(chosen(&target, more).unwrap(), timeline);
+        assert_eq!(chosen_for_undo(&target, ONE, more).unwrap(), timeline);
     }
     let before = chosen(&target, &["--at", "2030-01-01 12:00:02"]).unwrap_err();
     assert!(before.message.contains(&format!("{ONE}: from")), "{before:?}");
 }
 
 #[test]
-fn a_restored_cluster_knows_whose_place_it_takes() {
+fn restore_records_predecessor_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let (target, file) = (write_archive(dir.path(), ONE, NOON), write_backup(dir.path()));
     for from in [&target, &file] {
-        let folder = tempfile::tempdir().unwrap();
-        restored(&["--from", text(from), "--data-dir", text(folder.path())]).unwrap();
-        assert_eq!(former_of(&state_of(folder.path())).unwrap().as_deref(), Some(ONE));
+        let data_dir = tempfile::tempdir().unwrap();
+        restored(&["--from", text(from), "--data-dir", text(data_dir.path())]).unwrap();
+        assert_eq!(former_archive(&state_of(data_dir.path())).unwrap().as_deref(), Some(ONE));
     }
 }
 
 #[test]
-fn a_moment_that_a_source_does_not_have_is_refused_with_what_there_is() {
+fn unavailable_time_error_names_available_range() {
     let dir = tempfile::tempdir().unwrap();
     let target = write_archive(dir.path(), ONE, NOON);
-    let (file, folder) = (write_backup(dir.path()), dir.path().join("data"));
+    let (file, data_dir) = (write_backup(dir.path()), dir.path().join("data"));
     let hint = |from: &Path, at: &str| {
-        let refused = restored(&["--from", text(from), "--at", at, "--data-dir", text(&folder)]).unwrap_err();
-        assert!(!folder.exists());
-        refused.hint.unwrap()
+        let rejected =
+            restored(&["--from", text(from), "--at", at, "--data-dir", text(&data_dir)]).unwrap_err();
+        assert!(!data_dir.exists());
+        rejected.hint.unwrap()
     };
     let early = hint(&target, "2030-01-01 11:59:59");
     assert!(early.contains("2030-01-01 12:00:00 UTC to 2030-01-01 12:00:10 UTC"), "{early}");
-    // A time after its end means its newest state, and that is told.
+    // A time after the end selects the latest state, with a warning.
     let late = ["--from", text(&target), "--at", "2030-01-01 12:05:10", "--dry-run"];
-    let remark = &restored(&late).unwrap().json["warnings"][0];
-    let age = "the archive ends at 2030-01-01 12:00:10 UTC, 5 min before the time that was asked for";
-    assert_eq!(remark, age);
+    let warning = &restored(&late).unwrap().json["warnings"][0];
+    let age = "the archive ends at 2030-01-01 12:00:10 UTC, 5 min before the requested time";
+    assert_eq!(warning, age);
     assert!(hint(&file, "2030-01-01 12:00:03").contains("--to-revision"));
 }

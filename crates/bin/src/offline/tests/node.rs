@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvorum::config::Config;
-use kvorum::memory_budget::InflightBytes;
+use kvorum::memory_budget::MemoryBudget;
 use kvorum::node::replica::{Addrs, Replica, start_replica};
-use kvorum::openraft_network::Carrier;
+use kvorum::openraft_network::PeerHttpClient;
 use kvorum::service::{Caller, Credentials};
 use kvorum::store::FatalHook;
 use kvorum::store::data_dir::DataDir;
@@ -24,7 +24,7 @@ pub(super) struct Node {
 }
 
 /// Waits on drop until no task holds the replica, so that a test can reopen its databases.
-struct WaitForClose(Arc<InflightBytes>);
+struct WaitForClose(Arc<MemoryBudget>);
 
 impl Drop for WaitForClose {
     fn drop(&mut self) {
@@ -47,7 +47,8 @@ impl Node {
         let addrs = Addrs { advertise: addr.to_string(), http: addr, grpc: None };
         let fatal: FatalHook = Arc::new(|error| panic!("{error}"));
         let handle = runtime.handle().clone();
-        let starting = async { start_replica(&config, data, addrs, Carrier::default(), fatal, handle).await };
+        let starting =
+            async { start_replica(&config, data, addrs, PeerHttpClient::default(), fatal, handle).await };
         let replica = runtime.block_on(starting).unwrap();
         let closed = WaitForClose(Arc::clone(&replica.inflight));
         Self { replica, runtime, _closed: closed }

@@ -1,8 +1,8 @@
-//! The archive as a scripted node tells of it, and as one is read by itself.
+//! Tests of `backup status`, against a mock node and reading an archive directly.
 
 use bytes::Bytes;
 use kvorum_archive::{Segment, SegmentHeader};
-use kvorum_mock_server::{Scripted, Step};
+use kvorum_mock_server::{MockServer, Step};
 use serde_json::{Value, json};
 
 use super::*;
@@ -12,15 +12,15 @@ use crate::testing::{Captured, parse};
 const BEGIN: u64 = 1_700_000_000_000;
 const HOUR: u64 = 3_600_000;
 
-fn stretch(from: u64, to: u64) -> Value {
+fn window(from: u64, to: u64) -> Value {
     json!({ "from": { "revision": 5, "time_ms": from }, "to": { "revision": 90, "time_ms": to } })
 }
 
-/// An archive that is four seconds behind, and was proven an hour ago.
+/// Returns an archive status with four seconds of lag, and a test restore an hour ago.
 fn healthy() -> Value {
     json!({
         "cluster_id": "00000000000000ab", "target": "s3://b/kvorum", "latest_restorable_ms": BEGIN + 3 * HOUR,
-        "lag_ms": 4_200, "windows": [stretch(BEGIN, BEGIN + 2 * HOUR)], "bases": 2, "segments": 70,
+        "lag_ms": 4_200, "windows": [window(BEGIN, BEGIN + 2 * HOUR)], "bases": 2, "segments": 70,
         "bytes": 1_572_864, "last_error": null,
         "last_test_restore": {
             "node_id": 2, "finished_ms": now_ms() - HOUR, "restored": { "revision": 80, "time_ms": BEGIN },
@@ -30,7 +30,7 @@ fn healthy() -> Value {
 }
 
 async fn run(status: &Value, line: &[&str]) -> (Exit, Captured) {
-    let node = Scripted::steps([Step::reply(200, status.to_string())]).await;
+    let node = MockServer::steps([Step::reply(200, status.to_string())]).await;
     let mut captured = Captured::default();
     let exit = captured.run(&node, line).await;
     assert_eq!(node.requests()[0].target, "/v1/backup/status");
@@ -38,28 +38,28 @@ async fn run(status: &Value, line: &[&str]) -> (Exit, Captured) {
 }
 
 #[tokio::test]
-async fn a_healthy_archive_is_told_in_a_few_lines_up_to_the_last_moment() {
+async fn healthy_archive_prints_summary() {
     let (exit, captured) = run(&healthy(), &["backup", "status"]).await;
     assert_eq!((exit, captured.err()), (Exit::Done, ""));
     let lines: Vec<_> = captured.out().lines().collect();
     assert_eq!(lines[0], "cluster 00000000000000ab: archived in s3://b/kvorum");
     assert_eq!(
         lines[1], "restorable from 2023-11-14 22:13:20 UTC to 2023-11-15 01:13:20 UTC (4 s ago)",
-        "nothing has changed in the last hour"
+        "the window includes the idle last hour"
     );
-    assert_eq!(lines[2], "size: 1.5 MiB (copies of the state: 2, segments of the log: 70)");
-    assert!(lines[3].ends_with("on node 2, good: revision 80, 12 keys, from 2.0 KiB"), "{}", lines[3]);
+    assert_eq!(lines[2], "size: 1.5 MiB (base backups: 2, log segments: 70)");
+    assert!(lines[3].ends_with("on node 2, succeeded: revision 80, 12 keys, from 2.0 KiB"), "{}", lines[3]);
     assert_eq!(lines.len(), 4);
 
     let (_, captured) = run(&healthy(), &["backup", "status", "-o", "json"]).await;
-    let told: Value = serde_json::from_str(captured.out()).unwrap();
-    assert_eq!((&told["lag_ms"], &told["windows"]), (&json!(4_200), &healthy()["windows"]));
+    let output: Value = serde_json::from_str(captured.out()).unwrap();
+    assert_eq!((&output["lag_ms"], &output["windows"]), (&json!(4_200), &healthy()["windows"]));
 }
 
 #[tokio::test]
-async fn gaps_lie_between_the_times_that_can_be_restored() {
+async fn gaps_are_shown_between_windows() {
     let mut status = healthy();
-    status["windows"] = json!([stretch(BEGIN, BEGIN + HOUR), stretch(BEGIN + 2 * HOUR, BEGIN + 3 * HOUR)]);
+    status["windows"] = json!([window(BEGIN, BEGIN + HOUR), window(BEGIN + 2 * HOUR, BEGIN + 3 * HOUR)]);
     let (_, captured) = run(&status, &["backup", "status"]).await;
     let lines: Vec<_> = captured.out().lines().skip(1).take(3).collect();
     let [first, gap, second] = lines[..] else { panic!("{lines:?}") };
@@ -69,7 +69,7 @@ async fn gaps_lie_between_the_times_that_can_be_restored() {
 }
 
 #[tokio::test]
-async fn a_late_or_unproven_archive_fails_with_its_trouble_and_what_to_do() {
+async fn lagging_or_unverified_archive_fails_with_hint() {
     type Change = (fn(&mut Value), &'static str, &'static str);
     let changes: [Change; 5] = [
         (
@@ -83,10 +83,10 @@ async fn a_late_or_unproven_archive_fails_with_its_trouble_and_what_to_do() {
         (
             |status| {
                 status["lag_ms"] = json!(6 * 60_000);
-                status["last_error"] = json!("the bucket refuses; mend its policy");
+                status["last_error"] = json!("access denied; fix the bucket policy");
             },
-            "the archive is late: it ends 6 min ago",
-            "hint: the bucket refuses; mend its policy",
+            "the archive is lagging: it ends 6 min ago",
+            "hint: access denied; fix the bucket policy",
         ),
         (
             |status| {
@@ -94,17 +94,17 @@ async fn a_late_or_unproven_archive_fails_with_its_trouble_and_what_to_do() {
                 status["windows"] = json!([]);
             },
             "nothing has been archived for 60 min",
-            "log of the leader",
+            "the leader's log",
         ),
         (
-            |status| status["last_test_restore"]["error"] = json!("log/7 is damaged"),
-            "failed: log/7 is damaged",
+            |status| status["last_test_restore"]["error"] = json!("log/7 is corrupt"),
+            "failed: log/7 is corrupt",
             "kvorum backup create",
         ),
         (
             |status| status["last_test_restore"]["finished_ms"] = json!(now_ms() - 72 * HOUR),
             "the last test restore was 3 days ago",
-            "look at their logs",
+            "check the followers' logs",
         ),
     ];
     for (change, message, hint) in changes {
@@ -113,12 +113,12 @@ async fn a_late_or_unproven_archive_fails_with_its_trouble_and_what_to_do() {
         let (exit, captured) = run(&status, &["backup", "status"]).await;
         assert_eq!(exit, Exit::Failed, "{message}");
         assert!(captured.err().contains(message) && captured.err().contains(hint), "{}", captured.err());
-        assert!(captured.out().starts_with("cluster "), "all is told first");
+        assert!(captured.out().starts_with("cluster "), "the status is printed first");
     }
 }
 
 #[tokio::test]
-async fn a_cluster_without_an_archive_says_how_to_get_one() {
+async fn missing_archive_explains_how_to_enable_one() {
     let none = json!({
         "cluster_id": "00000000000000ab", "target": null, "latest_restorable_ms": null, "lag_ms": null,
         "windows": [], "bases": 0, "segments": 0, "bytes": 0, "last_test_restore": null, "last_error": null
@@ -141,27 +141,27 @@ async fn mismatch_fails_only_if_it_affects_backups() {
     }
 }
 
-/// Runs `backup status --from` with a folder.
-async fn read_folder(folder: &Path) -> (Exit, Captured) {
+/// Runs `backup status --from` on a directory.
+async fn read_dir_status(dir: &Path) -> (Exit, Captured) {
     let mut captured = Captured::default();
-    let command = parse(&["backup", "status", "--from", folder.to_str().unwrap()]).unwrap();
+    let command = parse(&["backup", "status", "--from", dir.to_str().unwrap()]).unwrap();
     let exit = crate::run_with(command, clap::Command::default, &mut captured.io()).await;
     (exit, captured)
 }
 
 #[tokio::test]
-async fn an_archive_is_read_without_a_node_and_all_its_clusters_are_told() {
-    let folder = tempfile::tempdir().unwrap();
-    for none in [folder.path(), &folder.path().join("none")] {
-        let (exit, captured) = read_folder(none).await;
+async fn from_reads_all_clusters_without_a_node() {
+    let dir = tempfile::tempdir().unwrap();
+    for none in [dir.path(), &dir.path().join("none")] {
+        let (exit, captured) = read_dir_status(none).await;
         assert_eq!(exit, Exit::NotFound, "{}", captured.err());
     }
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "a look makes nothing");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "reading creates nothing");
 
-    let target = Target::open(folder.path().to_str().unwrap(), None).unwrap();
-    for (cluster, begun) in [("00000000000000ab", BEGIN + 24 * HOUR), ("00000000000000cd", BEGIN)] {
+    let target = Target::open(dir.path().to_str().unwrap(), None).unwrap();
+    for (cluster, start_ms) in [("00000000000000ab", BEGIN + 24 * HOUR), ("00000000000000cd", BEGIN)] {
         let archive = target.archive(cluster);
-        let begin = Position { index: 7, revision: 5, time_ms: begun };
+        let begin = Position { index: 7, revision: 5, time_ms: start_ms };
         let mut base = archive.write_base(&begin).await.unwrap();
         base.write(Bytes::from_static(b"state")).await.unwrap();
         base.finish().await.unwrap();
@@ -169,28 +169,28 @@ async fn an_archive_is_read_without_a_node_and_all_its_clusters_are_told() {
             node_id: 1,
             release: "0.1.0".to_owned(),
             begin,
-            end: Position { index: 9, revision: 7, time_ms: begun + HOUR },
+            end: Position { index: 9, revision: 7, time_ms: start_ms + HOUR },
             state_hash: 0,
             marks: Vec::new(),
             previous: String::new(),
         };
         archive.append(&Segment { header, entries: Bytes::from_static(b"entries") }).await.unwrap();
     }
-    let (exit, captured) = read_folder(folder.path()).await;
-    assert_eq!((exit, captured.err()), (Exit::Done, ""), "that nothing comes any more is no news");
-    let told = captured.out().lines().filter_map(|line| line.strip_prefix("cluster 00000000000000"));
-    let told: Vec<_> = told.map(|rest| &rest[..2]).collect();
-    assert_eq!(told, ["cd", "ab"], "the one that was alive last is at the end");
+    let (exit, captured) = read_dir_status(dir.path()).await;
+    assert_eq!((exit, captured.err()), (Exit::Done, ""), "lag is not an error here");
+    let output = captured.out().lines().filter_map(|line| line.strip_prefix("cluster 00000000000000"));
+    let output: Vec<_> = output.map(|rest| &rest[..2]).collect();
+    assert_eq!(output, ["cd", "ab"], "the most recently active cluster is last");
     assert!(captured.out().contains("last test restore: none yet"), "{}", captured.out());
 }
 
 #[tokio::test]
-async fn of_two_clusters_with_one_id_the_one_that_is_confirmed_is_right() {
-    let folder = tempfile::tempdir().unwrap();
-    let from = folder.path().to_str().unwrap();
+async fn confirm_selects_timeline() {
+    let dir = tempfile::tempdir().unwrap();
+    let from = dir.path().to_str().unwrap();
     let main = Target::open(from, None).unwrap().archive("00000000000000ab");
-    let line = main.beside();
-    for archive in [&main, &line] {
+    let timeline = main.new_timeline();
+    for archive in [&main, &timeline] {
         let begin = Position { index: 7, revision: 5, time_ms: BEGIN };
         let mut base = archive.write_base(&begin).await.unwrap();
         base.write(Bytes::from_static(b"state")).await.unwrap();
@@ -204,8 +204,8 @@ async fn of_two_clusters_with_one_id_the_one_that_is_confirmed_is_right() {
     };
     let (exit, captured) = confirm("00000000000000cd").await;
     assert_eq!(exit, Exit::NotFound);
-    assert!(captured.err().contains(line.cluster_id()), "{}", captured.err());
-    let (exit, captured) = confirm(line.cluster_id()).await;
+    assert!(captured.err().contains(timeline.cluster_id()), "{}", captured.err());
+    let (exit, captured) = confirm(timeline.cluster_id()).await;
     assert_eq!((exit, captured.err()), (Exit::Done, ""));
-    assert_eq!(line.formers().await.unwrap(), [main.cluster_id()]);
+    assert_eq!(timeline.predecessors().await.unwrap(), [main.cluster_id()]);
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use kvorum_mock_server::{Request, Scripted, Step as Reply};
+use kvorum_mock_server::{MockServer, Request, Step as Reply};
 use serde_json::{Value, json};
 
 use super::*;
@@ -25,32 +25,32 @@ fn members(leader: Option<u64>, members: &[(u64, &str, &str)]) -> Members {
 }
 
 const ONE: (u64, &str, &str) = (1, "127.0.0.1:21001", "voter");
-const TWO_VOTES: (u64, &str, &str) = (2, "127.0.0.1:21002", "voter");
+const TWO: (u64, &str, &str) = (2, "127.0.0.1:21002", "voter");
 
 #[test]
-fn a_cluster_of_other_ports_is_refused_with_both_addresses() {
+fn address_mismatch_error_names_both_addresses() {
     let moved = members(None, &[(1, "127.0.0.1:31001", "voter")]);
     let failure = check_addresses(&plan(1), &moved).unwrap_err();
     assert!(message(&failure).contains("127.0.0.1:31001, not at 127.0.0.1:21001"), "{}", message(&failure));
 }
 
 #[test]
-fn too_few_nodes_for_a_majority_are_refused() {
-    let three = members(None, &[ONE, TWO_VOTES, (3, "127.0.0.1:21003", "voter")]);
+fn too_few_nodes_for_quorum_are_rejected() {
+    let three = members(None, &[ONE, TWO, (3, "127.0.0.1:21003", "voter")]);
     assert!(check_addresses(&plan(1), &three).is_err());
     assert!(check_addresses(&plan(2), &three).is_ok());
 }
 
-/// A cluster as its nodes tell it, changed by the calls that formation makes.
+/// The state of a mock cluster, which the bootstrap requests change.
 #[derive(Default)]
 struct Cluster {
-    calls: Vec<String>,
+    requests: Vec<String>,
     members: Vec<Value>,
     /// The addresses of nodes 2 and 3.
     others: [String; 2],
 }
 
-fn answer(cluster: &Mutex<Cluster>, id: u64, request: &Request) -> Reply {
+fn respond(cluster: &Mutex<Cluster>, id: u64, request: &Request) -> Reply {
     let mut cluster = cluster.lock().unwrap();
     let body: Value = serde_json::from_slice(&request.body).unwrap_or_default();
     let member = |id: u64, addr: &str, role: &str| json!({ "id": id, "addr": addr, "role": role });
@@ -75,44 +75,44 @@ fn answer(cluster: &Mutex<Cluster>, id: u64, request: &Request) -> Reply {
             member(3, &third, "learner"),
         ]),
         "/v1/members" => cluster.members.iter_mut().for_each(|member| member["role"] = "voter".into()),
-        other => panic!("unexpected call of {other}"),
+        other => panic!("unexpected request to {other}"),
     }
-    cluster.calls.push(format!("{id} {} {body}", request.target));
+    cluster.requests.push(format!("{id} {} {body}", request.target));
     Reply::reply(200, r#"{"id":3}"#)
 }
 
 #[tokio::test]
-async fn a_new_cluster_forms_once_and_a_formed_one_is_left_alone() {
+async fn bootstrap_is_idempotent() {
     let cluster = Arc::new(Mutex::new(Cluster::default()));
     let mut nodes = Vec::new();
     for id in 1..=3 {
         let cluster = Arc::clone(&cluster);
-        nodes.push(Scripted::start(move |request| answer(&cluster, id, request)).await);
+        nodes.push(MockServer::start(move |request| respond(&cluster, id, request)).await);
     }
-    let addrs: Vec<_> = nodes.iter().map(Scripted::addr).collect();
+    let addrs: Vec<_> = nodes.iter().map(MockServer::addr).collect();
     cluster.lock().unwrap().others = [addrs[1].to_owned(), addrs[2].to_owned()];
     let plan = Plan::at(Path::new("d"), &addrs);
     let client = Client::builder().endpoints(addrs.iter().copied()).build().unwrap();
     for _ in 0..2 {
         let mut captured = Captured::default();
-        form(&plan, &client, &mut captured.io()).await.unwrap();
-        assert!(captured.err().contains("waiting for the nodes to answer"));
+        bootstrap(&plan, &client, &mut captured.io()).await.unwrap();
+        assert!(captured.err().contains("waiting for the nodes to respond"));
     }
-    let calls = cluster.lock().unwrap().calls.clone();
+    let requests = cluster.lock().unwrap().requests.clone();
     let expected = [
         "1 /init []".to_owned(),
         format!("1 /v1/members {}", json!({ "addr": addrs[2], "id": 3, "promote": true })),
     ];
-    assert_eq!(calls, expected);
+    assert_eq!(requests, expected);
 }
 
 #[tokio::test]
-async fn a_stranger_at_a_node_s_port_is_refused() {
+async fn unexpected_node_id_is_rejected() {
     let cluster = Arc::new(Mutex::new(Cluster::default()));
-    let node = Scripted::start(move |request| answer(&cluster, 9, request)).await;
+    let node = MockServer::start(move |request| respond(&cluster, 9, request)).await;
     let plan = Plan::at(Path::new("d"), &[node.addr()]);
     let client = Client::builder().endpoints([node.addr()]).build().unwrap();
     let mut captured = Captured::default();
-    let failure = form(&plan, &client, &mut captured.io()).await.unwrap_err();
-    assert!(message(&failure).contains("node 9 answers"), "{}", message(&failure));
+    let failure = bootstrap(&plan, &client, &mut captured.io()).await.unwrap_err();
+    assert!(message(&failure).contains("found node 9 at"), "{}", message(&failure));
 }

@@ -1,4 +1,4 @@
-//! Databases with a flipped bit in each kind of file, and ones that go on while they are read.
+//! Tests checksum verification with a flipped bit in each kind of file, and on live databases.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,15 +7,15 @@ use std::path::PathBuf;
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 use super::*;
-use crate::engine::tests::copy_folder;
-use crate::engine::{Batch, Db, EngineOptions, FamilySpec, Journal, Workload, options_with_checksums};
+use crate::engine::tests::copy_dir;
+use crate::engine::{Batch, ColumnFamilySpec, Db, EngineOptions, Wal, Workload, options_with_checksums};
 
-const KEYS: FamilySpec = FamilySpec { name: "keys", workload: Workload::Lookup };
-const VALUES: FamilySpec = FamilySpec { name: "values", workload: Workload::Values };
+const KEYS: ColumnFamilySpec = ColumnFamilySpec { name: "keys", workload: Workload::Lookup };
+const VALUES: ColumnFamilySpec = ColumnFamilySpec { name: "values", workload: Workload::Values };
 
 fn open(dir: &Path) -> Db {
-    let small = EngineOptions::of(1 << 20, 1 << 18);
-    Db::open(dir, &[KEYS, VALUES], Journal::External, &small).unwrap()
+    let small = EngineOptions::new(1 << 20, 1 << 18);
+    Db::open(dir, &[KEYS, VALUES], Wal::External, &small).unwrap()
 }
 
 fn fill(db: &Db, keys: std::ops::Range<u32>) {
@@ -32,8 +32,8 @@ fn check(dir: &Path) -> Result<Option<u64>, StorageError> {
     check_files(dir, &mut |_| ControlFlow::Continue(()))
 }
 
-/// The tables and files of values in a folder.
-fn stored(dir: &Path) -> BTreeSet<PathBuf> {
+/// Returns the SST and blob files in `dir`.
+fn stored_files(dir: &Path) -> BTreeSet<PathBuf> {
     let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     files.filter(|path| path.extension().is_some_and(|end| end == "sst" || end == "blob")).collect()
 }
@@ -44,47 +44,65 @@ fn flip(path: &Path, at: usize) {
     fs::write(path, bytes).unwrap();
 }
 
-/// Flips a bit at places all over a file, one at a time, and answers where `is_seen` does not hold.
-fn unseen(dir: &Path, path: &Path, step: usize, is_seen: impl Fn(&StorageError) -> bool) -> Vec<usize> {
+/// Flips one bit at a time at offsets throughout a file, and returns those that do not yield an error
+/// matching `is_expected`.
+fn undetected(
+    dir: &Path,
+    path: &Path,
+    step: usize,
+    is_expected: impl Fn(&StorageError) -> bool,
+) -> Vec<usize> {
     let length = usize::try_from(fs::metadata(path).unwrap().len()).unwrap();
     // Indexes, properties and the footer are at the end.
-    let places = (0..length).filter(|at| at % step == 0 || length - at < 64);
-    let is_unseen = |at: &usize| {
+    let offsets = (0..length).filter(|at| at % step == 0 || length - at < 64);
+    let is_undetected = |at: &usize| {
         flip(path, *at);
         let outcome = check(dir);
         flip(path, *at);
         !outcome.is_err_and(|error| {
             assert!(error.to_string().contains(&*dir.to_string_lossy()), "{error}");
-            is_seen(&error)
+            is_expected(&error)
         })
     };
-    places.filter(is_unseen).collect()
+    offsets.filter(is_undetected).collect()
 }
 
 #[test]
-fn a_flipped_bit_is_found_wherever_it_is_and_its_file_is_named() {
+fn bit_flip_is_detected_anywhere_and_names_file() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(dir.path());
     fill(&db, 0..200);
     fill(&db, 100..300);
     drop(db);
-    let files = stored(dir.path());
+    let files = stored_files(dir.path());
     let all = files.iter().map(|file| fs::metadata(file).unwrap().len()).sum();
     assert_eq!(check(dir.path()).unwrap(), Some(all));
     for file in &files {
-        assert_eq!(unseen(dir.path(), file, 997, StorageError::is_damage), [0; 0], "{}", file.display());
+        assert_eq!(
+            undetected(dir.path(), file, 997, StorageError::is_corruption),
+            [0; 0],
+            "{}",
+            file.display()
+        );
         flip(file, 20);
-        let Err(StorageError::DamagedFile { path, .. }) = check(dir.path()) else { panic!("not seen") };
+        let Err(StorageError::CorruptFile { path, .. }) = check(dir.path()) else {
+            panic!("corruption was not detected")
+        };
         assert_eq!(path, *file);
         flip(file, 20);
     }
     let current = dir.path().join("CURRENT");
-    let list = dir.path().join(fs::read_to_string(&current).unwrap().trim_end());
-    for file in [current, list] {
-        assert_eq!(unseen(dir.path(), &file, 1, StorageError::is_damage), [0; 0], "{}", file.display());
+    let manifest = dir.path().join(fs::read_to_string(&current).unwrap().trim_end());
+    for file in [current, manifest] {
+        assert_eq!(
+            undetected(dir.path(), &file, 1, StorageError::is_corruption),
+            [0; 0],
+            "{}",
+            file.display()
+        );
     }
     fs::remove_file(files.first().unwrap()).unwrap();
-    assert!(check(dir.path()).unwrap_err().is_damage());
+    assert!(check(dir.path()).unwrap_err().is_corruption());
 }
 
 #[test]
@@ -94,14 +112,14 @@ fn file_without_a_checksum_fails_the_check_and_is_not_called_corrupt() {
     db.put(b"key", b"value").unwrap();
     db.flush().unwrap();
     drop(db);
-    assert!(!check(dir.path()).unwrap_err().is_damage());
+    assert!(!check(dir.path()).unwrap_err().is_corruption());
 }
 
 #[test]
-fn the_files_that_are_read_are_those_that_the_database_keeps() {
+fn verified_files_match_live_files() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(dir.path());
-    // Large enough for merges, after which files of values go.
+    // Write enough to trigger compactions that delete blob files.
     for round in 0..40 {
         fill(&db, round * 500..round * 500 + 2_000);
         let mut batch = Batch::new();
@@ -113,14 +131,14 @@ fn the_files_that_are_read_are_those_that_the_database_keeps() {
     let listed = |dir: &Path| -> BTreeSet<_> {
         data_files(dir).unwrap().into_iter().map(|file| dir.join(file.name)).collect()
     };
-    assert_eq!(stored(&copy), listed(&copy));
+    assert_eq!(stored_files(&copy), listed(&copy));
     drop(db);
-    // A merge that was broken off may have left others.
-    assert!(listed(dir.path()).is_subset(&stored(dir.path())));
+    // A cancelled compaction may have left extra files.
+    assert!(listed(dir.path()).is_subset(&stored_files(dir.path())));
 }
 
 #[test]
-fn files_that_an_open_database_gives_up_meanwhile_are_no_damage() {
+fn files_deleted_during_verification_are_not_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = options_with_checksums();
     options.create_if_missing(true);
@@ -130,104 +148,105 @@ fn files_that_an_open_database_gives_up_meanwhile_are_no_damage() {
         db.put(b"key", [round; 100]).unwrap();
         db.flush().unwrap();
     }
-    let before = stored(dir.path());
-    let mut reading = Reading::of(dir.path());
-    assert_eq!(reading.go_on(&mut |_| ControlFlow::Break(())).unwrap(), None);
-    let mut anew = CompactOptions::default();
-    anew.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-    db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &anew);
+    let before = stored_files(dir.path());
+    let mut verifier = FileVerifier::new(dir.path());
+    assert_eq!(verifier.resume(&mut |_| ControlFlow::Break(())).unwrap(), None);
+    let mut compaction = CompactOptions::default();
+    compaction.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+    db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &compaction);
     drop(db);
-    // The remains go at the next start.
+    // Obsolete files are deleted on the next open.
     drop(DB::open(&options, dir.path()).unwrap());
-    assert!(before.len() == 3 && stored(dir.path()).is_disjoint(&before));
-    assert_eq!(reading.go_on(&mut |_| ControlFlow::Continue(())).unwrap(), Some(0));
+    assert!(before.len() == 3 && stored_files(dir.path()).is_disjoint(&before));
+    assert_eq!(verifier.resume(&mut |_| ControlFlow::Continue(())).unwrap(), Some(0));
     assert!(check(dir.path()).unwrap().is_some_and(|read| read > 0));
 }
 
 #[test]
-fn a_list_whose_last_change_was_torn_ends_before_it() {
+fn torn_manifest_tail_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir.path().join("db"));
     fill(&db, 0..10);
     let copy = dir.path().join("copy");
     db.keep_obsolete_files();
-    copy_folder(&dir.path().join("db"), &copy);
-    let list = copy.join(fs::read_to_string(copy.join("CURRENT")).unwrap().trim_end());
-    let whole = fs::read(&list).unwrap();
-    let end = whole.iter().rposition(|byte| *byte != 0).unwrap();
+    copy_dir(&dir.path().join("db"), &copy);
+    let manifest = copy.join(fs::read_to_string(copy.join("CURRENT")).unwrap().trim_end());
+    let original = fs::read(&manifest).unwrap();
+    let end = original.iter().rposition(|byte| *byte != 0).unwrap();
     for missing in 1..8 {
-        fs::write(&list, &whole[..end - missing]).unwrap();
+        fs::write(&manifest, &original[..end - missing]).unwrap();
         check(&copy).unwrap();
     }
 }
 
 #[test]
-fn one_flipped_bit_is_flipped_back_in_a_copy_and_two_are_not() {
+fn single_bit_flip_is_corrected_but_two_are_not() {
     let dir = tempfile::tempdir().unwrap();
     fill(&open(dir.path()), 0..200);
-    for file in stored(dir.path()) {
-        let (whole, name) = (fs::read(&file).unwrap(), file.file_name().unwrap());
-        for places in [&[0][..], &[whole.len() / 2], &[whole.len() - 1], &[3, 9]] {
+    for file in stored_files(dir.path()) {
+        let (original, name) = (fs::read(&file).unwrap(), file.file_name().unwrap());
+        for offsets in [&[0][..], &[original.len() / 2], &[original.len() - 1], &[3, 9]] {
             let copy = tempfile::tempdir().unwrap();
-            copy_folder(dir.path(), copy.path());
-            let (damaged, linked) = (copy.path().join(name), copy.path().join("linked"));
-            for at in places {
-                flip(&damaged, *at);
+            copy_dir(dir.path(), copy.path());
+            let (corrupt, linked) = (copy.path().join(name), copy.path().join("linked"));
+            for at in offsets {
+                flip(&corrupt, *at);
             }
-            fs::hard_link(&damaged, &linked).unwrap();
-            let mended = flip_back(copy.path());
-            if places.len() == 1 {
-                assert_eq!(mended.unwrap(), [name.to_str().unwrap()]);
-                assert!(fs::read(damaged).unwrap() == whole && fs::read(linked).unwrap() != whole);
+            fs::hard_link(&corrupt, &linked).unwrap();
+            let repaired = correct_single_bit(copy.path());
+            if offsets.len() == 1 {
+                assert_eq!(repaired.unwrap(), [name.to_str().unwrap()]);
+                assert!(fs::read(corrupt).unwrap() == original && fs::read(linked).unwrap() != original);
             } else {
-                assert!(mended.unwrap_err().is_damage());
+                assert!(repaired.unwrap_err().is_corruption());
             }
         }
     }
 }
 
 #[test]
-fn a_flipped_bit_in_a_head_or_footer_is_taken_for_no_newer_format() {
+fn header_or_footer_bit_flip_is_not_mistaken_for_newer_format() {
     let dir = tempfile::tempdir().unwrap();
     fill(&open(dir.path()), 0..20);
     drop(open(dir.path()));
     let read = || {
-        let small = EngineOptions::of(1 << 20, 1 << 18);
-        let db = Db::open_read_only(dir.path(), &[KEYS, VALUES], Journal::External, &small)?;
+        let small = EngineOptions::new(1 << 20, 1 << 18);
+        let db = Db::open_read_only(dir.path(), &[KEYS, VALUES], Wal::External, &small)?;
         let families = ["keys", "values"].into_iter().filter(|family| db.has_family(family));
         families.into_iter().try_for_each(|family| db.get(db.family(family), &[0; 4]).map(drop))
     };
     let mut unknown = BTreeSet::new();
-    // One of each kind.
-    let files = stored(dir.path());
+    // One file of each kind.
+    let files = stored_files(dir.path());
     let last = |end| files.iter().rfind(|path| path.extension().is_some_and(|it| it == end)).unwrap().clone();
     for path in [last("sst"), last("blob"), dir.path().join(CURRENT)] {
-        let whole = fs::read(&path).unwrap();
-        // Heads and footers say how to read the rest, and not all of them have a checksum.
-        let is_near_an_end = |bit: &usize| bit / 8 < 32 || whole.len() - bit / 8 <= 56;
-        for bit in (0..whole.len() * 8).filter(is_near_an_end) {
-            let mut bytes = whole.clone();
+        let original = fs::read(&path).unwrap();
+        // Headers and footers determine how the rest is read, and not all of them have a checksum.
+        let is_near_an_end = |bit: &usize| bit / 8 < 32 || original.len() - bit / 8 <= 56;
+        for bit in (0..original.len() * 8).filter(is_near_an_end) {
+            let mut bytes = original.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, bytes).unwrap();
-            unknown.extend(read().err().filter(|error| !error.is_damage()).map(|error| error.to_string()));
+            unknown
+                .extend(read().err().filter(|error| !error.is_corruption()).map(|error| error.to_string()));
         }
-        fs::write(&path, whole).unwrap();
+        fs::write(&path, original).unwrap();
     }
     assert!(unknown.is_empty(), "{unknown:#?}");
 }
 
 #[test]
-fn a_damaged_list_of_files_is_not_given_to_the_database_and_a_torn_one_is() {
+fn corrupt_manifest_is_rejected_but_torn_one_opens() {
     let dir = tempfile::tempdir().unwrap();
     fill(&open(dir.path()), 0..20);
-    let list = dir.path().join(list_name(dir.path()).unwrap());
-    let whole = fs::read(&list).unwrap();
-    // Within the name of the database.
-    flip(&list, 20);
-    let small = EngineOptions::of(1 << 20, 1 << 18);
-    let refused = Db::open(dir.path(), &[KEYS, VALUES], Journal::External, &small).map(drop).unwrap_err();
-    assert!(matches!(&refused, StorageError::DamagedFile { path, .. } if *path == list), "{refused}");
-    // The end of a change has reached the disk, and its head has not.
-    fs::write(&list, [&whole[..], &[0; 40], b"the rest"].concat()).unwrap();
+    let manifest = dir.path().join(manifest_name(dir.path()).unwrap());
+    let original = fs::read(&manifest).unwrap();
+    // This offset is within the database's name.
+    flip(&manifest, 20);
+    let small = EngineOptions::new(1 << 20, 1 << 18);
+    let error = Db::open(dir.path(), &[KEYS, VALUES], Wal::External, &small).map(drop).unwrap_err();
+    assert!(matches!(&error, StorageError::CorruptFile { path, .. } if *path == manifest), "{error}");
+    // The tail of a record reached the disk, but its header did not.
+    fs::write(&manifest, [&original[..], &[0; 40], b"the rest"].concat()).unwrap();
     drop(open(dir.path()));
 }

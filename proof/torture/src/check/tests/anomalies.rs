@@ -1,34 +1,37 @@
-//! One lie of each kind in a history that is true otherwise.
+//! One violation of each kind, injected into an otherwise valid history.
 
-use super::model::{Scene, failed, put, seed_read, seed_write, steps};
-use super::{check, done, got, kinds, sound, told};
-use crate::history::{Call, Event, History, Holding, Outcome, Record, StepResult, WatchNote};
+use super::model::{HistoryBuilder, base_read, base_write, failed, put, steps};
+use super::{check, done, kinds, read_record, response_revision, valid_history};
+use crate::history::{ClientRequest, Event, History, LockHold, Outcome, Record, StepResult, WatchLogEntry};
 
-type Lie = (&'static str, fn(&mut History));
+type Mutation = (&'static str, fn(&mut History));
 
 #[track_caller]
-fn assert_refused(lies: &[Lie]) {
-    for (expected, lie) in lies {
-        let mut history = sound();
-        lie(&mut history);
-        assert_ne!(history, sound(), "{expected} is no lie");
+fn assert_detected(mutations: &[Mutation]) {
+    for (expected, mutate) in mutations {
+        let mut history = valid_history();
+        mutate(&mut history);
+        assert_ne!(history, valid_history(), "the mutation for {expected} changed nothing");
         let verdict = check(&history);
-        assert!(kinds(&verdict).iter().any(|kind| kind == expected), "{expected} was not found:\n{verdict}");
+        assert!(
+            kinds(&verdict).iter().any(|kind| kind == expected),
+            "{expected} was not detected:\n{verdict}"
+        );
     }
 }
 
 fn events(history: &mut History, watcher: usize) -> impl Iterator<Item = &mut Vec<Event>> {
-    history.watches[watcher].notes.iter_mut().filter_map(|note| match note {
-        WatchNote::Events { events, .. } => Some(events),
-        WatchNote::Opened { .. }
-        | WatchNote::Created { .. }
-        | WatchNote::Progress { .. }
-        | WatchNote::Compacted { .. }
-        | WatchNote::Lost { .. } => None,
+    history.watches[watcher].entries.iter_mut().filter_map(|entry| match entry {
+        WatchLogEntry::Events { events, .. } => Some(events),
+        WatchLogEntry::Opened { .. }
+        | WatchLogEntry::Created { .. }
+        | WatchLogEntry::Progress { .. }
+        | WatchLogEntry::Compacted { .. }
+        | WatchLogEntry::Lost { .. } => None,
     })
 }
 
-/// Changes what all watchers of all keys say of a key at a revision.
+/// Changes the event for `key` at `revision` in every watcher's log.
 fn rewrite(history: &mut History, revision: i64, key: &str, change: impl Fn(&mut Event)) {
     for watcher in 0..history.watches.len() {
         for event in events(history, watcher).flatten() {
@@ -39,8 +42,8 @@ fn rewrite(history: &mut History, revision: i64, key: &str, change: impl Fn(&mut
     }
 }
 
-/// Nobody saw a revision.
-fn forget(history: &mut History, revision: i64) {
+/// Removes a revision from every watcher's log.
+fn drop_revision(history: &mut History, revision: i64) {
     for watcher in 0..history.watches.len() {
         for events in events(history, watcher) {
             events.retain(|event| event.mod_revision != revision);
@@ -48,33 +51,34 @@ fn forget(history: &mut History, revision: i64) {
     }
 }
 
-fn record_of(event: &mut Event) -> &mut Record {
-    event.record.as_mut().expect("it is a put")
+fn put_record(event: &mut Event) -> &mut Record {
+    event.record.as_mut().expect("the event is a put")
 }
 
 #[test]
-fn lies_about_the_order_of_changes() {
-    assert_refused(&[
+fn event_order_violations_are_detected() {
+    assert_detected(&[
         ("truth/disagreement", |history| {
-            let event = events(history, 1).flatten().find(|event| event.key == "reg/c").expect("it was put");
-            record_of(event).value = "v9".to_owned();
+            let event =
+                events(history, 1).flatten().find(|event| event.key == "reg/c").expect("the key was put");
+            put_record(event).value = "v9".to_owned();
         }),
         ("truth/disagreement", |history| {
             for events in events(history, 1) {
                 events.retain(|event| event.key != "bank/b");
             }
         }),
-        ("truth/hole", |history| forget(history, 9)),
+        ("truth/hole", |history| drop_revision(history, 9)),
         ("truth/hole", |history| history.final_states.iter_mut().for_each(|state| state.revision = 16)),
-        ("truth/record", |history| rewrite(history, 4, "reg/a", |event| record_of(event).version = 3)),
+        ("truth/record", |history| rewrite(history, 4, "reg/a", |event| put_record(event).version = 3)),
         ("truth/record", |history| {
-            rewrite(history, 4, "reg/a", |event| record_of(event).create_revision = 4);
+            rewrite(history, 4, "reg/a", |event| put_record(event).create_revision = 4);
         }),
-        ("truth/record", |history| rewrite(history, 4, "reg/a", |event| record_of(event).mod_revision = 3)),
+        ("truth/record", |history| rewrite(history, 4, "reg/a", |event| put_record(event).mod_revision = 3)),
         ("truth/record", |history| rewrite(history, 3, "reg/a", |event| event.record = None)),
         ("truth/final-state", |history| {
             let records = &mut history.final_states[2].records;
-            records.get_mut("reg/c").expect("it is there").lease = 4;
+            records.get_mut("reg/c").expect("the key exists").lease = 4;
         }),
         ("truth/final-state", |history| drop(history.final_states[1].records.remove("reg/c"))),
         ("truth/final-state", |history| {
@@ -86,49 +90,51 @@ fn lies_about_the_order_of_changes() {
 }
 
 #[test]
-fn lies_about_writes() {
-    assert_refused(&[
-        ("revision/lost-write", |history| forget(history, 15)),
+fn write_violations_are_detected() {
+    assert_detected(&[
+        ("revision/lost-write", |history| drop_revision(history, 15)),
         ("revision/lost-write", |history| {
-            rewrite(history, 3, "reg/a", |event| record_of(event).value = "v9".into());
+            rewrite(history, 3, "reg/a", |event| put_record(event).value = "v9".into());
         }),
-        ("revision/lost-write", |history| rewrite(history, 10, "lock/l", |event| record_of(event).lease = 9)),
         ("revision/lost-write", |history| {
-            rewrite(history, 6, "seed/s", |event| record_of(event).value = "v9".into());
+            rewrite(history, 10, "lock/l", |event| put_record(event).lease = 9)
         }),
-        ("revision/duplicate-revision", |history| *told(history, 3) = 3),
-        ("revision/lost-write", |history| *told(history, 23) = 16),
+        ("revision/lost-write", |history| {
+            rewrite(history, 6, "base/s", |event| put_record(event).value = "v9".into());
+        }),
+        ("revision/duplicate-revision", |history| *response_revision(history, 3) = 3),
+        ("revision/lost-write", |history| *response_revision(history, 23) = 16),
         ("revision/failed-write", |history| history.operations[1].outcome = failed()),
         ("revision/failed-write", |history| history.operations[5].outcome = failed()),
         ("revision/failed-write", |history| history.operations[8].outcome = failed()),
         ("revision/failed-write", |history| history.operations[10].outcome = failed()),
         ("revision/unexplained-change", |history| {
-            history.operations[5].call = steps(&[put("reg/b", "v44")]);
+            history.operations[5].request = steps(&[put("reg/b", "v44")]);
         }),
         ("revision/unexplained-change", |history| {
-            // It began after its change had been told of.
-            history.operations[5].begun = 9_000_000_000;
-            history.operations[5].ended = 9_000_000_001;
+            // The operation starts after its change has been observed.
+            history.operations[5].start = 9_000_000_000;
+            history.operations[5].end = 9_000_000_001;
         }),
         ("revision/unexplained-change", |history| {
-            // The key that went had no lease.
-            rewrite(history, 10, "lock/l", |event| record_of(event).lease = 0);
+            // The deleted key had no lease.
+            rewrite(history, 10, "lock/l", |event| put_record(event).lease = 0);
         }),
-        ("revision/real-time", |history| history.operations[23].begun = 9_000_000_000),
+        ("revision/real-time", |history| history.operations[23].start = 9_000_000_000),
         ("revision/real-time", |history| {
             let operation = &mut history.operations[3];
-            (operation.begun, operation.ended) = (95, 96);
+            (operation.start, operation.end) = (95, 96);
         }),
         ("revision/unexplained-change", |history| {
             let operation = &mut history.operations[8];
-            (operation.begun, operation.ended) = (600, 610);
+            (operation.start, operation.end) = (600, 610);
         }),
         ("revision/malformed", |history| history.operations[2].outcome = done(3)),
-        ("revision/malformed", |history| history.operations[2].outcome = Outcome::SeedWritten),
-        ("revision/malformed", |history| history.operations[2].ended = 39),
+        ("revision/malformed", |history| history.operations[2].outcome = Outcome::BaseWritten),
+        ("revision/malformed", |history| history.operations[2].end = 39),
         ("revision/malformed", |history| {
-            let Call::Txn { local, .. } = &mut history.operations[1].call else {
-                panic!("it is a transaction")
+            let ClientRequest::Txn { local, .. } = &mut history.operations[1].request else {
+                panic!("expected a transaction")
             };
             *local = true;
         }),
@@ -136,40 +142,42 @@ fn lies_about_writes() {
 }
 
 #[test]
-fn writes_by_the_seed_in_an_order_that_is_not_that_of_time() {
-    let mut scene = Scene::new();
-    scene.call((20, 30), seed_write("seed/s", Some("v1")));
-    scene.call((0, 10), seed_write("seed/t", Some("v2")));
-    let verdict = check(&scene.finish());
+fn base_writes_out_of_real_time_order_are_detected() {
+    let mut builder = HistoryBuilder::new();
+    builder.call((20, 30), base_write("base/s", Some("v1")));
+    builder.call((0, 10), base_write("base/t", Some("v2")));
+    let verdict = check(&builder.finish());
     assert_eq!(kinds(&verdict), ["revision/real-time"], "{verdict}");
     assert_eq!(verdict.problems[0].operations, [1, 0], "{verdict}");
 }
 
 #[test]
-fn a_deletion_by_the_seed_that_did_nothing_to_a_key_that_was_there() {
-    let mut scene = Scene::new();
-    scene.call((0, 1), seed_write("seed/s", Some("v1")));
-    scene.record((2, 3), seed_write("seed/s", None), Outcome::SeedWritten);
-    let verdict = check(&scene.finish());
+fn base_delete_without_effect_is_detected() {
+    let mut builder = HistoryBuilder::new();
+    builder.call((0, 1), base_write("base/s", Some("v1")));
+    builder.record((2, 3), base_write("base/s", None), Outcome::BaseWritten);
+    let verdict = check(&builder.finish());
     assert_eq!(kinds(&verdict), ["finals/lost-write", "revision/lost-write"], "{verdict}");
 }
 
 #[test]
-fn lies_about_reads() {
-    assert_refused(&[
-        ("revision/wrong-read", |history| *got(history, 2) = None),
-        ("revision/wrong-read", |history| got(history, 2).as_mut().expect("found").version = 2),
+fn read_violations_are_detected() {
+    assert_detected(&[
+        ("revision/wrong-read", |history| *read_record(history, 2) = None),
+        ("revision/wrong-read", |history| read_record(history, 2).as_mut().expect("found").version = 2),
         ("revision/wrong-read", |history| {
-            *got(history, 23) = Some(sound().final_states[0].records["reg/c"].clone());
+            *read_record(history, 23) = Some(valid_history().final_states[0].records["reg/c"].clone());
         }),
-        ("revision/local-read", |history| *got(history, 15) = None),
+        ("revision/local-read", |history| *read_record(history, 15) = None),
         ("revision/stale-read", |history| {
-            history.operations[2].begun = 75;
-            history.operations[2].ended = 76;
+            history.operations[2].start = 75;
+            history.operations[2].end = 76;
         }),
         ("revision/stale-read", |history| {
-            // A watcher had seen it before.
-            let WatchNote::Events { at, .. } = &mut history.watches[0].notes[3] else { panic!("events") };
+            // A watcher had seen the newer revision earlier.
+            let WatchLogEntry::Events { at, .. } = &mut history.watches[0].entries[3] else {
+                panic!("events")
+            };
             *at = 35;
         }),
         ("revision/stale-read", |history| {
@@ -177,85 +185,94 @@ fn lies_about_reads() {
             history.operations[11].outcome = state;
         }),
         ("revision/stale-read", |history| {
-            history.operations[9].outcome = Outcome::SeedFound { value: "v99".to_owned() };
+            history.operations[9].outcome = Outcome::BaseFound { value: "v99".to_owned() };
         }),
         ("revision/stale-read", |history| {
-            // A read of the seed's told of the newer state, and a later one of the older.
-            history.operations[8].ended = 600;
-            history.operations[9].begun = 165;
-            history.operations[9].ended = 168;
+            // One base API read returns the newer state, and a later one the older.
+            history.operations[8].end = 600;
+            history.operations[9].start = 165;
+            history.operations[9].end = 168;
             let mut later = history.operations[9].clone();
-            (later.begun, later.ended) = (169, 171);
-            later.call = seed_read("seed/s");
-            later.outcome = Outcome::SeedFound { value: String::new() };
+            (later.start, later.end) = (169, 171);
+            later.request = base_read("base/s");
+            later.outcome = Outcome::BaseFound { value: String::new() };
             history.operations.push(later);
         }),
-        ("revision/future-revision", |history| *told(history, 20) = 16),
+        ("revision/future-revision", |history| *response_revision(history, 20) = 16),
         ("revision/compare", |history| {
             let Outcome::Done { succeeded, results, .. } = &mut history.operations[4].outcome else {
                 panic!("done")
             };
             *succeeded = false;
             results.clear();
-            let Call::Txn { compares, otherwise, .. } = &mut history.operations[4].call else {
+            let ClientRequest::Txn { compares, otherwise, .. } = &mut history.operations[4].request else {
                 panic!("txn")
             };
             otherwise.clear();
             compares[0] = super::mod_revision("reg/a", 4);
         }),
         ("revision/compare", |history| {
-            let Call::Txn { compares, .. } = &mut history.operations[3].call else { panic!("txn") };
+            let ClientRequest::Txn { compares, .. } = &mut history.operations[3].request else {
+                panic!("txn")
+            };
             compares[0] = super::mod_revision("reg/a", 2);
         }),
         ("revision/wrong-delete", |history| {
             let Outcome::Done { results, .. } = &mut history.operations[23].outcome else { panic!("done") };
             results.insert(0, StepResult::Deleted(0));
-            let Call::Txn { then, .. } = &mut history.operations[23].call else { panic!("txn") };
+            let ClientRequest::Txn { then, .. } = &mut history.operations[23].request else { panic!("txn") };
             then.insert(0, super::delete("reg/a"));
         }),
     ]);
 }
 
 #[test]
-fn lies_about_the_bank() {
-    assert_refused(&[
+fn bank_violations_are_detected() {
+    assert_detected(&[
         ("bank/wrong-total", |history| history.bank_total = Some(101)),
-        ("bank/wrong-total", |history| got(history, 18).as_mut().expect("found").value = "61".to_owned()),
-        ("bank/wrong-total", |history| *got(history, 18) = None),
         ("bank/wrong-total", |history| {
-            rewrite(history, 13, "bank/a", |event| record_of(event).value = "51".into());
+            read_record(history, 18).as_mut().expect("found").value = "61".to_owned()
+        }),
+        ("bank/wrong-total", |history| *read_record(history, 18) = None),
+        ("bank/wrong-total", |history| {
+            rewrite(history, 13, "bank/a", |event| put_record(event).value = "51".into());
         }),
         ("bank/wrong-total", |history| {
-            history.final_states[1].records.get_mut("bank/a").expect("it is there").value = "49".to_owned();
+            history.final_states[1].records.get_mut("bank/a").expect("the key exists").value =
+                "49".to_owned();
         }),
         ("bank/wrong-total", |history| {
             history.final_states[1].records.retain(|key, _| !key.starts_with("bank/"));
         }),
-        ("bank/negative", |history| got(history, 18).as_mut().expect("found").value = "-60".to_owned()),
-        ("bank/no-balance", |history| got(history, 18).as_mut().expect("found").value = "much".to_owned()),
+        ("bank/negative", |history| {
+            read_record(history, 18).as_mut().expect("found").value = "-60".to_owned()
+        }),
+        ("bank/no-balance", |history| {
+            read_record(history, 18).as_mut().expect("found").value = "much".to_owned()
+        }),
     ]);
 }
 
 #[test]
-fn lies_about_locks() {
-    assert_refused(&[
-        ("lock/overlap", |history| history.holdings[0].until = 422),
+fn lock_violations_are_detected() {
+    assert_detected(&[
+        ("lock/overlap", |history| history.lock_holds[0].until = 422),
         ("lock/overlap", |history| {
-            // The longest one counts, not the last one.
-            history.holdings[0].until = 1000;
-            let Holding { from, until, .. } = &mut history.holdings[1];
+            // The longest hold counts, not the latest.
+            history.lock_holds[0].until = 1000;
+            let LockHold { from, until, .. } = &mut history.lock_holds[1];
             (*from, *until) = (500, 501);
-            let third = Holding { from: 600, until: 601, fencing: 13, ..history.holdings[1].clone() };
-            history.holdings.push(third);
+            let third = LockHold { from: 600, until: 601, fencing: 13, ..history.lock_holds[1].clone() };
+            history.lock_holds.push(third);
         }),
-        ("lock/fencing", |history| history.holdings[1].fencing = 9),
-        ("lock/fencing", |history| history.holdings[1].fencing = 10),
-        ("lock/no-key", |history| history.holdings[1].fencing = 13),
-        ("lock/no-key", |history| history.holdings[1].lease = 7),
-        ("lock/malformed", |history| history.holdings[1].until = 400),
+        ("lock/fencing", |history| history.lock_holds[1].fencing = 9),
+        ("lock/fencing", |history| history.lock_holds[1].fencing = 10),
+        ("lock/no-key", |history| history.lock_holds[1].fencing = 13),
+        ("lock/no-key", |history| history.lock_holds[1].lease = 7),
+        ("lock/malformed", |history| history.lock_holds[1].until = 400),
         ("lock/ended-early", |history| {
-            for note in &mut history.watches[1].notes {
-                if let WatchNote::Events { at, events, .. } = note
+            for entry in &mut history.watches[1].entries {
+                if let WatchLogEntry::Events { at, events, .. } = entry
                     && events.iter().any(|event| event.mod_revision == 11)
                 {
                     *at = 380;
@@ -266,8 +283,8 @@ fn lies_about_locks() {
 }
 
 #[test]
-fn lies_about_the_end() {
-    assert_refused(&[
+fn final_state_violations_are_detected() {
+    assert_detected(&[
         ("finals/revision", |history| history.final_states[1].revision = 14),
         ("finals/applied-index", |history| history.final_states[1].applied_index += 1),
         ("finals/state-hash", |history| history.final_states[1].state_hash.push('x')),
@@ -280,13 +297,13 @@ fn lies_about_the_end() {
         }),
         ("finals/lost-write", |history| {
             for state in &mut history.final_states {
-                let record = sound().final_states[0].records["reg/c"].clone();
-                state.records.insert("seed/s".to_owned(), Record { value: "v7".to_owned(), ..record });
+                let record = valid_history().final_states[0].records["reg/c"].clone();
+                state.records.insert("base/s".to_owned(), Record { value: "v7".to_owned(), ..record });
             }
         }),
         ("finals/lost-write", |history| {
             for state in &mut history.final_states {
-                state.records.get_mut("reg/c").expect("it is there").value = "v9".to_owned();
+                state.records.get_mut("reg/c").expect("the key exists").value = "v9".to_owned();
             }
         }),
     ]);

@@ -1,28 +1,28 @@
-//! A store that does what is right, and the one place where tests build histories.
+//! A correct reference model of the store, and the builder that all tests use for histories.
 //!
-//! The order in which calls are given to a [`Scene`] is the order in which they take
-//! effect; their times are free.
+//! Requests take effect in the order in which they are given to a [`HistoryBuilder`]; their timestamps are
+//! arbitrary.
 
 use std::collections::{BTreeMap, HashMap};
 
 use crate::history::{
-    Call, Compare, Event, History, Holding, Nanos, NodeState, Operation, Outcome, Record, Step, StepResult,
-    WatchLog, WatchNote, Way,
+    ClientApi, ClientRequest, Compare, Event, History, LockHold, Nanos, NodeState, Operation, Outcome,
+    Record, Step, StepResult, WatchLog, WatchLogEntry,
 };
 
-/// A store in memory.
+/// An in-memory store.
 #[derive(Debug)]
 pub(super) struct Model {
     pub(super) revision: i64,
     records: BTreeMap<String, Record>,
-    past: HashMap<String, Vec<(i64, Option<Record>)>>,
-    /// All changes: when they happened, and what.
+    versions: HashMap<String, Vec<(i64, Option<Record>)>>,
+    /// The time and events of each revision.
     pub(super) changes: Vec<(Nanos, Vec<Event>)>,
 }
 
 impl Model {
     pub(super) fn new() -> Self {
-        Self { revision: 1, records: BTreeMap::new(), past: HashMap::new(), changes: Vec::new() }
+        Self { revision: 1, records: BTreeMap::new(), versions: HashMap::new(), changes: Vec::new() }
     }
 
     pub(super) fn record(&self, key: &str) -> Option<&Record> {
@@ -30,9 +30,9 @@ impl Model {
     }
 
     fn record_at(&self, key: &str, revision: i64) -> Option<Record> {
-        let past = self.past.get(key)?;
-        let count = past.partition_point(|(at, _)| *at <= revision);
-        past.get(count.checked_sub(1)?)?.1.clone()
+        let versions = self.versions.get(key)?;
+        let count = versions.partition_point(|(at, _)| *at <= revision);
+        versions.get(count.checked_sub(1)?)?.1.clone()
     }
 
     fn holds(&self, compare: &Compare) -> bool {
@@ -52,7 +52,7 @@ impl Model {
             Some(record) => drop(self.records.insert(key.to_owned(), record.clone())),
             None => drop(self.records.remove(key)),
         }
-        self.past.entry(key.to_owned()).or_default().push((revision, record.clone()));
+        self.versions.entry(key.to_owned()).or_default().push((revision, record.clone()));
         Event { key: key.to_owned(), mod_revision: revision, record, previous: None }
     }
 
@@ -72,29 +72,29 @@ impl Model {
                 StepResult::Put
             }
             Step::Delete { key } => {
-                let there = self.record(key).is_some();
-                if there {
+                let exists = self.record(key).is_some();
+                if exists {
                     events.push(self.change(key, revision, None));
                 }
-                StepResult::Deleted(i64::from(there))
+                StepResult::Deleted(i64::from(exists))
             }
         }
     }
 
-    /// Carries a call out.
-    pub(super) fn run(&mut self, call: &Call, at: Nanos) -> Outcome {
+    /// Executes a request.
+    pub(super) fn run(&mut self, request: &ClientRequest, at: Nanos) -> Outcome {
         let mut events = Vec::new();
         let revision = self.revision + 1;
-        let (succeeded, steps) = match call {
-            Call::Txn { compares, then, otherwise, .. } => {
+        let (succeeded, steps) = match request {
+            ClientRequest::Txn { compares, then, otherwise, .. } => {
                 let succeeded = compares.iter().all(|compare| self.holds(compare));
                 (succeeded, if succeeded { then.clone() } else { otherwise.clone() })
             }
-            Call::SeedWrite { key, value: Some(value) } => (true, vec![put(key, value)]),
-            Call::SeedWrite { key, value: None } => (true, vec![delete(key)]),
-            Call::SeedRead { key } => {
+            ClientRequest::BaseWrite { key, value: Some(value) } => (true, vec![put(key, value)]),
+            ClientRequest::BaseWrite { key, value: None } => (true, vec![delete(key)]),
+            ClientRequest::BaseRead { key } => {
                 let value = self.record(key).map_or_else(String::new, |record| record.value.clone());
-                return Outcome::SeedFound { value };
+                return Outcome::BaseFound { value };
             }
         };
         let results = steps.iter().map(|step| self.step(step, revision, &mut events)).collect();
@@ -102,20 +102,20 @@ impl Model {
             self.revision = revision;
             self.changes.push((at, events));
         }
-        match call {
-            Call::Txn { .. } => Outcome::Done { revision: self.revision, succeeded, results },
-            Call::SeedWrite { .. } | Call::SeedRead { .. } => Outcome::SeedWritten,
+        match request {
+            ClientRequest::Txn { .. } => Outcome::Done { revision: self.revision, succeeded, results },
+            ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => Outcome::BaseWritten,
         }
     }
 
-    /// The answer of a node that is only so far.
+    /// Returns the response of a node that has only reached `revision`.
     pub(super) fn run_local(&self, keys: &[&str], revision: i64) -> Outcome {
         let results = keys.iter().map(|key| StepResult::Got(self.record_at(key, revision))).collect();
         Outcome::Done { revision, succeeded: true, results }
     }
 
-    /// Ends a lease: all its keys go at one revision.
-    pub(super) fn end_lease(&mut self, lease: i64, at: Nanos) {
+    /// Expires a lease, deleting all its keys in one revision.
+    pub(super) fn expire_lease(&mut self, lease: i64, at: Nanos) {
         let keys: Vec<String> = self
             .records
             .iter()
@@ -161,8 +161,8 @@ pub(super) fn mod_revision(key: &str, revision: i64) -> Compare {
     Compare::ModRevision { key: key.to_owned(), revision }
 }
 
-pub(super) fn txn(compares: &[Compare], then: &[Step], otherwise: &[Step]) -> Call {
-    Call::Txn {
+pub(super) fn txn(compares: &[Compare], then: &[Step], otherwise: &[Step]) -> ClientRequest {
+    ClientRequest::Txn {
         compares: compares.to_vec(),
         then: then.to_vec(),
         otherwise: otherwise.to_vec(),
@@ -170,86 +170,86 @@ pub(super) fn txn(compares: &[Compare], then: &[Step], otherwise: &[Step]) -> Ca
     }
 }
 
-pub(super) fn steps(then: &[Step]) -> Call {
+pub(super) fn steps(then: &[Step]) -> ClientRequest {
     txn(&[], then, &[])
 }
 
-pub(super) fn seed_write(key: &str, value: Option<&str>) -> Call {
-    Call::SeedWrite { key: key.to_owned(), value: value.map(str::to_owned) }
+pub(super) fn base_write(key: &str, value: Option<&str>) -> ClientRequest {
+    ClientRequest::BaseWrite { key: key.to_owned(), value: value.map(str::to_owned) }
 }
 
-pub(super) fn seed_read(key: &str) -> Call {
-    Call::SeedRead { key: key.to_owned() }
+pub(super) fn base_read(key: &str) -> ClientRequest {
+    ClientRequest::BaseRead { key: key.to_owned() }
 }
 
 pub(super) fn unknown() -> Outcome {
-    Outcome::Unknown { reason: "no answer".to_owned() }
+    Outcome::Unknown { reason: "no response".to_owned() }
 }
 
 pub(super) fn failed() -> Outcome {
     Outcome::Failed { reason: "no leader".to_owned() }
 }
 
-/// A history in the making.
+/// Builds a history while executing it on the model.
 #[derive(Debug)]
-pub(super) struct Scene {
+pub(super) struct HistoryBuilder {
     pub(super) model: Model,
     pub(super) history: History,
 }
 
-impl Scene {
+impl HistoryBuilder {
     pub(super) fn new() -> Self {
         Self { model: Model::new(), history: History::default() }
     }
 
-    pub(super) fn record(&mut self, span: (Nanos, Nanos), call: Call, outcome: Outcome) -> usize {
+    pub(super) fn record(&mut self, span: (Nanos, Nanos), request: ClientRequest, outcome: Outcome) -> usize {
         let index = self.history.operations.len();
-        let way = match call {
-            Call::Txn { .. } => Way::Grpc,
-            Call::SeedWrite { .. } | Call::SeedRead { .. } => Way::Seed,
+        let api = match request {
+            ClientRequest::Txn { .. } => ClientApi::Grpc,
+            ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => ClientApi::Base,
         };
         self.history.operations.push(Operation {
             client: index as u32 % 5,
             node: 1 + index as u64 % 3,
-            way,
-            begun: span.0,
-            ended: span.1,
-            call,
+            api,
+            start: span.0,
+            end: span.1,
+            request,
             outcome,
         });
         index
     }
 
-    /// A call that is answered.
-    pub(super) fn call(&mut self, span: (Nanos, Nanos), call: Call) -> usize {
-        let outcome = self.model.run(&call, span.0);
-        self.record(span, call, outcome)
+    /// Adds a request that gets a response.
+    pub(super) fn call(&mut self, span: (Nanos, Nanos), request: ClientRequest) -> usize {
+        let outcome = self.model.run(&request, span.0);
+        self.record(span, request, outcome)
     }
 
-    /// A call that takes effect and is not answered.
-    pub(super) fn unanswered(&mut self, span: (Nanos, Nanos), call: Call) -> usize {
-        self.model.run(&call, span.0);
-        self.record(span, call, unknown())
+    /// Adds a request that takes effect but gets no response.
+    pub(super) fn call_without_response(&mut self, span: (Nanos, Nanos), request: ClientRequest) -> usize {
+        self.model.run(&request, span.0);
+        self.record(span, request, unknown())
     }
 
-    /// A read of a node's own state.
+    /// Adds a local (serializable) read.
     pub(super) fn local(&mut self, span: (Nanos, Nanos), keys: &[&str], revision: i64) -> usize {
         let outcome = self.model.run_local(keys, revision);
         let then = keys.iter().map(|key| get(key)).collect();
-        let call = Call::Txn { compares: Vec::new(), then, otherwise: Vec::new(), local: true };
-        self.record(span, call, outcome)
+        let request = ClientRequest::Txn { compares: Vec::new(), then, otherwise: Vec::new(), local: true };
+        self.record(span, request, outcome)
     }
 
     pub(super) fn hold(&mut self, client: u32, span: (Nanos, Nanos), lease: i64, fencing: i64) {
         let (from, until) = span;
-        self.history.holdings.push(Holding { client, lock: "l".to_owned(), lease, fencing, from, until });
+        self.history.lock_holds.push(LockHold { client, lock: "l".to_owned(), lease, fencing, from, until });
     }
 
-    /// Adds two watchers of all keys, and the nodes at the end.
+    /// Adds two watchers of all keys and the nodes' final states.
     pub(super) fn finish(mut self) -> History {
-        for (watcher, way) in [(0, Way::Http), (1, Way::Grpc)] {
-            let notes = watch_notes(&self.model, "", 2, 1 + watcher);
-            let log = WatchLog::new(watcher as u32, way, String::new(), notes);
+        for (watcher, api) in [(0, ClientApi::Http), (1, ClientApi::Grpc)] {
+            let entries = watch_entries(&self.model, "", 2, 1 + watcher);
+            let log = WatchLog::new(watcher as u32, api, String::new(), entries);
             self.history.watches.insert(watcher, log);
         }
         self.history.final_states = (1..=3).map(|node| self.model.node_state(node)).collect();
@@ -257,9 +257,9 @@ impl Scene {
     }
 }
 
-/// The notes of a watcher that opens once, with so many revisions in a message.
-pub(super) fn watch_notes(model: &Model, prefix: &str, from: i64, group: usize) -> Vec<WatchNote> {
-    let mut notes = vec![WatchNote::Opened { at: 0, node: 1, from_revision: from }];
+/// Returns the log of a watcher that opens once and receives `group` revisions per response.
+pub(super) fn watch_entries(model: &Model, prefix: &str, from: i64, group: usize) -> Vec<WatchLogEntry> {
+    let mut entries = vec![WatchLogEntry::Opened { at: 0, node: 1, from_revision: from }];
     for changes in model.changes.chunks(group) {
         let at = changes.iter().map(|(at, _)| *at).max().unwrap_or_default() + 1_000_000_000;
         let events: Vec<Event> = changes
@@ -269,8 +269,8 @@ pub(super) fn watch_notes(model: &Model, prefix: &str, from: i64, group: usize) 
             .cloned()
             .collect();
         if let Some(revision) = events.last().map(|event| event.mod_revision) {
-            notes.push(WatchNote::Events { at, revision, events });
+            entries.push(WatchLogEntry::Events { at, revision, events });
         }
     }
-    notes
+    entries
 }

@@ -1,13 +1,13 @@
-//! Restored states: true ones, and lies about them.
+//! Restored states, valid and invalid.
 
 use std::collections::BTreeMap;
 
-use super::{assert_sound, check, kinds, sound};
-use crate::history::{History, Moment, RestoredState};
+use super::{assert_valid, check, kinds, valid_history};
+use crate::history::{History, RestoreTarget, RestoredState};
 
-/// The state at a revision of the sound history, as a restore would give it.
+/// Returns the state of the valid history at `revision`, as a restore would produce it.
 fn restored(revision: i64) -> RestoredState {
-    let history = sound();
+    let history = valid_history();
     let mut records = BTreeMap::new();
     for event in history.watches[0].events().filter(|event| event.mod_revision <= revision) {
         match &event.record {
@@ -15,41 +15,41 @@ fn restored(revision: i64) -> RestoredState {
             None => drop(records.remove(&event.key)),
         }
     }
-    RestoredState { wanted: Moment::Revision(revision), revision, records }
+    RestoredState { wanted: RestoreTarget::Revision(revision), revision, records }
 }
 
-fn with(state: RestoredState) -> History {
-    History { restored: vec![state], ..sound() }
+fn history_with(state: RestoredState) -> History {
+    History { restored: vec![state], ..valid_history() }
 }
 
 #[test]
-fn the_state_of_every_revision_is_believed() {
-    let verdict = assert_sound(&History { restored: (1..=15).map(restored).collect(), ..sound() });
+fn restore_of_every_revision_passes() {
+    let verdict = assert_valid(&History { restored: (1..=15).map(restored).collect(), ..valid_history() });
     assert_eq!(verdict.counted("restores.states"), 15);
     assert!(verdict.counted("restores.records") > 50);
-    let by_time = RestoredState { wanted: Moment::Time(600), ..restored(15) };
-    assert_sound(&with(by_time));
+    let by_time = RestoredState { wanted: RestoreTarget::Time(600), ..restored(15) };
+    assert_valid(&history_with(by_time));
 }
 
 #[test]
-fn a_lease_may_be_missing_if_it_ended_later_and_in_no_other_case() {
-    // The lock of revision 10 ended with its lease, and that of revision 12 is there at the end.
-    for (revision, may_be) in [(10, true), (12, false)] {
+fn restore_may_omit_only_leases_that_expired_later() {
+    // The lock of revision 10 expired with its lease; that of revision 12 still exists at the end.
+    for (revision, is_allowed) in [(10, true), (12, false)] {
         let mut state = restored(revision);
-        state.records.get_mut("lock/l").expect("it was held").lease = 0;
-        let verdict = check(&with(state));
-        assert_eq!(verdict.passed(), may_be, "{revision}: {verdict}");
-        assert_eq!(verdict.counted("restores.leases_that_ended_later"), u64::from(may_be));
+        state.records.get_mut("lock/l").expect("the lock was held").lease = 0;
+        let verdict = check(&history_with(state));
+        assert_eq!(verdict.passed(), is_allowed, "{revision}: {verdict}");
+        assert_eq!(verdict.counted("restores.leases_that_ended_later"), u64::from(is_allowed));
     }
 }
 
 #[test]
-fn lies_about_restored_states() {
-    type Lie = (&'static str, fn(&mut History));
-    let lies: [Lie; 6] = [
+fn restore_violations_are_detected() {
+    type Mutation = (&'static str, fn(&mut History));
+    let mutations: [Mutation; 6] = [
         ("restores/record", |history| {
             let records = &mut history.restored[0].records;
-            records.get_mut("reg/a").expect("it is there").version += 1;
+            records.get_mut("reg/a").expect("the key exists").version += 1;
         }),
         ("restores/record", |history| {
             let records = &mut history.restored[0].records;
@@ -57,18 +57,21 @@ fn lies_about_restored_states() {
             records.insert("reg/z".to_owned(), record);
         }),
         ("restores/lost-key", |history| drop(history.restored[0].records.remove("reg/a"))),
-        ("restores/wrong-revision", |history| history.restored[0].wanted = Moment::Revision(14)),
+        ("restores/wrong-revision", |history| history.restored[0].wanted = RestoreTarget::Revision(14)),
         ("restores/future-revision", |history| history.restored[0].revision = 16),
         ("restores/too-late", |history| {
-            history.restored[0].wanted = Moment::Time(400);
-            let last = history.operations.last_mut().expect("there are some");
-            (last.begun, last.ended) = (900_000_000, 900_000_001);
+            history.restored[0].wanted = RestoreTarget::Time(400);
+            let last = history.operations.last_mut().expect("the history is not empty");
+            (last.start, last.end) = (900_000_000, 900_000_001);
         }),
     ];
-    for (expected, lie) in lies {
-        let mut history = with(restored(15));
-        lie(&mut history);
+    for (expected, mutate) in mutations {
+        let mut history = history_with(restored(15));
+        mutate(&mut history);
         let verdict = check(&history);
-        assert!(kinds(&verdict).iter().any(|kind| kind == expected), "{expected} was not found:\n{verdict}");
+        assert!(
+            kinds(&verdict).iter().any(|kind| kind == expected),
+            "{expected} was not detected:\n{verdict}"
+        );
     }
 }

@@ -1,156 +1,157 @@
-//! True histories: clients that overlap on a store that does what is right, with calls
-//! that fail, calls whose outcome nobody knows and that take effect late, leases, locks,
-//! old local reads, and watchers that lose their connections.
+//! Generator of valid histories: concurrent clients on a correct store, with failed requests, unknown
+//! outcomes that take effect late, leases, locks, stale local reads, and watchers that reconnect.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 use proptest::prelude::*;
 
 use super::model::{
-    Model, Scene, delete, failed, get, mod_revision, put, put_leased, seed_read, seed_write, steps, txn,
-    unknown,
+    HistoryBuilder, Model, base_read, base_write, delete, failed, get, mod_revision, put, put_leased, steps,
+    txn, unknown,
 };
-use super::{assert_sound, check};
+use super::{assert_valid, check};
 use crate::history::{
-    Call, Compare, Event, History, Holding, Nanos, Outcome, Record, Step, StepResult, WatchLog, WatchNote,
-    Way,
+    ClientApi, ClientRequest, Compare, Event, History, LockHold, Nanos, Outcome, Record, Step, StepResult,
+    WatchLog, WatchLogEntry,
 };
 
-/// The next event.
+/// A scheduled simulation event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Next {
+enum SimEvent {
     Begin(usize),
     Effect(usize),
     End { client: usize, index: usize },
-    LeaseEnd(i64),
+    LeaseExpiry(i64),
 }
 
-/// How a call ends.
+/// How a request completes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    Answered,
-    UnansweredButDone,
-    Unanswered,
+enum Completion {
+    Responded,
+    TimedOutApplied,
+    TimedOutNotApplied,
     Failed,
 }
 
 struct Simulation {
-    dice: Dice,
-    scene: Scene,
-    queue: BinaryHeap<Reverse<(Nanos, u64, Next)>>,
+    rng: SeededRng,
+    builder: HistoryBuilder,
+    queue: BinaryHeap<Reverse<(Nanos, u64, SimEvent)>>,
     scheduled: u64,
-    left: usize,
-    fates: HashMap<usize, Fate>,
-    /// The last record of each key that each client was told.
+    remaining: usize,
+    completions: HashMap<usize, Completion>,
+    /// Per client, the last record it observed for each key.
     known: Vec<HashMap<String, Option<Record>>>,
-    fresh: u64,
+    next_unique: u64,
     registers: usize,
 }
 
 const ACCOUNTS: [&str; 3] = ["bank/a", "bank/b", "bank/c"];
 
-/// A true history of that many calls.
+/// Generates a valid history of `calls` requests.
 pub(super) fn simulate(seed: u64, calls: usize, clients: usize, registers: usize) -> History {
     let mut simulation = Simulation {
-        dice: Dice::new(seed),
-        scene: Scene::new(),
+        rng: SeededRng::new(seed),
+        builder: HistoryBuilder::new(),
         queue: BinaryHeap::new(),
         scheduled: 0,
-        left: calls,
-        fates: HashMap::new(),
+        remaining: calls,
+        completions: HashMap::new(),
         known: vec![HashMap::new(); clients],
-        fresh: 0,
+        next_unique: 0,
         registers,
     };
     let open: Vec<_> = ACCOUNTS.iter().map(|account| put(account, "30")).collect();
-    simulation.scene.call((0, 5), steps(&open));
-    simulation.scene.history.bank_total = Some(90);
+    simulation.builder.call((0, 5), steps(&open));
+    simulation.builder.history.bank_total = Some(90);
     for client in 0..clients {
-        simulation.schedule(10 + client as u64, Next::Begin(client));
+        simulation.schedule(10 + client as u64, SimEvent::Begin(client));
     }
-    while let Some(Reverse((now, _, next))) = simulation.queue.pop() {
-        simulation.happen(now, next);
+    while let Some(Reverse((now, _, event))) = simulation.queue.pop() {
+        simulation.dispatch(now, event);
     }
     simulation.finish()
 }
 
 impl Simulation {
-    fn schedule(&mut self, at: Nanos, next: Next) {
+    fn schedule(&mut self, at: Nanos, event: SimEvent) {
         self.scheduled += 1;
-        self.queue.push(Reverse((at, self.scheduled, next)));
+        self.queue.push(Reverse((at, self.scheduled, event)));
     }
 
-    fn happen(&mut self, now: Nanos, next: Next) {
-        match next {
-            Next::Begin(client) => self.begin(now, client),
-            Next::Effect(index) => self.effect(now, index),
-            Next::End { client, index } => self.end(now, client, index),
-            Next::LeaseEnd(lease) => self.scene.model.end_lease(lease, now),
+    fn dispatch(&mut self, now: Nanos, event: SimEvent) {
+        match event {
+            SimEvent::Begin(client) => self.begin(now, client),
+            SimEvent::Effect(index) => self.effect(now, index),
+            SimEvent::End { client, index } => self.end(now, client, index),
+            SimEvent::LeaseExpiry(lease) => self.builder.model.expire_lease(lease, now),
         }
     }
 
     fn begin(&mut self, now: Nanos, client: usize) {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return;
         }
-        self.left -= 1;
-        let call = self.choose(client);
-        let fate = match self.dice.below(100) {
-            0..88 => Fate::Answered,
-            88..93 => Fate::UnansweredButDone,
-            93..96 => Fate::Unanswered,
-            _ => Fate::Failed,
+        self.remaining -= 1;
+        let request = self.choose(client);
+        let completion = match self.rng.below(100) {
+            0..88 => Completion::Responded,
+            88..93 => Completion::TimedOutApplied,
+            93..96 => Completion::TimedOutNotApplied,
+            _ => Completion::Failed,
         };
-        let effect = now + 1 + self.dice.below(40) as u64;
-        let mut ended = effect + 1 + self.dice.below(40) as u64;
-        let outcome = if fate == Fate::Failed { failed() } else { unknown() };
-        if fate == Fate::UnansweredButDone {
-            // It may take effect long after the client gave up.
-            ended = now + 1 + self.dice.below(60) as u64;
+        let effect = now + 1 + self.rng.below(40) as u64;
+        let mut end = effect + 1 + self.rng.below(40) as u64;
+        let outcome = if completion == Completion::Failed { failed() } else { unknown() };
+        if completion == Completion::TimedOutApplied {
+            // The request may take effect long after the client timed out.
+            end = now + 1 + self.rng.below(60) as u64;
         }
-        let index = self.scene.record((now, ended), call, outcome);
-        self.scene.history.operations[index].client = client as u32;
-        self.fates.insert(index, fate);
-        if matches!(fate, Fate::Answered | Fate::UnansweredButDone) {
-            let late = if fate == Fate::UnansweredButDone { self.dice.below(200) as u64 } else { 0 };
-            self.schedule(effect + late, Next::Effect(index));
+        let index = self.builder.record((now, end), request, outcome);
+        self.builder.history.operations[index].client = client as u32;
+        self.completions.insert(index, completion);
+        if matches!(completion, Completion::Responded | Completion::TimedOutApplied) {
+            let late = if completion == Completion::TimedOutApplied { self.rng.below(200) as u64 } else { 0 };
+            self.schedule(effect + late, SimEvent::Effect(index));
         }
-        self.schedule(ended, Next::End { client, index });
+        self.schedule(end, SimEvent::End { client, index });
     }
 
     fn effect(&mut self, now: Nanos, index: usize) {
-        let operation = &self.scene.history.operations[index];
-        let (call, ended) = (operation.call.clone(), operation.ended);
-        let model = &mut self.scene.model;
-        let outcome = match &call {
-            Call::Txn { then, local: true, .. } => {
-                let revision = (model.revision - self.dice.below(6) as i64).max(1);
+        let operation = &self.builder.history.operations[index];
+        let (request, end) = (operation.request.clone(), operation.end);
+        let model = &mut self.builder.model;
+        let outcome = match &request {
+            ClientRequest::Txn { then, local: true, .. } => {
+                let revision = (model.revision - self.rng.below(6) as i64).max(1);
                 let keys: Vec<&str> = then.iter().map(Step::key).collect();
                 model.run_local(&keys, revision)
             }
-            Call::Txn { .. } | Call::SeedWrite { .. } | Call::SeedRead { .. } => model.run(&call, now),
+            ClientRequest::Txn { .. } | ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => {
+                model.run(&request, now)
+            }
         };
-        if let Call::Txn { then, .. } = &call
+        if let ClientRequest::Txn { then, .. } = &request
             && let Outcome::Done { succeeded: true, .. } = &outcome
         {
             for step in then {
                 if let crate::history::Step::Put { lease: Some(lease), .. } = step {
-                    let until = ended.max(now) + 50 + self.dice.below(100) as u64;
-                    self.schedule(until, Next::LeaseEnd(*lease));
+                    let until = end.max(now) + 50 + self.rng.below(100) as u64;
+                    self.schedule(until, SimEvent::LeaseExpiry(*lease));
                 }
             }
         }
-        if self.fates[&index] == Fate::Answered {
-            self.scene.history.operations[index].outcome = outcome;
+        if self.completions[&index] == Completion::Responded {
+            self.builder.history.operations[index].outcome = outcome;
         }
     }
 
     fn end(&mut self, now: Nanos, client: usize, index: usize) {
-        let operation = self.scene.history.operations[index].clone();
-        if let (Call::Txn { then, otherwise, .. }, Outcome::Done { succeeded, results, revision }) =
-            (&operation.call, &operation.outcome)
+        let operation = self.builder.history.operations[index].clone();
+        if let (ClientRequest::Txn { then, otherwise, .. }, Outcome::Done { succeeded, results, revision }) =
+            (&operation.request, &operation.outcome)
         {
             for (step, result) in (if *succeeded { then } else { otherwise }).iter().zip(results) {
                 if let StepResult::Got(record) = result {
@@ -160,8 +161,8 @@ impl Simulation {
                 if let crate::history::Step::Put { key, lease: Some(lease), .. } = step
                     && key.starts_with("lock/")
                 {
-                    let until = now + self.dice.below(50) as u64;
-                    self.scene.history.holdings.push(Holding {
+                    let until = now + self.rng.below(50) as u64;
+                    self.builder.history.lock_holds.push(LockHold {
                         client: client as u32,
                         lock: key.clone(),
                         lease: *lease,
@@ -172,56 +173,56 @@ impl Simulation {
                 }
             }
         }
-        let pause = 1 + self.dice.below(10) as u64;
-        self.schedule(now + pause, Next::Begin(client));
+        let think_time = 1 + self.rng.below(10) as u64;
+        self.schedule(now + think_time, SimEvent::Begin(client));
     }
 
     fn value(&mut self) -> String {
-        self.fresh += 1;
-        format!("v{}", self.fresh)
+        self.next_unique += 1;
+        format!("v{}", self.next_unique)
     }
 
     fn key(&mut self, prefix: &str) -> String {
-        format!("{prefix}{}", self.dice.below(self.registers))
+        format!("{prefix}{}", self.rng.below(self.registers))
     }
 
     fn known(&self, client: usize, key: &str) -> Option<&Option<Record>> {
         self.known[client].get(key)
     }
 
-    fn choose(&mut self, client: usize) -> Call {
-        match self.dice.below(100) {
+    fn choose(&mut self, client: usize) -> ClientRequest {
+        match self.rng.below(100) {
             0..45 => self.choose_register(client),
             45..65 => {
-                let key = self.key("seed/");
-                match self.dice.below(10) {
-                    0..5 => seed_read(&key),
-                    5..8 => seed_write(&key, Some(&self.value())),
-                    _ => seed_write(&key, None),
+                let key = self.key("base/");
+                match self.rng.below(10) {
+                    0..5 => base_read(&key),
+                    5..8 => base_write(&key, Some(&self.value())),
+                    _ => base_write(&key, None),
                 }
             }
             65..78 => self.choose_list(client),
             78..84 => {
                 let record = self.known(client, "ctr/0").cloned().flatten();
                 let (revision, count) = record.map_or((0, 0), |record| {
-                    (record.mod_revision, record.value.parse::<i64>().expect("a count"))
+                    (record.mod_revision, record.value.parse::<i64>().expect("the counter is a number"))
                 });
-                let next = (count + 1).to_string();
-                txn(&[mod_revision("ctr/0", revision)], &[put("ctr/0", &next)], &[get("ctr/0")])
+                let event = (count + 1).to_string();
+                txn(&[mod_revision("ctr/0", revision)], &[put("ctr/0", &event)], &[get("ctr/0")])
             }
             84..95 => self.choose_transfer(client),
             _ => {
-                self.fresh += 1;
+                self.next_unique += 1;
                 let free = Compare::CreateRevision { key: "lock/l".to_owned(), revision: 0 };
-                txn(&[free], &[put_leased("lock/l", "me", self.fresh as i64)], &[])
+                txn(&[free], &[put_leased("lock/l", "me", self.next_unique as i64)], &[])
             }
         }
     }
 
-    fn choose_register(&mut self, client: usize) -> Call {
+    fn choose_register(&mut self, client: usize) -> ClientRequest {
         let (key, other) = (self.key("reg/"), self.key("reg/"));
         let value = self.value();
-        match self.dice.below(20) {
+        match self.rng.below(20) {
             0..4 => steps(&[put(&key, &value)]),
             4..8 => steps(&[get(&key)]),
             8..9 => steps(&[delete(&key)]),
@@ -235,11 +236,11 @@ impl Simulation {
             14 if key != other => steps(&[get(&key), put(&key, &value), delete(&other), get(&other)]),
             15 | 16 => {
                 let then = vec![get(&key), get(&other)];
-                Call::Txn { compares: Vec::new(), then, otherwise: Vec::new(), local: true }
+                ClientRequest::Txn { compares: Vec::new(), then, otherwise: Vec::new(), local: true }
             }
             17 => {
-                self.fresh += 1;
-                steps(&[put_leased(&format!("{key}-leased"), &value, self.fresh as i64)])
+                self.next_unique += 1;
+                steps(&[put_leased(&format!("{key}-leased"), &value, self.next_unique as i64)])
             }
             18 => steps(&[get(&format!("{key}-leased"))]),
             _ => {
@@ -249,43 +250,43 @@ impl Simulation {
         }
     }
 
-    fn choose_list(&mut self, client: usize) -> Call {
-        let list = |place: usize| format!("list/{place}");
-        let place = self.scene.history.operations.len() / 300 * 2;
-        let (one, other) = (list(place), list(place + 1));
+    fn choose_list(&mut self, client: usize) -> ClientRequest {
+        let list = |position: usize| format!("list/{position}");
+        let position = self.builder.history.operations.len() / 300 * 2;
+        let (one, other) = (list(position), list(position + 1));
         let (Some(first), Some(second)) =
             (self.known(client, &one).cloned(), self.known(client, &other).cloned())
         else {
             return steps(&[get(&one), get(&other)]);
         };
         self.known[client].remove(&one);
-        self.fresh += 1;
+        self.next_unique += 1;
         let grown = |record: &Option<Record>, element: u64| match record {
             Some(record) => format!("{},{element}", record.value),
             None => element.to_string(),
         };
         let revision = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.mod_revision);
         let compares = [mod_revision(&one, revision(&first)), mod_revision(&other, revision(&second))];
-        let mut then = vec![put(&one, &grown(&first, self.fresh))];
-        if self.dice.chance(50) {
-            then.push(put(&other, &grown(&second, self.fresh)));
+        let mut then = vec![put(&one, &grown(&first, self.next_unique))];
+        if self.rng.chance(50) {
+            then.push(put(&other, &grown(&second, self.next_unique)));
         }
         txn(&compares, &then, &[get(&one), get(&other)])
     }
 
-    fn choose_transfer(&mut self, client: usize) -> Call {
+    fn choose_transfer(&mut self, client: usize) -> ClientRequest {
         let all: Vec<_> = ACCOUNTS.iter().map(|account| get(account)).collect();
-        let (from, to) = (*self.dice.pick(&ACCOUNTS), *self.dice.pick(&ACCOUNTS));
+        let (from, to) = (*self.rng.pick(&ACCOUNTS), *self.rng.pick(&ACCOUNTS));
         let (Some(Some(source)), Some(Some(target))) =
             (self.known(client, from).cloned(), self.known(client, to).cloned())
         else {
             return steps(&all);
         };
-        let balance = |record: &Record| record.value.parse::<i64>().expect("a balance");
-        if from == to || balance(&source) == 0 || self.dice.chance(30) {
+        let balance = |record: &Record| record.value.parse::<i64>().expect("the balance is a number");
+        if from == to || balance(&source) == 0 || self.rng.chance(30) {
             return steps(&all);
         }
-        let amount = 1 + self.dice.below(balance(&source) as usize) as i64;
+        let amount = 1 + self.rng.below(balance(&source) as usize) as i64;
         let same = [mod_revision(from, source.mod_revision), mod_revision(to, target.mod_revision)];
         let moved = [
             put(from, &(balance(&source) - amount).to_string()),
@@ -296,62 +297,62 @@ impl Simulation {
 
     fn finish(mut self) -> History {
         for (watcher, prefix) in ["", "", "reg/", "list/", "lock/", "bank/"].into_iter().enumerate() {
-            let notes = watch(&mut self.dice, &self.scene.model, prefix);
-            let way = if watcher % 2 == 0 { Way::Grpc } else { Way::Http };
+            let entries = watch(&mut self.rng, &self.builder.model, prefix);
+            let api = if watcher % 2 == 0 { ClientApi::Grpc } else { ClientApi::Http };
             let watcher = watcher as u32;
-            self.scene.history.watches.push(WatchLog::new(watcher, way, prefix.to_owned(), notes));
+            self.builder.history.watches.push(WatchLog::new(watcher, api, prefix.to_owned(), entries));
         }
-        self.scene.history.final_states = (1..=3).map(|node| self.scene.model.node_state(node)).collect();
-        self.scene.history
+        self.builder.history.final_states = (1..=3).map(|node| self.builder.model.node_state(node)).collect();
+        self.builder.history
     }
 }
 
-/// The notes of a watcher whose connection breaks now and then.
-fn watch(dice: &mut Dice, model: &Model, prefix: &str) -> Vec<WatchNote> {
-    let mut notes = vec![WatchNote::Opened { at: 0, node: 1, from_revision: 2 }];
-    let mut place = 0;
+/// Returns the log of a watcher that occasionally loses its connection.
+fn watch(rng: &mut SeededRng, model: &Model, prefix: &str) -> Vec<WatchLogEntry> {
+    let mut entries = vec![WatchLogEntry::Opened { at: 0, node: 1, from_revision: 2 }];
+    let mut position = 0;
     let mut now = 0;
-    while place < model.changes.len() {
-        let until = (place + 1 + dice.below(4)).min(model.changes.len());
-        let changes = &model.changes[place..until];
-        // A lease's end may be told before its time in the model only if it happened.
-        now = changes.iter().map(|(at, _)| *at).fold(now, Nanos::max) + 1 + dice.below(30) as u64;
+    while position < model.changes.len() {
+        let until = (position + 1 + rng.below(4)).min(model.changes.len());
+        let changes = &model.changes[position..until];
+        // Events are never received before they happen in the model.
+        now = changes.iter().map(|(at, _)| *at).fold(now, Nanos::max) + 1 + rng.below(30) as u64;
         let events: Vec<Event> = changes
             .iter()
             .flat_map(|(_, events)| events)
             .filter(|event| event.key.starts_with(prefix))
             .cloned()
             .collect();
-        place = until;
-        let last = place as i64 + 1;
+        position = until;
+        let last = position as i64 + 1;
         if let Some(revision) = events.last().map(|event| event.mod_revision) {
-            notes.push(WatchNote::Events { at: now, revision, events });
+            entries.push(WatchLogEntry::Events { at: now, revision, events });
         }
-        if dice.chance(10) {
-            notes.push(WatchNote::Progress { at: now, revision: last });
+        if rng.chance(10) {
+            entries.push(WatchLogEntry::Progress { at: now, revision: last });
         }
-        if dice.chance(4) {
-            notes.push(WatchNote::Lost { at: now, reason: "reset".to_owned() });
-            // Some ask again for what they have seen.
-            let from = (last + 1 - dice.below(4) as i64).max(2);
-            place = from as usize - 2;
-            notes.push(WatchNote::Opened { at: now, node: 2, from_revision: from });
-            if dice.chance(20) && !prefix.is_empty() && from <= model.revision {
-                notes.push(WatchNote::Compacted { at: now, compact_revision: from + 1 });
+        if rng.chance(4) {
+            entries.push(WatchLogEntry::Lost { at: now, reason: "reset".to_owned() });
+            // Sometimes resume from a revision that was already received.
+            let from = (last + 1 - rng.below(4) as i64).max(2);
+            position = from as usize - 2;
+            entries.push(WatchLogEntry::Opened { at: now, node: 2, from_revision: from });
+            if rng.chance(20) && !prefix.is_empty() && from <= model.revision {
+                entries.push(WatchLogEntry::Compacted { at: now, compact_revision: from + 1 });
                 let from_revision = from + 1;
-                place += 1;
-                notes.push(WatchNote::Opened { at: now, node: 3, from_revision });
+                position += 1;
+                entries.push(WatchLogEntry::Opened { at: now, node: 3, from_revision });
             }
         }
     }
-    notes
+    entries
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn true_histories_are_believed(seed in any::<u64>(), calls in 1..400_usize, clients in 1..9_usize) {
+    fn generated_valid_histories_pass(seed in any::<u64>(), calls in 1..400_usize, clients in 1..9_usize) {
         let history = simulate(seed, calls, clients, 4);
         let verdict = check(&history);
         prop_assert!(verdict.passed(), "{verdict}");
@@ -359,15 +360,15 @@ proptest! {
 }
 
 #[test]
-fn a_long_history_is_judged_by_every_checker() {
-    let verdict = assert_sound(&simulate(1, 200_000, 12, 40));
-    for what in [
+fn long_history_exercises_every_checker() {
+    let verdict = assert_valid(&simulate(1, 200_000, 12, 40));
+    for counter in [
         "truth.revisions",
         "revision.writes",
         "revision.reads",
         "revision.local_reads",
-        "revision.seed_reads",
-        "revision.seed_writes",
+        "revision.base_reads",
+        "revision.base_writes",
         "revision.unknown_that_happened",
         "revision.lease_ends",
         "revision.compares_that_failed",
@@ -376,12 +377,12 @@ fn a_long_history_is_judged_by_every_checker() {
         "append.elements",
         "bank.whole_reads",
         "bank.transfers",
-        "lock.holdings",
+        "lock.holds",
         "watch.events",
         "watch.progress",
         "finals.registers",
     ] {
-        assert!(verdict.counted(what) > 1000 || what == "finals.registers", "{what}\n{verdict}");
+        assert!(verdict.counted(counter) > 1000 || counter == "finals.registers", "{counter}\n{verdict}");
     }
     assert_eq!(verdict.counted("wgl.skipped_hard_keys"), 0, "{verdict}");
     assert_eq!(verdict.counted("history.operations"), 200_001);

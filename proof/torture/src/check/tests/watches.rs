@@ -1,56 +1,56 @@
-//! Watchers that were lied to, in one way each.
+//! Watch logs that satisfy the guarantees, and logs with one violation each.
 
-use super::{assert_sound, check, kinds, sound};
-use crate::history::{Event, History, WatchLog, WatchNote, Way};
+use super::{assert_valid, check, kinds, valid_history};
+use crate::history::{ClientApi, Event, History, WatchLog, WatchLogEntry};
 
-fn opened(from_revision: i64) -> WatchNote {
-    WatchNote::Opened { at: 0, node: 1, from_revision }
+fn opened(from_revision: i64) -> WatchLogEntry {
+    WatchLogEntry::Opened { at: 0, node: 1, from_revision }
 }
 
-fn progress(revision: i64) -> WatchNote {
-    WatchNote::Progress { at: 9_000_000_000, revision }
+fn progress(revision: i64) -> WatchLogEntry {
+    WatchLogEntry::Progress { at: 9_000_000_000, revision }
 }
 
-fn compacted(compact_revision: i64) -> WatchNote {
-    WatchNote::Compacted { at: 9_000_000_000, compact_revision }
+fn compacted(compact_revision: i64) -> WatchLogEntry {
+    WatchLogEntry::Compacted { at: 9_000_000_000, compact_revision }
 }
 
-fn lost() -> WatchNote {
-    WatchNote::Lost { at: 9_000_000_000, reason: "reset".to_owned() }
+fn lost() -> WatchLogEntry {
+    WatchLogEntry::Lost { at: 9_000_000_000, reason: "reset".to_owned() }
 }
 
-/// The changes of these revisions, in one message.
-fn message(revisions: &[i64], only: &str) -> WatchNote {
-    let history = sound();
+/// Returns one response with the events of `revisions` under the prefix `only`.
+fn message(revisions: &[i64], only: &str) -> WatchLogEntry {
+    let history = valid_history();
     let all: Vec<Event> = history.watches[1].events().cloned().collect();
     let mut events = Vec::new();
     for revision in revisions {
-        let of_revision = all.iter().filter(|event| event.mod_revision == *revision);
-        events.extend(of_revision.filter(|event| event.key.starts_with(only)).cloned());
+        let at_revision = all.iter().filter(|event| event.mod_revision == *revision);
+        events.extend(at_revision.filter(|event| event.key.starts_with(only)).cloned());
     }
-    assert!(!events.is_empty(), "nothing of {only:?} happened at {revisions:?}");
-    WatchNote::Events { at: 9_000_000_000, revision: revisions[revisions.len() - 1], events }
+    assert!(!events.is_empty(), "no events under {only:?} at {revisions:?}");
+    WatchLogEntry::Events { at: 9_000_000_000, revision: revisions[revisions.len() - 1], events }
 }
 
-/// Returns the changes of these revisions, in a message whose header has `revision`.
-fn with_header(revision: i64, revisions: &[i64], only: &str) -> WatchNote {
-    let WatchNote::Events { at, events, .. } = message(revisions, only) else { panic!("no events") };
-    WatchNote::Events { at, revision, events }
+/// Returns one response with the events of `revisions`, and `revision` in its header.
+fn with_header(revision: i64, revisions: &[i64], only: &str) -> WatchLogEntry {
+    let WatchLogEntry::Events { at, events, .. } = message(revisions, only) else { panic!("no events") };
+    WatchLogEntry::Events { at, revision, events }
 }
 
-fn created(revision: i64) -> WatchNote {
-    WatchNote::Created { at: 0, revision }
+fn created(revision: i64) -> WatchLogEntry {
+    WatchLogEntry::Created { at: 0, revision }
 }
 
-fn with_watcher(prefix: &str, notes: Vec<WatchNote>) -> History {
-    let mut history = sound();
-    history.watches.push(WatchLog::new(9, Way::Grpc, prefix.to_owned(), notes));
+fn with_watcher(prefix: &str, entries: Vec<WatchLogEntry>) -> History {
+    let mut history = valid_history();
+    history.watches.push(WatchLog::new(9, ClientApi::Grpc, prefix.to_owned(), entries));
     history
 }
 
 #[test]
-fn promises_that_are_kept() {
-    for (prefix, notes) in [
+fn watch_valid_streams_pass() {
+    for (prefix, entries) in [
         ("", vec![opened(2), message(&[2], ""), message(&[3, 4], ""), progress(4), lost()]),
         ("", vec![opened(2), message(&[2, 3], ""), lost(), opened(3), message(&[3], "")]),
         ("", vec![lost(), opened(4), progress(3), message(&[4], "")]),
@@ -60,32 +60,32 @@ fn promises_that_are_kept() {
         ("", vec![opened(2), compacted(3), opened(3), message(&[3], "")]),
         ("", vec![opened(2), message(&[2], ""), compacted(5), opened(5), message(&[5], "")]),
         ("nothing/", vec![opened(2), progress(15)]),
-        // A header may pass revisions that changed no watched key.
+        // A header may skip past revisions that changed no watched key.
         ("bank/", vec![opened(2), with_header(12, &[2], "bank/"), message(&[13], "bank/")]),
         // `created` is a resume point only for a watch without a start revision.
         ("", vec![opened(2), created(15), message(&[2], "")]),
         ("", vec![opened(0), created(3), lost(), opened(4), created(1), message(&[4], "")]),
     ] {
-        assert_sound(&with_watcher(prefix, notes));
+        assert_valid(&with_watcher(prefix, entries));
     }
 }
 
 #[test]
-fn promises_that_are_broken() {
+fn watch_violations_are_detected() {
     let mut forged = message(&[3], "");
-    if let WatchNote::Events { events, .. } = &mut forged {
-        events[0].record.as_mut().expect("it is a put").version = 2;
+    if let WatchLogEntry::Events { events, .. } = &mut forged {
+        events[0].record.as_mut().expect("the event is a put").version = 2;
     }
     let mut invented = message(&[3], "reg/");
-    if let WatchNote::Events { events, .. } = &mut invented {
+    if let WatchLogEntry::Events { events, .. } = &mut invented {
         events[0].key = "reg/z".to_owned();
     }
     let mut twice = message(&[3], "reg/");
-    if let WatchNote::Events { events, .. } = &mut twice {
+    if let WatchLogEntry::Events { events, .. } = &mut twice {
         let event = events[0].clone();
         events.push(event);
     }
-    for (expected, prefix, notes) in [
+    for (expected, prefix, entries) in [
         ("watch/ordered", "reg/", vec![opened(3), message(&[4], "reg/"), message(&[3], "reg/")]),
         ("watch/ordered", "", vec![opened(2), message(&[3, 2], "")]),
         ("watch/unique", "", vec![opened(2), message(&[2], ""), message(&[2], "")]),
@@ -102,7 +102,7 @@ fn promises_that_are_broken() {
         ("watch/bookmarkable", "", vec![opened(2), message(&[2], ""), progress(3), message(&[3], "")]),
         ("watch/bookmarkable", "reg/", vec![opened(0), progress(4), message(&[4], "reg/")]),
         ("watch/bookmarkable", "nothing/", vec![opened(2), progress(16)]),
-        ("watch/faithful", "seed/", vec![opened(2), message(&[3], "reg/")]),
+        ("watch/faithful", "base/", vec![opened(2), message(&[3], "reg/")]),
         ("watch/faithful", "reg/", vec![opened(2), forged]),
         ("watch/faithful", "reg/", vec![opened(2), invented]),
         ("watch/compacted", "", vec![opened(5), compacted(5)]),
@@ -123,14 +123,14 @@ fn promises_that_are_broken() {
         ("watch/seamless", "", vec![opened(0), created(3), message(&[5], "")]),
         ("watch/malformed", "", vec![message(&[2], "")]),
     ] {
-        let verdict = check(&with_watcher(prefix, notes.clone()));
-        assert!(kinds(&verdict).iter().any(|kind| kind == expected), "{expected} {notes:?}:\n{verdict}");
+        let verdict = check(&with_watcher(prefix, entries.clone()));
+        assert!(kinds(&verdict).iter().any(|kind| kind == expected), "{expected} {entries:?}:\n{verdict}");
     }
 }
 
 /// Returns the kinds of violations after `edit` has changed the log of the added watcher.
-fn violations(prefix: &str, notes: Vec<WatchNote>, edit: impl FnOnce(&mut WatchLog)) -> Vec<String> {
-    let mut history = with_watcher(prefix, notes);
+fn violations(prefix: &str, entries: Vec<WatchLogEntry>, edit: impl FnOnce(&mut WatchLog)) -> Vec<String> {
+    let mut history = with_watcher(prefix, entries);
     edit(history.watches.last_mut().unwrap());
     kinds(&check(&history))
 }
@@ -146,8 +146,8 @@ fn watcher_must_receive_every_event_through_its_final_revision() {
 #[test]
 fn key_and_range_watchers_receive_exactly_their_keys() {
     let run = |end: &str, sent| {
-        let notes = vec![opened(2), message(&[2], sent)];
-        violations("bank/a", notes, |log| log.options.range_end = Some(end.to_owned()))
+        let entries = vec![opened(2), message(&[2], sent)];
+        violations("bank/a", entries, |log| log.options.range_end = Some(end.to_owned()))
     };
     for end in ["", "bank/b"] {
         assert!(run(end, "bank/a").is_empty());
@@ -159,13 +159,13 @@ fn key_and_range_watchers_receive_exactly_their_keys() {
 
 #[test]
 fn previous_record_must_be_correct_and_requested() {
-    let history = sound();
+    let history = valid_history();
     let versions: Vec<_> = history.watches[1].events().filter(|event| event.key == "bank/a").collect();
     let run = |prev_kv, previous: Option<&Event>| {
         let previous = previous.and_then(|event| event.record.clone()).map(Box::new);
         let events = vec![Event { previous, ..versions[1].clone() }];
-        let notes = vec![opened(13), WatchNote::Events { at: 9_000_000_000, revision: 13, events }];
-        violations("bank/a", notes, |log| log.options.prev_kv = prev_kv)
+        let entries = vec![opened(13), WatchLogEntry::Events { at: 9_000_000_000, revision: 13, events }];
+        violations("bank/a", entries, |log| log.options.prev_kv = prev_kv)
     };
     assert!(run(true, Some(versions[0])).is_empty());
     for (prev_kv, previous) in [(true, None), (true, Some(versions[1])), (false, Some(versions[0]))] {

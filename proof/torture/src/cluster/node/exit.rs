@@ -1,63 +1,60 @@
-//! The ends of a node's process that are allowed.
+//! Classifies exits of a node's process as allowed or not.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 
-use super::{Node, START_MARKER, end_of_log};
+use super::{Node, START_MARKER, log_tail};
 
 /// The log field of a node that is about to restart by `exec`.
-const AGAIN: &str = r#"event="restarting""#;
+const REEXEC_MESSAGE: &str = r#"event="restarting""#;
 
 /// The log field of the first line that a node logs.
-const FIRST: &str = r#"event="file_limit""#;
+const FIRST_MESSAGE: &str = r#"event="file_limit""#;
 
 /// The log field of a node that exits because it cannot bind an address.
 const LISTEN_FAILED: &str = r#"event="listen_failed""#;
 
-/// How a node's process ended by itself.
+/// How a node's process exited, other than by the harness's SIGKILL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum End {
-    /// As it was told.
+pub(crate) enum Exit {
+    /// It shut down as requested.
     Stopped,
-    /// As a fault allows.
+    /// It exited for a reason that an injected fault allows.
     Allowed(String),
-    /// For a reason of this machine that has nothing to do with it: it is started again.
+    /// Its port was in use, which is not the node's fault; it is restarted.
     PortTaken,
-    /// As nothing allows.
+    /// Nothing allows this exit.
     Problem(String),
 }
 
 impl Node {
-    pub(super) fn judge(&self, status: ExitStatus, was_stopping: bool) -> End {
-        // A crash is no such end: it has a signal, or the code of a panic.
+    pub(super) fn classify_exit(&self, status: ExitStatus, was_stopping: bool) -> Exit {
+        // An orderly failure. A crash has a signal or a panic's exit code instead.
         let failed = status.code() == Some(1);
-        let was_killed_by_it = status.signal() == Some(libc::SIGTERM) && !self.listens_for_signals();
-        if was_stopping && (status.success() || was_killed_by_it) {
-            End::Stopped
+        let died_of_sigterm = status.signal() == Some(libc::SIGTERM) && !self.has_signal_handlers();
+        if was_stopping && (status.success() || died_of_sigterm) {
+            Exit::Stopped
         } else if failed && self.last_line().contains(LISTEN_FAILED) {
-            End::PortTaken
-        } else if failed && (self.met_disk_faults || self.is_power_off) {
-            End::Allowed("its disk failed".to_owned())
-        } else if failed && self.damage.is_some() {
-            End::Allowed(format!("it refused a damaged file: {}", self.last_line()))
+            Exit::PortTaken
+        } else if failed && (self.had_disk_faults || self.is_power_off) {
+            Exit::Allowed("disk failure".to_owned())
+        } else if failed && self.corruption.is_some() {
+            Exit::Allowed(format!("exited on a corrupt file: {}", self.last_line()))
         } else if was_stopping {
-            End::Problem(format!(
-                "it was told to stop and ended with {status}; {}",
-                end_of_log(&self.log_path())
-            ))
+            Exit::Problem(format!("shutdown failed with {status}; {}", log_tail(&self.log_path())))
         } else {
-            End::Problem(format!("it ended by itself with {status}; {}", end_of_log(&self.log_path())))
+            Exit::Problem(format!("exited unexpectedly with {status}; {}", log_tail(&self.log_path())))
         }
     }
 
-    /// True if its process has logged anything since it was started: before, it may not have come so far as to listen
-    /// for signals. Once it starts itself again only the first line of the new program counts, for threads of the old
-    /// one may still log.
-    fn listens_for_signals(&self) -> bool {
+    /// Returns whether the process has logged anything since it started; before that, it may not have
+    /// installed its signal handlers. After a re-exec, only the new program's first line counts, because
+    /// threads of the old one may still log.
+    fn has_signal_handlers(&self) -> bool {
         let log = self.log();
         let run = log.rsplit(START_MARKER).next().unwrap_or_default();
-        match run.rsplit_once(AGAIN) {
-            Some((_, since)) => since.contains(FIRST),
+        match run.rsplit_once(REEXEC_MESSAGE) {
+            Some((_, since)) => since.contains(FIRST_MESSAGE),
             None => run.lines().skip(1).any(|line| !line.starts_with("---")),
         }
     }

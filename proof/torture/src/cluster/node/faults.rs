@@ -1,66 +1,66 @@
-//! Faults of a node's disk and clock; there may be several at once.
+//! Disk and clock faults of a node. Several may be active at once.
 
 use anyhow::Result;
 use rustix::process::Signal;
 
 use super::Node;
-use crate::cluster::control::{DiskFaults, Folders};
+use crate::cluster::control::{DiskFaults, FaultDirs};
 
-/// The duty of a node while its disk is full.
+/// What is required of a node while its disk is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WhenFull {
-    /// It may end, until there is room.
-    MayEnd,
-    /// It may end, and must start again.
-    StartsAgain,
-    /// It must go on.
-    GoesOn,
+    /// It may exit and stay down until there is space.
+    MayExit,
+    /// It may exit, but must be able to restart.
+    MustRestart,
+    /// It must keep running.
+    MustKeepRunning,
 }
 
 impl Node {
-    /// Makes its disk do something wrong; gives a number to end that by.
+    /// Injects disk faults. Returns an id with which to clear them.
     pub(crate) fn begin_disk_faults(&mut self, faults: DiskFaults) -> Result<u64> {
-        self.met_disk_faults |= faults.may_end_a_node();
+        self.had_disk_faults |= faults.allows_exit();
         self.next_fault += 1;
         self.disk_faults.insert(self.next_fault, faults);
         self.set_disk()?;
         Ok(self.next_fault)
     }
 
-    /// Ends what [`Self::begin_disk_faults`] began.
-    pub(crate) fn end_disk_faults(&mut self, number: u64) -> Result<()> {
-        self.disk_faults.remove(&number);
+    /// Clears faults injected by [`Self::begin_disk_faults`].
+    pub(crate) fn end_disk_faults(&mut self, fault_id: u64) -> Result<()> {
+        self.disk_faults.remove(&fault_id);
         self.set_disk()
     }
 
     pub(super) fn set_disk(&self) -> Result<()> {
-        let lying = DiskFaults { folders: Folders::all(), lies: true, ..DiskFaults::default() };
-        let nature = if self.settings.lying_disks { lying } else { DiskFaults::default() };
-        let all = self.disk_faults.values().fold(nature, |all, more| all.and(more));
+        let lying = DiskFaults { dirs: FaultDirs::all(), ignore_syncs: true, ..DiskFaults::default() };
+        let baseline = if self.settings.lying_disks { lying } else { DiskFaults::default() };
+        let all = self.disk_faults.values().fold(baseline, |all, faults| all.merge(faults));
         self.control.set_disk(&all)
     }
 
-    /// Fills its disk but for so many bytes; gives a number to end that by.
-    pub(crate) fn fill_disk(&mut self, left: u64, when_full: WhenFull) -> Result<u64> {
+    /// Fills the disk, leaving `free_bytes` free. Returns an id with which to undo that.
+    pub(crate) fn fill_disk(&mut self, free_bytes: u64, when_full: WhenFull) -> Result<u64> {
         if !self.is_power_off && !self.is_wiped {
-            self.disk.fill(left)?;
+            self.disk.fill(free_bytes)?;
         }
-        self.starts_when_full = when_full == WhenFull::StartsAgain;
-        // It concerns no folder: the disk itself says no.
-        let room_bytes = (when_full != WhenFull::GoesOn).then_some(left);
-        self.begin_disk_faults(DiskFaults { room_bytes, ..DiskFaults::default() })
+        self.starts_when_full = when_full == WhenFull::MustRestart;
+        // No directory is selected, because the real file system reports `ENOSPC`.
+        let room_bytes = (when_full != WhenFull::MustKeepRunning).then_some(free_bytes);
+        self.begin_disk_faults(DiskFaults { free_bytes: room_bytes, ..DiskFaults::default() })
     }
 
-    /// Makes room on its disk again.
-    pub(crate) fn free_disk(&mut self, number: u64) -> Result<()> {
+    /// Undoes [`Self::fill_disk`].
+    pub(crate) fn free_disk(&mut self, fault_id: u64) -> Result<()> {
         if !self.is_power_off && !self.is_wiped {
             self.disk.free()?;
         }
         self.starts_when_full = false;
-        self.end_disk_faults(number)
+        self.end_disk_faults(fault_id)
     }
 
-    /// Sets its wall clock ahead or back; gives a number to undo that by.
+    /// Shifts the wall clock. Returns an id with which to undo that.
     pub(crate) fn shift_clock(&mut self, seconds: i64) -> Result<u64> {
         self.next_fault += 1;
         self.clocks.insert(self.next_fault, seconds);
@@ -68,9 +68,9 @@ impl Node {
         Ok(self.next_fault)
     }
 
-    /// Undoes a shift of the clock.
-    pub(crate) fn shift_clock_back(&mut self, number: u64) -> Result<()> {
-        self.clocks.remove(&number);
+    /// Undoes [`Self::shift_clock`].
+    pub(crate) fn shift_clock_back(&mut self, fault_id: u64) -> Result<()> {
+        self.clocks.remove(&fault_id);
         self.set_clock()
     }
 
@@ -78,17 +78,17 @@ impl Node {
         self.control.set_clock(self.clocks.values().sum())
     }
 
-    /// Lets go of everything that holds it: it runs with a good disk and the right time.
+    /// Clears all faults, so that the node runs with a healthy disk and the correct time.
     pub(crate) fn heal(&mut self) -> Result<()> {
-        self.down = 0;
+        self.down_holds = 0;
         self.disk_faults.clear();
         self.clocks.clear();
         self.starts_when_full = false;
         self.set_disk()?;
         self.set_clock()?;
-        if self.still > 0 {
-            self.still = 0;
-            self.tell(Signal::CONT)?;
+        if self.pause_holds > 0 {
+            self.pause_holds = 0;
+            self.send_signal(Signal::CONT)?;
         }
         if self.is_power_off || self.is_wiped { Ok(()) } else { self.disk.free() }
     }

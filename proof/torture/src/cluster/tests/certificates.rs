@@ -1,19 +1,19 @@
-//! The files with the certificates of a run.
+//! Tests of a run's certificate files.
 
 use std::fs;
 
-use kvorum_certs::{Facts, Purpose};
+use kvorum_certs::{CertInfo, Purpose};
 use kvorum_rig::links::CLIENTS;
 
 use crate::cluster::certificates::Certificates;
 
 #[test]
-fn a_certificate_that_was_replaced_is_good_until_it_is_revoked() {
-    let folder = tempfile::tempdir().unwrap();
-    let read = |file: &str| fs::read_to_string(folder.path().join(file)).unwrap();
-    let purpose = |file: &str| Facts::read(&read(file)).unwrap()[0].purpose;
-    let mut certificates = Certificates::create(folder.path().to_owned()).unwrap();
-    let flags = certificates.introduce(3).unwrap();
+fn replaced_certificate_stays_valid_until_revoked() {
+    let dir = tempfile::tempdir().unwrap();
+    let read = |file: &str| fs::read_to_string(dir.path().join(file)).unwrap();
+    let purpose = |file: &str| CertInfo::read(&read(file)).unwrap()[0].purpose;
+    let mut certificates = Certificates::create(dir.path().to_owned()).unwrap();
+    let flags = certificates.issue_for_node(3).unwrap();
     assert!(flags.iter().all(|(_, file)| fs::exists(file).unwrap()), "{flags:?}");
     assert_eq!((purpose("node-3.pem"), purpose("clients.pem")), (Purpose::Server, Purpose::Client));
 
@@ -22,6 +22,6 @@ fn a_certificate_that_was_replaced_is_good_until_it_is_revoked() {
     certificates.replace(CLIENTS).unwrap();
     assert_ne!(read("node-3.pem"), first);
     assert_eq!(purpose("revoked.pem"), Purpose::Revocations(0));
-    certificates.revoke_former().unwrap();
+    certificates.revoke_replaced().unwrap();
     assert_eq!(purpose("revoked.pem"), Purpose::Revocations(2));
 }

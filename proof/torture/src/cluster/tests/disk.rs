@@ -1,16 +1,16 @@
-//! Disks that lose power, and are full.
+//! Tests of power loss and full disks.
 
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::process::Command;
 
 use crate::cluster::{
-    ControlFile, Disk, DiskFaults, Folders, Journal, image_disks_work, layout, unmount_leftovers,
+    ControlFile, Disk, DiskFaults, FaultDirs, Journal, image_disks_work, layout, unmount_leftovers,
 };
 
-/// Tests of disks say so and check nothing where disks can't be made.
-fn can_make_disks(folder: &std::path::Path) -> bool {
-    let result = image_disks_work(folder);
+/// Returns whether disk images work here. If not, prints the reason so that the test can be skipped.
+fn can_make_disks(dir: &std::path::Path) -> bool {
+    let result = image_disks_work(dir);
     if let Err(error) = &result {
         println!("skipped: {error:#}");
     }
@@ -18,7 +18,7 @@ fn can_make_disks(folder: &std::path::Path) -> bool {
 }
 
 #[test]
-fn what_was_synced_survives_a_loss_of_power_and_nothing_else() {
+fn power_loss_keeps_only_synced_data() {
     let root = tempfile::tempdir().unwrap();
     if !can_make_disks(root.path()) {
         return;
@@ -39,7 +39,7 @@ fn what_was_synced_survives_a_loss_of_power_and_nothing_else() {
         fs::write(data.join("late"), b"too late").unwrap_err();
         drop(file);
         disk.power_on().unwrap();
-        // The length of what was not synced may be there, its bytes are not.
+        // The file's length may include the unsynced write, but its bytes must be gone.
         let found = fs::read(data.join("synced")).unwrap();
         let (synced, rest) = found.split_at(6);
         assert_eq!(synced, b"synced", "{journal:?}");
@@ -47,26 +47,28 @@ fn what_was_synced_survives_a_loss_of_power_and_nothing_else() {
         let other = fs::read(data.join("other"));
         let is_lost = other.is_ok_and(|content| content.iter().all(|byte| *byte == 0));
         let is_lost = is_lost || !data.join("other").exists();
-        assert!(is_lost, "{journal:?}: what was not synced is there");
+        assert!(is_lost, "{journal:?}: unsynced data survived");
         assert!(!data.join("late").exists(), "{journal:?}");
         fs::write(data.join("after"), b"works again").unwrap();
     }
 }
 
 #[test]
-fn a_disk_that_lies_loses_what_was_synced() {
+fn lying_disk_loses_synced_data() {
     let root = tempfile::tempdir().unwrap();
     if !can_make_disks(root.path()) {
         return;
     }
-    for lies in [false, true] {
-        let parent = root.path().join(format!("{lies}"));
+    for ignore_syncs in [false, true] {
+        let parent = root.path().join(format!("{ignore_syncs}"));
         let mut disk = Disk::create(&parent, Some(32 << 20)).unwrap();
         let data = disk.data();
         fs::create_dir(&data).unwrap();
         File::open(data.parent().unwrap()).unwrap().sync_all().unwrap();
         let control = ControlFile::create(&parent.join("control"), 1).unwrap();
-        control.set_disk(&DiskFaults { folders: Folders::all(), lies, ..DiskFaults::default() }).unwrap();
+        control
+            .set_disk(&DiskFaults { dirs: FaultDirs::all(), ignore_syncs, ..DiskFaults::default() })
+            .unwrap();
         let of = format!("of={}", data.join("a").display());
         let mut command = Command::new("dd");
         command.args(["if=/dev/urandom", &of, "bs=5000", "count=1", "conv=fsync"]);
@@ -77,12 +79,12 @@ fn a_disk_that_lies_loses_what_was_synced() {
         disk.power_off(Journal::Lost).unwrap();
         disk.power_on().unwrap();
         let found = fs::read(data.join("a")).unwrap_or_default();
-        assert_eq!(found.iter().all(|byte| *byte == 0), lies, "{} bytes", found.len());
+        assert_eq!(found.iter().all(|byte| *byte == 0), ignore_syncs, "{} bytes", found.len());
     }
 }
 
 #[test]
-fn a_disk_is_filled_and_freed() {
+fn disk_can_be_filled_and_freed() {
     let root = tempfile::tempdir().unwrap();
     if !can_make_disks(root.path()) {
         return;
@@ -99,14 +101,15 @@ fn a_disk_is_filled_and_freed() {
 }
 
 #[test]
-fn what_a_killed_run_left_mounted_is_unmounted() {
+fn leftover_mounts_are_unmounted() {
     let root = tempfile::tempdir().unwrap();
     if !can_make_disks(root.path()) {
         return;
     }
     let disk = Disk::create(&root.path().join("node"), Some(16 << 20)).unwrap();
-    let place = disk.data().parent().unwrap().canonicalize().unwrap();
-    let is_mounted = || fs::read_to_string("/proc/self/mounts").unwrap().contains(place.to_str().unwrap());
+    let mount_point = disk.data().parent().unwrap().canonicalize().unwrap();
+    let is_mounted =
+        || fs::read_to_string("/proc/self/mounts").unwrap().contains(mount_point.to_str().unwrap());
     assert!(is_mounted());
     std::mem::forget(disk);
     unmount_leftovers(root.path()).unwrap();

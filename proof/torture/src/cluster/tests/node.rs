@@ -1,4 +1,4 @@
-//! The behaviour that is allowed to a node, with a script in the server's place.
+//! Tests of which node behaviour is allowed, with a shell script in place of the server.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use kvorum_rig::links::Links;
 use tempfile::TempDir;
 
-use crate::cluster::node::{End, Node};
+use crate::cluster::node::{Exit, Node};
 use crate::cluster::ports::Ports;
-use crate::cluster::{DiskFaults, Folders, Settings, WhenFull};
+use crate::cluster::{DiskFaults, FaultDirs, Settings, WhenFull};
 
-const PATIENCE: Duration = Duration::from_secs(20);
-/// A server that does nothing until it is told to stop.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// A server script that idles until SIGTERM.
 const IDLE: &str = "trap 'exit 0' TERM; while :; do sleep 0.01; done";
 
 fn node(root: &TempDir, script: &str) -> Node {
@@ -29,41 +29,41 @@ fn node_with(root: &TempDir, script: &str, set: impl FnOnce(&mut Settings)) -> N
     Node::new(1, &settings, &mut Ports::new(20_000..27_000), &Links::default()).unwrap()
 }
 
-async fn end_of(node: &mut Node) -> End {
-    let begun = Instant::now();
+async fn wait_for_exit(node: &mut Node) -> Exit {
+    let started = Instant::now();
     loop {
-        if let Some(end) = node.reap().unwrap() {
-            return end;
+        if let Some(exit) = node.reap().unwrap() {
+            return exit;
         }
-        assert!(begun.elapsed() < PATIENCE, "it does not end: {}", node.log());
+        assert!(started.elapsed() < TIMEOUT, "the process did not exit: {}", node.log());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Waits until the script has set its trap.
+/// Starts the node and gives the script time to install its trap.
 async fn start(node: &mut Node) {
     node.start().unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
 }
 
-/// Waits until the system says that the process stands still, or that it does not.
-async fn wait_until_still(root: &Path, is_still: bool) {
-    let begun = Instant::now();
-    while (state_of(root) == "T") != is_still {
-        assert!(begun.elapsed() < PATIENCE, "{}", state_of(root));
+/// Waits until the kernel reports the process as stopped, or as no longer stopped.
+async fn wait_until_paused(root: &Path, is_paused: bool) {
+    let started = Instant::now();
+    while (process_state(root) == "T") != is_paused {
+        assert!(started.elapsed() < TIMEOUT, "{}", process_state(root));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-fn state_of(root: &Path) -> String {
+fn process_state(root: &Path) -> String {
     let pid = fs::read_to_string(root.join("node-1/pid")).unwrap();
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     stat.split(") ").nth(1).unwrap().chars().take(1).collect()
 }
 
 #[tokio::test]
-async fn an_end_that_nobody_asked_for_is_a_problem() {
-    for (script, told) in [
+async fn unexpected_exit_is_problem() {
+    for (script, expected) in [
         ("exit 0", "exit status: 0"),
         ("echo 'all is lost' >&2; exit 1", "all is lost"),
         ("kill -SEGV $$", "signal: 11"),
@@ -71,59 +71,59 @@ async fn an_end_that_nobody_asked_for_is_a_problem() {
         let root = tempfile::tempdir().unwrap();
         let mut node = node(&root, script);
         node.start().unwrap();
-        match end_of(&mut node).await {
-            End::Problem(what) => assert!(what.contains(told), "{script}: {what}"),
-            end @ (End::Stopped | End::Allowed(_) | End::PortTaken) => panic!("{script}: {end:?}"),
+        match wait_for_exit(&mut node).await {
+            Exit::Problem(message) => assert!(message.contains(expected), "{script}: {message}"),
+            exit @ (Exit::Stopped | Exit::Allowed(_) | Exit::PortTaken) => panic!("{script}: {exit:?}"),
         }
     }
 }
 
 #[tokio::test]
-async fn a_failing_disk_allows_an_orderly_end_and_no_crash() {
+async fn disk_failure_allows_orderly_exit_but_no_crash() {
     for (script, is_allowed) in
         [("exit 1", true), ("exit 0", false), ("exit 101", false), ("kill -ABRT $$", false)]
     {
         let root = tempfile::tempdir().unwrap();
         let mut node = node(&root, &format!("sleep 0.1; {script}"));
         node.start().unwrap();
-        let faults = DiskFaults { folders: Folders::all(), sync_errors: 1, ..DiskFaults::default() };
-        let number = node.begin_disk_faults(faults).unwrap();
-        let end = end_of(&mut node).await;
-        assert_eq!(matches!(end, End::Allowed(_)), is_allowed, "{script}: {end:?}");
+        let faults = DiskFaults { dirs: FaultDirs::all(), sync_errors: 1, ..DiskFaults::default() };
+        let fault_id = node.begin_disk_faults(faults).unwrap();
+        let exit = wait_for_exit(&mut node).await;
+        assert_eq!(matches!(exit, Exit::Allowed(_)), is_allowed, "{script}: {exit:?}");
         tokio::time::sleep(Duration::from_millis(600)).await;
-        assert!(!node.wants_start(), "its disk is not yet mended");
-        node.end_disk_faults(number).unwrap();
+        assert!(!node.wants_start(), "its disk is still failing");
+        node.end_disk_faults(fault_id).unwrap();
         assert!(node.wants_start());
-        // After the next start the disk is good, and is no excuse.
+        // After the restart the disk is healthy, so an exit is no longer allowed.
         node.start().unwrap();
-        let end = end_of(&mut node).await;
-        assert!(matches!(end, End::Problem(_)), "{script}: {end:?}");
+        let exit = wait_for_exit(&mut node).await;
+        assert!(matches!(exit, Exit::Problem(_)), "{script}: {exit:?}");
     }
 }
 
 #[tokio::test]
-async fn a_full_disk_allows_an_end_only_as_far_as_the_fault_does() {
+async fn full_disk_allows_exit_as_fault_specifies() {
     for (when_full, is_allowed, starts) in [
-        (WhenFull::MayEnd, true, false),
-        (WhenFull::StartsAgain, true, true),
-        (WhenFull::GoesOn, false, true),
+        (WhenFull::MayExit, true, false),
+        (WhenFull::MustRestart, true, true),
+        (WhenFull::MustKeepRunning, false, true),
     ] {
         let root = tempfile::tempdir().unwrap();
         let mut node = node(&root, "sleep 0.1; exit 1");
         node.start().unwrap();
-        // There is more room than that on any disk, so that none is taken.
-        let number = node.fill_disk(u64::MAX / 2, when_full).unwrap();
-        let end = end_of(&mut node).await;
-        assert_eq!(matches!(end, End::Allowed(_)), is_allowed, "{when_full:?}: {end:?}");
+        // No disk has this much free space, so nothing is actually filled.
+        let fault_id = node.fill_disk(u64::MAX / 2, when_full).unwrap();
+        let exit = wait_for_exit(&mut node).await;
+        assert_eq!(matches!(exit, Exit::Allowed(_)), is_allowed, "{when_full:?}: {exit:?}");
         tokio::time::sleep(Duration::from_millis(600)).await;
         assert_eq!(node.wants_start(), starts, "{when_full:?}");
-        node.free_disk(number).unwrap();
+        node.free_disk(fault_id).unwrap();
         assert!(node.wants_start());
     }
 }
 
 #[tokio::test]
-async fn a_node_that_lost_its_data_comes_back() {
+async fn node_restarts_after_data_loss() {
     let root = tempfile::tempdir().unwrap();
     let mut node = node(&root, IDLE);
     start(&mut node).await;
@@ -135,128 +135,128 @@ async fn a_node_that_lost_its_data_comes_back() {
 }
 
 #[tokio::test]
-async fn a_node_has_as_many_descriptors_as_it_is_given() {
+async fn descriptor_limit_is_applied() {
     let root = tempfile::tempdir().unwrap();
     let script = "echo soft $(ulimit -Sn) hard $(ulimit -Hn) >&2";
     let mut node = node_with(&root, script, |settings| settings.descriptors = Some(99));
     node.start().unwrap();
-    end_of(&mut node).await;
+    wait_for_exit(&mut node).await;
     assert!(node.log().contains("soft 99 hard 99"), "{}", node.log());
 }
 
 #[tokio::test]
-async fn a_slow_disk_and_a_jump_of_the_clock_allow_no_end() {
+async fn slow_disk_and_clock_jump_allow_no_exit() {
     let root = tempfile::tempdir().unwrap();
     let mut node = node(&root, "sleep 0.1; exit 1");
     node.start().unwrap();
     let slow = DiskFaults { sync_delay: Duration::from_millis(1), ..DiskFaults::default() };
     node.begin_disk_faults(slow).unwrap();
     node.shift_clock(3_600).unwrap();
-    assert!(matches!(end_of(&mut node).await, End::Problem(_)));
+    assert!(matches!(wait_for_exit(&mut node).await, Exit::Problem(_)));
 }
 
 #[tokio::test]
-async fn a_stop_must_be_clean() {
+async fn shutdown_must_be_clean() {
     let root = tempfile::tempdir().unwrap();
     let mut clean = node(&root, IDLE);
     start(&mut clean).await;
     clean.terminate().unwrap();
-    assert_eq!(end_of(&mut clean).await, End::Stopped);
-    assert!(!clean.wants_start(), "it is held down");
+    assert_eq!(wait_for_exit(&mut clean).await, Exit::Stopped);
+    assert!(!clean.wants_start(), "the node is kept down");
 
     let root = tempfile::tempdir().unwrap();
     let mut other = node(&root, "trap 'exit 3' TERM; while :; do sleep 0.01; done");
     start(&mut other).await;
     other.terminate().unwrap();
-    match end_of(&mut other).await {
-        End::Problem(what) => assert!(what.contains("exit status: 3"), "{what}"),
-        end @ (End::Stopped | End::Allowed(_) | End::PortTaken) => panic!("{end:?}"),
+    match wait_for_exit(&mut other).await {
+        Exit::Problem(message) => assert!(message.contains("exit status: 3"), "{message}"),
+        exit @ (Exit::Stopped | Exit::Allowed(_) | Exit::PortTaken) => panic!("{exit:?}"),
     }
 }
 
 #[tokio::test]
-async fn only_who_has_said_nothing_yet_may_end_by_the_signal_itself() {
+async fn death_by_sigterm_is_allowed_only_before_first_log_line() {
     let root = tempfile::tempdir().unwrap();
     let mut starting = node(&root, "exec sleep 60");
     start(&mut starting).await;
     starting.terminate().unwrap();
-    assert_eq!(end_of(&mut starting).await, End::Stopped);
+    assert_eq!(wait_for_exit(&mut starting).await, Exit::Stopped);
 
     let root = tempfile::tempdir().unwrap();
     let mut running = node(&root, "echo the node is running >&2; exec sleep 60");
     start(&mut running).await;
     running.terminate().unwrap();
-    assert!(matches!(end_of(&mut running).await, End::Problem(_)));
+    assert!(matches!(wait_for_exit(&mut running).await, Exit::Problem(_)));
 
     let root = tempfile::tempdir().unwrap();
     let mut again = node(&root, r#"echo 'event="restarting"' >&2; echo a late line >&2; exec sleep 60"#);
     start(&mut again).await;
     again.terminate().unwrap();
-    assert_eq!(end_of(&mut again).await, End::Stopped);
+    assert_eq!(wait_for_exit(&mut again).await, Exit::Stopped);
 }
 
 #[tokio::test]
-async fn an_end_just_before_a_kill_is_noticed() {
+async fn exit_just_before_kill_is_reported() {
     let root = tempfile::tempdir().unwrap();
     let mut node = node(&root, "exit 1");
     start(&mut node).await;
     node.kill().unwrap();
-    assert!(matches!(end_of(&mut node).await, End::Problem(_)));
+    assert!(matches!(wait_for_exit(&mut node).await, Exit::Problem(_)));
 }
 
 #[tokio::test]
-async fn a_node_runs_again_when_the_last_fault_lets_go() {
+async fn node_runs_again_after_last_fault_releases_it() {
     let root = tempfile::tempdir().unwrap();
     let mut node = node(&root, IDLE);
     assert!(node.wants_start());
     start(&mut node).await;
     node.kill().unwrap();
     node.kill().unwrap();
-    assert_eq!(node.reap().unwrap(), None, "it was killed, that is no end of its own");
-    node.let_run();
+    assert_eq!(node.reap().unwrap(), None, "a kill by the harness is not reported as an exit");
+    node.release();
     assert!(!node.wants_start());
-    node.let_run();
+    node.release();
     assert!(node.wants_start());
 
     start(&mut node).await;
     node.pause().unwrap();
     node.pause().unwrap();
     node.resume().unwrap();
-    wait_until_still(root.path(), true).await;
+    wait_until_paused(root.path(), true).await;
     assert!(node.is_running() && !node.is_responsive());
     node.resume().unwrap();
-    wait_until_still(root.path(), false).await;
+    wait_until_paused(root.path(), false).await;
     assert!(node.is_responsive());
 }
 
 #[tokio::test]
-async fn a_node_that_never_starts_is_given_up() {
+async fn crash_looping_node_is_not_restarted() {
     let root = tempfile::tempdir().unwrap();
     let mut node = node(&root, "exit 1");
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut starts = 0;
-    while !node.is_given_up() {
+    while !node.is_crash_looping() {
         if node.wants_start() {
             node.start().unwrap();
             starts += 1;
-            assert!(matches!(end_of(&mut node).await, End::Problem(_)));
+            assert!(matches!(wait_for_exit(&mut node).await, Exit::Problem(_)));
         }
-        assert!(begun.elapsed() < PATIENCE);
+        assert!(started.elapsed() < TIMEOUT);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(starts > 1 && !node.wants_start());
 }
 
 #[tokio::test]
-async fn a_refusal_of_damage_is_allowed_and_final() {
+async fn exit_on_corruption_is_allowed_and_final() {
     let root = tempfile::tempdir().unwrap();
     let mut node = node(&root, "echo 'checksum mismatch' >&2; exit 1");
-    node.set_damage("bit 3".to_owned());
+    node.set_corruption("bit 3".to_owned());
     node.start().unwrap();
-    match end_of(&mut node).await {
-        End::Allowed(why) => assert!(why.contains("checksum mismatch"), "{why}"),
-        end @ (End::Stopped | End::PortTaken | End::Problem(_)) => panic!("{end:?}"),
+    match wait_for_exit(&mut node).await {
+        Exit::Allowed(reason) => assert!(reason.contains("checksum mismatch"), "{reason}"),
+        exit @ (Exit::Stopped | Exit::PortTaken | Exit::Problem(_)) => panic!("{exit:?}"),
     }
     tokio::time::sleep(Duration::from_millis(600)).await;
-    assert!(!node.wants_start(), "it is to be replaced");
+    assert!(!node.wants_start(), "the node must be replaced, not restarted");
 }

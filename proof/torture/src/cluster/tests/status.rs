@@ -1,9 +1,9 @@
-//! The leader, and whether all agree.
+//! Tests of leader detection and convergence.
 
 use std::collections::BTreeMap;
 
 use crate::cluster::Status;
-use crate::cluster::status::{Goal, leader_of};
+use crate::cluster::status::{CatchUpTarget, find_leader};
 use crate::history::NodeId;
 
 fn status(node_id: NodeId, role: &str, term: u64, leader_id: Option<NodeId>, applied: u64) -> Status {
@@ -20,22 +20,22 @@ fn all(list: Vec<Result<Status, String>>) -> BTreeMap<NodeId, Result<Status, Str
 }
 
 #[test]
-fn the_leader_of_the_highest_term_leads() {
+fn leader_with_highest_term_wins() {
     let old = status(1, "leader", 3, Some(1), 9);
     let new = status(2, "leader", 4, Some(2), 9);
-    assert_eq!(leader_of(&all(vec![Ok(old.clone()), Ok(new), Err("down".to_owned())])), Some(2));
-    assert_eq!(leader_of(&all(vec![Err("down".to_owned()), Err("down".to_owned())])), None);
-    assert_eq!(leader_of(&all(vec![Ok(old)])), Some(1));
+    assert_eq!(find_leader(&all(vec![Ok(old.clone()), Ok(new), Err("down".to_owned())])), Some(2));
+    assert_eq!(find_leader(&all(vec![Err("down".to_owned()), Err("down".to_owned())])), None);
+    assert_eq!(find_leader(&all(vec![Ok(old)])), Some(1));
 }
 
 #[test]
-fn the_goal_is_reached_when_all_have_applied_the_leaders_log_under_it() {
+fn target_is_reached_when_all_have_applied_leaders_log() {
     let leader = status(1, "leader", 4, Some(1), 9);
     let follower = status(2, "follower", 4, Some(1), 9);
-    let reached = |list| Goal::default().reached(&all(list));
+    let reached = |list| CatchUpTarget::default().reached(&all(list));
     assert_eq!(reached(vec![Ok(leader.clone()), Ok(follower)]), Ok(()));
     for other in [
-        Err("it does not run".to_owned()),
+        Err("not running".to_owned()),
         Ok(status(2, "follower", 4, Some(1), 8)),
         Ok(status(2, "follower", 3, Some(1), 9)),
         Ok(status(2, "follower", 4, None, 9)),
@@ -48,15 +48,15 @@ fn the_goal_is_reached_when_all_have_applied_the_leaders_log_under_it() {
 }
 
 #[test]
-fn the_goal_does_not_move_while_the_log_grows_under_one_leader() {
+fn target_is_fixed_while_log_grows_under_one_leader() {
     let at = |id, role: &str, term, leader, end, applied| {
         Ok(Status { last_log_index: Some(end), ..status(id, role, term, Some(leader), applied) })
     };
-    let mut goal = Goal::default();
+    let mut goal = CatchUpTarget::default();
     goal.reached(&all(vec![at(1, "leader", 4, 1, 20, 20), at(2, "follower", 4, 1, 19, 15)])).unwrap_err();
     let behind = all(vec![at(1, "leader", 4, 1, 40, 40), at(2, "follower", 4, 1, 38, 35)]);
-    assert_eq!(goal.reached(&behind), Ok(()), "it has what there was in the beginning");
-    // The next leader's log is what counts then.
+    assert_eq!(goal.reached(&behind), Ok(()), "the follower has reached the original target");
+    // After a leader change, the new leader's log sets the target.
     let next = all(vec![at(1, "follower", 5, 2, 38, 30), at(2, "leader", 5, 2, 38, 38)]);
     goal.reached(&next).unwrap_err();
     let caught_up = all(vec![at(1, "follower", 5, 2, 50, 38), at(2, "leader", 5, 2, 50, 50)]);

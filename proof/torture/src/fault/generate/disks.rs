@@ -1,182 +1,182 @@
-//! Disks that are full, fail or are slow, and an archive of backups that does.
+//! Disk and backup archive faults: full, failing or slow.
 
 use std::time::Duration;
 
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 
-use super::{Draft, millis};
-use crate::cluster::{ArchiveTrouble, DiskFaults, Folders, IMAGE_BYTES, Journal, WhenFull};
-use crate::fault::plan::Act;
-use crate::workload::probes::Demand;
+use super::{PlanBuilder, millis};
+use crate::cluster::{ArchiveFault, DiskFaults, FaultDirs, IMAGE_BYTES, Journal, WhenFull};
+use crate::fault::plan::Action;
+use crate::workload::probes::Probe;
 
-fn folders(dice: &mut Dice) -> Folders {
+fn random_dirs(rng: &mut SeededRng) -> FaultDirs {
     let choices = [
-        Folders::all(),
-        Folders { log: true, ..Folders::default() },
-        Folders { state: true, ..Folders::default() },
-        Folders { state: true, other: true, log: false },
+        FaultDirs::all(),
+        FaultDirs { log: true, ..FaultDirs::default() },
+        FaultDirs { state: true, ..FaultDirs::default() },
+        FaultDirs { state: true, other: true, log: false },
     ];
-    *dice.pick(&choices)
+    *rng.pick(&choices)
 }
 
-fn name(folders: Folders) -> &'static str {
-    match (folders.log, folders.state) {
+fn describe_dirs(dirs: FaultDirs) -> &'static str {
+    match (dirs.log, dirs.state) {
         (true, true) => "of all files",
         (true, false) => "of the log",
         (false, _) => "of the state",
     }
 }
 
-fn break_and_mend(draft: &mut Draft<'_>, faults: DiskFaults) -> Duration {
-    let time = draft.dice.millis(1_000, 7_000);
-    draft.at(Duration::ZERO, Act::BreakDisk(0, faults));
-    draft.at(time, Act::MendDisks);
+fn inject_and_restore(builder: &mut PlanBuilder<'_>, faults: DiskFaults) -> Duration {
+    let time = builder.rng.millis(1_000, 7_000);
+    builder.at(Duration::ZERO, Action::BreakDisk(0, faults));
+    builder.at(time, Action::RestoreDisks);
     time
 }
 
-pub(in crate::fault) fn full(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.dice.chance(40);
-    let most = *draft.dice.pick(&[1, 20_000, 3_000_000]);
-    let left = draft.dice.below(most) as u64;
-    // Both are drawn in any case, so that a machine without such disks draws the same.
-    let is_real = draft.dice.chance(60);
-    let folders = folders(draft.dice);
+pub(in crate::fault) fn full(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = builder.rng.chance(40);
+    let max_free = *builder.rng.pick(&[1, 20_000, 3_000_000]);
+    let free = builder.rng.below(max_free) as u64;
+    // Generate both values unconditionally, so that machines without disk images get the same plans.
+    let is_real = builder.rng.chance(60);
+    let dirs = random_dirs(builder.rng);
     let time = if is_real {
-        let time = draft.dice.millis(1_000, 7_000);
-        draft.at(Duration::ZERO, Act::FillDisk(0, left, WhenFull::MayEnd));
-        draft.at(time, Act::MendDisks);
-        draft.plan.detail = format!("{left} bytes left on the disk");
+        let time = builder.rng.millis(1_000, 7_000);
+        builder.at(Duration::ZERO, Action::FillDisk(0, free, WhenFull::MayExit));
+        builder.at(time, Action::RestoreDisks);
+        builder.plan.detail = format!("{free} bytes free on the disk");
         time
     } else {
-        draft.plan.detail = format!("room for {left} bytes {}", name(folders));
-        break_and_mend(draft, DiskFaults { folders, room_bytes: Some(left), ..DiskFaults::default() })
+        builder.plan.detail = format!("space for {free} more bytes {}", describe_dirs(dirs));
+        inject_and_restore(builder, DiskFaults { dirs, free_bytes: Some(free), ..DiskFaults::default() })
     };
-    draft.plan.detail = format!("{} for {time:?}", draft.plan.detail);
+    builder.plan.detail = format!("{} for {time:?}", builder.plan.detail);
 }
 
-/// All disks are equal, and hold the same: so they are full together.
-pub(in crate::fault) fn all_full(draft: &mut Draft<'_>) {
-    draft.strike(draft.nodes);
-    // Nodes keep an eighth of the disk free. Some other program takes up to half of that, or all.
-    let is_nearly = draft.dice.chance(60);
-    let (left, when_full) = if is_nearly {
-        (IMAGE_BYTES / 1_600 * (100 + draft.dice.below(80) as u64), WhenFull::GoesOn)
+/// All disks have the same size and contents, so they fill up together.
+pub(in crate::fault) fn all_full(builder: &mut PlanBuilder<'_>) {
+    builder.target(builder.nodes);
+    // Nodes keep an eighth of the disk free. Another program uses up to half of that reserve, or all of it.
+    let is_nearly_full = builder.rng.chance(60);
+    let (free, when_full) = if is_nearly_full {
+        (IMAGE_BYTES / 1_600 * (100 + builder.rng.below(80) as u64), WhenFull::MustKeepRunning)
     } else {
-        (draft.dice.below(3_000_000) as u64, WhenFull::StartsAgain)
+        (builder.rng.below(3_000_000) as u64, WhenFull::MustRestart)
     };
-    let (keys, others) = (draft.dice.next(), draft.dice.next());
-    draft.demand(Duration::ZERO, Demand::Writes { keys });
-    for rank in 0..draft.nodes {
-        draft.at(millis(10), Act::FillDisk(rank, left, when_full));
+    let (keys, others) = (builder.rng.next(), builder.rng.next());
+    builder.run_probe(Duration::ZERO, Probe::Writes { keys });
+    for rank in 0..builder.nodes {
+        builder.at(millis(10), Action::FillDisk(rank, free, when_full));
     }
-    draft.demand(millis(20), Demand::NoSpace);
-    draft.demand(millis(30), Demand::Reads);
-    // With nothing left, a deletion may be refused too: it is a write.
-    if is_nearly {
-        draft.demand(millis(40), Demand::Removal { keys });
+    builder.run_probe(millis(20), Probe::NoSpace);
+    builder.run_probe(millis(30), Probe::Reads);
+    // With no space at all, even a delete may be rejected, because it is a write.
+    if is_nearly_full {
+        builder.run_probe(millis(40), Probe::Removal { keys });
     }
-    let time = draft.dice.millis(500, 4_000);
-    draft.at(time, Act::MendDisks);
-    draft.demand(time, Demand::Writes { keys: others });
-    draft.plan.detail = format!("{left} bytes left on each disk");
+    let time = builder.rng.millis(500, 4_000);
+    builder.at(time, Action::RestoreDisks);
+    builder.run_probe(time, Probe::Writes { keys: others });
+    builder.plan.detail = format!("{free} bytes free on each disk");
 }
 
-pub(in crate::fault) fn write_error(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.dice.chance(40);
-    let folders = folders(draft.dice);
-    let torn = draft.dice.chance(50);
-    let (write_errors, write_error_per_mille) = how_often(draft.dice);
-    let faults = DiskFaults { folders, write_error_per_mille, write_errors, torn, ..DiskFaults::default() };
-    let time = break_and_mend(draft, faults);
-    let often = describe(write_errors, write_error_per_mille);
-    let torn = if torn { ", half done," } else { "" };
-    draft.plan.detail = format!("{often} writes {}{torn} for {time:?}", name(folders));
+pub(in crate::fault) fn write_error(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = builder.rng.chance(40);
+    let dirs = random_dirs(builder.rng);
+    let torn = builder.rng.chance(50);
+    let (write_errors, write_error_per_mille) = random_frequency(builder.rng);
+    let faults = DiskFaults { dirs, write_error_per_mille, write_errors, torn, ..DiskFaults::default() };
+    let time = inject_and_restore(builder, faults);
+    let frequency = describe(write_errors, write_error_per_mille);
+    let torn = if torn { ", torn," } else { "" };
+    builder.plan.detail = format!("{frequency} writes {}{torn} for {time:?}", describe_dirs(dirs));
 }
 
-pub(in crate::fault) fn sync_error(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.dice.chance(40);
-    let folders = folders(draft.dice);
-    let (sync_errors, sync_error_per_mille) = how_often(draft.dice);
-    let faults = DiskFaults { folders, sync_error_per_mille, sync_errors, ..DiskFaults::default() };
-    let mut time = break_and_mend(draft, faults);
-    let often = describe(sync_errors, sync_error_per_mille);
-    draft.plan.detail = format!("{often} syncs {} for {time:?}", name(folders));
-    // Data that a failed sync was asked to save is often gone.
-    if draft.dice.chance(50) {
-        draft.at(time, Act::LosePower(0, Journal::Lost));
-        time += draft.dice.millis(50, 1_000);
-        draft.at(time, Act::LetRun(0));
-        draft.plan.detail += ", then the power is lost";
+pub(in crate::fault) fn sync_error(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = builder.rng.chance(40);
+    let dirs = random_dirs(builder.rng);
+    let (sync_errors, sync_error_per_mille) = random_frequency(builder.rng);
+    let faults = DiskFaults { dirs, sync_error_per_mille, sync_errors, ..DiskFaults::default() };
+    let mut time = inject_and_restore(builder, faults);
+    let frequency = describe(sync_errors, sync_error_per_mille);
+    builder.plan.detail = format!("{frequency} syncs {} for {time:?}", describe_dirs(dirs));
+    // Data whose sync failed is often lost.
+    if builder.rng.chance(50) {
+        builder.at(time, Action::LosePower(0, Journal::Lost));
+        time += builder.rng.millis(50, 1_000);
+        builder.at(time, Action::Release(0));
+        builder.plan.detail += ", then power loss";
     }
 }
 
-/// A few of the next ones, or some in a thousand.
-fn how_often(dice: &mut Dice) -> (u64, u64) {
-    let (few, often) = (1 + dice.below(3) as u64, 5 + dice.below(500) as u64);
-    if dice.chance(50) { (few, 0) } else { (0, often) }
+/// Chooses a failure frequency: either the next few operations, or a rate per 1,000.
+fn random_frequency(rng: &mut SeededRng) -> (u64, u64) {
+    let (few, frequency) = (1 + rng.below(3) as u64, 5 + rng.below(500) as u64);
+    if rng.chance(50) { (few, 0) } else { (0, frequency) }
 }
 
 fn describe(next: u64, per_mille: u64) -> String {
     if next > 0 { format!("the next {next}") } else { format!("{per_mille} in 1000") }
 }
 
-pub(in crate::fault) fn slow(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.dice.chance(40);
-    let nodes = *draft.dice.pick(&[1, 1, draft.majority(), draft.nodes]);
-    draft.strike(nodes);
-    let longest = if draft.dice.chance(60) { 80 } else { 600 };
-    let sync_delay = draft.dice.millis(5, longest);
-    let write_delay = draft.dice.millis(0, 4);
-    let time = draft.dice.millis(1_500, 8_000);
-    let folders = folders(draft.dice);
+pub(in crate::fault) fn slow(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = builder.rng.chance(40);
+    let nodes = *builder.rng.pick(&[1, 1, builder.majority(), builder.nodes]);
+    builder.target(nodes);
+    let max_delay_ms = if builder.rng.chance(60) { 80 } else { 600 };
+    let sync_delay = builder.rng.millis(5, max_delay_ms);
+    let write_delay = builder.rng.millis(0, 4);
+    let time = builder.rng.millis(1_500, 8_000);
+    let dirs = random_dirs(builder.rng);
     for rank in 0..nodes {
-        let faults = DiskFaults { folders, sync_delay, write_delay, ..DiskFaults::default() };
-        draft.at(Duration::ZERO, Act::BreakDisk(rank, faults));
+        let faults = DiskFaults { dirs, sync_delay, write_delay, ..DiskFaults::default() };
+        builder.at(Duration::ZERO, Action::BreakDisk(rank, faults));
     }
-    draft.at(time, Act::MendDisks);
-    draft.plan.detail = format!(
-        "{nodes} nodes: syncs {} take {sync_delay:?} more, writes {write_delay:?}, for {time:?}",
-        name(folders)
+    builder.at(time, Action::RestoreDisks);
+    builder.plan.detail = format!(
+        "{nodes} nodes: syncs {} delayed by {sync_delay:?}, writes by {write_delay:?}, for {time:?}",
+        describe_dirs(dirs)
     );
 }
 
-pub(in crate::fault) fn archive(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.dice.chance(50);
-    let nodes = *draft.dice.pick(&[1, draft.nodes]);
-    let time = draft.dice.millis(1_000, 9_000);
-    spoil_archive(draft, nodes);
-    draft.at(time, Act::MendDisks);
-    draft.plan.detail = format!("{} for {time:?}", draft.plan.detail);
+pub(in crate::fault) fn archive(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = builder.rng.chance(50);
+    let nodes = *builder.rng.pick(&[1, builder.nodes]);
+    let time = builder.rng.millis(1_000, 9_000);
+    inject_archive_fault(builder, nodes);
+    builder.at(time, Action::RestoreDisks);
+    builder.plan.detail = format!("{} for {time:?}", builder.plan.detail);
 }
 
-/// Writes have to go on meanwhile as if nothing were wrong.
-pub(in crate::fault) fn archive_of_all(draft: &mut Draft<'_>) {
-    let (nodes, keys) = (draft.nodes, draft.dice.next());
-    // By then, much waits to be archived.
-    let time = draft.dice.millis(2_000, 5_000);
-    spoil_archive(draft, nodes);
-    draft.demand(time, Demand::PromptWrites { keys });
-    draft.at(time, Act::MendDisks);
+/// Client writes must remain unaffected.
+pub(in crate::fault) fn archive_all(builder: &mut PlanBuilder<'_>) {
+    let (nodes, keys) = (builder.nodes, builder.rng.next());
+    // Long enough to build up an archiving backlog.
+    let time = builder.rng.millis(2_000, 5_000);
+    inject_archive_fault(builder, nodes);
+    builder.run_probe(time, Probe::PromptWrites { keys });
+    builder.at(time, Action::RestoreDisks);
 }
 
-fn spoil_archive(draft: &mut Draft<'_>, nodes: usize) {
-    draft.strike(nodes);
-    let delay = match draft.dice.below(3) {
-        0 => draft.dice.millis(50, 500),
-        1 => draft.dice.millis(1_000, 4_000),
-        // The node gives up before that, and what it has written arrives all the same.
-        _ => draft.dice.millis(16_000, 20_000),
+fn inject_archive_fault(builder: &mut PlanBuilder<'_>, nodes: usize) {
+    builder.target(nodes);
+    let delay = match builder.rng.below(3) {
+        0 => builder.rng.millis(50, 500),
+        1 => builder.rng.millis(1_000, 4_000),
+        // Longer than the node's timeout, but the write still lands afterwards.
+        _ => builder.rng.millis(16_000, 20_000),
     };
-    let troubles = [ArchiveTrouble::Fails, ArchiveTrouble::IsFull, ArchiveTrouble::IsLate(delay)];
-    let trouble = *draft.dice.pick(&troubles);
+    let choices = [ArchiveFault::WriteError, ArchiveFault::Full, ArchiveFault::Slow(delay)];
+    let archive_fault = *builder.rng.pick(&choices);
     for rank in 0..nodes {
-        let faults = DiskFaults { archive: Some(trouble), ..DiskFaults::default() };
-        draft.at(Duration::ZERO, Act::BreakDisk(rank, faults));
+        let faults = DiskFaults { archive: Some(archive_fault), ..DiskFaults::default() };
+        builder.at(Duration::ZERO, Action::BreakDisk(rank, faults));
     }
-    let how = match trouble {
-        ArchiveTrouble::Fails => "can't write to it".to_owned(),
-        ArchiveTrouble::IsFull => "find it full".to_owned(),
-        ArchiveTrouble::IsLate(delay) => format!("wait {delay:?} for each write to it"),
+    let effect = match archive_fault {
+        ArchiveFault::WriteError => "cannot write to the archive".to_owned(),
+        ArchiveFault::Full => "find the archive full".to_owned(),
+        ArchiveFault::Slow(delay) => format!("wait {delay:?} for each archive write"),
     };
-    draft.plan.detail = format!("{nodes} nodes {how}");
+    builder.plan.detail = format!("{nodes} nodes {effect}");
 }

@@ -1,28 +1,28 @@
-//! More at once than nodes are used to.
+//! Overload and permission-change faults.
 
 use std::time::Duration;
 
-use super::Draft;
-use crate::workload::probes::Demand;
+use super::PlanBuilder;
+use crate::workload::probes::Probe;
 
-/// Connections to each port of a node: together they are more than it may have open.
+/// Connections per node port; together they exceed the node's file descriptor limit.
 const CONNECTIONS: usize = 600;
 
-pub(in crate::fault) fn idle_clients(draft: &mut Draft<'_>) {
-    draft.strike(draft.nodes);
-    let time = draft.dice.millis(5_000, 9_000);
-    draft.demand(Duration::ZERO, Demand::Crowd { connections: CONNECTIONS, time });
-    draft.plan.detail = format!("{CONNECTIONS} on each port for {time:?}");
+pub(in crate::fault) fn idle_clients(builder: &mut PlanBuilder<'_>) {
+    builder.target(builder.nodes);
+    let time = builder.rng.millis(5_000, 9_000);
+    builder.run_probe(Duration::ZERO, Probe::IdleConnections { connections: CONNECTIONS, time });
+    builder.plan.detail = format!("{CONNECTIONS} connections per port for {time:?}");
 }
 
-pub(in crate::fault) fn burst(draft: &mut Draft<'_>) {
-    let leases = *draft.dice.pick(&[1_000, 2_000, 4_000]);
-    draft.demand(Duration::ZERO, Demand::Burst { leases });
-    draft.plan.detail = format!("{leases} leases of one client");
+pub(in crate::fault) fn burst(builder: &mut PlanBuilder<'_>) {
+    let leases = *builder.rng.pick(&[1_000, 2_000, 4_000]);
+    builder.run_probe(Duration::ZERO, Probe::Burst { leases });
+    builder.plan.detail = format!("{leases} leases from one client");
 }
 
-pub(in crate::fault) fn take_right(draft: &mut Draft<'_>) {
-    let time = draft.dice.millis(3_000, 15_000);
-    draft.demand(Duration::ZERO, Demand::Rights { time });
-    draft.plan.detail = format!("again and again for {time:?}");
+pub(in crate::fault) fn revoke_permission(builder: &mut PlanBuilder<'_>) {
+    let time = builder.rng.millis(3_000, 15_000);
+    builder.run_probe(Duration::ZERO, Probe::Permissions { time });
+    builder.plan.detail = format!("repeatedly for {time:?}");
 }

@@ -1,130 +1,133 @@
-//! Members that change, lost and damaged disks, and what operators ask for.
+//! Membership changes, lost and corrupt disks, and admin operations.
 
 use std::time::Duration;
 
 use kvorum_rig::links::Effect;
 
-use super::{Draft, links, millis};
+use super::{PlanBuilder, links, millis};
 use crate::bit_flip::FileKind;
-use crate::fault::plan::Act;
-use crate::workload::probes::Demand;
+use crate::fault::plan::Action;
+use crate::workload::probes::Probe;
 
-pub(in crate::fault) fn membership(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.dice.chance(30);
-    let at_once = draft.dice.chance(50);
-    let linger = draft.dice.millis(0, 3_000);
-    draft.at(Duration::ZERO, Act::Replace { rank: 0, at_once, linger });
-    let way = if at_once { "in one step" } else { "one by one" };
-    draft.plan.detail = format!("{way}; it runs on for {linger:?}");
+pub(in crate::fault) fn membership(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = builder.rng.chance(30);
+    let single_step = builder.rng.chance(50);
+    let linger = builder.rng.millis(0, 3_000);
+    builder.at(Duration::ZERO, Action::Replace { rank: 0, single_step, linger });
+    let mode = if single_step { "in one step" } else { "promote, then remove" };
+    builder.plan.detail = format!("{mode}; the old node keeps running for {linger:?}");
 }
 
-pub(in crate::fault) fn wipe(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.dice.chance(40);
-    let at_once = draft.dice.chance(50);
-    let pause = draft.dice.millis(0, 2_500);
-    draft.at(Duration::ZERO, Act::Wipe(0));
-    draft.at(pause, Act::Replace { rank: 0, at_once, linger: Duration::ZERO });
-    draft.plan.detail = format!("replaced from {pause:?} on");
+pub(in crate::fault) fn wipe(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = builder.rng.chance(40);
+    let single_step = builder.rng.chance(50);
+    let delay = builder.rng.millis(0, 2_500);
+    builder.at(Duration::ZERO, Action::Wipe(0));
+    builder.at(delay, Action::Replace { rank: 0, single_step, linger: Duration::ZERO });
+    builder.plan.detail = format!("replaced after {delay:?}");
 }
 
-/// The first node forgets what it has confirmed; of a majority that had, the others are away when
-/// those come back that lag. Writes that were acknowledged then are on no node that runs.
-pub(in crate::fault) fn wipe_same_id(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.dice.chance(40);
-    let keys = draft.dice.next();
-    let (knowing, lagging) = (1..draft.majority(), draft.majority()..draft.nodes);
+/// The first node loses entries that it acknowledged. The rest of the quorum that stored them is down when
+/// the lagging nodes return, so some acknowledged writes are on no running node.
+pub(in crate::fault) fn wipe_same_id(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = builder.rng.chance(40);
+    let keys = builder.rng.next();
+    let (up_to_date, lagging) = (1..builder.majority(), builder.majority()..builder.nodes);
     for rank in lagging.clone() {
-        draft.at(Duration::ZERO, Act::Kill(rank));
+        builder.at(Duration::ZERO, Action::Kill(rank));
     }
-    let mut time = draft.dice.millis(1_500, 4_000);
-    draft.at(time, Act::LoseData(0));
-    // It may have been sent nothing yet, or a part.
-    time += draft.dice.millis(50, 2_500);
-    for rank in knowing.clone() {
-        draft.at(time, Act::Kill(rank));
+    let mut time = builder.rng.millis(1_500, 4_000);
+    builder.at(time, Action::LoseData(0));
+    // By now the wiped node may have received nothing, or only part of the log.
+    time += builder.rng.millis(50, 2_500);
+    for rank in up_to_date.clone() {
+        builder.at(time, Action::Kill(rank));
     }
-    time += draft.dice.millis(10, 300);
+    time += builder.rng.millis(10, 300);
     for rank in lagging {
-        draft.at(time, Act::LetRun(rank));
+        builder.at(time, Action::Release(rank));
     }
-    let away = draft.dice.millis(3_000, 7_000);
-    time += away;
-    for rank in knowing {
-        draft.at(time, Act::LetRun(rank));
+    let downtime = builder.rng.millis(3_000, 7_000);
+    time += downtime;
+    for rank in up_to_date {
+        builder.at(time, Action::Release(rank));
     }
-    draft.demand(time, Demand::Writes { keys });
-    draft.plan.detail = format!("those who know more are away for {away:?}");
-    // Else it is sent everything anew, and votes again.
-    if draft.dice.chance(30) {
-        let at_once = draft.dice.chance(50);
-        draft.at(time, Act::Replace { rank: 0, at_once, linger: Duration::ZERO });
-        draft.plan.detail += ", then it is replaced";
+    builder.run_probe(time, Probe::Writes { keys });
+    builder.plan.detail = format!("the up-to-date nodes are down for {downtime:?}");
+    // Otherwise the node catches up and votes again.
+    if builder.rng.chance(30) {
+        let single_step = builder.rng.chance(50);
+        builder.at(time, Action::Replace { rank: 0, single_step, linger: Duration::ZERO });
+        builder.plan.detail += ", then it is replaced";
     }
 }
 
-pub(in crate::fault) fn bit_flip(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.dice.chance(40);
-    let place = *draft.dice.pick(&[
+pub(in crate::fault) fn bit_flip(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = builder.rng.chance(40);
+    let kind = *builder.rng.pick(&[
         FileKind::LogTable,
-        FileKind::LogAhead,
+        FileKind::LogWal,
         FileKind::StateTable,
         FileKind::StateTable,
     ]);
-    let bits = 1 + draft.dice.below(8);
-    let seed = draft.dice.next();
-    let is_killed = draft.dice.chance(50);
-    let at_once = draft.dice.chance(50);
-    draft.at(Duration::ZERO, Act::NoteLog(0));
-    // By then, what it had applied is on its disk.
-    draft.at(millis(400), if is_killed { Act::Kill(0) } else { Act::Terminate(0) });
-    draft.at(millis(450), Act::Flip { rank: 0, place, seed, bits });
-    draft.at(millis(450), Act::Lay { links: links::around_first(draft.nodes), effect: Effect::cut() });
-    draft.at(millis(500), Act::LetRun(0));
-    draft.at(millis(1_500), Act::CompareLog(0));
-    draft.at(millis(1_500), Act::LiftAll);
-    // Refused or not, damage that nobody has met yet must not stay.
-    let watched = draft.dice.millis(2_500, 6_000);
-    draft.at(watched, Act::Replace { rank: 0, at_once, linger: Duration::ZERO });
-    draft.plan.detail = format!("{bits} bits in {place:?}");
+    let bits = 1 + builder.rng.below(8);
+    let seed = builder.rng.next();
+    let is_killed = builder.rng.chance(50);
+    let single_step = builder.rng.chance(50);
+    builder.at(Duration::ZERO, Action::SaveAppliedIndex(0));
+    // By now, everything it had applied is on disk.
+    builder.at(millis(400), if is_killed { Action::Kill(0) } else { Action::Terminate(0) });
+    builder.at(millis(450), Action::FlipBits { rank: 0, file_kind: kind, seed, bits });
+    builder.at(
+        millis(450),
+        Action::DisruptLinks { links: links::links_of_first(builder.nodes), effect: Effect::cut() },
+    );
+    builder.at(millis(500), Action::Release(0));
+    builder.at(millis(1_500), Action::CheckLog(0));
+    builder.at(millis(1_500), Action::HealLinks);
+    // Replace the node even if it started, so that latent corruption does not remain.
+    let replace_after = builder.rng.millis(2_500, 6_000);
+    builder.at(replace_after, Action::Replace { rank: 0, single_step, linger: Duration::ZERO });
+    builder.plan.detail = format!("{bits} bits in {kind:?}");
 }
 
-pub(in crate::fault) fn transfer(draft: &mut Draft<'_>) {
-    let times = 1 + draft.dice.below(3);
+pub(in crate::fault) fn transfer(builder: &mut PlanBuilder<'_>) {
+    let times = 1 + builder.rng.below(3);
     let mut time = Duration::ZERO;
     for _ in 0..times {
-        let (through, to) = (draft.dice.below(draft.nodes), draft.dice.below(draft.nodes));
-        draft.at(time, Act::Transfer { through, to });
-        time += draft.dice.millis(100, 1_500);
+        let (via, to) = (builder.rng.below(builder.nodes), builder.rng.below(builder.nodes));
+        builder.at(time, Action::Transfer { via, to });
+        time += builder.rng.millis(100, 1_500);
     }
-    draft.plan.struck = draft.nodes;
-    draft.plan.count = times as u64;
-    draft.plan.detail = format!("{times} times");
+    builder.plan.targets = builder.nodes;
+    builder.plan.count = times as u64;
+    builder.plan.detail = format!("{times} times");
 }
 
-pub(in crate::fault) fn snapshot(draft: &mut Draft<'_>) {
-    let nodes = if draft.dice.chance(40) { draft.nodes } else { 1 };
-    draft.strike(nodes);
+pub(in crate::fault) fn snapshot(builder: &mut PlanBuilder<'_>) {
+    let nodes = if builder.rng.chance(40) { builder.nodes } else { 1 };
+    builder.target(nodes);
     for rank in 0..nodes {
-        let time = draft.dice.millis(0, 500);
-        draft.at(time, Act::Snapshot(rank));
+        let time = builder.rng.millis(0, 500);
+        builder.at(time, Action::Snapshot(rank));
     }
-    draft.plan.detail = format!("on {nodes} nodes");
+    builder.plan.detail = format!("on {nodes} nodes");
 }
 
-pub(in crate::fault) fn compact(draft: &mut Draft<'_>) {
-    draft.at(Duration::ZERO, Act::Compact(0));
-    "up to what nobody needs".clone_into(&mut draft.plan.detail);
+pub(in crate::fault) fn compact(builder: &mut PlanBuilder<'_>) {
+    builder.at(Duration::ZERO, Action::Compact(0));
+    "up to the safe revision".clone_into(&mut builder.plan.detail);
 }
 
-/// Nodes look at their files every other second, and twice before they say that these can't be used.
-pub(in crate::fault) fn replace_certificate(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.dice.chance(50);
-    let revoked = draft.dice.millis(8_000, 10_000);
+/// Nodes poll their certificate files every two seconds, and report them as unusable only after two failed
+/// polls.
+pub(in crate::fault) fn replace_certificate(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = builder.rng.chance(50);
+    let revoked = builder.rng.millis(8_000, 10_000);
     let time = revoked + millis(6_000);
-    draft.begin(Duration::ZERO, Demand::NewCertificate { time });
-    draft.at(millis(2_000), Act::ReplaceCertificates(0));
-    draft.at(revoked, Act::RevokeCertificates);
-    draft.at(time, Act::Await);
-    draft.plan.detail =
-        format!("those of a node and of the clients; the former ones are revoked at {revoked:?}");
+    builder.start_probe(Duration::ZERO, Probe::CertificateRotation { time });
+    builder.at(millis(2_000), Action::ReplaceCertificates(0));
+    builder.at(revoked, Action::RevokeCertificates);
+    builder.at(time, Action::AwaitProbes);
+    builder.plan.detail = format!("of one node and of the clients; the old ones are revoked at {revoked:?}");
 }

@@ -1,7 +1,7 @@
-//! Draws plans from a seed.
+//! Generates fault plans from a seed.
 //!
-//! Draws must depend on the dice and the number of nodes alone, not on what the machine
-//! can do or the cluster does.
+//! A plan must depend only on the RNG and the number of nodes, not on the machine's capabilities or the
+//! cluster's behaviour.
 
 pub(super) mod disks;
 pub(super) mod links;
@@ -11,80 +11,80 @@ pub(super) mod processes;
 
 use std::time::Duration;
 
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 
 use super::Fault;
-use super::plan::{Act, Plan, Step};
-use crate::workload::probes::Demand;
+use super::plan::{Action, Plan, Step};
+use crate::workload::probes::Probe;
 
-/// Draws a plan of a fault for a cluster of so many nodes.
-pub(super) fn plan(fault: Fault, nodes: usize, dice: &mut Dice) -> Plan {
-    let mut draft = Draft::new(fault, nodes, dice);
-    (fault.draw)(&mut draft);
-    draft.finish()
+/// Generates a plan for `fault` in a cluster of `nodes` nodes.
+pub(super) fn plan(fault: Fault, nodes: usize, rng: &mut SeededRng) -> Plan {
+    let mut builder = PlanBuilder::new(fault, nodes, rng);
+    (fault.generate)(&mut builder);
+    builder.finish()
 }
 
-/// A plan that is being drawn.
-pub(super) struct Draft<'d> {
+/// A plan under construction.
+pub(super) struct PlanBuilder<'d> {
     plan: Plan,
     pub(super) nodes: usize,
-    dice: &'d mut Dice,
+    rng: &'d mut SeededRng,
 }
 
-impl<'d> Draft<'d> {
-    fn new(fault: Fault, nodes: usize, dice: &'d mut Dice) -> Self {
-        let order = shuffled(nodes, dice);
+impl<'d> PlanBuilder<'d> {
+    fn new(fault: Fault, nodes: usize, rng: &'d mut SeededRng) -> Self {
+        let order = shuffled(nodes, rng);
         let plan = Plan {
             fault,
             order,
             leader_first: false,
             leader_last: false,
-            struck: 1,
+            targets: 1,
             count: 1,
             detail: String::new(),
             steps: Vec::new(),
         };
-        Self { plan, nodes, dice }
+        Self { plan, nodes, rng }
     }
 
     pub(super) fn majority(&self) -> usize {
         self.nodes / 2 + 1
     }
 
-    fn at(&mut self, after: Duration, act: Act) {
-        self.plan.steps.push(Step { after, act });
+    fn at(&mut self, after: Duration, action: Action) {
+        self.plan.steps.push(Step { after, action });
     }
 
-    /// Lets clients look whether something holds.
-    fn begin(&mut self, after: Duration, demand: Demand) {
-        let seed = self.dice.next();
-        self.at(after, Act::Begin(demand, seed));
+    /// Starts a probe in the background.
+    fn start_probe(&mut self, after: Duration, probe: Probe) {
+        let seed = self.rng.next();
+        self.at(after, Action::StartProbe(probe, seed));
     }
 
-    /// The same, and waits until they know.
-    fn demand(&mut self, after: Duration, demand: Demand) {
-        self.begin(after, demand);
-        self.at(after, Act::Await);
+    /// Starts a probe and waits for its result.
+    fn run_probe(&mut self, after: Duration, probe: Probe) {
+        self.start_probe(after, probe);
+        self.at(after, Action::AwaitProbes);
     }
 
-    /// Strikes the nodes of the first so many ranks.
-    fn strike(&mut self, nodes: usize) {
-        self.plan.struck = nodes;
+    /// Marks the first `nodes` ranks as the fault's targets.
+    fn target(&mut self, nodes: usize) {
+        self.plan.targets = nodes;
         self.plan.count = nodes as u64;
     }
 
     fn finish(mut self) -> Plan {
-        // Stable: what is planned for the same moment keeps its order.
+        // The sort is stable, so steps planned for the same time keep their order.
         self.plan.steps.sort_by_key(|step| step.after);
         self.plan
     }
 }
 
-/// The numbers below `count`, in any order.
-fn shuffled(count: usize, dice: &mut Dice) -> Vec<usize> {
+/// Returns a random permutation of `0..count`.
+fn shuffled(count: usize, rng: &mut SeededRng) -> Vec<usize> {
     let mut order: Vec<_> = (0..count).collect();
     for last in (1..count).rev() {
-        order.swap(last, dice.below(last + 1));
+        order.swap(last, rng.below(last + 1));
     }
     order
 }

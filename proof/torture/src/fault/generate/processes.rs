@@ -1,106 +1,106 @@
-//! Kills, losses of power, standstills, restarts, and clocks.
+//! Process faults: kills, power losses, pauses, restarts and clock jumps.
 
 use std::time::Duration;
 
-use super::{Draft, millis};
+use super::{PlanBuilder, millis};
 use crate::cluster::Journal;
-use crate::fault::plan::Act;
+use crate::fault::plan::Action;
 
-pub(in crate::fault) fn kill_leader(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = true;
-    kill(draft, 1);
+pub(in crate::fault) fn kill_leader(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = true;
+    kill(builder, 1);
 }
 
-pub(in crate::fault) fn kill(draft: &mut Draft<'_>, nodes: usize) {
-    draft.strike(nodes);
+pub(in crate::fault) fn kill(builder: &mut PlanBuilder<'_>, nodes: usize) {
+    builder.target(nodes);
     let mut kills = 0;
     for rank in 0..nodes {
-        let mut time = draft.dice.millis(0, 60);
-        // One that has just begun to recover is sometimes killed again.
-        let times = if draft.dice.chance(25) { 1 + draft.dice.below(3) } else { 1 };
+        let mut time = builder.rng.millis(0, 60);
+        // Sometimes kill a node again while it is still recovering.
+        let times = if builder.rng.chance(25) { 1 + builder.rng.below(3) } else { 1 };
         for _ in 0..times {
-            draft.at(time, Act::Kill(rank));
-            time += draft.dice.millis(1, 3_000);
-            draft.at(time, Act::LetRun(rank));
-            time += draft.dice.millis(20, 900);
+            builder.at(time, Action::Kill(rank));
+            time += builder.rng.millis(1, 3_000);
+            builder.at(time, Action::Release(rank));
+            time += builder.rng.millis(20, 900);
             kills += 1;
         }
     }
-    draft.plan.count = kills;
-    draft.plan.detail = format!("{kills} kills of {nodes} nodes");
+    builder.plan.count = kills;
+    builder.plan.detail = format!("{kills} kills of {nodes} nodes");
 }
 
-pub(in crate::fault) fn one_loses_power(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.dice.chance(40);
-    lose_power(draft, 1);
+pub(in crate::fault) fn one_loses_power(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = builder.rng.chance(40);
+    lose_power(builder, 1);
 }
 
-pub(in crate::fault) fn majority_loses_power(draft: &mut Draft<'_>) {
-    lose_power(draft, draft.majority());
+pub(in crate::fault) fn majority_loses_power(builder: &mut PlanBuilder<'_>) {
+    lose_power(builder, builder.majority());
 }
 
-pub(in crate::fault) fn lose_power(draft: &mut Draft<'_>, nodes: usize) {
-    draft.strike(nodes);
+pub(in crate::fault) fn lose_power(builder: &mut PlanBuilder<'_>, nodes: usize) {
+    builder.target(nodes);
     let mut lost = 0;
     for rank in 0..nodes {
-        // With one cause, all lose it at once; or one after the other.
-        let time = draft.dice.millis(0, 40);
-        let journal = if draft.dice.chance(75) { Journal::Lost } else { Journal::Written };
+        // A common cause cuts the power of all nodes at once, or in quick succession.
+        let time = builder.rng.millis(0, 40);
+        let journal = if builder.rng.chance(75) { Journal::Lost } else { Journal::Written };
         lost += u32::from(journal == Journal::Lost);
-        draft.at(time, Act::LosePower(rank, journal));
-        let down = draft.dice.millis(50, 3_000);
-        draft.at(time + down, Act::LetRun(rank));
+        builder.at(time, Action::LosePower(rank, journal));
+        let down = builder.rng.millis(50, 3_000);
+        builder.at(time + down, Action::Release(rank));
     }
-    draft.plan.detail = format!("{nodes} nodes lose power, {lost} of them with their journal");
+    builder.plan.detail = format!("{nodes} nodes lose power, {lost} of them their unwritten journal too");
 }
 
-pub(in crate::fault) fn pause_leader(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = true;
-    pause(draft);
+pub(in crate::fault) fn pause_leader(builder: &mut PlanBuilder<'_>) {
+    builder.plan.leader_first = true;
+    pause(builder);
 }
 
-pub(in crate::fault) fn pause(draft: &mut Draft<'_>) {
-    let time = draft.dice.millis(700, 6_000);
-    draft.at(Duration::ZERO, Act::Pause(0));
-    draft.at(time, Act::Resume(0));
-    draft.plan.detail = format!("for {time:?}");
+pub(in crate::fault) fn pause(builder: &mut PlanBuilder<'_>) {
+    let time = builder.rng.millis(700, 6_000);
+    builder.at(Duration::ZERO, Action::Pause(0));
+    builder.at(time, Action::Resume(0));
+    builder.plan.detail = format!("for {time:?}");
 }
 
-pub(in crate::fault) fn restart(draft: &mut Draft<'_>) {
-    let nodes = draft.nodes;
-    draft.strike(nodes);
+pub(in crate::fault) fn restart(builder: &mut PlanBuilder<'_>) {
+    let nodes = builder.nodes;
+    builder.target(nodes);
     let mut time = Duration::ZERO;
     for rank in 0..nodes {
-        draft.at(time, Act::Terminate(rank));
-        let down = draft.dice.millis(50, 1_500);
-        draft.at(time + down, Act::LetRun(rank));
-        time += down + draft.dice.millis(1_000, 3_500);
+        builder.at(time, Action::Terminate(rank));
+        let down = builder.rng.millis(50, 1_500);
+        builder.at(time + down, Action::Release(rank));
+        time += down + builder.rng.millis(1_000, 3_500);
     }
-    draft.plan.detail = format!("{nodes} nodes, one after the other");
+    builder.plan.detail = format!("rolling restart of {nodes} nodes");
 }
 
-pub(in crate::fault) fn clock_jump(draft: &mut Draft<'_>) {
-    let nodes = if draft.dice.chance(30) { draft.nodes } else { 1 };
-    draft.strike(nodes);
-    let same_for_all = draft.dice.chance(50).then(|| shift(draft));
+pub(in crate::fault) fn clock_jump(builder: &mut PlanBuilder<'_>) {
+    let nodes = if builder.rng.chance(30) { builder.nodes } else { 1 };
+    builder.target(nodes);
+    let same_for_all = builder.rng.chance(50).then(|| random_offset(builder));
     let mut jumps = Vec::new();
     for rank in 0..nodes {
-        let seconds = same_for_all.unwrap_or_else(|| shift(draft));
-        draft.at(draft.plan.steps.len() as u32 * millis(10), Act::ShiftClock(rank, seconds));
+        let seconds = same_for_all.unwrap_or_else(|| random_offset(builder));
+        builder.at(builder.plan.steps.len() as u32 * millis(10), Action::ShiftClock(rank, seconds));
         jumps.push(format!("{seconds} s"));
     }
-    // Else it stays until the end of the run.
-    if draft.dice.chance(70) {
-        let back = draft.dice.millis(1_000, 8_000);
-        draft.at(back, Act::ShiftClocksBack);
+    // Otherwise the offset stays until the end of the run.
+    if builder.rng.chance(70) {
+        let back = builder.rng.millis(1_000, 8_000);
+        builder.at(back, Action::RestoreClocks);
         jumps.push(format!("and back after {back:?}"));
     }
-    draft.plan.detail = jumps.join(", ");
+    builder.plan.detail = jumps.join(", ");
 }
 
-/// From a minute to six hours, either way.
-fn shift(draft: &mut Draft<'_>) -> i64 {
-    let longest = if draft.dice.chance(50) { 600 } else { 6 * 3_600 };
-    let seconds = 60 + draft.dice.below(longest) as i64;
-    if draft.dice.chance(50) { seconds } else { -seconds }
+/// Returns a random clock offset of one minute to about six hours, in either direction.
+fn random_offset(builder: &mut PlanBuilder<'_>) -> i64 {
+    let max_seconds = if builder.rng.chance(50) { 600 } else { 6 * 3_600 };
+    let seconds = 60 + builder.rng.below(max_seconds) as i64;
+    if builder.rng.chance(50) { seconds } else { -seconds }
 }

@@ -1,55 +1,55 @@
-//! Full disks: what adds data is refused, what removes it is not, and it ends by itself. And a bad archive,
-//! which must hold no write up.
+//! Full disk probes: writes that add data are rejected, deletes are not, and the cluster recovers by itself.
+//! Also checks that a failing archive does not delay writes.
 
 use std::time::Duration;
 
 use hyper::Method;
-use kvorum_rig::http::{Link, Question};
+use kvorum_rig::http::{HttpConnection, HttpRequest};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::{Findings, PATIENCE, Scene};
-use crate::history::{Call, Outcome, Step, keys};
+use super::{PROBE_TIMEOUT, ProbeContext, ProbeResult};
+use crate::history::{ClientRequest, Outcome, Step, keys};
 use crate::workload::Endpoint;
 use crate::workload::session::{Session, Shared};
-use crate::workload::transport::Wire;
+use crate::workload::transport::ClientTransport;
 use crate::workload::users::User;
 
-/// How long to wait before a call is made again.
-const AGAIN: Duration = Duration::from_millis(100);
-/// How long a write may take that nothing holds up, on a busy machine.
-const PROMPTLY: Duration = Duration::from_secs(10);
+/// Delay between retries.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Time allowed for an unobstructed write, on a busy machine.
+const PROMPT_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn key(number: u64) -> String {
     format!("{}demand-{number:016x}", keys::REGISTER)
 }
 
-fn put(key: &str, shared: &Shared) -> Call {
-    Call::one(Step::put(key, format!("v{}", shared.new_value())))
+fn put(key: &str, shared: &Shared) -> ClientRequest {
+    ClientRequest::single_step(Step::put(key, format!("v{}", shared.new_value())))
 }
 
 fn is_done(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Done { .. })
 }
 
-/// True if a client was told in plain words that there is no room.
+/// Returns whether the client received an explicit out-of-space error.
 pub(super) fn is_no_space(outcome: &Outcome) -> bool {
     let Outcome::Failed { reason } = outcome else { return false };
     reason.ends_with(" no_space") || reason.ends_with("mvcc: database space exceeded")
 }
 
-/// Makes a call again and again, until the outcome is as demanded; else says what the last one was.
-/// All nodes are asked, or only one.
-pub(super) async fn until(
-    session: &mut Session<impl Wire>,
+/// Retries a request, on any node or `only` one, until the outcome satisfies `is_met`. On timeout, the error
+/// describes the last outcome.
+pub(super) async fn retry_until(
+    session: &mut Session<impl ClientTransport>,
     only: Option<&Endpoint>,
-    limit: Duration,
-    mut call: impl FnMut(&Shared) -> Call,
+    timeout: Duration,
+    mut request: impl FnMut(&Shared) -> ClientRequest,
     is_met: impl Fn(&Outcome) -> bool,
 ) -> Result<(), String> {
-    let end = Instant::now() + limit;
+    let deadline = Instant::now() + timeout;
     loop {
-        let next = call(&session.shared);
+        let next = request(&session.shared);
         let outcome = match only {
             Some(endpoint) => session.call_at(endpoint, next).await,
             None => session.call(next).await,
@@ -57,90 +57,93 @@ pub(super) async fn until(
         if is_met(&outcome) {
             return Ok(());
         }
-        if Instant::now() >= end {
-            return Err(format!("within {limit:?}; the last answer was {outcome:?}"));
+        if Instant::now() >= deadline {
+            return Err(format!("within {timeout:?}; the last response was {outcome:?}"));
         }
-        session.shared.pause(AGAIN).await;
+        session.shared.sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Demands that a key can be written.
-pub(super) async fn writes(mut scene: Scene, number: u64) -> Findings {
-    let mut session = scene.session();
+/// Checks that a key can be written.
+pub(super) async fn writes(mut context: ProbeContext, number: u64) -> ProbeResult {
+    let mut session = context.session();
     let key = key(number);
-    let written = until(&mut session, None, PATIENCE, |shared| put(&key, shared), is_done).await;
-    Findings::of(session, written.err().map(|seen| format!("no write was carried out {seen}")))
+    let written = retry_until(&mut session, None, PROBE_TIMEOUT, |shared| put(&key, shared), is_done).await;
+    ProbeResult::new(session, written.err().map(|detail| format!("no write succeeded {detail}")))
 }
 
-/// Demands that each node carries a write out as if nothing were wrong.
-pub(super) async fn prompt_writes(scene: Scene, number: u64) -> Findings {
-    at_each_node(scene, PROMPTLY, |shared| put(&key(number), shared), "carried no write out").await
+/// Checks that each node executes a write without unusual delay.
+pub(super) async fn prompt_writes(context: ProbeContext, number: u64) -> ProbeResult {
+    at_each_node(context, PROMPT_WRITE_TIMEOUT, |shared| put(&key(number), shared), "executed no write").await
 }
 
-/// Demands that each node answers a read.
-pub(super) async fn reads(scene: Scene) -> Findings {
-    at_each_node(scene, PATIENCE, |_| Call::one(Step::get(key(0))), "answered no read").await
+/// Checks that each node serves a read.
+pub(super) async fn reads(context: ProbeContext) -> ProbeResult {
+    at_each_node(context, PROBE_TIMEOUT, |_| ClientRequest::single_step(Step::get(key(0))), "served no read")
+        .await
 }
 
-/// Demands that each node carries a call out; `failure` says that one did not.
+/// Checks that each node executes a request. `failure` describes a node that does not.
 async fn at_each_node(
-    mut scene: Scene,
-    limit: Duration,
-    call: impl Fn(&Shared) -> Call,
+    mut context: ProbeContext,
+    timeout: Duration,
+    request: impl Fn(&Shared) -> ClientRequest,
     failure: &str,
-) -> Findings {
-    let mut session = scene.session();
-    let mut broken = None;
-    for node in &scene.nodes {
-        if let Err(seen) = until(&mut session, Some(node), limit, &call, is_done).await {
-            broken.get_or_insert(format!("node {} {failure} {seen}", node.node));
+) -> ProbeResult {
+    let mut session = context.session();
+    let mut violation = None;
+    for node in &context.nodes {
+        if let Err(detail) = retry_until(&mut session, Some(node), timeout, &request, is_done).await {
+            violation.get_or_insert(format!("node {} {failure} {detail}", node.node));
         }
     }
-    Findings::of(session, broken)
+    ProbeResult::new(session, violation)
 }
 
-/// Demands that writes are refused for want of room.
-pub(super) async fn no_space(mut scene: Scene) -> Findings {
-    let mut session = scene.session();
-    let number = session.dice.next();
+/// Checks that writes are rejected for lack of space.
+pub(super) async fn no_space(mut context: ProbeContext) -> ProbeResult {
+    let mut session = context.session();
+    let number = session.rng.next();
     let key = key(number);
-    let refused = until(&mut session, None, PATIENCE, |shared| put(&key, shared), is_no_space).await;
-    let broken = refused.err().map(|seen| format!("no write was refused for want of room {seen}"));
-    Findings::of(session, broken)
+    let rejected =
+        retry_until(&mut session, None, PROBE_TIMEOUT, |shared| put(&key, shared), is_no_space).await;
+    let violation = rejected.err().map(|detail| format!("no write was rejected for lack of space {detail}"));
+    ProbeResult::new(session, violation)
 }
 
-/// Demands that a key can be deleted, and that history can be compacted.
-pub(super) async fn removal(mut scene: Scene, number: u64) -> Findings {
-    let mut session = scene.session();
-    let delete = |_: &Shared| Call::one(Step::Delete { key: key(number) });
-    let deleted = until(&mut session, None, PATIENCE, delete, is_done).await;
-    let mut broken = deleted.err().map(|seen| format!("no key could be deleted {seen}"));
-    if let Some(revision) = scene.safe_revision {
-        let compacted = compact(&scene, revision, PATIENCE).await;
-        let refused = compacted.err().map(|seen| format!("history could not be compacted {seen}"));
-        broken = broken.or(refused);
+/// Checks that a key can be deleted and that history can be compacted.
+pub(super) async fn removal(mut context: ProbeContext, number: u64) -> ProbeResult {
+    let mut session = context.session();
+    let delete = |_: &Shared| ClientRequest::single_step(Step::Delete { key: key(number) });
+    let deleted = retry_until(&mut session, None, PROBE_TIMEOUT, delete, is_done).await;
+    let mut violation = deleted.err().map(|detail| format!("no key could be deleted {detail}"));
+    if let Some(revision) = context.safe_revision {
+        let compacted = compact(&context, revision, PROBE_TIMEOUT).await;
+        let compaction_error =
+            compacted.err().map(|detail| format!("history could not be compacted {detail}"));
+        violation = violation.or(compaction_error);
     }
-    Findings::of(session, broken)
+    ProbeResult::new(session, violation)
 }
 
-async fn compact(scene: &Scene, revision: i64, limit: Duration) -> Result<(), String> {
-    let end = Instant::now() + limit;
-    let mut nodes = scene.nodes.iter().cycle();
+async fn compact(context: &ProbeContext, revision: i64, timeout: Duration) -> Result<(), String> {
+    let deadline = Instant::now() + timeout;
+    let mut nodes = context.nodes.iter().cycle();
     loop {
         let Some(node) = nodes.next() else { return Ok(()) };
         let body = json!({ "revision": revision }).to_string();
-        let root = scene.shared.user(User::Root).map(User::authorization);
-        let question = Question::new(Method::POST, "/v1/compact").with_body(body).by(root);
-        let mut link = Link::new(&node.http, &scene.shared.dialer);
-        let seen = match link.send(question, scene.shared.limit).await {
-            // Somebody may have compacted so far before.
-            Ok(answer) if matches!(answer.status, 200 | 410) => return Ok(()),
-            Ok(answer) => format!("{} {}", answer.status, answer.code().unwrap_or_default()),
-            Err(trouble) => format!("{trouble:?}"),
+        let root = context.shared.user(User::Root).map(User::authorization);
+        let request = HttpRequest::new(Method::POST, "/v1/compact").with_body(body).with_authorization(root);
+        let mut link = HttpConnection::new(&node.http, &context.shared.dialer);
+        let detail = match link.send(request, context.shared.request_timeout).await {
+            // 410 means that this revision was already compacted.
+            Ok(response) if matches!(response.status, 200 | 410) => return Ok(()),
+            Ok(response) => format!("{} {}", response.status, response.code().unwrap_or_default()),
+            Err(error) => format!("{error:?}"),
         };
-        if Instant::now() >= end {
-            return Err(format!("within {limit:?}; the last answer was {seen}"));
+        if Instant::now() >= deadline {
+            return Err(format!("within {timeout:?}; the last response was {detail}"));
         }
-        scene.shared.pause(AGAIN).await;
+        context.shared.sleep(RETRY_INTERVAL).await;
     }
 }

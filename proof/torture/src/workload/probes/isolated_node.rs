@@ -1,9 +1,7 @@
-//! A node that the others don't reach: it must not keep its watchers in silence, nor say that it
-//! is ready.
+//! Probe for a node that its peers cannot reach: it must neither leave its watchers stale nor report ready.
 //!
-//! Both are judged without knowing when the node was cut off: a change that was acknowledged to
-//! somebody must reach each watcher within a bounded time, or the watcher must be told that it is
-//! over, and a node that calls itself ready must answer reads.
+//! Neither check needs to know when the node was cut off. Within a bounded time, each watcher must receive
+//! every acknowledged change or have its watch closed, and a node that reports ready must serve reads.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,167 +9,178 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all, join3};
 use hyper::Method;
-use kvorum_rig::http::{Link, Question};
+use kvorum_rig::http::{HttpConnection, HttpRequest};
 use tokio::time::{Instant, sleep_until};
 
-use super::{Findings, Scene};
-use crate::history::{Call, Nanos, Operation, Outcome, Step, WatchNote, Way, keys};
+use super::{ProbeContext, ProbeResult};
+use crate::history::{ClientApi, ClientRequest, Nanos, Operation, Outcome, Step, WatchLogEntry, keys};
 use crate::workload::network::Network;
 use crate::workload::session::{Session, Shared};
 use crate::workload::{Endpoint, Recorded, watch};
 
-/// Within which time a node must notice that it hears nothing, and act on it.
-const WITHIN: Duration = Duration::from_secs(10);
-/// Between two calls of a client.
-const PAUSE: Duration = Duration::from_millis(150);
+/// Time within which a node must detect that it is cut off, and react.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between a client's requests.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(150);
 
-/// The readiness that a node told.
+/// The result of one readiness check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Look {
-    /// Before it was asked.
+pub(super) struct ReadinessSample {
+    /// Time just before the request.
     pub(super) at: Nanos,
-    /// Its answer; false too if it said nothing.
+    /// Whether the node reported ready; false if it did not respond.
     pub(super) is_ready: bool,
 }
 
-/// Writes at all nodes, and watches and reads at the first one.
-pub(super) async fn told(mut scene: Scene, time: Duration) -> Findings {
-    let end = Instant::now() + time;
-    let Some(struck) = scene.nodes.first().cloned() else { return Findings::default() };
-    let prefix = format!("{}told-{:016x}/", keys::REGISTER, scene.dice.next());
-    let from = scene.shared.newest.load(Ordering::Relaxed).max(1) + 1;
-    let (shared, dice) = (&scene.shared, &mut scene.dice);
-    let writing = join_all(scene.nodes.iter().map(|node| {
-        let session = Network::session(shared, dice.fork());
-        work(session, node.clone(), end, |shared| put(&prefix, shared))
+/// Writes to all nodes, while watching, reading and polling readiness on the first.
+pub(super) async fn probe_unreachable(mut context: ProbeContext, time: Duration) -> ProbeResult {
+    let deadline = Instant::now() + time;
+    let Some(target) = context.nodes.first().cloned() else { return ProbeResult::default() };
+    let prefix = format!("{}told-{:016x}/", keys::REGISTER, context.rng.next());
+    let from = context.shared.max_revision.load(Ordering::Relaxed).max(1) + 1;
+    let (shared, rng) = (&context.shared, &mut context.rng);
+    let writing = join_all(context.nodes.iter().map(|node| {
+        let session = Network::session(shared, rng.fork());
+        run_client(session, node.clone(), deadline, |shared| put(&prefix, shared))
     }));
-    let watching = join_all([Way::Http, Way::Grpc].map(|way| {
-        let wish = (way, prefix.clone());
-        watch::loyal(Arc::clone(shared), dice.fork(), wish, from, struck.clone(), end)
+    let watching = join_all([ClientApi::Http, ClientApi::Grpc].map(|api| {
+        let spec = (api, prefix.clone());
+        watch::watch_pinned(Arc::clone(shared), rng.fork(), spec, from, target.clone(), deadline)
     }));
     let absent = format!("{prefix}absent");
-    let reading =
-        work(Network::session(shared, dice.fork()), struck.clone(), end, |_| Call::one(Step::get(&absent)));
-    let asking = ask(shared, &struck, end);
-    let (written, watches, (read, looks)) = join3(writing, watching, join(reading, asking)).await;
-
-    let (now, within) = (shared.clock.now(), WITHIN.as_nanos() as Nanos);
-    let written: Vec<_> = written.into_iter().flatten().collect();
-    let acknowledged: Vec<_> = written.iter().filter_map(revision_of).collect();
-    let of_watches = watches.iter().filter_map(|watch| {
-        let way = watch.way;
-        let seen = silent(&watch.notes, &acknowledged, now, within)?;
-        Some(format!("node {}, over {way:?}: {seen}", struck.node))
+    let reading = run_client(Network::session(shared, rng.fork()), target.clone(), deadline, |_| {
+        ClientRequest::single_step(Step::get(&absent))
     });
-    let of_readiness = pretends(&looks, &read, within).map(|seen| format!("node {}: {seen}", struck.node));
-    let broken: Vec<_> = of_watches.chain(of_readiness).collect();
-    let ready = looks.iter().filter(|look| look.is_ready).count();
-    let note =
-        format!("{} writes meanwhile, it was ready {ready} of {} times", acknowledged.len(), looks.len());
+    let polling = poll_readiness(shared, &target, deadline);
+    let (written, watches, (read, samples)) = join3(writing, watching, join(reading, polling)).await;
+
+    let (now, within) = (shared.clock.now(), DETECTION_TIMEOUT.as_nanos() as Nanos);
+    let written: Vec<_> = written.into_iter().flatten().collect();
+    let acknowledged: Vec<_> = written.iter().filter_map(revision_and_time).collect();
+    let watch_violations = watches.iter().filter_map(|watch| {
+        let api = watch.api;
+        let problem = find_stale_watch(&watch.entries, &acknowledged, now, within)?;
+        Some(format!("node {}, over {api:?}: {problem}", target.node))
+    });
+    let readiness_violation = find_false_readiness(&samples, &read, within)
+        .map(|problem| format!("node {}: {problem}", target.node));
+    let violations: Vec<_> = watch_violations.chain(readiness_violation).collect();
+    let ready = samples.iter().filter(|sample| sample.is_ready).count();
+    let summary =
+        format!("{} writes acknowledged, ready in {ready} of {} checks", acknowledged.len(), samples.len());
     let operations = written.into_iter().chain(read).collect();
-    Findings { recorded: Recorded { operations, watches, broken, ..Recorded::default() }, note: Some(note) }
+    ProbeResult {
+        recorded: Recorded { operations, watches, violations, ..Recorded::default() },
+        summary: Some(summary),
+    }
 }
 
-fn put(prefix: &str, shared: &Shared) -> Call {
+fn put(prefix: &str, shared: &Shared) -> ClientRequest {
     let number = shared.new_value();
-    Call::one(Step::put(format!("{prefix}{number}"), format!("v{number}")))
+    ClientRequest::single_step(Step::put(format!("{prefix}{number}"), format!("v{number}")))
 }
 
-async fn work(
+async fn run_client(
     mut session: Session<Network>,
     node: Endpoint,
-    end: Instant,
-    call: impl Fn(&Shared) -> Call,
+    deadline: Instant,
+    request: impl Fn(&Shared) -> ClientRequest,
 ) -> Vec<Operation> {
-    while Instant::now() < end {
-        let next = call(&session.shared);
+    while Instant::now() < deadline {
+        let next = request(&session.shared);
         session.call_at(&node, next).await;
-        session.shared.pause(PAUSE).await;
+        session.shared.sleep(REQUEST_INTERVAL).await;
     }
     session.into_operations()
 }
 
-async fn ask(shared: &Shared, node: &Endpoint, end: Instant) -> Vec<Look> {
-    let mut link = Link::new(&node.http, &shared.dialer);
-    let mut looks = Vec::new();
-    while Instant::now() < end {
+async fn poll_readiness(shared: &Shared, node: &Endpoint, deadline: Instant) -> Vec<ReadinessSample> {
+    let mut link = HttpConnection::new(&node.http, &shared.dialer);
+    let mut samples = Vec::new();
+    while Instant::now() < deadline {
         let at = shared.clock.now();
-        let answer = link.send(Question::new(Method::GET, "/ready"), shared.limit).await;
-        looks.push(Look { at, is_ready: answer.is_ok_and(|answer| answer.status == 200) });
-        sleep_until((Instant::now() + PAUSE).min(end)).await;
+        let response = link.send(HttpRequest::new(Method::GET, "/ready"), shared.request_timeout).await;
+        samples.push(ReadinessSample { at, is_ready: response.is_ok_and(|response| response.status == 200) });
+        sleep_until((Instant::now() + REQUEST_INTERVAL).min(deadline)).await;
     }
-    looks
+    samples
 }
 
-/// The revision of a write that was acknowledged, and when.
-fn revision_of(operation: &Operation) -> Option<(i64, Nanos)> {
+/// Returns the revision and completion time of a successful operation.
+fn revision_and_time(operation: &Operation) -> Option<(i64, Nanos)> {
     let Outcome::Done { revision, .. } = operation.outcome else { return None };
-    Some((revision, operation.ended))
+    Some((revision, operation.end))
 }
 
-/// A stream of a watcher, from its beginning to its end.
+/// One watch stream, from open to close.
 #[derive(Debug, Default)]
 struct Stream {
     opened: Nanos,
     from: i64,
-    /// When it was told that it has seen all changes up to which revision.
-    told: Vec<(Nanos, i64)>,
-    /// When it was told that it is over.
-    ended: Option<Nanos>,
+    /// Each time at which the stream had delivered all changes up to a revision, with that revision.
+    delivered: Vec<(Nanos, i64)>,
+    /// When the stream was closed.
+    end: Option<Nanos>,
 }
 
-/// A change that a watcher was not told of in time though its stream went on. `written` are the
-/// changes that it watches, with the time at which somebody was told of each.
-pub(super) fn silent(
-    notes: &[WatchNote],
+/// Reports a change that a watcher did not receive in time although its stream stayed open. `written` holds
+/// the watched changes, each with the time of its acknowledgement.
+pub(super) fn find_stale_watch(
+    entries: &[WatchLogEntry],
     written: &[(i64, Nanos)],
     now: Nanos,
     within: Nanos,
 ) -> Option<String> {
-    streams(notes).iter().find_map(|stream| {
+    streams(entries).iter().find_map(|stream| {
         let due = |acknowledged: Nanos| acknowledged.max(stream.opened) + within;
         let late = written.iter().find(|(revision, acknowledged)| {
-            let told = stream.told.iter().find(|(_, to)| to >= revision).map(|(at, _)| *at);
-            let over = [told, stream.ended].into_iter().flatten().min();
-            *revision >= stream.from && over.unwrap_or(now) > due(*acknowledged)
+            let delivered_at = stream.delivered.iter().find(|(_, to)| to >= revision).map(|(at, _)| *at);
+            let resolved_at = [delivered_at, stream.end].into_iter().flatten().min();
+            *revision >= stream.from && resolved_at.unwrap_or(now) > due(*acknowledged)
         });
         late.map(|(revision, _)| {
             let within = Duration::from_nanos(within);
-            format!("a watcher was neither told of revision {revision} within {within:?} nor that its watch is over")
+            format!(
+                "a watcher neither received revision {revision} within {within:?} nor had its watch closed"
+            )
         })
     })
 }
 
-fn streams(notes: &[WatchNote]) -> Vec<Stream> {
+fn streams(entries: &[WatchLogEntry]) -> Vec<Stream> {
     let mut streams: Vec<Stream> = Vec::new();
-    for note in notes {
-        if let WatchNote::Opened { at, from_revision, .. } = note {
+    for entry in entries {
+        if let WatchLogEntry::Opened { at, from_revision, .. } = entry {
             streams.push(Stream { opened: *at, from: *from_revision, ..Stream::default() });
         }
         let Some(stream) = streams.last_mut() else { continue };
-        match note {
-            WatchNote::Opened { .. } | WatchNote::Created { .. } => {}
-            WatchNote::Events { at, events, .. } => {
-                stream.told.extend(events.last().map(|event| (*at, event.mod_revision)));
+        match entry {
+            WatchLogEntry::Opened { .. } | WatchLogEntry::Created { .. } => {}
+            WatchLogEntry::Events { at, events, .. } => {
+                stream.delivered.extend(events.last().map(|event| (*at, event.mod_revision)));
             }
-            WatchNote::Progress { at, revision } => stream.told.push((*at, *revision)),
-            WatchNote::Compacted { at, .. } | WatchNote::Lost { at, .. } => stream.ended = Some(*at),
+            WatchLogEntry::Progress { at, revision } => stream.delivered.push((*at, *revision)),
+            WatchLogEntry::Compacted { at, .. } | WatchLogEntry::Lost { at, .. } => stream.end = Some(*at),
         }
     }
     streams
 }
 
-/// A time at which a node said that it is ready, though it had answered none of the `reads` that it
-/// was asked for `within` before.
-pub(super) fn pretends(looks: &[Look], reads: &[Operation], within: Nanos) -> Option<String> {
-    let first = reads.iter().map(|read| read.begun).min()?;
-    let answered: Vec<_> = reads.iter().filter_map(revision_of).map(|(_, at)| at).collect();
-    let lie = looks.iter().filter(|look| look.is_ready).find(|look| {
-        let since = look.at.saturating_sub(within);
-        first <= since && !answered.iter().any(|at| (since..=look.at).contains(at))
+/// Reports a readiness check that passed although the node had served none of the `reads` in the preceding
+/// `within`.
+pub(super) fn find_false_readiness(
+    samples: &[ReadinessSample],
+    reads: &[Operation],
+    within: Nanos,
+) -> Option<String> {
+    let first = reads.iter().map(|read| read.start).min()?;
+    let served_at: Vec<_> = reads.iter().filter_map(revision_and_time).map(|(_, at)| at).collect();
+    let false_ready = samples.iter().filter(|sample| sample.is_ready).find(|sample| {
+        let since = sample.at.saturating_sub(within);
+        first <= since && !served_at.iter().any(|at| (since..=sample.at).contains(at))
     });
-    lie.map(|_| {
+    false_ready.map(|_| {
         let within = Duration::from_nanos(within);
-        format!("it said that it is ready, and had answered no read for {within:?}")
+        format!("reported ready although it had served no read for {within:?}")
     })
 }

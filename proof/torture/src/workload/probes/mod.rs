@@ -1,11 +1,11 @@
-//! Clients who come with a fault, and look whether what is promised of it holds.
+//! Probes: clients that accompany a fault and check the guarantees specific to it.
 //!
-//! All other clients know nothing of faults: whatever is done to the cluster, what they are told
-//! must be one story. Some promises are about one trouble, such as what a node does whose disk is
-//! full, and can only be judged by who knows of it. The calls of these clients, and the answers to
-//! them, are written down like everything else, so that the checkers judge them too.
+//! All other clients know nothing about faults: their history must be consistent whatever happens. Some
+//! guarantees, such as a node's behaviour on a full disk, concern one fault and can only be checked by a
+//! client that knows about it. The probes' requests and responses are recorded like all others, so the
+//! checkers verify them too.
 //!
-//! Nothing else is wrong meanwhile ([`Fault::stands_alone`](crate::fault::Fault::stands_alone)).
+//! No other fault is active during a probe ([`Fault::is_exclusive`](crate::fault::Fault::is_exclusive)).
 
 mod burst;
 mod cert_rotation;
@@ -18,136 +18,141 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 use tokio::time::Instant;
 
 use super::network::Network;
-use super::permissions::entertain;
+use super::permissions::run_rbac_workload;
 use super::session::{Session, Shared};
 use super::users::User;
 use super::{Endpoint, Recorded};
 
-/// How long what is promised may take on a busy machine, where no time is promised.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// Timeout, generous enough for a busy machine, for guarantees that have no time bound.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Users whose right comes and goes.
+/// Number of clients whose permission is repeatedly revoked and granted.
 const GUESTS: usize = 4;
 
-/// A demand that must hold.
+/// A guarantee to check during a fault.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Demand {
-    /// Writes are carried out.
+pub enum Probe {
+    /// Writes succeed.
     Writes {
-        /// Names the key that is written.
+        /// Identifies the key to write.
         keys: u64,
     },
-    /// Each node carries a write out within seconds.
+    /// Each node executes a write within seconds.
     PromptWrites {
-        /// Names the key that is written.
+        /// Identifies the key to write.
         keys: u64,
     },
-    /// Each node answers a linearizable read.
+    /// Each node serves a linearizable read.
     Reads,
-    /// Writes that add data are refused, because there is no room.
+    /// Writes that add data are rejected for lack of space.
     NoSpace,
-    /// Keys can be deleted, and history be compacted.
+    /// Keys can be deleted and history can be compacted.
     Removal {
-        /// Names the key that is deleted.
+        /// Identifies the key to delete.
         keys: u64,
     },
-    /// A watcher at the first node is told of each change or that the watch is over, and the node
-    /// says that it is ready only if it answers reads.
-    Told {
-        /// How long that is looked at.
+    /// A watcher on the first node either receives each change or has its watch closed, and the node reports
+    /// ready only if it serves reads.
+    Unreachable {
+        /// Duration of the probe.
         time: Duration,
     },
-    /// Writes go on while idle clients take all connections that nodes give.
-    Crowd {
-        /// How many are tried at each port.
+    /// Writes continue while idle clients exhaust the nodes' connection limits.
+    IdleConnections {
+        /// Number of connections attempted per port.
         connections: usize,
         /// How long they are held.
         time: Duration,
     },
-    /// Users do nothing to which they have no right, while it is taken away and given back.
-    Rights {
-        /// How long that is looked at.
+    /// Users can do nothing without permission while it is repeatedly revoked and granted.
+    Permissions {
+        /// Duration of the probe.
         time: Duration,
     },
-    /// In the end the first node shows another certificate and refuses the one that clients had, and
-    /// connections that were open still are.
-    NewCertificate {
-        /// How long that is looked at.
+    /// Afterwards, the first node presents a new certificate and rejects the clients' old one, and existing
+    /// connections are still open.
+    CertificateRotation {
+        /// Duration of the probe.
         time: Duration,
     },
-    /// One connection bears it that many things are asked for at once, and no lease is lost.
+    /// One connection survives this many concurrent requests, and no lease is lost.
     Burst {
-        /// How many leases there are, each with a key.
+        /// Number of leases, each with one key.
         leases: usize,
     },
 }
 
-/// The surroundings in which a demand is looked at.
-pub struct Scene {
-    /// The nodes in the order of the fault, at addresses that no link leads to.
+/// The environment in which a probe runs.
+pub struct ProbeContext {
+    /// The nodes in the fault's rank order, at addresses that bypass the proxies.
     pub nodes: Vec<Endpoint>,
     /// The state that clients share.
     pub shared: Arc<Shared>,
-    /// Up to which revision history may be compacted, if any.
+    /// The revision up to which history may be compacted, if any.
     pub safe_revision: Option<i64>,
-    /// For what is left to choice.
-    pub dice: Dice,
+    /// RNG for the probe's random choices.
+    pub rng: SeededRng,
 }
 
-/// The outcome of a demand.
+/// The result of a probe.
 #[derive(Debug, Default)]
-pub struct Findings {
-    /// The calls and their answers. [`Recorded::broken`] is what did not hold.
+pub struct ProbeResult {
+    /// The requests and responses, and the failed checks in [`Recorded::violations`].
     pub recorded: Recorded,
-    /// A note that people may like to read.
-    pub note: Option<String>,
+    /// An optional summary for the report.
+    pub summary: Option<String>,
 }
 
-impl Demand {
-    /// Looks whether it holds, within a bounded time.
-    pub async fn look(self, scene: Scene) -> Findings {
+impl Probe {
+    /// Runs the probe, which finishes in bounded time.
+    pub async fn run(self, context: ProbeContext) -> ProbeResult {
         match self {
-            Self::Writes { keys } => disk_full::writes(scene, keys).await,
-            Self::PromptWrites { keys } => disk_full::prompt_writes(scene, keys).await,
-            Self::Reads => disk_full::reads(scene).await,
-            Self::NoSpace => disk_full::no_space(scene).await,
-            Self::Removal { keys } => disk_full::removal(scene, keys).await,
-            Self::Told { time } => isolated_node::told(scene, time).await,
-            Self::Crowd { connections, time } => idle_connections::crowd(scene, connections, time).await,
-            Self::Rights { time } => rights(scene, time).await,
-            Self::NewCertificate { time } => cert_rotation::replaced(scene, time).await,
-            Self::Burst { leases } => burst::burst(scene, leases).await,
+            Self::Writes { keys } => disk_full::writes(context, keys).await,
+            Self::PromptWrites { keys } => disk_full::prompt_writes(context, keys).await,
+            Self::Reads => disk_full::reads(context).await,
+            Self::NoSpace => disk_full::no_space(context).await,
+            Self::Removal { keys } => disk_full::removal(context, keys).await,
+            Self::Unreachable { time } => isolated_node::probe_unreachable(context, time).await,
+            Self::IdleConnections { connections, time } => {
+                idle_connections::probe_idle_connections(context, connections, time).await
+            }
+            Self::Permissions { time } => probe_permissions(context, time).await,
+            Self::CertificateRotation { time } => cert_rotation::probe_rotation(context, time).await,
+            Self::Burst { leases } => burst::burst(context, leases).await,
         }
     }
 }
 
-/// Lets guests work whose right comes and goes.
-async fn rights(mut scene: Scene, time: Duration) -> Findings {
-    let guest = |_| Network::of(Arc::clone(&scene.shared), User::Guest);
-    let (guests, host) =
-        ((0..GUESTS).map(guest).collect(), Network::of(Arc::clone(&scene.shared), User::Root));
-    let end = Instant::now() + time;
-    let recorded = entertain(Arc::clone(&scene.shared), scene.dice.fork(), guests, host, Some(end)).await;
-    let note = format!("{} calls of users", recorded.operations.len());
-    Findings { recorded, note: Some(note) }
+/// Runs guest clients while their permission is repeatedly revoked and granted.
+async fn probe_permissions(mut context: ProbeContext, time: Duration) -> ProbeResult {
+    let guest = |_| Network::for_user(Arc::clone(&context.shared), User::Guest);
+    let (guests, admin) =
+        ((0..GUESTS).map(guest).collect(), Network::for_user(Arc::clone(&context.shared), User::Root));
+    let deadline = Instant::now() + time;
+    let recorded =
+        run_rbac_workload(Arc::clone(&context.shared), context.rng.fork(), guests, admin, Some(deadline))
+            .await;
+    let summary = format!("{} guest requests", recorded.operations.len());
+    ProbeResult { recorded, summary: Some(summary) }
 }
 
-impl Scene {
-    /// A client like others.
+impl ProbeContext {
+    /// Creates an ordinary client session.
     fn session(&mut self) -> Session<Network> {
-        Network::session(&self.shared, self.dice.fork())
+        Network::session(&self.shared, self.rng.fork())
     }
 }
 
-impl Findings {
-    /// The record of a client, and its demand if that failed.
-    fn of(session: Session<Network>, broken: Option<String>) -> Self {
+impl ProbeResult {
+    /// Builds a result from a session's operations and the violation, if any.
+    fn new(session: Session<Network>, violation: Option<String>) -> Self {
         let operations = session.into_operations();
-        let recorded = Recorded { operations, broken: broken.into_iter().collect(), ..Recorded::default() };
-        Self { recorded, note: None }
+        let recorded =
+            Recorded { operations, violations: violation.into_iter().collect(), ..Recorded::default() };
+        Self { recorded, summary: None }
     }
 }

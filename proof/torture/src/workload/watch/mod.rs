@@ -1,8 +1,8 @@
-//! Watchers: some that see everything, and some that come and go.
+//! Watch workload: full-keyspace watchers that last the whole run, and short-lived ones.
 //!
-//! A watcher writes down what it is told and goes on at any node, after its last resume point,
-//! whenever its stream breaks. Like etcd's clients, it believes a resume point that goes back.
-//! One that is told nothing for a while leaves as well, because a node that stands still does not say so.
+//! A watcher records every message. When its stream breaks, it resumes on any node after its last resume
+//! point. Like etcd's clients, it trusts a resume point that moves backwards. It also abandons a stream that
+//! stays silent, because a paused node reports no error.
 
 mod sse;
 mod stream;
@@ -11,64 +11,64 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use kvorum_rig::rng::Dice;
+use kvorum_rig::rng::SeededRng;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-pub(super) use self::stream::Wish;
-use self::stream::{Stream, Told};
+pub(super) use self::stream::WatchSpec;
+use self::stream::{Stream, WatchMessage};
 use super::Endpoint;
 use super::session::{Phase, Shared};
 use super::users::User;
-use crate::history::{NodeId, WatchLog, WatchNote, WatchOptions, Way, keys};
+use crate::history::{ClientApi, NodeId, WatchLog, WatchLogEntry, WatchOptions, keys};
 
-/// How often a stream is asked how far it is.
-const ASKS: Duration = Duration::from_secs(1);
-/// How long a stream may say nothing.
-const SILENCE: Duration = Duration::from_secs(5);
+/// Interval between progress requests.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a stream may stay silent.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than any run.
-const FOR_GOOD: Duration = Duration::from_secs(1 << 20);
-/// How long a canceled stream may go on.
-const FAREWELL: Duration = Duration::from_secs(1);
-/// Before another try at opening.
-const PAUSE: Duration = Duration::from_millis(100);
+const FOREVER: Duration = Duration::from_secs(1 << 20);
+/// How long to keep reading a canceled stream.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Backoff before reopening a stream.
+const REOPEN_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A watcher on its way.
+/// State of a running watcher.
 struct Watcher {
     shared: Arc<Shared>,
-    dice: Dice,
+    rng: SeededRng,
     log: WatchLog,
-    /// The first revision that it has not been told; `None` before the first that it knows.
-    next: Option<i64>,
-    /// True if `next` is behind something that it was told.
-    told_something: bool,
-    /// The number in which its place is shown, if it watches everything.
-    seen: Option<Arc<AtomicI64>>,
-    /// When it ends at the latest.
+    /// The first revision not yet received, or `None` until the start revision is known.
+    next_revision: Option<i64>,
+    /// Whether `next_revision` was derived from an event or a progress notification.
+    has_resume_point: bool,
+    /// Where a full-keyspace watcher publishes its progress.
+    watched_revision: Option<Arc<AtomicI64>>,
+    /// When the watcher stops at the latest.
     end: Option<Instant>,
-    /// The one node that it watches at, whatever that does not tell it.
-    only: Option<Endpoint>,
+    /// If set, the only node to watch, even if it stays silent.
+    pinned_endpoint: Option<Endpoint>,
     /// How long it stays on one node; `None` for a random time.
-    stay: Option<Duration>,
+    time_on_node: Option<Duration>,
 }
 
-/// Why a stream was left.
-enum Left {
+/// Why the watcher stopped reading a stream.
+enum StreamExit {
     /// The watcher is done.
     Done,
-    /// Another node may do.
+    /// The watcher should resume, possibly on another node.
     Lost,
 }
 
 /// Watches all keys from revision 2 until the last revision of the run.
-pub(super) async fn complete(
+pub(super) async fn watch_all(
     shared: Arc<Shared>,
-    dice: Dice,
-    way: Way,
+    rng: SeededRng,
+    api: ClientApi,
     first: NodeId,
-    seen: Arc<AtomicI64>,
+    watched_revision: Arc<AtomicI64>,
 ) -> WatchLog {
-    let watcher = Watcher::new(shared, dice, way, String::new(), Some(2));
-    Watcher { seen: Some(seen), ..watcher }.work(Some(first)).await
+    let watcher = Watcher::new(shared, rng, api, String::new(), Some(2));
+    Watcher { watched_revision: Some(watched_revision), ..watcher }.run(Some(first)).await
 }
 
 /// The nodes that a watcher uses.
@@ -79,269 +79,291 @@ pub(super) enum Placement {
     Moving(Duration),
 }
 
-/// Watches keys over gRPC from revision `next` (`None` for now) until the last revision of the run.
+/// Watches keys over gRPC from revision `next_revision` (`None` for now) until the last revision of the run.
 pub(super) async fn until_end(
     shared: Arc<Shared>,
-    dice: Dice,
+    rng: SeededRng,
     (key, options): (String, WatchOptions),
-    next: Option<i64>,
+    next_revision: Option<i64>,
     placement: Placement,
 ) -> WatchLog {
-    let mut watcher =
-        Watcher { seen: Some(Arc::default()), ..Watcher::new(shared, dice, Way::Grpc, key, next) };
+    let mut watcher = Watcher {
+        watched_revision: Some(Arc::default()),
+        ..Watcher::new(shared, rng, ClientApi::Grpc, key, next_revision)
+    };
     watcher.log.options = options;
     match placement {
-        Placement::Pinned(endpoint) => watcher.only = Some(endpoint),
-        Placement::Moving(stay) => watcher.stay = Some(stay),
+        Placement::Pinned(endpoint) => watcher.pinned_endpoint = Some(endpoint),
+        Placement::Moving(time_on_node) => watcher.time_on_node = Some(time_on_node),
     }
-    watcher.work(None).await
+    watcher.run(None).await
 }
 
-/// Watches this and that for a while, for as long as the clients work.
-pub(super) async fn casual(shared: Arc<Shared>, mut dice: Dice) -> Vec<WatchLog> {
+/// Runs short-lived watchers on random prefixes until the workload stops.
+pub(super) async fn watch_short_lived(shared: Arc<Shared>, mut rng: SeededRng) -> Vec<WatchLog> {
     let mut logs = Vec::new();
-    while shared.goes_on() {
-        let prefix = choose_prefix(&mut dice);
-        let newest = shared.newest.load(Ordering::Relaxed);
-        let next = choose_start(&mut dice, newest);
-        // Over HTTP, nobody may ask for more than the next revision.
-        let (way, next) = if dice.chance(50) {
-            (Way::Http, next.map(|next| next.min(newest.max(1) + 1)))
+    while shared.is_running() {
+        let prefix = choose_prefix(&mut rng);
+        let max_revision = shared.max_revision.load(Ordering::Relaxed);
+        let next_revision = choose_start(&mut rng, max_revision);
+        // The HTTP API rejects a start revision beyond the next one.
+        let (api, next_revision) = if rng.chance(50) {
+            (ClientApi::Http, next_revision.map(|next_revision| next_revision.min(max_revision.max(1) + 1)))
         } else {
-            (Way::Grpc, next)
+            (ClientApi::Grpc, next_revision)
         };
-        let end = Instant::now() + dice.millis(300, 9_000);
-        let watcher = Watcher::new(Arc::clone(&shared), dice.fork(), way, prefix, next);
-        logs.push(Watcher { end: Some(end), ..watcher }.work(None).await);
-        shared.pause(dice.millis(50, 1_000)).await;
+        let end = Instant::now() + rng.millis(300, 9_000);
+        let watcher = Watcher::new(Arc::clone(&shared), rng.fork(), api, prefix, next_revision);
+        logs.push(Watcher { end: Some(end), ..watcher }.run(None).await);
+        shared.sleep(rng.millis(50, 1_000)).await;
     }
     logs
 }
 
-/// Watches keys at one node until `end`, also if nothing is told there.
-pub(super) async fn loyal(
+/// Watches a prefix on one node until `end`, even if that node stays silent.
+pub(super) async fn watch_pinned(
     shared: Arc<Shared>,
-    dice: Dice,
-    (way, prefix): (Way, String),
+    rng: SeededRng,
+    (api, prefix): (ClientApi, String),
     from_revision: i64,
     endpoint: Endpoint,
     end: Instant,
 ) -> WatchLog {
-    let watcher = Watcher::new(shared, dice, way, prefix, Some(from_revision));
-    Watcher { end: Some(end), only: Some(endpoint), ..watcher }.work(None).await
+    let watcher = Watcher::new(shared, rng, api, prefix, Some(from_revision));
+    Watcher { end: Some(end), pinned_endpoint: Some(endpoint), ..watcher }.run(None).await
 }
 
-/// Watches keys at one node from now on, until it is over or for so long, and hands on each value.
-pub(super) async fn glance(
-    way: Way,
+/// Watches one node until the stream closes or `time` elapses, passing each value to `on_value`.
+pub(super) async fn watch_briefly(
+    api: ClientApi,
     endpoint: &Endpoint,
-    wish: &Wish,
-    (time, limit): (Duration, Duration),
-    tell: &mut (dyn FnMut(String) + Send),
+    options: &WatchSpec,
+    (time, open_timeout): (Duration, Duration),
+    on_value: &mut (dyn FnMut(String) + Send),
 ) {
     let end = Instant::now() + time;
-    let Ok(mut stream) = stream::open(way, endpoint, wish, limit).await else { return };
-    while let Ok(told) = timeout_at(end, stream.next()).await {
-        match told {
-            Told::Events(_, events) => {
-                events.into_iter().filter_map(|event| event.record).for_each(|record| tell(record.value));
+    let Ok(mut stream) = stream::open(api, endpoint, options, open_timeout).await else { return };
+    while let Ok(message) = timeout_at(end, stream.next()).await {
+        match message {
+            WatchMessage::Events(_, events) => {
+                events.into_iter().filter_map(|event| event.record).for_each(|record| on_value(record.value));
             }
-            Told::Created(_) | Told::Progress(_) => {}
-            Told::Compacted(_) | Told::Ended(_) => return,
+            WatchMessage::Created(_) | WatchMessage::Progress(_) => {}
+            WatchMessage::Compacted(_) | WatchMessage::Closed(_) => return,
         }
     }
 }
 
-fn choose_prefix(dice: &mut Dice) -> String {
-    let kinds = [keys::REGISTER, keys::SEED, keys::LIST, keys::COUNTER, keys::BANK, keys::LOCK];
-    let kind = *dice.pick(&kinds);
-    match dice.below(4) {
+fn choose_prefix(rng: &mut SeededRng) -> String {
+    let kinds = [keys::REGISTER, keys::BASE, keys::LIST, keys::COUNTER, keys::BANK, keys::LOCK];
+    let kind = *rng.pick(&kinds);
+    match rng.below(4) {
         0 => String::new(),
-        1 => format!("{kind}{}", dice.below(4)),
+        1 => format!("{kind}{}", rng.below(4)),
         _ => kind.to_owned(),
     }
 }
 
-/// From now on, from the near past, or from so far back that it may be compacted.
-fn choose_start(dice: &mut Dice, newest: i64) -> Option<i64> {
-    let back = |dice: &mut Dice, most: i64| (newest - dice.below(most.max(1) as usize) as i64).max(2);
-    match dice.below(10) {
+/// Picks a start revision: now, recent, or old enough to be compacted.
+fn choose_start(rng: &mut SeededRng, max_revision: i64) -> Option<i64> {
+    let back = |rng: &mut SeededRng, max: i64| (max_revision - rng.below(max.max(1) as usize) as i64).max(2);
+    match rng.below(10) {
         0..4 => None,
-        4..7 => Some(back(dice, 500)),
-        7 => Some(back(dice, newest)),
-        8 => Some(2 + dice.below(50) as i64),
-        // A little into the future, too.
-        _ => Some(newest + 1 + dice.below(200) as i64),
+        4..7 => Some(back(rng, 500)),
+        7 => Some(back(rng, max_revision)),
+        8 => Some(2 + rng.below(50) as i64),
+        // Occasionally a future revision.
+        _ => Some(max_revision + 1 + rng.below(200) as i64),
     }
 }
 
 impl Watcher {
-    fn new(shared: Arc<Shared>, dice: Dice, way: Way, prefix: String, next: Option<i64>) -> Self {
-        let log = WatchLog::new(shared.new_number(), way, prefix, Vec::new());
-        Self { shared, dice, log, next, told_something: false, seen: None, end: None, only: None, stay: None }
+    fn new(
+        shared: Arc<Shared>,
+        rng: SeededRng,
+        api: ClientApi,
+        prefix: String,
+        next_revision: Option<i64>,
+    ) -> Self {
+        let log = WatchLog::new(shared.new_client_id(), api, prefix, Vec::new());
+        Self {
+            shared,
+            rng,
+            log,
+            next_revision,
+            has_resume_point: false,
+            watched_revision: None,
+            end: None,
+            pinned_endpoint: None,
+            time_on_node: None,
+        }
     }
 
-    /// True if it lasts until the last revision of the run.
-    fn is_complete(&self) -> bool {
-        self.seen.is_some()
+    /// Returns whether this watcher runs until the last revision of the run.
+    fn is_full_keyspace(&self) -> bool {
+        self.watched_revision.is_some()
     }
 
-    /// Watches until it is done. `first` is the node that is asked first.
-    async fn work(mut self, mut first: Option<NodeId>) -> WatchLog {
+    /// Watches until done, starting on node `first` if given.
+    async fn run(mut self, mut first: Option<NodeId>) -> WatchLog {
         while !self.is_done() {
             let Some(endpoint) = self.choose_node(first.take()) else {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(REOPEN_BACKOFF).await;
                 continue;
             };
-            let from_revision = self.next.unwrap_or(0);
+            let from_revision = self.next_revision.unwrap_or(0);
             let at = self.shared.clock.now();
-            self.log.notes.push(WatchNote::Opened { at, node: endpoint.node, from_revision });
-            let (prefix, resumes) = (self.log.prefix.clone(), self.told_something);
-            // Nobody else may see all keys.
+            self.log.entries.push(WatchLogEntry::Opened { at, node: endpoint.node, from_revision });
+            let (prefix, resumes) = (self.log.prefix.clone(), self.has_resume_point);
+            // Only root may watch all keys.
             let (user, dialer) = (self.shared.user(User::Root), self.shared.dialer.clone());
             let (options, exemptions) = (self.log.options.clone(), self.shared.external.unwrap_or_default());
-            let wish = Wish { prefix, from_revision, resumes, user, dialer, options, exemptions };
-            match stream::open(self.log.way, &endpoint, &wish, self.shared.limit).await {
+            let options = WatchSpec { prefix, from_revision, resumes, user, dialer, options, exemptions };
+            match stream::open(self.log.api, &endpoint, &options, self.shared.request_timeout).await {
                 Ok(stream) => match self.follow(stream).await {
-                    Left::Done => break,
-                    Left::Lost => {}
+                    StreamExit::Done => break,
+                    StreamExit::Lost => {}
                 },
-                Err(told) => {
-                    self.note(told);
+                Err(message) => {
+                    self.record(message);
                 }
             }
-            // A watcher that was told nothing does not know where to go on.
-            if !self.is_complete() && self.next.is_none() {
+            // A watcher that received nothing has no resume point.
+            if !self.is_full_keyspace() && self.next_revision.is_none() {
                 break;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(REOPEN_BACKOFF).await;
         }
         self.log
     }
 
-    /// Writes down that the watcher has left a stream.
-    fn leave(&mut self, reason: &str) {
-        self.log.notes.push(WatchNote::Lost { at: self.shared.clock.now(), reason: reason.to_owned() });
+    /// Records that the watcher abandoned a stream.
+    fn record_closed(&mut self, reason: &str) {
+        self.log.entries.push(WatchLogEntry::Lost { at: self.shared.clock.now(), reason: reason.to_owned() });
     }
 
     fn choose_node(&mut self, first: Option<NodeId>) -> Option<Endpoint> {
-        if self.only.is_some() {
-            return self.only.clone();
+        if self.pinned_endpoint.is_some() {
+            return self.pinned_endpoint.clone();
         }
         let wanted = first.and_then(|node| {
             self.shared.endpoints.borrow().iter().find(|endpoint| endpoint.node == node).cloned()
         });
-        wanted.or_else(|| self.shared.any_endpoint(&mut self.dice))
+        wanted.or_else(|| self.shared.random_endpoint(&mut self.rng))
     }
 
     fn is_done(&self) -> bool {
         let phase = *self.shared.phase.borrow();
         match phase {
             Phase::Work => self.end.is_some_and(|end| Instant::now() >= end),
-            Phase::Halt => !self.is_complete(),
+            Phase::Halt => !self.is_full_keyspace(),
             Phase::Finish { revision, deadline } => {
-                !self.is_complete()
+                !self.is_full_keyspace()
                     || Instant::now() >= deadline
-                    || self.next.is_some_and(|next| next > revision)
+                    || self.next_revision.is_some_and(|next_revision| next_revision > revision)
             }
         }
     }
 
-    /// Writes down what a stream tells, until it is lost or the watcher is done.
-    async fn follow(&mut self, mut stream: Stream) -> Left {
-        let mut heard = Instant::now();
-        let mut asks = heard + ASKS;
+    /// Records the messages of a stream until it breaks or the watcher is done.
+    async fn follow(&mut self, mut stream: Stream) -> StreamExit {
+        let mut last_message = Instant::now();
+        let mut next_progress_request = last_message + PROGRESS_INTERVAL;
         let mut phase = self.shared.phase.clone();
-        // Nobody else stays at one node for good, so that going on elsewhere is proved without faults.
-        let (silence, stay) = match (&self.only, self.is_complete()) {
-            (Some(_), _) => (FOR_GOOD, FOR_GOOD),
-            (None, true) => (SILENCE, self.dice.millis(8_000, 60_000)),
-            (None, false) => (SILENCE, self.dice.millis(100, 9_000)),
+        // Unpinned watchers switch nodes periodically, so resumption is tested even without faults.
+        let (idle_timeout, time_on_node) = match (&self.pinned_endpoint, self.is_full_keyspace()) {
+            (Some(_), _) => (FOREVER, FOREVER),
+            (None, true) => (IDLE_TIMEOUT, self.rng.millis(8_000, 60_000)),
+            (None, false) => (IDLE_TIMEOUT, self.rng.millis(100, 9_000)),
         };
-        let moves = heard + self.stay.unwrap_or(stay);
-        // At once, while a node that lags has not yet reached the watcher's start.
-        stream.ask_progress();
+        let switch_at = last_message + self.time_on_node.unwrap_or(time_on_node);
+        // Request progress immediately, while a lagging node may still be behind the start revision.
+        stream.request_progress();
         loop {
             if self.is_done() {
-                self.say_goodbye(stream).await;
-                return Left::Done;
+                self.close(stream).await;
+                return StreamExit::Done;
             }
-            let end = self.end.map_or(heard + silence, |end| end.min(heard + silence));
+            let end =
+                self.end.map_or(last_message + idle_timeout, |end| end.min(last_message + idle_timeout));
             tokio::select! {
-                // The messages go before anything else, so that nothing is left unread.
+                // Poll the stream first, so that no message is left unread.
                 biased;
-                told = timeout_at(end, stream.next()) => match told {
-                    Ok(told) => {
-                        heard = Instant::now();
-                        if !self.note(told) {
-                            return Left::Lost;
+                message = timeout_at(end, stream.next()) => match message {
+                    Ok(message) => {
+                        last_message = Instant::now();
+                        if !self.record(message) {
+                            return StreamExit::Lost;
                         }
                     }
-                    Err(_) if heard + silence <= Instant::now() => {
-                        self.leave(&format!("left after {silence:?} of silence"));
-                        return Left::Lost;
+                    Err(_) if last_message + idle_timeout <= Instant::now() => {
+                        self.record_closed(&format!("abandoned after {idle_timeout:?} of silence"));
+                        return StreamExit::Lost;
                     }
-                    // Its own time is over.
+                    // The watcher's own deadline has passed.
                     Err(_) => {}
                 },
                 _ = phase.changed() => {}
-                () = sleep_until(moves) => {
-                    self.leave("moved on by the watcher");
-                    return Left::Lost;
+                () = sleep_until(switch_at) => {
+                    self.record_closed("watcher switched nodes");
+                    return StreamExit::Lost;
                 }
-                () = sleep_until(asks) => {
-                    stream.ask_progress();
-                    asks = Instant::now() + ASKS;
+                () = sleep_until(next_progress_request) => {
+                    stream.request_progress();
+                    next_progress_request = Instant::now() + PROGRESS_INTERVAL;
                 }
             }
         }
     }
 
-    /// Leaves a stream: by asking for its end, where that can be asked, or by hanging up.
-    async fn say_goodbye(&mut self, mut stream: Stream) {
-        if !self.is_complete() && self.dice.chance(50) && stream.cancel() {
-            let end = Instant::now() + FAREWELL;
-            while let Ok(told) = timeout_at(end, stream.next()).await {
-                if !self.note(told) {
+    /// Closes a stream, either with a cancel request (gRPC only) or by disconnecting.
+    async fn close(&mut self, mut stream: Stream) {
+        if !self.is_full_keyspace() && self.rng.chance(50) && stream.cancel() {
+            let end = Instant::now() + DRAIN_TIMEOUT;
+            while let Ok(message) = timeout_at(end, stream.next()).await {
+                if !self.record(message) {
                     return;
                 }
             }
         }
-        self.leave("left by the watcher");
+        self.record_closed("closed by the watcher");
     }
 
-    /// Writes down what was told; false if nothing more can come.
-    fn note(&mut self, told: Told) -> bool {
+    /// Records a message. Returns `false` if the stream has terminated.
+    fn record(&mut self, message: WatchMessage) -> bool {
         let at = self.shared.clock.now();
-        let goes_on = matches!(told, Told::Created(_) | Told::Events(..) | Told::Progress(_));
-        match told {
-            Told::Created(revision) => {
-                // Says where the stream begins, if that was not asked for.
-                self.next.get_or_insert(revision + 1);
-                self.log.notes.push(WatchNote::Created { at, revision });
+        let is_open = matches!(
+            message,
+            WatchMessage::Created(_) | WatchMessage::Events(..) | WatchMessage::Progress(_)
+        );
+        match message {
+            WatchMessage::Created(revision) => {
+                // Without an explicit start revision, this says where the stream starts.
+                self.next_revision.get_or_insert(revision + 1);
+                self.log.entries.push(WatchLogEntry::Created { at, revision });
                 return true;
             }
-            Told::Events(revision, events) => {
-                self.told_something = true;
-                self.next = Some(revision + 1);
-                self.log.notes.push(WatchNote::Events { at, revision, events });
+            WatchMessage::Events(revision, events) => {
+                self.has_resume_point = true;
+                self.next_revision = Some(revision + 1);
+                self.log.entries.push(WatchLogEntry::Events { at, revision, events });
             }
-            Told::Progress(revision) => {
-                self.told_something = true;
-                self.next = Some(revision + 1);
-                self.log.notes.push(WatchNote::Progress { at, revision });
+            WatchMessage::Progress(revision) => {
+                self.has_resume_point = true;
+                self.next_revision = Some(revision + 1);
+                self.log.entries.push(WatchLogEntry::Progress { at, revision });
             }
-            Told::Compacted(compact_revision) => {
-                self.next = self.next.max(Some(compact_revision));
-                self.log.notes.push(WatchNote::Compacted { at, compact_revision });
+            WatchMessage::Compacted(compact_revision) => {
+                self.next_revision = self.next_revision.max(Some(compact_revision));
+                self.log.entries.push(WatchLogEntry::Compacted { at, compact_revision });
             }
-            Told::Ended(reason) => self.log.notes.push(WatchNote::Lost { at, reason }),
+            WatchMessage::Closed(reason) => self.log.entries.push(WatchLogEntry::Lost { at, reason }),
         }
-        if let (Some(seen), Some(next)) = (&self.seen, self.next) {
-            seen.fetch_max(next - 1, Ordering::Relaxed);
-            self.shared.newest.fetch_max(next - 1, Ordering::Relaxed);
+        if let (Some(watched_revision), Some(next_revision)) = (&self.watched_revision, self.next_revision) {
+            watched_revision.fetch_max(next_revision - 1, Ordering::Relaxed);
+            self.shared.max_revision.fetch_max(next_revision - 1, Ordering::Relaxed);
         }
-        goes_on
+        is_open
     }
 }
 
@@ -350,16 +372,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn casual_watchers_begin_in_the_past_now_and_later() {
-        let mut dice = Dice::new(1);
-        let starts: Vec<_> = (0..400).map(|_| choose_start(&mut dice, 10_000)).collect();
+    fn short_lived_watchers_start_at_past_current_and_future_revisions() {
+        let mut rng = SeededRng::new(1);
+        let starts: Vec<_> = (0..400).map(|_| choose_start(&mut rng, 10_000)).collect();
         assert!(starts.contains(&None));
         assert!(starts.iter().flatten().all(|start| (2..10_202).contains(start)));
         for range in [2..9_000, 9_500..10_001, 10_001..10_202] {
             assert!(starts.iter().flatten().any(|start| range.contains(start)), "{range:?}");
         }
-        assert!((0..50).all(|_| choose_start(&mut dice, 0).is_none_or(|start| start >= 1)));
-        let prefixes: Vec<_> = (0..200).map(|_| choose_prefix(&mut dice)).collect();
+        assert!((0..50).all(|_| choose_start(&mut rng, 0).is_none_or(|start| start >= 1)));
+        let prefixes: Vec<_> = (0..200).map(|_| choose_prefix(&mut rng)).collect();
         for prefix in ["", "reg/", "list/2", "lock/"] {
             assert!(prefixes.iter().any(|chosen| chosen == prefix), "{prefix}");
         }

@@ -1,24 +1,24 @@
-//! Server-sent events: messages out of bytes that arrive in pieces.
+//! Incremental parser for server-sent events.
 //!
 //! This parser is deliberately independent of the one in `kvorum-client`: the checkers must see what the
 //! server sent, not what the client library makes of it. It also keeps the `id` field, which the client
 //! ignores and the torture checks against the revision.
 
-/// The largest message that is kept: one revision has at most a few hundred small events.
-const LARGEST: usize = 16 << 20;
+/// Maximum message size. One revision has at most a few hundred small events.
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// One message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Message {
-    /// Its kind.
+    /// The event type.
     pub(super) event: String,
-    /// Its id; empty if it has none.
+    /// The event ID, or empty if there is none.
     pub(super) id: String,
-    /// Its data, lines joined by line feeds.
+    /// The data lines, joined by line feeds.
     pub(super) data: String,
 }
 
-/// Takes a stream apart.
+/// Splits a byte stream into messages.
 #[derive(Debug, Default)]
 pub(super) struct Parser {
     line: Vec<u8>,
@@ -27,20 +27,20 @@ pub(super) struct Parser {
 }
 
 impl Parser {
-    /// Takes a piece; gives the messages that it completes.
+    /// Consumes a chunk and returns the messages that it completes.
     ///
     /// # Errors
-    /// If the stream is none of events, or a message is too large.
-    pub(super) fn feed(&mut self, piece: &[u8]) -> Result<Vec<Message>, &'static str> {
+    /// A description of the problem if the stream is not UTF-8 or a message is too large.
+    pub(super) fn feed(&mut self, chunk: &[u8]) -> Result<Vec<Message>, &'static str> {
         let mut messages = Vec::new();
-        for part in piece.split_inclusive(|byte| *byte == b'\n') {
-            if self.line.len() + part.len() + self.message.data.len() > LARGEST {
-                return Err("a message is too large");
+        for part in chunk.split_inclusive(|byte| *byte == b'\n') {
+            if self.line.len() + part.len() + self.message.data.len() > MAX_MESSAGE_BYTES {
+                return Err("message too large");
             }
             self.line.extend_from_slice(part);
             if part.ends_with(b"\n") {
                 let line = std::mem::take(&mut self.line);
-                let line = std::str::from_utf8(&line).map_err(|_| "the stream is no text")?;
+                let line = std::str::from_utf8(&line).map_err(|_| "stream is not valid UTF-8")?;
                 messages.extend(self.end_line(line.trim_end_matches(['\r', '\n'])));
             }
         }
@@ -63,7 +63,7 @@ impl Parser {
                 }
                 self.message.data.push_str(value);
             }
-            // A comment, which says that the connection stands.
+            // A comment line, sent as a keep-alive.
             _ => {}
         }
         None
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_come_whole_wherever_pieces_end() {
+    fn parser_handles_any_chunk_boundary() {
         let text = ": hello\n\nevent: created\nid: 5\ndata: {}\n\nevent:change\r\ndata: a\r\ndata:  ä\r\n\r\nid: 9\n\n";
         let message = |event: &str, id: &str, data: &str| Message {
             event: event.to_owned(),
@@ -85,15 +85,15 @@ mod tests {
         let expected = [message("created", "5", "{}"), message("change", "", "a\n ä")];
         for size in 1..text.len() {
             let mut parser = Parser::default();
-            let pieces = text.as_bytes().chunks(size);
-            let messages: Vec<_> = pieces.flat_map(|piece| parser.feed(piece).unwrap()).collect();
+            let chunks = text.as_bytes().chunks(size);
+            let messages: Vec<_> = chunks.flat_map(|chunk| parser.feed(chunk).unwrap()).collect();
             assert_eq!(messages, expected, "{size}");
         }
     }
 
     #[test]
-    fn what_is_no_stream_is_refused() {
+    fn parser_rejects_invalid_utf8_and_oversized_messages() {
         assert!(Parser::default().feed(b"data: \xff\n").is_err());
-        assert!(Parser::default().feed(&vec![b'x'; LARGEST + 1]).is_err());
+        assert!(Parser::default().feed(&vec![b'x'; MAX_MESSAGE_BYTES + 1]).is_err());
     }
 }
