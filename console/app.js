@@ -1,125 +1,125 @@
-// The start of the console: its frame, the way to a screen, logins and shortcuts. A screen is `screens/NAME.js` with
-// `show(place, context)`. All are loaded once the page is idle, to be there when their node is not.
+// Console entry point: shell, routing, login and keyboard shortcuts. Each screen is a module `screens/NAME.js` that
+// exports `show(route, context)`. All are preloaded when the page is idle, so they still open if the node fails.
 
-import { alter, become, changes, get, logIn, session } from './api.js';
+import { get, logIn, session, sessionEvents, setLogin, updateSession } from './api.js';
 import { badge, button, dialog, empty, field, form, h, icon, link, toast, update } from './dom.js';
-import { explain, keep, kept, language, speak, t } from './i18n.js';
+import { explain, language, loadSetting, saveSetting, setLanguage, t } from './i18n.js';
 
-// PLACES are the screens, each with the letter that leads to it after `g`.
-const PLACES = { cluster: 'c', keys: 'k', history: 'h', live: 'l', leases: 'e', users: 'u', backups: 'b', load: 'o' };
-const SCHEMES = { auto: 'light', light: 'dark', dark: 'auto' };
+// The screens, each with the shortcut key that follows `g`.
+const SCREENS = { cluster: 'c', keys: 'k', history: 'h', live: 'l', leases: 'e', users: 'u', backups: 'b', load: 'o' };
+const NEXT_SCHEME = { auto: 'light', light: 'dark', dark: 'auto' };
 
-const part = (id) => document.getElementById(id);
-const main = part('main');
+const byId = (id) => document.getElementById(id);
+const main = byId('main');
 const load = (name) => import(`./screens/${name}.js`);
 
-// placeOf reads `#/keys/a/b?x=1` as `{ name: 'keys', rest: 'a%2Fb', query }`, with the names `prefix`, `start` and `end`
-// if the query has them: read as text, they would lose the bytes that are none.
-function placeOf(hash) {
+// Parses `#/keys/a/b?x=1` into `{ name: 'keys', rest: 'a%2Fb', query }`. The parameters `prefix`, `start` and `end` are
+// also returned undecoded, because decoding would lose non-UTF-8 bytes.
+function parseRoute(hash) {
   const [, name = '', rest = '', query] = /^#\/(\w+)(?:\/([^?]*))?(?:\?(.*))?$/.exec(hash) ?? [];
   return {
-    name: Object.hasOwn(PLACES, name) ? name : 'cluster',
+    name: Object.hasOwn(SCREENS, name) ? name : 'cluster',
     rest: rest.replaceAll('/', '%2F'),
     query: new URLSearchParams(query),
     ...Object.fromEntries(Array.from(hash.matchAll(/[?&](prefix|start|end)=([^&]*)/g), (found) => found.slice(1))),
   };
 }
 
-// now is the screen that is there: its name, what it gave, its end and its shortcuts.
-let now = null;
+// The current screen: its name, handle, abort controller and shortcuts.
+let current = null;
 
 async function show() {
-  const place = placeOf(location.hash);
-  // A dialog belongs to the place where it was opened, but for the login.
+  const route = parseRoute(location.hash);
+  // Navigation closes all dialogs except the login.
   for (const node of document.querySelectorAll('dialog')) if (node !== login) node.close();
-  if (now?.name === place.name && now.screen?.move) {
-    now.screen.move(place);
-    return notice();
+  if (current?.name === route.name && current.screen?.navigate) {
+    current.screen.navigate(route);
+    return renderNotice();
   }
-  const isFirst = !now;
-  now?.over.abort();
-  const own = { name: place.name, screen: null, over: new AbortController(), keys: {} };
-  now = own;
+  const isFirst = !current;
+  current?.controller.abort();
+  const entry = { name: route.name, screen: null, controller: new AbortController(), keys: {} };
+  current = entry;
   const root = h('div');
-  const title = (words) => {
-    document.title = `${words} · Kvorum`;
+  const title = (label) => {
+    document.title = `${label} · Kvorum`;
   };
-  title(t(`place.${own.name}`));
-  frame();
+  title(t(`screen.${entry.name}`));
+  renderShell();
   try {
-    const screen = await load(own.name);
-    if (now !== own) return;
+    const screen = await load(entry.name);
+    if (current !== entry) return;
     main.replaceChildren(root);
-    own.screen = await screen.show(place, { root, title, signal: own.over.signal, keys: own.keys });
+    entry.screen = await screen.show(route, { root, title, signal: entry.controller.signal, keys: entry.keys });
   } catch (error) {
     console.error(error);
-    if (now === own) main.replaceChildren(empty(t('place.missing')));
+    if (current === entry) main.replaceChildren(empty(t('screen.missing')));
   }
-  if (isFirst || now !== own) return;
+  if (isFirst || current !== entry) return;
   scrollTo(0, 0);
   (main.querySelector('h1') ?? main).focus({ preventScroll: true });
 }
 
-const item = (name, words, onclick, given) => button([icon(name), h('span', words)], { title: words, onclick, ...given });
+const menuItem = (name, label, onclick, props) => button([icon(name), h('span', label)], { title: label, onclick, ...props });
 
-// renew has the screen begin anew. As at the start, the focus stays.
-function renew() {
-  now.over.abort();
-  now = null;
+// Recreates the current screen without moving the focus.
+function remount() {
+  current.controller.abort();
+  current = null;
   show();
 }
 
 function changeLanguage() {
-  speak(language === 'zh' ? 'en' : 'zh');
-  keep('language', language);
-  renew();
+  setLanguage(language === 'zh' ? 'en' : 'zh');
+  saveSetting('language', language);
+  remount();
 }
 
-// leave forgets a login, and all that it has let somebody see.
-function leave() {
-  become();
-  renew();
+// Clears the login and all data loaded with it.
+function logOut() {
+  setLogin();
+  remount();
 }
 
-function tools() {
+function renderTools() {
   const { writing, mayWrite, token, user } = session;
-  const scheme = kept('scheme') ?? 'auto';
+  const scheme = loadSetting('scheme') ?? 'auto';
   document.documentElement.style.colorScheme = scheme === 'auto' ? '' : scheme;
-  update(part('tools'),
-    item(writing ? 'pen' : 'lock', t(`write.${mayWrite ? (writing ? 'on' : 'off') : 'never'}`),
-      () => (mayWrite ? alter('session', { writing: !writing }) : toast(t('write.how'))), { class: writing && 'on' }),
-    token ? item('leave', t('login.leave', { user }), leave) : item('user', t('login.do'), () => session.ask({})),
-    item(scheme, t(`scheme.${scheme}`), () => {
-      keep('scheme', SCHEMES[scheme]);
-      tools();
+  update(byId('tools'),
+    menuItem(writing ? 'pen' : 'lock', t(`write.${mayWrite ? (writing ? 'on' : 'off') : 'never'}`),
+      () => (mayWrite ? updateSession('session', { writing: !writing }) : toast(t('write.how'))), { class: writing && 'on' }),
+    token ? menuItem('leave', t('login.leave', { user }), logOut) : menuItem('user', t('login.do'), () => session.promptLogin({})),
+    menuItem(scheme, t(`scheme.${scheme}`), () => {
+      saveSetting('scheme', NEXT_SCHEME[scheme]);
+      renderTools();
     }),
-    item('language', t('tool.language'), changeLanguage),
-    item('board', t('tool.keys'), help));
+    menuItem('language', t('tool.language'), changeLanguage),
+    menuItem('board', t('tool.keys'), showHelp));
 }
 
-// notice says when the page's own node is down or has no majority.
-function notice() {
+// Shows a banner if the page's own node is down or has no quorum.
+function renderNotice() {
   const { node, others, at, home, isLost, isStale, isHomeDown } = session;
-  const ways = others.map(({ id, origin }) =>
+  const links = others.map(({ id, origin }) =>
     [' ', h('a', { href: `${origin}/console/${location.hash}` }, t('node.open', { id }))]);
   const id = at === home ? node : others.find(({ origin }) => origin === at)?.id;
-  update(part('notice'), isLost ? badge('bad', t('node.lost', { id: node }), ways)
+  update(byId('notice'), isLost ? badge('bad', t('node.lost', { id: node }), links)
     : [at !== home && badge('warn', isHomeDown && t('node.down', { node }), t('node.away', { id })),
-      isStale && now.name !== 'cluster' && badge('bad', t('node.stale', { node: t(id ? 'node.here' : 'node.this', { id }) }))]);
+      isStale && current.name !== 'cluster' && badge('bad', t('node.stale', { node: t(id ? 'node.here' : 'node.this', { id }) }))]);
 }
 
-function frame() {
-  part('skip').textContent = t('tool.skip');
-  update(part('places'), Object.keys(PLACES).map((name) =>
-    h('a', { href: link(name), 'aria-current': name === now.name ? 'page' : null }, icon(name), t(`place.${name}`))));
-  tools();
-  notice();
+function renderShell() {
+  byId('skip').textContent = t('tool.skip');
+  update(byId('nav'), Object.keys(SCREENS).map((name) =>
+    h('a', { href: link(name), 'aria-current': name === current.name ? 'page' : null }, icon(name), t(`screen.${name}`))));
+  renderTools();
+  renderNotice();
 }
 
-// Logins. Changes of the cluster can need its secret while there are no users.
+// Login. Until there are users, cluster changes may require the cluster secret.
 
 let login = null;
-session.ask = async ({ code }) => {
+session.promptLogin = async ({ code }) => {
   const isSecret = code === 'invalid_cluster_secret';
   const password = { name: 'password', type: 'password', required: true, autocomplete: 'current-password' };
   const fields = isSecret ? field(t('login.secret'), password) : [
@@ -127,8 +127,8 @@ session.ask = async ({ code }) => {
     field(t('login.password'), password, t('login.hint')),
   ];
   login = dialog(t('login.do'), code && h('p', t(`login.${isSecret ? 'guarded' : code === 'unauthenticated' ? 'needed' : 'over'}`)),
-    form(t('login.do'), async (given) => {
-      const error = await logIn(given.name, given.password);
+    form(t('login.do'), async (values) => {
+      const error = await logIn(values.name, values.password);
       return error ? explain(error) : login.close('yes');
     }, fields));
   const isDone = (await login.closed) === 'yes';
@@ -136,67 +136,67 @@ session.ask = async ({ code }) => {
   return isDone;
 };
 
-// Shortcuts. People who speak to their machine can switch them off.
+// Keyboard shortcuts. They can be disabled, because they interfere with speech input.
 
-function help() {
-  const line = (keys, words) => [h('dt', keys.map((key) => h('kbd', key))), h('dd', words)];
-  const isOn = { type: 'checkbox', checked: kept('shortcuts') !== 'off',
-    onchange: ({ target }) => keep('shortcuts', target.checked ? 'on' : 'off') };
+function showHelp() {
+  const line = (keys, label) => [h('dt', keys.map((key) => h('kbd', key))), h('dd', label)];
+  const checkbox = { type: 'checkbox', checked: loadSetting('shortcuts') !== 'off',
+    onchange: ({ target }) => saveSetting('shortcuts', target.checked ? 'on' : 'off') };
   const node = dialog(t('tool.keys'), h('dl',
-    Object.entries(PLACES).map(([name, letter]) => line(['g', letter], t(`place.${name}`))),
+    Object.entries(SCREENS).map(([name, letter]) => line(['g', letter], t(`screen.${name}`))),
     line(['/'], t('search')),
-    Object.entries(now.keys).map(([key, [words]]) => line([key], words))),
-  h('label', h('input', isOn), ' ', t('tool.on')),
+    Object.entries(current.keys).map(([key, [label]]) => line([key], label))),
+  h('label', h('input', checkbox), ' ', t('tool.on')),
   h('div.actions', button(t('close'), { onclick: () => node.close() })));
 }
 
-function search() {
-  const own = main.querySelector('[type=search]');
-  if (own) own.focus();
+function focusSearch() {
+  const box = main.querySelector('[type=search]');
+  if (box) box.focus();
   else location.assign(link('keys'));
 }
 
-// until is the time up to which a letter after `g` leads to its screen.
-let until = 0;
+// The time until which a key after `g` opens its screen.
+let chordDeadline = 0;
 document.addEventListener('keydown', (event) => {
   const { key, target, ctrlKey, altKey, metaKey } = event;
-  // A closed dialog stays in the page until the next frame, and may keep the focus as long.
+  // A closed dialog stays in the DOM until the next frame, and may keep the focus until then.
   const isBusy = document.querySelector('dialog[open]') || target.matches(':is(input, textarea, select):not(dialog *)');
-  if (ctrlKey || altKey || metaKey || kept('shortcuts') === 'off' || isBusy) return;
-  const place = event.timeStamp < until && Object.keys(PLACES).find((name) => PLACES[name] === key);
-  until = key === 'g' ? event.timeStamp + 2_000 : 0;
-  const act = place ? () => location.assign(link(place)) : { '/': search, '?': help }[key] ?? now.keys[key]?.[1];
-  if (!act) return;
+  if (ctrlKey || altKey || metaKey || loadSetting('shortcuts') === 'off' || isBusy) return;
+  const screen = event.timeStamp < chordDeadline && Object.keys(SCREENS).find((name) => SCREENS[name] === key);
+  chordDeadline = key === 'g' ? event.timeStamp + 2_000 : 0;
+  const action = screen ? () => location.assign(link(screen)) : { '/': focusSearch, '?': showHelp }[key] ?? current.keys[key]?.[1];
+  if (!action) return;
   event.preventDefault();
-  act();
+  action();
 });
 
-// symbols takes the icons into the page, where they stay when the node is gone.
-async function symbols() {
-  const answer = await fetch('icons.svg');
-  session.mayWrite = answer.headers.get('X-Kvorum-Console') !== 'read-only';
-  const { documentElement } = new DOMParser().parseFromString(await answer.text(), 'image/svg+xml');
+// Inlines the icons, so that they remain available if the node fails.
+async function loadIcons() {
+  const response = await fetch('icons.svg');
+  session.mayWrite = response.headers.get('X-Kvorum-Console') !== 'read-only';
+  const { documentElement } = new DOMParser().parseFromString(await response.text(), 'image/svg+xml');
   documentElement.setAttribute('class', 'symbols');
   document.body.append(document.importNode(documentElement, true));
-  tools();
+  renderTools();
 }
 
-speak(language);
-symbols();
+setLanguage(language);
+loadIcons();
 show();
 
-part('skip').onclick = () => main.focus();
+byId('skip').onclick = () => main.focus();
 window.addEventListener('hashchange', show);
-changes.addEventListener('session', tools);
-changes.addEventListener('node', notice);
-// Screens that don't ask again by themselves can be reloaded.
-changes.addEventListener('fresh', () => now.keys.r?.[1]());
+sessionEvents.addEventListener('session', renderTools);
+sessionEvents.addEventListener('node', renderNotice);
+// Reload screens that do not poll.
+sessionEvents.addEventListener('fresh', () => current.keys.r?.[1]());
 
-// meet has the session learn of the other nodes, which it may be told only after a login.
-const meet = () => session.roams ?? get('/v1/members', { quiet: true });
-changes.addEventListener('session', meet);
+// Discovers the other nodes. This may succeed only after a login.
+const discoverNodes = () => session.canFailOver ?? get('/v1/members', { quiet: true });
+sessionEvents.addEventListener('session', discoverNodes);
 
 (window.requestIdleCallback ?? setTimeout)(() => {
-  for (const name in PLACES) load(name).catch(() => {});
-  meet();
+  for (const name in SCREENS) load(name).catch(() => {});
+  discoverNodes();
 });

@@ -1,10 +1,10 @@
-// Line charts and a heat map, each of a few paths, with their scales.
+// SVG line charts and a heat map.
 
 import { button, clock, h, s, time, update } from './dom.js';
 
 const MINUTE = 60_000;
 
-// axis labels round minutes.
+// Returns time axis labels at round minutes.
 function axis(from, to) {
   const step = MINUTE * [1, 2, 5, 10, 15].find((minutes) => to - from <= 5 * minutes * MINUTE || minutes === 15);
   const ticks = [];
@@ -14,14 +14,14 @@ function axis(from, to) {
   return ticks;
 }
 
-// roundUp gives the top of a scale, whose half is a round number too.
+// Rounds the top of a scale up to a number whose half is also round.
 function roundUp(value) {
   const power = 10 ** Math.floor(Math.log10(value));
   return power * [1, 2, 4, 6, 8, 10].find((digit) => digit * power >= value);
 }
 
-// runs are the parts of a line, between times without figures.
-function runs(points, at, gap) {
+// Splits a series into segments at gaps in the data.
+function segments(points, at, gap) {
   const found = [];
   let last = -Infinity;
   for (const point of points) {
@@ -33,100 +33,100 @@ function runs(points, at, gap) {
   return found;
 }
 
-// lineChart has one line, or two with `names`; `write` writes a value, `least` is the least value at the top,
-// and charts with the same list `linked` share their pointer, which arrows move too. It gives `{ node, draw(points, given) }`,
-// with points `{ time, values }`. Given are the times `from` and `to`, the `step` of points, a `note` on their source, and
-// `gaps` `{ level, from, to }`, which are shaded.
-export function lineChart({ title, names = [''], write, least = 1, linked = [] }) {
+// Creates a chart with one line, or two with `names`. `format` formats a value, and `minTop` is the minimum top of the
+// scale. Charts that share the array `linked` share a cursor, which follows the pointer and the arrow keys.
+// Returns `{ node, draw(points, options) }`, with points `{ time, values }`. Options: the time range `from` and `to`,
+// the `step` between points, a `note` on their source, and `gaps` to shade, each `{ level, from, to }`.
+export function lineChart({ title, names = [''], format, minTop = 1, linked = [] }) {
   let [points, note, from, to] = [[], '', 0, 1];
-  let chosen = null;
+  let cursor = null;
   const [area, mark, shades, scale, times] = [s('path.area'), s('path.mark'), s('g'), h('div.scale'), h('div.axis')];
   const lines = names.map((_, at) => s(`path.line-${at}`));
   const values = names.map(() => h('strong'));
-  const moment = h('small');
+  const caption = h('small');
   const plot = h('div.plot', { tabindex: 0, role: 'slider', 'aria-label': title },
     s('svg', { viewBox: '0 0 600 100', preserveAspectRatio: 'none', 'aria-hidden': true },
       shades, s('path.grid', { d: 'M0 0H600M0 50H600' }), area, lines, mark), scale);
-  const node = h('figure.chart', h('figcaption', title, moment),
+  const node = h('figure.chart', h('figcaption', title, caption),
     h('p', names.map((name, at) => h('span', values[at], name && h('small', name)))), plot, times);
 
   const x = (at) => (((at - from) / (to - from)) * 600).toFixed(1);
 
-  function read() {
-    const near = (point) => Math.abs(point.time - chosen);
-    const point = chosen === null || !points.length ? points.at(-1) : points.reduce((best, one) => (near(one) < near(best) ? one : best));
+  function renderValues() {
+    const near = (point) => Math.abs(point.time - cursor);
+    const point = cursor === null || !points.length ? points.at(-1) : points.reduce((best, one) => (near(one) < near(best) ? one : best));
     if (!point) return;
-    const told = names.map((_, at) => (point.values[at] == null ? '–' : write(point.values[at])));
-    values.forEach((value, at) => update(value, told[at]));
-    update(moment, chosen === null ? note : time(point.time));
-    mark.setAttribute('d', chosen === null ? '' : `M${x(point.time)} 0V100`);
+    const texts = names.map((_, at) => (point.values[at] == null ? '–' : format(point.values[at])));
+    values.forEach((value, at) => update(value, texts[at]));
+    update(caption, cursor === null ? note : time(point.time));
+    mark.setAttribute('d', cursor === null ? '' : `M${x(point.time)} 0V100`);
     plot.ariaValueMax = points.length;
     plot.ariaValueNow = points.indexOf(point) + 1;
-    plot.ariaValueText = `${names.map((name, at) => `${name} ${told[at]}`).join(', ')}, ${time(point.time)}`;
+    plot.ariaValueText = `${names.map((name, at) => `${name} ${texts[at]}`).join(', ')}, ${time(point.time)}`;
   }
 
   linked.push((when) => {
-    chosen = when;
-    read();
+    cursor = when;
+    renderValues();
   });
-  const choose = (when) => linked.forEach((chart) => chart(when));
+  const setCursor = (when) => linked.forEach((chart) => chart(when));
   plot.onpointermove = ({ clientX }) => {
     const { left, width } = plot.getBoundingClientRect();
-    if (points.length) choose(from + ((clientX - left) / width) * (to - from));
+    if (points.length) setCursor(from + ((clientX - left) / width) * (to - from));
   };
-  plot.onpointerleave = () => choose(null);
+  plot.onpointerleave = () => setCursor(null);
   plot.onblur = plot.onpointerleave;
   plot.onkeydown = (event) => {
-    const now = plot.ariaValueNow - 1;
-    const next = { ArrowLeft: now - 1, ArrowRight: now + 1, Home: 0, End: points.length - 1 }[event.key];
+    const index = plot.ariaValueNow - 1;
+    const next = { ArrowLeft: index - 1, ArrowRight: index + 1, Home: 0, End: points.length - 1 }[event.key];
     if (next === undefined) return;
     event.preventDefault();
-    if (points[next]) choose(points[next].time);
+    if (points[next]) setCursor(points[next].time);
   };
 
-  function draw(all, given) {
-    ({ note, from, to } = given);
+  function draw(all, options) {
+    ({ note, from, to } = options);
     points = all;
-    const [top, gap] = [roundUp(Math.max(least, ...points.flatMap((point) => point.values))), given.step];
-    update(scale, [top, top / 2].map((value) => h('small', write(value))), h('small', 0));
+    const [top, gap] = [roundUp(Math.max(minTop, ...points.flatMap((point) => point.values))), options.step];
+    update(scale, [top, top / 2].map((value) => h('small', format(value))), h('small', 0));
     update(times, axis(from, to));
-    update(shades, given.gaps.map((one) => s('path', { class: `gap ${one.level}`, d: `M${x(Math.max(from, one.from))} 0V100H${x(one.to)}V0z` })));
+    update(shades, options.gaps.map((one) => s('path', { class: `gap ${one.level}`, d: `M${x(Math.max(from, one.from))} 0V100H${x(one.to)}V0z` })));
     const y = (value) => (100 - (value / top) * 100).toFixed(1);
     const trace = (run, at) => run.map((point) => `${x(point.time)} ${y(point.values[at])}`).join('L');
-    // A moment alone would be no line, so each ends with one that goes nowhere.
-    lines.forEach((line, at) => line.setAttribute('d', runs(points, at, gap).map((run) => `M${trace(run, at)}h0`).join('')));
-    area.setAttribute('d', runs(points, 0, gap).map((run) => `M${x(run[0].time)} 100L${trace(run, 0)}V100Z`).join(''));
-    read();
+    // The zero-length `h0` makes an isolated point visible.
+    lines.forEach((line, at) => line.setAttribute('d', segments(points, at, gap).map((run) => `M${trace(run, at)}h0`).join('')));
+    area.setAttribute('d', segments(points, 0, gap).map((run) => `M${x(run[0].time)} 100L${trace(run, 0)}V100Z`).join(''));
+    renderValues();
   }
   return { node, draw };
 }
 
-// heatMap shows how much there was, by rows and over time, in shades of the cube root, so that small values show too.
-// `pick` gets the chosen row's key. It gives `{ node, draw(rows, times) }`, with rows `{ key, name, values }`.
-export function heatMap({ title, write, pick }) {
+// Creates a heat map of rows over time. Shading follows the cube root, so that small values stay visible. `pick`
+// receives the clicked row's key. Returns `{ node, draw(rows, times) }`, with rows `{ key, name, values }`.
+export function heatMap({ title, format, pick }) {
   const shades = [0.12, 0.2, 0.3, 0.42, 0.55, 0.7, 0.85, 1].map((opacity) => s('path', { opacity }));
-  const field = s('svg', { preserveAspectRatio: 'none', 'aria-hidden': true }, shades);
-  const [names, moment, clocks] = [h('ol'), h('small'), h('div.axis')];
-  const node = h('figure.heat', h('figcaption', title, moment), names, field, clocks);
+  const svg = s('svg', { preserveAspectRatio: 'none', 'aria-hidden': true }, shades);
+  const [names, caption, timeAxis] = [h('ol'), h('small'), h('div.axis')];
+  const node = h('figure.heat', h('figcaption', title, caption), names, svg, timeAxis);
 
   function draw(rows, times) {
-    const most = Math.max(1, ...rows.flatMap(({ values }) => values));
+    const max = Math.max(1, ...rows.flatMap(({ values }) => values));
     const cells = shades.map(() => '');
     rows.forEach(({ values }, row) => values.forEach((value, column) => {
-      if (value > 0) cells[Math.ceil(cells.length * Math.cbrt(value / most)) - 1] += `M${column} ${row}h1v1h-1z`;
+      if (value > 0) cells[Math.ceil(cells.length * Math.cbrt(value / max)) - 1] += `M${column} ${row}h1v1h-1z`;
     }));
     shades.forEach((shade, level) => shade.setAttribute('d', cells[level]));
-    field.setAttribute('viewBox', `0 0 ${times.length || 1} ${rows.length || 1}`);
-    update(clocks, axis(times[0], times.at(-1) + MINUTE));
+    svg.setAttribute('viewBox', `0 0 ${times.length || 1} ${rows.length || 1}`);
+    update(timeAxis, axis(times[0], times.at(-1) + MINUTE));
     update(names, rows.map(({ key, name, values }) => {
       const sum = values.reduce((all, value) => all + value, 0);
-      return h('li', { key }, button([h('span', name), h('small', write(sum))], { title: name, onclick: () => pick(key) }));
+      return h('li', { key }, button([h('span', name), h('small', format(sum))], { title: name, onclick: () => pick(key) }));
     }));
-    field.onpointermove = ({ clientX, clientY }) => {
-      const { left, top, width, height } = field.getBoundingClientRect();
+    svg.onpointermove = ({ clientX, clientY }) => {
+      const { left, top, width, height } = svg.getBoundingClientRect();
       const column = Math.floor(((clientX - left) / width) * times.length);
       const row = rows[Math.floor(((clientY - top) / height) * rows.length)];
-      if (row && times[column]) update(moment, `${row.name} · ${write(row.values[column])} · ${time(times[column])}`);
+      if (row && times[column]) update(caption, `${row.name} · ${format(row.values[column])} · ${time(times[column])}`);
     };
   }
   return { node, draw };

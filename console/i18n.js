@@ -1,60 +1,60 @@
-// The texts of the console, as pairs of English and Chinese, so that neither can be forgotten. Screens add their own.
+// Localization. Each text is an English and Chinese pair, so that neither can be omitted. Screens add their own.
 
 const texts = new Map();
 
-// HOLE is a place in a text: `{name}`, or `{name|one|many}`, which chooses by a number.
-const HOLE = /\{(\w+)(?:\|([^|}]*)\|([^}]*))?\}/g;
+// Matches `{name}`, or the plural form `{name|one|many}`.
+const PLACEHOLDER = /\{(\w+)(?:\|([^|}]*)\|([^}]*))?\}/g;
 
-// kept reads what `keep` has kept; some browsers refuse both, and then there is nothing.
-export function kept(name, where = 'localStorage') {
+// Returns a saved setting, or null if it is unset or the browser blocks storage.
+export function loadSetting(name, storage = 'localStorage') {
   try {
-    return window[where].getItem(name);
+    return window[storage].getItem(name);
   } catch {
     return null;
   }
 }
 
-// keep remembers a preference; no token, key or value, unless it is in `sessionStorage`.
-export function keep(name, value, where = 'localStorage') {
+// Saves a setting. Tokens, keys and values may only go into `sessionStorage`.
+export function saveSetting(name, value, storage = 'localStorage') {
   try {
-    window[where].setItem(name, value);
+    window[storage].setItem(name, value);
   } catch {
-    // It counts until the page is loaded again.
+    // Storage is blocked or full, so the setting is not persisted.
   }
 }
 
-export let language = kept('language') ?? (navigator.language.startsWith('zh') ? 'zh' : 'en');
+export let language = loadSetting('language') ?? (navigator.language.startsWith('zh') ? 'zh' : 'en');
 
-// speak changes the language of all that is written from now on.
-export function speak(chosen) {
-  language = chosen;
-  document.documentElement.lang = chosen;
+// Sets the language for subsequent rendering.
+export function setLanguage(code) {
+  language = code;
+  document.documentElement.lang = code;
 }
 
-// add takes in texts whose keys begin alike: `add('key.', { new: ['New key', '新建键'] })`.
-export function add(start, more) {
-  for (const key in more) texts.set(start + key, more[key]);
+// Registers texts under a common prefix: `addTexts('key.', { new: ['New key', '新建键'] })`.
+export function addTexts(prefix, entries) {
+  for (const key in entries) texts.set(prefix + key, entries[key]);
 }
 
-// t gives a text with `values` in its places, as they are: write numbers by `count` before.
+// Returns a text with `values` substituted verbatim; format numbers with `count` first.
 export function t(key, values = {}) {
   const text = texts.get(key)?.[language === 'zh' ? 1 : 0] ?? key;
-  return text.replace(HOLE, (_, name, one, many) =>
+  return text.replace(PLACEHOLDER, (_, name, one, many) =>
     one === undefined ? values[name] : values[name] === 1 ? one : many);
 }
 
-// explain gives the words for an error: those of `error.CODE` if this language has any, or else the node's own.
+// Returns the text `error.CODE` if the current language has one, or else the server's message.
 export const explain = ({ code, message }) => (texts.has(`error.${code}`) && t(`error.${code}`))
   || message.replace(/^./, (letter) => letter.toUpperCase());
 
-// describeMismatch returns the values for the text `config.mismatch`, and the commands that fix the mismatch.
+// Returns the values for the text `config.mismatch`, and the commands that fix the mismatch.
 export function describeMismatch({ setting, values }) {
   const parts = values.map(({ value, nodes }) =>
     t('config.value', { value: value === 'unset' ? t('config.unset') : value, n: nodes.length, ids: nodes.join(', ') }));
   return [{ id: setting, setting, values: parts.join('; ') }, 'editor /etc/kvorum/kvorum.toml\nsystemctl restart kvorum'];
 }
 
-add('place.', {
+addTexts('screen.', {
   cluster: ['Cluster', '集群'],
   keys: ['Keys', '键'],
   history: ['History', '历史'],
@@ -65,53 +65,53 @@ add('place.', {
   load: ['Load', '负载'],
   missing: ['This page could not be shown. Reload it to try again.', '无法显示此页面，请刷新重试。'],
 });
-add('node.', {
+addTexts('node.', {
   here: ['Node {id}', '节点 {id}'],
   open: ['Open node {id}', '打开节点 {id}'],
   down: ['Node {node} is down. ', '节点 {node} 已停机。'],
   away: ['Showing data from node {id}.', '数据来自节点 {id}。'],
   this: ['This node', '此节点'],
-  stale: ['{node} cannot reach a majority. You are seeing its own copy of the data, which may be out of date.', '{node}：无法联系多数节点。当前显示的是它自己的数据副本，可能已过时。'],
+  stale: ['{node} cannot reach a quorum. Showing its local data, which may be stale.', '{node}：未达到法定人数（quorum）。当前显示的是其本地数据，可能已过时。'],
   lost: ['Node {id} is not responding', '节点 {id} 无响应'],
 });
-add('write.', {
-  on: ['Writing is on', '写入已开启'],
-  off: ['Writing is off', '写入已关闭'],
+addTexts('write.', {
+  on: ['Writes enabled', '写入已开启'],
+  off: ['Writes disabled', '写入已关闭'],
   never: ['Read-only', '只读'],
-  how: ['To write here, start all nodes with --console full', '若要在此写入，请以 --console full 启动所有节点'],
+  how: ['To enable writes, start all nodes with --console full', '若要在此写入，请以 --console full 启动所有节点'],
 });
-add('scheme.', {
-  auto: ['System colours', '跟随系统'],
-  light: ['Light colours', '浅色'],
-  dark: ['Dark colours', '深色'],
+addTexts('scheme.', {
+  auto: ['System theme', '跟随系统'],
+  light: ['Light theme', '浅色'],
+  dark: ['Dark theme', '深色'],
 });
-add('tool.', {
+addTexts('tool.', {
   language: ['中文', 'English'],
   keys: ['Shortcuts', '快捷键'],
   on: ['Use shortcuts', '启用快捷键'],
   skip: ['Skip to content', '跳到内容'],
 });
-add('login.', {
+addTexts('login.', {
   do: ['Log in', '登录'],
   leave: ['Log out {user}', '退出登录 {user}'],
-  name: ['User name', '用户名'],
+  name: ['Username', '用户名'],
   password: ['Password', '密码'],
-  hint: ['For a token or the cluster secret, leave the user name empty.', '使用令牌或集群密钥时，用户名请留空。'],
+  hint: ['To use a token or the cluster secret, leave the username empty.', '使用令牌或集群密钥时，用户名请留空。'],
   secret: ['Cluster secret', '集群密钥'],
-  needed: ['Log in to see this cluster.', '请登录以查看此集群。'],
-  over: ['Your session has ended. Please log in again.', '会话已结束，请重新登录。'],
-  guarded: ['This change needs the cluster secret.', '此变更需要集群密钥。'],
+  needed: ['Log in to view this cluster.', '请登录以查看此集群。'],
+  over: ['Your session has expired. Please log in again.', '会话已过期，请重新登录。'],
+  guarded: ['This change requires the cluster secret.', '此变更需要集群密钥。'],
 });
-add('own.', {
-  some: ['You may read only these keys:', '您只能读取以下键：'],
-  none: ['You may not read any keys. Ask an administrator for a role.', '您无权读取任何键，请向管理员申请角色。'],
+addTexts('own.', {
+  some: ['You can read only these keys:', '您只能读取以下键：'],
+  none: ['You do not have permission to read any keys. Ask an administrator for a role.', '您无权读取任何键，请向管理员申请角色。'],
 });
-add('', {
+addTexts('', {
   cancel: ['Cancel', '取消'],
   close: ['Close', '关闭'],
   copy: ['Copy', '复制'],
   copied: ['Copied', '已复制'],
-  uncopied: ['The browser refuses to copy', '浏览器拒绝复制'],
+  uncopied: ['Could not copy to the clipboard', '无法复制到剪贴板'],
   save: ['Save', '保存'],
   delete: ['Delete', '删除'],
   search: ['Search', '搜索'],
@@ -121,7 +121,7 @@ add('', {
   more: ['Show more', '显示更多'],
   key: ['Key', '键'],
   prefix: ['Key prefix', '键前缀'],
-  nul: ['There is no command for a prefix with a NUL byte.', '前缀含 NUL 字节，无法给出命令。'],
+  nul: ['No command is available for a prefix that contains a NUL byte.', '前缀含 NUL 字节，无法给出命令。'],
   value: ['Value', '值'],
   name: ['Name', '名称'],
   lease: ['Lease', '租约'],
@@ -130,26 +130,26 @@ add('', {
   changed: ['changed', '修改'],
   deleted: ['deleted', '删除'],
 });
-add('config.', {
+addTexts('config.', {
   mismatch: ['{setting} differs between nodes: {values}. Set the same value on all nodes, and restart the changed nodes one at a time.', '各节点的 {setting} 不一致：{values}。请在所有节点上设置相同的值，并逐个重启修改过的节点。'],
   value: ['{value} on {n|node|nodes} {ids}', '节点 {ids} 为 {value}'],
   unset: ['unset', '未设置'],
 });
-add('archive.', {
+addTexts('archive.', {
   stopped: ['Continuous backup has stopped: {reason}', '持续备份已停止：{reason}'],
-  fault: ['Backup fault on node {id}: {reason}', '节点 {id} 的备份故障：{reason}'],
-  late: ['The archive is {span} behind. Newer writes would be lost with the cluster.', '归档落后 {span}。若集群丢失，其后的写入也会丢失。'],
-  unproven: ['The last test restore failed or is over two days old. Make backups yourself until one succeeds.', '上次恢复测试失败或已超过两天。测试成功之前，请自行备份。'],
+  error: ['Backup error on node {id}: {reason}', '节点 {id} 备份出错：{reason}'],
+  late: ['The archive is {span} behind. Newer writes cannot be restored if the cluster is lost.', '归档延迟 {span}。若集群数据丢失，此后的写入将无法恢复。'],
+  unverified: ['The last test restore failed or is over two days old. Take manual backups until one succeeds.', '上次恢复测试失败或已超过两天。测试成功之前，请手动备份。'],
 });
-add('error.', {
+addTexts('error.', {
   unreachable: ['No node is responding', '没有节点响应'],
-  older: ['The node runs an older release that cannot do this. Finish the upgrade.', '节点版本较旧，不支持此功能。请完成升级。'],
-  read_only: ['Writing is off', '写入已关闭'],
-  lost: ['No answer came, and the change may have been made: check first', '未收到响应，变更可能已生效，请先确认'],
+  older: ['The node runs an older version that does not support this. Finish the upgrade.', '节点版本较旧，不支持此功能。请完成升级。'],
+  read_only: ['Writes are disabled', '写入已关闭'],
+  lost: ['No response received. The change may have been applied; check before retrying.', '未收到响应，变更可能已生效，请确认后再重试'],
   unauthenticated: ['Log in first', '请先登录'],
-  wrong_password: ['Wrong user name or password', '用户名或密码错误'],
-  unconfirmed: ['Wrong user name or password, as far as this node can tell without a majority', '用户名或密码错误（此节点无法联系多数节点，仅依据自己的数据判断）'],
+  wrong_password: ['Invalid username or password', '用户名或密码错误'],
+  unconfirmed: ['Invalid username or password (checked against local data, because there is no quorum)', '用户名或密码错误（未达到法定人数，仅依据本地数据校验）'],
   permission_denied: ['You do not have permission to do this', '该用户没有此权限'],
-  unavailable: ['', '没有领导者或多数节点'],
+  unavailable: ['', '没有领导者或未达到法定人数'],
   overloaded: ['', '节点负载过高，请稍后重试'],
 });

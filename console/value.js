@@ -1,25 +1,24 @@
-// Values: how they are shown and compared, part by part as they can be large, and written so that nobody's change is
-// lost.
+// Value display, diffs and compare-and-swap writes. Values can be large, so they are rendered incrementally.
 
-import { bytesOf, call } from './api.js';
+import { fromBase64, request } from './api.js';
 import { button, count, dialog, h } from './dom.js';
-import { add, explain, t } from './i18n.js';
+import { addTexts, explain, t } from './i18n.js';
 
-// Beyond EDITS lines that differ, all between them count as changed. A message has up to FIELDS.
-const [EDITS, FIELDS] = [1_000, 20_000];
-// LONG is how much of a line stands beside a difference.
-const LONG = 400;
+// Beyond MAX_EDITS, a diff treats the whole differing range as changed. MAX_FIELDS applies per protobuf message.
+const [MAX_EDITS, MAX_FIELDS] = [1_000, 20_000];
+// Characters of a line shown on each side of a difference.
+const MAX_CONTEXT = 400;
 
-add('', {
+addTexts('', {
   text: ['text', '文本'],
   binary: ['binary', '二进制'],
 });
-add('value.', {
+addTexts('value.', {
   versions: ['Versions', '版本'],
   same: ['{n} unchanged lines', '{n} 行相同'],
   equal: ['Both versions are the same.', '两个版本相同。'],
   saved: ['Saved', '已保存'],
-  other: ['Somebody else has changed this key', '其他人已修改此键'],
+  other: ['Another client has modified this key', '其他客户端已修改此键'],
   theirs: ['Their version', '对方的版本'],
   gone: ['They deleted the key', '对方已删除此键'],
   yours: ['Your version', '您的版本'],
@@ -27,22 +26,22 @@ add('value.', {
   keep: ['Keep theirs', '保留对方的'],
   over: ['Overwrite theirs', '覆盖对方的'],
 });
-add('error.', {
-  misnamed: ['Browsers cannot ask for a key of this name; use kvorum get', '浏览器无法请求此名称的键，请使用 kvorum get'],
+addTexts('error.', {
+  misnamed: ['Browsers cannot request a key with this name; use kvorum get', '浏览器无法请求此名称的键，请使用 kvorum get'],
 });
 
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
-export const bytesIn = (text) => new TextEncoder().encode(text);
+export const encodeText = (text) => new TextEncoder().encode(text);
 
-// bytesAt gives the value of an item or a version, or null if the key was not there.
-export function bytesAt({ value, value_base64: base64 } = {}) {
-  if (value !== undefined) return bytesIn(value);
-  return base64 === undefined ? null : bytesOf(base64);
+// Returns the value of an item or version, or null if the key did not exist.
+export function valueBytes({ value, value_base64: base64 } = {}) {
+  if (value !== undefined) return encodeText(value);
+  return base64 === undefined ? null : fromBase64(base64);
 }
 
-// textIn gives bytes as text, or null if they are none: not UTF-8, or with control characters.
-export function textIn(bytes) {
+// Decodes bytes as text. Returns null for invalid UTF-8 or control characters.
+export function decodeText(bytes) {
   try {
     const text = decoder.decode(bytes);
     return /[\0-\x08\x0e-\x1f]/.test(text) ? null : text;
@@ -53,8 +52,8 @@ export function textIn(bytes) {
 
 const hex = (bytes, between = ' ') => Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join(between);
 
-// fieldsOf reads a message of protobuf as `{ number, type, value }`, or gives null if the bytes are none.
-function fieldsOf(bytes = new Uint8Array()) {
+// Parses a protobuf message into fields `{ number, type, value }`. Returns null if it is malformed.
+function parseProtobuf(bytes = new Uint8Array()) {
   const found = [];
   let at = 0;
   const varint = () => {
@@ -71,7 +70,7 @@ function fieldsOf(bytes = new Uint8Array()) {
   while (at < bytes.length) {
     const tag = Number(varint());
     const [number, type] = [Math.floor(tag / 8), tag % 8];
-    if (!number || ![0, 1, 2, 5].includes(type) || found.length > FIELDS) return null;
+    if (!number || ![0, 1, 2, 5].includes(type) || found.length > MAX_FIELDS) return null;
     let value = type === 0 && BigInt.asIntN(64, varint());
     if (type) {
       const length = type === 2 ? Number(varint()) : { 1: 8, 5: 4 }[type];
@@ -83,39 +82,39 @@ function fieldsOf(bytes = new Uint8Array()) {
   return at === bytes.length ? found : null;
 }
 
-// envelopeOf opens what Kubernetes puts around its objects, or gives null if it is something else.
-function envelopeOf(bytes) {
+// Unwraps the protobuf envelope of a Kubernetes object. Returns a falsy value for anything else.
+function parseEnvelope(bytes) {
   if (hex(bytes.subarray(0, 4)) !== '6b 38 73 00') return null;
   const part = (fields, number) => fields?.find((one) => one.number === number && one.type === 2)?.value;
-  const outer = fieldsOf(bytes.subarray(4));
-  const names = fieldsOf(part(outer, 1));
-  const [version, kind] = [1, 2].map((number) => textIn(part(names, number) ?? bytesIn('')));
-  const object = fieldsOf(part(outer, 2));
+  const outer = parseProtobuf(bytes.subarray(4));
+  const names = parseProtobuf(part(outer, 1));
+  const [version, kind] = [1, 2].map((number) => decodeText(part(names, number) ?? encodeText('')));
+  const object = parseProtobuf(part(outer, 2));
   return kind && object && { version, kind, object };
 }
 
-// formOf tells whether bytes are `JSON`, `text`, `Kubernetes` or `binary`.
-export function formOf(bytes) {
-  const text = textIn(bytes);
-  if (text === null) return envelopeOf(bytes) ? 'Kubernetes' : 'binary';
+// Returns `JSON`, `text`, `Kubernetes` or `binary`.
+export function detectFormat(bytes) {
+  const text = decodeText(bytes);
+  if (text === null) return parseEnvelope(bytes) ? 'Kubernetes' : 'binary';
   try {
     if (/^\s*[[{]/.test(text) && JSON.parse(text)) return 'JSON';
   } catch {
-    // It only begins like JSON.
+    // Not valid JSON.
   }
   return 'text';
 }
 
-// indented begins a line. Levels deeper than anybody looks share one, which would be mostly spaces.
+// Starts an indented line. Very deep levels stay on one line, or the output would be mostly spaces.
 const indented = (depth) => (depth < 50 ? `\n${'  '.repeat(depth)}` : '');
 
-// TOKEN is a string with the colon of a name, an empty list or object, a sign, or a number or word.
+// Matches a string (with the colon, if it is a name), an empty array or object, punctuation, or a literal.
 const TOKEN = /("[^"\\]*(?:\\.[^"\\]*)*")(\s*:)?|[[{]\s*[\]}]|[[\]{},]|[^\s"[\]{},:]+/g;
 
-// jsonParts sets line breaks into JSON. It reads the text itself, so that numbers of any length stay exact.
+// Pretty-prints JSON. Works on the text, so that numbers of any length stay exact.
 function* jsonParts(bytes) {
   let [depth, plain] = [0, ''];
-  for (const [token, string, isName] of textIn(bytes).matchAll(TOKEN)) {
+  for (const [token, string, isName] of decodeText(bytes).matchAll(TOKEN)) {
     if (isName || /^[-\dtfn]/.test(token)) {
       yield [plain];
       yield [string ?? token, isName ? 'b' : 'i'];
@@ -133,13 +132,13 @@ function* jsonParts(bytes) {
   yield [plain];
 }
 
-// messageParts shows a message without its schema, by which bytes may be text or a message. A message that is printable
-// begins with a line break.
+// Renders a protobuf message without its schema, guessing whether bytes are text or a nested message. A printable
+// message starts with a newline, the tag of field 1.
 function* messageParts(fields, depth) {
   for (const { number, type, value } of fields) {
     yield [`${indented(depth)}${number}:`, 'b'];
-    const text = type === 2 && textIn(value);
-    const inner = depth < 40 && (text === null || text[0] === '\n') && fieldsOf(value);
+    const text = type === 2 && decodeText(value);
+    const inner = depth < 40 && (text === null || text[0] === '\n') && parseProtobuf(value);
     if (inner) yield* messageParts(inner, depth + 1);
     else if (text === null) yield [` ${hex(value)}`, 'i'];
     else if (type !== 2) yield [` ${type ? `0x${hex(value.toReversed(), '')}` : value}`, 'i'];
@@ -148,14 +147,14 @@ function* messageParts(fields, depth) {
   }
 }
 
-// PARTS gives the parts of each form: text, and perhaps the element that it stands in.
-const PARTS = {
+// A generator for each format, which yields text and, optionally, the tag to wrap it in.
+const RENDERERS = {
   JSON: jsonParts,
   * text(bytes) {
-    yield [textIn(bytes)];
+    yield [decodeText(bytes)];
   },
   * Kubernetes(bytes) {
-    const { version, kind, object } = envelopeOf(bytes);
+    const { version, kind, object } = parseEnvelope(bytes);
     yield ['apiVersion: ', 'b'];
     yield [`${version}\n`];
     yield ['kind: ', 'b'];
@@ -172,20 +171,20 @@ const PARTS = {
   },
 };
 
-// indent gives JSON with line breaks, and other text as it is.
-export const indent = (text) => (formOf(bytesIn(text)) === 'JSON' ? linesOf(bytesIn(text), 'JSON').join('\n') : text);
+// Pretty-prints JSON, and returns other text unchanged.
+export const indent = (text) => (detectFormat(encodeText(text)) === 'JSON' ? linesOf(encodeText(text), 'JSON').join('\n') : text);
 
-function linesOf(bytes, form) {
+function linesOf(bytes, format) {
   let all = '';
-  for (const [text] of bytes ? PARTS[form](bytes) : []) all += text;
+  for (const [text] of bytes ? RENDERERS[format](bytes) : []) all += text;
   return bytes ? all.split('\n') : [];
 }
 
-// unroll puts nodes into a box until there is enough to read, and has a button for more.
-function unroll(box, nodes) {
+// Appends the first page of `nodes` to `box`, and adds a button for more.
+function paginate(box, nodes) {
   const more = button(t('more'), { onclick: next });
   function next() {
-    for (let room = 60_000; room > 0;) {
+    for (let budget = 60_000; budget > 0;) {
       const { done, value } = nodes.next();
       if (done) {
         if (document.activeElement === more) box.focus();
@@ -193,89 +192,89 @@ function unroll(box, nodes) {
         return;
       }
       box.append(value);
-      room -= 20 + (value.length ?? value.textContent.length);
+      budget -= 20 + (value.length ?? value.textContent.length);
     }
   }
-  const whole = h('div', box, more);
+  const container = h('div', box, more);
   next();
-  return whole;
+  return container;
 }
 
 function* nodesOf(parts) {
   for (const [text, tag] of parts) {
     for (let at = 0; at < text.length; at += 4_096) {
-      const piece = text.slice(at, at + 4_096);
-      yield tag ? h(tag, piece) : piece;
+      const chunk = text.slice(at, at + 4_096);
+      yield tag ? h(tag, chunk) : chunk;
     }
   }
 }
 
-export const valueView = (bytes, form) => unroll(
-  h('pre', { class: `value ${form}`, tabindex: 0, role: 'region', 'aria-label': t('value') }),
-  nodesOf(PARTS[form](bytes)));
+export const valueView = (bytes, format) => paginate(
+  h('pre', { class: `value ${format}`, tabindex: 0, role: 'region', 'aria-label': t('value') }),
+  nodesOf(RENDERERS[format](bytes)));
 
-// wayThrough finds the fewest lines to take out and put in, by Myers' algorithm, the last first, or gives null.
-function wayThrough(isEqual, width, height) {
-  // At k stands how far one comes with `k - EDITS - 1` more lines taken out than put in, and by which way.
-  const [far, ways] = [new Int32Array(2 * EDITS + 3), []];
-  for (let edits = 0; edits <= EDITS; edits += 1) {
-    const [low, high] = [EDITS + 1 - edits, EDITS + 1 + edits];
+// Finds the shortest edit script with Myers' algorithm, last edit first. Returns null beyond MAX_EDITS.
+function shortestEdit(isEqual, width, height) {
+  // Index k holds the furthest x on diagonal `k - MAX_EDITS - 1`, and the path to it.
+  const [furthest, paths] = [new Int32Array(2 * MAX_EDITS + 3), []];
+  for (let edits = 0; edits <= MAX_EDITS; edits += 1) {
+    const [low, high] = [MAX_EDITS + 1 - edits, MAX_EDITS + 1 + edits];
     for (let k = low; k <= high; k += 2) {
-      const isIn = k === low || (k !== high && far[k - 1] < far[k + 1]);
-      const from = isIn ? k + 1 : k - 1;
-      let [x, ahead] = [far[from] + !isIn, k - EDITS - 1];
-      const way = edits && { isIn, at: isIn ? x - ahead - 1 : x - 1, before: ways[from] };
+      const isInsert = k === low || (k !== high && furthest[k - 1] < furthest[k + 1]);
+      const from = isInsert ? k + 1 : k - 1;
+      let [x, ahead] = [furthest[from] + !isInsert, k - MAX_EDITS - 1];
+      const edit = edits && { isInsert, at: isInsert ? x - ahead - 1 : x - 1, before: paths[from] };
       while (x < width && x - ahead < height && isEqual(x, x - ahead)) x += 1;
-      [far[k], ways[k]] = [x, way];
-      if (x >= width && x - ahead >= height) return way;
+      [furthest[k], paths[k]] = [x, edit];
+      if (x >= width && x - ahead >= height) return edit;
     }
   }
   return null;
 }
 
-// diff gives the lines of two texts in order as blocks: `{ same }`, or `{ old, now }`.
+// Returns a line diff as blocks: `{ same }` or `{ old, now }`.
 function diff(old, now) {
   let [from, oldEnd, nowEnd] = [0, old.length, now.length];
   while (from < oldEnd && from < nowEnd && old[from] === now[from]) from += 1;
   while (from < oldEnd && from < nowEnd && old[oldEnd - 1] === now[nowEnd - 1]) [oldEnd, nowEnd] = [oldEnd - 1, nowEnd - 1];
-  const [out, put] = [new Uint8Array(old.length), new Uint8Array(now.length)];
-  let way = wayThrough((x, y) => old[from + x] === now[from + y], oldEnd - from, nowEnd - from);
-  if (way === null) [out.fill(1, from, oldEnd), put.fill(1, from, nowEnd)];
-  for (; way; way = way.before) (way.isIn ? put : out)[from + way.at] = 1;
+  const [deleted, inserted] = [new Uint8Array(old.length), new Uint8Array(now.length)];
+  let edit = shortestEdit((x, y) => old[from + x] === now[from + y], oldEnd - from, nowEnd - from);
+  if (edit === null) [deleted.fill(1, from, oldEnd), inserted.fill(1, from, nowEnd)];
+  for (; edit; edit = edit.before) (edit.isInsert ? inserted : deleted)[from + edit.at] = 1;
 
   const blocks = [];
   for (let [x, y] = [0, 0]; x < old.length || y < now.length;) {
     const [a, b] = [x, y];
-    while (out[x]) x += 1;
-    while (put[y]) y += 1;
+    while (deleted[x]) x += 1;
+    while (inserted[y]) y += 1;
     if (x > a || y > b) blocks.push({ old: old.slice(a, x), now: now.slice(b, y) });
     const c = x;
-    while (x < old.length && !out[x] && !put[y]) [x, y] = [x + 1, y + 1];
+    while (x < old.length && !deleted[x] && !inserted[y]) [x, y] = [x + 1, y + 1];
     if (x > c) blocks.push({ same: old.slice(c, x) });
   }
   return blocks;
 }
 
-const start = (text) => (text.length > LONG ? `${text.slice(0, LONG)}…` : text);
-const end = (text) => (text.length > LONG ? `…${text.slice(-LONG)}` : text);
+const start = (text) => (text.length > MAX_CONTEXT ? `${text.slice(0, MAX_CONTEXT)}…` : text);
+const end = (text) => (text.length > MAX_CONTEXT ? `…${text.slice(-MAX_CONTEXT)}` : text);
 
-const isInWord = (letter) => /\w/.test(letter);
+const isWordChar = (char) => /\w/.test(char);
 
-// lineOf marks in a line the words in which it differs from the other one, if there is one.
+// Renders a line, highlighting the words that differ from `other`, if given.
 function lineOf(tag, line, other) {
   if (other === undefined) return h(tag, start(line));
-  const most = Math.min(line.length, other.length);
+  const limit = Math.min(line.length, other.length);
   let [from, to] = [0, 0];
-  while (from < most && line[from] === other[from]) from += 1;
-  while (from > 0 && isInWord(line[from - 1])) from -= 1;
-  while (to < most - from && line.at(-1 - to) === other.at(-1 - to)) to += 1;
-  while (to > 0 && isInWord(line.at(-to))) to -= 1;
+  while (from < limit && line[from] === other[from]) from += 1;
+  while (from > 0 && isWordChar(line[from - 1])) from -= 1;
+  while (to < limit - from && line.at(-1 - to) === other.at(-1 - to)) to += 1;
+  while (to > 0 && isWordChar(line.at(-to))) to -= 1;
   const till = line.length - to;
   return h(tag, end(line.slice(0, from)), h('mark', start(line.slice(from, till))), start(line.slice(till)));
 }
 
 function* rowsOf(blocks) {
-  const row = (old, now, given) => h('div.pair', h('pre', old), h('pre', given, now));
+  const row = (old, now, props) => h('div.pair', h('pre', old), h('pre', props, now));
   const same = (lines) => {
     const text = lines.map(start).join('\n');
     return row(text, text, { class: 'twin', 'aria-hidden': true });
@@ -300,62 +299,62 @@ function* rowsOf(blocks) {
   }
 }
 
-// compare shows two values side by side, each with its title. A value that is null is of no key.
+// Renders a side-by-side diff of two titled values. A null value is an absent key.
 export function compare([oldTitle, old], [nowTitle, now]) {
-  const forms = new Set([old, now].filter(Boolean).map(formOf));
-  const plain = forms.has('binary') || forms.has('Kubernetes') ? 'binary' : 'text';
+  const formats = new Set([old, now].filter(Boolean).map(detectFormat));
+  const plain = formats.has('binary') || formats.has('Kubernetes') ? 'binary' : 'text';
   let rows = h('p', t('value.equal'));
-  // Two values can differ in what their common form does not show, such as spaces.
-  for (const form of forms.size === 1 ? [...forms, plain] : [plain]) {
-    const blocks = diff(linesOf(old, form), linesOf(now, form));
+  // Fall back to the plain format: pretty-printing can hide differences, such as whitespace.
+  for (const format of formats.size === 1 ? [...formats, plain] : [plain]) {
+    const blocks = diff(linesOf(old, format), linesOf(now, format));
     if (!blocks.some((block) => block.old)) continue;
-    rows = unroll(h('div', { tabindex: -1 }), rowsOf(blocks));
+    rows = paginate(h('div', { tabindex: -1 }), rowsOf(blocks));
     break;
   }
   return h('div.diff', h('div.pair', h('div', oldTitle), h('div', nowTitle)), rows);
 }
 
-// Keys.
+// Reading and writing keys.
 
-// ask calls `/v1/kv` or `/v1/history` for a key. Browsers cut the names `.` and `..` out of paths.
-export const ask = (method, place, name, query, options) =>
+// Requests `/v1/kv` or `/v1/history` for a key. Browsers strip the segments `.` and `..` from paths.
+export const keyRequest = (method, endpoint, name, query, options) =>
   (/^\.\.?$/.test(name) ? { error: { code: 'misnamed', message: t('error.misnamed') } }
-    : call(method, `/v1/${place}/${name}?${query}`, options));
+    : request(method, `/v1/${endpoint}/${name}?${query}`, options));
 
-// readKey gives `{ bytes, revision, created, version, lease }`, with null and 0 if there is no key, or `{ error }`.
+// Returns `{ bytes, revision, created, version, lease }` (null and 0 for an absent key), or `{ error }`.
 export async function readKey(name, signal) {
-  const { data, error, headers } = await ask('GET', 'kv', name, '', { as: 'bytes', signal });
+  const { data, error, headers } = await keyRequest('GET', 'kv', name, '', { as: 'bytes', signal });
   // A proxy's 404 may have the same code, but not the revision at which the key is absent.
   if (error) return error.code === 'not_found' && headers.has('X-Kvorum-Revision') ? { bytes: null, revision: 0 } : { error };
-  const told = (header) => headers.get(`X-Kvorum-${header}`);
+  const header = (name) => headers.get(`X-Kvorum-${name}`);
   return {
     bytes: data, revision: headers.get('ETag').match(/\d+/)[0],
-    created: told('Create-Revision'), version: told('Version'), lease: told('Lease'),
+    created: header('Create-Revision'), version: header('Version'), lease: header('Lease'),
   };
 }
 
-// choose asks which of two changes is to stay.
-function choose(theirs, bytes) {
-  const answer = (words, choice, kind) => button(t(`value.${words}`), { class: kind, onclick: () => node.close(choice) });
+// Asks the user which of two conflicting values to keep.
+function resolveConflict(theirs, bytes) {
+  const choiceButton = (label, choice, kind) => button(t(`value.${label}`), { class: kind, onclick: () => node.close(choice) });
   const node = dialog(t('value.other'),
     compare([t(theirs ? 'value.theirs' : 'value.gone'), theirs], [t('value.yours'), bytes]),
-    h('div.actions', answer('back', ''), answer('keep', 'theirs', 'main'), answer('over', 'yours', 'bad')));
+    h('div.actions', choiceButton('back', ''), choiceButton('keep', 'theirs', 'main'), choiceButton('over', 'yours', 'bad')));
   return node.closed;
 }
 
-// put writes a value if the key is still at the revision that is known, and else has somebody choose. It gives
-// `{ stays }`, which is `yours`, `theirs`, or '' to go on editing, or `{ wrong }`, the words for an error.
-export async function put(name, bytes, known) {
+// Writes a value if the key is still at the expected revision, or else lets the user resolve the conflict. Returns `{
+// winner }` (`yours`, `theirs`, or '' to continue editing), or `{ errorText }`.
+export async function put(name, bytes, expected) {
   for (;;) {
-    const { revision, lease } = known;
-    // A key that is written without its lease would lose it.
-    const { ok, error } = await ask('PUT', 'kv', name, lease ? `lease=${lease}` : '', {
+    const { revision, lease } = expected;
+    // A put without the lease would detach the key from it.
+    const { ok, error } = await keyRequest('PUT', 'kv', name, lease ? `lease=${lease}` : '', {
       body: bytes, headers: revision ? { 'If-Match': `"${revision}"` } : { 'If-None-Match': '*' },
     });
-    if (ok) return { stays: 'yours' };
-    if (error.code === 'condition_failed') known = await readKey(name);
-    if (error.code !== 'condition_failed' || known.error) return { wrong: explain(known.error ?? error) };
-    const stays = await choose(known.bytes, bytes);
-    if (stays !== 'yours') return { stays };
+    if (ok) return { winner: 'yours' };
+    if (error.code === 'condition_failed') expected = await readKey(name);
+    if (error.code !== 'condition_failed' || expected.error) return { errorText: explain(expected.error ?? error) };
+    const winner = await resolveConflict(expected.bytes, bytes);
+    if (winner !== 'yours') return { winner };
   }
 }

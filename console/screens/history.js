@@ -1,116 +1,116 @@
-// A key's versions, two side by side. Either can be put back if the key is unchanged. Without a key: `undo.js`.
+// History screen: a diff of two versions of a key, with compare-and-swap restore. Without a key, see `undo.js`.
 
-import { changes, get, nameOf, session, shown } from '../api.js';
-import { button, field, h, head, input, link, sure, time, toast, update } from '../dom.js';
+import { displayKey, get, nameOf, session, sessionEvents } from '../api.js';
+import { button, confirmDialog, field, h, header, input, link, time, toast, update } from '../dom.js';
 import { overview } from '../undo.js';
-import { ask, bytesAt, compare, put } from '../value.js';
-import { add, explain, t } from '../i18n.js';
+import { compare, keyRequest, put, valueBytes } from '../value.js';
+import { addTexts, explain, t } from '../i18n.js';
 
-add('past.', {
+addTexts('history.', {
   with: ['Compare with', '对比版本'],
   nothing: ['No earlier version', '没有更早的版本'],
   key: ['Look up a key', '查找键'],
   none: ['This key has no history.', '该键没有历史。'],
   undo: ['Restore this version', '恢复此版本'],
   restore: ['Restore', '恢复'],
-  leased: ['This key had a lease and may be a lock that was released. If you restore it, the program that owns the lease holds the lock again, or waits for it.', '该键曾带有租约，可能是已释放的锁。恢复后，租约所属的程序将再次持有或等待该锁。'],
-  ended: ['The lease of this key has ended. The key comes back without one and never expires; if it is a lock, no program can take that lock.', '该键的租约已结束。恢复后不带租约，不会过期；如果它是锁，任何程序都无法再获得该锁。'],
+  leased: ['This key had a lease and may be a lock that was released. If you restore it, the client that owns the lease holds the lock again, or waits for it.', '该键曾带有租约，可能是已释放的锁。恢复后，租约所属的客户端将再次持有或等待该锁。'],
+  ended: ['The lease of this key has expired. The key will be restored without a lease and never expire; if it is a lock, no client can acquire it.', '该键的租约已过期。恢复后不带租约，永不过期；如果它是锁，任何客户端都无法再获取该锁。'],
 });
 
 const titleOf = ({ revision, type, version, time_ms: ms }) =>
   `${t('revision', { revision })} · ${t(type === 'delete' ? 'deleted' : version === 1 ? 'created' : 'changed')}${ms ? ` · ${time(ms)}` : ''}`;
 
-export function show(place, { root, title, signal, keys }) {
-  // The listed versions, newest first, the two that are compared, and their values.
-  let [name, versions, now, old, held] = [];
+export function show(route, { root, title, signal, keys }) {
+  // The listed versions (newest first), the two being compared, and their values.
+  let [name, versions, now, old, cache] = [];
   const search = input({ type: 'search', onchange: () => location.assign(link('history', nameOf(search.value))) });
-  // Ends the work for an address once there is another.
-  let over = new AbortController();
-  const [list, both] = [h('div'), h('div')];
-  root.append(head(t('place.history')), field(t('past.key'), search), list, both);
+  // Aborted on navigation.
+  let controller = new AbortController();
+  const [list, diffView] = [h('div'), h('div')];
+  root.append(header(t('screen.history')), field(t('history.key'), search), list, diffView);
 
   async function read(query) {
-    const { data, error } = await ask('GET', 'history', name, query, { signal });
-    if (error && !signal.aborted) update(both, h('p.wrong', { role: 'alert' }, explain(error)));
+    const { data, error } = await keyRequest('GET', 'history', name, query, { signal });
+    if (error && !signal.aborted) update(diffView, h('p.error', { role: 'alert' }, explain(error)));
     return data;
   }
 
-  // load reads the versions before a revision, or all anew.
+  // Loads the versions before a revision, or reloads from the newest.
   async function load(before) {
-    const asked = name;
+    const requested = name;
     const data = await read(`keys_only=true${before ? `&before=${before}` : ''}`);
-    if (!data || asked !== name) return;
+    if (!data || requested !== name) return;
     versions = before ? [...versions, ...data.versions] : data.versions;
-    versions.goOn = data.more;
+    versions.hasMore = data.more;
     if (before) draw();
-    else if (versions.length) choose(versions[0]);
-    else update(both, h('p', t('past.none')));
+    else if (versions.length) select(versions[0]);
+    else update(diffView, h('p', t('history.none')));
   }
 
   function draw() {
-    const pick = (words, size, chosen, act, ...others) => field(words, h('select', {
-      size, onchange: ({ target }) => act(versions[target.selectedIndex] ?? null),
-    }, versions.map((version) => h('option', { selected: version === chosen }, titleOf(version))), others));
-    // Each stands above its side of the comparison.
+    const pick = (label, size, selected, onSelect, ...others) => field(label, h('select', {
+      size, onchange: ({ target }) => onSelect(versions[target.selectedIndex] ?? null),
+    }, versions.map((version) => h('option', { selected: version === selected }, titleOf(version))), others));
+    // Each selector sits above its side of the diff.
     update(list, h('div.pair',
-      pick(t('past.with'), null, old, (version) => choose(now, version), h('option', { selected: !old }, t('past.nothing'))),
-      h('div', pick(t('value.versions'), Math.max(2, Math.min(8, versions.length)), now, (version) => choose(version)),
-        versions.goOn && button(t('more'), { onclick: () => load(versions.at(-1).revision) }))));
+      pick(t('history.with'), null, old, (version) => select(now, version), h('option', { selected: !old }, t('history.nothing'))),
+      h('div', pick(t('value.versions'), Math.max(2, Math.min(8, versions.length)), now, (version) => select(version)),
+        versions.hasMore && button(t('more'), { onclick: () => load(versions.at(-1).revision) }))));
   }
 
-  // choose compares a version with the one before it, or with another.
-  async function choose(version, other) {
-    if (other === undefined && versions.goOn && version === versions.at(-1)) await load(version.revision);
+  // Compares a version with `other`, or by default with its predecessor.
+  async function select(version, other) {
+    if (other === undefined && versions.hasMore && version === versions.at(-1)) await load(version.revision);
     [now, old] = [version, other === undefined ? versions[versions.indexOf(version) + 1] : other];
-    const chosen = [old, now];
+    const selected = [old, now];
     draw();
-    // Its buttons restore the versions chosen before.
-    both.querySelector('.diff')?.setAttribute('inert', '');
-    // The last version up to a revision is that of this revision, also if it is compacted since.
-    const values = await Promise.all(chosen.map(async (one) =>
-      one && (held.get(one) ?? (await read(`limit=1&before=${one.revision + 1}`))?.versions[0])));
-    if (chosen[0] !== old || chosen[1] !== now || chosen.some((one, at) => one && !values[at])) return;
-    held = new Map(chosen.map((one, at) => [one, values[at]]));
-    compareBoth();
+    // Disable the old diff, whose buttons would restore the previously selected versions.
+    diffView.querySelector('.diff')?.setAttribute('inert', '');
+    // The newest version up to a revision is the one at that revision, even after a compaction.
+    const values = await Promise.all(selected.map(async (one) =>
+      one && (cache.get(one) ?? (await read(`limit=1&before=${one.revision + 1}`))?.versions[0])));
+    if (selected[0] !== old || selected[1] !== now || selected.some((one, at) => one && !values[at])) return;
+    cache = new Map(selected.map((one, at) => [one, values[at]]));
+    renderDiff();
   }
 
-  function compareBoth() {
-    if (!held.has(now)) return;
-    // Its parts come later and must not mix with another's.
-    both.replaceChildren(compare(...[old, now].map((version) => {
-      const bytes = bytesAt(held.get(version) || undefined);
+  function renderDiff() {
+    if (!cache.has(now)) return;
+    // Replace instead of patching: a diff renders incrementally, and must not mix with the previous one.
+    diffView.replaceChildren(compare(...[old, now].map((version) => {
+      const bytes = valueBytes(cache.get(version) || undefined);
       return [session.writing && bytes && version !== versions[0]
-        && button(t('past.undo'), { onclick: () => undo(version, bytes) }), bytes];
+        && button(t('history.undo'), { onclick: () => restore(version, bytes) }), bytes];
     })));
   }
 
-  async function undo({ lease }, bytes) {
+  async function restore({ lease }, bytes) {
     const [key, [newest]] = [name, versions];
-    const known = newest.type === 'put' ? newest : { revision: 0, lease };
-    if (known !== newest && lease) {
-      const isEnded = (await get(`/v1/leases/${lease}`)).error?.code === 'lease_not_found';
-      if (!(await sure(t('past.undo'), t(isEnded ? 'past.ended' : 'past.leased'), t('past.restore'), 'bad'))) return;
-      if (isEnded) known.lease = null;
+    const expected = newest.type === 'put' ? newest : { revision: 0, lease };
+    if (expected !== newest && lease) {
+      const isExpired = (await get(`/v1/leases/${lease}`)).error?.code === 'lease_not_found';
+      if (!(await confirmDialog(t('history.undo'), t(isExpired ? 'history.ended' : 'history.leased'), t('history.restore'), 'bad'))) return;
+      if (isExpired) expected.lease = null;
     }
-    const { stays, wrong } = await put(key, bytes, known);
-    if (wrong) toast(wrong, 'bad');
-    else if (stays === 'yours') toast(t('value.saved'), 'ok');
-    if (stays) load();
+    const { winner, errorText } = await put(key, bytes, expected);
+    if (errorText) toast(errorText, 'bad');
+    else if (winner === 'yours') toast(t('value.saved'), 'ok');
+    if (winner) load();
   }
 
-  function move(next) {
-    over.abort();
-    [place, over] = [next, new AbortController()];
-    [name, versions, now, old, held] = [next.rest, [], null, null, new Map()];
-    search.value = shown(name);
-    title(shown(name) || t('place.history'));
+  function navigate(next) {
+    controller.abort();
+    [route, controller] = [next, new AbortController()];
+    [name, versions, now, old, cache] = [next.rest, [], null, null, new Map()];
+    search.value = displayKey(name);
+    title(displayKey(name) || t('screen.history'));
     update(list);
-    both.replaceChildren(...(name ? [] : overview(next, AbortSignal.any([signal, over.signal]), () => move(place))));
+    diffView.replaceChildren(...(name ? [] : overview(next, AbortSignal.any([signal, controller.signal]), () => navigate(route))));
     if (name) load();
   }
 
-  changes.addEventListener('session', compareBoth, { signal });
-  keys.r = [t('reload'), () => (name ? load() : move(place))];
-  move(place);
-  return { move };
+  sessionEvents.addEventListener('session', renderDiff, { signal });
+  keys.r = [t('reload'), () => (name ? load() : navigate(route))];
+  navigate(route);
+  return { navigate };
 }

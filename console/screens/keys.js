@@ -1,66 +1,65 @@
-// A tree of keys by `/`, which is read part by part, and the key that is chosen. The API knows no levels, so a folder is
-// passed over by reading on behind it, however many keys it has. Keys are strings with a letter for each byte here.
+// Keys screen: a lazily loaded tree of keys split at `/`, and the selected key. The API has no hierarchy, so a
+// directory is skipped by resuming the scan at its prefix end, whatever its size. Keys here are binary strings.
 
-import { behind, call, changes, get, keyOf, nameIn, nameOf, readable, session, shown } from '../api.js';
-import { button, code, copy, dialog, empty, field, form, h, head, icon, input, link, offers, size, sure, time, toast, update } from '../dom.js';
-import { bytesIn, formOf, indent, put, readKey, textIn, valueView } from '../value.js';
-import { add, explain, t } from '../i18n.js';
+import { decodeKey, displayKey, encodeKey, get, nameOf, prefixEnd, readableRanges, request, session, sessionEvents } from '../api.js';
+import { button, code, confirmDialog, copy, dialog, empty, field, form, h, header, icon, input, link, rangeLinks, size, time, toast, update } from '../dom.js';
+import { decodeText, detectFormat, encodeText, indent, put, readKey, valueView } from '../value.js';
+import { addTexts, explain, t } from '../i18n.js';
 
-// STEP entries of a level are read at a time, by calls for up to MOST keys. SPARE rows stand beyond what is seen.
-const [STEP, MOST, SPARE] = [50, 1_000, 12];
+// Entries loaded per level at a time, keys per request, and rows rendered beyond the viewport.
+const [PAGE_ENTRIES, MAX_LIMIT, OVERSCAN] = [50, 1_000, 12];
 
-add('key.', {
-  none: ['No keys begin with this.', '没有以此开头的键。'],
+addTexts('key.', {
+  none: ['No keys match this prefix.', '没有匹配此前缀的键。'],
   gone: ['Recently deleted', '最近删除'],
   empty: ['No keys yet', '还没有键'],
-  first: ['Write the first one with:', '用此命令写入第一个键：'],
+  first: ['Create the first one with:', '用此命令写入第一个键：'],
   path: ['Path', '路径'],
-  absent: ['This key does not exist. If it once did, its history shows what it held.', '该键不存在。若曾存在，可在历史中查看其内容。'],
+  absent: ['This key does not exist. If it was deleted, its history shows the earlier values.', '该键不存在。若曾存在，可在历史中查看其内容。'],
   new: ['New key', '新建键'],
   edit: ['Edit', '编辑'],
   file: ['Or load the value from a file', '或从文件读取值'],
   indent: ['Indent JSON', '缩进 JSON'],
   copy: ['Copy value', '复制值'],
   download: ['Download', '下载'],
-  sure: ['Delete {key}? It can be restored for as long as its history is kept.', '删除 {key}？在历史保留期间可以恢复。'],
+  sure: ['Delete {key}? It can be restored until its history is compacted.', '删除 {key}？在历史保留期间可以恢复。'],
 });
 
-const wordsOf = (key) => shown(nameIn(key));
+const labelOf = (key) => displayKey(encodeKey(key));
 
-const folderOf = (key) => key.slice(0, key.lastIndexOf('/') + 1);
+const dirOf = (key) => key.slice(0, key.lastIndexOf('/') + 1);
 
-const folderLink = (name) => link('keys', '', `prefix=${name}`);
+const dirLink = (name) => link('keys', '', `prefix=${name}`);
 
-// Levels.
+// Tree levels.
 
-// levelOf is what lies directly in the folder of all keys that begin with `start` and are within `bounds`: nothing is read
-// yet.
+// Returns an unloaded tree level for the keys that start with `start` and lie within `bounds`.
 function levelOf(start, bounds = {}, depth = 0) {
-  const [next, end] = [[start, bounds.start ?? ''].sort()[1], [behind(start), bounds.end].filter(Boolean).sort()[0] ?? ''];
-  const level = { folder: folderOf(start), next, end, bounds, depth, entries: [], limit: 100 };
-  level.rest = { kind: 'rest', path: level.folder, level };
+  const [next, end] = [[start, bounds.start ?? ''].sort()[1], [prefixEnd(start), bounds.end].filter(Boolean).sort()[0] ?? ''];
+  const level = { dir: dirOf(start), next, end, bounds, depth, entries: [], limit: 100 };
+  level.rest = { kind: 'rest', path: level.dir, level };
   return level;
 }
 
-// take adds a page of keys to a level, and finds out where the next one begins.
-function take(level, { items, more }) {
-  const { entries, folder, limit } = level;
+// Adds a page of keys to a level, and determines where the next page starts.
+function addPage(level, { items, more }) {
+  const { entries, dir, limit } = level;
   const before = entries.length;
   for (const item of items) {
-    const key = keyOf(nameOf(item));
-    const cut = key.indexOf('/', folder.length) + 1;
+    const key = decodeKey(nameOf(item));
+    const cut = key.indexOf('/', dir.length) + 1;
     const path = cut ? key.slice(0, cut) : key;
-    if (entries.at(-1)?.path !== path) entries.push({ kind: cut ? 'folder' : 'key', path, level });
+    if (entries.at(-1)?.path !== path) entries.push({ kind: cut ? 'dir' : 'key', path, level });
   }
   const last = entries.at(-1);
-  // A key is asked for again, as the next one may be too long to be named.
-  if (more) level.next = last.kind === 'key' ? last.path : behind(last.path);
+  // Resume at the last key itself, because its successor may exceed the key size limit.
+  if (more) level.next = last.kind === 'key' ? last.path : prefixEnd(last.path);
   level.isDone = !more || (level.end !== '' && level.next >= level.end);
-  // Folders that fill pages are passed over by small ones.
-  level.limit = entries.length > before + 1 ? Math.min(MOST, 4 * limit) : Math.max(10, limit >> 2);
+  // Use small pages while single directories fill them.
+  level.limit = entries.length > before + 1 ? Math.min(MAX_LIMIT, 4 * limit) : Math.max(10, limit >> 2);
 }
 
-// rowsOf lists the entries of open folders, and for each level that goes on a row that reads it.
+// Flattens the expanded directories into rows, with a loading row for each incomplete level.
 function rowsOf({ entries, isDone, error, rest }, rows = []) {
   for (const [at, entry] of entries.entries()) {
     entry.at = at;
@@ -76,118 +75,118 @@ function rowsOf({ entries, isDone, error, rest }, rows = []) {
 
 function download(key, bytes) {
   const href = URL.createObjectURL(new Blob([bytes]));
-  h('a', { href, download: wordsOf(key.slice(folderOf(key).length)) || 'value' }).click();
+  h('a', { href, download: labelOf(key.slice(dirOf(key).length)) || 'value' }).click();
   setTimeout(() => URL.revokeObjectURL(href), 60_000);
 }
 
-export function show(place, { root, title, signal, keys }) {
-  // The tree has the keys that begin with `begun`; `active` is the row that the keyboard is at.
-  let [top, begun, rows, active] = [levelOf(''), '', []];
-  // The level that could not be read, and the ranges of a user who may not read everything.
-  let [failed, own] = [];
-  // The key that is chosen, what the last one that was read holds, when that was written, and its view.
-  let [chosen, found, since, view] = ['', { key: '' }];
+export function show(route, { root, title, signal, keys }) {
+  // The tree shows the keys that start with `treePrefix`; `active` is the row with the keyboard focus.
+  let [top, treePrefix, rows, active] = [levelOf(''), '', []];
+  // The level that failed to load, and the readable ranges of a restricted user.
+  let [failed, ranges] = [];
+  // The selected key, the last loaded key with its value, its modification time, and its view.
+  let [selected, found, modifiedAt, view] = ['', { key: '' }];
 
   const search = input({ type: 'search' });
-  const tree = h('ul.tree', { role: 'tree', tabindex: 0, 'aria-label': t('place.keys') });
+  const tree = h('ul.tree', { role: 'tree', tabindex: 0, 'aria-label': t('screen.keys') });
   const path = h('nav.path', { 'aria-label': t('key.path') });
-  const [begin, none] = [h('div'), h('div', { role: 'status' })];
+  const [heading, none] = [h('div'), h('div', { role: 'status' })];
   const detail = h('section');
-  root.append(begin, h('div.split', h('div', field(t('prefix'), search), path, tree, none), detail));
+  root.append(heading, h('div.split', h('div', field(t('prefix'), search), path, tree, none), detail));
 
-  // The tree. Only rows that are seen are in the page.
+  // The tree is virtualized: only visible rows are in the DOM.
 
   async function extend(level) {
     if (level.isBusy || level.isDone || level.error) return;
-    const [whole, enough] = [top, level.entries.length + STEP];
+    const [treeRoot, enough] = [top, level.entries.length + PAGE_ENTRIES];
     level.isBusy = true;
     while (!level.isDone && !level.error && level.entries.length < enough) {
-      const limit = level.limit < MOST ? `&limit=${level.limit}` : '';
-      const { data, error } = await get(`/v1/kv?keys_only=true&start=${nameIn(level.next)}&end=${nameIn(level.end)}${limit}`, { signal });
-      if (signal.aborted || top !== whole) return;
+      const limit = level.limit < MAX_LIMIT ? `&limit=${level.limit}` : '';
+      const { data, error } = await get(`/v1/kv?keys_only=true&start=${encodeKey(level.next)}&end=${encodeKey(level.end)}${limit}`, { signal });
+      if (signal.aborted || top !== treeRoot) return;
       if (error) [level.error, failed] = [error, level];
-      else take(level, data);
-      if (error?.code === 'permission_denied') own = await readable(signal);
-      list();
+      else addPage(level, data);
+      if (error?.code === 'permission_denied') ranges = await readableRanges(signal);
+      renderTree();
     }
     level.isBusy = false;
-    // A folder that is alone is opened.
+    // Expand a directory that is the only entry.
     const [only, other] = level.entries;
-    if (level.isDone && only?.kind === 'folder' && !other && !only.below && level.depth < 8) turn(only);
+    if (level.isDone && only?.kind === 'dir' && !other && !only.below && level.depth < 8) toggle(only);
     else draw();
   }
 
-  function turn(entry) {
+  function toggle(entry) {
     entry.isOpen = !entry.isOpen;
     entry.below ??= levelOf(entry.path, entry.level.bounds, entry.level.depth + 1);
-    list();
+    renderTree();
   }
 
-  function act(entry) {
+  function activate(entry) {
     active = entry;
-    if (entry.kind === 'folder') turn(entry);
-    else if (entry.kind === 'key') location.assign(link('keys', nameIn(entry.path)));
+    if (entry.kind === 'dir') toggle(entry);
+    else if (entry.kind === 'key') location.assign(link('keys', encodeKey(entry.path)));
     draw();
   }
 
   function row(entry, at) {
-    const { kind, path, isOpen, level: { entries, folder, depth, isDone } } = entry;
-    // A key that ends with a slash lies in the folder of its own name.
-    const words = kind === 'rest' ? t('loading') : wordsOf(path.slice(folder.length) || path);
+    const { kind, path, isOpen, level: { entries, dir, depth, isDone } } = entry;
+    // A key that ends with a slash is listed inside the directory of the same name.
+    const label = kind === 'rest' ? t('loading') : labelOf(path.slice(dir.length) || path);
     return h('li', {
-      key: `${kind} ${path}`, id: `row-${at}`, role: 'treeitem', title: words, class: entry === active && 'at',
+      key: `${kind} ${path}`, id: `row-${at}`, role: 'treeitem', title: label, class: entry === active && 'at',
       'aria-level': depth + 1, 'aria-setsize': isDone ? entries.length : -1, 'aria-posinset': entry.at + 1,
-      'aria-expanded': kind === 'folder' ? Boolean(isOpen) : null, 'aria-selected': kind === 'key' && path === chosen,
-      style: { '--depth': depth }, onclick: () => act(entry),
-    }, icon(kind === 'folder' ? 'twist' : ''), h('span', words));
+      'aria-expanded': kind === 'dir' ? Boolean(isOpen) : null, 'aria-selected': kind === 'key' && path === selected,
+      style: { '--depth': depth }, onclick: () => activate(entry),
+    }, icon(kind === 'dir' ? 'twist' : ''), h('span', label));
   }
 
   const heightOf = () => tree.querySelector('[role=treeitem]')?.offsetHeight || 32;
 
   function draw() {
     const height = heightOf();
-    const first = Math.max(0, Math.floor(tree.scrollTop / height) - SPARE);
-    const seen = rows.slice(first, first + Math.ceil(innerHeight / height) + 2 * SPARE);
-    const space = (key, many) => h('li', { key, role: 'none', style: { 'min-height': `${many * height}px` } });
-    update(tree, space('above', first), seen.map((entry, at) => row(entry, first + at)),
-      space('below', rows.length - first - seen.length));
-    tree.setAttribute('aria-activedescendant', seen.includes(active) ? `row-${rows.indexOf(active)}` : '');
-    for (const { kind, level } of seen) if (kind === 'rest') extend(level);
+    const first = Math.max(0, Math.floor(tree.scrollTop / height) - OVERSCAN);
+    const visible = rows.slice(first, first + Math.ceil(innerHeight / height) + 2 * OVERSCAN);
+    const spacer = (key, length) => h('li', { key, role: 'none', style: { 'min-height': `${length * height}px` } });
+    update(tree, spacer('above', first), visible.map((entry, at) => row(entry, first + at)),
+      spacer('below', rows.length - first - visible.length));
+    tree.setAttribute('aria-activedescendant', visible.includes(active) ? `row-${rows.indexOf(active)}` : '');
+    for (const { kind, level } of visible) if (kind === 'rest') extend(level);
   }
 
-  function list() {
+  function renderTree() {
     const at = rows.indexOf(active);
     rows = rowsOf(top);
-    // Entries come in the place of the row that read them.
+    // Loaded entries replace their loading row.
     if (active?.kind === 'rest' || !rows.includes(active)) active = rows[Math.max(0, Math.min(at, rows.length - 1))];
     tree.hidden = !rows.length;
-    update(none, failed ? failure() : !rows.length && (begun || top.bounds.start
+    update(none, failed ? failure() : !rows.length && (treePrefix || top.bounds.start
       ? h('p', t('key.none'), ' ', h('a', { href: link('history') }, t('key.gone')))
       : empty(t('key.empty'), t('key.first'), code('kvorum put greeting hello'))));
     draw();
   }
 
   function failure() {
-    if (failed.error.code === 'permission_denied' && own) return offers(own, folderLink);
-    return [h('p.wrong', explain(failed.error)), button(t('reload'), { onclick: keys.r[1] })];
+    if (failed.error.code === 'permission_denied' && ranges) return rangeLinks(ranges, dirLink);
+    return [h('p.error', explain(failed.error)), button(t('reload'), { onclick: keys.r[1] })];
   }
 
-  // seek makes a tree of all keys that begin with `start`, below the path that leads back up.
-  function seek(start, bounds) {
-    [top, begun, failed] = [levelOf(start, bounds), start, null];
-    const folders = folderOf(start).match(/[^/]*\//g) ?? [];
-    // A link to the address that the page has already would do nothing.
-    const step = (words, to) => h('a', { href: folderLink(nameIn(to)), onclick: () => go('', to) }, words);
+  // Shows the tree of keys that start with `start`, with breadcrumbs.
+  function loadTree(start, bounds) {
+    [top, treePrefix, failed] = [levelOf(start, bounds), start, null];
+    const dirs = dirOf(start).match(/[^/]*\//g) ?? [];
+    // A link to the current URL fires no `hashchange`, hence `onclick`.
+    const step = (label, to) => h('a', { href: dirLink(encodeKey(to)), onclick: () => go('', to) }, label);
     update(path, (start || bounds?.start) && [step(t('all'), ''),
-      folders.map((folder, at) => step(wordsOf(folder), folders.slice(0, at + 1).join('')))]);
+      dirs.map((dir, at) => step(labelOf(dir), dirs.slice(0, at + 1).join('')))]);
     tree.scrollTop = 0;
-    list();
+    renderTree();
   }
 
-  let typing = 0;
+  let debounce = 0;
   search.oninput = () => {
-    clearTimeout(typing);
-    typing = setTimeout(() => seek(keyOf(nameOf(search.value))), 150);
+    clearTimeout(debounce);
+    debounce = setTimeout(() => loadTree(decodeKey(nameOf(search.value))), 150);
   };
 
   tree.onscroll = draw;
@@ -196,96 +195,96 @@ export function show(place, { root, title, signal, keys }) {
     const { kind, isOpen, level } = active;
     const at = rows.indexOf(active);
     const to = (next) => () => {
-      const [height, place] = [heightOf(), Math.max(0, Math.min(rows.length - 1, next))];
-      active = rows[place];
-      tree.scrollTop = Math.min(place * height, Math.max(tree.scrollTop, (place + 1) * height - tree.clientHeight));
+      const [height, index] = [heightOf(), Math.max(0, Math.min(rows.length - 1, next))];
+      active = rows[index];
+      tree.scrollTop = Math.min(index * height, Math.max(tree.scrollTop, (index + 1) * height - tree.clientHeight));
       draw();
     };
-    const doing = {
+    const action = {
       ArrowDown: to(at + 1),
       ArrowUp: to(at - 1),
       Home: to(0),
       End: to(rows.length - 1),
-      ArrowRight: isOpen ? to(at + 1) : kind === 'folder' && (() => turn(active)),
-      ArrowLeft: isOpen ? () => turn(active) : level.depth > 0 && to(rows.findIndex(({ below }) => below === level)),
-      Enter: () => act(active),
-      ' ': () => act(active),
+      ArrowRight: isOpen ? to(at + 1) : kind === 'dir' && (() => toggle(active)),
+      ArrowLeft: isOpen ? () => toggle(active) : level.depth > 0 && to(rows.findIndex(({ below }) => below === level)),
+      Enter: () => activate(active),
+      ' ': () => activate(active),
     }[event.key];
-    if (!doing) return;
+    if (!action) return;
     event.preventDefault();
-    doing();
+    action();
   };
 
-  // The chosen key.
+  // The selected key.
 
   const entryOf = (key) => rows.find(({ kind, path }) => kind === 'key' && path === key);
 
   async function remove() {
     const { key, revision } = found;
-    if (!(await sure(t('delete'), t('key.sure', { key: wordsOf(key) }), t('delete'), 'bad'))) return;
-    const { error } = await call('DELETE', `/v1/kv/${nameIn(key)}`, { headers: { 'If-Match': `"${revision}"` } });
+    if (!(await confirmDialog(t('delete'), t('key.sure', { key: labelOf(key) }), t('delete'), 'bad'))) return;
+    const { error } = await request('DELETE', `/v1/kv/${encodeKey(key)}`, { headers: { 'If-Match': `"${revision}"` } });
     if (error) toast(error.code === 'condition_failed' ? t('value.other') : explain(error), 'bad');
     else {
       const entry = entryOf(key);
       entry?.level.entries.splice(entry.at, 1);
-      list();
+      renderTree();
       tree.focus({ preventScroll: true });
     }
-    if (chosen === key) open(key);
+    if (selected === key) open(key);
   }
 
-  // change asks for a value, and for a key if there is none yet.
-  async function change(key) {
+  // Opens the editor for a key, or for a new key if `key` is empty.
+  async function edit(key) {
     const { bytes = null, revision = 0, lease } = key ? found : {};
-    const text = bytes ? textIn(bytes) : '';
-    // A field has line breaks of one kind, and would change others unseen.
+    const text = bytes ? decodeText(bytes) : '';
+    // A textarea normalizes line endings, which would silently change the value.
     const area = text?.includes('\r') === false
       && h('textarea.edit', { rows: 18, spellcheck: 'false', value: text });
-    const node = dialog(wordsOf(key) || t('key.new'), form(t('save'), async ({ name, file }) => {
-      const value = file.name || !area ? new Uint8Array(await file.arrayBuffer()) : bytesIn(area.value);
-      const { stays, wrong } = await put(key ? nameIn(key) : nameOf(name), value, { revision, lease });
-      if (!stays) return wrong;
-      key ||= keyOf(nameOf(name));
-      return node.close(stays);
+    const node = dialog(labelOf(key) || t('key.new'), form(t('save'), async ({ name, file }) => {
+      const value = file.name || !area ? new Uint8Array(await file.arrayBuffer()) : encodeText(area.value);
+      const { winner, errorText } = await put(key ? encodeKey(key) : nameOf(name), value, { revision, lease });
+      if (!winner) return errorText;
+      key ||= decodeKey(nameOf(name));
+      return node.close(winner);
     }, [
-      !key && field(t('key'), { name: 'name', required: true, value: wordsOf(folderOf(begun)) }),
+      !key && field(t('key'), { name: 'name', required: true, value: labelOf(dirOf(treePrefix)) }),
       area && field(t('value'), area),
       area && key && view.form === 'JSON' && button(t('key.indent'), { onclick: () => {
         area.value = indent(area.value);
       } }),
       field(t('key.file'), { type: 'file', name: 'file', required: !area }),
     ]));
-    // Escape is too near to lose a text by it.
+    // An accidental Escape must not discard edits.
     node.oncancel = (event) => {
       if (area && area.value !== text) event.preventDefault();
     };
-    const stays = await node.closed;
-    if (stays === 'yours') toast(t('value.saved'), 'ok');
-    if (stays && key === chosen) go(key);
-    else if (stays) location.assign(link('keys', nameIn(key)));
+    const winner = await node.closed;
+    if (winner === 'yours') toast(t('value.saved'), 'ok');
+    if (winner && key === selected) go(key);
+    else if (winner) location.assign(link('keys', encodeKey(key)));
   }
 
-  function fill() {
-    update(begin, head(t('place.keys'), null, session.writing && button(t('key.new'), { onclick: () => change('') })));
+  function renderDetail() {
+    update(heading, header(t('screen.keys'), null, session.writing && button(t('key.new'), { onclick: () => edit('') })));
     const { key, error, bytes, revision, created, version, lease } = found;
-    const past = link('history', nameIn(key));
-    const name = h('h2.name', { 'aria-live': 'polite' }, wordsOf(key));
-    if (error) update(detail, name, h('p.wrong', explain(error)));
+    const historyLink = link('history', encodeKey(key));
+    const name = h('h2.name', { 'aria-live': 'polite' }, labelOf(key));
+    if (error) update(detail, name, h('p.error', explain(error)));
     else if (!bytes) {
       update(detail, key && !key.endsWith('/') && [name, h('p', t('key.absent')),
-        h('div.actions', h('a', { href: past }, t('place.history')),
-          session.writing && button(t('key.new'), { onclick: () => change(key) }))]);
+        h('div.actions', h('a', { href: historyLink }, t('screen.history')),
+          session.writing && button(t('key.new'), { onclick: () => edit(key) }))]);
     } else {
-      const text = textIn(bytes);
-      const fact = (words, ...told) => h('div', h('dt', words), h('dd', told));
+      const text = decodeText(bytes);
+      const fact = (label, ...content) => h('div', h('dt', label), h('dd', content));
       update(detail, name, h('dl.facts',
         fact(t('value'), `${size(bytes.length)} · ${t(view.form)}`),
-        fact(t('changed'), t('revision', { revision }), since && ` · ${time(since)}`),
+        fact(t('changed'), t('revision', { revision }), modifiedAt && ` · ${time(modifiedAt)}`),
         fact(t('created'), t('revision', { revision: created })),
-        fact(t('value.versions'), version, ' · ', h('a', { href: past }, t('place.history'))),
+        fact(t('value.versions'), version, ' · ', h('a', { href: historyLink }, t('screen.history'))),
         lease && fact(t('lease'), h('a', { href: link('leases', lease) }, lease))),
       h('div.actions',
-        session.writing && [button(t('key.edit'), { class: 'main', onclick: () => change(key) }),
+        session.writing && [button(t('key.edit'), { class: 'main', onclick: () => edit(key) }),
           button(t('delete'), { onclick: remove })],
         text !== null && button(t('key.copy'), { onclick: () => copy(text) }),
         button(t('key.download'), { onclick: () => download(key, bytes) })),
@@ -294,48 +293,48 @@ export function show(place, { root, title, signal, keys }) {
   }
 
   async function open(key) {
-    chosen = key;
+    selected = key;
     draw();
-    const now = { key, ...(key && (await readKey(nameIn(key), signal))) };
-    if (signal.aborted || chosen !== key) return;
-    [found, since] = [now, null];
-    if (now.bytes) {
-      const form = formOf(now.bytes);
-      view = { form, node: h('div', { key: now }, valueView(now.bytes, form)) };
+    const loaded = { key, ...(key && (await readKey(encodeKey(key), signal))) };
+    if (signal.aborted || selected !== key) return;
+    [found, modifiedAt] = [loaded, null];
+    if (loaded.bytes) {
+      const form = detectFormat(loaded.bytes);
+      view = { form, node: h('div', { key: loaded }, valueView(loaded.bytes, form)) };
     }
-    title(wordsOf(key) || t('place.keys'));
-    fill();
-    if (!now.bytes) return;
-    const { data } = await get(`/v1/revision?revision=${now.revision}`, { signal, quiet: true });
-    if (found !== now || !data?.time_ms) return;
-    since = data.time_ms;
-    fill();
+    title(labelOf(key) || t('screen.keys'));
+    renderDetail();
+    if (!loaded.bytes) return;
+    const { data } = await get(`/v1/revision?revision=${loaded.revision}`, { signal, quiet: true });
+    if (found !== loaded || !data?.time_ms) return;
+    modifiedAt = data.time_ms;
+    renderDetail();
   }
 
-  // go opens a key, and a tree in which it can be: of the keys that begin with `start`, or of its folder.
-  function go(key, start = (key ? !entryOf(key) : begun || !rows.length) ? folderOf(key) : null, bounds = undefined) {
+  // Opens a key. The tree shows the prefix `start`, or by default the key's directory if the key is not listed.
+  function go(key, start = (key ? !entryOf(key) : treePrefix || !rows.length) ? dirOf(key) : null, bounds = undefined) {
     if (start !== null) {
-      search.value = wordsOf(start);
-      seek(start, bounds);
+      search.value = labelOf(start);
+      loadTree(start, bounds);
     }
     return open(key);
   }
 
-  const arrive = ({ rest, prefix, start, end = '' }) =>
-    (start ? go('', '', { start: keyOf(start), end: keyOf(end) }) : go(keyOf(rest), prefix && keyOf(prefix)));
+  const openRoute = ({ rest, prefix, start, end = '' }) =>
+    (start ? go('', '', { start: decodeKey(start), end: decodeKey(end) }) : go(decodeKey(rest), prefix && decodeKey(prefix)));
 
-  changes.addEventListener('session', fill, { signal });
+  sessionEvents.addEventListener('session', renderDetail, { signal });
   keys.r = [t('reload'), () => {
-    seek(begun, top.bounds);
-    open(chosen);
+    loadTree(treePrefix, top.bounds);
+    open(selected);
   }];
-  fill();
-  arrive(place);
+  renderDetail();
+  openRoute(route);
   return {
-    async move(next) {
-      await arrive(next);
-      // On a phone the value stands below the tree.
-      if (chosen && detail.offsetTop > tree.offsetTop) detail.scrollIntoView();
+    async navigate(next) {
+      await openRoute(next);
+      // On phones, the value is below the tree.
+      if (selected && detail.offsetTop > tree.offsetTop) detail.scrollIntoView();
     },
   };
 }

@@ -1,7 +1,7 @@
-// Pages of the console in a real browser, as somebody at a screen uses them.
+// Puppeteer helpers that drive the console as a user would.
 //
-// CONSOLE_BROWSER is the program. The packages are found in the folder from which node is started. With CONSOLE_FILES=1
-// the page gets the files of `console/` as they lie in the repository, and not those in the binary.
+// CONSOLE_BROWSER is the browser binary. Packages are resolved from the working directory. With CONSOLE_FILES=1,
+// `console/` is served from the repository instead of from the binary.
 
 import assert from 'node:assert/strict';
 import { appendFileSync, existsSync, readFileSync } from 'node:fs';
@@ -9,7 +9,7 @@ import { createRequire } from 'node:module';
 import { extname, join } from 'node:path';
 import { fileURLToPath } from 'node:url';
 
-import { WORK, until } from './cluster.mjs';
+import { WORK, waitFor } from './cluster.mjs';
 
 const require = createRequire(join(process.cwd(), 'package.json'));
 const puppeteer = require('puppeteer-core');
@@ -18,17 +18,16 @@ const AXE = readFileSync(require.resolve('axe-core/axe.min.js'), 'utf8');
 const FILES = fileURLToPath(new URL('../../console/', import.meta.url));
 const TYPES = { '.html': 'text/html; charset=utf-8', '.js': 'text/javascript', '.css': 'text/css', '.svg': 'image/svg+xml' };
 
-// PLACES are the screens.
-export const PLACES = ['cluster', 'keys', 'history', 'live', 'leases', 'users', 'backups', 'load'];
+export const SCREEN_NAMES = ['cluster', 'keys', 'history', 'live', 'leases', 'users', 'backups', 'load'];
 export const PHONE = { width: 390, height: 844, isMobile: true, hasTouch: true };
 
 let browser = null;
 const launch = () => puppeteer.launch({
   executablePath: process.env.CONSOLE_BROWSER,
-  // Chromium has no sandbox for root. Its own calls home are of no use here.
+  // Chromium's sandbox does not work as root, and the tests need no background networking.
   args: [...(process.getuid() === 0 ? ['--no-sandbox'] : []), '--disable-background-networking', '--disable-component-update',
     '--no-first-run', '--force-color-profile=srgb', '--font-render-hinting=none', '--hide-scrollbars',
-    // Chromium does not know where a page is from whose files came by `serveFiles`, and would not let it call loopback.
+    // A page fulfilled by `serveFiles` has no known address space, so Chromium would block its loopback requests.
     ...(process.env.CONSOLE_FILES ? ['--disable-features=LocalNetworkAccessChecks'] : [])],
 });
 
@@ -37,53 +36,51 @@ export async function closeBrowser() {
   browser = null;
 }
 
-// serveFiles has the page get the repository's files, with the headers that the node gives its own.
+// Serves the repository's files, with the node's response headers.
 async function serveFiles(page) {
   const devtools = await page.createCDPSession();
   devtools.on('Fetch.requestPaused', async ({ requestId, request, responseHeaders = [] }) => {
     const file = join(FILES, new URL(request.url).pathname.slice('/console/'.length) || 'index.html');
-    const own = ['content-length', 'content-type'];
-    const answer = responseHeaders.length === 0 || !existsSync(file) ? ['Fetch.continueRequest', { requestId }] : ['Fetch.fulfillRequest', {
+    const replaced = ['content-length', 'content-type'];
+    const command = responseHeaders.length === 0 || !existsSync(file) ? ['Fetch.continueRequest', { requestId }] : ['Fetch.fulfillRequest', {
       requestId, responseCode: 200, body: readFileSync(file).toString('base64'),
-      responseHeaders: [...responseHeaders.filter(({ name }) => !own.includes(name.toLowerCase())),
+      responseHeaders: [...responseHeaders.filter(({ name }) => !replaced.includes(name.toLowerCase())),
         { name: 'Content-Type', value: TYPES[extname(file)] }],
     }];
-    // The page may be gone by now.
-    await devtools.send(...answer).catch(() => {});
+    // The page may have closed.
+    await devtools.send(...command).catch(() => {});
   });
   await devtools.send('Fetch.enable', { patterns: [{ urlPattern: '*/console/*', requestStage: 'Response' }] });
 }
 
-// dropOldToasts runs in the page, and takes the toasts away at each click and key. A toast stays for seconds, and its
-// "Saved" would else pass for the answer to the next step.
+// Runs in the page. Removes toasts on each click and keypress, so that an old "Saved" cannot satisfy the next step.
 function dropOldToasts() {
   const drop = () => document.querySelectorAll('.toasts > *').forEach((toast) => toast.remove());
   for (const input of ['click', 'keydown']) window.addEventListener(input, drop, { capture: true });
 }
 
-// delayCalls runs in the page, and holds each of its calls back for up to that many milliseconds. A test that does not
-// wait for what it then asserts fails by it, as it would on a busy machine.
-function delayCalls(most) {
+// Runs in the page. Delays each request by up to `maxMs`, which exposes tests that assert without waiting, as a busy
+// machine would.
+function delayRequests(maxMs) {
   const send = window.fetch;
-  window.fetch = (...call) => new Promise((resolve) => setTimeout(resolve, Math.random() * most)).then(() => send(...call));
+  window.fetch = (...args) => new Promise((resolve) => setTimeout(resolve, Math.random() * maxMs)).then(() => send(...args));
 }
 
-// visit opens the console of a node at a place, `#/keys/a`, in a browser that has never seen it, and has `act` use it. It
-// fails on all that the browser complains of, but for what `expects` matches. `before` is run in the page before its own
-// scripts.
-export async function visit(cluster, place, act, {
-  node = 1, language = 'en-US', scheme = 'light', viewport = { width: 1280, height: 800 }, expects = /^$/, before,
+// Opens a node's console at `hash`, such as `#/keys/a`, in a fresh browser context, and runs `action`. Fails on any
+// browser error or warning that does not match `expectedErrors`. `before` runs in the page before its own scripts.
+export async function withPage(cluster, hash, action, {
+  node = 1, language = 'en-US', scheme = 'light', viewport = { width: 1280, height: 800 }, expectedErrors = /^$/, before,
 } = {}) {
   browser ??= launch();
   const context = await (await browser).createBrowserContext();
   const page = await context.newPage();
-  const complaints = [];
-  const complain = (words) => expects.test(words) || complaints.push(words);
+  const errors = [];
+  const report = (message) => expectedErrors.test(message) || errors.push(message);
   page.on('console', (message) => ['error', 'warn', 'assert'].includes(message.type())
-    && complain(`${message.text()} ${message.location().url ?? ''}`));
-  page.on('pageerror', (error) => complain(`${error.stack ?? error}`));
+    && report(`${message.text()} ${message.location().url ?? ''}`));
+  page.on('pageerror', (error) => report(`${error.stack ?? error}`));
   page.on('dialog', (dialog) => {
-    complain(`a dialog of a script: ${dialog.message()}`);
+    report(`unexpected JavaScript dialog: ${dialog.message()}`);
     dialog.dismiss();
   });
   try {
@@ -93,70 +90,70 @@ export async function visit(cluster, place, act, {
     await page.setViewport(viewport);
     if (process.env.CONSOLE_FILES) await serveFiles(page);
     await page.evaluateOnNewDocument(dropOldToasts);
-    if (process.env.CONSOLE_DELAY_MS) await page.evaluateOnNewDocument(delayCalls, Number(process.env.CONSOLE_DELAY_MS));
+    if (process.env.CONSOLE_DELAY_MS) await page.evaluateOnNewDocument(delayRequests, Number(process.env.CONSOLE_DELAY_MS));
     if (before) await page.evaluateOnNewDocument(before);
-    await page.goto(`${cluster.origin(node)}/console/${place}`);
-    await act(page);
-    assert.deepEqual(complaints, [], 'the browser complains of nothing');
+    await page.goto(`${cluster.origin(node)}/console/${hash}`);
+    await action(page);
+    assert.deepEqual(errors, [], 'unexpected browser errors');
   } catch (error) {
-    // The page tells more than any message.
+    // Capture the page for debugging.
     await page.screenshot({ path: join(WORK, `failure-${Date.now()}.png`) }).catch(() => {});
-    error.message += `\n---- complaints\n${complaints.join('\n')}\n---- the page\n${await textOf(page).catch(() => 'is gone')}`;
+    error.message += `\n---- browser errors\n${errors.join('\n')}\n---- page text\n${await textOf(page).catch(() => '(page closed)')}`;
     throw error;
   } finally {
     await context.close();
   }
 }
 
-// textOf is all that can be read in the page, or in a part of it.
-export const textOf = (page, part = 'body') => page.$eval(part, (node) => node.innerText);
+// Returns the visible text of the page, or of one element.
+export const textOf = (page, selector = 'body') => page.$eval(selector, (node) => node.innerText);
 
-// sees waits until all these words, or what matches, can be read, and misses until none of them can.
-export const sees = (page, ...words) => until(`the page shows ${words.join(', ')}`, async () => {
+// Waits until the page shows all of these strings or patterns.
+export const waitForText = (page, ...texts) => waitFor(`the page shows ${texts.join(', ')}`, async () => {
   const text = await textOf(page);
-  return words.every((one) => (one instanceof RegExp ? one.test(text) : text.includes(one)));
+  return texts.every((one) => (one instanceof RegExp ? one.test(text) : text.includes(one)));
 });
-export const misses = (page, ...words) => until(`the page no longer shows ${words.join(', ')}`, async () => {
+export const waitForNoText = (page, ...texts) => waitFor(`the page no longer shows ${texts.join(', ')}`, async () => {
   const text = await textOf(page);
-  return words.every((one) => !text.includes(one));
+  return texts.every((one) => !text.includes(one));
 });
 
-// control finds one by what a screen reader says, such as `control(page, 'button', 'Save')`.
+// Locates a control by its accessible role and name: `control(page, 'button', 'Save')`.
 export const control = (page, role, name) => page.locator(`::-p-aria([name=${JSON.stringify(name)}][role="${role}"])`);
 export const press = (page, name, role = 'button') => control(page, role, name).click();
 export const fill = (page, selector, value) => page.locator(selector).fill(value);
 
-// go leads to a place by its address, as a link does.
-export const go = (page, place) => page.evaluate((hash) => location.assign(hash), place);
+// Navigates to a URL fragment.
+export const go = (page, target) => page.evaluate((hash) => location.assign(hash), target);
 
-// allowWriting switches changes on, as people have to first.
+// Enables writes, as a user must before making changes.
 export async function allowWriting(page) {
-  await press(page, 'Writing is off');
-  await sees(page, 'Writing is on');
+  await press(page, 'Writes disabled');
+  await waitForText(page, 'Writes enabled');
 }
 
 export async function logIn(page, name, password) {
-  await sees(page, 'User name');
+  await waitForText(page, 'Username');
   await fill(page, 'input[name=name]', name);
   await fill(page, 'input[name=password]', password);
   await page.locator('dialog button.main').click();
 }
 
-// isReady waits until the page has all that it needs without its node.
-export const isReady = (page) => until('the page knows the other nodes and has all screens', () => page.evaluate(async (places) => {
+// Waits until the page can work without its own node.
+export const waitForPreload = (page) => waitFor('the page has discovered the other nodes and loaded all screens', () => page.evaluate(async (screens) => {
   const { session } = await import('/console/api.js');
   const loaded = performance.getEntriesByType('resource').filter(({ responseEnd }) => responseEnd).map(({ name }) => name);
-  return session.roams && places.every((place) => loaded.some((name) => name.endsWith(`/screens/${place}.js`)));
-}, PLACES));
+  return session.canFailOver && screens.every((screen) => loaded.some((name) => name.endsWith(`/screens/${screen}.js`)));
+}, SCREEN_NAMES));
 
-// faults has axe look at the page as it is, and gives a line for each element that is wrong.
-export async function faults(page) {
-  // The page's rules let nobody load a script, so it is evaluated.
+// Runs axe on the page, and returns one line per offending element.
+export async function a11yViolations(page) {
+  // The page's CSP forbids loading the script, so evaluate it.
   await page.evaluate(`${AXE};undefined`);
   const { violations } = await page.evaluate(() => axe.run(document, { resultTypes: ['violations'] }));
   return violations.flatMap(({ id, help, nodes }) =>
     nodes.map(({ html, any }) => `${id}: ${help}: ${html.slice(0, 200)} ${any[0]?.message ?? ''}`));
 }
 
-// figure notes something that was measured, which no test judges.
-export const figure = (name, value) => appendFileSync(join(WORK, 'figures'), `${name}: ${value}\n`);
+// Records an informational measurement, which no test asserts on.
+export const recordMetric = (name, value) => appendFileSync(join(WORK, 'metrics'), `${name}: ${value}\n`);

@@ -1,4 +1,4 @@
-// Leases with the locks and elections that they stand for, backups, and load: what operators look at and act on.
+// The Leases, Backups and Load screens.
 
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
@@ -6,8 +6,8 @@ import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 import { after, test } from 'node:test';
 
-import { allowWriting, closeBrowser, go, press, sees, textOf, visit } from './browser.mjs';
-import { BINARY, Cluster, WORK, until } from './cluster.mjs';
+import { allowWriting, closeBrowser, go, press, textOf, waitForText, withPage } from './browser.mjs';
+import { BINARY, Cluster, WORK, waitFor } from './cluster.mjs';
 import * as sample from './sample.mjs';
 
 const archive = join(WORK, 'operations archive');
@@ -19,54 +19,54 @@ await sample.fill(cluster);
 after(closeBrowser);
 after(() => cluster.stop());
 
-test('locks name who holds them and who waits, and a revoked lease frees them', () => visit(cluster, '#/leases', async (page) => {
-  await sees(page, 'Locks and elections', 'locks/nightly-report', 'scheduler-a');
+test('locks list holders and waiters, and revoking the lease releases them', () => withPage(cluster, '#/leases', async (page) => {
+  await waitForText(page, 'Locks and elections', 'locks/nightly-report', 'scheduler-a');
   const row = () => page.$$eval('tr', (rows) => rows.find(({ innerText }) => innerText.startsWith('elections/scheduler')).innerText);
   assert.match(await row(), /scheduler-a[^]*scheduler-b[^]*scheduler-c/);
   await allowWriting(page);
-  const { data: { items } } = await cluster.must('GET', '/v1/kv?prefix=elections/scheduler/');
+  const { data: { items } } = await cluster.requestOk('GET', '/v1/kv?prefix=elections/scheduler/');
   const { lease } = items.find(({ value }) => value === 'scheduler-a');
   await press(page, `Revoke lease ${lease}?`);
-  await sees(page, 'These keys are deleted with it:', `elections/scheduler/${lease.toString(16)}`, 'This releases elections/scheduler.');
+  await waitForText(page, 'These keys will be deleted with it:', `elections/scheduler/${lease.toString(16)}`, 'This releases elections/scheduler.');
   await page.locator('dialog button.bad').click();
-  await sees(page, `Lease ${lease} is revoked`);
-  await until('the next one holds it', async () => !(await row()).includes('scheduler-a') && /scheduler-b[^]*scheduler-c/.test(await row()));
-  assert.equal((await cluster.call('GET', `/v1/leases/${lease}`)).status, 404);
+  await waitForText(page, `Lease ${lease} revoked`);
+  await waitFor('the next waiter holds the lock', async () => !(await row()).includes('scheduler-a') && /scheduler-b[^]*scheduler-c/.test(await row()));
+  assert.equal((await cluster.request('GET', `/v1/leases/${lease}`)).status, 404);
 }));
 
-test('the command that the console shows restores the moment that was picked', () => visit(cluster, '#/backups', async (page) => {
-  await until('the archive has a time in which nothing was written', async () => {
-    const { windows, latest_restorable_ms: last } = (await cluster.must('GET', '/v1/backup/status')).data;
+test('displayed command restores the selected point in time', () => withPage(cluster, '#/backups', async (page) => {
+  await waitFor('the archive covers an idle period', async () => {
+    const { windows, latest_restorable_ms: last } = (await cluster.requestOk('GET', '/v1/backup/status')).data;
     return windows.length > 0 && last > windows.at(-1).to.time_ms + 2_000;
   });
   await page.emulateTimezone('Asia/Kolkata');
   await page.reload();
-  await sees(page, 'can be restored', `${archive} is`, /No test restore yet|The test restore of .* succeeded/);
+  await waitForText(page, 'can be restored', `${archive} is`, /No test restore yet|The test restore at .* succeeded/);
   const to = await page.$eval('.plot .area', (area) => Number(/H([\d.]+)/.exec(area.getAttribute('d'))[1]));
-  assert.ok(to > 500, `that time can be restored, too: ${to} of 600`);
+  assert.ok(to > 500, `the idle period is restorable: ${to} of 600`);
   const [command] = await page.$$eval('.code pre', (all) => all.map(({ innerText }) => innerText));
   assert.match(command, /^kvorum restore --from .* --at '\d{4}-[^']*\+05:30'/s);
   const [written] = /(?<=--at ')[^.+]*/.exec(command);
-  await sees(page, `since ${written.slice(11)}, so the commands name that moment`);
-  const folder = join(WORK, 'restored');
-  const told = command.replace('/var/lib/kvorum', folder).replace(/^kvorum/, '"$0"');
-  execFileSync('sh', ['-c', told, BINARY], { stdio: 'pipe', encoding: 'utf8' });
-  assert.ok(existsSync(folder));
+  await waitForText(page, `since ${written.slice(11)}, so the commands use that time`);
+  const dir = join(WORK, 'restored');
+  const script = command.replace('/var/lib/kvorum', dir).replace(/^kvorum/, '"$0"');
+  execFileSync('sh', ['-c', script, BINARY], { stdio: 'pipe', encoding: 'utf8' });
+  assert.ok(existsSync(dir));
   assert.match(await textOf(page), /kvorum undo PREFIX --since '\d{4}-/);
 }));
 
-test('load tells how many calls went to which keys, through whichever node', async () => {
-  const calls = { 'load/a/': [40, 3], 'load/b/': [0, 25] };
-  for (const [prefix, [reads, writes]] of Object.entries(calls)) {
+test('load sums requests by prefix across nodes', async () => {
+  const requests = { 'load/a/': [40, 3], 'load/b/': [0, 25] };
+  for (const [prefix, [reads, writes]] of Object.entries(requests)) {
     for (let at = 0; at < writes; at += 1) await fetch(`http://${cluster.addr(1 + (at % 3))}/v1/kv/${prefix}x`, { method: 'PUT', body: 'x' });
     for (let at = 0; at < reads; at += 1) await fetch(`http://${cluster.addr(1 + (at % 3))}/v1/kv/${prefix}x`);
   }
-  await visit(cluster, '#/load', async (page) => {
-    await sees(page, 'from 3 of 3 nodes', 'Node 1 has been counting since it started at', 'load/a/', 'load/b/');
+  await withPage(cluster, '#/load', async (page) => {
+    await waitForText(page, 'from 3 of 3 nodes', 'Node 1 has been counting since it started at', 'load/a/', 'load/b/');
     const sums = async () => Object.fromEntries(await page.$$eval('.heat li', (rows) => rows.map((row) => row.innerText.split('\n'))));
     const check = async (kind, a, b) => {
       await press(page, kind);
-      await until(`${kind} are counted`, async () => {
+      await waitFor(`${kind} are counted`, async () => {
         const found = await sums();
         return found['load/a/'] === a && found['load/b/'] === b;
       });
@@ -75,24 +75,24 @@ test('load tells how many calls went to which keys, through whichever node', asy
     await check('Reads', '40', undefined);
     await check('Writes', '3', '25');
     await page.locator('.heat button[title="load/b/"]').click();
-    await sees(page, 'Key prefix');
-    await until('the tree has these keys', () => page.$eval('[type=search]', ({ value }) => value === 'load/b/'));
+    await waitForText(page, 'Key prefix');
+    await waitFor('the tree shows the prefix', () => page.$eval('[type=search]', ({ value }) => value === 'load/b/'));
   });
 });
 
-test('a leader without archive_url is named on both screens, at that node and at the others', async () => {
+test('leader without archive_url is reported on both screens, on every node', async () => {
   await cluster.kill(3);
   await cluster.restart(3, ['--console', 'full']);
-  await until('node 3 leads', async () => (await cluster.call('POST', '/v1/leader/transfer', { to: 3 })).data?.leader_id === 3);
+  await waitFor('node 3 leads', async () => (await cluster.request('POST', '/v1/leader/transfer', { to: 3 })).data?.leader_id === 3);
   const findings = [
     'Continuous backup has stopped: node 3 is the leader and has no archive_url',
     `archive_url differs between nodes: ${archive} on nodes 1, 2; unset on node 3`,
   ];
   for (const node of [1, 3]) {
-    await visit(cluster, '', async (page) => {
-      await sees(page, 'needs attention', ...findings);
+    await withPage(cluster, '', async (page) => {
+      await waitForText(page, 'needs attention', ...findings);
       await go(page, '#/backups');
-      await sees(page, 'The backup needs attention', ...findings);
+      await waitForText(page, 'The backup needs attention', ...findings);
     }, { node });
   }
 });

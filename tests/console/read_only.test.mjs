@@ -1,10 +1,10 @@
-// A console that may only read: it offers no change, and the nodes refuse those that a page tries all the same.
+// Read-only mode: the console offers no writes, and the nodes reject any that a page attempts.
 
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { after, test } from 'node:test';
 
-import { PLACES, closeBrowser, go, press, sees, textOf, visit } from './browser.mjs';
+import { SCREEN_NAMES, closeBrowser, go, press, textOf, waitForText, withPage } from './browser.mjs';
 import { BINARY, Cluster } from './cluster.mjs';
 import { SCREENS, fill } from './sample.mjs';
 
@@ -14,40 +14,40 @@ await fill(cluster);
 after(closeBrowser);
 after(() => cluster.stop());
 
-test('a console that may only read offers no change', () => visit(cluster, '', async (page) => {
-  await sees(page, 'The cluster is healthy', 'Read-only');
+test('read-only console offers no writes', () => withPage(cluster, '', async (page) => {
+  await waitForText(page, 'The cluster is healthy', 'Read-only');
   await press(page, 'Read-only');
-  await sees(page, 'To write here, start all nodes with --console full');
-  for (const place of PLACES) {
-    await go(page, SCREENS[place][0]);
-    await sees(page, { users: 'Nobody has to log in', backups: 'There is no archive', live: 'Live from node' }[place] ?? SCREENS[place][1]);
+  await waitForText(page, 'To enable writes, start all nodes with --console full');
+  for (const screen of SCREEN_NAMES) {
+    await go(page, SCREENS[screen][0]);
+    await waitForText(page, { users: 'Authentication is disabled', backups: 'No archive is configured', live: 'Live from node' }[screen] ?? SCREENS[screen][1]);
     const offered = await page.$$eval('button', (all) => all.map((node) => node.title || node.innerText));
-    assert.deepEqual(offered.filter((words) => /edit|new|delete|revoke|restore this|save|grant/i.test(words) && !/^Show/.test(words)), []);
+    assert.deepEqual(offered.filter((label) => /edit|new|delete|revoke|restore this|save|grant/i.test(label) && !/^Show/.test(label)), []);
   }
 }));
 
-test('a console that may only read shows the command that undoes a deletion', () => visit(cluster, '#/keys', async (page) => {
-  await cluster.must('POST', '/v1/txn', { then: [{ delete: { prefix: '/registry/pods/' } }] });
+test('read-only console shows the undo command', () => withPage(cluster, '#/keys', async (page) => {
+  await cluster.requestOk('POST', '/v1/txn', { then: [{ delete: { prefix: '/registry/pods/' } }] });
   await cluster.put('/registry/pods/newer', 'stays');
   await go(page, '#/history');
   await press(page, 'Review and undo', 'link');
-  await sees(page, 'This console is read-only. To undo here, start the nodes with --console full. Or run:');
+  await waitForText(page, 'This console is read-only. To undo here, start the nodes with --console full. Or run:');
   const command = await textOf(page, '.code pre');
   execFileSync('sh', ['-c', `${command.replace(/^kvorum/, '"$0"')} --yes --endpoints ${cluster.endpoints}`, BINARY], { stdio: 'pipe' });
-  assert.equal((await cluster.must('GET', '/v1/kv?prefix=/registry/pods/&count_only=true')).data.count, 6);
+  assert.equal((await cluster.requestOk('GET', '/v1/kv?prefix=/registry/pods/&count_only=true')).data.count, 6);
 }));
 
-test('nodes refuse what a read-only page writes all the same', () => visit(cluster, '', async (page) => {
-  await sees(page, 'Read-only');
+test('nodes reject writes from a read-only page', () => withPage(cluster, '', async (page) => {
+  await waitForText(page, 'Read-only');
   const errors = await page.evaluate(async () => {
-    const { call, session } = await import('/console/api.js');
+    const { request, session } = await import('/console/api.js');
     session.writing = true;
-    const told = await call('PUT', '/v1/kv/config/flags', { body: new TextEncoder().encode('x') });
-    // Without the console's help, as a script would that has got into the page.
-    const bare = await fetch('/v1/kv/config/flags', { method: 'PUT', body: 'x' });
-    const etcds = await fetch('/v3/kv/put', { method: 'POST', body: '{"key":"YQ==","value":"YQ=="}' });
-    return [told.error.code, bare.status, etcds.status];
+    const viaApi = await request('PUT', '/v1/kv/config/flags', { body: new TextEncoder().encode('x') });
+    // Bypass the console's client, as an injected script would.
+    const direct = await fetch('/v1/kv/config/flags', { method: 'PUT', body: 'x' });
+    const viaEtcd = await fetch('/v3/kv/put', { method: 'POST', body: '{"key":"YQ==","value":"YQ=="}' });
+    return [viaApi.error.code, direct.status, viaEtcd.status];
   });
   assert.deepEqual(errors, ['read_only', 403, 403]);
   assert.match(await cluster.get('config/flags'), /"banner":true/);
-}, { expects: /status of 403/ }));
+}, { expectedErrors: /status of 403/ }));

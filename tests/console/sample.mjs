@@ -1,4 +1,4 @@
-// A cluster's content, made up: objects of Kubernetes, settings and services with their history, locks, users.
+// Sample data: Kubernetes objects, configuration with history, services, locks and users.
 
 import { sleep } from './cluster.mjs';
 
@@ -29,7 +29,7 @@ ${currency ? `  - ${currency}\n` : ''}features:
   vouchers: false
 `;
 
-// KEYS are written in this order, so that some have a history.
+// Written in this order, so that some keys have a history.
 const KEYS = [
   pod('checkout', 'cart-7c9f8d6b5-k2x4p', 'cart', 'shop/cart:4.2.0', '10.1.4.17'),
   pod('checkout', 'cart-7c9f8d6b5-zq8wd', 'cart', 'shop/cart:4.2.0', '10.1.5.22'),
@@ -52,8 +52,8 @@ const KEYS = [
 
 const SERVICES = ['cart', 'payment', 'index'];
 
-// RIVALS want these, the first of each has it.
-const RIVALS = {
+// The first contender holds the lock or is the leader.
+const CONTENDERS = {
   'locks/nightly-report': ['batch-1, pid 4127', ''],
   'elections/scheduler': ['scheduler-a', 'scheduler-b', 'scheduler-c'],
 };
@@ -68,39 +68,39 @@ const ROLES = {
   viewer: [['READ', 'config/']],
 };
 
-// WORDS are all that a page can show of this.
-export const WORDS = json([KEYS, 'services', SERVICES, RIVALS, Object.keys(USERS), ROLES]);
+// All text from the sample data that a page can show.
+export const WORDS = json([KEYS, 'services', SERVICES, CONTENDERS, Object.keys(USERS), ROLES]);
 
 export const LOGIN = ['root', USERS.root[0]];
 
-// fill writes all but the users, with a pause before each key, as nodes note times by the second.
-export async function fill(cluster, pause = 0) {
+// Writes everything but the users. `delayMs` spaces out the keys, because nodes record revision times by the second.
+export async function fill(cluster, delayMs = 0) {
   for (const [key, value] of KEYS) {
-    await sleep(pause);
+    await sleep(delayMs);
     await cluster.put(key, value);
   }
   for (const [at, name] of SERVICES.entries()) {
     const lease = await cluster.lease(600);
     await cluster.put(`services/${name}/10.1.4.${17 + at}:8080`, json({ since: '2026-02-10', weight: 100 }), `?lease=${lease}`);
   }
-  for (const [name, says] of Object.entries(RIVALS)) {
-    for (const one of says) {
+  for (const [name, values] of Object.entries(CONTENDERS)) {
+    for (const one of values) {
       const lease = await cluster.lease(120);
       await cluster.put(`${name}/${lease.toString(16)}`, one, `?lease=${lease}`);
     }
   }
 }
 
-export const administer = (cluster) => cluster.administer(USERS, ROLES);
+export const enableAuth = (cluster) => cluster.enableAuth(USERS, ROLES);
 
-// SCREENS are the places at which each screen has something to show, and words that are there then.
+// For each screen, a URL with sample content and the texts expected there.
 export const SCREENS = {
   cluster: ['#/cluster', 'The cluster is healthy', '1 can fail without an outage.', 'p99', 'follower'],
   keys: ['#/keys/config/flags', 'checkout/', 'JSON', '"banner": true'],
   history: ['#/history/config/checkout/production.yaml', 'timeout: 2s', 'timeout: 5s', 'CHF'],
   live: ['#/live', 'Live from node', 'sessions/last-cleanup'],
   leases: ['#/leases', 'locks/nightly-report', 'batch-1, pid 4127', 'elections/scheduler', 'scheduler-a', 'services/cart/'],
-  users: ['#/users', 'anna', 'Every caller has to log in', 'keys that begin with config/checkout/'],
+  users: ['#/users', 'anna', 'Authentication is enabled', 'keys with the prefix config/checkout/'],
   backups: ['#/backups', 'can be restored', 'kvorum restore --from'],
   load: ['#/load', '/registry/pods/', 'config/checkout/'],
 };

@@ -1,81 +1,79 @@
-// Every screen with something to show, as everybody may come to see it: in light and dark colours, on a phone, in Chinese,
-// by ear.
+// Every screen with content: in light and dark themes, on a phone, in Chinese, and with accessibility checks.
 
 import assert from 'node:assert/strict';
-import { readFileSync, readdirSync } from 'node:fs';
+import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { after, test } from 'node:test';
 
-import { PHONE, PLACES, allowWriting, closeBrowser, control, faults, figure, go, press, sees, textOf, visit } from './browser.mjs';
+import { PHONE, SCREEN_NAMES, a11yViolations, allowWriting, closeBrowser, control, go, press, recordMetric, textOf, waitForText, withPage } from './browser.mjs';
 import { Cluster, WORK } from './cluster.mjs';
-import { LOGIN, SCREENS, WORDS, administer, fill } from './sample.mjs';
+import { LOGIN, SCREENS, WORDS, enableAuth, fill } from './sample.mjs';
 
 const archive = join(WORK, 'screens-archive');
 const cluster = await Cluster.start('screens', {
   flags: ['--console', 'full', '--archive-url', archive, '--archive-interval-seconds', '1', '--bcrypt-cost', '4'],
 });
 await fill(cluster);
-await administer(cluster);
+await enableAuth(cluster);
 const [name, password] = LOGIN;
-const { data: { token } } = await cluster.must('POST', '/v3/auth/authenticate', { name, password });
+const { data: { token } } = await cluster.requestOk('POST', '/v3/auth/authenticate', { name, password });
 const root = { Authorization: `Bearer ${token}` };
 
 after(closeBrowser);
 after(() => cluster.stop());
 
-// A login is kept by the tab, where this puts it before the page begins.
+// Stores the login in the tab before the page loads.
 const asRoot = `sessionStorage.setItem('user', 'root'); sessionStorage.setItem('token', ${JSON.stringify(token)});`;
 
-async function show(page, place) {
-  if (place === 'live') {
-    await sees(page, /Live from node|实时，来自节点/);
-    await cluster.must('PUT', '/v1/kv/sessions/last-cleanup', 'now', root);
+async function show(page, screen) {
+  if (screen === 'live') {
+    await waitForText(page, /Live from node|实时，来自节点/);
+    await cluster.requestOk('PUT', '/v1/kv/sessions/last-cleanup', 'now', root);
   }
 }
 
-const isWithin = (page) => page.evaluate(() => {
+const overflow = (page) => page.evaluate(() => {
   const { scrollWidth } = document.scrollingElement;
-  // Names what sticks out, but for that which scrolls by itself.
+  // List the overflowing elements, except those in a scroll container.
   const scrolls = (node) => node && (getComputedStyle(node).overflowX !== 'visible' || scrolls(node.parentElement));
   const out = [...document.querySelectorAll('#page *')]
     .filter((node) => node.getBoundingClientRect().right > 391 && !scrolls(node.parentElement));
   return { scrollWidth, out: out.map((node) => node.outerHTML.slice(0, 150)) };
 });
 
-for (const place of PLACES) {
-  const [hash, ...words] = SCREENS[place];
-  test(`${place} shows what there is, in both schemes and on a phone`, () => visit(cluster, hash, async (page) => {
-    await show(page, place);
-    await sees(page, ...words);
-    assert.deepEqual(await faults(page), [], 'in light colours');
+for (const screen of SCREEN_NAMES) {
+  const [hash, ...texts] = SCREENS[screen];
+  test(`${screen} screen renders in both themes and on a phone`, () => withPage(cluster, hash, async (page) => {
+    await show(page, screen);
+    await waitForText(page, ...texts);
+    assert.deepEqual(await a11yViolations(page), [], 'light theme');
     await page.emulateMediaFeatures([{ name: 'prefers-color-scheme', value: 'dark' }]);
-    assert.deepEqual(await faults(page), [], 'in dark colours');
+    assert.deepEqual(await a11yViolations(page), [], 'dark theme');
     await page.setViewport(PHONE);
-    await sees(page, ...words.slice(0, 1));
-    assert.deepEqual(await isWithin(page), { scrollWidth: 390, out: [] });
-    assert.deepEqual(await faults(page), [], 'on a phone');
+    await waitForText(page, ...texts.slice(0, 1));
+    assert.deepEqual(await overflow(page), { scrollWidth: 390, out: [] });
+    assert.deepEqual(await a11yViolations(page), [], 'on a phone');
   }, { before: asRoot }));
 }
 
-test('no time stands at the very end of an axis, where it would stick out of a phone', () => visit(cluster, '#/load', async (page) => {
-  const places = await page.evaluate(async () => {
+test('time axis has no label at its end, which would overflow on a phone', () => withPage(cluster, '#/load', async (page) => {
+  const positions = await page.evaluate(async () => {
     const { heatMap } = await import('/console/chart.js');
-    const { node, draw } = heatMap({ write: String });
+    const { node, draw } = heatMap({ format: String });
     // An hour that ends on the hour.
     draw([], Array.from({ length: 60 }, (_, minute) => minute * 60_000));
     return [...node.querySelectorAll('.axis small')].map(({ style }) => style.left);
   });
-  assert.deepEqual(places, ['0%', '25%', '50%', '75%']);
+  assert.deepEqual(positions, ['0%', '25%', '50%', '75%']);
 }, { before: asRoot }));
 
-// COMMON are words of both languages: names of the sample, units, and the button that leads back.
-const COMMON = new Set(['Kvorum', 'English', 'JSON', 'YAML', 'KiB', 'MiB', 'GiB', 'TiB', 'root', 'kvorum', 'monitoring',
+// Words that appear in both languages: sample data, units, and the language button.
+const COMMON = new Set(['Kvorum', 'English', 'JSON', 'YAML', 'KiB', 'MiB', 'GiB', 'TiB', 'root', 'kvorum', 'monitoring', 'Raft', 'fsync',
   ...`${WORDS} ${archive}`.match(/[A-Za-z]+/g)]);
 
-// leftovers gives the English words in a text or in what stands for it: titles, labels, placeholders. Code and keys are
-// nobody's language, and neither is what a node is called.
-const leftovers = async (page) => {
-  const told = await page.evaluate(() => {
+// Returns the English words in the page's text, titles, labels and placeholders. Code, keys and node names are exempt.
+const untranslated = async (page) => {
+  const visible = await page.evaluate(() => {
     const texts = [document.title];
     const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_ELEMENT | NodeFilter.SHOW_TEXT, (node) =>
       (node.nodeType === Node.ELEMENT_NODE && node.matches('code, pre, kbd, svg, noscript') ? NodeFilter.FILTER_REJECT : NodeFilter.FILTER_ACCEPT));
@@ -86,133 +84,133 @@ const leftovers = async (page) => {
     }
     return texts;
   });
-  // A text that is missing is shown by its name, such as `key.none`.
-  return told.flatMap((text) => text.match(/\b[a-z]+\.[a-z_]+[A-Za-z]*\b|\b[A-Za-z]{3,}\b/g) ?? [])
+  // A missing translation is rendered as its key, such as `key.none`.
+  return visible.flatMap((text) => text.match(/\b[a-z]+\.[a-z_]+[A-Za-z]*\b|\b[A-Za-z]{3,}\b/g) ?? [])
     .filter((word) => !word.split('.').every((part) => COMMON.has(part)));
 };
 
-for (const place of PLACES) {
-  test(`${place} is Chinese for those who read that`, () => visit(cluster, SCREENS[place][0], async (page) => {
-    await show(page, place);
-    await sees(page, { cluster: '集群运行正常', keys: '键前缀', history: '对比版本', live: '实时，来自节点',
-      leases: '锁与选举', users: '所有调用方都必须登录', backups: '可恢复过去', load: '各前缀的负载' }[place]);
+for (const screen of SCREEN_NAMES) {
+  test(`${screen} screen is fully translated into Chinese`, () => withPage(cluster, SCREENS[screen][0], async (page) => {
+    await show(page, screen);
+    await waitForText(page, { cluster: '集群运行正常', keys: '键前缀', history: '对比版本', live: '实时，来自节点',
+      leases: '锁与选举', users: '已启用身份认证', backups: '可恢复过去', load: '各前缀的负载' }[screen]);
     assert.equal(await page.$eval('html', ({ lang }) => lang), 'zh');
-    assert.deepEqual(await leftovers(page), []);
+    assert.deepEqual(await untranslated(page), []);
   }, { before: asRoot, language: 'zh-CN' }));
 }
 
-test('dialogs are Chinese, too, and nothing is wrong with them', () => visit(cluster, '#/keys/config/flags', async (page) => {
-  const look = async (dialog) => {
-    await sees(page, dialog);
-    assert.deepEqual(await leftovers(page), []);
-    assert.deepEqual(await faults(page), []);
+test('dialogs are translated and accessible', () => withPage(cluster, '#/keys/config/flags', async (page) => {
+  const check = async (dialog) => {
+    await waitForText(page, dialog);
+    assert.deepEqual(await untranslated(page), []);
+    assert.deepEqual(await a11yViolations(page), []);
     await page.keyboard.press('Escape');
   };
-  await sees(page, '"owner": "web"');
+  await waitForText(page, '"owner": "web"');
   await press(page, '快捷键');
-  await look('启用快捷键');
+  await check('启用快捷键');
   await press(page, '写入已关闭');
   await press(page, '编辑');
-  await look('或从文件读取值');
+  await check('或从文件读取值');
   await press(page, '新建键');
-  await look('取消');
+  await check('取消');
   await press(page, '删除');
-  await look('在历史保留期间可以恢复');
+  await check('在历史保留期间可以恢复');
 }, { before: asRoot, language: 'zh-CN' }));
 
-test('every text that a script names is there in both languages', () => visit(cluster, '#/cluster', async (page) => {
-  const folder = new URL('../../console/', import.meta.url);
-  const files = readdirSync(folder, { recursive: true }).filter((file) => file.endsWith('.js'));
-  const named = files.flatMap((file) => [...readFileSync(new URL(file, folder), 'utf8').matchAll(/\bt\('([\w.]+)'/g)].map(([, key]) => key));
-  assert.ok(named.length > 100);
-  const missing = await page.evaluate(async (keys, places) => {
-    const { speak, t } = await import('/console/i18n.js');
-    await Promise.all(places.map((place) => import(`/console/screens/${place}.js`)));
-    speak('zh');
+test('every referenced text exists in both languages', () => withPage(cluster, '#/cluster', async (page) => {
+  const dir = new URL('../../console/', import.meta.url);
+  const files = readdirSync(dir, { recursive: true }).filter((file) => file.endsWith('.js'));
+  const referenced = files.flatMap((file) => [...readFileSync(new URL(file, dir), 'utf8').matchAll(/\bt\('([\w.]+)'/g)].map(([, key]) => key));
+  assert.ok(referenced.length > 100);
+  const missing = await page.evaluate(async (keys, screens) => {
+    const { setLanguage, t } = await import('/console/i18n.js');
+    await Promise.all(screens.map((screen) => import(`/console/screens/${screen}.js`)));
+    setLanguage('zh');
     return keys.filter((key) => !/\p{Script=Han}/u.test(t(key)) && !['tool.language', 'lease.of'].includes(key));
-  }, named, PLACES);
+  }, referenced, SCREEN_NAMES);
   assert.deepEqual(missing, []);
 }, { before: asRoot }));
 
-// TROUBLES are changes to the second of the members' statuses, or to the member, each with the words and the command for it.
-const TROUBLES = [
+// Patches to the second member's status and to the member itself, each with the expected text and command.
+const ISSUES = [
   [{ alarms: [{ alarm: 'NOSPACE', member_id: 2 }] }, {}, 'Node 2 is out of space.', 'kvorum compact REVISION'],
-  [{ alarms: [{ alarm: 'CORRUPT', member_id: 2 }] }, {}, 'The CORRUPT alarm of node 2', 'kvorum status'],
+  [{ alarms: [{ alarm: 'CORRUPT', member_id: 2 }] }, {}, 'The CORRUPT alarm on node 2', 'kvorum status'],
   [{ corruption: 'a block is broken' }, {}, 'Node 2 reports: a block is broken', 'kvorum status'],
   [{ ready: false, not_ready_reason: 'it is starting' }, {}, 'Node 2 reports: it is starting', 'kvorum status'],
-  [{ cert_expires_in_days: 1 }, {}, 'The certificate of node 2 has 1 day left.', 'kvorum cert --node kv2=127.0.0.1'],
+  [{ cert_expires_in_days: 1 }, {}, 'The certificate of node 2 expires in 1 day.', 'kvorum cert --node kv2=127.0.0.1'],
   [{ disk_free_bytes: 3 * 2 ** 30, disk_reserve_bytes: 2 * 2 ** 30 }, {}, 'Node 2 has 3 GiB of disk space left. Below 2 GiB', 'kvorum del'],
-  [{ security_warnings: [{ code: 'w', message: 'all may', command: 'kvorum auth enable' }] }, {}, 'Node 2 is open: all may', 'kvorum auth enable'],
+  [{ security_warnings: [{ code: 'w', message: 'auth is disabled', command: 'kvorum auth enable' }] }, {}, 'Security warning on node 2: auth is disabled', 'kvorum auth enable'],
   [{}, { lag: 50_000 }, 'Node 2 is 50,000 entries behind.', 'kvorum member list'],
 ];
 
-test('every trouble is told with the command that helps', () => visit(cluster, '#/cluster', async (page) => {
-  for (const [status, member, ...words] of TROUBLES) {
-    await page.evaluate((...told) => {
-      window.told = told;
+test('every problem is reported with its remedy', () => withPage(cluster, '#/cluster', async (page) => {
+  for (const [status, member, ...texts] of ISSUES) {
+    await page.evaluate((...patches) => {
+      window.patches = patches;
     }, status, member);
-    await sees(page, ...words);
+    await waitForText(page, ...texts);
     assert.doesNotMatch(await page.title(), /healthy/);
-    assert.deepEqual(await faults(page), []);
+    assert.deepEqual(await a11yViolations(page), []);
   }
 }, { before: `${asRoot}{
   const { fetch } = window;
-  window.fetch = async (url, given) => {
-    const answer = await fetch(url, given);
-    if (!window.told || !url.endsWith('/v1/members')) return answer;
-    const data = await answer.json();
-    Object.assign(data.members[1].status, window.told[0]);
-    Object.assign(data.members[1], window.told[1]);
-    return new Response(JSON.stringify(data), answer);
+  window.fetch = async (url, options) => {
+    const response = await fetch(url, options);
+    if (!window.patches || !url.endsWith('/v1/members')) return response;
+    const data = await response.json();
+    Object.assign(data.members[1].status, window.patches[0]);
+    Object.assign(data.members[1], window.patches[1]);
+    return new Response(JSON.stringify(data), response);
   };
 }` }));
 
-test('nothing is cut off, crowded or far apart', async () => {
-  await cluster.must('PUT', '/v1/kv/blob/random', new Uint8Array(64).fill(200), root);
-  await visit(cluster, '#/keys/blob/random', async (page) => {
+test('layout has no clipping or bad spacing', async () => {
+  await cluster.requestOk('PUT', '/v1/kv/blob/random', new Uint8Array(64).fill(200), root);
+  await withPage(cluster, '#/keys/blob/random', async (page) => {
     const between = (upper, lower) => page.evaluate((...parts) => {
       const [one, other] = parts.map((part) => document.querySelector(part).getBoundingClientRect());
       return other.top - one.bottom;
     }, upper, lower);
-    await sees(page, 'c8c8c8c8');
+    await waitForText(page, 'c8c8c8c8');
     assert.ok(await page.$eval('.value', (node) => node.scrollWidth <= node.clientWidth), 'a hex dump fits');
     await press(page, 'All keys', 'link');
-    await sees(page, 'config/');
+    await waitForText(page, 'config/');
     await go(page, SCREENS.history[0]);
     await allowWriting(page);
-    await sees(page, 'Restore this version');
+    await waitForText(page, 'Restore this version');
     assert.ok((await between('.diff button', '.diff pre')) >= 8);
     await page.setViewport(PHONE);
     await go(page, '#/keys/blob/random');
-    await sees(page, 'c8c8c8c8', /blob\/\s+random/);
+    await waitForText(page, 'c8c8c8c8', /blob\/\s+random/);
     assert.ok((await between('[role=treeitem]', 'h2.name')) < 40);
   }, { before: asRoot });
 });
 
-test('the page names every script of the first screen, so that all are loaded at once', () => {
+test('page preloads every script of the first screen', () => {
   const read = (file) => readFileSync(new URL(`../../console/${file}`, import.meta.url), 'utf8');
-  const named = Array.from(read('index.html').matchAll(/"([\w/]+\.js)"/g), ([, file]) => file);
-  const needed = named.flatMap((file) => Array.from(read(file).matchAll(/ from '\.+\/(.*)'/g), ([, one]) => one));
-  assert.deepEqual(['screens/cluster.js', ...needed].filter((file) => !named.includes(file)), []);
+  const referenced = Array.from(read('index.html').matchAll(/"([\w/]+\.js)"/g), ([, file]) => file);
+  const needed = referenced.flatMap((file) => Array.from(read(file).matchAll(/ from '\.+\/(.*)'/g), ([, one]) => one));
+  assert.deepEqual(['screens/cluster.js', ...needed].filter((file) => !referenced.includes(file)), []);
 });
 
-test('the language and the colours that somebody chooses stay', () => visit(cluster, '#/cluster', async (page) => {
+test('language and theme persist across reloads', () => withPage(cluster, '#/cluster', async (page) => {
   await press(page, '中文');
-  await sees(page, '集群运行正常');
+  await waitForText(page, '集群运行正常');
   await press(page, '跟随系统');
   await press(page, '浅色');
   await page.reload();
-  await sees(page, '集群运行正常', '深色');
+  await waitForText(page, '集群运行正常', '深色');
   assert.equal(await page.evaluate(() => getComputedStyle(document.body).backgroundColor), 'rgb(15, 18, 20)');
 }, { before: asRoot }));
 
-test('the first screen is painted without a word from other places', () => visit(cluster, '', async (page) => {
-  await sees(page, 'The cluster is healthy');
+test('first screen loads no external resources', () => withPage(cluster, '', async (page) => {
+  await waitForText(page, 'The cluster is healthy');
   const { paint, hosts } = await page.evaluate(() => ({
     paint: performance.getEntriesByName('first-contentful-paint')[0].startTime,
     hosts: [...new Set(performance.getEntriesByType('resource').map((one) => new URL(one.name).host))],
   }));
-  figure('first contentful paint of the cluster screen', `${Math.round(paint)} ms`);
+  recordMetric('first contentful paint of the cluster screen', `${Math.round(paint)} ms`);
   assert.deepEqual(hosts.filter((host) => !cluster.endpoints.includes(host)), []);
   assert.match(await textOf(page, 'main'), /Node \d/);
   await control(page, 'button', 'Log out root').wait();

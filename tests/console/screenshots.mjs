@@ -1,21 +1,21 @@
-// Takes a picture of each screen in both schemes, into the folder `png` of CONSOLE_WORK.
+// Takes a screenshot of each screen in both themes, into the `png` directory of CONSOLE_WORK.
 //
-// Figures, load and backups of hours and days are told to the page in place of the node's answer.
+// Responses are mocked to show hours of metrics and load, and days of backups.
 
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { PLACES, allowWriting, closeBrowser, go, press, sees, visit } from './browser.mjs';
+import { SCREEN_NAMES, allowWriting, closeBrowser, go, press, waitForText, withPage } from './browser.mjs';
 import { Cluster, WORK } from './cluster.mjs';
-import { LOGIN, SCREENS, administer, fill } from './sample.mjs';
+import { LOGIN, SCREENS, enableAuth, fill } from './sample.mjs';
 
-// past has the page see an hour of figures and load, and two weeks of backups.
-function past() {
+// Runs in the page. Mocks an hour of metrics and load, and two weeks of backups.
+function mockHistory() {
   const { fetch } = window;
   const minutes = Array.from({ length: 60 }, (_, at) => at);
-  const wave = (least, most, turn) => minutes.map((at) => Math.round(least + (most - least) * (0.5 + 0.5 * Math.sin((at + turn) / 7)) * (0.8 + 0.2 * Math.sin(at * 9))));
-  const burst = (from, to, many) => minutes.map((at) => (at >= from && at < to ? many + 13 * (at % 5) : 0));
-  const told = {
+  const wave = (min, max, phase) => minutes.map((at) => Math.round(min + (max - min) * (0.5 + 0.5 * Math.sin((at + phase) / 7)) * (0.8 + 0.2 * Math.sin(at * 9))));
+  const burst = (from, to, count) => minutes.map((at) => (at >= from && at < to ? count + 13 * (at % 5) : 0));
+  const mocks = {
     '/v1/metrics/history': (data) => ({ ...data, steps: Array.from({ length: 360 }, (_, at) => {
       const busy = (0.6 + 0.3 * Math.sin(at / 41) + 0.06 * Math.sin(at / 3.1) + 0.04 * Math.sin(at * 7)) * (at === 212 ? 0.4 : 1);
       const nodes = at >= 212 && at < 231 ? [1, 3] : [1, 2, 3];
@@ -41,77 +41,77 @@ function past() {
         last_test_restore: { node_id: 2, finished_ms: Date.now() - 9 * 3_600_000, restored: from, keys: 48_210, bytes: 9_437_184, error: null } };
     },
   };
-  window.fetch = async (url, given) => {
-    const answer = await fetch(url, given);
-    const change = told[new URL(url, location).pathname];
-    return change && answer.ok ? new Response(JSON.stringify(change(await answer.json())), answer) : answer;
+  window.fetch = async (url, options) => {
+    const response = await fetch(url, options);
+    const change = mocks[new URL(url, location).pathname];
+    return change && response.ok ? new Response(JSON.stringify(change(await response.json())), response) : response;
   };
 }
 
 const cluster = await Cluster.start('pictures', { flags: ['--archive-url', join(WORK, 'archive'), '--archive-interval-seconds', '1', '--console', 'full'] });
 await fill(cluster, 1_100);
-await administer(cluster);
+await enableAuth(cluster);
 const [name, password] = LOGIN;
-const { data: { token } } = await cluster.must('POST', '/v3/auth/authenticate', { name, password });
+const { data: { token } } = await cluster.requestOk('POST', '/v3/auth/authenticate', { name, password });
 const login = { Authorization: `Bearer ${token}` };
 
 const SESSIONS = ['anna', 'ben', 'chloe', 'david', 'emma', 'finn'];
 
-const folder = join(WORK, 'png');
-mkdirSync(folder);
+const dir = join(WORK, 'png');
+mkdirSync(dir);
 
-async function take(page, place) {
+async function capture(page, screen) {
   for (const scheme of ['light', 'dark']) {
     await page.emulateMediaFeatures([{ name: 'prefers-color-scheme', value: scheme }]);
-    await page.screenshot({ path: join(folder, `${place}-${scheme}.png`) });
+    await page.screenshot({ path: join(dir, `${screen}-${scheme}.png`) });
   }
 }
 
 const asRoot = `sessionStorage.setItem('user', 'root'); sessionStorage.setItem('token', ${JSON.stringify(token)});`;
-await visit(cluster, '#/keys', async (page) => {
-  for (const place of PLACES) {
-    const [hash, ...words] = SCREENS[place];
+await withPage(cluster, '#/keys', async (page) => {
+  for (const screen of SCREEN_NAMES) {
+    const [hash, ...texts] = SCREENS[screen];
     await go(page, hash);
-    if (place === 'live') {
-      await sees(page, 'Live from node');
-      for (const one of SESSIONS) await cluster.must('PUT', `/v1/kv/sessions/${one}`, JSON.stringify({ user: one, cart: one.length }), login);
-      await cluster.must('PUT', '/v1/kv/config/search/staging.yaml', 'release: 1.19.0-rc.2\nshards: 2\n', login);
-      await cluster.must('DELETE', '/v1/kv/sessions/ben', undefined, login);
-      await cluster.must('PUT', '/v1/kv/sessions/last-cleanup', '2026-02-12T04:00:05Z', login);
+    if (screen === 'live') {
+      await waitForText(page, 'Live from node');
+      for (const one of SESSIONS) await cluster.requestOk('PUT', `/v1/kv/sessions/${one}`, JSON.stringify({ user: one, cart: one.length }), login);
+      await cluster.requestOk('PUT', '/v1/kv/config/search/staging.yaml', 'release: 1.19.0-rc.2\nshards: 2\n', login);
+      await cluster.requestOk('DELETE', '/v1/kv/sessions/ben', undefined, login);
+      await cluster.requestOk('PUT', '/v1/kv/sessions/last-cleanup', '2026-02-12T04:00:05Z', login);
     }
-    // The charts stand below the nodes.
-    await page.setViewport({ width: 1280, height: place === 'cluster' ? 1160 : 800 });
-    await sees(page, ...words);
-    if (place === 'keys') {
-      // A tree as one comes to it, down to a key.
+    // The charts are below the node table.
+    await page.setViewport({ width: 1280, height: screen === 'cluster' ? 1160 : 800 });
+    await waitForText(page, ...texts);
+    if (screen === 'keys') {
+      // Expand the tree from its root down to a key, as a user would.
       await go(page, '#/keys/');
       await page.locator('[type=search]').click({ count: 3 });
       await page.keyboard.press('Backspace');
       for (const row of ['config/', 'checkout/', 'production.yaml']) await page.locator(`[role=treeitem][title="${row}"]`).click();
-      await sees(page, 'acme-pay');
+      await waitForText(page, 'acme-pay');
     }
-    if (place === 'backups') {
+    if (screen === 'backups') {
       const { x, y, width, height } = await (await page.$('.plot')).boundingBox();
       await page.mouse.click(x + 0.73 * width, y + height / 2);
       await page.locator('.split input:not([type])').fill('config/checkout/');
     }
-    if (place === 'users') {
+    if (screen === 'users') {
       await page.locator('input[name=user]').fill('anna');
       await page.select('select[name=permType]', 'WRITE');
       await page.locator('input[name=start]').fill('config/checkout/production.yaml');
       await page.locator('.split form button.main').click();
-      await sees(page, 'Yes, anna may');
+      await waitForText(page, 'Yes, anna may');
     }
     await page.evaluate(() => document.activeElement.blur());
-    await take(page, place);
+    await capture(page, screen);
   }
-  await cluster.must('POST', '/v1/txn', { then: [{ delete: { prefix: '/registry/pods/' } }] }, login);
-  await cluster.must('PUT', '/v1/kv//registry/pods/search/index-1', '{}', login);
+  await cluster.requestOk('POST', '/v1/txn', { then: [{ delete: { prefix: '/registry/pods/' } }] }, login);
+  await cluster.requestOk('PUT', '/v1/kv//registry/pods/search/index-1', '{}', login);
   await go(page, '#/history');
   await allowWriting(page);
   await press(page, 'Review and undo', 'link');
-  await sees(page, 'Undo 4 changes');
-  await take(page, 'undo');
-}, { before: `${asRoot}(${past})()` });
+  await waitForText(page, 'Undo 4 changes');
+  await capture(page, 'undo');
+}, { before: `${asRoot}(${mockHistory})()` });
 await closeBrowser();
 await cluster.stop();

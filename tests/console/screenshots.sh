@@ -1,28 +1,27 @@
 #!/usr/bin/env bash
-# Pictures of the console for the README and the manual: each screen in light and dark colours, before a cluster with made-up
-# data. They take the place of those in docs/images/console.
+# Regenerates the screenshots in docs/images/console: each screen in the light and dark themes, with sample data.
 #
 #   tests/console/screenshots.sh BINARY
 #
-# CONSOLE_BASE_PORT and CONSOLE_FILES are those of run.sh.
+# CONSOLE_BASE_PORT and CONSOLE_FILES work as in run.sh.
 set -euo pipefail
 
 BASE_PORT=${CONSOLE_BASE_PORT:-27800}
-# Bytes that all pictures may have together.
-MOST_BYTES=1500000
+# Limit on the total size of the screenshots.
+MAX_BYTES=1500000
 
 # shellcheck source=tests/console/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 (($# == 1)) || die 'usage: screenshots.sh BINARY'
 BINARY=$(absolute "$1")
-[[ -x $BINARY ]] || die "there is no binary at $BINARY"
-PICTURES=$ROOT/docs/images/console
+[[ -x $BINARY ]] || die "binary not found: $BINARY"
+SCREENSHOTS=$ROOT/docs/images/console
 
 install_browser
 install_system_packages fonts-inter fonts-noto-cjk pngquant
 for port in 1 2 3; do require_free_port $((BASE_PORT + port)); done
-# Letters as most people have them, instead of those that Debian takes first.
+# Use a more typical UI font than Debian's default.
 cat >"$ETCD_WORK/fonts.conf" <<END
 <fontconfig>
   <include>/etc/fonts/fonts.conf</include>
@@ -32,11 +31,11 @@ cat >"$ETCD_WORK/fonts.conf" <<END
 END
 export FONTCONFIG_FILE=$ETCD_WORK/fonts.conf
 attend in_browser "$CONSOLE_TESTS/screenshots.mjs"
-mkdir -p "$PICTURES"
-for picture in "$ETCD_WORK"/png/*.png; do
-    # Few colours are many enough for text and lines.
-    pngquant --speed 1 --strip --force --output "$PICTURES/$(basename "$picture")" 128 "$picture"
+mkdir -p "$SCREENSHOTS"
+for screenshot in "$ETCD_WORK"/png/*.png; do
+    # A small palette is enough for text and lines.
+    pngquant --speed 1 --strip --force --output "$SCREENSHOTS/$(basename "$screenshot")" 128 "$screenshot"
 done
-bytes=$(cat "$PICTURES"/*.png | wc -c)
-((bytes <= MOST_BYTES)) || die "the pictures have $bytes bytes, and may have $MOST_BYTES"
-say "$(find "$PICTURES" -name '*.png' | wc -l) pictures of $bytes bytes are in $PICTURES"
+bytes=$(cat "$SCREENSHOTS"/*.png | wc -c)
+((bytes <= MAX_BYTES)) || die "the screenshots total $bytes bytes; the limit is $MAX_BYTES"
+say "$(find "$SCREENSHOTS" -name '*.png' | wc -l) screenshots ($bytes bytes) written to $SCREENSHOTS"
