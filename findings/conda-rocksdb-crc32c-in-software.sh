@@ -1,23 +1,22 @@
 #!/usr/bin/env bash
-# RocksDB 11.8.1 of conda-forge: CRC-32C is computed in software, also on processors that have an
-# instruction for it.
+# conda-forge's RocksDB 11.8.1 computes CRC-32C in software, even on CPUs that have an instruction for it.
 #
-# Expected: a build that is made to run everywhere asks the processor at run time. Seen: RocksDB decides
-# when it is compiled, and the package is compiled for the first x86-64 processors. Its info log says
+# Expected: a portable build detects CPU features at run time. Seen: RocksDB decides at compile time, and
+# the package targets baseline x86-64. Its info log says
 #
 #   Fast CRC32 supported: Not supported on x86
 #
-# on a processor with SSE 4.2. Each record of the write-ahead log and of the manifest has this checksum.
+# on a CPU with SSE 4.2. Every WAL and MANIFEST record uses this checksum.
 #
-# For users: look for that line in the info log of a RocksDB that somebody else has built. Needs micromamba.
+# For users: check for that line in the info log of any prebuilt RocksDB. This script requires micromamba.
 set -euo pipefail
 
-grep -qw sse4_2 /proc/cpuinfo || { echo 'this needs an x86-64 processor with SSE 4.2' && exit 2; }
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
+grep -qw sse4_2 /proc/cpuinfo || { echo 'this script requires an x86-64 CPU with SSE 4.2' && exit 2; }
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
 
-micromamba create --yes --quiet --prefix "$folder/env" --channel conda-forge 'rocksdb=11.8.1=h5280e37_1_default' >/dev/null
-python3 - "$folder/env/lib/librocksdb.so" "$folder/db" <<'PYTHON'
+micromamba create --yes --quiet --prefix "$work/env" --channel conda-forge 'rocksdb=11.8.1=h5280e37_1_default' >/dev/null
+python3 - "$work/env/lib/librocksdb.so" "$work/db" <<'PYTHON'
 import sys
 from ctypes import CDLL, byref, c_char_p, c_void_p
 
@@ -30,8 +29,8 @@ assert database, error.value
 rocksdb.rocksdb_close(c_void_p(database))
 PYTHON
 
-grep -o 'RocksDB version.*\|Fast CRC32.*' "$folder/db/LOG"
-if ! grep -q 'Fast CRC32 supported: Not supported on x86' "$folder/db/LOG"; then
-    echo 'CHANGED: the package uses the instruction of the processor'
+grep -o 'RocksDB version.*\|Fast CRC32.*' "$work/db/LOG"
+if ! grep -q 'Fast CRC32 supported: Not supported on x86' "$work/db/LOG"; then
+    echo 'CHANGED: the package uses hardware CRC-32C'
     exit 1
 fi

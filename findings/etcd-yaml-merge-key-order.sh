@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # etcd 3.5.1: in a configuration file, a merge key (`<<`) overrides the keys written above it.
 #
-# Expected: YAML gives a mapping's own keys precedence over merged ones, wherever `<<` stands. Seen: with
+# Expected: YAML gives a mapping's own keys precedence over merged ones, wherever `<<` appears. Seen: with
 # `data-dir: own` above the merge key, etcd starts in the merged directory, `shared`, without a warning.
 # With the same two lines in the other order it starts in `own`. etcd 3.5.30 does the same.
 #

@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# Openraft 0.10.0-alpha.37: a leader that has just been elected refuses writes.
+# Openraft 0.10.0-alpha.37: a newly elected leader rejects writes.
 #
-# Expected: once the metrics name a node as the leader, a write to it is queued, since a majority has just
-# voted for it. Seen: until a majority has also answered an append, the write fails at once with
-# `ForwardToLeader`, which names no leader and gives the reason `LeaseExpired`. Then the same write succeeds,
-# while state, term and leader stay as they were.
+# Expected: once the metrics report a node as the leader, it queues writes, since a quorum has just voted
+# for it. Seen: until a quorum has also acknowledged an AppendEntries request, a write fails immediately
+# with `ForwardToLeader`, with no leader ID and the reason `LeaseExpired`. Afterwards the same write
+# succeeds, with no change in state, term or leader.
 #
-# For users: a write that waits for a new leader comes too early. Try it again soon, and don't wait for
-# another change of leader.
+# For users: a write sent as soon as a new leader is known may be too early. Retry it after a short backoff
+# instead of waiting for another leader change.
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-mkdir "$folder/src"
-cat >"$folder/Cargo.toml" <<'TOML'
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+mkdir "$work/src"
+cat >"$work/Cargo.toml" <<'TOML'
 [package]
 name = "new-leader"
 edition = "2024"
@@ -26,7 +26,7 @@ openraft-rt-tokio = "=0.10.0-alpha.37"
 openraft-macros = "=0.10.0-alpha.37"
 tokio = { version = "1", features = ["macros", "rt", "sync", "time"] }
 TOML
-cat >"$folder/src/main.rs" <<'RUST'
+cat >"$work/src/main.rs" <<'RUST'
 use std::collections::BTreeSet;
 use std::io::Cursor;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ use openraft::{Config, ServerState};
 use openraft_memstore::{ClientRequest, IntoMemClientRequest as _, MemStateMachine, TypeConfig as C};
 use tokio::sync::watch;
 
-/// The way to the second node. Votes pass at once, and appends once `open` is true.
+/// The connection to the second node. Delivers votes immediately, and appends once `open` is true.
 #[derive(Clone)]
 struct Link {
     to: Option<Raft<C, Arc<MemStateMachine>>>,
@@ -60,15 +60,15 @@ impl RaftNetworkV2<C> for Link {
 
     async fn append_entries(
         &mut self,
-        call: AppendEntriesRequest<C>,
+        request: AppendEntriesRequest<C>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
         self.open.wait_for(|open| *open).await.unwrap();
-        Ok(self.to.as_ref().unwrap().append_entries(call).await.unwrap())
+        Ok(self.to.as_ref().unwrap().append_entries(request).await.unwrap())
     }
 
-    async fn vote(&mut self, call: VoteRequest<C>, _: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
-        Ok(self.to.as_ref().unwrap().vote(call).await.unwrap())
+    async fn vote(&mut self, request: VoteRequest<C>, _: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
+        Ok(self.to.as_ref().unwrap().vote(request).await.unwrap())
     }
 
     async fn full_snapshot(
@@ -84,7 +84,7 @@ impl RaftNetworkV2<C> for Link {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    // No lease or timer ends during the run.
+    // No lease or timer expires during the run.
     let config = Config { election_timeout_min: 60_000, election_timeout_max: 61_000, ..Config::default() };
     let config = Arc::new(config.validate().unwrap());
     let (opener, open) = watch::channel(false);
@@ -97,9 +97,9 @@ async fn main() {
     first.initialize(BTreeSet::from([1, 2])).await.unwrap();
     let wait = first.wait(Some(Duration::from_secs(20)));
     let write = async || {
-        let seen = wait.state(ServerState::Leader, "it leads").await.unwrap();
-        let answer = first.client_write(ClientRequest::make_request("client", 1)).await.map(drop);
-        println!("leader {:?} in term {}: {answer:?}", seen.current_leader, seen.current_term);
+        let seen = wait.state(ServerState::Leader, "node 1 is the leader").await.unwrap();
+        let result = first.client_write(ClientRequest::make_request("client", 1)).await.map(drop);
+        println!("leader {:?} in term {}: {result:?}", seen.current_leader, seen.current_term);
     };
     write().await;
     opener.send(true).unwrap();
@@ -108,9 +108,9 @@ async fn main() {
 }
 RUST
 
-seen=$(CARGO_TARGET_DIR=$folder/target cargo run --quiet --manifest-path "$folder/Cargo.toml")
+seen=$(CARGO_TARGET_DIR=$work/target cargo run --quiet --manifest-path "$work/Cargo.toml")
 echo "$seen"
 [[ $seen == 'leader Some(1) in term 1: Err('*'leader_id: None'*LeaseExpired*$'\nleader Some(1) in term 1: Ok(())' ]] || {
-    echo 'CHANGED: a new leader no longer refuses the first write, or does not take the second'
+    echo 'CHANGED: a new leader no longer rejects the first write, or rejects the second'
     exit 1
 }

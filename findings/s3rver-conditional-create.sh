@@ -1,22 +1,22 @@
 #!/usr/bin/env bash
-# s3rver 3.7.1: a create that is to happen only once happens twice.
+# s3rver 3.7.1: a conditional create overwrites an existing object.
 #
-# Expected: a PUT with `If-None-Match: *` is refused with 412 if the object is there, as S3 does it, or
-# with an error by a server that can't do it. Seen: it answers 200 and writes over the object, although it
-# heeds the same header of a GET, which it answers with 304. So a lock or a log that rests on it works in
-# tests as long as there is one writer, and loses data as soon as there are two.
+# Expected: a PUT with `If-None-Match: *` fails with 412 if the object exists, as on S3, or with another
+# error if the server does not support it. Seen: s3rver returns 200 and overwrites the object, although it
+# honours the same header on a GET and returns 304. A lock or log that relies on this passes tests with one
+# writer, and loses data with two.
 #
-# For users: let a program that needs it create one object twice before it relies on a server.
+# For users: before relying on a server, create the same object twice and check that the second attempt fails.
 set -euo pipefail
 
 PORT=${PORT:-36480}
-folder=$(mktemp -d)
+work=$(mktemp -d)
 server=''
-trap '[[ -z $server ]] || { kill "$server"; wait "$server" || true; }; rm -rf "$folder"' EXIT
+trap '[[ -z $server ]] || { kill "$server"; wait "$server" || true; }; rm -rf "$work"' EXIT
 
-npm install --silent --no-audit --no-fund --prefix "$folder" s3rver@3.7.1
-"$folder"/node_modules/.bin/s3rver --directory "$folder/data" --address 127.0.0.1 --port "$PORT" \
-    --silent --configure-bucket bucket >"$folder/log" 2>&1 &
+npm install --silent --no-audit --no-fund --prefix "$work" s3rver@3.7.1
+"$work"/node_modules/.bin/s3rver --directory "$work/data" --address 127.0.0.1 --port "$PORT" \
+    --silent --configure-bucket bucket >"$work/log" 2>&1 &
 server=$!
 
 # call [OPTION...]: prints the body and the status
@@ -31,8 +31,8 @@ first=$(create one)
 second=$(create two)
 found=$(call)
 read=$(call --header 'If-None-Match: *')
-echo "created:$first, created again:$second; it holds: $found; a read with that header:$read"
+echo "created:$first, created again:$second; content: $found; conditional read:$read"
 [[ $first == ' 200' && $second == ' 200' && $found == 'two 200' && $read == ' 304' ]] || {
-    echo 'CHANGED: the second create no longer writes over the first one, or reads differ'
+    echo 'CHANGED: the second create no longer overwrites the first, or reads differ'
     exit 1
 }
