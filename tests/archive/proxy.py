@@ -1,4 +1,4 @@
-"""The way to a server on loopback. While this does not run, the server is away.
+"""TCP proxy to a loopback server. Tests stop it to simulate an outage.
 
     proxy.py PORT SERVER_PORT
 """
@@ -7,28 +7,28 @@ import asyncio
 import sys
 
 
-async def pass_on(source, target):
+async def forward(source, target):
     try:
-        while piece := await source.read(1 << 16):
-            target.write(piece)
+        while chunk := await source.read(1 << 16):
+            target.write(chunk)
             await target.drain()
     except ConnectionError:
-        pass  # The other end has gone, which ends both ways.
+        pass  # The peer disconnected; closing the target ends both directions.
     finally:
         target.close()
 
 
 async def main(port, server_port):
-    async def open_way(client, to_client):
+    async def handle_client(client, to_client):
         try:
             server, to_server = await asyncio.open_connection("127.0.0.1", server_port)
         except OSError:
             to_client.close()
             return
-        await asyncio.gather(pass_on(client, to_server), pass_on(server, to_client))
+        await asyncio.gather(forward(client, to_server), forward(server, to_client))
 
-    door = await asyncio.start_server(open_way, "127.0.0.1", port)
-    await door.serve_forever()
+    listener = await asyncio.start_server(handle_client, "127.0.0.1", port)
+    await listener.serve_forever()
 
 
 asyncio.run(main(int(sys.argv[1]), int(sys.argv[2])))

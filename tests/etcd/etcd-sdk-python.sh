@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# The tests of the Python client etcd-sdk-python (pyetcd), which speaks gRPC, as they
-# come with its source distribution.
+# Runs the test suite of etcd-sdk-python (pyetcd), a Python gRPC client, from its source distribution.
 #
 #   tests/etcd/etcd-sdk-python.sh HOST:PORT
 #
-# They expect no keys but their own.
+# The tests expect an empty store.
 set -euo pipefail
 
 # shellcheck source=tests/etcd/lib.sh
@@ -15,26 +14,26 @@ REQUIREMENTS=(
     pygments==2.21.0 pytest==9.2.0 sortedcontainers==2.4.0 tenacity==9.2.1 typing-extensions==4.16.0
 )
 
-# Eleven more are skipped by the package itself: four for want of pifpaf, which starts
-# an etcd that they stop, and seven that it marks as failing or unfinished.
+# The package itself skips eleven more: four need pifpaf to start an etcd that they can stop, and seven are
+# marked as failing or unfinished.
 SKIPPED=(
-    # These fail against etcd too. It takes etcdctl's answer to be that of a later one.
+    # These also fail against etcd. The first expects the output of a later etcdctl.
     --deselect tests/test_pyetcd.py::TestPyEtcd::test_get_revision
-    # The members must be called as pifpaf calls them.
+    # Expects pifpaf's member names.
     --deselect tests/test_pyetcd.py::TestPyEtcd::test_member_list
-    # They use a module that they do not import, and no server.
+    # These use a module that they don't import, and don't involve a server.
     --deselect tests/test_utils.py::TestUtils::test_prefix_range_end
     --deselect tests/test_utils.py::TestUtils::test_to_bytes
 )
 
-# The tests call an etcdctl at a fixed path, and some open a client on the default port.
-# Random inputs are fewer, as each of them starts etcdctl several times.
+# Patches the hard-coded etcdctl path and the default port. Also reduces the number of random examples,
+# because each one runs etcdctl several times.
 unpack() {
-    local folder=${!#}
+    local dir=${!#}
     unpack_python "$@" &&
-        sed -i "s|/tmp/etcd-download-test/etcdctl|$(etcd_of 3.5 etcdctl)|" "$folder"/source/tests/*.py &&
-        sed -i -e '1i import os' -e 's/port=2379/port=int(os.environ["TEST_ETCD_PORT"])/' "$folder/source/pyetcd/client.py" &&
-        sed -i 's/"default", deadline=None/"default", deadline=None, max_examples=20/' "$folder/source/tests/conftest.py"
+        sed -i "s|/tmp/etcd-download-test/etcdctl|$(etcd_path 3.5 etcdctl)|" "$dir"/source/tests/*.py &&
+        sed -i -e '1i import os' -e 's/port=2379/port=int(os.environ["TEST_ETCD_PORT"])/' "$dir/source/pyetcd/client.py" &&
+        sed -i 's/"default", deadline=None/"default", deadline=None, max_examples=20/' "$dir/source/tests/conftest.py"
 }
 
 endpoint=${1:?usage: etcd-sdk-python.sh HOST:PORT}

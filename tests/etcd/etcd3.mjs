@@ -1,10 +1,9 @@
-// Uses every feature of the npm package etcd3 against one endpoint.
+// Exercises every feature of the npm package etcd3 against one endpoint.
 //
 //   node etcd3.mjs HOST:PORT
 //
-// The package is found in the folder from which node is started. Each feature stands
-// for itself: one that fails is reported and the others still run. Watches go through
-// a relay in this process, which cuts and holds back their connections.
+// The package is resolved from the working directory. The tests are independent: a failure is reported and
+// the rest still run. Watch tests use an in-process TCP proxy to drop and stall connections.
 
 import assert from 'node:assert/strict';
 import net from 'node:net';
@@ -21,7 +20,7 @@ const {
 const [endpoint] = process.argv.slice(2);
 const DEADLINE_MS = 20_000;
 
-// A new one for each feature: an error that the package does not expect blocks its client.
+// Recreated for each test, because an error that the package does not expect blocks its client.
 let client;
 const features = [];
 const feature = (name, run) => features.push({ name, run });
@@ -32,7 +31,7 @@ async function until(what, holds) {
   for (;;) {
     const value = await holds();
     if (value) return value;
-    if (Date.now() > end) throw new Error(`not so after ${DEADLINE_MS} ms: ${what}`);
+    if (Date.now() > end) throw new Error(`timed out after ${DEADLINE_MS} ms waiting until: ${what}`);
     await new Promise(resolve => setTimeout(resolve, 10));
   }
 }
@@ -40,21 +39,21 @@ async function until(what, holds) {
 /** Resolves with the arguments of the emitter's next event of that name. */
 function next(emitter, event) {
   return new Promise((resolve, reject) => {
-    const late = setTimeout(() => reject(new Error(`no event ${event}`)), DEADLINE_MS);
+    const timer = setTimeout(() => reject(new Error(`timed out waiting for event ${event}`)), DEADLINE_MS);
     emitter.once(event, (...values) => {
-      clearTimeout(late);
+      clearTimeout(timer);
       resolve(values);
     });
   });
 }
 
-/** A relay to the endpoint whose connections can be cut, refused and held back. */
-async function relay() {
+/** Starts a TCP proxy to the endpoint that can drop, reject and stall connections. */
+async function startProxy() {
   const [host, port] = endpoint.split(':');
   const pairs = new Set();
-  let refuses = false;
+  let rejecting = false;
   const server = net.createServer(inner => {
-    if (refuses) return inner.destroy();
+    if (rejecting) return inner.destroy();
     const outer = net.connect(Number(port), host);
     const pair = { inner, outer };
     pairs.add(pair);
@@ -68,7 +67,7 @@ async function relay() {
   await new Promise(resolve => server.listen(0, '127.0.0.1', resolve));
   return {
     endpoint: `127.0.0.1:${server.address().port}`,
-    refuse(value) { refuses = value; },
+    setRejecting(value) { rejecting = value; },
     cut() { for (const { inner, outer } of pairs) { inner.destroy(); outer.destroy(); } },
     hold() { for (const { inner, outer } of pairs) { outer.unpipe(inner); outer.pause(); } },
     release() { for (const { inner, outer } of pairs) { outer.pipe(inner); } },
@@ -181,7 +180,7 @@ feature('transactions', async ns => {
 feature('software transactional memory', async ns => {
   await ns.put('from').value(100);
   await ns.put('to').value(0);
-  // At the strictest isolation the package refuses keys that were not last written together.
+  // At the strictest isolation level, the package rejects keys that were not last written in the same revision.
   for (const isolation of [1, 2, 3]) {
     await ns.stm({ isolation, retries: 5 }).transact(async tx => {
       const from = await tx.get('from').number();
@@ -213,11 +212,11 @@ feature('leases', async ns => {
   assert.deepEqual(times.keys.map(String), [`${ns.prefix}kept`]);
   assert.ok(Number(times.grantedTTL) >= 4);
   assert.ok((await client.leaseClient.leaseLeases()).leases.some(one => one.ID === id));
-  // It outlives what was granted only by what keeps it alive.
+  // Run for twice the TTL, so that only keepalives can keep the lease from expiring.
   const started = Date.now();
   while (Date.now() - started < 8000) {
-    const [answer] = await next(lease, 'keepaliveSucceeded');
-    assert.equal(answer.ID, id);
+    const [response] = await next(lease, 'keepaliveSucceeded');
+    assert.equal(response.ID, id);
   }
   assert.equal(await ns.get('kept'), 'alive');
   assert.equal((await lease.keepaliveOnce()).ID, id);
@@ -226,7 +225,7 @@ feature('leases', async ns => {
   assert.equal(lease.revoked(), true);
 });
 
-feature('a lease that runs out', async ns => {
+feature('lease expiry', async ns => {
   const watcher = await ns.watch().key('short').create();
   const deleted = next(watcher, 'delete');
   const lease = ns.lease(4, { autoKeepAlive: false });
@@ -239,7 +238,7 @@ feature('a lease that runs out', async ns => {
   assert.ok((await lost)[0] instanceof EtcdLeaseInvalidError);
 });
 
-feature('a lease that is revoked by another', async ns => {
+feature('lease revoked externally', async ns => {
   const lease = ns.lease(3);
   const lost = next(lease, 'lost');
   await client.leaseClient.leaseRevoke({ ID: await lease.grant() });
@@ -298,55 +297,55 @@ feature('watch from a compacted revision', async ns => {
   await assert.rejects(client.kv.compact({ revision: first.header.revision }), GRPCOutOfRangeError);
 });
 
-feature('watch through lost connections', async ns => {
-  const way = await relay();
-  const far = new Etcd3({ hosts: `http://${way.endpoint}` });
+feature('watch resumes after reconnecting', async ns => {
+  const proxy = await startProxy();
+  const proxiedClient = new Etcd3({ hosts: `http://${proxy.endpoint}` });
   try {
-    const there = far.namespace(ns.prefix);
-    const watcher = await there.watch().prefix('').create();
+    const proxiedNs = proxiedClient.namespace(ns.prefix);
+    const watcher = await proxiedNs.watch().prefix('').create();
     const seen = [];
     watcher.on('put', kv => seen.push(`${kv.value}`));
     for (let round = 0; round < 3; round++) {
       await ns.put('k').value(`${round} before`);
-      await until('what came before is seen', () => seen.length >= 3 * round + 1);
+      await until('the event before the disconnect arrives', () => seen.length >= 3 * round + 1);
       const gone = next(watcher, 'disconnected');
-      way.refuse(true);
-      way.cut();
+      proxy.setRejecting(true);
+      proxy.cut();
       await gone;
       await ns.put('k').value(`${round} meanwhile`);
-      way.refuse(false);
+      proxy.setRejecting(false);
       await next(watcher, 'connected');
       await ns.put('k').value(`${round} after`);
-      await until('nothing is missed', () => seen.length >= 3 * round + 3);
+      await until('all events arrive', () => seen.length >= 3 * round + 3);
     }
     assert.deepEqual(seen, [0, 1, 2].flatMap(round => ['before', 'meanwhile', 'after'].map(when => `${round} ${when}`)));
     await watcher.cancel();
   } finally {
-    far.close();
-    way.close();
+    proxiedClient.close();
+    proxy.close();
   }
 });
 
-feature('watch that does not keep up', async ns => {
-  const way = await relay();
-  const far = new Etcd3({ hosts: `http://${way.endpoint}` });
+feature('slow watcher', async ns => {
+  const proxy = await startProxy();
+  const proxiedClient = new Etcd3({ hosts: `http://${proxy.endpoint}` });
   try {
-    const watcher = await far.namespace(ns.prefix).watch().prefix('').create();
+    const watcher = await proxiedClient.namespace(ns.prefix).watch().prefix('').create();
     const seen = [];
     watcher.on('put', kv => seen.push(Number(`${kv.key}`)));
-    // Nothing is read while 3 MiB come, which is more than a stream may have on its way
-    // and less than the package takes in one message. All must come, and in order.
-    way.hold();
+    // Stall reads while 3 MiB are written: more than the stream's flow-control window, but less than the
+    // package's message size limit. All events must arrive, in order.
+    proxy.hold();
     const value = Buffer.alloc(64 * 1024, 'x');
     for (let number = 0; number < 48; number++) await ns.put(`${number}`).value(value);
-    way.release();
+    proxy.release();
     await until('every change is seen', () => seen.length >= 48);
     assert.deepEqual(seen, Array.from({ length: 48 }, (_, number) => number));
     await watcher.cancel();
     await ns.delete().all();
   } finally {
-    far.close();
-    way.close();
+    proxiedClient.close();
+    proxy.close();
   }
 });
 
@@ -386,19 +385,19 @@ feature('elections', async ns => {
   assert.equal(await election.leader(), 'one');
   await until('the observer sees the first', () => observer.leader() === 'one');
   const two = election.campaign('two');
-  let leads = false;
-  two.on('elected', () => { leads = true; });
+  let elected = false;
+  two.on('elected', () => { elected = true; });
   await next(two, '_isWaiting');
   await one.proclaim('one again');
   await until('the new value is seen', () => observer.leader() === 'one again');
-  assert.equal(leads, false);
+  assert.equal(elected, false);
   await one.resign();
-  await until('the second leads', () => leads);
+  await until('the second candidate is elected', () => elected);
   await until('the observer sees it', () => observer.leader() === 'two');
   assert.equal(await election.leader(), 'two');
   await assert.rejects(one.proclaim('too late'), NotCampaigningError);
   await two.resign();
-  await until('nobody leads', () => observer.hasLeader === false);
+  await until('there is no leader', () => observer.hasLeader === false);
   await observer.cancel();
   assert.deepEqual(changes.filter(value => value), ['one', 'one again', 'two']);
 });
@@ -430,7 +429,7 @@ feature('maintenance and membership', async () => {
   await client.maintenance.defragment();
 });
 
-feature('a snapshot', async () => {
+feature('snapshot', async () => {
   const stream = await client.maintenance.snapshot();
   let received = 0;
   let announced;
@@ -440,7 +439,7 @@ feature('a snapshot', async () => {
       announced ??= Number(remaining) + blob.length;
     })
     .on('end', resolve).on('error', reject));
-  // The checksum comes in the last message, after what remained.
+  // The checksum is sent in the last message, and may not be counted in remaining_bytes.
   assert.ok(received === announced || received === announced + 32, `${received} of ${announced}`);
   assert.equal(received % 512, 32);
 });
@@ -455,9 +454,9 @@ feature('errors', async ns => {
   await client.leaseClient.leaseGrant({ ID: id, TTL: 60 });
   await assert.rejects(client.leaseClient.leaseGrant({ ID: id, TTL: 60 }), GRPCFailedPreconditionError);
   await client.leaseClient.leaseRevoke({ ID: id });
-  const nowhere = new Etcd3({ hosts: 'http://127.0.0.1:1' });
-  await assert.rejects(nowhere.get('k').exec(), GRPCUnavailableError);
-  nowhere.close();
+  const unreachable = new Etcd3({ hosts: 'http://127.0.0.1:1' });
+  await assert.rejects(unreachable.get('k').exec(), GRPCUnavailableError);
+  unreachable.close();
   await assert.rejects(ns.get('k').options({ deadline: Date.now() - 1 }).exec(), GRPCDeadlineExceededError);
   const closed = new Etcd3({ hosts: `http://${endpoint}` });
   await closed.get('k');
@@ -470,10 +469,10 @@ for (const [at, { name, run }] of features.entries()) {
   client = new Etcd3({ hosts: `http://${endpoint}` });
   const ns = client.namespace(`etcd3/${process.pid}/${at}/`);
   const started = Date.now();
-  let late;
+  let timer;
   try {
     const limit = new Promise((_, reject) => {
-      late = setTimeout(() => reject(new Error('it did not come to an end')), 3 * DEADLINE_MS);
+      timer = setTimeout(() => reject(new Error('test timed out')), 3 * DEADLINE_MS);
     });
     await Promise.race([run(ns), limit]);
     console.log(`ok      ${name} (${Date.now() - started} ms)`);
@@ -481,9 +480,9 @@ for (const [at, { name, run }] of features.entries()) {
     failed += 1;
     console.log(`FAILED  ${name} (${Date.now() - started} ms): ${error.stack}`);
   } finally {
-    clearTimeout(late);
+    clearTimeout(timer);
     client.close();
   }
 }
-console.log(`${features.length - failed} of ${features.length} features`);
+console.log(`${features.length - failed} of ${features.length} features passed`);
 process.exit(failed === 0 ? 0 : 1);

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Every feature of the npm package etcd3, which has no tests of its own to run, used by
-# etcd3.mjs.
+# Runs etcd3.mjs, which exercises every feature of the npm package etcd3. The package ships no tests.
 #
 #   tests/etcd/etcd3.sh HOST:PORT
 set -euo pipefail
@@ -8,7 +7,7 @@ set -euo pipefail
 # shellcheck source=tests/etcd/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-# The lock file names what is installed, with all it needs.
+# The lock file pins the package and its dependencies.
 unpack() {
     cp "$ETCD_TESTS"/npm/package*.json "$1" && (cd "$1" && npm ci --ignore-scripts --no-audit --no-fund --silent)
 }

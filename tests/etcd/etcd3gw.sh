@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# The tests of the Python client etcd3gw, which speaks to the JSON gateway, as they
-# come with its source distribution. All of them are run.
+# Runs the full test suite of etcd3gw, a Python client for the JSON gateway, from its source distribution.
 #
 #   tests/etcd/etcd3gw.sh HOST:PORT
 set -euo pipefail
@@ -20,7 +19,7 @@ install_python
 installed=$ETCD_CACHE/etcd3gw-$ETCD3GW_VERSION
 once "$installed" unpack_python "etcd3gw==$ETCD3GW_VERSION" "${REQUIREMENTS[@]}"
 
-# Its client takes the port from a variable of its own, and the host to be this one.
+# The client reads the port from a separate variable, and assumes localhost.
 cd "$installed/source"
 TOOZ_TEST_HTTP_URL=http://$endpoint TOOZ_TEST_ETCD_PORT=${endpoint##*:} \
     "$installed/venv/bin/python" -m pytest -q -p no:cacheprovider etcd3gw/tests

@@ -1,22 +1,22 @@
 #!/usr/bin/env bash
-# Drives etcdctl through every call it has, and writes down what it answered.
+# Runs every etcdctl command against a cluster, and records the results in a transcript.
 #
 #   tests/etcd/etcdctl.sh ENDPOINTS TRANSCRIPT
 #
-# ENDPOINTS are the client endpoints of one fresh cluster, separated by commas. The
-# transcript holds each call, its output, its errors and its exit code, with what
-# differs between two equal clusters taken out: ids, terms, ports, sizes, times, and
-# revisions, which are counted from the start of each section. Two servers that are
-# alike give equal transcripts.
+# ENDPOINTS is the comma-separated list of a fresh cluster's client endpoints. The transcript holds each
+# command with its stdout, stderr and exit code. Values that differ between equivalent clusters are
+# normalised: IDs, terms, ports, sizes, times, and revisions, which are made relative to the start of each
+# section. Compatible servers therefore produce identical transcripts.
 #
-# A failure does not end the script: it is part of the transcript.
+# A failed command does not stop the script: it is recorded in the transcript.
 #
-# ETCDCTL names the program (default: etcdctl). RESTORE_ETCD, when set, names an etcd
-# that is started on the restored snapshot, with the port RESTORE_PORT and the next.
-# LONG=1 adds `check perf`, which takes a minute. GROUPS_OF_CALLS names the functions to run,
-# if not all that need no TLS. TLS names the folder of the certificates, if the servers want one: that
-# of nobody is shown, whose common name is no user's. LOGINS_AT_ONE=1 sends the calls that log in to the
-# first endpoint alone.
+# ETCDCTL is the program to run (default: etcdctl).
+# RESTORE_ETCD, if set, is an etcd to start from the restored snapshot, on RESTORE_PORT and the next port.
+# LONG=1 adds `check perf`, which takes a minute.
+# TEST_GROUPS lists the functions to run (default: all that don't need TLS).
+# TLS is the certificate directory, if the servers require client certificates. The default certificate is
+# nobody.pem, whose common name matches no user.
+# AUTH_VIA_FIRST_ENDPOINT=1 sends authenticated commands to the first endpoint only.
 set -euo pipefail
 
 # shellcheck source=tests/etcd/lib.sh
@@ -28,30 +28,30 @@ ENDPOINTS=${1:?usage: etcdctl.sh ENDPOINTS TRANSCRIPT}
 TRANSCRIPT=${2:?usage: etcdctl.sh ENDPOINTS TRANSCRIPT}
 ETCDCTL=${ETCDCTL:-etcdctl}
 DEADLINE=${ETCD_DEADLINE_SECONDS:-30}
-ONE=${ENDPOINTS%%,*}
+FIRST_ENDPOINT=${ENDPOINTS%%,*}
 BASE=0
-GROUPS_OF_CALLS=${GROUPS_OF_CALLS:-key_values transactions watches leases locks compactions clusters mirrors snapshots
+TEST_GROUPS=${TEST_GROUPS:-key_values transactions watches leases locks compactions clusters mirrors snapshots
     performance users roles authentication}
 
-# The certificate that servers are shown, by flags: with variables etcdctl moves no leader.
-SHOWN=()
+# The client certificate, passed as flags because move-leader fails if it is set in the environment.
+CERT_FLAGS=()
 
-# show NAME: the certificate of that name, from here on.
-show() {
-    SHOWN=(--cacert "$TLS/ca.pem" --cert "$TLS/$1.pem" --key "$TLS/$1-key.pem")
+# use_cert NAME: presents that client certificate from now on.
+use_cert() {
+    CERT_FLAGS=(--cacert "$TLS/ca.pem" --cert "$TLS/$1.pem" --key "$TLS/$1-key.pem")
 }
 
-[[ -z ${TLS-} ]] || show nobody
+[[ -z ${TLS-} ]] || use_cert nobody
 
 : >"$TRANSCRIPT"
 
-# ---- calls ----
+# ---- commands ----
 
 ctl() {
-    "$ETCDCTL" --endpoints "$ENDPOINTS" --command-timeout 10s "${SHOWN[@]}" "$@"
+    "$ETCDCTL" --endpoints "$ENDPOINTS" --command-timeout 10s "${CERT_FLAGS[@]}" "$@"
 }
 
-# Takes out of standard input what may differ between two equal clusters.
+# Filters standard input, masking values that may differ between equivalent clusters.
 normalise() {
     BASE=$BASE WORK=$ETCD_WORK perl -pe '
         BEGIN {
@@ -60,7 +60,7 @@ normalise() {
             $size = sub { $_[0] == 0 ? 0 : "SIZE" };
         }
         s/\Q$ENV{WORK}\E/WORK/g;
-        # Of what the client logs only the failure is of interest.
+        # Keep only the level, message and error of client log lines.
         s/^\{"level":"(\w+)".*"msg":"([^"]*)".*"error":"(.*)"\}$/client $1: $2: $3/;
         s/^\{"level":"(\w+)".*"msg":"([^"]*)".*\}$/client $1: $2/;
         s/("(?:cluster_id|member_id|leader)":)\d+/$1ID/g;
@@ -78,17 +78,17 @@ normalise() {
         s/"version":"[^"]*"/"version":"V"/g;
         s/("ttl":)\d+/$1SECONDS/g;
         s/("TTL" : )\d+/$1SECONDS/g;
-        # Ids of members may be small numbers.
+        # Member IDs may be small numbers.
         s/^((?:member (?:promote|remove|update)|move-leader) )[0-9a-f]{1,16}(?= |$)/$1HEX/;
         s/^(Leadership transferred from )[0-9a-f]{1,16} to [0-9a-f]{1,16}$/$1HEX to HEX/;
         s/^(Member) +[0-9a-f]{1,16}(?= )/$1 HEX/;
         s/^(127\.0\.0\.1:\d+, )\d+$/$1HASH/;
         s/("name":)"[^"]*"/$1"NAME"/g if /"peerURLs"/;
         s/ *\b[0-9a-f]{13,16}\b/ HEX/g;
-        # Which of the two is said depends on whether a second has passed.
+        # Which error is returned depends on whether a second has passed.
         s/member ID already exist|Peer URLs already exists/member or URL exists/g;
         s/remaining\(\d+s\)/remaining(SECONDS)/g;
-        # The order of these is that of a hash map.
+        # These lists are in hash map order.
         s/(attached keys\(\[)([^\]]*)/$1 . join(" ", sort split(" ", $2))/ge;
         s/("keys":\[)([^\]]*)/$1 . join(",", sort split(",", $2))/ge;
         s/("members":\[)(.*)(\]\})/$1 . join(",", sort($2 =~ m{\{[^{}]*\}}g)) . $3/ge;
@@ -105,7 +105,7 @@ write() {
     printf '%s\n' "$@" >>"$TRANSCRIPT"
 }
 
-# section NAME: revisions are counted from the store's revision here.
+# section NAME: starts a section. Its revisions are relative to the store's current revision.
 section() {
     BASE=$(revision)
     write '' "== $1"
@@ -116,7 +116,7 @@ revision() {
     ctl get no-such-key -w json | jq .header.revision
 }
 
-# Writes down an ended call: record CODE STDOUT STDERR
+# record CODE STDOUT STDERR: appends a finished command's result to the transcript.
 record() {
     if grep -q '^NAME:$' "$2"; then
         write '(help)'
@@ -127,7 +127,7 @@ record() {
     (($1 == 0)) || write "exit $1"
 }
 
-# t ARGUMENTS...: calls etcdctl and writes the call and its answer down.
+# t ARGUMENTS...: runs etcdctl, and records the command and its result.
 t() {
     local code=0
     write "$ $(printf '%q ' "$@" | normalise | sed 's/ $//')"
@@ -135,7 +135,7 @@ t() {
     record "$code" "$ETCD_WORK/out" "$ETCD_WORK/err"
 }
 
-# t_in INPUT ARGUMENTS...: the same with a standard input, which is written down too.
+# t_in INPUT ARGUMENTS...: like t, but with a standard input, which is also recorded.
 t_in() {
     local code=0 input=$1
     shift
@@ -145,42 +145,42 @@ t_in() {
     record "$code" "$ETCD_WORK/out" "$ETCD_WORK/err"
 }
 
-# at ENDPOINTS COMMAND...: runs a function of these with other endpoints.
+# at ENDPOINTS COMMAND...: runs one of these functions against other endpoints.
 at() {
     local ENDPOINTS=$1
     shift
     "$@"
 }
 
-# quiet ARGUMENTS...: prepares; only a failure is written down.
+# quiet ARGUMENTS...: runs a setup command, which is recorded only if it fails.
 quiet() {
-    local said
-    said=$(ctl "$@" 2>&1) || write "failed: $* : $(normalise <<<"$said")"
+    local output
+    output=$(ctl "$@" 2>&1) || write "failed: $* : $(normalise <<<"$output")"
 }
 
-# await MESSAGE COMMAND...: one that does not come true is written down, so that one
+# await MESSAGE COMMAND...: waits for a condition. A timeout is recorded rather than fatal, so that one
 # difference does not hide the others.
 await() {
-    until_true "$@" || write "not so after ${DEADLINE}s: $1"
+    until_true "$@" || write "timed out after ${DEADLINE}s waiting until: $1"
 }
 
-# new_lease TTL: prints the id of a new lease.
+# new_lease TTL: grants a lease and prints its ID.
 new_lease() {
     ctl lease grant "$1" | sed -E 's/^lease ([0-9a-f]+) granted.*/\1/'
 }
 
-# ---- calls that stay ----
+# ---- long-running commands ----
 
 declare -A BACKGROUND=()
 
-# background NAME ARGUMENTS...: the output goes to files of that name. INPUT may name a
-# file for the standard input.
+# background NAME ARGUMENTS...: starts etcdctl with its output in NAME.out and NAME.err. INPUT may name a
+# file to use as standard input.
 background() {
     local name=$1
     shift
     : >"$ETCD_WORK/$name.out"
-    # Not through the function: the id must be etcdctl's own, to end it by.
-    "$ETCDCTL" --endpoints "$ENDPOINTS" --command-timeout 10s "${SHOWN[@]}" "$@" \
+    # Bypass ctl, so that $! is the PID of etcdctl itself and can be killed.
+    "$ETCDCTL" --endpoints "$ENDPOINTS" --command-timeout 10s "${CERT_FLAGS[@]}" "$@" \
         >"$ETCD_WORK/$name.out" 2>"$ETCD_WORK/$name.err" <"${INPUT:-/dev/null}" &
     BACKGROUND[$name]=$!
     PIDS+=($!)
@@ -194,19 +194,19 @@ has_keys() {
     (($(ctl get "$1" --prefix --keys-only --print-value-only=false | grep -c .) >= $2))
 }
 
-has_ended() {
+has_exited() {
     ! kill -0 "${BACKGROUND[$1]}" 2>/dev/null
 }
 
-# keep NAME FILTER...: puts what a background call has said through a filter.
-keep() {
+# keep NAME FILTER...: filters a background command's output in place.
+filter_output() {
     local name=$1
     shift
     "$@" <"$ETCD_WORK/$name.out" >"$ETCD_WORK/kept" || true
     cp "$ETCD_WORK/kept" "$ETCD_WORK/$name.out"
 }
 
-# finish NAME: writes down what a background call said, after it has ended or is ended.
+# finish NAME: stops a background command if it is still running, and records its output.
 finish() {
     local name=$1 pid=${BACKGROUND[$1]}
     kill "$pid" 2>/dev/null || true
@@ -316,7 +316,7 @@ transactions() {
     t_in $'version("t/1") > "2"\n\n\nput t/version no\n' txn -w json
     t_in "create(\"t/1\") = \"$((BASE + 1))\""$'\n\nget t/1\n\n\n' txn
     t_in "mod(\"t/1\") < \"$((BASE + 2))\""$'\n\n\nget t/1\n' txn
-    # A comparison of leases makes these clients panic; the differential test has it.
+    # Lease comparisons make these etcdctl versions panic; the differential test covers them.
     t_in $'\n\nput t/unconditional yes\ndel t/both --prev-kv\nget t/both\n\n\n' txn -w fields
     t_in $'\nput t/late yes\n\n\n' txn
     t_in $'\nput t/twice 1\nput t/twice 2\n\n\n' txn
@@ -341,7 +341,7 @@ watches() {
     background previous watch w/ --prefix --prev-kv --rev $((BASE + 2))
     background fields watch w/1 --rev $((BASE + 1)) -w fields
     background range watch w/1 w/2 --rev $((BASE + 1))
-    # etcdctl has no way to watch from a key on, so the range ends with a zero byte.
+    # etcdctl watch has no --from-key, so use the empty prefix, whose range end is a zero byte.
     background everything watch '' --prefix --rev $((BASE + 1))
     await 'watch: the history of a key' has_lines key 9
     await 'watch: the history with fields' has_line fields DELETE
@@ -355,10 +355,10 @@ watches() {
     quiet put w/end end
     await 'watch: the last change of a prefix' has_line prefix "$(printf w/end | base64)"
     for name in key previous range everything; do finish "$name"; done
-    # The server may cut history into messages as it likes; what they hold is not its choice.
-    keep prefix jq -c '.Events[]'
+    # The server may batch history into responses in any way, so compare only the events.
+    filter_output prefix jq -c '.Events[]'
     finish prefix
-    keep fields grep -v -e '"ClusterID"' -e '"MemberID"' -e '"Revision"' -e '"RaftTerm"'
+    filter_output fields grep -v -e '"ClusterID"' -e '"MemberID"' -e '"Revision"' -e '"RaftTerm"'
     finish fields
 
     write '$ a watch from a later revision'
@@ -368,13 +368,13 @@ watches() {
     await 'watch: from a later revision' has_lines later 3
     finish later
 
-    write '$ a watch without a revision sees what comes'
+    write '$ a watch without a revision receives new events'
     background fresh watch fresh/ --prefix
     await 'watch: without a revision' sees_a_put fresh
     quiet put fresh/key value
     quiet del fresh/key
     await 'watch: without a revision, the delete' has_line fresh DELETE
-    keep fresh grep -v -e '^fresh/ready$' -e '^PUT$' -e '^ready$'
+    filter_output fresh grep -v -e '^fresh/ready$' -e '^PUT$' -e '^ready$'
     finish fresh
 
     section 'watch: several in one stream'
@@ -387,14 +387,14 @@ watches() {
     quiet put i/2 two
     quiet put i/2 two-again
     quiet del i/2
-    # Two watchers of one client answer in either order.
+    # Events for two watchers on one stream may arrive in either order.
     await 'watch: interactive' has_lines_of_events interactive 22
-    await 'watch: interactive, progress' tells_progress interactive "$input"
+    await 'watch: interactive, progress' reports_progress interactive "$input"
     exec {input}>&-
-    await 'watch: interactive, the end of the input' has_ended interactive
-    # When progress is told, and to how many of the watchers, is a matter of time.
-    keep interactive sed '/^progress notify/d'
-    keep interactive sort
+    await 'watch: interactive, the end of the input' has_exited interactive
+    # The timing and number of progress notifications are nondeterministic.
+    filter_output interactive sed '/^progress notify/d'
+    filter_output interactive sort
     finish interactive
 
     section 'watch: runs a command'
@@ -418,8 +418,9 @@ has_lines_of_events() {
     (($(grep -vc '^progress notify' "$ETCD_WORK/$1.out") >= $2))
 }
 
-# tells_progress NAME INPUT: asks again, as later releases of etcd drop a request while a watcher catches up.
-tells_progress() {
+# reports_progress NAME INPUT: repeats the progress request, because later etcd releases drop it while a
+# watcher is catching up.
+reports_progress() {
     has_line "$1" 'progress notify' && return
     printf 'progress\n' >&"$2"
     return 1
@@ -453,7 +454,7 @@ leases() {
     t lease grant 9000000001
     t lease revoke nonsense
 
-    write '$ a lease that runs out takes its keys along, in one revision'
+    write '$ lease expiry deletes all attached keys in one revision'
     lease=$(new_lease 5)
     background expiry watch l/ --prefix --rev $(($(revision) + 1))
     quiet put l/b x --lease "$lease"
@@ -476,35 +477,35 @@ locks() {
     # shellcheck disable=SC2016  # the command's variables
     t lock lock/env -- sh -c 'echo "$ETCD_LOCK_KEY" "$ETCD_LOCK_REV" | grep -c lock/env/'
     t lock lock/failing -- sh -c 'exit 3'
-    # It waits no longer than etcdctl, which perhaps is killed.
+    # The command also exits when etcdctl does, in case etcdctl is killed.
     background first lock lock/shared -- sh -c \
         "echo first; until [ -e '$ETCD_WORK/release' ] || ! kill -0 \$PPID; do sleep 0.05; done; echo first ends"
-    await 'lock: the first holds it' has_lines first 1
+    await 'lock: the first client holds the lock' has_lines first 1
     background second lock lock/shared -- sh -c 'echo second'
-    await 'lock: the second waits' has_keys lock/shared 2
+    await 'lock: the second client is waiting' has_keys lock/shared 2
     has_lines second 1 && write 'both hold the lock'
     touch "$ETCD_WORK/release"
-    await 'lock: the first has ended' has_ended first
-    await 'lock: the second has ended' has_ended second
+    await 'lock: the first client has exited' has_exited first
+    await 'lock: the second client has exited' has_exited second
     finish first
     finish second
     t get lock/ --prefix
 
     section 'elect'
     background leader elect vote/a candidate-1
-    await 'elect: the first leads' has_lines leader 2
+    await 'elect: the first candidate is elected' has_lines leader 2
     background follower elect vote/a candidate-2
-    await 'elect: the second stands' has_keys vote/a 2
+    await 'elect: the second candidate is campaigning' has_keys vote/a 2
     background listener elect vote/a --listen
-    await 'elect: a listener hears the leader' has_lines listener 2
-    # Interrupted, the leader resigns.
+    await 'elect: the observer sees the leader' has_lines listener 2
+    # The leader resigns when it is interrupted.
     kill -TERM "${BACKGROUND[leader]}"
-    await 'elect: the second leads' has_lines follower 2
-    await 'elect: a listener hears the change' has_lines listener 4
+    await 'elect: the second candidate is elected' has_lines follower 2
+    await 'elect: the observer sees the new leader' has_lines listener 4
     kill -TERM "${BACKGROUND[follower]}"
-    await 'elect: nobody stands any more' has_no_keys vote/
-    await 'elect: the first has ended' has_ended leader
-    await 'elect: the second has ended' has_ended follower
+    await 'elect: no candidates remain' has_no_keys vote/
+    await 'elect: the first client has exited' has_exited leader
+    await 'elect: the second client has exited' has_exited follower
     for name in leader follower listener; do finish "$name"; done
 }
 
@@ -525,7 +526,7 @@ compactions() {
     t get c/1 --rev $((at - 1))
     t get c/1 --rev 1
     t get c/ --prefix --rev $((at + 1))
-    # Started below the compacted revision it is cancelled, at it it is served.
+    # A watch that starts below the compact revision is cancelled; one that starts at it is served.
     t watch c/1 --rev $((at - 1))
     background from-compacted watch c/1 --rev "$at"
     await 'watch: from the compacted revision' has_line from-compacted DELETE
@@ -535,8 +536,8 @@ compactions() {
     t get c/2 --rev $((BASE + 7))
 }
 
-# statuses: each endpoint's, as one JSON array. Ids become text, for which jq has no
-# numbers large enough.
+# statuses: prints every endpoint's status as one JSON array. IDs are converted to strings, because they
+# exceed the precision of jq's numbers.
 statuses() {
     ctl endpoint status -w json | sed -E 's/("(leader|member_id|cluster_id)":)([0-9]+)/\1"\3"/g'
 }
@@ -563,7 +564,7 @@ clusters() {
     t member promote "$id"
 
     section 'membership changes'
-    # A learner that never comes changes nothing for the others.
+    # A learner that never starts does not affect the other members.
     ctl member add late --learner --peer-urls http://127.0.0.1:9 >"$ETCD_WORK/out" 2>"$ETCD_WORK/err" || true
     write '$ member add late --learner'
     sed -n 1p "$ETCD_WORK/out" | normalise >>"$TRANSCRIPT"
@@ -574,7 +575,7 @@ clusters() {
         t member add late --learner --peer-urls http://127.0.0.1:9
         t member promote "$id"
         t member update "$id" --peer-urls http://127.0.0.1:10
-        # Older releases of etcd forget here that it is a learner.
+        # Older etcd releases lose the learner flag on update, so leave it out.
         ctl member list | sed -nE 's/^[^,]*(, unstarted, .*), (true|false)$/ID\1/p' >>"$TRANSCRIPT"
         t member remove "$id"
         t member remove "$id"
@@ -586,7 +587,7 @@ clusters() {
     quiet put h/1 one
     quiet put h/2 two
     t endpoint health
-    at "$ONE" t endpoint health -w json
+    at "$FIRST_ENDPOINT" t endpoint health -w json
     at 127.0.0.1:1 t --dial-timeout 1s --command-timeout 1s endpoint health
     statuses | jq -c '[.[] | .Status | {header: (.header | keys), keys: (. | keys), positive: (.dbSize > 0 and .raftIndex > 0 and .raftTerm > 0), leader: (.leader != "0")}] | unique | .[]' >>"$TRANSCRIPT"
     write "leaders: $(statuses | jq '[.[].Status.leader] | unique | length')," \
@@ -596,8 +597,8 @@ clusters() {
     write 'every endpoint has the same hash of keys'
     ctl endpoint hashkv -w json | jq -c '.[0].HashKV | keys' >>"$TRANSCRIPT"
     ctl endpoint hashkv --rev $((BASE + 1)) -w json | jq -c '[.[].HashKV.hash] | unique | length' >>"$TRANSCRIPT"
-    at "$ONE" t endpoint hashkv --rev 1
-    at "$ONE" t endpoint hashkv --rev $((BASE + 100))
+    at "$FIRST_ENDPOINT" t endpoint hashkv --rev 1
+    at "$FIRST_ENDPOINT" t endpoint hashkv --rev $((BASE + 100))
 
     section 'move-leader'
     leader=$(statuses | jq -r '[.[] | select(.Status.leader == .Status.header.member_id)][0].Endpoint')
@@ -606,17 +607,17 @@ clusters() {
     other=$(statuses | jq -r '[.[] | select(.Status.leader != .Status.header.member_id)][0].Endpoint')
     at "$other" t move-leader "$(hexadecimal "$target")"
     at "$leader" t move-leader "$(hexadecimal "$target")"
-    await 'move-leader: the target leads' leads "$target"
+    await 'move-leader: the target is the leader' is_leader "$target"
 
-    section 'alarms and upkeep'
+    section 'alarms and maintenance'
     t alarm list
     t alarm disarm
     t alarm list -w json
     t defrag
-    at "$ONE" t defrag
+    at "$FIRST_ENDPOINT" t defrag
 }
 
-leads() {
+is_leader() {
     [[ $(statuses | jq -c '[.[].Status.leader] | unique') == "[\"$1\"]" ]]
 }
 
@@ -627,27 +628,27 @@ snapshots() {
     quiet put snap/1 two
     quiet put snap/2 gone
     quiet del snap/2
-    at "$ONE" t snapshot save "$file"
+    at "$FIRST_ENDPOINT" t snapshot save "$file"
     t snapshot status "$file" -w json
     t snapshot save "$file.none"
     t snapshot status "$ETCD_WORK/no-such-file"
-    # Every key with its revisions must be there after a restore into etcd itself.
+    # After a restore into a real etcd, every key must be present with its revisions.
     [[ -n ${RESTORE_ETCD-} ]] || return 0
     ctl snapshot restore "$file" --data-dir "$ETCD_WORK/restored" --name r \
         --initial-cluster "r=http://127.0.0.1:$((RESTORE_PORT + 1))" \
         --initial-advertise-peer-urls "http://127.0.0.1:$((RESTORE_PORT + 1))" >"$ETCD_WORK/out" 2>&1 ||
-        write 'not restored:' "$(normalise <"$ETCD_WORK/out")"
+        write 'restore failed:' "$(normalise <"$ETCD_WORK/out")"
     "$RESTORE_ETCD" --name r --data-dir "$ETCD_WORK/restored" --logger zap --log-level warn \
         --listen-client-urls "http://127.0.0.1:$RESTORE_PORT" \
         --advertise-client-urls "http://127.0.0.1:$RESTORE_PORT" \
         --listen-peer-urls "http://127.0.0.1:$((RESTORE_PORT + 1))" \
         >"$ETCD_WORK/restored.log" 2>&1 </dev/null &
     PIDS+=($!)
-    await 'snapshot: an etcd serves what was restored' restored_serves
+    await 'snapshot: etcd serves the restored data' restored_serves
     if diff <(every_key "$ENDPOINTS") <(every_key "127.0.0.1:$RESTORE_PORT") >"$ETCD_WORK/differences" 2>&1; then
         write 'etcd has every key with its revisions after the restore'
     else
-        write 'etcd has something else after the restore:' "$(head -n 20 "$ETCD_WORK/differences")"
+        write 'etcd has different data after the restore:' "$(head -n 20 "$ETCD_WORK/differences")"
     fi
 }
 
@@ -664,12 +665,12 @@ mirrors() {
     section 'make-mirror'
     quiet put m/1 one
     quiet put m/2 two
-    background mirror make-mirror "$ONE" --prefix m/ --dest-prefix copy/ "${SHOWN[@]/#--/--dest-}"
-    await 'make-mirror: what was there' has_keys copy/ 2
+    background mirror make-mirror "$FIRST_ENDPOINT" --prefix m/ --dest-prefix copy/ "${CERT_FLAGS[@]/#--/--dest-}"
+    await 'make-mirror: existing keys are copied' has_keys copy/ 2
     quiet put m/3 three
     quiet del m/1
-    await 'make-mirror: what came' get_is copy/3 three
-    await 'make-mirror: what went' has_no_keys copy/1
+    await 'make-mirror: a put is mirrored' get_is copy/3 three
+    await 'make-mirror: a delete is mirrored' has_no_keys copy/1
     finish mirror
     t get copy/ --prefix
 }
@@ -681,9 +682,9 @@ get_is() {
 performance() {
     [[ ${LONG-} == 1 ]] || return 0
     section 'check perf'
-    # The verdict is a measurement of the machine; that it runs to its end is not.
+    # PASS or FAIL depends on the machine, so only check that the command runs to completion.
     ctl --command-timeout 0 check perf --load s 2>&1 | tr '\r' '\n' | grep -oE '^(PASS|FAIL|Slowest|Stddev|Throughput)|check performance' |
         sed -E 's/PASS|FAIL/VERDICT/' | sort -u >>"$TRANSCRIPT"
 }
 
-for group in $GROUPS_OF_CALLS; do "$group"; done
+for group in $TEST_GROUPS; do "$group"; done

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# etcdctl against a server that shows a certificate and asks clients for theirs. With --cacert, --cert
-# and --key it is served; without one of them it ends with the code and the text that it has for etcd.
-# Then three members and their client share one certificate of a plain `openssl req -x509`.
+# Tests etcdctl against a server that requires mTLS. With --cacert, --cert and --key, requests succeed;
+# without one of them, etcdctl fails with the same exit code and message as against etcd. Then three members
+# and their client share one self-signed certificate from a plain `openssl req -x509`.
 #
 #   tests/etcd/etcdctl_tls.sh BINARY
 #
-# BINARY may be etcd-3.4 or etcd-3.5, which proves the script itself.
+# BINARY may be etcd-3.4 or etcd-3.5, to validate the script itself.
 # ETCD_BASE_PORT is the first of 20 ports.
 set -euo pipefail
 
@@ -17,43 +17,43 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 BINARY=${1:?usage: etcdctl_tls.sh BINARY}
 failed=0
 
-# ends CODE LINE ARGUMENTS...: calls etcdctl, which must end with that code and that last line.
-ends() {
-    local code=$1 line=$2 ended=0 output
+# expect_exit CODE LINE ARGUMENTS...: runs etcdctl, and checks its exit code and last line of output.
+expect_exit() {
+    local code=$1 line=$2 status=0 output
     shift 2
     output=$(env -u ETCDCTL_CACERT -u ETCDCTL_CERT -u ETCDCTL_KEY \
-        "$ETCDCTL" --endpoints "127.0.0.1:$BASE_PORT" "$@" 2>&1) || ended=$?
-    [[ $ended != "$code" || ${output##*$'\n'} != "$line" ]] || return 0
-    say "etcdctl $*: expected exit $code and '$line', got exit $ended and:"
+        "$ETCDCTL" --endpoints "127.0.0.1:$BASE_PORT" "$@" 2>&1) || status=$?
+    [[ $status != "$code" || ${output##*$'\n'} != "$line" ]] || return 0
+    say "etcdctl $*: expected exit $code and '$line', got exit $status and:"
     printf '%s\n' "$output" >&2
     failed=1
 }
 
-served() {
-    ends 0 OK --cacert "$TLS_CA" --cert "$TLS_CERT" --key "$TLS_KEY" put greeting "$1"
-    ends 0 "$1" --cacert "$TLS_CA" --cert "$TLS_CERT" --key "$TLS_KEY" get greeting --print-value-only
+expect_served() {
+    expect_exit 0 OK --cacert "$TLS_CA" --cert "$TLS_CERT" --key "$TLS_KEY" put greeting "$1"
+    expect_exit 0 "$1" --cacert "$TLS_CA" --cert "$TLS_CERT" --key "$TLS_KEY" get greeting --print-value-only
 }
 
-# It tries again until its time is over.
-refused() {
-    local late='Error: context deadline exceeded' soon=(--command-timeout 2s)
-    # No certificate of its own, another authority than the server's, and plain text.
-    ends 1 "$late" "${soon[@]}" --cacert "$TLS_CA" get greeting
-    ends 1 "$late" "${soon[@]}" --cacert "$ETCD_WORK/other.pem" --cert "$TLS_CERT" --key "$TLS_KEY" get greeting
-    ends 1 "$late" "${soon[@]}" get greeting
+# etcdctl retries a failed handshake until its timeout.
+expect_rejected() {
+    local timeout_error='Error: context deadline exceeded' short_timeout=(--command-timeout 2s)
+    # In order: no client certificate, the wrong CA, and plaintext.
+    expect_exit 1 "$timeout_error" "${short_timeout[@]}" --cacert "$TLS_CA" get greeting
+    expect_exit 1 "$timeout_error" "${short_timeout[@]}" --cacert "$ETCD_WORK/other.pem" --cert "$TLS_CERT" --key "$TLS_KEY" get greeting
+    expect_exit 1 "$timeout_error" "${short_timeout[@]}" get greeting
 }
 
-mistaken() {
-    local absent='Error: open /nowhere.pem: no such file or directory'
-    local alone='Error: KeyFile and CertFile must both be present'
-    ends 128 "$absent" --cacert /nowhere.pem get greeting
-    ends 128 "$absent" --cacert "$TLS_CA" --cert /nowhere.pem --key "$TLS_KEY" get greeting
-    ends 128 "$absent" --cacert "$TLS_CA" --cert "$TLS_CERT" --key /nowhere.pem get greeting
-    ends 128 "${alone}[key: , cert: $TLS_CERT]" --cacert "$TLS_CA" --cert "$TLS_CERT" get greeting
-    ends 128 "${alone}[key: $TLS_KEY, cert: ]" --cacert "$TLS_CA" --key "$TLS_KEY" get greeting
+expect_usage_errors() {
+    local missing_file_error='Error: open /nowhere.pem: no such file or directory'
+    local unpaired_error='Error: KeyFile and CertFile must both be present'
+    expect_exit 128 "$missing_file_error" --cacert /nowhere.pem get greeting
+    expect_exit 128 "$missing_file_error" --cacert "$TLS_CA" --cert /nowhere.pem --key "$TLS_KEY" get greeting
+    expect_exit 128 "$missing_file_error" --cacert "$TLS_CA" --cert "$TLS_CERT" --key /nowhere.pem get greeting
+    expect_exit 128 "${unpaired_error}[key: , cert: $TLS_CERT]" --cacert "$TLS_CA" --cert "$TLS_CERT" get greeting
+    expect_exit 128 "${unpaired_error}[key: $TLS_KEY, cert: ]" --cacert "$TLS_CA" --key "$TLS_KEY" get greeting
 }
 
-# The common name is the user, and the only name that members allow.
+# The common name is both the user name and the only name allowed for peers.
 self_signed() {
     TLS_CA=$ETCD_WORK/self.pem TLS_CERT=$ETCD_WORK/self.pem TLS_KEY=$ETCD_WORK/self-key.pem
     openssl req -x509 "${NEW_KEY[@]}" -keyout "$TLS_KEY" -out "$TLS_CERT" -days 2 -subj /CN=root \
@@ -64,19 +64,19 @@ self_signed() {
     start_cluster shared "$BINARY" "$BASE_PORT" 3 --client-cert-auth --peer-cert-allowed-cn root
     add_root "$BASE_PORT" unused
     "$ETCDCTL" --endpoints "127.0.0.1:$BASE_PORT" auth enable
-    served 'as root'
+    expect_served 'as root'
 }
 
-# The command in a refusal must make a certificate that is accepted.
-advice_helps() (
-    local address=127.0.0.1:$((BASE_PORT + 10)) log=$ETCD_WORK/shared-0.log advice
+# The command suggested in the rejection's log message must produce a certificate that is accepted.
+suggested_command_works() (
+    local address=127.0.0.1:$((BASE_PORT + 10)) log=$ETCD_WORK/shared-0.log suggestion
     cd "$ETCD_WORK" && cp self.pem ca.crt && cp self-key.pem ca.key
     openssl req -x509 "${NEW_KEY[@]}" -subj /CN=root -CA ca.crt -CAkey ca.key -keyout new.key -out new.crt
     CURL_FLAGS=(--cert new.crt --key new.key)
-    ! answers GET "$address/health" || die 'a certificate with CA:TRUE is accepted'
-    until_true 'the log says why' grep -q 'CA:TRUE' "$log"
-    read -ra advice < <(grep -o 'openssl req [^`]*' "$log")
-    "${advice[@]}"
+    ! answers GET "$address/health" || die 'a certificate with CA:TRUE was accepted'
+    until_true 'the reason is logged' grep -q 'CA:TRUE' "$log"
+    read -ra suggestion < <(grep -o 'openssl req [^`]*' "$log")
+    "${suggestion[@]}"
     answers GET "$address/health"
 )
 
@@ -88,13 +88,13 @@ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout "$E
 start_cluster secured "$BINARY" "$BASE_PORT" 1
 for version in 3.4 3.5; do
     say "etcdctl $version"
-    ETCDCTL=$(etcd_of "$version" etcdctl)
-    served "by $version"
-    refused
-    mistaken
+    ETCDCTL=$(etcd_path "$version" etcdctl)
+    expect_served "by $version"
+    expect_rejected
+    expect_usage_errors
 done
 if ((failed)); then show_logs secured; fi
-end_all
+stop_all
 self_signed
-[[ $BINARY == etcd-* ]] || advice_helps
+[[ $BINARY == etcd-* ]] || suggested_command_works
 ((!failed))

@@ -1,9 +1,9 @@
 # shellcheck shell=bash
-# The part of etcdctl.sh about users, roles and authentication. Sourced by it, and run
-# last: as long as authentication is on, only calls that name a user are answered.
+# The user, role and authentication tests of etcdctl.sh, which sources this file. They run last, because
+# anonymous requests are rejected while authentication is enabled.
 
-# Those whose answer is a matter of the server's version have no place here. The random
-# calls have them, and say what changed.
+# Commands whose result depends on the server version are omitted. The differential test covers them, and
+# documents what changed.
 users() {
     section 'users'
     t auth status
@@ -78,7 +78,7 @@ roles() {
 
 authentication() {
     local ann=(--user ann:changed) root=(--user root:pass)
-    [[ -z ${LOGINS_AT_ONE-} ]] || local ENDPOINTS=$ONE
+    [[ -z ${AUTH_VIA_FIRST_ENDPOINT-} ]] || local ENDPOINTS=$FIRST_ENDPOINT
     section 'authentication'
     quiet put mine/1 one
     quiet put other one
@@ -90,13 +90,13 @@ authentication() {
     t auth disable
     t auth enable
     quiet user add root:pass
-    # It gives the user root the role that is missing.
+    # This grants the missing root role to the root user.
     t auth enable
     t "${root[@]}" auth enable
     t "${root[@]}" auth status
     t get mine/1
     t put mine/1 two
-    # The refusal of a certificate whose name is no user's is a matter of the version.
+    # The error for a certificate whose common name matches no user depends on the etcd version.
     [[ -n ${TLS-} ]] || t user list
     t "${root[@]}" user get root
     t --user ann:wrong get mine/1
@@ -114,7 +114,7 @@ authentication() {
     t_in $'value("other") = "one"\n\nput mine/2 then\n\nput other else\n' "${ann[@]}" txn
     t "${ann[@]}" watch secret
     # The client logs from two tasks, in either order.
-    write "snapshot save: $(at "$ONE" ctl "${ann[@]}" snapshot save "$ETCD_WORK/refused.db" 2>&1 | grep '^Error')"
+    write "snapshot save: $(at "$FIRST_ENDPOINT" ctl "${ann[@]}" snapshot save "$ETCD_WORK/denied.db" 2>&1 | grep '^Error')"
     t "${ann[@]}" member list -w json
     t "${ann[@]}" member promote 1234567890abcdef
     t "${ann[@]}" user get ann
@@ -125,7 +125,7 @@ authentication() {
     t "${ann[@]}" role add mine-too
     t_in changed "${ann[@]}" user passwd ann --interactive=false
     t "${ann[@]}" auth disable
-    at "$ONE" t "${ann[@]}" endpoint health
+    at "$FIRST_ENDPOINT" t "${ann[@]}" endpoint health
     t "${root[@]}" user delete root
     t "${root[@]}" role delete root
     t "${root[@]}" user revoke-role root root
@@ -140,11 +140,11 @@ authentication() {
     t auth enable
 }
 
-# Needs servers that take the common name in a certificate for that of a user.
+# Requires servers that use a client certificate's common name as the user name.
 certificates() {
     local root=(--user root:pass)
     # shellcheck disable=SC2034  # read by ctl
-    [[ -z ${LOGINS_AT_ONE-} ]] || local ENDPOINTS=$ONE
+    [[ -z ${AUTH_VIA_FIRST_ENDPOINT-} ]] || local ENDPOINTS=$FIRST_ENDPOINT
     section 'certificates'
     quiet put mine/1 one
     quiet put other one
@@ -158,7 +158,7 @@ certificates() {
     t "${root[@]}" get other
 
     write '$ with the certificate of ann'
-    show ann
+    use_cert ann
     t put mine/1 two
     t get mine/ --prefix
     t get other
@@ -171,5 +171,5 @@ certificates() {
     t --user root:wrong get mine/1
     t "${root[@]}" auth disable
     t get other
-    show nobody
+    use_cert nobody
 }

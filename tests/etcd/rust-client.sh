@@ -1,23 +1,23 @@
 #!/usr/bin/env bash
-# The tests of the Rust client etcd-client, as they come with the crate.
+# Runs the test suite that ships with the Rust crate etcd-client.
 #
 #   tests/etcd/rust-client.sh HOST:PORT [--range-stream|--logins]
 #
-# --range-stream adds those of streamed ranges, which etcd has from 3.7 on. --logins runs
-# instead those that switch authentication on: the server must have the user root with the
-# password rootpwd, and tokens that live for 3 seconds at most.
+# --range-stream adds the streamed range tests (etcd 3.7 and later). --logins runs only the tests that
+# enable authentication: they require the user root with the password rootpwd, and a token TTL of at most 3
+# seconds.
 set -euo pipefail
 
 # shellcheck source=tests/etcd/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 SKIPPED=(
-    # These are run by --logins: they wait for half a minute for tokens to expire.
+    # Run by --logins instead, because they wait half a minute for tokens to expire.
     --skip test_auth
     # Ignored by the crate itself: test_cluster starts a fourth node by hand while it runs.
 )
 
-# The crate is unpacked by cargo; its tests have their endpoint in one constant.
+# Fetches the crate with cargo, and patches the constant that holds its tests' endpoint.
 unpack() {
     local probe=$1/probe source
     mkdir -p "$probe/src"

@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# Makes a data folder as a release leaves it, with what has a form of its own there, and writes
-# down what that release answers about it. tests/cluster/data_dir.rs asks every later one the same.
+# Creates a format fixture: a data directory written by this release that covers each on-disk format, and
+# the release's responses to queries on it. tests/cluster/data_dir.rs checks that later releases respond the
+# same.
 #
-#   tests/format_fixtures/make.sh KVORUM     makes tests/format_fixtures/VERSION.tar.gz and VERSION.txt
+#   tests/format_fixtures/make.sh KVORUM     creates tests/format_fixtures/VERSION.tar.gz and VERSION.txt
 #
-# Once for each release that changes a stored format. Files of published releases never change.
+# Run once for each release that changes an on-disk format. Never modify the fixtures of a published release.
 set -euo pipefail
 
 binary=$(realpath "$1")
-folders=$(dirname "$(realpath "$0")")
+fixtures_dir=$(dirname "$(realpath "$0")")
 version=$("$binary" --version | awk '{print $2}')
 work=$(mktemp -d)
 node=''
@@ -20,14 +21,14 @@ trap finish EXIT
 addr=127.0.0.1:${PORT:-24471}
 export KVORUM_ENDPOINTS=$addr
 
-# RocksDB notes the machine's name in each file, and so the machine gets another one.
-# shellcheck disable=SC2016  # the words are those of the inner shell
+# RocksDB records the host name in its files, so run under a neutral one.
+# shellcheck disable=SC2016  # expanded by the inner shell
 unshare --uts sh -c 'hostname kvorum; exec "$0" "$@"' "$binary" serve --id 1 --data-dir "$work/data" --http-addr "$addr" 2>"$work/log" &
 node=$!
 kv() { "$binary" "$@"; }
 timeout 30 bash -c "until '$binary' init >/dev/null 2>&1; do sleep 0.2; done" || { cat "$work/log"; exit 1; }
 
-# Keys with more versions than one entry of the history notes, deleted ones, and bytes of all kinds.
+# A key with more versions than fit in one history entry, deleted keys, and non-ASCII and binary data.
 for value in $(seq 1 20); do kv put versions "$value"; done
 kv put gone before
 kv del gone
@@ -35,7 +36,7 @@ kv put gone again
 kv del gone
 head -c 300 /dev/zero | tr '\0' '\377' >"$work/binary"
 kv put "key with a space / und Umlauten: ä" --file "$work/binary"
-# Values that lie apart from their records, one of them replaced.
+# Large values, which are stored separately from their records. The second overwrites the first.
 for value in a b; do
     head -c 2000 /dev/zero | tr '\0' "$value" >"$work/large"
     kv put large --file "$work/large"
@@ -52,31 +53,31 @@ kv user add alice --no-password
 kv user grant alice reader
 kv quota set team/ 1MiB
 kv put team/a 1
-# The rest is in the log alone, so that both have something.
+# Later writes are only in the Raft log, so that both the snapshot and the log have content.
 kv snapshot
 for value in $(seq 21 40); do kv put versions "$value"; done
 kv txn --then put a 1 --then put b 2 --then del large
 kv put large --file "$work/large"
 
-# Each command behind a `$`, and its answer in the lines below.
-ask() {
+# Prints the command after a `$`, followed by its output.
+record() {
     printf '$ %s\n' "$*"
     kv "$@"
     printf '\n'
 }
 {
-    ask export
+    record export
     newest=$(kv get versions -o json | sed 's/.*"mod_revision":\([0-9]*\).*/\1/')
-    for back in 0 1 5 7 8 9 17 19; do ask get versions --revision $((newest - back)); done
-    ask user get alice --detail
-    ask role get reader
-    ask lease list
-    ask quota list
-} >"$folders/$version.txt"
+    for back in 0 1 5 7 8 9 17 19; do record get versions --revision $((newest - back)); done
+    record user get alice --detail
+    record role get reader
+    record lease list
+    record quota list
+} >"$fixtures_dir/$version.txt"
 kill -INT "$node"
 wait "$node" || true
 node=''
 rm -f "$work/data/operator-token"
-# The logs of RocksDB name the machine.
-tar --exclude=LOG --exclude="LOG.old.*" --sort=name --owner=0 --group=0 --numeric-owner -C "$work" -cf - data | gzip -9n >"$folders/$version.tar.gz"
-ls -l "$folders/$version".*
+# Exclude RocksDB's info logs, which contain the host name.
+tar --exclude=LOG --exclude="LOG.old.*" --sort=name --owner=0 --group=0 --numeric-owner -C "$work" -cf - data | gzip -9n >"$fixtures_dir/$version.tar.gz"
+ls -l "$fixtures_dir/$version".*

@@ -1,14 +1,12 @@
 #!/usr/bin/env bash
-# The cluster scenario: three real processes, driven with curl from the first start
-# to the recovery of a killed leader, and then a cluster of `kvorum local --tls`, where
-# each command that it prints is run. There are eight parts.
+# End-to-end cluster scenario in eight parts. Drives three real processes with curl, from first start to the
+# recovery of a killed leader. Then starts `kvorum local --tls` and runs every command that it suggests.
 #
 #   tests/scenario/cluster.sh BINARY
 #
-# It stops at the first wrong answer and shows the end of the log of the node that
-# gave it. It waits for conditions, each with a deadline, and never for a time. It
-# ends only the processes that it started. SCENARIO_RESULTS may name a file that
-# gets a line for each part: verdict, seconds, name.
+# The script stops at the first failure and prints the end of the failing node's log. It uses no fixed
+# sleeps: every wait polls a condition and has a deadline. It kills only processes that it started.
+# SCENARIO_RESULTS may name a file that receives one line per part: result, seconds, name.
 set -euo pipefail
 
 BINARY=${1:?usage: cluster.sh BINARY}
@@ -18,24 +16,24 @@ DEADLINE=${SCENARIO_DEADLINE_SECONDS:-30}
 
 PARTS=(
     '1 three nodes start uninitialised'
-    '2 node 1 becomes leader of itself'
+    '2 node 1 bootstraps a single-node cluster'
     '3 nodes 2 and 3 join as learners'
     '4 all three become voters'
-    '5 writes are seen on every node'
-    '6 the leader is killed and the others go on'
-    '7 the killed node recovers and agrees'
-    '8 a local cluster with TLS does what it says to try'
+    '5 writes are visible on every node'
+    '6 the cluster fails over when the leader is killed'
+    '7 the killed node recovers and catches up'
+    '8 the commands suggested by a local TLS cluster work'
 )
 
-# Nothing from the caller's shell may configure the nodes.
+# Don't let the caller's environment configure the nodes.
 for variable in "${!KVORUM_@}"; do unset "$variable"; done
 unset RUST_LOG http_proxy HTTP_PROXY https_proxy HTTPS_PROXY all_proxy ALL_PROXY
 
 WORK=$(mktemp -d)
 declare -A PIDS=()
-STOPPING=''
-# The process of `kvorum local`, while it runs.
-LOCAL=''
+STOPPING_PID=''
+# The PID of `kvorum local`, while it runs.
+LOCAL_PID=''
 part=-1
 part_started=$SECONDS
 
@@ -45,7 +43,7 @@ say() {
     printf '%s\n' "$*" >&2
 }
 
-# The verdict on the parts so far is written as they end; the rest was not reached.
+# Records the previous part as passed, and starts the next. On failure, clean_up records the remaining parts.
 begin() {
     end_part
     part=$((part + 1))
@@ -65,7 +63,7 @@ fail() {
     if [[ $nodes == all ]]; then nodes='1 2 3'; fi
     for node in $nodes; do
         if [[ -s $WORK/node$node.log ]]; then
-            say "---- the end of the log of node $node"
+            say "---- last log lines of node $node"
             tail -n 40 "$WORK/node$node.log" >&2
         fi
     done
@@ -76,13 +74,13 @@ fail() {
 clean_up() {
     local status=$? pid index
     trap - EXIT INT TERM
-    # It ends its nodes itself, and could not if it were killed.
-    if [[ -n $LOCAL ]]; then
-        kill -TERM "$LOCAL" 2>/dev/null || true
-        wait "$LOCAL" 2>/dev/null || true
+    # Use SIGTERM, so that `kvorum local` can stop its own nodes.
+    if [[ -n $LOCAL_PID ]]; then
+        kill -TERM "$LOCAL_PID" 2>/dev/null || true
+        wait "$LOCAL_PID" 2>/dev/null || true
     fi
-    for pid in "${PIDS[@]}" $STOPPING; do kill -9 "$pid" 2>/dev/null || true; done
-    for pid in "${PIDS[@]}" $STOPPING; do wait "$pid" 2>/dev/null || true; done
+    for pid in "${PIDS[@]}" $STOPPING_PID; do kill -9 "$pid" 2>/dev/null || true; done
+    for pid in "${PIDS[@]}" $STOPPING_PID; do wait "$pid" 2>/dev/null || true; done
     rm -rf "$WORK"
     if ((status != 0)); then
         for ((index = part < 0 ? 0 : part; index < ${#PARTS[@]}; index++)); do
@@ -117,26 +115,26 @@ kill_hard() {
     unset "PIDS[$node]"
 }
 
-has_ended() {
+has_exited() {
     ! kill -0 "$1" 2>/dev/null
 }
 
-# Asks a node to stop, and expects it to do so in order.
+# Sends SIGTERM, and expects a graceful shutdown.
 stop() {
     local node=$1 pid=${PIDS[$1]} status=0
     unset "PIDS[$node]"
     kill -TERM "$pid"
     STATUS='' BODY=''
-    STOPPING=$pid
-    until_true "$node" "node $node stops when asked to" has_ended "$pid"
-    STOPPING=''
+    STOPPING_PID=$pid
+    until_true "$node" "node $node exits on SIGTERM" has_exited "$pid"
+    STOPPING_PID=''
     wait "$pid" || status=$?
     ((status == 0)) || fail "$node" "node $node stopped with exit code $status instead of 0"
 }
 
-# call NODE METHOD PATH [BODY]: puts status and body into STATUS and BODY; no answer is status 000.
+# request NODE METHOD PATH [BODY]: sets STATUS and BODY from the response. STATUS is 000 if there is none.
 STATUS='' BODY=''
-call() {
+request() {
     local node=$1 method=$2 path=$3
     local arguments=(--silent --show-error --noproxy '*' --max-time 20 --request "$method"
         --write-out '\n%{http_code}' --header 'Content-Type: application/json')
@@ -148,69 +146,69 @@ call() {
 
 # ---- assertions ----
 
-# expect NODE METHOD PATH BODY STATUS ANSWER MESSAGE; the body '-' is none.
+# expect NODE METHOD PATH BODY STATUS RESPONSE MESSAGE: asserts the exact response. A BODY of '-' sends none.
 expect() {
-    local node=$1 method=$2 path=$3 body=$4 status=$5 answer=$6 message=$7
-    if [[ $body == - ]]; then call "$node" "$method" "$path"; else call "$node" "$method" "$path" "$body"; fi
-    [[ $STATUS == "$status" && $BODY == "$answer" ]] ||
-        fail "$node" "$message: node $node answered $method $path $body with $STATUS $BODY instead of $status $answer"
+    local node=$1 method=$2 path=$3 body=$4 status=$5 response=$6 message=$7
+    if [[ $body == - ]]; then request "$node" "$method" "$path"; else request "$node" "$method" "$path" "$body"; fi
+    [[ $STATUS == "$status" && $BODY == "$response" ]] ||
+        fail "$node" "$message: $method $path $body on node $node returned $STATUS $BODY, expected $status $response"
 }
 
-# expect_error NODE METHOD PATH BODY STATUS CODE MESSAGE; the answer must have the form of every error.
+# expect_error NODE METHOD PATH BODY STATUS CODE MESSAGE: asserts an error response in the standard format.
 expect_error() {
-    local node=$1 method=$2 path=$3 body=$4 status=$5 code=$6 message=$7 form
-    if [[ $body == - ]]; then call "$node" "$method" "$path"; else call "$node" "$method" "$path" "$body"; fi
+    local node=$1 method=$2 path=$3 body=$4 status=$5 code=$6 message=$7 filter
+    if [[ $body == - ]]; then request "$node" "$method" "$path"; else request "$node" "$method" "$path" "$body"; fi
     # shellcheck disable=SC2016  # jq's variable, not the shell's
-    form='.error | (.code | test($code)) and (.message | type == "string" and length > 0) and (.details | type == "object")'
-    if [[ $STATUS != "$status" ]] || ! jq -e --arg code "^($code)\$" "$form" <<<"$BODY" >/dev/null 2>&1; then
-        fail "$node" "$message: node $node answered $method $path $body with $STATUS $BODY instead of error $status $code"
+    filter='.error | (.code | test($code)) and (.message | type == "string" and length > 0) and (.details | type == "object")'
+    if [[ $STATUS != "$status" ]] || ! jq -e --arg code "^($code)\$" "$filter" <<<"$BODY" >/dev/null 2>&1; then
+        fail "$node" "$message: $method $path $body on node $node returned $STATUS $BODY, expected error $status $code"
     fi
 }
 
-# until_true NODE|all MESSAGE COMMAND...: repeats the command until it succeeds.
+# until_true NODE|all MESSAGE COMMAND...: retries the command until it succeeds or the deadline passes.
 until_true() {
     local nodes=$1 message=$2 end=$((SECONDS + DEADLINE)) node
     shift 2
     until "$@"; do
         for node in "${!PIDS[@]}"; do
-            kill -0 "${PIDS[$node]}" 2>/dev/null || fail "$node" "$message: node $node has ended by itself"
+            kill -0 "${PIDS[$node]}" 2>/dev/null || fail "$node" "$message: node $node exited unexpectedly"
         done
-        ((SECONDS < end)) || fail "$nodes" "$message: not so after ${DEADLINE}s; the last answer was $STATUS $BODY"
+        ((SECONDS < end)) || fail "$nodes" "$message: timed out after ${DEADLINE}s; last response: $STATUS $BODY"
         sleep 0.05
     done
 }
 
-# ---- conditions, each one look ----
+# ---- conditions (each checks once) ----
 
-answers() {
-    call "$1" GET "$2"
+responds() {
+    request "$1" GET "$2"
     [[ $STATUS == 200 ]]
 }
 
-# metric NODE FILTER: the filter holds for the node's metrics.
+# metric NODE FILTER: succeeds if the jq filter is true for the node's metrics.
 metric() {
-    call "$1" GET /metrics
+    request "$1" GET /metrics
     [[ $STATUS == 200 ]] && jq -e "$2" <<<"$BODY" >/dev/null 2>&1
 }
 
-leads() {
+is_leader() {
     metric "$1" ".state == \"Leader\" and .current_leader == $1"
 }
 
-# Every node given has the same leader, one of them; it is put into LEADER.
+# Succeeds if the given nodes agree on a leader among them, and stores it in LEADER.
 LEADER=''
 agree_on_leader() {
     local node found='' one
     for node in "$@"; do
-        call "$node" GET /metrics
+        request "$node" GET /metrics
         one=$(jq -r '.current_leader // empty' <<<"$BODY" 2>/dev/null) || return 1
         [[ -n $one && ${found:-$one} == "$one" ]] || return 1
         found=$one
     done
-    [[ " $* " == *" $found "* ]] && leads "$found" && LEADER=$found
+    [[ " $* " == *" $found "* ]] && is_leader "$found" && LEADER=$found
 }
 
-# Membership as the node has it is one set of voters, this one: no joint configuration is under way.
+# Succeeds if the node's membership is exactly this set of voters, and not a joint configuration.
 has_uniform_membership() {
     metric "$1" "[.membership | .. | objects | select(has(\"configs\")) | .configs][0] | map(sort) == [$2]"
 }
@@ -221,13 +219,13 @@ all_have_uniform_membership() {
 }
 
 reads() {
-    call "$1" POST /read "\"$2\""
+    request "$1" POST /read "\"$2\""
     [[ $STATUS == 200 && $BODY == "{\"Ok\":\"$3\"}" ]]
 }
 
-# Order of keys is not promised, so the objects are compared and not the text.
+# Key order is unspecified, so compare parsed objects rather than text.
 reads_all() {
-    call "$1" GET /read-all
+    request "$1" GET /read-all
     [[ $STATUS == 200 ]] && jq -e --argjson expected "$2" '. == {Ok: $expected}' <<<"$BODY" >/dev/null 2>&1
 }
 
@@ -235,7 +233,7 @@ reads_all() {
 states_agree() {
     local node states=''
     for node in 1 2 3; do
-        call "$node" GET /v1/status
+        request "$node" GET /v1/status
         states+=$(jq -c '[.last_log_index, .applied_index, .revision, .state_hash]' <<<"$BODY" 2>/dev/null)$'\n' || return 1
     done
     BODY=${states//$'\n'/ }
@@ -243,9 +241,9 @@ states_agree() {
         jq -e '.[0] == .[1]' <<<"${states%%$'\n'*}" >/dev/null
 }
 
-# The last line that a local cluster prints once it is ready. One that has ended never will.
-says_what_to_try() {
-    kill -0 "$LOCAL" 2>/dev/null || fail local 'the local cluster has ended by itself'
+# Checks for the last line that a local cluster prints when it is ready. Fails fast if the cluster has exited.
+local_is_ready() {
+    kill -0 "$LOCAL_PID" 2>/dev/null || fail local 'the local cluster exited unexpectedly'
     grep -q '^Ctrl-C stops the cluster' "$WORK/nodelocal.log"
 }
 
@@ -268,10 +266,10 @@ all_seen_by() {
     for node in $1; do until_true "$node" "node $node reads all keys" reads_all "$node" "$2"; done
 }
 
-# ---- before the first part ----
+# ---- preconditions ----
 
 [[ -x $BINARY ]] || {
-    say "there is no binary at $BINARY"
+    say "no executable at $BINARY"
     exit 1
 }
 for command in curl jq; do
@@ -282,7 +280,7 @@ for command in curl jq; do
 done
 for node in 1 2 3; do
     if (exec 3<>"/dev/tcp/127.0.0.1/$((BASE_PORT + node))") 2>/dev/null; then
-        say "something already listens on $(addr "$node"), which the scenario needs"
+        say "$(addr "$node") is required by the scenario but already in use"
         exit 1
     fi
 done
@@ -290,30 +288,30 @@ done
 begin # 1
 for node in 1 2 3; do start "$node"; done
 for node in 1 2 3; do
-    until_true "$node" "node $node is alive" answers "$node" /health
+    until_true "$node" "node $node is alive" responds "$node" /health
     metric "$node" ".id == $node and .current_leader == null and .state != \"Leader\"" ||
-        fail "$node" "node $node starts without a leader: its metrics are $STATUS $BODY"
+        fail "$node" "node $node must start without a leader; metrics: $STATUS $BODY"
     expect_error "$node" POST /write '{"Put":{"key":"early","value":"x"}}' 503 'unavailable|not_leader' \
-        'a write before /init is refused'
+        'a write before /init is rejected'
 done
-expect_error 1 POST /write '{"Put":{"key":' 400 invalid_request 'a malformed body is refused'
-expect_error 1 POST /write '{"Get":{"key":"k"}}' 400 invalid_request 'an unknown command is refused'
-expect_error 1 GET /no/such/path - 404 unknown_route 'an unknown path is refused'
-expect_error 1 GET /write - 405 method_not_allowed 'a wrong method is refused'
+expect_error 1 POST /write '{"Put":{"key":' 400 invalid_request 'a malformed body is rejected'
+expect_error 1 POST /write '{"Get":{"key":"k"}}' 400 invalid_request 'an unknown command is rejected'
+expect_error 1 GET /no/such/path - 404 unknown_route 'an unknown path is rejected'
+expect_error 1 GET /write - 405 method_not_allowed 'a wrong method is rejected'
 
 begin # 2
 expect 1 POST /init '[]' 200 '"Ok"' 'node 1 is initialised'
-until_true 1 'node 1 leads' leads 1
-expect_error 1 POST /init '[]' 409 already_initialized 'a second /init is refused'
+until_true 1 'node 1 is the leader' is_leader 1
+expect_error 1 POST /init '[]' 409 already_initialized 'a second /init is rejected'
 put 1 first one
-expect 1 POST /read '"first"' 200 '{"Ok":"one"}' 'a cluster of one reads what it wrote'
+expect 1 POST /read '"first"' 200 '{"Ok":"one"}' 'a single-node cluster reads its own write'
 
 begin # 3
 for node in 2 3; do
     expect 1 POST /add-learner "[$node,\"$(addr "$node")\"]" 200 '"Ok"' "node $node is added as a learner"
     until_true "$node" "node $node knows the leader" metric "$node" '.state == "Learner" and .current_leader == 1'
 done
-has_uniform_membership 1 '[1]' || fail 1 "learners do not vote: the metrics are $BODY"
+has_uniform_membership 1 '[1]' || fail 1 "learners must not be voters; metrics: $BODY"
 seen_by '2 3' first one
 
 begin # 4
@@ -342,7 +340,7 @@ victim=$LEADER
 survivors=()
 for node in 1 2 3; do [[ $node == "$victim" ]] || survivors+=("$node"); done
 kill_hard "$victim"
-until_true all 'the survivors elect a new leader' agree_on_leader "${survivors[@]}"
+until_true all 'the surviving nodes elect a new leader' agree_on_leader "${survivors[@]}"
 for key in a b c d e; do put "$LEADER" "away-$key" "$key"; done
 for node in "${survivors[@]}"; do put "$node" "away-through-$node" yes; done
 put "$LEADER" foo changed-again
@@ -356,7 +354,7 @@ all_seen_by "${survivors[*]}" "{\"first\":\"one\",$kept}"
 
 begin # 7
 start "$victim"
-until_true "$victim" "node $victim is alive again" answers "$victim" /health
+until_true "$victim" "node $victim is alive again" responds "$victim" /health
 until_true all 'all nodes agree on a leader' agree_on_leader 1 2 3
 all_seen_by '1 2 3' "{\"first\":\"one\",$kept}"
 put "$victim" back yes
@@ -369,11 +367,11 @@ until_true all 'all nodes have the same state' states_agree
 for node in "${survivors[@]}" "$victim"; do stop "$node"; done
 
 begin # 8
-# On the ports that the nodes had. Those of etcd's API would lie far above them.
+# Reuse the nodes' ports. Disable the etcd API, whose ports would be far outside that range.
 "$BINARY" local --tls --data-dir "$WORK/local" --base-port $((BASE_PORT + 1)) --grpc-base-port 0 \
     >"$WORK/nodelocal.log" 2>&1 </dev/null &
-LOCAL=$!
-until_true local 'the local cluster is ready' says_what_to_try
+LOCAL_PID=$!
+until_true local 'the local cluster is ready' local_is_ready
 tried=0
 while IFS= read -r line; do
     if [[ $line == export\ * ]]; then
@@ -381,24 +379,24 @@ while IFS= read -r line; do
         continue
     fi
     BODY=$(eval "$line" 2>"$WORK/error" </dev/null) ||
-        fail local "'$line' ended with code $?: $BODY $(<"$WORK/error")"
+        fail local "'$line' exited with code $?: $BODY $(<"$WORK/error")"
     case $line in
         *' put greeting hello') [[ $BODY == 'revision '* ]] ;;
         *' -X PUT '*) jq -e '.revision > 0' <<<"$BODY" >/dev/null 2>&1 ;;
         *greeting) [[ $BODY == hello ]] ;;
         *' status') [[ $BODY == *127.0.0.1* ]] ;;
-        *) fail local "it is not known what '$line' should answer; it was $BODY" ;;
-    esac || fail local "'$line' answered $BODY"
+        *) fail local "no expected output is defined for '$line'; got: $BODY" ;;
+    esac || fail local "unexpected output from '$line': $BODY"
     tried=$((tried + 1))
 done < <(sed -n '/^Try,/,/^API/s/^  //p' "$WORK/nodelocal.log")
-((tried == 5)) || fail local "it said to try $tried commands instead of 5"
+((tried == 5)) || fail local "expected 5 suggested commands, got $tried"
 console=$(sed -n 's/^Open the console: //p' "$WORK/nodelocal.log")
-curl -fsS --cacert "${KVORUM_CACERT:?}" "$console" >/dev/null || fail local 'its console does not open'
-kill -TERM "$LOCAL"
-until_true local 'the local cluster stops when asked to' has_ended "$LOCAL"
+curl -fsS --cacert "${KVORUM_CACERT:?}" "$console" >/dev/null || fail local 'failed to load the console'
+kill -TERM "$LOCAL_PID"
+until_true local 'the local cluster exits on SIGTERM' has_exited "$LOCAL_PID"
 status=0
-wait "$LOCAL" || status=$?
-LOCAL=''
+wait "$LOCAL_PID" || status=$?
+LOCAL_PID=''
 ((status == 0)) || fail local "the local cluster stopped with exit code $status instead of 0"
 end_part
-say '-- the scenario holds'
+say '-- scenario passed'

@@ -1,4 +1,4 @@
-# The first control plane, whose cluster is itself alone.
+# The first control plane, which bootstraps a single-member cluster.
 apiVersion: v1
 kind: Pod
 metadata:

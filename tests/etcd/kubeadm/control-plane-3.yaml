@@ -1,4 +1,4 @@
-# The third control plane, in the form of earlier releases: other names of flags, and other probes.
+# The third control plane, as earlier kubeadm releases generate it: different flag names and probes.
 apiVersion: v1
 kind: Pod
 metadata:
