@@ -141,7 +141,7 @@ node_runs() {
     "$kvorum" serve --config "$UNPACKED/etc/kvorum/kvorum.toml" --data-dir "$ETCD_WORK/data" --http-addr "$http" \
         --join "$http" --grpc-addr "127.0.0.1:$((BASE_PORT + 1))" >"$ETCD_WORK/package-1.log" 2>&1 </dev/null &
     PIDS+=($!)
-    until_true 'the node is alive' answers GET "$http/health" &&
+    until_true 'the node is alive' http_ok GET "$http/health" &&
         "$kvorum" put --endpoints "$http" greeting hello &&
         [[ $("$kvorum" get --endpoints "$http" greeting) == hello ]]
 }
@@ -244,7 +244,7 @@ part 'the manifests fit the schemas of Kubernetes' manifests_are_right || failed
 part 'the schemas find faults' faults_are_found || failed=1
 part 'a release is made' is_built || exit 1
 # It takes as long as all the rest.
-apart part 'lintian finds nothing in the Debian package' pleases_lintian
+spawn_group part 'lintian finds nothing in the Debian package' pleases_lintian
 part 'the release is complete' is_complete || failed=1
 part 'a step that fails ends the release' failure_ends_the_release || failed=1
 part 'its materials are listed' materials_are_listed || failed=1
@@ -270,5 +270,5 @@ if in_a_copy true 2>/dev/null; then
 else
     say "the recipes, the image and installing the package are left out: they take a user who may mount"
 fi
-settle || failed=1
+wait_groups || failed=1
 ((failed == 0))

@@ -99,7 +99,7 @@ start_clients() {
     watch_on etcd etcdctl watch --prefix '' --rev 1 --write-out json --endpoints "$(endpoints "$BASE_PORT" 3)"
     for ((client = 0; client < CLIENTS; client++)); do
         : >"$ACKNOWLEDGED-$client"
-        apart write_on "$client" "${servers[client % 2]}"
+        spawn_group write_on "$client" "${servers[client % 2]}"
     done
     go_on
 }
@@ -143,7 +143,7 @@ stop() {
 
 start() {
     serve_kvorum "$NAME" "$2" "$BASE_PORT" "$1"
-    until_true "node $(($1 + 1)) is ready" answers GET "$(http "$1")/ready" &&
+    until_true "node $(($1 + 1)) is ready" http_ok GET "$(http "$1")/ready" &&
         until_true "node $(($1 + 1)) has caught up" has_caught_up "$1" && go_on
 }
 
@@ -200,7 +200,7 @@ earlier_release_is_refused() {
 
 clients_end() {
     touch "$STOP"
-    settle || {
+    wait_groups || {
         tail "$ETCD_WORK"/client-*.log
         return 1
     }

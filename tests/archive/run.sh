@@ -49,7 +49,7 @@ install_moto() {
 start_server() {
     "$PYTHON" -m moto.server -H 127.0.0.1 -p "$S3_PORT" >"$ETCD_WORK/server.log" 2>&1 </dev/null &
     PIDS+=($!)
-    until_true 'the bucket is created' answers PUT "127.0.0.1:$S3_PORT/backups" '' || {
+    until_true 'the bucket is created' http_ok PUT "127.0.0.1:$S3_PORT/backups" '' || {
         tail -n 20 "$ETCD_WORK/server.log"
         return 1
     }
@@ -74,7 +74,7 @@ start_nodes() {
     for ((node = 0; node < NODES; node++)); do
         serve_kvorum nodes "$BINARY" "$BASE_PORT" "$node" --archive-url "$ARCHIVE" --archive-interval-seconds 1
     done
-    form_kvorum nodes "$BASE_PORT" "$NODES"
+    bootstrap_kvorum nodes "$BASE_PORT" "$NODES"
 }
 
 # change WORD: creates, updates and deletes keys.
@@ -126,7 +126,7 @@ restore_matches() {
     shift
     "$BINARY" restore --from "$ARCHIVE" "${KEY_OPTIONS[@]}" --data-dir "$ETCD_WORK/restored-0" "$@" || return
     serve_kvorum restored "$BINARY" "$RESTORED_PORT" 0
-    { until_true 'the restored node is ready' answers GET "$http/ready" &&
+    { until_true 'the restored node is ready' http_ok GET "$http/ready" &&
         "$BINARY" export --endpoints "$http" --out "$ETCD_WORK/restored.jsonl" &&
         cmp "$ETCD_WORK/$word.jsonl" "$ETCD_WORK/restored.jsonl"; } || status=1
     kill_kvorum restored 0
@@ -171,7 +171,7 @@ encrypted_archive() {
     head -c 32 /dev/urandom | sha256sum | cut -c 1-64 >"$ETCD_WORK/key"
     serve_kvorum encrypted "$BINARY" "$ENCRYPTED_PORT" 0 --archive-url "$ARCHIVE" --archive-key-file "$ETCD_WORK/key" \
         --archive-interval-seconds 1
-    form_kvorum encrypted "$ENCRYPTED_PORT" 1 && until_true 'the node accepts writes' change secret && save_state secret &&
+    bootstrap_kvorum encrypted "$ENCRYPTED_PORT" 1 && until_true 'the node accepts writes' change secret && save_state secret &&
         until_true 'the archive has caught up' is_archived secret && restore_matches secret || return
     KEY_OPTIONS=()
     ! restore_matches secret

@@ -43,7 +43,7 @@ failed=0
 install_browser
 for port in 1 2 3 4 5 6; do require_free_port $((BASE_PORT + port)); done
 for name in "${chosen[@]}"; do
-    part "${PARTS[$name]}" attend in_browser --test --test-reporter=spec "$CONSOLE_TESTS/$name.test.mjs" || failed=1
+    part "${PARTS[$name]}" run_interruptible in_browser --test --test-reporter=spec "$CONSOLE_TESTS/$name.test.mjs" || failed=1
 done
 # The metrics are informational only.
 [[ ! -f $ETCD_WORK/metrics ]] || cat "$ETCD_WORK/metrics" >&2

@@ -30,7 +30,7 @@ cat >"$ETCD_WORK/fonts.conf" <<END
 </fontconfig>
 END
 export FONTCONFIG_FILE=$ETCD_WORK/fonts.conf
-attend in_browser "$CONSOLE_TESTS/screenshots.mjs"
+run_interruptible in_browser "$CONSOLE_TESTS/screenshots.mjs"
 mkdir -p "$SCREENSHOTS"
 for screenshot in "$ETCD_WORK"/png/*.png; do
     # A small palette is enough for text and lines.

@@ -85,10 +85,10 @@ fi
 etcd_settings=()
 [[ $VERSION == 3.4 ]] || etcd_settings=(AUTH_VIA_FIRST_ENDPOINT=1)
 [[ $BINARY != etcd-* ]] || settings+=("${etcd_settings[@]}")
-apart transcribe etcd "$BASE_PORT" "${settings[@]}" "${etcd_settings[@]}"
-apart transcribe here $((BASE_PORT + 30)) "${settings[@]}"
+spawn_group transcribe etcd "$BASE_PORT" "${settings[@]}" "${etcd_settings[@]}"
+spawn_group transcribe here $((BASE_PORT + 30)) "${settings[@]}"
 status=0
-settle || status=$?
+wait_groups || status=$?
 if ((status != 0)); then
     tail -n 20 "$ETCD_WORK/etcd.out" "$ETCD_WORK/here.out" >&2
     show_logs here

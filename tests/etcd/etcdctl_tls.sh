@@ -73,11 +73,11 @@ suggested_command_works() (
     cd "$ETCD_WORK" && cp self.pem ca.crt && cp self-key.pem ca.key
     openssl req -x509 "${NEW_KEY[@]}" -subj /CN=root -CA ca.crt -CAkey ca.key -keyout new.key -out new.crt
     CURL_FLAGS=(--cert new.crt --key new.key)
-    ! answers GET "$address/health" || die 'a certificate with CA:TRUE was accepted'
+    ! http_ok GET "$address/health" || die 'a certificate with CA:TRUE was accepted'
     until_true 'the reason is logged' grep -q 'CA:TRUE' "$log"
     read -ra suggestion < <(grep -o 'openssl req [^`]*' "$log")
     "${suggestion[@]}"
-    answers GET "$address/health"
+    http_ok GET "$address/health"
 )
 
 install_debian_etcd

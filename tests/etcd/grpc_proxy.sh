@@ -61,7 +61,7 @@ keys() {
     expect_output hello "$PROXY" get greeting
     expect_output 'is healthy' "$PROXY" endpoint health
     expect_output started "$PROXY" member list
-    until_true 'the proxy is healthy' answers GET "127.0.0.1:$PROXY/health"
+    until_true 'the proxy is healthy' http_ok GET "127.0.0.1:$PROXY/health"
 }
 
 # etcdctl does not report when a watch is established, and the proxy coalesces watches only as events

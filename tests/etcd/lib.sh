@@ -223,7 +223,7 @@ forget() {
 
 # spawn_group COMMAND...: starts a command in the background in its own process group, so that its children
 # are killed with it.
-apart() {
+spawn_group() {
     set -m
     # The subshell survives SIGTERM, so that it exits only after the command does.
     (
@@ -235,7 +235,7 @@ apart() {
 }
 
 # wait_groups: waits for all process groups. Fails with the status of the last one that failed.
-settle() {
+wait_groups() {
     local pid status=0
     for pid in "${PROCESS_GROUPS[@]}"; do wait "$pid" || status=$?; done
     PROCESS_GROUPS=()
@@ -244,9 +244,9 @@ settle() {
 
 # run_interruptible COMMAND...: runs a long command. Unlike a foreground command, it does not delay this
 # script's signal handlers.
-attend() {
-    apart "$@"
-    settle
+run_interruptible() {
+    spawn_group "$@"
+    wait_groups
 }
 
 clean_up() {
@@ -390,25 +390,25 @@ start_kvorum() {
         require_free_port $((base + 10 + node))
         serve_kvorum "$name" "$binary" "$base" "$node" "$@"
     done
-    if ! form_kvorum "$name" "$base" "$count" || ! until_true "$name is serving" serves "$base" "$count"; then
+    if ! bootstrap_kvorum "$name" "$base" "$count" || ! until_true "$name is serving" serves "$base" "$count"; then
         show_logs "$name"
         return 1
     fi
 }
 
 # bootstrap_kvorum NAME BASE COUNT: bootstraps a cluster from the running nodes.
-form_kvorum() {
+bootstrap_kvorum() {
     local name=$1 base=$2 count=$3 node voters=1 http=127.0.0.1:$(($2 + 10))
     for ((node = 0; node < count; node++)); do
-        until_true "node $((node + 1)) of $name is alive" answers GET "127.0.0.1:$((base + 10 + node))/health" || return
+        until_true "node $((node + 1)) of $name is alive" http_ok GET "127.0.0.1:$((base + 10 + node))/health" || return
     done
-    until_true "$name is initialised" answers POST "$http/init" '[]' || return
+    until_true "$name is initialised" http_ok POST "$http/init" '[]' || return
     for ((node = 1; node < count; node++)); do
         until_true "node $((node + 1)) of $name is added" \
-            answers POST "$http/add-learner" "[$((node + 1)),\"127.0.0.1:$((base + 10 + node))\"]" || return
+            http_ok POST "$http/add-learner" "[$((node + 1)),\"127.0.0.1:$((base + 10 + node))\"]" || return
         voters+=,$((node + 1))
     done
-    ((count == 1)) || until_true "$name has promoted its learners" answers POST "$http/change-membership" "[$voters]"
+    ((count == 1)) || until_true "$name has promoted its learners" http_ok POST "$http/change-membership" "[$voters]"
 }
 
 # start_cluster NAME BINARY BASE COUNT [FLAG...]: like start_kvorum, but BINARY may be etcd-3.4 or etcd-3.5.
@@ -423,7 +423,7 @@ add_root() {
 }
 
 # http_ok METHOD URL [BODY]: sends a request, and fails on a connection error or an HTTP error status.
-answers() {
+http_ok() {
     local arguments=(--silent --fail --noproxy '*' --max-time 20 --output /dev/null --request "$1"
         --header 'Content-Type: application/json')
     if (($# > 2)); then arguments+=(--data-binary "$3"); fi

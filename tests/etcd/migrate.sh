@@ -56,14 +56,14 @@ write_until_frozen() {
 # start_migration FROM TO FILE [OPTION...]: starts a migration, which saves a snapshot and waits for the new
 # cluster.
 start_migration() {
-    apart "$BINARY" migrate --from "$1" --to "127.0.0.1:$2" --save "$3" --cutover "${@:4}"
+    spawn_group "$BINARY" migrate --from "$1" --to "127.0.0.1:$2" --save "$3" --cutover "${@:4}"
     until_true 'the snapshot is saved' test -s "$3" || fail 'no snapshot was saved'
 }
 
 # finish_migration OLD NEW: waits for the migration, then checks that the lease was carried over and that
 # the old cluster rejects writes.
 finish_migration() {
-    settle || fail 'the migration failed'
+    wait_groups || fail 'the migration failed'
     diff <(ctl "$2" lease timetolive "$LEASE_ID" --keys | sed 's/remaining([0-9]*s)//') \
         <(printf 'lease %s granted with TTL(900s), , attached keys([kept])\n' "$LEASE_ID") || fail 'the lease differs'
     if ctl "$1" put late x; then fail 'the old cluster still accepts writes'; fi
@@ -82,7 +82,7 @@ migrate_from_etcd() {
     ctl "$OLD" user add eve:eve
     # Compact the snapshot's revision before the migration starts to watch from it.
     ctl "$OLD" compact "$(ctl "$OLD" get none -w json | jq .header.revision)"
-    apart write_until_frozen "$OLD"
+    spawn_group write_until_frozen "$OLD"
     "$BINARY" restore --from "$ETCD_WORK/old.db" --data-dir "$ETCD_WORK/new-0" --keep-revisions
     serve_kvorum new "$BINARY" "$NEW" 0
     finish_migration "$OLD" "$NEW"

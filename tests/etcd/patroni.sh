@@ -79,7 +79,7 @@ FLAGS=(--bcrypt-cost 4)
 declare -A NUMBERS=([first]=0 [second]=1) SERVERS=()
 
 start_server() {
-    apart as_nobody "$PYTHON" -m patroni "$ETCD_WORK/$1.yml" >>"$ETCD_WORK/patroni-$1.log" 2>&1
+    spawn_group as_nobody "$PYTHON" -m patroni "$ETCD_WORK/$1.yml" >>"$ETCD_WORK/patroni-$1.log" 2>&1
     SERVERS[$1]=${PROCESS_GROUPS[-1]}
 }
 

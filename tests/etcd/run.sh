@@ -42,10 +42,10 @@ failed=0
 compare_etcdctl() {
     local base=$BASE_PORT version
     for version in 3.5 3.4; do
-        ETCD_BASE_PORT=$base LONG=$LONG attend "$ETCD_TESTS/compare.sh" "$BINARY" "$version" || failed=1
+        ETCD_BASE_PORT=$base LONG=$LONG run_interruptible "$ETCD_TESTS/compare.sh" "$BINARY" "$version" || failed=1
         base=$((base + 60))
     done
-    ETCD_BASE_PORT=$BASE_PORT attend "$ETCD_TESTS/compare.sh" "$BINARY" 3.5 --by-flags || failed=1
+    ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/compare.sh" "$BINARY" 3.5 --by-flags || failed=1
 }
 
 # ---- third-party clients ----
@@ -66,28 +66,28 @@ run_clients() {
     # None of the etcd versions used here supports streamed ranges.
     [[ $BINARY != etcd-* ]] || stream=()
     part 'start clusters for the client tests' start_clients || all_pass=0
-    part 'etcd-client (Rust)' attend "$ETCD_TESTS/rust-client.sh" "127.0.0.1:$((BASE_PORT + 320))" "${stream[@]}" ||
+    part 'etcd-client (Rust)' run_interruptible "$ETCD_TESTS/rust-client.sh" "127.0.0.1:$((BASE_PORT + 320))" "${stream[@]}" ||
         all_pass=0
     # Mostly idle, waiting for tokens to expire.
-    apart part 'etcd-client (Rust), authentication' "$ETCD_TESTS/rust-client.sh" "127.0.0.1:$((BASE_PORT + 140))" --logins
-    apart part 'aetcd (Python)' "$ETCD_TESTS/aetcd.sh" "127.0.0.1:$((BASE_PORT + 120))"
-    apart part 'etcd3gw (Python, JSON gateway)' "$ETCD_TESTS/etcd3gw.sh" "127.0.0.1:$((BASE_PORT + 201))"
-    apart part 'etcd3 (Node.js)' "$ETCD_TESTS/etcd3.sh" "127.0.0.1:$((BASE_PORT + 202))"
-    apart part 'etcd-sdk-python' "$ETCD_TESTS/etcd-sdk-python.sh" "127.0.0.1:$((BASE_PORT + 220))"
+    spawn_group part 'etcd-client (Rust), authentication' "$ETCD_TESTS/rust-client.sh" "127.0.0.1:$((BASE_PORT + 140))" --logins
+    spawn_group part 'aetcd (Python)' "$ETCD_TESTS/aetcd.sh" "127.0.0.1:$((BASE_PORT + 120))"
+    spawn_group part 'etcd3gw (Python, JSON gateway)' "$ETCD_TESTS/etcd3gw.sh" "127.0.0.1:$((BASE_PORT + 201))"
+    spawn_group part 'etcd3 (Node.js)' "$ETCD_TESTS/etcd3.sh" "127.0.0.1:$((BASE_PORT + 202))"
+    spawn_group part 'etcd-sdk-python' "$ETCD_TESTS/etcd-sdk-python.sh" "127.0.0.1:$((BASE_PORT + 220))"
     # Mostly idle, waiting for rejected requests to time out.
-    ETCD_BASE_PORT=$((BASE_PORT + 160)) apart part 'etcdctl over TLS' "$ETCD_TESTS/etcdctl_tls.sh" "$BINARY"
-    ETCD_BASE_PORT=$((BASE_PORT + 380)) apart part "etcd's gRPC proxy" "$ETCD_TESTS/grpc_proxy.sh" "$BINARY"
+    ETCD_BASE_PORT=$((BASE_PORT + 160)) spawn_group part 'etcdctl over TLS' "$ETCD_TESTS/etcdctl_tls.sh" "$BINARY"
+    ETCD_BASE_PORT=$((BASE_PORT + 380)) spawn_group part "etcd's gRPC proxy" "$ETCD_TESTS/grpc_proxy.sh" "$BINARY"
     # Mostly idle, waiting for joins and elections. Debian's etcd 3.4 lacks the required flags.
     [[ $BINARY == etcd-3.4 ]] ||
-        ETCD_BASE_PORT=$((BASE_PORT + 180)) apart part 'kubeadm control planes' "$ETCD_TESTS/kubeadm.sh" "$BINARY"
+        ETCD_BASE_PORT=$((BASE_PORT + 180)) spawn_group part 'kubeadm control planes' "$ETCD_TESTS/kubeadm.sh" "$BINARY"
     skip_reason=$(postgres_blocker)
     if [[ -z $skip_reason ]]; then
         # Mostly idle, waiting for the killed primary's leader lease to expire.
-        ETCD_BASE_PORT=$((BASE_PORT + 400)) apart part 'PostgreSQL under Patroni' "$ETCD_TESTS/patroni.sh" "$BINARY" --tls
+        ETCD_BASE_PORT=$((BASE_PORT + 400)) spawn_group part 'PostgreSQL under Patroni' "$ETCD_TESTS/patroni.sh" "$BINARY" --tls
     else
         say "skipping PostgreSQL under Patroni: $skip_reason"
     fi
-    settle || all_pass=0
+    wait_groups || all_pass=0
     if ((!all_pass)); then
         failed=1
         for name in clients emptied single alarmed authenticated; do show_logs "$name"; done
@@ -101,7 +101,7 @@ run_clients() {
 random_requests() {
     start_etcd reference 3.5 $((BASE_PORT + 240)) 1 --bcrypt-cost 4 &&
         start_cluster random "$BINARY" $((BASE_PORT + 260)) 1 --bcrypt-cost 4 &&
-        attend "$CONFORMANCE" --left "127.0.0.1:$((BASE_PORT + 240))" --right "127.0.0.1:$((BASE_PORT + 260))" \
+        run_interruptible "$CONFORMANCE" --left "127.0.0.1:$((BASE_PORT + 240))" --right "127.0.0.1:$((BASE_PORT + 260))" \
             --sequences "$SEQUENCES" --seed "$SEED" --differences 3
 }
 
@@ -114,7 +114,7 @@ watch_guarantees() {
     # all versions send a backlog with header revisions that are ahead of its events.
     [[ $BINARY != etcd-* ]] || flags=(--no-progress --exempt-backlog)
     start_cluster watched "$BINARY" "$base" 3 || return
-    apart "$CONFORMANCE" watch --endpoints "$(endpoints "$base" 3)" --seconds 15 --seed "$SEED" "${flags[@]}"
+    spawn_group "$CONFORMANCE" watch --endpoints "$(endpoints "$base" 3)" --seconds 15 --seed "$SEED" "${flags[@]}"
     for node in 0 1 2; do
         [[ $BINARY != etcd-* ]] || break
         restart_node "$base" "$node" || {
@@ -122,7 +122,7 @@ watch_guarantees() {
             break
         }
     done
-    settle || passed=0
+    wait_groups || passed=0
     ((passed)) || {
         show_logs watched
         return 1
@@ -140,18 +140,18 @@ restart_node() {
 # ---- snapshot files ----
 
 snapshot_files() {
-    SNAPSHOT_BASE_PORT=$((BASE_PORT + 340)) attend "$ETCD_TESTS/snapshot_file.sh" "$SAMPLE" \
+    SNAPSHOT_BASE_PORT=$((BASE_PORT + 340)) run_interruptible "$ETCD_TESTS/snapshot_file.sh" "$SAMPLE" \
         "$(dirname "$(etcd_path 3.4 etcd)")" "$(dirname "$(etcd_path 3.5 etcd)")"
 }
 
 # ---- migrations ----
 
 migrations() {
-    ETCD_BASE_PORT=$BASE_PORT attend "$ETCD_TESTS/migrate.sh" "$BINARY"
+    ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/migrate.sh" "$BINARY"
 }
 
 restored_data_dirs() {
-    ETCD_BASE_PORT=$BASE_PORT attend "$ETCD_TESTS/restored.sh" "$BINARY"
+    ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/restored.sh" "$BINARY"
 }
 
 install_debian_etcd

@@ -103,9 +103,9 @@ start_nodes() {
         serve_kvorum nodes "$BINARY" "$BASE_PORT" "$node" --extensive-metrics --archive-url "$ETCD_WORK/archive"
     done
     require_free_port "${PROMETHEUS##*:}"
-    form_kvorum nodes "$BASE_PORT" "$NODES" || return
+    bootstrap_kvorum nodes "$BASE_PORT" "$NODES" || return
     for ((node = 0; node < NODES; node++)); do
-        until_true "node $((node + 1)) is ready" answers GET "127.0.0.1:$((BASE_PORT + 10 + node))/ready" || return
+        until_true "node $((node + 1)) is ready" http_ok GET "127.0.0.1:$((BASE_PORT + 10 + node))/ready" || return
     done
 }
 
@@ -113,9 +113,9 @@ start_nodes() {
 use_nodes() {
     local node
     for ((node = 0; node < NODES; node++)); do
-        answers PUT "127.0.0.1:$((BASE_PORT + 10 + node))/v1/kv/key" value
-        answers GET "127.0.0.1:$((BASE_PORT + 10 + node))/v1/kv/key"
-        answers POST "127.0.0.1:$((BASE_PORT + node))/v3/kv/put" '{"key":"YQ==","value":"YQ=="}'
+        http_ok PUT "127.0.0.1:$((BASE_PORT + 10 + node))/v1/kv/key" value
+        http_ok GET "127.0.0.1:$((BASE_PORT + 10 + node))/v1/kv/key"
+        http_ok POST "127.0.0.1:$((BASE_PORT + node))/v3/kv/put" '{"key":"YQ==","value":"YQ=="}'
     done
 }
 
