@@ -39,7 +39,8 @@ expect_rejected() {
     local timeout_error='Error: context deadline exceeded' short_timeout=(--command-timeout 2s)
     # In order: no client certificate, the wrong CA, and plaintext.
     expect_exit 1 "$timeout_error" "${short_timeout[@]}" --cacert "$TLS_CA" get greeting
-    expect_exit 1 "$timeout_error" "${short_timeout[@]}" --cacert "$ETCD_WORK/other.pem" --cert "$TLS_CERT" --key "$TLS_KEY" get greeting
+    expect_exit 1 "$timeout_error" "${short_timeout[@]}" --cacert "$ETCD_WORK/other.pem" \
+        --cert "$TLS_CERT" --key "$TLS_KEY" get greeting
     expect_exit 1 "$timeout_error" "${short_timeout[@]}" get greeting
 }
 

@@ -67,7 +67,8 @@ keys() {
 # etcdctl does not report when a watch is established, and the proxy coalesces watches only as events
 # arrive, so each attempt writes a key.
 watches_coalesced() {
-    at "$BASE_PORT" put news early >/dev/null && output_contains early first && output_contains early second && output_contains early third &&
+    at "$BASE_PORT" put news early >/dev/null && output_contains early first &&
+        output_contains early second && output_contains early third &&
         curl --silent --output "$ETCD_WORK/metrics" "127.0.0.1:$PROXY/proxy/metrics" &&
         output_contains '^etcd_grpc_proxy_events_coalescing_total [1-9]' metrics
 }

@@ -237,9 +237,11 @@ members
 # because their probes differ.
 for survivor in 2 3; do
     for number in 1 $((5 - survivor)); do kill_kvorum kubeadm "$number"; done
-    until_true "control plane $survivor is not ready without a quorum" probe_fails "$survivor" startup || fail 'the probe still succeeds'
+    until_true "control plane $survivor is not ready without a quorum" probe_fails "$survivor" startup ||
+        fail 'the probe still succeeds'
     # etcd 3.5 has no probe that succeeds without a quorum.
-    [[ $BINARY == etcd-* ]] || probe_succeeds "$survivor" liveness || fail "control plane $survivor fails its liveness probe without a quorum"
+    [[ $BINARY == etcd-* ]] || probe_succeeds "$survivor" liveness ||
+        fail "control plane $survivor fails its liveness probe without a quorum"
     for number in 1 $((5 - survivor)); do start "$number"; done
     for number in 1 2 3; do
         until_true "control plane $number is healthy again" is_healthy "$number" || fail 'probes failed'

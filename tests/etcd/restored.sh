@@ -66,7 +66,9 @@ state_is() { [[ $(state "${@:2}" 2>/dev/null) == "$1" ]]; }
 # expect_state STATE NODE...: waits until each node has that state.
 expect_state() {
     local node
-    for node in "${@:2}"; do until_true "node $node has state $1" state_is "$1" "$node" || fail "actual state: $(state "$node")"; done
+    for node in "${@:2}"; do
+        until_true "node $node has state $1" state_is "$1" "$node" || fail "actual state: $(state "$node")"
+    done
 }
 
 checksums() { find "$1" -type f -exec cksum {} + | sed "s|$1||" | sort; }
@@ -81,7 +83,8 @@ expect_rejected() {
     pid=${KVORUM_NODES[node-$1]}
     wait "$pid" || code=$?
     forget "$pid"
-    [[ $code == 1 && $(checksums "$(data "$1")") == "$before" ]] || fail "expected exit code 1 (got $code) and an unchanged data directory"
+    [[ $code == 1 && $(checksums "$(data "$1")") == "$before" ]] ||
+        fail "expected exit code 1 (got $code) and an unchanged data directory"
 }
 
 install_debian_etcd
