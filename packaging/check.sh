@@ -1,24 +1,24 @@
 #!/usr/bin/env bash
-# The things that users install, each judged by a program that knows its form: the Debian package, its unit, the
-# image, the compose file, the manifests for Kubernetes. The package is unpacked and its node started, and it is
-# installed and removed in a copy of this system. All of a release is made, and its image is run.
+# Tests the release artifacts. Validates the Debian package, its systemd unit, the image, the Compose file and the
+# Kubernetes manifests with their standard linters. Unpacks the package and starts its node, and installs and
+# removes it in an overlay of this system. Builds a complete release and runs its image.
 #
 #   packaging/check.sh BINARY
 #
-# BINARY is the server that `./run.sh build` has just made. PACKAGES_BASE_PORT is the first of four ports of loopback.
+# BINARY is the server just built by `./run.sh build`. PACKAGES_BASE_PORT is the first of four loopback ports.
 set -euo pipefail
 
 BASE_PORT=${PACKAGES_BASE_PORT:-27700}
 
-# How nodes are waited for and ended.
+# Helpers to await and stop nodes.
 # shellcheck source=tests/etcd/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../tests/etcd/lib.sh"
 
 BINARY=${1:?usage: check.sh BINARY}
-[[ -x $BINARY ]] || die "there is no binary at $BINARY"
+[[ -x $BINARY ]] || die "not an executable: $BINARY"
 
 PACKAGING=$ROOT/packaging
-# The oldest release that the manifests are for, and the newest one that is known.
+# The oldest supported Kubernetes version, and the newest known one.
 KUBERNETES=(1.28 1.37)
 KUBERNETES_VALIDATE_VERSION=1.37.0
 CHECKERS=(
@@ -39,12 +39,12 @@ install_checkers() {
 RELEASE=$ETCD_WORK/release PACKAGE='' UNPACKED=$ETCD_WORK/unpacked IMAGE=$ETCD_WORK/image
 MAINTAINER='Release test <release@kvorum.example>'
 
-is_built() {
+build_release() {
     "$PACKAGING/release.sh" --maintainer "$MAINTAINER" --binary "$BINARY" --fast "$RELEASE" 2>&1 |
         tee "$ETCD_WORK/release.log" && PACKAGE=$(echo "$RELEASE"/*.deb) && dpkg-deb --extract "$PACKAGE" "$UNPACKED"
 }
 
-is_complete() {
+release_is_complete() {
     local files=("$RELEASE"/kvorum*)
     (cd "$RELEASE" && sha256sum --check SHA256SUMS) && ((${#files[@]} == $(wc -l <"$RELEASE/SHA256SUMS"))) &&
         tar -xzf "$RELEASE"/*.tar.gz -C "$ETCD_WORK" && "$ETCD_WORK"/kvorum-*-linux-*/kvorum --version &&
@@ -55,25 +55,25 @@ is_complete() {
         ! "$PACKAGING/release.sh" --binary "$BINARY" "$ETCD_WORK/without-a-maintainer"
 }
 
-# lists KIND NAME...: the bill of materials has a version for each of them.
-lists() {
+# sbom_lists KIND NAME...: succeeds if the SBOM lists each component with a version.
+sbom_lists() {
     jq --exit-status '$ARGS.positional - [.components[] | select(.version | test("^[0-9]+[.][0-9]")).name]
         | debug | length == 0' "$RELEASE"/*-"$1"-*.cdx.json --args "${@:2}"
 }
 
-materials_are_listed() {
-    lists linux openraft ring rocksdb lz4 zstd jemalloc swagger-ui && lists image rocksdb libc6 libstdc++6 &&
-        ! lists linux proptest
+sboms_are_complete() {
+    sbom_lists linux openraft ring rocksdb lz4 zstd jemalloc swagger-ui && sbom_lists image rocksdb libc6 libstdc++6 &&
+        ! sbom_lists linux proptest
 }
 
-# blob DESCRIPTOR FILE: prints the path of the image's part that FILE describes there, if its digest is right.
+# blob DESCRIPTOR FILE: verifies the digest of the blob that DESCRIPTOR selects in FILE, and prints its path.
 blob() {
     local digest
     digest=$(jq -r "$1.digest[7:]" "$2")
     sha256sum --check --quiet <<<"$digest  $IMAGE/blobs/sha256/$digest" >&2 && echo "$IMAGE/blobs/sha256/$digest"
 }
 
-# As a container engine would start it: with its own files, user, variables and command.
+# Runs the image as a container engine would: with its root filesystem, user, environment and command.
 image_runs() {
     local http=127.0.0.1:$((BASE_PORT + 2)) manifest config layer variables command inside
     mkdir -p "$IMAGE/root" && tar -xf "$RELEASE"/*-image-*.tar -C "$IMAGE" &&
@@ -86,18 +86,18 @@ image_runs() {
     inside=(env -i "${variables[@]}" KVORUM_ID=1 "KVORUM_HTTP_ADDR=$http" "KVORUM_ENDPOINTS=$http"
         "KVORUM_GRPC_ADDR=127.0.0.1:$((BASE_PORT + 3))"
         "$(command -v chroot)" --userspec "$(jq -r .config.User "$config")" "$IMAGE/root")
-    # The shell stays in between: a process that changes its user would outlive unshare.
+    # Keep a shell as the parent: a process that changes its user would outlive unshare.
     unshare --mount --pid --fork --kill-child --mount-proc="$IMAGE/root/proc" sh -c '"$@"; exit' sh \
         "${inside[@]}" "${command[@]}" >"$ETCD_WORK/image-1.log" 2>&1 </dev/null &
     PIDS+=($!)
     mapfile -t command < <(jq -r '.config.Healthcheck.Test[1:][]' "$config")
-    until_true 'its health check passes' "${inside[@]}" "${command[@]//127.0.0.1:21001/$http}" &&
+    until_true 'the health check passes' "${inside[@]}" "${command[@]//127.0.0.1:21001/$http}" &&
         "${inside[@]}" kvorum init && "${inside[@]}" kvorum put greeting hello &&
         [[ $("${inside[@]}" kvorum get greeting) == hello ]]
 }
 
-# An image without its libraries would not start.
-failure_ends_the_release() {
+# If ldd fails, the release must fail too: an image without its libraries would not start.
+failure_aborts_release() {
     local broken=$ETCD_WORK/broken
     install -D /dev/stdin "$broken/ldd" <<<$'#!/bin/sh\ntouch "$0.ran"; exit 1' &&
         ! PATH=$broken:$PATH "$PACKAGING/release.sh" --maintainer "$MAINTAINER" --binary "$BINARY" --fast "$broken/release" &&
@@ -106,26 +106,26 @@ failure_ends_the_release() {
 
 # ---- the Debian package
 
-# What it misses is for packages that go into Debian itself.
-pleases_lintian() {
+# The suppressed tag applies only to packages uploaded to Debian.
+passes_lintian() {
     lintian --fail-on error,warning --suppress-tags initial-upload-closes-no-bugs "$PACKAGE"
 }
 
-# Whatever it has to say of the unit is a fault, also where it goes on.
-unit_is_right() {
-    local unit=$ETCD_WORK/kvorum.service said
+# Any output of systemd-analyze counts as a failure, even if it exits successfully.
+unit_is_valid() {
+    local unit=$ETCD_WORK/kvorum.service output
     sed "s|/usr/bin/|$UNPACKED&|" "$UNPACKED/usr/lib/systemd/system/kvorum.service" >"$unit"
-    said=$(systemd-analyze verify --man=no "$unit" 2>&1) || return
-    [[ -z $said ]] || {
-        say "$said"
+    output=$(systemd-analyze verify --man=no "$unit" 2>&1) || return
+    [[ -z $output ]] || {
+        say "$output"
         return 1
     }
     grep -qx LimitCORE=0 "$unit" || return
-    # Of 100 points for a service to which everything is open.
+    # The exposure score ranges up to 100, for a service without any sandboxing.
     systemd-analyze security --offline=true --threshold=20 "$unit"
 }
 
-has_a_manual() {
+man_pages_render() {
     local page
     for page in kvorum kvorum-serve kvorum-member-add; do
         MANROFFSEQ='' MANWIDTH=80 man --warnings --encoding=UTF-8 --local-file "$UNPACKED/usr/share/man/man1/$page.1.gz" \
@@ -135,7 +135,7 @@ has_a_manual() {
     done
 }
 
-# The configuration is the package's, but for the places that belong to this test.
+# Uses the packaged configuration, overriding only the data directory and addresses.
 node_runs() {
     local http=127.0.0.1:$BASE_PORT kvorum=$UNPACKED/usr/bin/kvorum
     "$kvorum" serve --config "$UNPACKED/etc/kvorum/kvorum.toml" --data-dir "$ETCD_WORK/data" --http-addr "$http" \
@@ -146,11 +146,11 @@ node_runs() {
         [[ $("$kvorum" get --endpoints "$http" greeting) == hello ]]
 }
 
-# in_a_copy SCRIPT: runs it as root in a copy of this system, of which nothing stays, and which knows no process
-# of this one. The package lies there as /kvorum.deb.
-in_a_copy() {
+# in_overlay SCRIPT: runs a script as root in a throwaway overlay of this system, in its own PID namespace. The
+# package is available there as /kvorum.deb.
+in_overlay() {
     mkdir -p "$ETCD_WORK/copy"
-    # shellcheck disable=SC2016  # the variables of the inner shell
+    # shellcheck disable=SC2016  # expanded by the inner shell
     unshare --mount --pid --fork --kill-child sh -ec '
         mount -t tmpfs none "$1"
         mkdir "$1/changed" "$1/work" "$1/root"
@@ -159,15 +159,15 @@ in_a_copy() {
         mount --bind /dev "$1/root/dev"
         cp "$2" "$1/root/kvorum.deb"
         mkdir -p "$1/root/tmp"
-        # Each change of packages would have all manuals of the system indexed anew.
+        # Otherwise every package operation would reindex all man pages.
         rm -f "$1/root/var/lib/man-db/auto-update"
         TMPDIR=/tmp exec chroot "$1/root" sh -exc "$3"' sh "$ETCD_WORK/copy" "$PACKAGE" "$1"
 }
 
-# etcd may be installed here, for other tests.
-data_outlives_it() {
-    # shellcheck disable=SC2016  # the variables of the inner shell
-    in_a_copy '
+# Purges etcd first, because other tests may have installed it.
+data_survives_removal() {
+    # shellcheck disable=SC2016  # expanded by the inner shell
+    in_overlay '
         dpkg --purge --force-depends etcd-server
         dpkg --install /kvorum.deb | grep "systemctl enable --now kvorum"
         [ "$(stat -c %U:%G:%a /var/lib/kvorum)" = kvorum:kvorum:700 ]
@@ -186,10 +186,10 @@ data_outlives_it() {
         [ ! -e /var/lib/kvorum ]'
 }
 
-# A program that is there already keeps its name, until it is moved aside as docs/getting-started/install.md says.
-etcd_keeps_its_name() {
-    # shellcheck disable=SC2016  # the variables of the inner shell
-    in_a_copy '
+# An existing /usr/bin/etcd is kept until it is diverted as described in docs/getting-started/install.md.
+existing_etcd_is_kept() {
+    # shellcheck disable=SC2016  # expanded by the inner shell
+    in_overlay '
         dpkg --purge --force-depends etcd-server
         echo etcd >/usr/bin/etcd
         dpkg --install /kvorum.deb
@@ -204,15 +204,15 @@ etcd_keeps_its_name() {
 
 # ---- images and manifests
 
-image_is_right() {
+dockerfile_is_valid() {
     "$TOOLS/hadolint" "$PACKAGING/docker/Dockerfile"
 }
 
-compose_file_is_right() {
+compose_file_is_valid() {
     "$TOOLS/python" -m check_jsonschema --builtin-schema vendor.compose-spec "$PACKAGING/docker/compose.yaml"
 }
 
-manifests_are_right() {
+manifests_are_valid() {
     local release
     for release in "${KUBERNETES[@]}"; do
         "$TOOLS/python" -m kubernetes_validate --strict --kubernetes-version "$release" \
@@ -220,55 +220,55 @@ manifests_are_right() {
     done
 }
 
-# The nodes of a recipe are started as it says, each with the names and folders that it would have there.
-recipe_works() {
+# Starts the nodes of the Compose file or the manifests, with the host names and mounts that they would have there.
+deployment_works() {
     unshare --mount --net --pid --fork --kill-child "$TOOLS/python" "$PACKAGING/rehearse.py" "$1" "$BINARY"
 }
 
-# A file that the schemas do not know must fail, or they prove nothing.
-faults_are_found() {
+# Invalid files must fail validation, or the schema checks prove nothing.
+schemas_reject_invalid_files() {
     sed 's/replicas:/replica:/' "$PACKAGING/kubernetes/kvorum.yaml" >"$ETCD_WORK/manifest.yaml"
     sed 's/volumes:/volume:/' "$PACKAGING/docker/compose.yaml" >"$ETCD_WORK/compose.yaml"
     ! "$TOOLS/python" -m kubernetes_validate --strict "$ETCD_WORK/manifest.yaml" &&
         ! "$TOOLS/python" -m check_jsonschema --builtin-schema vendor.compose-spec "$ETCD_WORK/compose.yaml"
 }
 
-command -v dpkg-deb >/dev/null || die "this needs Debian or Ubuntu"
+command -v dpkg-deb >/dev/null || die "these tests require Debian or Ubuntu"
 failed=0
 install_system_packages adduser dpkg-dev iproute2 jq lintian man-db mount systemd util-linux
 install_python
 once "${TOOLS%/bin}" install_checkers
-part 'the image follows the rules' image_is_right || failed=1
-part 'the compose file fits its schema' compose_file_is_right || failed=1
-part 'the manifests fit the schemas of Kubernetes' manifests_are_right || failed=1
-part 'the schemas find faults' faults_are_found || failed=1
-part 'a release is made' is_built || exit 1
-# It takes as long as all the rest.
-spawn_group part 'lintian finds nothing in the Debian package' pleases_lintian
-part 'the release is complete' is_complete || failed=1
-part 'a step that fails ends the release' failure_ends_the_release || failed=1
-part 'its materials are listed' materials_are_listed || failed=1
-part 'the unit is valid and closed' unit_is_right || failed=1
-part 'its manual can be read' has_a_manual || failed=1
+part 'Dockerfile passes hadolint' dockerfile_is_valid || failed=1
+part 'Compose file matches its schema' compose_file_is_valid || failed=1
+part 'Kubernetes manifests match their schemas' manifests_are_valid || failed=1
+part 'schemas reject invalid files' schemas_reject_invalid_files || failed=1
+part 'release builds' build_release || exit 1
+# This takes as long as everything else together, so run it in the background.
+spawn_group part 'Debian package passes lintian' passes_lintian
+part 'release is complete' release_is_complete || failed=1
+part 'failed step aborts the release' failure_aborts_release || failed=1
+part 'SBOMs list the components' sboms_are_complete || failed=1
+part 'systemd unit is valid and hardened' unit_is_valid || failed=1
+part 'man pages render' man_pages_render || failed=1
 require_free_port "$BASE_PORT"
 require_free_port $((BASE_PORT + 1))
-part 'its node runs' node_runs || {
+part 'packaged node runs' node_runs || {
     show_logs package
     failed=1
 }
-if in_a_copy true 2>/dev/null; then
-    part 'the nodes of the compose file form a closed cluster' recipe_works compose || failed=1
-    part 'so do the pods of the manifests' recipe_works kubernetes || failed=1
-    part 'data outlives it' data_outlives_it || failed=1
-    part 'an etcd that is there keeps its name' etcd_keeps_its_name || failed=1
+if in_overlay true 2>/dev/null; then
+    part 'Compose file bootstraps a secured cluster' deployment_works compose || failed=1
+    part 'Kubernetes manifests bootstrap a secured cluster' deployment_works kubernetes || failed=1
+    part 'data survives package removal' data_survives_removal || failed=1
+    part 'existing etcd binary is not replaced' existing_etcd_is_kept || failed=1
     require_free_port $((BASE_PORT + 2))
     require_free_port $((BASE_PORT + 3))
-    part 'the image runs' image_runs || {
+    part 'image runs' image_runs || {
         show_logs image
         failed=1
     }
 else
-    say "the recipes, the image and installing the package are left out: they take a user who may mount"
+    say "skipping the deployment, image and installation tests: they require permission to mount"
 fi
 wait_groups || failed=1
 ((failed == 0))

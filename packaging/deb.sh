@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Builds the Debian package, also from a fresh machine. The last line on standard output is its path.
+# Builds the Debian package, and prints its path as the last line of standard output. Works on a fresh machine.
 #
 #   packaging/deb.sh [--binary FILE] [ARGUMENT...]
 #
-# With --binary it takes a server that is already built. The arguments are for cargo-deb, such as --fast, or
-# --maintainer 'NAME <ADDRESS>' for a package that others get: the address in Cargo.toml is a placeholder.
-# The package holds the server as `./run.sh build` makes it, with the manual and the completions that the
-# server writes itself. All else is said in Cargo.toml and in packaging/debian.
+# --binary packages a prebuilt server. Other arguments go to cargo-deb, for example --fast. Pass --maintainer 'NAME
+# <ADDRESS>' if you distribute the package, because the address in Cargo.toml is a placeholder. The package contains
+# the server as built by `./run.sh build`, and the man pages and shell completions that it generates. Everything
+# else is defined in Cargo.toml and packaging/debian.
 set -euo pipefail
 
 # shellcheck source=scripts/lib.sh
@@ -15,10 +15,10 @@ source "$(dirname "${BASH_SOURCE[0]}")/../scripts/lib.sh"
 CARGO_DEB_VERSION=3.7.0
 TOOLS=$CACHE_DIR/tools
 CARGO_DEB=$TOOLS/bin/cargo-deb
-# cargo-deb takes this for its target folder, in which Cargo.toml looks for the server and for what is made here.
+# cargo-deb's target directory, where the assets in Cargo.toml expect the server and the generated files.
 STAGE=$(mktemp -d)
 trap 'rm -rf "$STAGE"' EXIT
-MADE=$STAGE/release/package
+GENERATED=$STAGE/release/package
 
 has_cargo_deb() {
     [[ $("$CARGO_DEB" --version 2>/dev/null) == "cargo-deb $CARGO_DEB_VERSION" ]]
@@ -26,14 +26,14 @@ has_cargo_deb() {
 
 install_cargo_deb() {
     has_cargo_deb && return
-    say "building cargo-deb, only this once"
+    say "building cargo-deb (first time only)"
     CARGO_TARGET_DIR=$TOOLS/target cargo install --quiet --locked --root "$TOOLS" \
         --version "$CARGO_DEB_VERSION" cargo-deb >&2
     rm -rf "$TOOLS/target"
     has_cargo_deb
 }
 
-# A changelog as Debian has it, which names the release; the changes are in the other one.
+# Prints a minimal Debian changelog that names the release and refers to the upstream changelog.
 debian_changelog() {
     local version maintainer argument previous=''
     version=$("$KVORUM_BIN" --version)
@@ -46,22 +46,22 @@ debian_changelog() {
         "${version#* }" "$maintainer" "$(date --rfc-email --reference "$ROOT/CHANGELOG.md")"
 }
 
-make_files() {
+generate_files() {
     local shell
-    mkdir -p "$MADE/doc"
+    mkdir -p "$GENERATED/doc"
     cp "$KVORUM_BIN" "$STAGE/release/kvorum"
-    "$KVORUM_BIN" man "$MADE/man"
-    for shell in bash fish zsh; do "$KVORUM_BIN" completions "$shell" >"$MADE/$shell"; done
-    debian_changelog "$@" >"$MADE/doc/changelog.Debian"
-    cp "$ROOT/CHANGELOG.md" "$MADE/doc/changelog"
-    gzip --best --no-name "$MADE"/{man,doc}/*
+    "$KVORUM_BIN" man "$GENERATED/man"
+    for shell in bash fish zsh; do "$KVORUM_BIN" completions "$shell" >"$GENERATED/$shell"; done
+    debian_changelog "$@" >"$GENERATED/doc/changelog.Debian"
+    cp "$ROOT/CHANGELOG.md" "$GENERATED/doc/changelog"
+    gzip --best --no-name "$GENERATED"/{man,doc}/*
 }
 
 install_system_packages dpkg-dev
 require_cargo
 install_cargo_deb
 if [[ ${1:-} == --binary ]]; then KVORUM_BIN=$(absolute "$2") && shift 2; else (build); fi
-make_files "$@"
+generate_files "$@"
 [[ " $* " == *' --output '* ]] || set -- --output "$CARGO_TARGET_DIR/debian/" "$@"
 cd "$ROOT"
 CARGO_TARGET_DIR=$STAGE "$CARGO_DEB" --no-build --locked --package kvorum "$@"

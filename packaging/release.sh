@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Makes everything that a release publishes, in a new FOLDER. docs/getting-started/install.md lists the files.
+# Builds all release artifacts into a new directory, DIR. docs/getting-started/install.md lists the files.
 #
-#   packaging/release.sh --maintainer 'NAME <ADDRESS>' [--binary FILE] [--arm64-binary FILE] [--fast] FOLDER
+#   packaging/release.sh --maintainer 'NAME <ADDRESS>' [--binary FILE] [--arm64-binary FILE] [--fast] DIR
 #
-#   --maintainer    the contact that the Debian package names
-#   --binary        a server built from this checkout for this machine; nothing is compiled then
-#   --arm64-binary  the same for arm64
+#   --maintainer    the contact address for the Debian package
+#   --binary        a native server binary built from this checkout; skips compilation
+#   --arm64-binary  an arm64 server binary built from this checkout
 #   --fast          compress less, for tests
 #
-# Without --binary it builds the server, and one for arm64 too if a cross compiler is installed.
+# Without --binary, it builds the server, and also an arm64 one if a cross compiler is installed.
 set -euo pipefail
 shopt -s inherit_errexit
 
@@ -16,7 +16,7 @@ shopt -s inherit_errexit
 source "$(dirname "${BASH_SOURCE[0]}")/../scripts/lib.sh"
 
 ARM64=aarch64-unknown-linux-gnu
-# What the health check, the manifests and `kubectl exec` need in the image, besides the server.
+# The programs besides the server that the health check, the manifests and `kubectl exec` need in the image.
 IMAGE_PROGRAMS=(sh cat curl ls)
 
 usage() {
@@ -30,14 +30,14 @@ can_build_arm64() {
 
 build_arm64() (
     export BUILD_FOR=aarch64
-    # The allocator refuses pages larger than those it was built for, and some arm64 kernels use 64 KiB.
+    # jemalloc rejects a page size larger than the one it was built for, and some arm64 kernels use 64 KiB.
     export JEMALLOC_SYS_WITH_LG_PAGE=16
     unset JEMALLOC_OVERRIDE
     ARCH=$BUILD_FOR build "${SERVER[@]}" --target "$ARM64"
 )
 
-# pack FOLDER ENTRY...: a tar stream that depends on the files' contents alone.
-pack() {
+# reproducible_tar DIR ENTRY...: writes a tar stream that is independent of file times and owners.
+reproducible_tar() {
     tar --create --sort=name --mtime="@$EPOCH" --numeric-owner --owner=0 --group=0 --directory "$@"
 }
 
@@ -45,33 +45,33 @@ compress() {
     gzip --no-name "${FAST:---best}"
 }
 
-# make_archive ARCH BINARY: the tar.gz and its bill of materials.
+# make_archive ARCH BINARY: creates the tarball and its SBOM.
 make_archive() {
     local name=kvorum-$VERSION-linux-$1
     mkdir "$WORK/$name"
     "$1-linux-gnu-strip" -o "$WORK/$name/kvorum" "$2"
     cp -r "$ROOT"/{LICENSE,README.md,README.zh-CN.md,CHANGELOG.md,config,docs} "$WORK/$name"
-    pack "$WORK" "$name" | compress >"$OUT/$name.tar.gz"
+    reproducible_tar "$WORK" "$name" | compress >"$OUT/$name.tar.gz"
     { crates "$1" && bundled_libraries "$1"; } | bill_of_materials application >"$OUT/$name.cdx.json"
 }
 
-# ---- bills of materials. A component is a line: type|name|version|licence|package URL
+# ---- software bills of materials (SBOMs). Each component is one line: type|name|version|licence|package URL
 
-# crates ARCH: those that end up in the program.
+# crates ARCH: prints the crates that are linked into the binary.
 crates() {
     (cd "$ROOT" && cargo tree --locked --quiet --package kvorum-bin --edges normal,no-proc-macro --prefix none \
         --target "$1-unknown-linux-gnu" --format '{p}|{l}|') |
-        # Old crates write "MIT/Apache-2.0". Kvorum's own have a path after their version.
+        # Older crates write "MIT/Apache-2.0". Skip Kvorum's own crates, which have a path after the version.
         sed -nE '/^[^|]* \(\//d; s,/, OR ,g; s/^([^ ]+) v([^|]+)\|([^|]*)\|.*/library|\1|\2|\3|pkg:cargo\/\1@\2/p' |
         sort -u
 }
 
-# bundled_libraries ARCH: code in other languages that crates bring along. Their versions end with its version.
+# bundled_libraries ARCH: prints the non-Rust code that crates vendor. A crate's version ends with the library's.
 bundled_libraries() {
     local crate name licence repository version
     while IFS='|' read -r crate name licence repository; do
         version=$(locked_version "$crate" | sed -E 's/.*\+([a-z0-9]+[.-][a-z]*)?([0-9]+\.[0-9]+\.[0-9]+).*/\2/')
-        # As `use_libraries` decides.
+        # Keep in sync with `use_libraries`.
         if [[ $name == jemalloc && -f /usr/lib/$1-linux-gnu/libjemalloc_pic.a ]]; then
             version=$(dpkg-query --show --showformat '${source:Upstream-Version}' libjemalloc-dev)
         fi
@@ -87,7 +87,7 @@ END
     printf 'library|swagger-ui|%s|Apache-2.0|pkg:npm/swagger-ui-dist@%s\n' "$version" "$version"
 }
 
-# bill_of_materials TYPE: CycloneDX, of the components on standard input.
+# bill_of_materials TYPE: converts the components on standard input to CycloneDX.
 bill_of_materials() {
     jq --null-input --raw-input --arg type "$1" --arg version "$VERSION" --argjson epoch "$EPOCH" '
         def licensed($licence): if $licence == "" then . else .licenses = [{expression: $licence}] end;
@@ -99,15 +99,15 @@ bill_of_materials() {
         }'
 }
 
-# ---- the image. It needs no container engine: its files are this system's, and its settings the Dockerfile's.
+# ---- the image, built without a container engine from this system's files and the Dockerfile's settings
 
-# instruction NAME: the arguments of each such line for the image `kvorum`.
+# instruction NAME: prints the arguments of each NAME instruction that applies to the `kvorum` image.
 instruction() {
     sed -e ':join' -e '/\\$/{N;s/\\\n//;b join}' "$ROOT/packaging/docker/Dockerfile" |
         sed -n "/ AS etcd\$/,/ AS kvorum\$/d; s/^$1 //p"
 }
 
-# fill_image FOLDER: prints the Debian packages whose files it has copied there.
+# fill_image DIR: populates the root filesystem, and prints the Debian packages whose files it copied.
 fill_image() {
     local user file libraries package programs=() packages=(ca-certificates)
     user=$(instruction USER)
@@ -119,19 +119,19 @@ fill_image() {
     printf 'root:x:0:0::/:/bin/sh\nkvorum:x:%s::/var/lib/kvorum:/bin/sh\n' "$user" >"$1/etc/passwd"
     printf 'root:x:0:\nkvorum:x:%s:\n' "${user#*:}" >"$1/etc/group"
     cp --parents --dereference /etc/os-release "$1"
-    # Public authorities only: this system's own bundle may hold private ones.
+    # Public CAs only: this system's own bundle may include private ones.
     cat /usr/share/ca-certificates/mozilla/*.crt >"$1/etc/ssl/certs/ca-certificates.crt"
     programs=("${IMAGE_PROGRAMS[@]/#//usr/bin/}")
     libraries=$(ldd "$BINARY" "${programs[@]}" | grep -oP '\s\K/\S+(?= \()' | sort -u)
     for file in "${programs[@]}" $libraries; do
         install -D "$file" "$1$file"
         file=$(realpath "$file")
-        # Older packages know their files without /usr.
+        # Older packages list their files without the /usr prefix.
         packages+=("$({ dpkg-query --search "$file" || dpkg-query --search "${file#/usr}"; } 2>/dev/null |
             sed -n '$s/: .*//p')")
     done
     for package in $(printf '%s\n' "${packages[@]}" | sort -u); do
-        # Where scanners look in an image without a package manager.
+        # Vulnerability scanners look here in images that have no package manager.
         dpkg-query --status "$package" >"$1/var/lib/dpkg/status.d/${package%:*}"
         file=/usr/share/doc/${package%:*}/copyright
         [[ ! -f $file ]] || install -D -m 644 "$file" "$1$file"
@@ -169,12 +169,12 @@ image_config() {
         }'
 }
 
-# An OCI layout, with the manifest.json that older releases of `docker load` go by.
+# Creates an OCI image layout, plus the manifest.json that older versions of `docker load` require.
 make_image() {
     local name=kvorum-$VERSION-image-$ARCH user packages layer config
     user=$(instruction USER)
     packages=$(fill_image "$WORK/root")
-    pack "$WORK/root" . >"$WORK/layer.tar"
+    reproducible_tar "$WORK/root" . >"$WORK/layer.tar"
     install -d -m 700 "$WORK/root/var/lib/kvorum"
     tar --append --file "$WORK/layer.tar" --mtime="@$EPOCH" --numeric-owner --owner="${user%:*}" --group="${user#*:}" \
         --directory "$WORK/root" ./var/lib/kvorum
@@ -189,17 +189,17 @@ make_image() {
     jq -n "$@" 'def path: .digest | sub("sha256:"; "blobs/sha256/");
         [{Config: ($config | path), RepoTags: [$tag], Layers: [$layer | path]}]' >"$WORK/image/manifest.json"
     printf '{"imageLayoutVersion":"1.0.0"}\n' >"$WORK/image/oci-layout"
-    pack "$WORK/image" blobs index.json manifest.json oci-layout >"$OUT/$name.tar"
+    reproducible_tar "$WORK/image" blobs index.json manifest.json oci-layout >"$OUT/$name.tar"
     {
         crates "$ARCH"
         bundled_libraries "$ARCH"
-        # shellcheck disable=SC1091,SC2086  # this system's file; one word for each package
+        # shellcheck disable=SC1091,SC2086  # a system file; split into one word per package
         dpkg-query --show --showformat \
             "library|\${Package}|\${Version}||pkg:deb/$(. /etc/os-release && echo "$ID")/\${Package}@\${Version}\n" $packages
     } | bill_of_materials container >"$OUT/$name.cdx.json"
 }
 
-MAINTAINER='' BINARY='' ARM64_BINARY='' FAST='' FOLDER=''
+MAINTAINER='' BINARY='' ARM64_BINARY='' FAST='' DEST_DIR=''
 while (($#)); do
     case $1 in
         --maintainer) MAINTAINER=${2-} && shift ;;
@@ -207,14 +207,14 @@ while (($#)); do
         --arm64-binary) ARM64_BINARY=$(absolute "${2-}") && shift ;;
         --fast) FAST=--fast ;;
         -*) usage ;;
-        *) FOLDER=$(absolute "$1") ;;
+        *) DEST_DIR=$(absolute "$1") ;;
     esac
     shift || usage
 done
-[[ -n $FOLDER ]] || usage
-[[ $MAINTAINER == ?*' <'?*@?*'>' ]] || die "the Debian package must name a contact: add --maintainer 'NAME <ADDRESS>'"
-[[ ! -e $FOLDER ]] || die "$FOLDER exists already; name a new folder, so that no file of another release is published"
-command -v dpkg-deb >/dev/null || die "a release is made on Debian or Ubuntu"
+[[ -n $DEST_DIR ]] || usage
+[[ $MAINTAINER == ?*' <'?*@?*'>' ]] || die "the Debian package needs a maintainer: add --maintainer 'NAME <ADDRESS>'"
+[[ ! -e $DEST_DIR ]] || die "$DEST_DIR already exists; use a new directory, so that no stale file is published"
+command -v dpkg-deb >/dev/null || die "releases must be built on Debian or Ubuntu"
 
 install_system_packages binutils jq
 require_cargo
@@ -222,7 +222,7 @@ NO_ARM64='--binary was given without --arm64-binary'
 if [[ -z $BINARY ]]; then
     (build)
     BINARY=$KVORUM_BIN
-    NO_ARM64="there is no cross compiler; install g++-aarch64-linux-gnu and run \`rustup target add $ARM64\`"
+    NO_ARM64="no cross compiler found; install g++-aarch64-linux-gnu and run \`rustup target add $ARM64\`"
     if [[ $ARCH != aarch64 && -z $ARM64_BINARY ]] && can_build_arm64; then
         build_arm64
         ARM64_BINARY=$CARGO_TARGET_DIR/$ARM64/release/kvorum
@@ -232,12 +232,12 @@ fi
 umask 022
 VERSION=$("$BINARY" --version)
 VERSION=${VERSION#* }
-[[ $VERSION == "$(locked_version kvorum)" ]] || die "$BINARY is release $VERSION, which this checkout is not; build it here"
+[[ $VERSION == "$(locked_version kvorum)" ]] || die "$BINARY is version $VERSION, which differs from this checkout; rebuild it"
 EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$ROOT" log -1 --format=%ct 2>/dev/null || date +%s)}
 METADATA=$(cd "$ROOT" && cargo metadata --format-version 1 --locked --quiet)
 WORK=$(mktemp -d)
 trap 'rm -rf "$WORK"' EXIT
-# The folder appears only when it is complete.
+# Stage the files, so that the output directory appears only when it is complete.
 OUT=$WORK/release
 mkdir "$OUT"
 
@@ -246,7 +246,7 @@ make_archive "$ARCH" "$BINARY"
 make_image
 "$ROOT/packaging/deb.sh" --binary "$BINARY" --maintainer "$MAINTAINER" --output "$OUT/" $FAST >/dev/null
 (cd "$OUT" && sha256sum kvorum* >SHA256SUMS)
-mkdir -p "${FOLDER%/*}/"
-mv -T "$OUT" "$FOLDER"
-printf '%s\n' "$FOLDER"/*
+mkdir -p "${DEST_DIR%/*}/"
+mv -T "$OUT" "$DEST_DIR"
+printf '%s\n' "$DEST_DIR"/*
 [[ -n $ARM64_BINARY || $ARCH == aarch64 ]] || say "arm64 is skipped: $NO_ARM64"

@@ -1,11 +1,11 @@
-# Three nodes on this machine, with TLS, a secret and users. It takes Docker 26 or later. In the folder of this
-# file:
+# A three-node cluster on one machine, with TLS, a cluster secret and authentication. Requires Docker 26 or later.
+# Run these commands in this directory:
 #
-#   docker compose run --build --rm setup               once; shows the password of root
+#   docker compose run --build --rm setup               run once; prints the root password
 #   docker compose up --detach
 #   docker compose cp kvorum-1:/etc/kvorum/ca.crt .     for clients and browsers
 #
-# Programs on this machine find them at ports 21001 to 21003, and those for etcd at 2379, 22379 and 32379.
+# On the host, the HTTP API is on ports 21001 to 21003, and the etcd API on 2379, 22379 and 32379.
 name: kvorum
 
 x-node: &node
@@ -15,11 +15,11 @@ x-node: &node
   stop_grace_period: 30s
   ulimits:
     nofile: 65536
-    # A core file would hold data, passwords and secrets.
+    # A core dump would contain data, passwords and secrets.
     core: 0
 
-# Each node sees its own folder of the volume, and so none sees the authority's key.
-x-folder: &folder
+# Each node mounts only its own subdirectory of the volume, so none can read the CA key.
+x-node-config: &node-config
   type: volume
   source: setup
   target: /etc/kvorum
@@ -37,17 +37,17 @@ services:
 
   kvorum-1:
     <<: *node
-    volumes: ["data-1:/var/lib/kvorum", {<<: *folder, volume: {subpath: kvorum-1}}]
+    volumes: ["data-1:/var/lib/kvorum", {<<: *node-config, volume: {subpath: kvorum-1}}]
     ports: ["127.0.0.1:21001:21001", "127.0.0.1:2379:2379"]
 
   kvorum-2:
     <<: *node
-    volumes: ["data-2:/var/lib/kvorum", {<<: *folder, volume: {subpath: kvorum-2}}]
+    volumes: ["data-2:/var/lib/kvorum", {<<: *node-config, volume: {subpath: kvorum-2}}]
     ports: ["127.0.0.1:21002:21001", "127.0.0.1:22379:2379"]
 
   kvorum-3:
     <<: *node
-    volumes: ["data-3:/var/lib/kvorum", {<<: *folder, volume: {subpath: kvorum-3}}]
+    volumes: ["data-3:/var/lib/kvorum", {<<: *node-config, volume: {subpath: kvorum-3}}]
     ports: ["127.0.0.1:21003:21001", "127.0.0.1:32379:2379"]
 
 volumes:

@@ -1,11 +1,11 @@
-# A cluster of three nodes with TLS, a secret and users, for Kubernetes 1.28 and later. All pods share one folder
-# of `kvorum setup`, whose certificate fits them all. For the namespace `default`:
+# A three-node cluster with TLS, a cluster secret and authentication, for Kubernetes 1.28 and later. All pods share
+# one directory from `kvorum setup`, with a wildcard certificate. To deploy in the `default` namespace:
 #
 #   kvorum setup --nodes pod=kvorum-1.kvorum.default.svc --san '*.kvorum.default.svc,kvorum-client,kvorum-client.default.svc'
 #   kubectl create secret generic kvorum --from-file=kvorum-setup/pod
 #   kubectl apply -f kvorum.yaml
 #
-# Clients of etcd call https://kvorum-client:2379, and those of the HTTP API https://kvorum-client:21001.
+# etcd clients connect to https://kvorum-client:2379, and HTTP API clients to https://kvorum-client:21001.
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,7 +13,7 @@ metadata:
   labels: &labels
     app.kubernetes.io/name: kvorum
 spec:
-  # The names of the nodes, by which they find each other before any of them is ready.
+  # A headless service, so that the nodes can resolve each other before any of them is ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: *labels
@@ -39,7 +39,7 @@ kind: PodDisruptionBudget
 metadata:
   name: kvorum
 spec:
-  # One node may be away; with two away, three have no majority.
+  # A three-node cluster loses quorum if two nodes are down.
   maxUnavailable: 1
   selector:
     matchLabels:
@@ -53,12 +53,12 @@ metadata:
     app.kubernetes.io/name: kvorum
 spec:
   serviceName: kvorum
-  # Change KVORUM_JOIN with it: pods that have lost their volumes ask only the pods of that list.
+  # Keep KVORUM_JOIN in sync: a pod that has lost its volume contacts only the pods listed there.
   replicas: 3
-  # The nodes are numbered as their ids are.
+  # Pod ordinals double as node IDs.
   ordinals:
     start: 1
-  # At first none gets ready before there is a cluster. Updates go one node after the other all the same.
+  # No pod is ready until the cluster has bootstrapped, so start all at once. Updates still roll one at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: *labels
@@ -78,7 +78,7 @@ spec:
           type: RuntimeDefault
       affinity:
         podAntiAffinity:
-          # Two nodes on one machine would take the majority with them.
+          # With two nodes on one host, losing that host would lose quorum.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
@@ -93,7 +93,7 @@ spec:
         - name: kvorum
           image: kvorum:0.1.0
           args: [serve, --config, /etc/kvorum/kvorum.toml]
-          # These win over the file, which was written for the first pod.
+          # These override the configuration file, which was generated for the first pod.
           env:
             - name: KVORUM_ID
               valueFrom:
@@ -120,7 +120,7 @@ spec:
             - {name: http, containerPort: 21001}
             - {name: etcd, containerPort: 2379}
             - {name: peer, containerPort: 21002}
-          # Opening much data on a slow disk takes its time, and is not to begin anew.
+          # Opening a large database on a slow disk takes time, and a restart would only start it over.
           startupProbe:
             httpGet: {path: /health, port: http, scheme: HTTPS}
             periodSeconds: 5
