@@ -1,30 +1,29 @@
 # shellcheck shell=bash
-# Shared by run.sh, etcd.sh, lists.sh, restore.sh and sides.sh: most of their options, a cluster of Kvorum on this
-# machine, the load generator, waiting, and figures. Sourced, never run.
+# Shared helpers for the benchmark scripts: option parsing, a local Kvorum cluster, the load generator, polling and
+# statistics. Source this file; don't run it.
 #
-# The sourcing script sets its defaults, says what it takes in `usage`, and defines
-# `endpoints`. Nothing here waits for a time where it can wait for a condition.
-# Only processes started here are ended.
+# The sourcing script sets its defaults and defines `usage` and `endpoints`. Waits poll a condition instead of
+# sleeping where possible. Only processes started here are killed.
 
-# A thousand clients and their servers need more files than the usual limit.
+# A thousand clients and their servers need more file descriptors than the default limit.
 ulimit -n "$(ulimit -Hn)"
 
-# All servers are on loopback, which no proxy reaches.
+# All servers are on loopback, which a proxy can't reach.
 unset http_proxy all_proxy ALL_PROXY
 
 # ---- options
 
-refuse() {
+usage_error() {
     echo "$*" >&2
     exit 2
 }
 
-# The options that all scripts take, and the programs that --peer-binary names.
+# The options common to all scripts, and the binaries given with --peer-binary.
 OPTIONS='--binary --bench --parts --runs --duration --warmup --clients --connections --keys --value-size --base-port --dir'
 PEERS=()
 
-# read_options OWN ARGUMENTS...: reads those, and the script's own in the list OWN. Each sets the
-# variable of its name: --value-size sets VALUE_SIZE.
+# read_options EXTRA ARGUMENTS...: parses the common options and the script-specific ones listed in EXTRA. Each
+# option sets the variable of the same name: --value-size sets VALUE_SIZE.
 # shellcheck disable=SC2034  # read by the scripts that source this file
 read_options() {
     local known="$OPTIONS $1" option name tool
@@ -42,24 +41,24 @@ read_options() {
         if [[ $option == --peer-binary ]]; then PEERS+=("$1"); else printf -v "${name^^}" %s "$1"; fi
         shift
     done
-    [[ -x $BINARY ]] || refuse "--binary must name the kvorum binary"
+    [[ -x $BINARY ]] || usage_error "--binary must name the kvorum binary"
     for tool in curl jq awk; do
-        command -v "$tool" >/dev/null || refuse "$tool is needed"
+        command -v "$tool" >/dev/null || usage_error "$tool is required"
     done
     if [[ -n $BENCH ]]; then COMMAND=("$BENCH"); else COMMAND=("$BINARY" bench); fi
 }
 
-# only_parts NAME...: refuses any other part.
+# only_parts NAME...: rejects any part that is not listed.
 only_parts() {
     local part
     for part in ${PARTS//,/ }; do
-        [[ " $* " == *" $part "* ]] || refuse "unknown part $part"
+        [[ " $* " == *" $part "* ]] || usage_error "unknown part $part"
     done
 }
 
 etcd_name() { "$1" --version | awk 'NR == 1 {print "etcd " $NF}'; }
 
-# Sets SERVERS and their NAMES: Kvorum is number 0, then its earlier build if there is one, then the peers.
+# Sets SERVERS and NAMES: Kvorum at index 0, then the earlier build if given, then the --peer-binary servers.
 # shellcheck disable=SC2034  # read by the scripts that source this file
 name_servers() {
     local peer
@@ -67,20 +66,20 @@ name_servers() {
     if [[ -n $BEFORE ]]; then SERVERS+=("$BEFORE") NAMES+=('an earlier build'); fi
     KVORUMS=${#SERVERS[@]}
     for peer in "${PEERS[@]}"; do
-        [[ -x $peer ]] || refuse "--peer-binary: $peer is no program"
+        [[ -x $peer ]] || usage_error "--peer-binary: $peer is not executable"
         SERVERS+=("$peer") NAMES+=("$(etcd_name "$peer")")
     done
 }
 
-# ---- what is started here, and its end
+# ---- processes and cleanup
 
-# The processes of the nodes, by number.
+# The PID of each node, keyed by node ID.
 declare -A PID=()
-# The first of three ports for gRPC; without it the nodes serve HTTP alone.
+# The first of three gRPC ports. If empty, the nodes serve only HTTP.
 GRPC_PORT=''
-# More options of each node; with a name, each also keeps an access log of that name.
+# Extra options for each node. If ACCESS_LOG is set, each node writes an access log with that prefix.
 NODE_OPTIONS=() ACCESS_LOG=''
-# How the nodes are asked by HTTP, and the options of curl for that.
+# The URL scheme and curl options for HTTP requests to the nodes.
 SCHEME=http CURL_OPTIONS=()
 
 log() { echo "$*" >&2; }
@@ -93,7 +92,7 @@ fail() {
     exit 1
 }
 
-# A load generator that runs beside the script.
+# The PID of the load generator while it runs in the background.
 BACKGROUND=''
 cleanup() {
     trap - EXIT INT TERM
@@ -103,10 +102,10 @@ cleanup() {
     if [[ -n $KEEP ]]; then log "kept: $WORK"; else rm -rf "$WORK"; fi
 }
 
-# Makes the folder for all files; it goes, with all processes, when the script ends.
-begin_work() {
+# Creates the work directory. On exit, it is removed and all processes are killed.
+create_work_dir() {
     WORK=$(mktemp -d "$DIR/kvorum-bench.XXXXXX")
-    # The folder of the nodes' data and logs.
+    # The directory for the nodes' data and logs.
     NODES=$WORK
     trap cleanup EXIT
     trap 'exit 130' INT
@@ -118,17 +117,17 @@ begin_work() {
 
 now_ms() { local t=${EPOCHREALTIME/[.,]/}; echo $((t / 1000)); }
 
-# until_true SECONDS WHAT COMMAND...: polls until the command succeeds.
+# until_true SECONDS DESCRIPTION COMMAND...: polls until the command succeeds.
 until_true() {
-    local deadline=$(($(now_ms) + $1 * 1000)) what=$2
+    local deadline=$(($(now_ms) + $1 * 1000)) description=$2
     shift 2
     until "$@"; do
-        (($(now_ms) < deadline)) || fail "waited too long until $what"
+        (($(now_ms) < deadline)) || fail "timed out waiting until $description"
         sleep 0.02
     done
 }
 
-# ---- a cluster of Kvorum
+# ---- Kvorum cluster
 
 http() { echo "127.0.0.1:$((BASE_PORT + $1 - 1))"; }
 
@@ -151,7 +150,7 @@ alive() { get "$1" /health 2 >/dev/null 2>&1; }
 ready() { get "$1" /ready 2 >/dev/null 2>&1; }
 status() { get "$1" /v1/status 5; }
 field() { status "$1" 2>/dev/null | jq -r ".$2 // empty"; }
-call() { # ID PATH BODY
+post() { # ID PATH BODY
     curl -fsS -m 60 "${CURL_OPTIONS[@]}" -H 'Content-Type: application/json' -d "$3" "$SCHEME://$(http "$1")$2" ||
         fail "$2 on node $1"
 }
@@ -164,19 +163,19 @@ leader() {
     return 1
 }
 leader_known() { leader >/dev/null; }
-a_follower() {
-    local id leads
-    leads=$(leader)
-    for id in 1 2 3; do [[ $id == "$leads" ]] || { echo "$id"; return; }; done
+any_follower() {
+    local id leader_id
+    leader_id=$(leader)
+    for id in 1 2 3; do [[ $id == "$leader_id" ]] || { echo "$id"; return; }; done
 }
-caught_up() { # ID: it has applied all that the leader has committed
-    local leads committed applied
-    leads=$(leader) && committed=$(field "$leads" committed_index) && applied=$(field "$1" applied_index)
+caught_up() { # ID: succeeds if the node has applied everything the leader has committed
+    local leader_id committed applied
+    leader_id=$(leader) && committed=$(field "$leader_id" committed_index) && applied=$(field "$1" applied_index)
     [[ -n $committed && -n $applied ]] && ((applied >= committed))
 }
 
-# Ends a cluster that had a folder of its own for one turn, and removes that.
-end_turn() { # NAME: of its logs, where they are kept
+# Stops the cluster of one run, and removes its directory.
+finish_run() { # NAME: the prefix for its logs, with --keep
     local id file
     for id in "${!PID[@]}"; do stop_node "$id" TERM; done
     if [[ -n $KEEP ]]; then
@@ -186,28 +185,28 @@ end_turn() { # NAME: of its logs, where they are kept
     NODES=$WORK
 }
 
-form_cluster() {
+bootstrap_cluster() {
     local id
     for id in 1 2 3; do start_node "$id"; done
-    for id in 1 2 3; do until_true 30 "node $id answers" alive "$id"; done
-    call 1 /init '[]' >/dev/null
-    until_true 30 "node 1 leads" leader_known
-    for id in 2 3; do call 1 /add-learner "[$id,\"$(http "$id")\"]" >/dev/null; done
-    call 1 /change-membership '[1,2,3]' >/dev/null
+    for id in 1 2 3; do until_true 30 "node $id responds" alive "$id"; done
+    post 1 /init '[]' >/dev/null
+    until_true 30 "node 1 is the leader" leader_known
+    for id in 2 3; do post 1 /add-learner "[$id,\"$(http "$id")\"]" >/dev/null; done
+    post 1 /change-membership '[1,2,3]' >/dev/null
     for id in 1 2 3; do until_true 30 "node $id is ready" ready "$id"; done
 }
 
-form_single_node() {
+bootstrap_single_node() {
     start_node 1
-    until_true 30 'the node answers' alive 1
-    call 1 /init '[]' >/dev/null
+    until_true 30 'the node responds' alive 1
+    post 1 /init '[]' >/dev/null
     until_true 30 'the node is ready' ready 1
 }
 
 # ---- etcd
 
-# start_etcd_node BINARY ID FOLDER QUOTA CLIENT-PORT PEER-PORT [CLUSTER]: alone unless a cluster is
-# given. Everything is at its default but for the addresses, and room for the keys.
+# start_etcd_node BINARY ID DIR QUOTA CLIENT-PORT PEER-PORT [CLUSTER]: starts an etcd member, standalone unless
+# CLUSTER is given. All settings are defaults except the addresses and the backend quota.
 start_etcd_node() {
     local client=http://127.0.0.1:$5 peer=http://127.0.0.1:$6
     "$1" --name "n$2" --data-dir "$3" --quota-backend-bytes "$4" \
@@ -221,7 +220,7 @@ etcd_healthy() { curl -fsS -m 2 "http://127.0.0.1:$1/health" 2>/dev/null | grep 
 
 pids() { local IFS=,; echo "${PID[*]}"; }
 
-# bench_start FILE ARGUMENTS...: begins a run whose JSON goes to FILE.
+# bench_start FILE ARGUMENTS...: starts the load generator in the background, writing JSON to FILE.
 bench_start() {
     local out=$1
     shift
@@ -232,14 +231,14 @@ bench_wait() {
     local code=0
     wait "$BACKGROUND" || code=$?
     BACKGROUND=
-    ((code == 0)) || { tail -n 5 "$WORK/bench.log" >&2; fail "the load generator ended with $code"; }
+    ((code == 0)) || { tail -n 5 "$WORK/bench.log" >&2; fail "the load generator exited with $code"; }
 }
 bench() {
     bench_start "$@"
     bench_wait
 }
 
-# ---- figures
+# ---- statistics
 
 median() { sort -g | awk '{v[NR]=$1} END {if (NR == 0) print "-"; else if (NR % 2) print v[(NR+1)/2]; else print (v[NR/2]+v[NR/2+1])/2}'; }
 median_of() { # JQ-PATH FILES...
@@ -250,16 +249,16 @@ median_of() { # JQ-PATH FILES...
 resident_mib() { awk '/^VmRSS:/ {printf "%d", $2 / 1024}' "/proc/${PID[$1]}/status"; }
 largest() { sort -g | tail -n 1; }
 
-# The head of a table with a column for each server.
+# Prints a table header with one column per server.
 servers_header() {
-    printf '| figure'
+    printf '| metric'
     printf ' | %s' "${NAMES[@]}"
     printf ' |\n| ---'
     printf ' | ---:%.0s' "${NAMES[@]}"
     echo ' |'
 }
 
-machine_facts() {
+machine_info() {
     local disk
     disk=$(df --output=source,fstype "$WORK" | awk 'NR == 2 {print $1 ", " $2}')
     echo "- $(date -u +%F), $("$BINARY" --version 2>/dev/null || echo kvorum)"

@@ -1,25 +1,25 @@
 #!/usr/bin/env bash
-# Measures how long restores take, beside a copy of the same files and beside etcd's. See README.md here.
+# Benchmarks restores against a plain file copy and against etcd's restore. See benches/README.md.
 set -euo pipefail
 
 usage() {
     cat <<'TEXT'
 Usage: benches/restore.sh --binary KVORUM [--peer-binary ETCD] [options]
 
-Loads one node and stores all of it in a backup and in an archive. Then it copies the
-node's files, and restores out of both, in turn and every time in another order. With
-etcd, a snapshot of the same keys is restored too. The report goes to standard output,
-progress to standard error. The disk needs room for seven times the keys.
+Loads one node, and saves its data to a backup file and to an archive. Then times a copy
+of the node's files and a restore from each, in rotating order. With --peer-binary, also
+restores an etcd snapshot of the same keys. The report goes to standard output, progress
+to standard error. Needs free disk space of seven times the data size.
 
   --binary FILE        the kvorum binary (required)
-  --peer-binary FILE   an etcd, beside which etcdctl and etcdutl lie
+  --peer-binary FILE   an etcd binary, with etcdctl and etcdutl in the same directory
   --bench FILE         the load generator [default: KVORUM bench]
-  --runs N             turns of each; medians are shown [default: 3]
-  --keys N             keys [default: 1000000]
-  --value-size BYTES   the size of their values [default: 10000]
+  --runs N             runs per method; medians are shown [default: 3]
+  --keys N             number of keys [default: 1000000]
+  --value-size BYTES   [default: 10000]
   --base-port PORT     first of 3 ports [default: 24501]
-  --dir DIR            where the temporary folder is made [default: TMPDIR, else /tmp]
-  --keep               keep the folder (logs, JSON results, all that was made)
+  --dir DIR            parent of the work directory [default: TMPDIR, else /tmp]
+  --keep               keep the work directory (logs, JSON results, backups)
 TEXT
 }
 
@@ -29,15 +29,15 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 BINARY='' BENCH='' PARTS='' RUNS=3 KEYS=1000000 VALUE_SIZE=10000 BASE_PORT=24501
 DIR=${TMPDIR:-/tmp} KEEP=''
 read_options '--peer-binary' "$@"
-# There is one.
+# This script has no selectable parts.
 only_parts
 PEER=${PEERS[*]:+${PEERS[-1]}}
 if [[ -n $PEER ]]; then
     for tool in etcd etcdctl etcdutl; do
-        [[ -x $(dirname "$PEER")/$tool ]] || refuse "--peer-binary: there is no $tool beside $PEER"
+        [[ -x $(dirname "$PEER")/$tool ]] || usage_error "--peer-binary: $tool not found next to $PEER"
     done
 fi
-# Nothing from the caller's shell may configure the servers.
+# Don't let the caller's environment configure the servers.
 for variable in "${!KVORUM_@}" "${!ETCD_@}" "${!ETCDCTL_@}"; do unset "$variable"; done
 export ETCDCTL_API=3
 
@@ -50,25 +50,26 @@ load() { # NAME
         --value-size "$VALUE_SIZE" --timeout 60
 }
 
-# ---- what is restored
+# ---- creating the backups
 
-# archived REVISION: the archive has it. The exit code of the command tells of other things too.
+# archived REVISION: succeeds if the archive has the revision. Ignores the exit code, which also reports other
+# problems.
 archived() {
     { "$BINARY" backup status --from "$WORK/archive" --json 2>/dev/null || true; } |
         jq -e --slurp ".[0].clusters[0].windows[-1].to.revision >= $1" >/dev/null 2>&1
 }
 
 make_backups() {
-    form_single_node
+    bootstrap_single_node
     load Kvorum
-    log "storing all of it in a backup, and in an archive"
+    log "creating a backup and an archive"
     "$BINARY" backup create "$WORK/kv.backup" --endpoints "$(http 1)" >&2
-    # From now on: so the archive begins with a copy of everything, of which it gets one a day.
+    # Enable archiving only now, so that the archive starts with a full base backup. Those are taken once a day.
     stop_node 1 TERM
     NODE_OPTIONS=(--archive-url "$WORK/archive" --archive-interval-seconds 1)
     start_node 1
     until_true 120 'the node is ready again' ready 1
-    until_true 3600 'the archive has everything' archived "$(field 1 revision)"
+    until_true 3600 'the archive has caught up' archived "$(field 1 revision)"
     stop_node 1 TERM
 }
 
@@ -82,29 +83,29 @@ make_snapshot() {
     rm -rf "$WORK/etcd"
 }
 
-# ---- what is measured: each makes the folder `made`, and has it on disk in the end
+# ---- measured methods. Each creates the directory `restored` and syncs it to disk.
 
-copy_files() { cp -r "$WORK/node1/state" "$WORK/made" && sync --file-system "$WORK/made"; }
+copy_files() { cp -r "$WORK/node1/state" "$WORK/restored" && sync --file-system "$WORK/restored"; }
 restore_from() { # FILE-OR-TARGET
-    "$BINARY" restore --json --from "$1" --data-dir "$WORK/made" | jq -e ".keys == $KEYS"
+    "$BINARY" restore --json --from "$1" --data-dir "$WORK/restored" | jq -e ".keys == $KEYS"
 }
 restore_backup() { restore_from "$WORK/kv.backup"; }
 restore_archive() { restore_from "$WORK/archive"; }
-restore_etcd() { "$(dirname "$PEER")/etcdutl" snapshot restore "$WORK/etcd.db" --data-dir "$WORK/made"; }
+restore_etcd() { "$(dirname "$PEER")/etcdutl" snapshot restore "$WORK/etcd.db" --data-dir "$WORK/restored"; }
 
-# All of them read from the disk, where the system lets its cache be emptied.
-empty_cache() {
+# Drops the page cache where permitted, so that every method reads from disk.
+drop_page_cache() {
     sync
     { echo 3 >/proc/sys/vm/drop_caches; } 2>/dev/null || true
 }
 
 measure() { # FUNCTION
-    local begun
-    empty_cache
-    begun=$(now_ms)
+    local started
+    drop_page_cache
+    started=$(now_ms)
     "$1" >"$WORK/$1.log" 2>&1 || { tail -n 5 "$WORK/$1.log" >&2; fail "$1"; }
-    echo $(($(now_ms) - begun)) >>"$WORK/$1.ms"
-    rm -rf "$WORK/made"
+    echo $(($(now_ms) - started)) >>"$WORK/$1.ms"
+    rm -rf "$WORK/restored"
 }
 
 row() { # LABEL FUNCTION
@@ -112,28 +113,28 @@ row() { # LABEL FUNCTION
         'BEGIN {printf "| %s | %.1f | %.2f |\n", label, time / 1000, time / copy}'
 }
 
-begin_work
+create_work_dir
 make_backups
 SIZE=$(du -sm "$WORK/node1/state" | cut -f 1)
-WORKS=(copy_files restore_backup restore_archive)
+METHODS=(copy_files restore_backup restore_archive)
 if [[ -n $PEER ]]; then
     make_snapshot
-    WORKS+=(restore_etcd)
+    METHODS+=(restore_etcd)
 fi
 for ((run = 1; run <= RUNS; run++)); do
-    for ((step = 0; step < ${#WORKS[@]}; step++)); do
-        work=${WORKS[$(((step + run - 1) % ${#WORKS[@]}))]}
-        log "$work, turn $run of $RUNS"
-        measure "$work"
+    for ((step = 0; step < ${#METHODS[@]}; step++)); do
+        method=${METHODS[$(((step + run - 1) % ${#METHODS[@]}))]}
+        log "$method, run $run of $RUNS"
+        measure "$method"
     done
 done
 
 echo "## Restoring $KEYS keys with values of $VALUE_SIZE bytes (medians of $RUNS)"
 echo
-machine_facts
-echo "- the node's state has $SIZE MiB"
+machine_info
+echo "- the node's state is $SIZE MiB"
 echo
-echo '| work | seconds | times the copy |'
+echo '| method | seconds | relative to copy |'
 echo '| --- | ---: | ---: |'
 row "copying the files (\`cp\`, \`sync\`)" copy_files
 row "\`kvorum restore\` from a backup" restore_backup

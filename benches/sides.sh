@@ -1,33 +1,32 @@
 #!/usr/bin/env bash
-# Measures what users, TLS, the access log and idempotency keys cost, and what a build costs beside an
-# earlier one where none of them is used. See README.md here.
+# Measures the overhead of authentication, TLS, the access log and idempotency keys, and compares the baseline with
+# an earlier build. See benches/README.md.
 set -euo pipefail
 
 usage() {
     cat <<'TEXT'
 Usage: benches/sides.sh --binary KVORUM [--before KVORUM] [options]
 
-Starts clusters of three nodes on loopback in turn, never two at once and every
-time in another order: one as it is, one with users, one with TLS on all links, one
-with the access log and one whose writes carry idempotency keys. Loads each alike, and
-prints a table with the ratios. The report goes to standard output, progress to
-standard error.
+Runs three-node clusters on loopback, one at a time and in rotating order: a baseline,
+and one each with authentication, TLS on all links, the access log, and idempotency keys
+on writes. Applies the same load to each, and prints a table of ratios. The report goes
+to standard output, progress to standard error.
 
   --binary FILE        the kvorum binary (required)
-  --before FILE        one of an earlier build, which is measured as it is
-  --sides LIST         of: plain (as it is), users, tls, log, keyed [default: all of them]
+  --before FILE        an earlier kvorum build, measured in the baseline configuration
+  --sides LIST         configurations: plain (baseline), users, tls, log, keyed [default: all]
   --bench FILE         the load generator [default: KVORUM bench]
-  --runs N             turns of each cluster; medians are shown [default: 5]
+  --runs N             runs per configuration; medians are shown [default: 5]
   --duration SECONDS   length of a measurement [default: 10]
-  --warmup SECONDS     before each [default: 2]
-  --workloads LIST     of: put, get (linearizable), get-local, mixed [default: put,get]
-  --clients LIST       clients, one measurement for each [default: 256]
-  --connections N      connections at most per run [default: one per client]
-  --keys N             distinct keys, written before anything is measured [default: 100000]
+  --warmup SECONDS     warmup before each measurement [default: 2]
+  --workloads LIST     any of put, get (linearizable), get-local, mixed [default: put,get]
+  --clients LIST       client counts, one measurement each [default: 256]
+  --connections N      maximum connections per run [default: one per client]
+  --keys N             distinct keys, loaded before measuring [default: 100000]
   --value-size BYTES   [default: 256]
   --base-port PORT     first of three ports [default: 24301]
-  --dir DIR            where the temporary folder is made [default: TMPDIR, else /tmp]
-  --keep               keep the folder (logs, JSON results)
+  --dir DIR            parent of the work directory [default: TMPDIR, else /tmp]
+  --keep               keep the work directory (logs, JSON results)
 TEXT
 }
 
@@ -38,32 +37,32 @@ BINARY='' BENCH='' BEFORE='' PARTS='' RUNS=5 DURATION=10 WARMUP=2 WORKLOADS=put,
 KEYS=100000 VALUE_SIZE=256 BASE_PORT=24301 DIR=${TMPDIR:-/tmp} KEEP=''
 SIDES=plain,users,tls,log,keyed
 read_options '--before --sides --workloads' "$@"
-# There is one.
+# This script has no selectable parts.
 only_parts
-[[ -z $BEFORE || -x $BEFORE ]] || refuse "--before: $BEFORE is no program"
-# Nothing from the caller's shell may configure the servers.
+[[ -z $BEFORE || -x $BEFORE ]] || usage_error "--before: $BEFORE is not executable"
+# Don't let the caller's environment configure the servers.
 for variable in "${!KVORUM_@}"; do unset "$variable"; done
 
-# ---- the sides, each a cluster of its own
+# ---- the configurations ("sides"), each in its own cluster
 
 IFS=, read -ra CLUSTERS <<<"$SIDES"
 for side in "${CLUSTERS[@]}"; do
-    [[ $side =~ ^(plain|users|tls|log|keyed)$ ]] || refuse "--sides: $side is none"
+    [[ $side =~ ^(plain|users|tls|log|keyed)$ ]] || usage_error "--sides: unknown configuration $side"
 done
 [[ -z $BEFORE ]] || CLUSTERS=(before "${CLUSTERS[@]}")
 declare -A NAMES=(
-    [before]='an earlier build' [plain]='as it is' [users]='users with simple tokens'
+    [before]='an earlier build' [plain]='baseline' [users]='authentication with simple tokens'
     [tls]='TLS on all links' [log]='the access log' [keyed]='idempotency keys'
 )
 CURRENT=$BINARY
-# How the load generator speaks to the cluster that runs.
+# The load generator's options for the running cluster.
 BENCH_OPTIONS=()
 
 endpoints() { echo "$(http 1),$(http 2),$(http 3)"; }
 
-# Asks callers who they are from then on. The load comes from a user with a right to all keys, which
-# is looked at for each of them, unlike those of `root`.
-add_users() {
+# Enables authentication. The load runs as a user with permission on all keys, because root would skip the per-key
+# permission check.
+enable_auth() {
     local all='{"key":"AA==","range_end":"AA==","permType":"READWRITE"}' request
     for request in \
         'user/add {"name":"root","password":"root"}' \
@@ -73,14 +72,14 @@ add_users() {
         "role/grant {\"name\":\"bench\",\"perm\":$all}" \
         'user/grant {"user":"bench","role":"bench"}' \
         'enable {}'; do
-        call 1 "/v3/auth/${request%% *}" "${request#* }" >/dev/null
+        post 1 "/v3/auth/${request%% *}" "${request#* }" >/dev/null
     done
 }
 
-begin_side() { # SIDE: with empty folders
+start_side() { # SIDE: starts with empty data directories
     local certificates=$WORK/certificates
     BINARY=$CURRENT NODE_OPTIONS=() ACCESS_LOG='' SCHEME=http CURL_OPTIONS=() BENCH_OPTIONS=()
-    NODES=$WORK/turn
+    NODES=$WORK/run
     mkdir "$NODES"
     case $1 in
         before) BINARY=$BEFORE ;;
@@ -92,18 +91,18 @@ begin_side() { # SIDE: with empty folders
                 --cert-file "$certificates/node.crt" --key-file "$certificates/node.key"
                 --trusted-ca-file "$certificates/ca.crt"
             )
-            # Both tools have the same names for them.
+            # The load generator and curl use the same option names.
             BENCH_OPTIONS=(
                 --cacert "$certificates/ca.crt" --cert "$certificates/client.crt" --key "$certificates/client.key"
             )
             CURL_OPTIONS=("${BENCH_OPTIONS[@]}")
             ;;
         log) ACCESS_LOG=access ;;
-        # Short-lived, so that nodes forget one for each that they learn, as they do in the long run.
+        # Use a short TTL to reach the steady state, in which one key expires for each new one.
         keyed) NODE_OPTIONS=(--idempotency-ttl-ms 2000) BENCH_OPTIONS=(--idempotency-keys) ;;
     esac
-    form_cluster
-    [[ $1 != users ]] || add_users
+    bootstrap_cluster
+    [[ $1 != users ]] || enable_auth
 }
 
 # ---- the load generator
@@ -116,7 +115,7 @@ measure() { # FILE CLIENTS ARGUMENTS...
         "${options[@]}" "$@"
 }
 
-turn() { # NAME
+run_workloads() { # NAME
     local workload clients
     measure "$WORK/$1-load.json" 256 --workload load --timeout 60
     for workload in ${WORKLOADS//,/ }; do
@@ -129,8 +128,8 @@ turn() { # NAME
 
 # ---- the report
 
-# wanted SIDE WORKLOAD: the least ratio that is wanted, if one is
-wanted() {
+# target_ratio SIDE WORKLOAD: prints the minimum acceptable ratio, if there is one.
+target_ratio() {
     case $1-$2 in
         plain-* | log-put) echo 0.97 ;;
         users-*) echo 0.93 ;;
@@ -139,28 +138,28 @@ wanted() {
     esac
 }
 row() { # WORKLOAD CLIENTS SIDE
-    local files=("$WORK/$3"-*-"$1-$2.json") rate p99 cpu errors beside='' other='' least=''
+    local files=("$WORK/$3"-*-"$1-$2.json") rate p99 cpu errors reference='' other='' min_ratio=''
     case $3 in
         before) ;;
-        plain) [[ -z $BEFORE ]] || beside=before ;;
-        *) beside=plain ;;
+        plain) [[ -z $BEFORE ]] || reference=before ;;
+        *) reference=plain ;;
     esac
     rate=$(median_of .operations_per_second "${files[@]}")
     p99=$(median_of '.kinds[0].latency_us.p99' "${files[@]}")
     cpu=$(median_of .servers_cpu_us_per_operation "${files[@]}")
     errors=$(jq -s 'map(.errors.total) | add' "${files[@]}")
-    if [[ -n $beside ]]; then
-        other=$(median_of .operations_per_second "$WORK/$beside"-*-"$1-$2.json")
-        least=$(wanted "$3" "$1")
-        beside=${NAMES[$beside]}
+    if [[ -n $reference ]]; then
+        other=$(median_of .operations_per_second "$WORK/$reference"-*-"$1-$2.json")
+        min_ratio=$(target_ratio "$3" "$1")
+        reference=${NAMES[$reference]}
     fi
     awk -v w="$1" -v c="$2" -v n="${NAMES[$3]}" -v r="$rate" -v p="$p99" -v s="$cpu" -v e="$errors" \
-        -v b="$beside" -v o="$other" -v l="$least" \
+        -v b="$reference" -v o="$other" -v l="$min_ratio" \
         'BEGIN {printf "| %s | %s | %s | %.0f | %.2f | %.1f | %d | %s | %s | %s |\n", w, c, n, r, p/1e3, s, e, b, o ? sprintf("%.3f", r/o) : "", l}'
 }
 report() {
     local workload clients side
-    echo "| work | clients | cluster | ops/s | p99 ms | servers' CPU µs/op | errors | beside | ratio | wanted |"
+    echo "| workload | clients | cluster | ops/s | p99 ms | servers' CPU µs/op | errors | compared with | ratio | target |"
     echo "| --- | ---: | --- | ---: | ---: | ---: | ---: | --- | ---: | ---: |"
     for workload in ${WORKLOADS//,/ }; do
         for clients in ${CLIENTS//,/ }; do
@@ -169,20 +168,20 @@ report() {
     done
 }
 
-begin_work
-echo "## Users, TLS, the access log and idempotency keys ($KEYS keys, values of $VALUE_SIZE bytes, medians of $RUNS runs of $DURATION s)"
+create_work_dir
+echo "## Authentication, TLS, the access log and idempotency keys ($KEYS keys, values of $VALUE_SIZE bytes, medians of $RUNS runs of $DURATION s)"
 echo
-machine_facts
-[[ -z $BEFORE ]] || echo "- beside an earlier build, $("$BEFORE" --version)"
+machine_info
+[[ -z $BEFORE ]] || echo "- compared with an earlier build, $("$BEFORE" --version)"
 echo "- three nodes each, one cluster at a time with the load generator on the same machine"
 echo
 for ((run = 1; run <= RUNS; run++)); do
     for ((step = 0; step < ${#CLUSTERS[@]}; step++)); do
         side=${CLUSTERS[$(((step + run - 1) % ${#CLUSTERS[@]}))]}
-        log "${NAMES[$side]}, turn $run of $RUNS"
-        begin_side "$side"
-        turn "$side-$run"
-        end_turn "$side-$run"
+        log "${NAMES[$side]}, run $run of $RUNS"
+        start_side "$side"
+        run_workloads "$side-$run"
+        finish_run "$side-$run"
     done
 done
 report
