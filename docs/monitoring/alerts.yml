@@ -1,13 +1,13 @@
 # Alerting rules for Prometheus, tested by tests/monitoring/alerts.yml.
 #
-# They expect one scrape job for each cluster, with a name that begins with `kvorum`, which reads
-# the HTTP port of every node.
+# They expect one scrape job per cluster, whose name starts with `kvorum` and which scrapes the
+# HTTP port of every node.
 #
 # Each runbook_url points to the manual as the Debian package installs it. "Alerts" in
 # docs/how-to/monitoring.md has the command that points them to your own copy.
 #
-# critical: the cluster is not doing its work, or soon won't be; wake somebody up.
-# warning:  it is working, and somebody should take a look during the day.
+# critical: the cluster is failing or about to; page the on-call engineer.
+# warning:  the cluster is working; investigate during business hours.
 
 groups:
   - name: kvorum
@@ -21,8 +21,8 @@ groups:
         annotations:
           summary: Cluster {{ $labels.job }} is unavailable.
           description: >-
-            No node of {{ $labels.job }} answers writes or linearizable reads. A majority of the voters
-            must be running and able to reach each other: `kvorum status` names the missing ones.
+            No node of {{ $labels.job }} is serving writes or linearizable reads. A quorum of voters
+            must be running and able to reach each other. `kvorum status` lists the missing ones.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumunavailable
 
       - alert: KvorumQuorumAtRisk
@@ -33,10 +33,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The next failure stops cluster {{ $labels.job }}.
+          summary: Cluster {{ $labels.job }} is one failure away from losing quorum.
           description: >-
-            Only {{ $value }} voters are ready, which is just a majority. `kvorum status` names the
-            others: start or replace them, and restart nothing else until then.
+            Only {{ $value }} voters are ready, the minimum for a quorum. `kvorum status` lists the
+            others. Start or replace them, and restart nothing else until then.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumquorumatrisk
 
       - alert: KvorumWritesRejected
@@ -45,10 +45,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Cluster {{ $labels.job }} refuses writes.
+          summary: Cluster {{ $labels.job }} is rejecting writes.
           description: >-
-            An alarm is raised: NOSPACE refuses writes that add data, and CORRUPT refuses all reads and
-            writes. `kvorum status` names the alarm and the member.
+            An alarm is active: NOSPACE rejects writes that add data, and CORRUPT rejects all reads and
+            writes. `kvorum status` shows the alarm and the member.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesrejected
 
       - alert: KvorumWritesFailing
@@ -59,10 +59,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the writes to {{ $labels.job }} fail."
+          summary: "{{ $value | humanizePercentage }} of writes to {{ $labels.job }} are failing."
           description: >-
-            The writes were valid, but the cluster did not carry them out or does not know whether it
-            did. `sum by (code) (rate(kvorum_writes_failed_total[5m]))` says why.
+            The writes were valid, but were not executed or have an unknown outcome.
+            `sum by (code) (rate(kvorum_writes_failed_total[5m]))` shows the cause.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesfailing
 
       - alert: KvorumDataCorrupt
@@ -71,10 +71,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Node {{ $labels.instance }} reports damaged data in {{ $labels.job }}.
+          summary: Node {{ $labels.instance }} reports corrupt data in {{ $labels.job }}.
           description: >-
-            A node's data is damaged and can't be repaired automatically, or members hold different data
-            and no majority says which is right. `kvorum status` names the node and the obstacle.
+            A node's data is corrupt and can't be repaired automatically, or the members' state hashes
+            differ and no majority agrees. `kvorum status` shows the node and what blocks the repair.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatacorrupt
 
       - alert: KvorumDataRepaired
@@ -82,10 +82,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} of {{ $labels.job }} had damaged data.
+          summary: Node {{ $labels.instance }} of {{ $labels.job }} repaired corrupt data.
           description: >-
-            It found the damage itself and has been repaired. The next time may be worse: check the disk
-            and the memory of that machine.
+            The node detected corruption and was repaired automatically. It may recur: check that
+            machine's disk and memory.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatarepaired
 
       - alert: KvorumNodeDown
@@ -96,8 +96,8 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} of {{ $labels.job }} is down.
           description: >-
-            It can't be scraped. The cluster survives fewer failures until it is back. Read the end of
-            its log, and replace it if its disk is lost.
+            The node can't be scraped, and the cluster tolerates fewer failures until it is back. Check
+            the end of its log, and replace the node if its disk is lost.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnodedown
 
       - alert: KvorumNodeNotReady
@@ -108,8 +108,8 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} of {{ $labels.job }} is running but not ready.
           description: >-
-            It is cut off from the leader, was removed from the cluster, or can't catch up. `GET /ready`
-            on the node says which.
+            The node is partitioned from the leader, was removed from the cluster, or can't catch up.
+            `GET /ready` on the node returns the reason.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnodenotready
 
       - alert: KvorumRestarts
@@ -117,10 +117,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} of {{ $labels.job }} started {{ $value }} times in half an hour.
+          summary: Node {{ $labels.instance }} of {{ $labels.job }} restarted {{ $value }} times in 30 minutes.
           description: >-
-            Something keeps stopping it. The last lines of its log before each start say what; if there
-            are none, check whether the system ran out of memory.
+            The node keeps exiting. Check the last log lines before each start; if they show no cause,
+            check for out-of-memory kills.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumrestarts
 
       - alert: KvorumLeaderChanges
@@ -129,10 +129,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The leader of {{ $labels.job }} changes often.
+          summary: Cluster {{ $labels.job }} has frequent leader changes.
           description: >-
-            {{ $value | humanize }} leaders in 15 minutes. Writes wait during each election. Slow disks,
-            a slow or lossy network and busy machines all make a leader look dead.
+            {{ $value | humanize }} leader changes in 15 minutes. Writes stall during each election.
+            Common causes are slow disks, a slow or lossy network, and overloaded machines.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumleaderchanges
 
       - alert: KvorumSlowDisk
@@ -144,9 +144,9 @@ groups:
         annotations:
           summary: The disk of node {{ $labels.instance }} of {{ $labels.job }} is slow.
           description: >-
-            One log sync in a hundred takes longer than {{ $value | humanizeDuration }}. Every write
-            waits for syncs on a majority, and a slow leader loses its leadership. Look for other
-            programs that write to the same disk.
+            The p99 fsync latency of the Raft log is {{ $value | humanizeDuration }}. Every write waits
+            for an fsync on a quorum, and a slow leader can lose its leadership. Look for other
+            processes writing to the same disk.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslowdisk
 
       - alert: KvorumSlowWrites
@@ -158,8 +158,8 @@ groups:
         annotations:
           summary: Writes to {{ $labels.job }} are slow.
           description: >-
-            One write in a hundred takes longer than {{ $value | humanizeDuration }}. The dashboard
-            shows where the time goes: log syncs, round trips between nodes, or applying.
+            The p99 write latency is {{ $value | humanizeDuration }}. The dashboard breaks it down into
+            log fsync, peer round trips and apply.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslowwrites
 
       - alert: KvorumSlowNetwork
@@ -171,9 +171,9 @@ groups:
         annotations:
           summary: The network between nodes of {{ $labels.job }} is slow.
           description: >-
-            One heartbeat in a hundred from {{ $labels.instance }} to node {{ $labels.peer }} takes
-            longer than {{ $value | humanizeDuration }}. If they are far apart on purpose, raise the
-            heartbeat interval, the election timeouts and this limit.
+            The p99 heartbeat round-trip time from {{ $labels.instance }} to node {{ $labels.peer }} is
+            {{ $value | humanizeDuration }}. If the nodes are far apart by design, raise the heartbeat
+            interval, the election timeouts and this threshold.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslownetwork
 
       - alert: KvorumDiskNearlyFull
@@ -184,8 +184,8 @@ groups:
         annotations:
           summary: The disk of node {{ $labels.instance }} of {{ $labels.job }} is nearly full.
           description: >-
-            Less than twice its reserve is free. Once only the reserve is left, the cluster refuses
-            writes that add data. Delete and compact, or enlarge the disk.
+            Free space is below twice the disk reserve. Once it reaches the reserve, the cluster rejects
+            writes that add data. Delete keys and compact, or enlarge the disk.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdisknearlyfull
 
       - alert: KvorumDiskFillingUp
@@ -196,9 +196,9 @@ groups:
         annotations:
           summary: The disk of node {{ $labels.instance }} of {{ $labels.job }} is filling up.
           description: >-
-            At this rate it reaches its reserve within a day, and the cluster then refuses writes that
-            add data. Compact old revisions, keep less history (auto_compaction_retention), delete keys,
-            or enlarge the disk. All nodes hold the same data.
+            At this rate, free space reaches the disk reserve within a day, and the cluster then rejects
+            writes that add data. Compact old revisions, keep less history (auto_compaction_retention),
+            delete keys, or enlarge the disk. All nodes hold the same data.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfillingup
 
       - alert: KvorumConnectionsRejected
@@ -207,10 +207,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} of {{ $labels.job }} refuses connections.
+          summary: Node {{ $labels.instance }} of {{ $labels.job }} is rejecting connections.
           description: >-
-            Clients have used up the connections that the limit on open files allows. Raise `ulimit -n`,
-            or find the clients that open connections and do not use them.
+            Clients have used all connections that the file descriptor limit allows. Raise `ulimit -n`,
+            or find the clients that hold idle connections.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconnectionsrejected
 
       - alert: KvorumOverloaded
@@ -220,12 +220,12 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} of {{ $labels.job }} is overloaded and refuses {{ $labels.class }}.
+          summary: Node {{ $labels.instance }} of {{ $labels.job }} is overloaded and is rejecting {{ $labels.class }}.
           description: >-
-            Some calls are refused so that others are served; the reason is {{ $labels.reason }}. With
-            "fair_share", one caller asks for most, and the refusals name it; with "deadline", writes arrive
-            faster than they are answered; with "concurrency", there are very many callers. The manual lists
-            all of them under "Overload".
+            The node is shedding load; the reason is {{ $labels.reason }}. "fair_share" means that one
+            caller dominates, and the errors name it; "deadline", that writes arrive faster than they
+            complete; "concurrency", that there are too many callers. The operations guide lists all
+            reasons under "Overload".
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumoverloaded
 
       - alert: KvorumCertificateExpiring
@@ -237,8 +237,8 @@ groups:
           summary: A certificate on node {{ $labels.instance }} of {{ $labels.job }} expires soon.
           description: >-
             The {{ $labels.kind }} certificate for {{ $labels.listener }} expires in
-            {{ $value | humanizeDuration }}, and nobody connects to the node after that. Replace the
-            file: the node picks it up without a restart.
+            {{ $value | humanizeDuration }}, after which TLS connections to the node will fail. Replace
+            the file; the node reloads it without a restart.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumcertificateexpiring
 
       - alert: KvorumConfigMismatch
@@ -250,7 +250,7 @@ groups:
           summary: The nodes of {{ $labels.job }} differ in {{ $labels.setting }}.
           description: >-
             {{ $labels.setting }} is {{ $labels.values }}. Set the same value on all nodes, and restart
-            the changed nodes one at a time. `kvorum status` says what is at risk.
+            the changed nodes one at a time. `kvorum status` explains the risk.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconfigmismatch
 
       - alert: KvorumBackupStopped
@@ -261,8 +261,8 @@ groups:
         annotations:
           summary: Continuous backup of {{ $labels.job }} has stopped.
           description: >-
-            The leader has no archive_url or cannot write to the archive, so new writes are not backed up.
-            `kvorum backup status` names the node and the cause.
+            The leader has no archive_url or cannot write to the archive, so new writes are not backed
+            up. `kvorum backup status` shows the node and the cause.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupstopped
 
       - alert: KvorumBackupLate
@@ -271,10 +271,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The archive of {{ $labels.job }} is late.
+          summary: Continuous backup of {{ $labels.job }} is lagging.
           description: >-
-            The writes of the last {{ $value | humanizeDuration }} are not archived yet, and would be
-            lost with the cluster. `kvorum backup status` says why, and what to do.
+            Writes from the last {{ $value | humanizeDuration }} are not archived yet, and would be lost
+            with the cluster. `kvorum backup status` shows the cause and the fix.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackuplate
 
       - alert: KvorumBackupNeedsAttention
@@ -283,10 +283,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Something is wrong with the archive of {{ $labels.job }}.
+          summary: The archive of {{ $labels.job }} needs attention.
           description: >-
-            The target doesn't work as it should, or another cluster with the same id archives there.
-            This won't clear by itself. `kvorum backup status` says what to do.
+            The archive's storage is misbehaving, or another cluster with the same ID is writing to it.
+            This won't clear by itself. `kvorum backup status` shows the fix.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupneedsattention
 
       - alert: KvorumBackupUnverified
@@ -297,9 +297,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The archive of {{ $labels.job }} is not proven.
+          summary: The archive of {{ $labels.job }} is unverified.
           description: >-
-            The last test restore failed, or there has been none for two days, so the archive may be
-            useless. `kvorum backup status` says which. Take backups with `kvorum backup create` until
-            it is fixed.
+            The last test restore failed, or none has run for two days, so the archive may not be
+            restorable. `kvorum backup status` shows which. Take backups with `kvorum backup create`
+            until this is fixed.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunverified

@@ -1,4 +1,4 @@
-# When the alerts of docs/monitoring/alerts.yml fire, and when not:
+# Unit tests for the alerting rules in docs/monitoring/alerts.yml:
 #
 #   promtool test rules tests/monitoring/alerts.yml
 
@@ -8,7 +8,7 @@ rule_files:
 evaluation_interval: 30s
 
 tests:
-  - name: a healthy cluster is quiet
+  - name: healthy cluster fires no alerts
     interval: 30s
     input_series:
       - series: 'up{job="kvorum", instance="n1"}'
@@ -27,7 +27,7 @@ tests:
         values: '1000x60'
       - series: 'kvorum_writes_total{job="kvorum", instance="n1"}'
         values: '0+3000x60'
-      # Conditions that do not hold are no trouble of the cluster's.
+      # Failed conditions are not cluster errors.
       - series: 'kvorum_writes_failed_total{job="kvorum", instance="n1", code="condition_failed"}'
         values: '0+2000x60'
       - series: 'kvorum_writes_failed_total{job="kvorum", instance="n1", code="unavailable"}'
@@ -46,14 +46,14 @@ tests:
       - { eval_time: 25m, alertname: KvorumLeaderChanges }
       - { eval_time: 25m, alertname: KvorumSlowDisk }
 
-  - name: data is damaged, and sent anew where that is possible
+  - name: corruption is repaired on one node and persists on another
     interval: 30s
     input_series:
       - series: 'kvorum_storage_corrupt{job="kvorum", instance="n1"}'
         values: '0x30'
       - series: 'kvorum_hash_mismatch{job="kvorum", instance="n1"}'
         values: '0x30'
-      # Until it starts again.
+      # Corrupt until it restarts.
       - series: 'kvorum_storage_corrupt{job="kvorum", instance="n2"}'
         values: '0 1 1 0x28'
       - series: 'kvorum_last_repair_timestamp_seconds{job="kvorum", instance="n2"}'
@@ -70,24 +70,24 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: kvorum, instance: n3 }
             exp_annotations:
-              summary: Node n3 reports damaged data in kvorum.
+              summary: Node n3 reports corrupt data in kvorum.
               description: >-
-                A node's data is damaged and can't be repaired automatically, or members hold different
-                data and no majority says which is right. `kvorum status` names the node and the
-                obstacle.
+                A node's data is corrupt and can't be repaired automatically, or the members' state
+                hashes differ and no majority agrees. `kvorum status` shows the node and what blocks the
+                repair.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatacorrupt
       - eval_time: 10m
         alertname: KvorumDataRepaired
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum, instance: n2 }
             exp_annotations:
-              summary: Node n2 of kvorum had damaged data.
+              summary: Node n2 of kvorum repaired corrupt data.
               description: >-
-                It found the damage itself and has been repaired. The next time may be worse: check the
-                disk and the memory of that machine.
+                The node detected corruption and was repaired automatically. It may recur: check that
+                machine's disk and memory.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatarepaired
 
-  - name: one of three nodes is lost, and the cluster serves
+  - name: one of three nodes is down and the cluster stays available
     interval: 30s
     input_series:
       - series: 'up{job="kvorum", instance="n1"}'
@@ -112,11 +112,11 @@ tests:
             exp_annotations:
               summary: Node n3 of kvorum is down.
               description: >-
-                It can't be scraped. The cluster survives fewer failures until it is back. Read the end
-                of its log, and replace it if its disk is lost.
+                The node can't be scraped, and the cluster tolerates fewer failures until it is back.
+                Check the end of its log, and replace the node if its disk is lost.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnodedown
 
-  - name: the next failure stops the cluster
+  - name: one more failure would lose quorum
     interval: 30s
     input_series:
       # Two of three voters, and a learner that doesn't count.
@@ -129,7 +129,7 @@ tests:
       - { series: 'kvorum_ready{job="kvorum-a", instance="n3"}', values: '1x20' }
       - { series: 'kvorum_raft_is_voter{job="kvorum-a", instance="n3"}', values: '0x20' }
       - { series: 'kvorum_raft_voters{job="kvorum-a", instance="n3"}', values: '3x20' }
-      # Three of three. A node that was removed still believes in five.
+      # Three of three. A removed node still reports five voters.
       - { series: 'kvorum_ready{job="kvorum-b", instance="n1"}', values: '1x20' }
       - { series: 'kvorum_raft_is_voter{job="kvorum-b", instance="n1"}', values: '1x20' }
       - { series: 'kvorum_raft_voters{job="kvorum-b", instance="n1"}', values: '3x20' }
@@ -142,7 +142,7 @@ tests:
       - { series: 'kvorum_ready{job="kvorum-b", instance="n4"}', values: '0x20' }
       - { series: 'kvorum_raft_is_voter{job="kvorum-b", instance="n4"}', values: '1x20' }
       - { series: 'kvorum_raft_voters{job="kvorum-b", instance="n4"}', values: '5x20' }
-      # A cluster of one never had any to spare.
+      # A single-node cluster has no redundancy to lose.
       - { series: 'kvorum_ready{job="kvorum-c", instance="n1"}', values: '1x20' }
       - { series: 'kvorum_raft_is_voter{job="kvorum-c", instance="n1"}', values: '1x20' }
       - { series: 'kvorum_raft_voters{job="kvorum-c", instance="n1"}', values: '1x20' }
@@ -153,13 +153,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: kvorum-a }
             exp_annotations:
-              summary: The next failure stops cluster kvorum-a.
+              summary: Cluster kvorum-a is one failure away from losing quorum.
               description: >-
-                Only 2 voters are ready, which is just a majority. `kvorum status` names the others:
-                start or replace them, and restart nothing else until then.
+                Only 2 voters are ready, the minimum for a quorum. `kvorum status` lists the others.
+                Start or replace them, and restart nothing else until then.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumquorumatrisk
 
-  - name: the majority is lost, and the node that is left knows it
+  - name: quorum is lost and the surviving node is not ready
     interval: 30s
     input_series:
       - series: 'up{job="kvorum-orders", instance="n1"}'
@@ -176,8 +176,8 @@ tests:
             exp_annotations:
               summary: Cluster kvorum-orders is unavailable.
               description: >-
-                No node of kvorum-orders answers writes or linearizable reads. A majority of the voters
-                must be running and able to reach each other: `kvorum status` names the missing ones.
+                No node of kvorum-orders is serving writes or linearizable reads. A quorum of voters
+                must be running and able to reach each other. `kvorum status` lists the missing ones.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumunavailable
       - eval_time: 9m
         alertname: KvorumNodeNotReady
@@ -186,11 +186,11 @@ tests:
             exp_annotations:
               summary: Node n1 of kvorum-orders is running but not ready.
               description: >-
-                It is cut off from the leader, was removed from the cluster, or can't catch up.
-                `GET /ready` on the node says which.
+                The node is partitioned from the leader, was removed from the cluster, or can't catch
+                up. `GET /ready` on the node returns the reason.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnodenotready
 
-  - name: all nodes are gone, with all that they told
+  - name: all nodes are down and export no metrics
     interval: 30s
     input_series:
       - series: 'up{job="kvorum", instance="n1"}'
@@ -205,11 +205,11 @@ tests:
             exp_annotations:
               summary: Cluster kvorum is unavailable.
               description: >-
-                No node of kvorum answers writes or linearizable reads. A majority of the voters must be
-                running and able to reach each other: `kvorum status` names the missing ones.
+                No node of kvorum is serving writes or linearizable reads. A quorum of voters must be
+                running and able to reach each other. `kvorum status` lists the missing ones.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumunavailable
 
-  - name: writes are refused or fail
+  - name: writes are rejected or fail
     interval: 30s
     input_series:
       - series: 'kvorum_alarms{job="kvorum", instance="n1"}'
@@ -224,23 +224,23 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: kvorum }
             exp_annotations:
-              summary: Cluster kvorum refuses writes.
+              summary: Cluster kvorum is rejecting writes.
               description: >-
-                An alarm is raised: NOSPACE refuses writes that add data, and CORRUPT refuses all reads
-                and writes. `kvorum status` names the alarm and the member.
+                An alarm is active: NOSPACE rejects writes that add data, and CORRUPT rejects all reads
+                and writes. `kvorum status` shows the alarm and the member.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesrejected
       - eval_time: 12m
         alertname: KvorumWritesFailing
         exp_alerts:
           - exp_labels: { severity: critical, job: kvorum }
             exp_annotations:
-              summary: "10% of the writes to kvorum fail."
+              summary: "10% of writes to kvorum are failing."
               description: >-
-                The writes were valid, but the cluster did not carry them out or does not know whether
-                it did. `sum by (code) (rate(kvorum_writes_failed_total[5m]))` says why.
+                The writes were valid, but were not executed or have an unknown outcome.
+                `sum by (code) (rate(kvorum_writes_failed_total[5m]))` shows the cause.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesfailing
 
-  - name: a node starts again and again, and leaders change
+  - name: node is crash-looping and the leader keeps changing
     interval: 1m
     input_series:
       - series: 'process_start_time_seconds{job="kvorum", instance="n1"}'
@@ -253,23 +253,23 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum, instance: n1 }
             exp_annotations:
-              summary: Node n1 of kvorum started 3 times in half an hour.
+              summary: Node n1 of kvorum restarted 3 times in 30 minutes.
               description: >-
-                Something keeps stopping it. The last lines of its log before each start say what; if
-                there are none, check whether the system ran out of memory.
+                The node keeps exiting. Check the last log lines before each start; if they show no
+                cause, check for out-of-memory kills.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumrestarts
       - eval_time: 15m
         alertname: KvorumLeaderChanges
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum }
             exp_annotations:
-              summary: The leader of kvorum changes often.
+              summary: Cluster kvorum has frequent leader changes.
               description: >-
-                14 leaders in 15 minutes. Writes wait during each election. Slow disks, a slow or lossy
-                network and busy machines all make a leader look dead.
+                14 leader changes in 15 minutes. Writes stall during each election. Common causes are
+                slow disks, a slow or lossy network, and overloaded machines.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumleaderchanges
 
-  - name: disk, network and so writes are slow
+  - name: disk, network and writes are slow
     interval: 30s
     input_series:
       - series: 'kvorum_raft_log_fsync_duration_seconds_bucket{job="kvorum", instance="n1", le="0.1"}'
@@ -298,8 +298,8 @@ tests:
             exp_annotations:
               summary: The disk of node n1 of kvorum is slow.
               description: >-
-                One log sync in a hundred takes longer than 175ms. Every write waits for syncs on a
-                majority, and a slow leader loses its leadership. Look for other programs that write to
+                The p99 fsync latency of the Raft log is 175ms. Every write waits for an fsync on a
+                quorum, and a slow leader can lose its leadership. Look for other processes writing to
                 the same disk.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslowdisk
       - eval_time: 25m
@@ -309,8 +309,8 @@ tests:
             exp_annotations:
               summary: Writes to kvorum are slow.
               description: >-
-                One write in a hundred takes longer than 750ms. The dashboard shows where the time goes:
-                log syncs, round trips between nodes, or applying.
+                The p99 write latency is 750ms. The dashboard breaks it down into log fsync, peer round
+                trips and apply.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslowwrites
       - eval_time: 25m
         alertname: KvorumSlowNetwork
@@ -319,24 +319,24 @@ tests:
             exp_annotations:
               summary: The network between nodes of kvorum is slow.
               description: >-
-                One heartbeat in a hundred from n1 to node 2 takes longer than 175ms. If they are far
-                apart on purpose, raise the heartbeat interval, the election timeouts and this limit.
+                The p99 heartbeat round-trip time from n1 to node 2 is 175ms. If the nodes are far apart
+                by design, raise the heartbeat interval, the election timeouts and this threshold.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslownetwork
 
-  - name: disks fill up, quickly or to the end
+  - name: one disk is filling up and another is nearly full
     interval: 5m
     input_series:
-      # 20 GiB are lost in an hour.
+      # This disk fills at 20 GiB per hour.
       - series: 'kvorum_disk_free_bytes{job="kvorum", instance="n1"}'
         values: '400000000000-1789569706x24'
       - series: 'kvorum_disk_reserve_bytes{job="kvorum", instance="n1"}'
         values: '2147483648x24'
-      # This one has room for years.
+      # This one has space for years.
       - series: 'kvorum_disk_free_bytes{job="kvorum", instance="n2"}'
         values: '400000000000-1000x24'
       - series: 'kvorum_disk_reserve_bytes{job="kvorum", instance="n2"}'
         values: '2147483648x24'
-      # This one fills slowly, and is nearly full.
+      # This one is nearly full, but not growing.
       - series: 'kvorum_disk_free_bytes{job="kvorum", instance="n3"}'
         values: '4000000000x24'
       - series: 'kvorum_disk_reserve_bytes{job="kvorum", instance="n3"}'
@@ -351,9 +351,10 @@ tests:
             exp_annotations:
               summary: The disk of node n1 of kvorum is filling up.
               description: >-
-                At this rate it reaches its reserve within a day, and the cluster then refuses writes
-                that add data. Compact old revisions, keep less history (auto_compaction_retention),
-                delete keys, or enlarge the disk. All nodes hold the same data.
+                At this rate, free space reaches the disk reserve within a day, and the cluster then
+                rejects writes that add data. Compact old revisions, keep less history
+                (auto_compaction_retention), delete keys, or enlarge the disk. All nodes hold the same
+                data.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfillingup
       - { eval_time: 1m, alertname: KvorumDiskNearlyFull }
       - eval_time: 3m
@@ -363,12 +364,12 @@ tests:
             exp_annotations:
               summary: The disk of node n3 of kvorum is nearly full.
               description: >-
-                Less than twice its reserve is free. Once only the reserve is left, the cluster refuses
-                writes that add data. Delete and compact, or enlarge the disk.
+                Free space is below twice the disk reserve. Once it reaches the reserve, the cluster
+                rejects writes that add data. Delete keys and compact, or enlarge the disk.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdisknearlyfull
       - { eval_time: 2h, alertname: KvorumConnectionsRejected }
 
-  - name: clients take all connections
+  - name: clients exhaust the connection limit
     interval: 30s
     input_series:
       - series: 'kvorum_connections_rejected_total{job="kvorum", instance="n1"}'
@@ -379,13 +380,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum, instance: n1 }
             exp_annotations:
-              summary: Node n1 of kvorum refuses connections.
+              summary: Node n1 of kvorum is rejecting connections.
               description: >-
-                Clients have used up the connections that the limit on open files allows. Raise
-                `ulimit -n`, or find the clients that open connections and do not use them.
+                Clients have used all connections that the file descriptor limit allows. Raise
+                `ulimit -n`, or find the clients that hold idle connections.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconnectionsrejected
 
-  - name: one certificate of a node ends and the others last
+  - name: node certificate expires soon but the CA does not
     interval: 5m
     input_series:
       - series: 'kvorum_tls_certificate_expiry_seconds{job="kvorum", instance="n1", listener="clients", kind="node"}'
@@ -401,11 +402,11 @@ tests:
             exp_annotations:
               summary: A certificate on node n1 of kvorum expires soon.
               description: >-
-                The node certificate for clients expires in 13d 22h 55m 0s, and nobody connects to the
-                node after that. Replace the file: the node picks it up without a restart.
+                The node certificate for clients expires in 13d 22h 55m 0s, after which TLS connections
+                to the node will fail. Replace the file; the node reloads it without a restart.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumcertificateexpiring
 
-  - name: a node refuses writes for want of time, and another one by a limit
+  - name: load shedding fires an alert but rate limiting does not
     interval: 30s
     input_series:
       - series: 'kvorum_requests_rejected_total{job="kvorum", instance="n1", class="writes", reason="deadline"}'
@@ -421,15 +422,15 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum, instance: n1, class: writes, reason: deadline }
             exp_annotations:
-              summary: Node n1 of kvorum is overloaded and refuses writes.
+              summary: Node n1 of kvorum is overloaded and is rejecting writes.
               description: >-
-                Some calls are refused so that others are served; the reason is deadline. With "fair_share", one
-                caller asks for most, and the refusals name it; with "deadline", writes arrive faster than
-                they are answered; with "concurrency", there are very many callers. The manual lists all of
-                them under "Overload".
+                The node is shedding load; the reason is deadline. "fair_share" means that one caller
+                dominates, and the errors name it; "deadline", that writes arrive faster than they
+                complete; "concurrency", that there are too many callers. The operations guide lists all
+                reasons under "Overload".
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumoverloaded
 
-  - name: one archive is late, and of another one a single node does not hear
+  - name: archive lag fires only if every node reports it
     interval: 1m
     input_series:
       - series: 'kvorum_backup_lag_seconds{job="kvorum", instance="n1"}'
@@ -447,13 +448,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum }
             exp_annotations:
-              summary: The archive of kvorum is late.
+              summary: Continuous backup of kvorum is lagging.
               description: >-
-                The writes of the last 20m 0s are not archived yet, and would be lost with the cluster.
-                `kvorum backup status` says why, and what to do.
+                Writes from the last 20m 0s are not archived yet, and would be lost with the cluster.
+                `kvorum backup status` shows the cause and the fix.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackuplate
 
-  - name: a node joins without archive_url and later leads, while a rolling change of the quota passes
+  - name: node without archive_url joins and becomes leader, during a rolling quota change
     interval: 1m
     input_series:
       - series: 'kvorum_config_mismatch{job="kvorum", instance="n1", setting="archive_url", values="/b on nodes 1, 2; unset on node 4"}'
@@ -476,7 +477,7 @@ tests:
               summary: The nodes of kvorum differ in archive_url.
               description: >-
                 archive_url is /b on nodes 1, 2; unset on node 4. Set the same value on all nodes, and
-                restart the changed nodes one at a time. `kvorum status` says what is at risk.
+                restart the changed nodes one at a time. `kvorum status` explains the risk.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconfigmismatch
       - { eval_time: 17m, alertname: KvorumBackupStopped }
       - eval_time: 20m
@@ -486,11 +487,11 @@ tests:
             exp_annotations:
               summary: Continuous backup of kvorum has stopped.
               description: >-
-                The leader has no archive_url or cannot write to the archive, so new writes are not backed
-                up. `kvorum backup status` names the node and the cause.
+                The leader has no archive_url or cannot write to the archive, so new writes are not
+                backed up. `kvorum backup status` shows the node and the cause.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupstopped
 
-  - name: a copy of a data folder archives beside its cluster, and all is well elsewhere
+  - name: cloned data directory writes to one cluster's archive
     interval: 1m
     input_series:
       - series: 'kvorum_backup_needs_attention{job="kvorum", instance="n1"}'
@@ -506,18 +507,18 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum }
             exp_annotations:
-              summary: Something is wrong with the archive of kvorum.
+              summary: The archive of kvorum needs attention.
               description: >-
-                The target doesn't work as it should, or another cluster with the same id archives
-                there. This won't clear by itself. `kvorum backup status` says what to do.
+                The archive's storage is misbehaving, or another cluster with the same ID is writing to
+                it. This won't clear by itself. `kvorum backup status` shows the fix.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupneedsattention
 
-  - name: a test restore has failed, there are none any more, and all is well
+  - name: test restores fail, stop or succeed
     interval: 5m
     input_series:
-      - series: 'kvorum_backup_last_test_restore_failed{job="kvorum-damaged", instance="n1"}'
+      - series: 'kvorum_backup_last_test_restore_failed{job="kvorum-corrupt", instance="n1"}'
         values: '0 1x619'
-      - series: 'kvorum_backup_last_test_restore_failed{job="kvorum-damaged", instance="n2"}'
+      - series: 'kvorum_backup_last_test_restore_failed{job="kvorum-corrupt", instance="n2"}'
         values: '0x620'
       - series: 'kvorum_backup_last_test_restore_timestamp_seconds{job="kvorum-idle", instance="n1"}'
         values: '3600x620'
@@ -530,24 +531,24 @@ tests:
       - eval_time: 3h
         alertname: KvorumBackupUnverified
         exp_alerts:
-          - exp_labels: { severity: warning, job: kvorum-damaged }
-            exp_annotations: &damaged
-              summary: The archive of kvorum-damaged is not proven.
+          - exp_labels: { severity: warning, job: kvorum-corrupt }
+            exp_annotations: &corrupt
+              summary: The archive of kvorum-corrupt is unverified.
               description: >-
-                The last test restore failed, or there has been none for two days, so the archive may be
-                useless. `kvorum backup status` says which. Take backups with `kvorum backup create`
-                until it is fixed.
+                The last test restore failed, or none has run for two days, so the archive may not be
+                restorable. `kvorum backup status` shows which. Take backups with `kvorum backup create`
+                until this is fixed.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunverified
       - eval_time: 51h
         alertname: KvorumBackupUnverified
         exp_alerts:
-          - exp_labels: { severity: warning, job: kvorum-damaged }
-            exp_annotations: *damaged
+          - exp_labels: { severity: warning, job: kvorum-corrupt }
+            exp_annotations: *corrupt
           - exp_labels: { severity: warning, job: kvorum-idle }
             exp_annotations:
-              summary: The archive of kvorum-idle is not proven.
+              summary: The archive of kvorum-idle is unverified.
               description: >-
-                The last test restore failed, or there has been none for two days, so the archive may be
-                useless. `kvorum backup status` says which. Take backups with `kvorum backup create`
-                until it is fixed.
+                The last test restore failed, or none has run for two days, so the archive may not be
+                restorable. `kvorum backup status` shows which. Take backups with `kvorum backup create`
+                until this is fixed.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunverified

@@ -1,20 +1,20 @@
 #!/usr/bin/env bash
-# The view of operators: Prometheus itself reads every node of a cluster, on both ports, and
-# evaluates each expression of the alerts and the dashboard in docs/monitoring.
+# Tests the monitoring setup with a real Prometheus, which scrapes both ports of every node and evaluates every
+# expression of the alerts and the dashboard in docs/monitoring.
 #
 #   tests/monitoring/run.sh BINARY
 #
-# MONITORING_BASE_PORT is the first of 21 ports of loopback.
+# MONITORING_BASE_PORT is the first of 21 loopback ports.
 set -euo pipefail
 
 BASE_PORT=${MONITORING_BASE_PORT:-27500}
 
-# How nodes are started, waited for and ended.
+# Helpers to start, await and stop nodes.
 # shellcheck source=tests/etcd/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../etcd/lib.sh"
 
 BINARY=${1:?usage: run.sh BINARY}
-[[ -x $BINARY ]] || die "there is no binary at $BINARY"
+[[ -x $BINARY ]] || die "not an executable: $BINARY"
 
 ALERTS=$ROOT/docs/monitoring/alerts.yml
 DASHBOARD=$ROOT/docs/monitoring/dashboard.json
@@ -23,7 +23,7 @@ ETCD=127.0.0.1:$BASE_PORT
 HTTP=127.0.0.1:$((BASE_PORT + 10))
 PROMETHEUS=127.0.0.1:$((BASE_PORT + 20))
 
-# The metrics that etcd's own dashboard and alerts ask for.
+# The metrics that etcd's own dashboard and alerts query.
 ETCD_NAMES=(
     etcd_disk_backend_commit_duration_seconds_bucket
     etcd_disk_wal_fsync_duration_seconds_bucket
@@ -47,24 +47,24 @@ ETCD_NAMES=(
 
 # ---- Prometheus ----
 
-# Debian's package would start a server on port 9090, so it is only unpacked.
+# Installing Debian's package would start a server on port 9090, so only extract it.
 unpack_prometheus() {
     (cd "$1" && apt-get download -qq -o APT::Sandbox::User=root prometheus) && dpkg-deb -x "$1"/prometheus_*.deb "$1" && rm "$1"/*.deb
 }
 
 install_prometheus() {
-    local folder=$CACHE_DIR/prometheus
+    local dir=$CACHE_DIR/prometheus
     if command -v prometheus >/dev/null && command -v promtool >/dev/null; then return; fi
-    if [[ ! -d $folder ]]; then
+    if [[ ! -d $dir ]]; then
         command -v apt-get >/dev/null || die "prometheus and promtool are not installed, and this system has no apt-get"
-        # Without a list of packages there is nothing to download.
+        # The download needs the package lists.
         apt-cache show prometheus >/dev/null 2>&1 || apt-get update -qq >&2
-        once "$folder" unpack_prometheus
+        once "$dir" unpack_prometheus
     fi
-    PATH=$folder/usr/bin:$PATH
+    PATH=$dir/usr/bin:$PATH
 }
 
-# targets BASE: the nodes' ports from BASE, as a list in YAML.
+# targets BASE: prints the nodes' endpoints, starting at port BASE, as a YAML list.
 targets() {
     printf '[%s]' "$(endpoints "$1" "$NODES")"
 }
@@ -82,21 +82,21 @@ END
     PIDS+=($!)
 }
 
-# ask EXPRESSION: prints what the server answers, in JSON.
-ask() {
+# prom_query EXPRESSION: prints Prometheus's JSON response.
+prom_query() {
     curl --silent --noproxy '*' --max-time 20 --data-urlencode "query=$1" "http://$PROMETHEUS/api/v1/query"
 }
 
-# gives EXPRESSION: it has a value.
-gives() {
-    ask "$1" | jq --exit-status '.status == "success" and (.data.result | length) > 0' >/dev/null
+# has_result EXPRESSION: succeeds if the query returns at least one series.
+has_result() {
+    prom_query "$1" | jq --exit-status '.status == "success" and (.data.result | length) > 0' >/dev/null
 }
 
 # ---- the cluster ----
 
 start_nodes() {
     local node
-    # Without an archive there are no figures of one.
+    # Configure an archive, because the backup metrics exist only with one.
     for ((node = 0; node < NODES; node++)); do
         require_free_port $((BASE_PORT + node))
         require_free_port $((BASE_PORT + 10 + node))
@@ -109,8 +109,8 @@ start_nodes() {
     done
 }
 
-# use_nodes: a little of everything that is counted, through each node.
-use_nodes() {
+# Sends a few requests through each node, so that the counters have samples.
+generate_traffic() {
     local node
     for ((node = 0; node < NODES; node++)); do
         http_ok PUT "127.0.0.1:$((BASE_PORT + 10 + node))/v1/kv/key" value
@@ -126,10 +126,10 @@ scrape() {
 
 # ---- the parts ----
 
-rules_are_right() {
+rules_are_valid() {
     local alert
     promtool check rules "$ALERTS" && promtool test rules "$ROOT/tests/monitoring/alerts.yml" || return
-    # Each alert has a runbook, and is seen to fire.
+    # Each alert must have a runbook, and a test in which it fires.
     while read -r alert; do
         if ! grep -q "runbook_url: .*/monitoring.md#${alert,,}\$" "$ALERTS" || ! grep -qx "### $alert" "$ROOT/docs/how-to/monitoring.md"; then
             say "$alert has no runbook in docs/how-to/monitoring.md"
@@ -142,14 +142,14 @@ rules_are_right() {
     done < <(sed -n 's/^ *- alert: //p' "$ALERTS")
 }
 
-# The port for etcd's clients keeps etcd's names, which are not all to the linter's taste.
-text_is_right() {
+# The etcd port keeps etcd's metric names, some of which fail promtool's lint (exit code 3).
+exposition_is_valid() {
     scrape "$HTTP" "$ETCD_WORK/kvorum.txt" && scrape "$ETCD" "$ETCD_WORK/etcd.txt" || return
     promtool check metrics <"$ETCD_WORK/kvorum.txt" || return
     promtool check metrics <"$ETCD_WORK/etcd.txt" || (($? == 3))
 }
 
-# names_exist FILE NAME...: each is a figure in the scraped text.
+# names_exist FILE NAME...: succeeds if the scraped text contains each metric.
 names_exist() {
     local text=$1 name absent=0
     shift
@@ -161,7 +161,7 @@ names_exist() {
     return "$absent"
 }
 
-# Those of TLS are there with certificates alone, which these nodes have none of.
+# Skips the TLS metrics, which exist only on nodes that have certificates.
 all_names_exist() {
     local names
     names=$(grep -ohE '\b(kvorum|process)_[a-z0-9_]+' "$ALERTS" "$DASHBOARD" | grep -v '^kvorum_tls_' | sort -u)
@@ -170,27 +170,27 @@ all_names_exist() {
 }
 
 # Every metric that a node serves is listed in docs/reference/metrics.md.
-all_figures_are_explained() {
-    local name unexplained=0
+all_metrics_are_documented() {
+    local name undocumented=0
     while read -r name; do
         grep -qE "\`${name}[\`{]" "$ROOT/docs/reference/metrics.md" && continue
         say "docs/reference/metrics.md does not list $name"
-        unexplained=1
+        undocumented=1
     done < <(sed -n 's/^# TYPE \([^ ]*\) .*/\1/p' "$ETCD_WORK/kvorum.txt")
-    return "$unexplained"
+    return "$undocumented"
 }
 
-# Strict about OpenMetrics, which it asks for and gets on the HTTP port.
-all_nodes_are_read() {
+# Prometheus negotiates OpenMetrics on the HTTP port, and parses it strictly.
+all_nodes_are_scraped() {
     local end=$((SECONDS + DEADLINE))
-    until gives "sum(up) == $((2 * NODES))"; do
+    until has_result "sum(up) == $((2 * NODES))"; do
         ((SECONDS < end)) && sleep 0.2 && continue
         curl --silent --noproxy '*' "http://$PROMETHEUS/api/v1/targets" | jq -r '.data.activeTargets[].lastError' >&2
         return 1
     done
 }
 
-# The dashboard's expressions, with values in place of its variables.
+# Prints the dashboard's expressions, with its variables substituted.
 expressions() {
     # shellcheck disable=SC2016  # the dashboard's variables, not the shell's
     jq -r '.panels[].targets[]?.expr' "$DASHBOARD" |
@@ -200,18 +200,18 @@ expressions() {
 dashboard_has_data() {
     local expression wrong=0
     while IFS= read -r expression; do
-        # One that selects by value may have nothing to show.
+        # An expression that filters by value may be empty on a healthy cluster.
         [[ $expression != *' > 0' ]] || expression=${expression% > 0}
-        until_true "it has a value: $expression" gives "$expression" || wrong=1
+        until_true "the query returns data: $expression" has_result "$expression" || wrong=1
     done < <(expressions)
     return "$wrong"
 }
 
 alerts_are_quiet() {
     local firing
-    firing=$(ask 'ALERTS{alertstate="firing"}' | jq -r '.data.result[].metric.alertname')
+    firing=$(prom_query 'ALERTS{alertstate="firing"}' | jq -r '.data.result[].metric.alertname')
     [[ -z $firing ]] || {
-        say "firing over a healthy cluster: $firing"
+        say "alerts firing on a healthy cluster: $firing"
         return 1
     }
     [[ $(curl --silent --noproxy '*' "http://$PROMETHEUS/api/v1/rules" |
@@ -221,19 +221,19 @@ alerts_are_quiet() {
 failed=0
 install_system_packages jq
 install_prometheus
-part 'alerts fire when they should' rules_are_right || failed=1
+part 'alert rules pass their tests' rules_are_valid || failed=1
 start_nodes || {
     show_logs nodes
     exit 1
 }
-use_nodes
-part 'the text of both ports is valid' text_is_right || failed=1
-part 'every name of alerts and dashboards is served' all_names_exist || failed=1
-part 'every figure is explained' all_figures_are_explained || failed=1
+generate_traffic
+part 'metrics on both ports are valid' exposition_is_valid || failed=1
+part 'every metric used by alerts and dashboards exists' all_names_exist || failed=1
+part 'every metric is documented' all_metrics_are_documented || failed=1
 start_prometheus
-part 'Prometheus reads every node' all_nodes_are_read || failed=1
-part 'every node says that it votes' until_true 'all vote' gives "sum(kvorum_raft_is_voter) == $NODES" || failed=1
-use_nodes
-part 'every panel of the dashboard has data' dashboard_has_data || failed=1
-part 'no alert fires over a healthy cluster' alerts_are_quiet || failed=1
+part 'Prometheus scrapes every node' all_nodes_are_scraped || failed=1
+part 'every node reports as a voter' until_true 'all nodes are voters' has_result "sum(kvorum_raft_is_voter) == $NODES" || failed=1
+generate_traffic
+part 'every dashboard panel has data' dashboard_has_data || failed=1
+part 'no alert fires on a healthy cluster' alerts_are_quiet || failed=1
 ((failed == 0))
