@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# From a fresh Debian or Ubuntu machine to a running local cluster.
+# Installs dependencies, builds Kvorum and starts a local cluster. Works on a fresh Debian or Ubuntu machine.
 #
 #   ./run.sh [ARGUMENT...]   installs, builds, then runs `kvorum local ARGUMENT...`
 #   ./run.sh build           installs and builds; the last line is the binary's path
@@ -8,7 +8,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/scripts/lib.sh"
 
-# shellcheck disable=SC2119  # the packages named there suffice
+# shellcheck disable=SC2119  # the default packages are enough
 install_system_packages
 require_cargo
 build

@@ -1,22 +1,22 @@
 #!/usr/bin/env bash
-# Runs simulated clusters, each from a seed, and says which ones broke a promise.
+# Runs the deterministic cluster simulation, and reports the seeds that violate a guarantee.
 #
-#   ./simulate.sh --seeds N [--from S]   N seeds on all cores
-#   ./simulate.sh --seed S --show        one seed, with what happens in it
-#   ./simulate.sh test                   that it repeats, and finds planted bugs
-#   ./simulate.sh build                  only what takes long
+#   ./simulate.sh --seeds N [--from S]   run N seeds on all cores
+#   ./simulate.sh --seed S --show        run one seed and print its events
+#   ./simulate.sh test                   check that it is deterministic and catches mutants
+#   ./simulate.sh build                  build only
 #
-# proof/simulation/src/main.rs tells what is simulated and what is real.
+# See proof/simulation/src/main.rs for what is simulated and what is real.
 set -euo pipefail
 
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/scripts/lib.sh"
 
-# A workspace of its own, with other features and another RocksDB: it shares nothing with
-# the server's artefacts, and must not be in the way of whoever builds them.
+# The simulation is a separate workspace with different features and a fake RocksDB. It shares no artifacts with the
+# server, so it has its own target directory and does not block server builds.
 CARGO_TARGET_DIR=$(absolute "${KVORUM_SIMULATION_TARGET_DIR:-$CACHE_DIR/simulation}")
-# Nothing but Rust is compiled, which needs a linker.
-# shellcheck disable=SC2119  # the packages named there suffice
+# Only Rust is compiled, so a linker is the only system dependency.
+# shellcheck disable=SC2119  # the default packages are enough
 command -v cc >/dev/null || install_system_packages
 require_cargo
 (cd "$ROOT/proof/simulation" && cargo build --release --locked --quiet) >&2

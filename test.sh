@@ -1,29 +1,29 @@
 #!/usr/bin/env bash
-# From a fresh Debian or Ubuntu machine to a green suite.
+# Installs dependencies and runs the test suite. Works on a fresh Debian or Ubuntu machine.
 #
 #   ./test.sh                 the short suite: checks, unit, nodes, cluster, mutants
 #   ./test.sh more            all other parts
-#   ./test.sh of FILE [NAME]  the tests of the module or package that FILE is in; with NAME, the package's tests
-#                             that have it in their path
+#   ./test.sh of FILE [NAME]  the tests of FILE's module or package; with NAME, the package's tests whose path
+#                             contains NAME
 #   ./test.sh PART            one part:
 #
-#     checks      format, lints, and the shape of the source
-#     unit        the tests of every package
-#     nodes       the tests in tests/cluster, of real nodes that are killed, frozen and cut off
-#     cluster     the scenario: three real processes, driven with curl; and the generated references
-#     mutants     each planted bug makes a test of the short suite fail
+#     checks      formatting, lints and source structure
+#     unit        the unit tests of every package
+#     nodes       tests/cluster: real nodes that are killed, paused and partitioned
+#     cluster     an end-to-end scenario on three nodes, driven by curl; and the generated references
+#     mutants     checks that the short suite catches each planted bug
 #
-#     documents   the documentation of the code, its examples, and that the fuzz targets compile
-#     torture     four minutes of faults, with a fixed seed and with a random one, and two of flipped bits
-#     simulate    simulated clusters, some seeds fixed and some new
-#     etcd        etcd's clients, and etcd itself beside Kvorum; further arguments are for tests/etcd/run.sh
-#     monitoring  Prometheus reads a cluster and evaluates the alerts and the dashboard
-#     archive     continuous backups on an S3 server, and restores out of them
-#     console     the console in a browser
-#     packages    the Debian package, and the forms of all that containers are started by
+#     documents   rustdoc, doctests, and a compile check of the fuzz targets
+#     torture     four minutes of fault injection (one fixed seed, one random), and two minutes of bit flips
+#     simulate    the deterministic simulation, with fixed and random seeds
+#     etcd        etcd's clients, and comparisons with etcd; further arguments go to tests/etcd/run.sh
+#     monitoring  Prometheus scrapes a cluster and evaluates the alerts and the dashboard
+#     archive     continuous backup to an S3 server, and restores from it
+#     console     browser tests of the console
+#     packages    the Debian package, the container image, the Compose file and the Kubernetes manifests
 #
-# A step prints a line as it begins and ends, and all of its output if it fails or if VERBOSE is set. The last
-# line counts the steps; a part of the scenario that was not reached counts as failed.
+# Each step prints a line when it starts and when it finishes. Its output is shown if it fails or if VERBOSE is set.
+# The last line counts the steps; a scenario part that was not reached counts as failed.
 set -euo pipefail
 
 # shellcheck source=scripts/lib.sh
@@ -31,29 +31,29 @@ source "$(dirname "${BASH_SOURCE[0]}")/scripts/lib.sh"
 # shellcheck source=scripts/steps.sh
 source "$ROOT/scripts/steps.sh"
 
-MORE='`./test.sh more` does the rest, in 15 to 25 minutes on two cores:
-the torture, the simulation, the clients of etcd, the console in a browser, Prometheus, backups on S3,
-the packages, the documentation and the fuzz targets.'
+MORE='`./test.sh more` runs the rest, in 15 to 25 minutes on two cores:
+fault injection, simulation, etcd compatibility, browser tests, Prometheus, S3 backups,
+packaging, documentation and the fuzz targets.'
 
-# Most tests wait for a disk or for a timer, so more of them run at once than there are cores.
+# Most tests wait on a disk or a timer, so run more threads than there are cores.
 THREADS=$((4 * $(nproc)))
 
-# The programs with tests, a line for each: package's folder, target's kind, its name, program.
+# The test executables, one per line: package directory, target kind, target name, path.
 PROGRAMS=$STEPS_WORK/programs
-# The targets with the server's unit tests, by name and kind.
+# The targets that contain the server's unit tests, as name and kind.
 SERVER_TARGETS=('kvorum_core lib' 'kvorum_mvcc lib' 'kvorum lib' 'kvorum bin')
-# The server for users. It is a copy, so that nothing that is built meanwhile replaces it, and so that
-# an older one can't stand in for one that does not build.
+# The release binary under test. It is a copy, so that a concurrent build can't replace it and a stale binary can't
+# mask a failed build.
 BINARY=$STEPS_WORK/bin/kvorum
 
-# ---- what is compiled ----
+# ---- builds ----
 
 server() {
-    step 'build of the server' build_and_keep SERVER kvorum
+    step 'build the server' build_and_keep SERVER kvorum
 }
 
 server_and_torture() {
-    step 'build of the server and the torture' build_and_keep FAULTS kvorum{,-torture} libkvorum_torture_preload.so
+    step 'build the server and the torture harness' build_and_keep FAULTS kvorum{,-torture} libkvorum_torture_preload.so
 }
 
 # build_and_keep SELECTION FILE...
@@ -63,7 +63,7 @@ build_and_keep() {
 }
 
 tests() {
-    step 'build of the tests' build_tests
+    step 'build the tests' build_tests
 }
 
 build_tests() {
@@ -73,12 +73,12 @@ build_tests() {
             | [(.manifest_path | rtrimstr("/Cargo.toml")), .target.kind[0], .target.name, .executable] | @tsv' >"$PROGRAMS"
 }
 
-# run_program FOLDER PROGRAM [ARGUMENT...]: tests run in their package's folder, as they do under cargo.
+# run_program DIR PROGRAM [ARGUMENT...]: runs a test executable in its package directory, as Cargo does.
 run_program() {
     (cd "$1" && exec "$2" --quiet --test-threads "$THREADS" "${@:3}")
 }
 
-# run_tests NAME KIND [ARGUMENT...]: the tests of one target.
+# run_tests NAME KIND [ARGUMENT...]: runs the tests of one target.
 run_tests() {
     local program
     program=$(awk -F '\t' -v name="$1" -v kind="$2" '$2 == kind && $3 == name { print $4; exit }' "$PROGRAMS")
@@ -86,8 +86,8 @@ run_tests() {
     run_program "$ROOT" "$program" "${@:3}"
 }
 
-# Prints a new folder for the server's own tests: one in memory, if there are 4 GiB. They open thousands of
-# databases and only act out a loss of power, so a disk would double their time and show nothing more.
+# Creates and prints a scratch directory for the server's unit tests, on tmpfs if 4 GiB are free there. They open
+# thousands of databases and only simulate power loss, so a real disk would double their run time for no benefit.
 make_scratch() {
     local free
     free=$(df --output=avail /dev/shm 2>/dev/null | tail -n 1) || free=0
@@ -98,13 +98,13 @@ make_scratch() {
 
 checks() {
     step 'format' cargo fmt --all --check
-    step 'no circle of calls, no large struct' scripts/shape.py
+    step 'no call cycles or oversized structs' scripts/shape.py
     step 'lints' quick clippy --workspace --all-targets --quiet -- -D warnings
 }
 
 unit() {
-    TMPDIR=$SCRATCH step 'tests of the server' server_tests
-    step 'tests of the other packages' other_tests
+    TMPDIR=$SCRATCH step 'unit tests: server' server_tests
+    step 'unit tests: other packages' other_tests
 }
 
 server_tests() {
@@ -117,17 +117,17 @@ server_tests() {
 }
 
 other_tests() {
-    local folder kind name program failed=0
-    while IFS=$'\t' read -r -u 4 folder kind name program; do
+    local dir kind name program failed=0
+    while IFS=$'\t' read -r -u 4 dir kind name program; do
         [[ " ${SERVER_TARGETS[*]} cluster test " != *" $name $kind "* ]] || continue
         say "== $name"
-        run_program "$folder" "$program" || failed=1
+        run_program "$dir" "$program" || failed=1
     done 4<"$PROGRAMS"
     [[ -s $PROGRAMS ]] && ((!failed))
 }
 
 nodes() {
-    TESTED_BINARY=$BINARY step 'tests of real nodes' run_tests cluster test
+    TESTED_BINARY=$BINARY step 'cluster tests' run_tests cluster test
 }
 
 cluster() {
@@ -135,7 +135,7 @@ cluster() {
     step 'generated references are current' scripts/reference.py "$BINARY" --check
 }
 
-# Runs a script that tells its parts.
+# Runs a script that reports a result for each of its parts.
 with_parts() {
     SCENARIO_RESULTS=$PARTS ETCD_RESULTS=$PARTS "$@"
 }
@@ -144,7 +144,7 @@ mutants() {
     step 'planted bugs are caught' catch_mutants
 }
 
-# The test that tests/mutants.txt names for a bug must fail while that one is awake. `unit` shows that it
+# The test that tests/mutants.txt lists for a mutant must fail while that mutant is enabled. `unit` shows that it
 # passes otherwise.
 catch_mutants() {
     local mutant library test missed=0
@@ -160,55 +160,55 @@ catch_mutants() {
 short() {
     lane server && await_lane
     lane cluster
-    spare_lane tests && await_lane
-    spare_lane checks
+    low_priority_lane tests && await_lane
+    low_priority_lane checks
     lane nodes
     lane unit mutants
 }
 
-# ---- what takes longer ----
+# ---- the extended suite ----
 
 documents() {
-    # Only rustdoc reads its flags, so no dependency is compiled again for them.
+    # RUSTDOCFLAGS affects only rustdoc, so no dependency is recompiled.
     RUSTDOCFLAGS='-D warnings' step 'documentation' quick doc --workspace --no-deps --quiet
-    step 'examples in the documentation' quick test --workspace --doc --quiet
-    # A workspace of its own. Nothing is linked, so the fuzzer's C++ need not be compiled.
+    step 'doctests' quick test --workspace --doc --quiet
+    # A separate workspace. Nothing is linked, so libFuzzer's C++ need not be compiled.
     CARGO_TARGET_DIR=$CACHE_DIR/fuzz CUSTOM_LIBFUZZER_PATH=/unused/libfuzzer.a \
         step 'fuzz targets' cargo check --locked --quiet --manifest-path proof/fuzz/Cargo.toml
 }
 
-# What one seed does must stay found, and every run looks for something new.
+# The fixed seed catches regressions, and the random seed looks for new bugs.
 torture() {
     local seed
     for seed in 1 $((2 + RANDOM * RANDOM)); do
         step "torture: seed $seed" run_torture run --duration 120 --seed "$seed" \
             --preload "${BINARY%/*}/libkvorum_torture_preload.so"
     done
-    step 'torture: flipped bits' run_torture bitrot --corrupt 1 --seed 5000 --runs 30 --duration 100
-    step 'torture: the page of a run' run_tests kvorum_torture lib --ignored report::
+    step 'torture: bit flips' run_torture bitrot --corrupt 1 --seed 5000 --runs 30 --duration 100
+    step 'torture: HTML report' run_tests kvorum_torture lib --ignored report::
 }
 
 run_torture() {
-    local folder
-    folder=$(mktemp -d)
-    if "$BINARY-torture" "$@" --binary "$BINARY" --dir "$folder" || [[ -n ${told_to_end-} ]]; then
-        rm -rf "$folder"
+    local dir
+    dir=$(mktemp -d)
+    if "$BINARY-torture" "$@" --binary "$BINARY" --dir "$dir" || [[ -n ${terminated-} ]]; then
+        rm -rf "$dir"
     else
-        say "what is left of the torture: $folder"
+        say "torture data and logs kept at $dir"
         return 1
     fi
 }
 
-# A short form of what `./simulate.sh --seeds 1000` does: the same seeds each time, and new ones.
+# A short version of `./simulate.sh --seeds 1000`, with fixed seeds and random ones.
 simulate() {
     local from=$((1 + RANDOM * RANDOM))
-    step 'build of the simulation' ./simulate.sh build || return
-    step 'simulation: it repeats, and finds planted bugs' ./simulate.sh test
-    step 'simulated clusters, fixed seeds' ./simulate.sh --seeds 150
-    step "simulated clusters, new seeds from $from" ./simulate.sh --seeds 150 --from "$from"
+    step 'build the simulation' ./simulate.sh build || return
+    step 'simulation: is deterministic and catches planted bugs' ./simulate.sh test
+    step 'simulation: fixed seeds' ./simulate.sh --seeds 150
+    step "simulation: random seeds from $from" ./simulate.sh --seeds 150 --from "$from"
 }
 
-# The programs that ask servers and write snapshot files are none for users.
+# The conformance checker and the snapshot generator are test tools, so they come from the test build.
 etcd() {
     local built=$CARGO_TARGET_DIR/quick/release
     CONFORMANCE=$built/kvorum-conformance SAMPLE=$built/examples/sample \
@@ -231,57 +231,58 @@ packages() {
     step 'packages' with_parts packaging/check.sh "$BINARY"
 }
 
-# install_for PART...: the system packages that these parts would install by themselves. In a lane,
-# sudo can't ask for a password.
+# install_for PART...: installs the system packages that these parts need up front, because sudo can't prompt for a
+# password inside a lane.
 install_for() {
-    local wanted=()
+    local required=()
     if [[ $* == *etcd* ]]; then
-        wanted+=(etcd-server etcd-client libprotobuf-dev openssl perl protobuf-compiler)
+        required+=(etcd-server etcd-client libprotobuf-dev openssl perl protobuf-compiler)
     fi
-    if [[ $* == *packages* ]]; then wanted+=(adduser dpkg-dev iproute2 lintian man-db systemd util-linux); fi
-    if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then wanted+=(chromium); fi
-    if [[ $* =~ etcd|console ]] && ! command -v npm >/dev/null; then wanted+=(nodejs npm); fi
-    if [[ $* == *torture* ]] && ! command -v node >/dev/null; then wanted+=(nodejs); fi
+    if [[ $* == *packages* ]]; then required+=(adduser dpkg-dev iproute2 lintian man-db systemd util-linux); fi
+    if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi
+    if [[ $* =~ etcd|console ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
+    if [[ $* == *torture* ]] && ! command -v node >/dev/null; then required+=(nodejs); fi
     if [[ $* =~ etcd|monitoring|archive|packages ]] && ! python3 -c 'import ensurepip, pip, venv' 2>/dev/null; then
-        wanted+=(python3 python3-pip python3-venv)
+        required+=(python3 python3-pip python3-venv)
     fi
-    install_system_packages "${wanted[@]}"
+    install_system_packages "${required[@]}"
 }
 
 more() {
-    spare_lane simulate
+    low_priority_lane simulate
     lane server_and_torture tests
     install_for torture console etcd monitoring archive packages
     await_lane
-    spare_lane documents
+    low_priority_lane documents
     lane torture console
     lane etcd monitoring archive packages
 }
 
-# ---- the tests of one file ----
+# ---- tests for one file ----
 
-# Cargo speaks for itself here, and compiles only what these tests need.
+# Compiles only what these tests need, and shows Cargo's output directly.
 tests_of() {
     local file module cargo=(quick test)
-    [[ -e ${1-} ]] || die "usage: ./test.sh of FILE [NAME]; there is no file ${1-}"
+    [[ -e ${1-} ]] || die "usage: ./test.sh of FILE [NAME]; no such file: ${1-}"
     file=$(realpath --relative-to "$ROOT" "$1")
     cd "$ROOT"
     case $file in
         crates/bin/*) cargo+=(-p kvorum-bin --bin kvorum) module= && export TMPDIR=$SCRATCH ;;
         crates/mvcc/*) cargo+=(-p kvorum-mvcc --lib) module= && export TMPDIR=$SCRATCH ;;
-        # A module's tests lie in its file, or beside it in the folder that it shares with others.
+        # A module's tests are in its own file or elsewhere in its top-level directory.
         src/*) cargo+=(-p kvorum --lib) module=${file#src/} && module=${module%%[/.]*}:: && export TMPDIR=$SCRATCH ;;
         tests/cluster/*) cargo+=(-p kvorum-bin --test cluster) module=${file#tests/cluster/} && module=${module%%[/.]*}:: ;;
-        proof/fuzz* | proof/simulation*) die "$file has a workspace of its own; ./test.sh --help lists the parts" ;;
-        # Alone, it asks less of its dependencies than the server does, so it has a build of them anyway.
+        proof/fuzz* | proof/simulation*) die "$file is in a separate workspace; ./test.sh --help lists the parts" ;;
+        # Built alone, a package enables fewer dependency features than the server, so it needs its own build
+        # anyway.
         crates/* | proof/*)
             cargo=(cargo test --locked --tests --manifest-path "$(cut -d / -f 1,2 <<<"$file")/Cargo.toml") module= ;;
-        *) die "no tests belong to $file alone; ./test.sh --help lists the parts of the suite" ;;
+        *) die "no tests are specific to $file; ./test.sh --help lists the parts of the suite" ;;
     esac
     [[ ${cargo[0]} == cargo ]] || scripts/rocksdb.sh >/dev/null
     "${cargo[@]}" --quiet -- --test-threads "$THREADS" "${2-$module}" | tee "$STEPS_WORK/output"
     grep -q '^test result: ok. [1-9]' "$STEPS_WORK/output" ||
-        die "no test has '${2-$module}' in its path; give a NAME that one has, or run ./test.sh unit"
+        die "no test path contains '${2-$module}'; pass another NAME, or run ./test.sh unit"
 }
 
 usage() {
@@ -290,7 +291,7 @@ usage() {
 
 PART=${1:-short}
 ARGUMENTS=("${@:2}")
-# The builds that a part needs.
+# The builds that each part depends on.
 case $PART in
     short | more | of | checks | simulate) builds=() ;;
     unit | mutants | documents) builds=(tests) ;;
@@ -298,7 +299,7 @@ case $PART in
     nodes | etcd) builds=(server tests) ;;
     torture) builds=(server_and_torture tests) ;;
     -h | --help | help) usage && exit ;;
-    *) die "there is no part $PART; ./test.sh --help lists them" ;;
+    *) die "unknown part $PART; ./test.sh --help lists the parts" ;;
 esac
 [[ $PART == of || $PART == etcd ]] || ((${#ARGUMENTS[@]} == 0)) || die "$PART takes no arguments; see ./test.sh --help"
 
@@ -306,7 +307,7 @@ install_system_packages e2fsprogs jq mount python3
 require_cargo
 use_libraries
 SCRATCH=$(make_scratch)
-TEMPORARY+=("$SCRATCH")
+TEMP_DIRS+=("$SCRATCH")
 if [[ $PART == of ]]; then tests_of "${ARGUMENTS[@]}"; exit; fi
 cd "$ROOT"
 
@@ -315,4 +316,4 @@ case $PART in
     more) more ;;
     *) install_for "$PART"; lane "${builds[@]}" "$PART" ;;
 esac
-conclude "$([[ $PART != short ]] || echo "$MORE")"
+print_summary "$([[ $PART != short ]] || echo "$MORE")"

@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# Real nodes under real faults: builds what is needed and starts a run.
+# Builds and runs the torture harness, which injects faults into a cluster of real processes.
 #
 #   ./torture.sh                              five minutes, all faults, a random seed
-#   ./torture.sh --duration 60 --seed 7       repeats the faults of a seed
-#   ./torture.sh --faults kill-leader,one-way only these
-#   ./torture.sh --restores 60                more moments out of the cluster's archive
-#   ./torture.sh --each 1                     each fault once by itself
-#   ./torture.sh bitrot --runs 500         flips bits in data files, in many short runs
-#   ./torture.sh mutants                      builds that have a planted bug must be caught
-#   ./torture.sh check DIR                    judges a recorded run again
-#   ./torture.sh faults                       lists all faults
-#   ./torture.sh --help                       everything else
+#   ./torture.sh --duration 60 --seed 7       replay the fault schedule of a seed
+#   ./torture.sh --faults kill-leader,one-way inject only these faults
+#   ./torture.sh --restores 60                more point-in-time restores from the cluster's archive
+#   ./torture.sh --each 1                     run each fault once, in isolation
+#   ./torture.sh bitrot --runs 500            flip bits in data files, in many short runs
+#   ./torture.sh mutants                      verify that each planted bug is caught
+#   ./torture.sh check DIR                    recheck a recorded run
+#   ./torture.sh faults                       list all faults
+#   ./torture.sh --help                       show all options
 #
-# The verdict is printed last; a run that found a broken promise ends with 1.
-# docs/design/reliability.md explains what is promised and how it is checked.
+# The verdict is printed last. The exit code is 1 if a guarantee was violated.
+# See docs/design/testing.md for what is checked and how.
 set -euo pipefail
 
 # shellcheck source=scripts/lib.sh
@@ -28,8 +28,8 @@ require_cargo
 
 if [[ ${1:-} == mutants ]]; then
     shift
-    # The planted bugs are a feature, and features select what `kvorum` means: the binary
-    # that has them is put aside, and the one for users is made again.
+    # Mutants are a Cargo feature, so this build overwrites the `kvorum` binary. Save it under another name, then
+    # rebuild the normal one.
     build "${FAULTS[@]}" --features kvorum/mutants
     cp "$KVORUM_BIN" "$MUTANTS.new"
     mv "$MUTANTS.new" "$MUTANTS"

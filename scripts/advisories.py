@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Compares the locked versions of all dependencies with a dated copy of RustSec's security advisories.
+"""Checks the locked dependency versions against an offline copy of the RustSec advisory database.
 
-    scripts/advisories.py renew [REPOSITORY]   makes the copy anew; this alone needs the network
-    scripts/advisories.py age                  warns if the copy is old; fails if there is none
-    scripts/advisories.py check [MANIFEST...]  fails on an advisory for a locked version
+    scripts/advisories.py renew [REPOSITORY]   update the copy (the only command that needs the network)
+    scripts/advisories.py age                  warn if the copy is stale; fail if it is missing
+    scripts/advisories.py check [MANIFEST...]  fail if an advisory affects a locked version
 
-The copy is advisories.jsonl, or the file that ADVISORIES names. Its first line has the date and the commit of
-the database, and each further one the facts of an advisory. cargo-deny compares; CARGO_DENY may name it.
+The copy is advisories.jsonl, or the file named by ADVISORIES. Its first line holds the date and commit of the
+database, and each later line one advisory. cargo-deny does the matching; set CARGO_DENY to override its path.
 """
 
 import datetime
@@ -21,58 +21,58 @@ import tomllib
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 COPY = pathlib.Path(os.environ.get("ADVISORIES", ROOT / "advisories.jsonl"))
 DATABASE = "https://github.com/RustSec/advisory-db"
-# The folder in which cargo-deny looks for that one.
-FOLDER = "advisory-db-3157b0e258782691"
-MANIFESTS = [ROOT / folder / "Cargo.toml" for folder in (".", "proof/fuzz", "proof/simulation")]
-OLDEST_DAYS = 30
-RENEW = "run `scripts/advisories.py renew` where there is a network"
+# The directory name under which cargo-deny expects that database.
+DATABASE_DIR = "advisory-db-3157b0e258782691"
+MANIFESTS = [ROOT / directory / "Cargo.toml" for directory in (".", "proof/fuzz", "proof/simulation")]
+MAX_AGE_DAYS = 30
+RENEW_HINT = "run `scripts/advisories.py renew` on a machine with network access"
 
 
 def renew(repository=DATABASE):
-    with tempfile.TemporaryDirectory() as folder:
-        subprocess.run(["git", "clone", "--quiet", "--depth=1", repository, folder], check=True)
-        head = subprocess.check_output(["git", "-C", folder, "log", "-1", "--format=%cs %H"], text=True)
+    with tempfile.TemporaryDirectory() as directory:
+        subprocess.run(["git", "clone", "--quiet", "--depth=1", repository, directory], check=True)
+        head = subprocess.check_output(["git", "-C", directory, "log", "-1", "--format=%cs %H"], text=True)
         lines = [dict(zip(("date", "commit"), head.split()))]
-        for path in sorted(pathlib.Path(folder).glob("crates/*/RUSTSEC-*.md")):
-            told = tomllib.loads(path.read_text().removeprefix("```toml").split("\n```")[0])
-            facts = told["advisory"] | told["versions"]
-            if "withdrawn" not in facts:
+        for path in sorted(pathlib.Path(directory).glob("crates/*/RUSTSEC-*.md")):
+            parsed = tomllib.loads(path.read_text().removeprefix("```toml").split("\n```")[0])
+            fields = parsed["advisory"] | parsed["versions"]
+            if "withdrawn" not in fields:
                 kept = ("id", "package", "informational", "patched", "unaffected")
-                lines.append({name: facts[name] for name in kept if facts.get(name)})
+                lines.append({name: fields[name] for name in kept if fields.get(name)})
     if len(lines) == 1:
-        sys.exit(f"{repository} has no advisories, and the copy stays as it is; name RustSec's database")
+        sys.exit(f"{repository} has no advisories, so the copy was not updated; pass the RustSec database")
     COPY.write_text("".join(json.dumps(line, separators=(",", ":")) + "\n" for line in lines))
 
 
 def read():
     if not COPY.exists():
-        sys.exit(f"there is no copy of the security advisories at {COPY}, so nothing is compared; {RENEW}")
+        sys.exit(f"there is no copy of the security advisories at {COPY}, so nothing was checked; {RENEW_HINT}")
     head, *advisories = map(json.loads, COPY.read_text().splitlines())
     return datetime.date.fromisoformat(head["date"]), advisories
 
 
 def age():
     date, _ = read()
-    if (days := (datetime.date.today() - date).days) > OLDEST_DAYS:
-        print(f"warning: the security advisories are of {date}, {days} days old; {RENEW}", file=sys.stderr)
+    if (days := (datetime.date.today() - date).days) > MAX_AGE_DAYS:
+        print(f"warning: the security advisories are {days} days old ({date}); {RENEW_HINT}", file=sys.stderr)
 
 
 def check(*manifests):
     date, advisories = read()
-    with tempfile.TemporaryDirectory() as folder:
-        database, config = pathlib.Path(folder, FOLDER), pathlib.Path(folder, "deny.toml")
-        for facts in advisories:
-            versions = {name: facts.pop(name, []) for name in ("patched", "unaffected")}
-            facts |= {"date": str(date), "url": f"https://rustsec.org/advisories/{facts['id']}"}
-            path = database / "crates" / facts["package"] / f"{facts['id']}.md"
+    with tempfile.TemporaryDirectory() as directory:
+        database, config = pathlib.Path(directory, DATABASE_DIR), pathlib.Path(directory, "deny.toml")
+        for fields in advisories:
+            versions = {name: fields.pop(name, []) for name in ("patched", "unaffected")}
+            fields |= {"date": str(date), "url": f"https://rustsec.org/advisories/{fields['id']}"}
+            path = database / "crates" / fields["package"] / f"{fields['id']}.md"
             path.parent.mkdir(parents=True, exist_ok=True)
-            text = table("advisory", facts) + table("versions", versions)
-            path.write_text(f"```toml\n{text}```\n\n# {facts['id']}\n\nSee {facts['url']}.\n")
-        # cargo-deny takes this file's time for the age, and would fail where `age` warns.
+            text = table("advisory", fields) + table("versions", versions)
+            path.write_text(f"```toml\n{text}```\n\n# {fields['id']}\n\nSee {fields['url']}.\n")
+        # cargo-deny derives the database's age from this file's mtime, and would fail where `age` only warns.
         (database / ".git").mkdir()
         (database / ".git/FETCH_HEAD").touch()
         rules = tomllib.loads((ROOT / "deny.toml").read_text())["advisories"]
-        config.write_text(table("advisories", rules | {"db-path": folder}))
+        config.write_text(table("advisories", rules | {"db-path": directory}))
         deny = [os.environ.get("CARGO_DENY", "cargo-deny"), "--frozen", "--workspace", "--all-features"]
         failed = False
         for manifest in manifests or MANIFESTS:
@@ -83,7 +83,7 @@ def check(*manifests):
 
 
 def table(name, values):
-    """A table of TOML, which writes texts and lists of them as JSON does."""
+    """Formats a TOML table. Strings and lists of strings have the same syntax as in JSON."""
     return f"[{name}]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items()) + "\n"
 
 

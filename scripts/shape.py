@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Measures the shape of the source: circles of calls, lines of code, and the largest structs.
+"""Reports on the source's structure: call cycles between files, lines of code, and the largest structs.
 
-    scripts/shape.py [FOLDER]   of this checkout, or of the one in FOLDER
+    scripts/shape.py [DIR]   analyze the checkout in DIR (default: this one)
 
-It reads the source as text, so it follows a call only where the text tells the callee: a method of
-`self` or of a field of it, a method of a variable that is named like its type, a function that is
-imported or named with its type. It fails if files of the server call each other in a circle, or a
-struct has more than 12 fields.
+The analysis is textual, so it follows a call only if the callee is evident: a method of `self` or of
+one of its fields, a method of a variable named after its type, or a function that is imported or
+qualified by its type. It fails if server files form a call cycle, or if a struct has more than 12
+fields.
 """
 
 import re
@@ -15,9 +15,9 @@ import sys
 from pathlib import Path
 
 ROOT = Path(sys.argv[1] if len(sys.argv) > 1 else Path(__file__).parent.parent)
-# Each of these is one machine in several files, which are read together. The list may only shrink.
+# Each of these is one tightly coupled component split across files. Don't add to this list.
 EXEMPT = ("crates/mvcc/", "src/watch/", "src/store/apply")
-MOST_FIELDS = 12
+MAX_FIELDS = 12
 COMMENT = {".rs": "//", ".js": "//", ".css": "/*", ".html": "<!--", ".sh": "#", ".py": "#"}
 IMPL = re.compile(r"^impl(?:<.*?>)? (?:[\w:<>]+ for )?(?:Arc<)?(\w+).*?\{\n(.*?)^\}", re.M | re.S)
 STRUCT = re.compile(r"^((?:#\[.*\n)*)(?:pub\S* )?struct (\w+)[^;{(]*\{\n((?s:.*?))^\}", re.M)
@@ -26,7 +26,7 @@ FUNCTION = r"^%s(?:pub\S* )?(?:async )?fn (\w+)"
 
 
 def code_of_files():
-    """The lines of each file without blank ones, comments, tests and what is generated."""
+    """Yields each file's name and lines, excluding blank lines, comments, tests and generated code."""
     listed = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True)
     for name in listed.stdout.splitlines():
         comment = COMMENT.get(Path(name).suffix)
@@ -43,7 +43,7 @@ def module_of(name):
 
 
 def calls(server):
-    """For each file, the other files of its folder whose functions it calls."""
+    """Yields each file with the other files of its module whose functions it calls."""
     methods, fields, functions = {}, {}, {}
     for name, text in server.items():
         for owner, body in IMPL.findall(text):
@@ -54,9 +54,9 @@ def calls(server):
         for function in re.findall(FUNCTION % "", text, re.M):
             functions.setdefault(function, []).append(name)
 
-    def nearest(name, homes):
-        """Several types have one name: the nearest one is meant."""
-        return max(homes, key=lambda home: sum(a == b for a, b in zip(name[:-3].split("/"), home[:-3].split("/"))))
+    def nearest(name, files):
+        """Resolves an ambiguous name to the definition with the closest path."""
+        return max(files, key=lambda file: sum(a == b for a, b in zip(name[:-3].split("/"), file[:-3].split("/"))))
 
     for name, text in server.items():
         called = set()
@@ -73,22 +73,22 @@ def calls(server):
                 called.add(nearest(name, methods[owner, function]))
         imports = " ".join(re.findall(r"^use (?:crate|super|self)::[^;]*", text, re.M))
         for module, function in re.findall(r"(?<![\w.:])(?:(\w+)::)?(\w+)\(", text):
-            homes = [home for home in functions.get(function, []) if not module or f"/{module}" in home]
-            if homes and (module or re.search(rf"\b{function}\b", imports)):
-                called.add(nearest(name, homes))
-        # Between folders, tests/tidy.rs holds all imports to one direction.
+            files = [file for file in functions.get(function, []) if not module or f"/{module}" in file]
+            if files and (module or re.search(rf"\b{function}\b", imports)):
+                called.add(nearest(name, files))
+        # Across modules, tests/tidy.rs already enforces one-way imports.
         yield name, {other for other in called - {name} if module_of(other) == module_of(name)}
 
 
-def circles(called):
-    """The groups of files in which each leads to each other one."""
+def cycles(called):
+    """Returns the strongly connected components of the call graph that have more than one file."""
     reached = {}
     for name in called:
-        seen, left = set(), list(called[name])
-        while left:
-            if (other := left.pop()) not in seen:
+        seen, pending = set(), list(called[name])
+        while pending:
+            if (other := pending.pop()) not in seen:
                 seen.add(other)
-                left += called[other]
+                pending += called[other]
         reached[name] = seen
     groups = {frozenset(other for other in seen if name in reached[other]) for name, seen in reached.items()}
     return sorted(sorted(group) for group in groups if len(group) > 1)
@@ -97,8 +97,8 @@ def circles(called):
 def main():
     code = dict(code_of_files())
     server = {name: "\n".join(lines) + "\n" for name, lines in code.items() if re.fullmatch(r"(crates/(bin|core|mvcc)/)?src/.*\.rs", name)}
-    print(f"lines of code: {sum(map(len, code.values()))}, of the server {sum(len(code[name]) for name in server)}")
-    # A form in JSON has as many fields as its readers were promised.
+    print(f"lines of code: {sum(map(len, code.values()))}, in the server: {sum(len(code[name]) for name in server)}")
+    # Serialized structs are exempt, because their format dictates their fields.
     structs = [
         (len(FIELD.findall(body)), owner, name)
         for name, text in server.items()
@@ -106,12 +106,12 @@ def main():
         if "Serialize" not in attributes
     ]
     print("largest structs:", *("\n  {} {} ({})".format(*struct) for struct in sorted(structs, reverse=True)[:12]))
-    found = circles(dict(calls(server)))
-    print("circles of calls:", *(f"\n  {len(circle)} {' '.join(circle)}" for circle in found))
-    if any(not name.startswith(EXEMPT) for circle in found for name in circle):
-        sys.exit(f"files outside {', '.join(EXEMPT)} must not call each other in a circle")
-    if any(count > MOST_FIELDS and not name.startswith(EXEMPT) for count, _, name in structs):
-        sys.exit(f"structs outside {', '.join(EXEMPT)} must not have more than {MOST_FIELDS} fields")
+    found = cycles(dict(calls(server)))
+    print("call cycles:", *(f"\n  {len(cycle)} {' '.join(cycle)}" for cycle in found))
+    if any(not name.startswith(EXEMPT) for cycle in found for name in cycle):
+        sys.exit(f"files outside {', '.join(EXEMPT)} must not form a call cycle")
+    if any(count > MAX_FIELDS and not name.startswith(EXEMPT) for count, _, name in structs):
+        sys.exit(f"structs outside {', '.join(EXEMPT)} must not have more than {MAX_FIELDS} fields")
 
 
 main()

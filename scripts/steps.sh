@@ -1,16 +1,16 @@
 # shellcheck shell=bash
-# Steps of the suite, and the lanes in which they run side by side. Sourced by test.sh, never run.
+# Runs test steps in parallel lanes and collects their results. Source this file; don't run it.
 #
-# Each step is a line on the terminal as it begins and ends. Its output is shown only if it fails, so
-# that steps that run at the same time do not talk over each other.
+# Each step prints a line when it starts and when it finishes. Its output is buffered and shown only on failure, so
+# that the output of concurrent steps does not interleave.
 
 STEPS_WORK=$(mktemp -d)
-# A line for each step that has ended: verdict, seconds, name.
+# One line per finished step: verdict, seconds, name.
 RESULTS=$STEPS_WORK/results
 : >"$RESULTS"
-# Folders that are removed at the end, however it comes.
-TEMPORARY=("$STEPS_WORK")
-# The process groups of the lanes that run.
+# Directories to remove on exit.
+TEMP_DIRS=("$STEPS_WORK")
+# The process groups of the running lanes.
 LANES=()
 
 # record ok|FAILED SECONDS NAME
@@ -19,37 +19,37 @@ record() {
     printf '%-6s %5ss  %s\n' "$@" >&2
 }
 
-# step NAME COMMAND...: fails if the command does. A command with several parts writes a line for
-# each to the file that PARTS names, in the form of RESULTS, and these count instead.
+# step NAME COMMAND...: runs a command and fails if it does. A command with several parts writes one line per part
+# to the file named by PARTS, in the format of RESULTS; those lines then replace the step's own result.
 step() {
-    local name=$1 started=$SECONDS ended=0 verdict seconds part log PARTS
+    local name=$1 started=$SECONDS exit_code=0 verdict seconds part log PARTS
     shift
     log=$(mktemp "$STEPS_WORK/log.XXXXXX")
     PARTS=$log.parts
     : >"$PARTS"
-    printf '%-13s  %s\n' begun "$name" >&2
-    "$@" >"$log" 2>&1 || ended=$?
-    [[ -z ${told_to_end-} ]] || exit 143
-    if ((ended != 0)) || [[ -n ${VERBOSE-} ]]; then printf -- '---- %s\n%s\n' "$name" "$(<"$log")" >&2; fi
+    printf '%-13s  %s\n' start "$name" >&2
+    "$@" >"$log" 2>&1 || exit_code=$?
+    [[ -z ${terminated-} ]] || exit 143
+    if ((exit_code != 0)) || [[ -n ${VERBOSE-} ]]; then printf -- '---- %s\n%s\n' "$name" "$(<"$log")" >&2; fi
     while IFS=$'\t' read -r verdict seconds part; do record "$verdict" "$seconds" "$name: $part"; done <"$PARTS"
-    # It may end badly without a part to blame, and must not pass then.
-    if ((ended != 0)); then
+    # The command may fail without reporting a failed part, which must still count as a failure.
+    if ((exit_code != 0)); then
         grep -q '^FAILED' "$PARTS" || record FAILED $((SECONDS - started)) "$name"
     elif [[ ! -s $PARTS ]]; then
         record ok $((SECONDS - started)) "$name"
     fi
-    ((ended == 0))
+    ((exit_code == 0))
 }
 
-# lane FUNCTION...: calls them one after the other, while this script goes on. One that fails does
-# not hide the next, and fails the suite even if none of its steps is to blame.
+# lane FUNCTION...: calls the functions in sequence, in the background. A function that fails does not skip the next
+# one, and fails the suite even if none of its steps failed.
 lane() {
-    # In a process group of its own, whose shell outlives the signal that ends its step.
+    # Use a separate process group. Its shell traps SIGTERM, so that it exits only after the current step does.
     set -m
     (
-        trap 'told_to_end=1' TERM
-        # Nobody could answer: a process that asks the terminal from here is stopped for ever.
-        export NO_QUESTIONS=1
+        trap 'terminated=1' TERM
+        # A background process that prompts on the terminal would be stopped forever.
+        export NON_INTERACTIVE=1
         for function in "$@"; do
             "$function" || grep -q '^FAILED' "$RESULTS" || record FAILED 0 "$function"
         done
@@ -58,19 +58,19 @@ lane() {
     LANES+=($!)
 }
 
-# spare_lane FUNCTION...: a lane that gets the processor only while no other one wants it. It is for
-# compilers and the simulation, which do not look at the clock, beside tests that do.
-spare_lane() {
-    lane give_way "$@"
+# low_priority_lane FUNCTION...: a lane that only uses idle CPU time. It lets compilers and the simulation, which
+# are not timing-sensitive, run alongside tests that are.
+low_priority_lane() {
+    lane lower_priority "$@"
 }
 
-give_way() {
+lower_priority() {
     renice -n 19 -p "$BASHPID" >/dev/null
 }
 
-# Waits until the lane that was started last has ended.
+# Waits for the most recently started lane.
 await_lane() {
-    wait "${LANES[-1]}" || record FAILED 0 'a lane of the suite ended before its steps'
+    wait "${LANES[-1]}" || record FAILED 0 'a lane exited before finishing its steps'
     unset 'LANES[-1]'
 }
 
@@ -78,20 +78,20 @@ await_lanes() {
     while ((${#LANES[@]} > 0)); do await_lane; done
 }
 
-# Ends the lanes, with all that they started, when this script is ended meanwhile.
-end_lanes() {
+# Terminates the running lanes and their children when this script exits.
+stop_lanes() {
     local group
     for group in "${LANES[@]}"; do kill -TERM -- "-$group" 2>/dev/null || true; done
     for group in "${LANES[@]}"; do wait "$group" 2>/dev/null || true; done
-    rm -rf "${TEMPORARY[@]}"
+    rm -rf "${TEMP_DIRS[@]}"
 }
-trap end_lanes EXIT
+trap stop_lanes EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 
-# conclude [ADVICE]: names the steps that failed once more, and counts. Fails if any did.
-# SUITE_RESULTS may name a file that gets all lines of RESULTS.
-conclude() {
+# print_summary [ADVICE]: lists the failed steps and prints the totals. Fails if any step failed. If SUITE_RESULTS
+# is set, appends RESULTS to that file.
+print_summary() {
     await_lanes
     cat "$RESULTS" >>"${SUITE_RESULTS:-/dev/null}"
     awk -F '\t' -v advice="${1-}" -v seconds="$SECONDS" '

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Feeds every parser what nobody means. See docs/design/fuzzing.md.
+# Fuzzes Kvorum's parsers. See docs/design/fuzzing.md.
 set -euo pipefail
 
 usage() {
     cat <<'TEXT'
 Usage: proof/fuzz/fuzz.sh [--seconds N] [TARGET...]
 
-Builds the targets and runs each for N seconds of one core [default: 60], or only
-those named. What was learnt stays in proof/fuzz/corpus and is where the next run begins.
-An input that fails is left in proof/fuzz/artifacts, and the script goes on and fails.
+Builds the fuzz targets and runs each one, or only those named, on one core for N seconds
+[default: 60]. The corpus is kept in proof/fuzz/corpus and reused by the next run. Failing
+inputs are saved in proof/fuzz/artifacts; the script runs the remaining targets, then fails.
 TEXT
 }
 
@@ -23,9 +23,8 @@ while (($#)); do
 done
 
 cd "$(dirname "${BASH_SOURCE[0]}")"
-command -v cargo-fuzz >/dev/null || { echo "cargo-fuzz is needed: cargo install cargo-fuzz" >&2; exit 1; }
-# The fuzzer's instrumentation is not stable yet. Without a nightly toolchain the
-# usual one is asked to take it all the same.
+command -v cargo-fuzz >/dev/null || { echo "cargo-fuzz is required: cargo install cargo-fuzz" >&2; exit 1; }
+# The fuzzer's instrumentation is unstable. Without a nightly toolchain, enable it on the default one.
 CARGO=(cargo)
 if rustup toolchain list 2>/dev/null | grep -q '^nightly'; then CARGO+=(+nightly); else export RUSTC_BOOTSTRAP=1; fi
 
@@ -38,12 +37,12 @@ fi
 FAILED=()
 for target in "${TARGETS[@]}"; do
     mkdir -p "corpus/$target"
-    folders=("corpus/$target")
-    [[ ! -d seeds/$target ]] || folders+=("seeds/$target")
+    corpus_dirs=("corpus/$target")
+    [[ ! -d seeds/$target ]] || corpus_dirs+=("seeds/$target")
     options=(-max_total_time="$SECONDS_EACH" -max_len=4096 -timeout=10 -rss_limit_mb=2048 -print_final_stats=1)
-    # Targets that read the same share a dictionary: the first word of their names.
+    # Targets with the same input format share a dictionary, named after the first word of the target name.
     [[ ! -f dictionaries/${target%%_*} ]] || options+=(-dict="dictionaries/${target%%_*}")
     echo "---- $target" >&2
-    "${CARGO[@]}" fuzz run --fuzz-dir . "$target" "${folders[@]}" -- "${options[@]}" || FAILED+=("$target")
+    "${CARGO[@]}" fuzz run --fuzz-dir . "$target" "${corpus_dirs[@]}" -- "${options[@]}" || FAILED+=("$target")
 done
 ((${#FAILED[@]} == 0)) || { echo "failed: ${FAILED[*]}" >&2; exit 1; }
