@@ -65,7 +65,7 @@ test('permission check matches the cluster', () => withPage(cluster, '#/users', 
   await checkPermission(page, 'deploy', 'WRITE', 'key', 'config/flags');
   await waitForText(page, 'No, deploy may not write the key config/flags.');
   await checkPermission(page, 'nobody', 'READ', 'key', 'config/flags');
-  await waitForText(page, /no user|no such user|does not exist/i);
+  await waitForText(page, /user not found/i);
 }, { expectedErrors: /status of 40[0134]/ }));
 
 test('users and roles are created, edited and deleted', () => withPage(cluster, '#/users', async (page) => {
