@@ -272,7 +272,9 @@ mod tests {
     fn logins_in_progress_are_evicted_only_when_dominating_pool() {
         let pool = TestPool::new(8);
         let check = |slots: &[PreAuthSlot], is_verifying| {
-            slots.iter().for_each(|slot| slot.set_verifying(is_verifying))
+            for slot in slots {
+                slot.set_verifying(is_verifying);
+            }
         };
         let logins = [pool.enter(1, 0, "a"), pool.enter(2, 0, "bcdef")];
         check(&logins[0], true);

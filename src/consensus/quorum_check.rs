@@ -137,7 +137,7 @@ impl QuorumCheck {
                 None if others.is_empty() => return Err(QuorumCheckError::NoQuorum { confirmed }),
                 // A failed or malformed response confirms nothing, so contact the remaining voters.
                 Some((_, Ok(Err(_)) | Err(_))) | None => {
-                    responses.extend(others.drain(..).map(send_heartbeat))
+                    responses.extend(others.drain(..).map(send_heartbeat));
                 }
             }
         }

@@ -196,16 +196,16 @@ impl RouteTable {
             let timer = route_metrics.begin(CLIENT_CLOSED);
             // Omit the query: the path holds at most a key, but the query may hold much more.
             let name = || [request.method().as_str(), " ", request.path()].concat().into();
-            let tracked = tracker.as_ref().map(|tracker| tracker.begin(API, name, request.peer_addr()));
+            let record = tracker.as_ref().map(|tracker| tracker.begin(API, name, request.peer_addr()));
             let renewal = stamps::Renewal::for_request(&request);
-            handler(request, payload.into_inner(), tracked.clone()).map(move |result| {
+            handler(request, payload.into_inner(), record.clone()).map(move |result| {
                 let mut response = result.unwrap_or_else(|error| error.error_response());
                 if let Some(renewal) = renewal {
                     renewal.add_to(&mut response);
                 }
                 timer.finish(status_label(response.status()));
-                if let Some(tracked) = tracked {
-                    tracked.finish(response.status().as_str());
+                if let Some(record) = record {
+                    record.finish(response.status().as_str());
                 }
                 response
             })

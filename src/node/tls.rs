@@ -83,7 +83,7 @@ impl NodeTls {
                     tracing::warn!(
                         listener = role,
                         "TLS is disabled on this listener, although it is enabled on the other"
-                    )
+                    );
                 }
                 Some(_) if side.allows_plaintext => {
                     tracing::warn!(listener = role, "this listener accepts plaintext as well as TLS");

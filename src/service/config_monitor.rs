@@ -119,7 +119,7 @@ impl Event<'_> {
             Self::Stopped { reason } => tracing::warn!(reason, "continuous backup has stopped"),
             Self::Resumed => tracing::info!("continuous backup has resumed"),
             Self::Fault { node, reason } => {
-                tracing::warn!(node, reason, "backup needs attention on a member")
+                tracing::warn!(node, reason, "backup needs attention on a member");
             }
             Self::FaultResolved { node } => tracing::info!(node, "backup no longer needs attention"),
         }

@@ -116,7 +116,7 @@ fn bench(mut args: kvorum_bench::Args, context: Option<String>) -> u8 {
         let given = ClusterAccess { endpoints: args.endpoints, tls: args.tls, token: None };
         match kvorum_cli::resolve_cluster_access(context, given, args.login.has_user()) {
             Ok(target) => {
-                (args.endpoints, args.tls, args.login.token) = (target.endpoints, target.tls, target.token)
+                (args.endpoints, args.tls, args.login.token) = (target.endpoints, target.tls, target.token);
             }
             Err(code) => return code,
         }

@@ -270,10 +270,11 @@ pub(crate) fn exit_code_for(error: &Error) -> Exit {
 
 fn hint_for(error: &Error) -> Option<&'static str> {
     Some(match error {
-        Error::InvalidInput(_) => return None,
         Error::ConditionFailed { .. } => "read the key again, and retry based on its current revision",
-        // The node's message already suggests a command.
-        Error::Unavailable { cause: UnavailableCause::NeedsOperator, .. } => return None,
+        // These messages already say what to do.
+        Error::InvalidInput(_) | Error::Unavailable { cause: UnavailableCause::NeedsOperator, .. } => {
+            return None;
+        }
         Error::Unavailable { cause: UnavailableCause::Overloaded, .. } => {
             "the cluster is busy: try again later, or send fewer requests at a time"
         }

@@ -166,8 +166,8 @@ fn request_limit_applies_per_user() {
         (TrackerOptions { max_user_requests: 2, ..TrackerOptions::default() }, OverloadReporter::new(1));
     let tracker = RequestTracker::open(&options, &MemoryBudget::new(1), &overload).unwrap().unwrap();
     let start_request = |source, principal: &Principal| {
-        let tracked = begin(&tracker, source);
-        tracked.record(Some(principal), Request::ClusterInfo).map(|()| tracked)
+        let request = begin(&tracker, source);
+        request.record(Some(principal), Request::ClusterInfo).map(|()| request)
     };
     let bob = user("bob");
     let first = start_request(GRPC, &bob).unwrap();

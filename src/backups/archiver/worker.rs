@@ -199,7 +199,7 @@ impl Archiver {
             .or(self.probe_retry.as_ref().and_then(|retry| retry.failure.as_ref()));
         let failure = failure.or_else(|| self.base_retry.failure.as_ref().or(blocking_error).cloned());
         self.state.progress.update(|metrics| {
-            (metrics.last_error, metrics.blocking_error) = (failure, blocking_error.cloned())
+            (metrics.last_error, metrics.blocking_error) = (failure, blocking_error.cloned());
         });
     }
 

@@ -263,7 +263,7 @@ impl Interceptor {
             Ok(upload)
         });
         admitted.inspect_err(|status| {
-            json.begin(method.path, is_streaming, request_context).code = Some(status.code())
+            json.begin(method.path, is_streaming, request_context).code = Some(status.code());
         })
     }
 

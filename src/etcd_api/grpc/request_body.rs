@@ -229,7 +229,7 @@ impl UploadMeter {
         match (&self.auth_state, &self.tracked) {
             (Some(AuthState::Pending(preauth_permit)), _) if bytes > 0 => preauth_permit.grow(bytes),
             (Some(AuthState::Authenticated { principal, .. }), Some(tracked)) => {
-                tracked.record_upload(principal, bytes)?
+                tracked.record_upload(principal, bytes)?;
             }
             (Some(_) | None, _) => {}
         }
@@ -367,7 +367,7 @@ where
             match ready!(Pin::new(&mut self.body).poll_frame(context)) {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) if self.buffer.is_empty() && is_single_message(&data) => {
-                        self.buffer = data.into()
+                        self.buffer = data.into();
                     }
                     Ok(data) => {
                         self.buffer.extend_from_slice(&data);

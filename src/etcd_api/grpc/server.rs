@@ -328,12 +328,8 @@ async fn serve_connection(
         counts.received.fetch_max(PREFACE_BYTES, Ordering::Relaxed);
         let (headers, is_exclusive) = (request.headers(), request.version() != Version::HTTP_2);
         let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
-        let auth_state = conn_state.receive(
-            &client,
-            |name| headers.get(name).map(HeaderValue::as_bytes),
-            sizes,
-            is_exclusive,
-        );
+        let header = |name: &str| headers.get(name).map(HeaderValue::as_bytes);
+        let auth_state = conn_state.receive(&client, header, sizes, is_exclusive);
         let request_context = RequestContext::new(client.clone(), Some(shared.clone()), auth_state.clone());
         let (preauth_permit, mut open) = (request_context.preauth_permit().cloned(), conn_state.open());
         request.extensions_mut().insert(request_context);
@@ -348,12 +344,8 @@ async fn serve_connection(
         } else if is_exclusive {
             api.handle(request)
         } else {
-            api.handle(request.map(|body| {
-                DrainOnDrop::new(
-                    body,
-                    preauth_permit.clone().map(|preauth_permit| (preauth_permit, open.take())),
-                )
-            }))
+            let guards = preauth_permit.clone().map(|permit| (permit, open.take()));
+            api.handle(request.map(|body| DrainOnDrop::new(body, guards)))
         };
         if let Some(preauth_permit) = preauth_permit.filter(|_| !is_exclusive) {
             future = streams.track(&preauth_permit, future);
@@ -374,10 +366,8 @@ async fn serve_connection(
     let mut awaiting_preface = true;
     loop {
         let poll_with_budget = poll_fn(|context| {
-            counts.headers_budget.store(
-                if conn_state.is_authenticated() { MAX_REQUESTS_PER_POLL } else { 1 },
-                Ordering::Relaxed,
-            );
+            let budget = if conn_state.is_authenticated() { MAX_REQUESTS_PER_POLL } else { 1 };
+            counts.headers_budget.store(budget, Ordering::Relaxed);
             serving.as_mut().poll(context)
         });
         tokio::select! {

@@ -132,8 +132,8 @@ mod tests {
         let (file, size) = file_of(3);
         let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
         let receiving = chunks(receiver).map(|chunk| chunk.unwrap().blob.len() as u64).collect::<Vec<_>>();
-        let ((), received) = tokio::join!(send_chunks(file, size, sender, SEND_TIMEOUT), receiving);
-        assert_eq!(received, [CHUNK_BYTES, CHUNK_BYTES, CHUNK_BYTES, CHECKSUM_BYTES]);
+        let ((), sizes) = tokio::join!(send_chunks(file, size, sender, SEND_TIMEOUT), receiving);
+        assert_eq!(sizes, [CHUNK_BYTES, CHUNK_BYTES, CHUNK_BYTES, CHECKSUM_BYTES]);
     }
 
     #[tokio::test]
@@ -141,9 +141,9 @@ mod tests {
         let (file, size) = file_of(3);
         let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
         send_chunks(file, size, sender, Duration::from_millis(20)).await;
-        let received: Vec<_> = chunks(receiver).collect().await;
-        assert_eq!(received.len(), BUFFERED_CHUNKS + 1);
-        assert_eq!(received.last().unwrap().as_ref().unwrap_err().code(), Code::DeadlineExceeded);
+        let items: Vec<_> = chunks(receiver).collect().await;
+        assert_eq!(items.len(), BUFFERED_CHUNKS + 1);
+        assert_eq!(items.last().unwrap().as_ref().unwrap_err().code(), Code::DeadlineExceeded);
     }
 
     #[test]

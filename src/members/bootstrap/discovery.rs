@@ -107,7 +107,7 @@ impl Members {
                             discovery.blockers.push(format!("{wrong}; correct this node's list of peers"));
                         }
                         None => {
-                            discovery.unreachable.push(format!("{name} is unreachable: {}", error.reason()))
+                            discovery.unreachable.push(format!("{name} is unreachable: {}", error.reason()));
                         }
                     }
                     continue;

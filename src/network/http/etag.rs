@@ -1,4 +1,4 @@
-//! ETags and conditional requests. A key's ETag is its modification revision in double quotes.
+//! `ETags` and conditional requests. A key's `ETag` is its modification revision in double quotes.
 //!
 //! Parsing follows RFC 9110 §8.8.3 and §13.1. A write's precondition becomes part of the replicated command
 //! and is evaluated at apply time, so it is limited to what a command can express. A read's preconditions are
@@ -9,12 +9,12 @@ use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use crate::command::Condition;
 use crate::error::Error;
 
-/// Sent with the ETag of a read, so that caches revalidate before reusing the response. Without it, a proxy
+/// Sent with the `ETag` of a read, so that caches revalidate before reusing the response. Without it, a proxy
 /// could serve stale reads.
 pub(in crate::network) const NO_CACHE: (HeaderName, HeaderValue) =
     (header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
 
-/// Formats a modification revision as an ETag.
+/// Formats a modification revision as an `ETag`.
 pub(in crate::network) fn format(mod_revision: i64) -> HeaderValue {
     HeaderValue::from_str(&format!("\"{mod_revision}\"")).expect("digits and quotes are a valid header value")
 }

@@ -117,8 +117,8 @@ fn watch_filters_by_event_type() {
     let put = json!({"type": "put", "key_base64": "/w==", "value": "v", "create_revision": 3, "mod_revision": 3,
         "version": 1, "lease": 7});
     puts.expect("change", 3, &json!({"revision": 3, "events": [put]}));
-    let deleted = json!({"type": "delete", "key_base64": "/w==", "mod_revision": 4});
-    deletes.expect("change", 4, &json!({"revision": 4, "events": [deleted]}));
+    let event = json!({"type": "delete", "key_base64": "/w==", "mod_revision": 4});
+    deletes.expect("change", 4, &json!({"revision": 4, "events": [event]}));
     assert_eq!(puts.next().unwrap().1, Some(5));
 }
 

@@ -133,23 +133,29 @@ pub(in crate::network) struct PolicyResponse<'a> {
 pub(in crate::network) async fn rules(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
     let permit = ctx.admit().await?;
-    let VisibleAuthStore { auth_store: rules, only_user: only } =
+    let VisibleAuthStore { auth_store, only_user: only } =
         ctx.caller().visible_auth_store(consistency).await?;
     // Estimate the size, so that a large response is serialized off the worker thread.
-    let grants = rules.roles().map(|(_, role)| 1 + role.permissions.len()).sum::<usize>();
-    let source = streaming_body::SourceSize { bytes: 64 * (rules.users().count() + grants), reserved: 0 };
+    let grants = auth_store.roles().map(|(_, role)| 1 + role.permissions.len()).sum::<usize>();
+    let source =
+        streaming_body::SourceSize { bytes: 64 * (auth_store.users().count() + grants), reserved: 0 };
     let write = move |json: &mut MeteredJson| {
-        let users = rules.users().filter(|(name, _)| only.as_ref().is_none_or(|only| only == *name));
+        let users = auth_store.users().filter(|(name, _)| only.as_ref().is_none_or(|only| only == *name));
         let users: BTreeMap<_, Vec<_>> = users
             .map(|(name, user)| (name.as_str(), user.roles.iter().map(String::as_str).collect()))
             .collect();
         let is_visible = |role: &str| only.is_none() || users.values().any(|roles| roles.contains(&role));
-        let roles = rules.roles().filter(|(name, _)| is_visible(name));
+        let roles = auth_store.roles().filter(|(name, _)| is_visible(name));
         let roles = roles.map(|(name, role)| {
             (name.as_str(), role.permissions.iter().map(PermissionResponse::from_permission).collect())
         });
         let roles = roles.collect();
-        json.serialize(&PolicyResponse { enabled: rules.is_enabled(), all: only.is_none(), users, roles })
+        json.serialize(&PolicyResponse {
+            enabled: auth_store.is_enabled(),
+            all: only.is_none(),
+            users,
+            roles,
+        })
     };
     streaming_body::respond_json(&ctx, permit, &mut HttpResponse::Ok(), source, write).await
 }

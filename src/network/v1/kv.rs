@@ -1,4 +1,4 @@
-//! `/v1/kv`: keys and values as raw bytes, conditional requests with ETags, and paginated listings.
+//! `/v1/kv`: keys and values as raw bytes, conditional requests with `ETags`, and paginated listings.
 
 use actix_web::HttpResponse;
 use actix_web::http::header::{self, ContentType, HeaderName, HeaderValue};

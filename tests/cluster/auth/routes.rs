@@ -112,7 +112,7 @@ struct Route {
     body: String,
 }
 
-/// Returns every route in the server's OpenAPI document.
+/// Returns every route in the server's `OpenAPI` document.
 async fn routes(cluster: &TestCluster) -> Vec<Route> {
     let document = cluster.http.get(cluster.addr(1), "/openapi.json").await.ok().json();
     let mut routes = Vec::new();

@@ -164,7 +164,7 @@ impl KeepAliveStream {
         readers.spawn(async move {
             let mut responses = match client.lease_keep_alive(ReceiverStream::new(queue)).await {
                 Ok(responses) => responses.into_inner(),
-                Err(status) => return status.into(),
+                Err(error) => return error.into(),
             };
             loop {
                 match responses.message().await {
@@ -179,7 +179,7 @@ impl KeepAliveStream {
                         }
                     }
                     Ok(None) => return ScenarioError::Wrong("a keep-alive stream closed".to_owned()),
-                    Err(status) => return status.into(),
+                    Err(error) => return error.into(),
                 }
             }
         });

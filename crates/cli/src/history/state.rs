@@ -192,7 +192,7 @@ pub(super) async fn read_items(
             Ok(_) => return Err(Failure::failed("protocol", "the response has the wrong number of results")),
             // A single key always fits in a response.
             Err(Error::Api { code, .. }) if batch_size > 1 && SIZE_LIMIT_CODES.contains(&code.as_str()) => {
-                batch_size = 1
+                batch_size = 1;
             }
             Err(error) => return Err(read_failure(error)),
         }

@@ -120,7 +120,7 @@ fn for_node(overview: &Overview, node: &Node, cluster: &str) -> Vec<Advice> {
     let (host, port) = node.addr.rsplit_once(':').unwrap_or((&node.addr, "PORT"));
     let mut found = Vec::new();
     let mut report = |style, message: String, steps: &str| {
-        found.push(Advice::new(style, format!("{subject} {message}"), steps))
+        found.push(Advice::new(style, format!("{subject} {message}"), steps));
     };
     if let Some(error) = &node.error {
         // Without a leader no member can be replaced, and the quorum advice covers the rest.

@@ -188,12 +188,12 @@ async fn cluster_secret_is_sent_on_demand_but_not_after_wrong_password() {
     for (code, message, has_user, succeeds) in
         [(7, needs_secret, false, true), (7, needs_secret, true, true), (3, wrong, true, false)]
     {
-        let node = MockServer::start(move |request| match request.header("authorization") {
-            Some("Bearer hush") => Step::reply(200, "{}"),
-            _ => {
-                let reply = Step::reply(403, json!({ "code": code, "message": message }).to_string());
-                if code == 7 { reply.with_header("x-kvorum-error", "invalid_cluster_secret") } else { reply }
+        let node = MockServer::start(move |request| {
+            if request.header("authorization") == Some("Bearer hush") {
+                return Step::reply(200, "{}");
             }
+            let reply = Step::reply(403, json!({ "code": code, "message": message }).to_string());
+            if code == 7 { reply.with_header("x-kvorum-error", "invalid_cluster_secret") } else { reply }
         })
         .await;
         let builder = Client::builder().endpoints([node.addr()]).cluster_secret("hush");

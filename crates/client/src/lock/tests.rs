@@ -234,13 +234,13 @@ async fn observer_reports_each_leader_once() {
     let node = MockServer::steps([listed(9, &candidates), Step::events(&events, true)]).await;
     let client = Client::builder().endpoints([node.addr()]).build().unwrap();
     let mut observer = client.observe("e");
-    let mut observed = Vec::new();
+    let mut leaders = Vec::new();
     for _ in 0..5 {
         let leader = observer.next().await.unwrap();
-        observed.push(leader.map(|leader| String::from_utf8(leader.value.to_vec()).unwrap()));
+        leaders.push(leader.map(|leader| String::from_utf8(leader.value.to_vec()).unwrap()));
     }
-    let observed: Vec<_> = observed.iter().map(Option::as_deref).collect();
-    assert_eq!(observed, [Some("one"), Some("one again"), Some("two"), None, Some("four")]);
+    let leaders: Vec<_> = leaders.iter().map(Option::as_deref).collect();
+    assert_eq!(leaders, [Some("one"), Some("one again"), Some("two"), None, Some("four")]);
     let targets: Vec<_> = node.requests().into_iter().map(|request| request.target).collect();
     assert_eq!(targets, ["/v1/kv?prefix=e%2F", "/v1/watch?prefix=e%2F&from_revision=10"]);
 }

@@ -442,9 +442,7 @@ impl AuthStore {
                 }
                 store.change_role(role, |role| {
                     // Match etcd's order: permissions with the same start key stay in insertion order.
-                    if let Some(existing) =
-                        role.permissions.iter_mut().find(|existing| existing.keys == grant.keys)
-                    {
+                    if let Some(existing) = role.permissions.iter_mut().find(|old| old.keys == grant.keys) {
                         existing.permission = grant.permission;
                     } else {
                         role.permissions.push(grant.clone());
@@ -457,11 +455,7 @@ impl AuthStore {
                 store.change_role(role, |role| {
                     let before = role.permissions.len();
                     role.permissions.retain(|existing| existing.keys != *keys);
-                    if role.permissions.len() < before {
-                        Ok(())
-                    } else {
-                        Err(AuthError::PermissionNotGranted)
-                    }
+                    (role.permissions.len() < before).then_some(()).ok_or(AuthError::PermissionNotGranted)
                 })?;
             }
         }

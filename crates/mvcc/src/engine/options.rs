@@ -243,7 +243,7 @@ fn logger() -> InfoLogger {
     InfoLogger::new_callback_logger(LogLevel::Warn, |level, message| match level {
         LogLevel::Warn => tracing::warn!(target: "kvorum::engine", detail = %message, "rocksdb warning"),
         LogLevel::Error | LogLevel::Fatal => {
-            tracing::error!(target: "kvorum::engine", detail = %message, "rocksdb error")
+            tracing::error!(target: "kvorum::engine", detail = %message, "rocksdb error");
         }
         LogLevel::Debug | LogLevel::Info | LogLevel::Header => {}
     })

@@ -65,13 +65,13 @@ async fn peer_server(settings: Settings) -> TestServer {
 async fn connect_with_shared_cert(
     own: &CertAndKey,
     host: &str,
-    caller: AllowedNames,
-    callee: AllowedNames,
+    client_names: AllowedNames,
+    server_names: AllowedNames,
 ) -> Result<String, String> {
     let pki = TestPki::new();
     let settings = settings_with(&pki, "kv1", own, own);
-    let server = peer_server(Settings { names: callee, ..settings.clone() }).await;
-    connect_as_peer(&Tls::load(Settings { names: caller, ..settings }).unwrap(), &server, host).await.1
+    let server = peer_server(Settings { names: server_names, ..settings.clone() }).await;
+    connect_as_peer(&Tls::load(Settings { names: client_names, ..settings }).unwrap(), &server, host).await.1
 }
 
 /// Returns the error that Kvorum's client reports for a server that presents `own`.

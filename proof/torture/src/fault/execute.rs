@@ -175,11 +175,11 @@ impl ActiveFault {
             }
             Action::RevokeCertificates => cluster.revoke_old_certificates()?,
             Action::StartProbe(probe, seed) => {
-                self.start_probe(cluster, shared, probe.clone(), SeededRng::new(*seed))
+                self.start_probe(cluster, shared, probe.clone(), SeededRng::new(*seed));
             }
             Action::AwaitProbes => return Ok(self.collect_probes().await),
             Action::DisruptLinks { links, effect } => {
-                self.rules.push(cluster.links.add_rule(self.ids(links), *effect))
+                self.rules.push(cluster.links.add_rule(self.ids(links), *effect));
             }
             Action::HealLinks => self.rules.drain(..).for_each(|rule| cluster.links.remove_rule(rule)),
             Action::ResetConnections(links) => cluster.links.reset(self.ids(links)),

@@ -50,7 +50,7 @@ impl Fault {
         Self::new("kill-leader", FaultKind::Kill, Any, processes::kill_leader),
         // A majority is killed at about the same time.
         Self::new("kill-majority", FaultKind::Kill, Any, |builder| {
-            processes::kill(builder, builder.majority())
+            processes::kill(builder, builder.majority());
         }),
         // All nodes are killed.
         Self::new("kill-all", FaultKind::Kill, Any, |builder| processes::kill(builder, builder.nodes)),
@@ -60,7 +60,7 @@ impl Fault {
         Self::new("power-loss-majority", FaultKind::PowerLoss, Any, processes::majority_loses_power),
         // All nodes lose power.
         Self::new("power-loss-all", FaultKind::PowerLoss, Any, |builder| {
-            processes::lose_power(builder, builder.nodes)
+            processes::lose_power(builder, builder.nodes);
         }),
         // A node is paused for longer than the election timeout.
         Self::new("pause", FaultKind::Pause, Any, processes::pause),

@@ -104,9 +104,9 @@ pub async fn run(plan: &Plan) -> Result<Verdict> {
             until_end(Arc::clone(&shared), rng.fork(), all, Some(2), Placement::Pinned(node.clone()));
         watchers.push(tokio::spawn(replay));
     }
-    let watches = try_join_all(watchers).await?.into_iter();
-    let watches = watches.map(|log| WatchLog { until: Some(revision), ..log }).collect();
-    let recorded = Recorded { operations, watches, ..Recorded::default() };
+    let logs = try_join_all(watchers).await?.into_iter();
+    let logs = logs.map(|log| WatchLog { until: Some(revision), ..log }).collect();
+    let recorded = Recorded { operations, watches: logs, ..Recorded::default() };
     let malformed = unexpected_responses(&recorded);
     let mut verdict = check(&recorded.into_history(states));
     verdict.problems.extend(malformed.into_iter().map(|text| {

@@ -75,7 +75,7 @@ async fn lagging_or_unverified_archive_fails_with_hint() {
         (
             |status| {
                 (status["last_error"], status["blocking_error"]) =
-                    (json!("x is a copy"), json!("x is a copy"))
+                    (json!("x is a copy"), json!("x is a copy"));
             },
             "error: x is a copy",
             "",

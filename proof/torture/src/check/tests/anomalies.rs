@@ -97,7 +97,7 @@ fn write_violations_are_detected() {
             rewrite(history, 3, "reg/a", |event| put_record(event).value = "v9".into());
         }),
         ("revision/lost-write", |history| {
-            rewrite(history, 10, "lock/l", |event| put_record(event).lease = 9)
+            rewrite(history, 10, "lock/l", |event| put_record(event).lease = 9);
         }),
         ("revision/lost-write", |history| {
             rewrite(history, 6, "base/s", |event| put_record(event).value = "v9".into());
@@ -231,7 +231,7 @@ fn bank_violations_are_detected() {
     assert_detected(&[
         ("bank/wrong-total", |history| history.bank_total = Some(101)),
         ("bank/wrong-total", |history| {
-            read_record(history, 18).as_mut().expect("found").value = "61".to_owned()
+            read_record(history, 18).as_mut().expect("found").value = "61".to_owned();
         }),
         ("bank/wrong-total", |history| *read_record(history, 18) = None),
         ("bank/wrong-total", |history| {
@@ -245,10 +245,10 @@ fn bank_violations_are_detected() {
             history.final_states[1].records.retain(|key, _| !key.starts_with("bank/"));
         }),
         ("bank/negative", |history| {
-            read_record(history, 18).as_mut().expect("found").value = "-60".to_owned()
+            read_record(history, 18).as_mut().expect("found").value = "-60".to_owned();
         }),
         ("bank/no-balance", |history| {
-            read_record(history, 18).as_mut().expect("found").value = "much".to_owned()
+            read_record(history, 18).as_mut().expect("found").value = "much".to_owned();
         }),
     ]);
 }
