@@ -3,7 +3,7 @@
 //! In the order in which a request meets them:
 //!
 //! 1. [`connections`] allocates the file descriptor budget (`fd_limit`) and confines unauthenticated clients
-//!    to the `preauth_pool`. `sockets` configures each connection and identifies its [`client`].
+//!    to the `preauth_pool`. `sockets` configures each connection and records its [`client_info`].
 //! 2. `cors` decides which web origins may send requests.
 //! 3. `request_metrics` counts the request, and `request_tracker` applies per-user limits and writes the
 //!    access log.

@@ -2,7 +2,7 @@
 //!
 //! An API server passes in a request's credentials and gets a [`Caller`], which authorizes each operation and
 //! delegates it to one of five components: [`consensus`](crate::consensus), [`members`](crate::members),
-//! [`leases`](crate::leases), [`backups`](crate::backups) and [`maintenance`](crate::upkeep). It returns a
+//! [`leases`](crate::leases), [`backups`](crate::backups) and [`maintenance`](crate::maintenance). It returns a
 //! result or an [`Error`](crate::error::Error), so the API servers need not know which node is the leader.
 //! The service is independent of any protocol.
 //!

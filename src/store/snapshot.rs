@@ -193,7 +193,7 @@ impl StateCopy {
     /// aborts it and is reported as corruption of this node, because such a backup must not be kept.
     ///
     /// # Errors
-    /// See [`kvorum_backup_format::check`].
+    /// See [`kvorum_backup_format::pack`].
     pub fn pack(&self, header: &Header, send: impl FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
         kvorum_backup_format::pack(self.files.path(), header, send).map_err(|error| {
             let fault = error.get_ref().and_then(|inner| inner.downcast_ref::<ManifestError>());

@@ -150,7 +150,7 @@ pub async fn run(config: &RunConfig<'_>) -> Result<RunResult> {
         violations.push(problem("recovery", format!("the cluster did not recover: {error:#}")));
     }
     let mut from_probes = std::mem::take(&mut nemesis.recorded);
-    violations.extend(from_probes.violations.drain(..).map(|text| problem("demands", text)));
+    violations.extend(from_probes.violations.drain(..).map(|text| problem("probes", text)));
     clients.merge(from_probes);
     clients.halt().await;
     let states = if has_recovered { read_final_states(cluster, violations).await } else { Vec::new() };

@@ -5,7 +5,7 @@
 //! lease. Memory use does not grow with keys or values; only leases, and keys that cannot be imported
 //! unchanged, take a few bytes each.
 //!
-//! - **History** is imported only on request ([`layers`]). Otherwise the target revision is the oldest
+//! - **History** is imported only on request (`history`). Otherwise the target revision is the oldest
 //!   readable one.
 //! - **Leases** restart with their full TTL, as in etcd's own restore, since no client could renew them
 //!   meanwhile. etcd keeps no lease history, so these are the leases at the end of the file. At an earlier

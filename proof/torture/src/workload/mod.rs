@@ -1,7 +1,7 @@
 //! Workload clients: they run against a cluster under any faults and record every response.
 //!
 //! Each request is sent once, to one node, with a short timeout; no client library retries it. Responses are
-//! classified conservatively. Only [`demands`] knows which faults are active or decides whether a response
+//! classified conservatively. Only [`probes`] knows which faults are active or decides whether a response
 //! was correct.
 
 mod cold_data;
