@@ -16,6 +16,7 @@ use futures_util::future::join_all;
 use super::Members;
 use super::leader_transfer::has_expired;
 use crate::NodeId;
+use crate::openraft_network::transport::PeerError;
 
 /// Interval between certificate checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -89,7 +90,7 @@ impl Members {
                 }
                 // The peer rejected this node's expired certificate. The TLS handshake had already verified
                 // the peer's.
-                Err(error) if error.is_own_cert_expired() => {
+                Err(PeerError::Unreachable { own_cert_expired: true, .. }) => {
                     valid.insert(id);
                 }
                 Ok(_) | Err(_) => {}

@@ -4,7 +4,6 @@
 //! replaces with its own connections.
 
 use hyper::{Request, Response};
-pub(super) use kvorum_tls::OWN_EXPIRED;
 use kvorum_tls::WrongPort;
 
 use super::transport::{PeerBody, Purpose};
@@ -26,6 +25,8 @@ pub struct SendError {
     pub is_wrong_port: bool,
     /// The connection was refused: nothing listens at the address.
     pub connection_refused: bool,
+    /// The peer rejected this node's certificate as expired.
+    pub own_cert_expired: bool,
     /// Description of the failure.
     pub reason: String,
 }
@@ -133,10 +134,11 @@ mod real {
                 Purpose::Forward => &self.forward,
             };
             let to_send_error = |error: hyper_util::client::legacy::Error| {
-                if let Some(reason) = certificate_rejection(&error) {
+                if let Some(rejection) = certificate_rejection(&error) {
                     return SendError {
                         not_delivered: true,
-                        reason: reason.to_owned(),
+                        own_cert_expired: rejection.is_expired,
+                        reason: rejection.reason.to_owned(),
                         ..SendError::default()
                     };
                 }
@@ -153,6 +155,7 @@ mod real {
                     lacks_secret,
                     is_wrong_port,
                     connection_refused,
+                    own_cert_expired: false,
                     reason: cause.to_string(),
                 }
             };

@@ -77,6 +77,8 @@ pub enum PeerError {
         addr: String,
         /// The cause.
         reason: String,
+        /// The peer is up, but rejected this node's certificate as expired.
+        own_cert_expired: bool,
     },
     /// The connection broke or the response was malformed. The peer may have received the request.
     #[error("the connection to node {target} at {addr} failed: {reason}")]
@@ -122,11 +124,6 @@ impl PeerError {
             Self::Timeout { after, .. } => format!("no response within {after:?}"),
             Self::Rejected { message, .. } => message.trim_end().to_owned(),
         }
-    }
-
-    /// Returns whether the peer is up, but rejects connections because this node's certificate has expired.
-    pub fn is_own_cert_expired(&self) -> bool {
-        matches!(self, Self::Unreachable { reason, .. } if reason == super::http_client::OWN_EXPIRED)
     }
 
     /// Returns a user-facing error if the address is not the node's peer port.
@@ -397,7 +394,7 @@ impl Transport {
         let request = request.body(body).map_err(|error| broken(error.to_string()))?;
         let response = inner.client.send(purpose, request).await.map_err(|error| {
             self.counters(target).failed();
-            let SendError { not_delivered, lacks_secret, is_wrong_port, connection_refused: _, reason } =
+            let SendError { not_delivered, lacks_secret, is_wrong_port, own_cert_expired, reason, .. } =
                 error;
             if !not_delivered {
                 return broken(reason);
@@ -410,7 +407,7 @@ impl Transport {
             } else if lacks_secret {
                 PeerError::Rejected { target, addr, status, code: None, message: reason }
             } else {
-                PeerError::Unreachable { target, addr, reason }
+                PeerError::Unreachable { target, addr, reason, own_cert_expired }
             }
         })?;
         inner.peer_status.record_reachable(target, addr, Ok(()));

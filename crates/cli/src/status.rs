@@ -164,7 +164,7 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         // The nodes already include the other options that this command needs.
         let cluster_option = ReusableOptions::default().with_cluster(connection, &client).text();
         let security_warnings = overview.nodes.iter_mut().flat_map(|node| &mut node.security_warnings);
-        for warning in security_warnings.filter(|warning| warning.command.starts_with("kvorum auth ")) {
+        for warning in security_warnings.filter(|warning| warning.code == "auth_disabled") {
             warning.command = format!("{} {cluster_option}", warning.command);
         }
         let node = args.repeated.with_option("endpoints", &connection.last_endpoint(&client)).text();

@@ -199,13 +199,23 @@ fn explain(error: &io::Error, tls: Option<&Tls>, host: &str) -> String {
     }
 }
 
+/// A peer's rejection of this node's certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CertificateRejection {
+    /// The cause and its remedy, for the operator.
+    pub reason: &'static str,
+    /// The certificate was rejected because it has expired.
+    pub is_expired: bool,
+}
+
 /// Returns why a peer rejected this node's certificate, if that caused `error`. With TLS 1.3 the rejection
 /// arrives only after the handshake. Such a peer has not read any request.
-pub fn certificate_rejection(error: &(dyn StdError + 'static)) -> Option<&'static str> {
+pub fn certificate_rejection(error: &(dyn StdError + 'static)) -> Option<CertificateRejection> {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(Error::AlertReceived(alert)) = error.downcast_ref::<io::Error>().and_then(tls_error) {
-            return explain_alert(*alert);
+            let is_expired = *alert == rustls::AlertDescription::CertificateExpired;
+            return explain_alert(*alert).map(|reason| CertificateRejection { reason, is_expired });
         }
         cause = error.source();
     }

@@ -199,10 +199,6 @@ pub(crate) fn tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// The reason that [`certificate_rejection`](crate::certificate_rejection) returns when this node's
-/// certificate has expired.
-pub const OWN_EXPIRED: &str = "this node's certificate has expired; renew it";
-
 /// Explains an alert with which a peer aborted a handshake.
 #[expect(
     clippy::wildcard_enum_match_arm,
@@ -215,7 +211,7 @@ pub(crate) fn explain_alert(alert: AlertDescription) -> Option<&'static str> {
             "it does not trust the CA that signed this node's certificate; add that CA to its trusted \
              CA file"
         }
-        AlertDescription::CertificateExpired => OWN_EXPIRED,
+        AlertDescription::CertificateExpired => "this node's certificate has expired; renew it",
         AlertDescription::CertificateRevoked => {
             "this node's certificate was revoked; give this node a new one"
         }

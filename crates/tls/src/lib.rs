@@ -31,9 +31,9 @@ mod tls;
 mod verify;
 
 pub use accept::{Accepted, Acceptor, Policy};
-pub use connect::{ConnectError, Connector, certificate_rejection};
+pub use connect::{CertificateRejection, ConnectError, Connector, certificate_rejection};
 pub use files::{CertificateKind, Error, Expiry, Files};
-pub use handshake_error::{HandshakeError, OWN_EXPIRED};
+pub use handshake_error::HandshakeError;
 pub use kvorum_client_tls::{AnyServer, CertLint, PortInfo, PortKind, WrongPort, provider};
 pub use rejections::HandshakeFailures;
 pub use secret::ClusterSecret;

@@ -463,9 +463,8 @@ async fn connect_as_peer(
             let mut received = String::new();
             match stream.read_to_string(&mut received).await {
                 Ok(_) => Ok(received),
-                Err(error) => {
-                    Err(certificate_rejection(&error).map_or_else(|| error.to_string(), str::to_owned))
-                }
+                Err(error) => Err(certificate_rejection(&error)
+                    .map_or_else(|| error.to_string(), |rejection| rejection.reason.to_owned())),
             }
         })
         .await
