@@ -78,6 +78,9 @@ pub enum StorageError {
         #[source]
         source: DecodeError,
     },
+    /// A committed log entry was written by a newer release.
+    #[error("cannot apply a log entry from a newer release: {0}; upgrade this node")]
+    NewerRelease(DecodeError),
     /// Stored data decodes, but is incomplete or inconsistent.
     #[error("{action} failed: {reason}")]
     Inconsistent {
@@ -126,7 +129,9 @@ impl StorageError {
             Self::Poisoned(first) => first.is_corruption(),
             // A higher version was written by a newer release.
             Self::Corrupt { source: DecodeError::Version { found, known, .. }, .. } => found <= known,
-            Self::Corrupt { source: DecodeError::UnknownTag { .. }, .. } | Self::File { .. } => false,
+            Self::Corrupt { source: DecodeError::UnknownTag { .. }, .. }
+            | Self::File { .. }
+            | Self::NewerRelease(_) => false,
             Self::Corrupt { .. }
             | Self::Inconsistent { .. }
             | Self::CorruptLog { .. }

@@ -69,7 +69,7 @@ pub type Decoded = (Proposal, Result<Command, Rejection>);
 /// newer replicas execute it, so this one stops rather than diverge.
 ///
 /// # Errors
-/// [`StorageError::Corrupt`] for a command from a newer release. The node must stop.
+/// [`StorageError::NewerRelease`] for a command from a newer release. The node must stop.
 pub fn decode(entry: &Proposal) -> Result<Vec<Decoded>, StorageError> {
     let undecodable = |error: DecodeError| Rejection::Undecodable(error.to_string());
     let commands = match entry.commands() {
@@ -86,10 +86,7 @@ pub fn decode(entry: &Proposal) -> Result<Vec<Decoded>, StorageError> {
             }
             Ok(command) => Ok(command),
             Err(source @ DecodeError::Version { found, known, .. }) if found > known => {
-                return Err(StorageError::Corrupt {
-                    what: "a log entry of a newer release; upgrade this node: it",
-                    source,
-                });
+                return Err(StorageError::NewerRelease(source));
             }
             Err(error) => Err(undecodable(error)),
         };

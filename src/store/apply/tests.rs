@@ -263,7 +263,7 @@ fn command_from_newer_release_stops_node() {
     newer[0] = FEATURE_LEVEL + 1;
     let store = machine.store();
     let error = apply_proposal(&mut store.begin(), &Proposal::from_bytes(newer.into())).unwrap_err();
-    assert!(error.to_string().contains("upgrade this node"), "{error}");
+    assert!(matches!(error, StorageError::NewerRelease(_)) && !error.is_corruption(), "{error}");
 }
 
 #[test]
