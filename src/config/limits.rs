@@ -157,7 +157,7 @@ impl FromStr for RateLimit {
             if !is_known {
                 let kinds = RequestClass::ALL.map(RequestClass::name).join(", ");
                 return Err(format!(
-                    "{part:?} is not part of a limit; write user=ci,class=writes,per_second=100, where class is one of {kinds}, or left out for all"
+                    "{part:?} is not part of a limit; write user=ci,class=writes,per_second=100, where class is one of {kinds}, or omitted for all"
                 ));
             }
         }

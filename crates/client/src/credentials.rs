@@ -3,7 +3,7 @@
 //! A client may have user credentials (a name and password, or a token) and the cluster secret. The secret is
 //! sent with management requests, and never with key requests. For status, user and role requests it replaces
 //! a missing user, but only if the cluster requires authentication: it is the operator's way back in. For a
-//! user or role change it replaces any user if the node demands the secret, as it does before authentication
+//! user or role change it replaces any user if the node requires the secret, as it does before authentication
 //! is enabled.
 
 use base64::Engine as _;

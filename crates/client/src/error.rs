@@ -160,7 +160,7 @@ impl Error {
 }
 
 const PERMISSION_DENIED: &str = "permission_denied";
-/// Error code with which a node demands the cluster secret.
+/// Error code with which a node requires the cluster secret.
 pub(crate) const INVALID_CLUSTER_SECRET: &str = "invalid_cluster_secret";
 /// Error code with which a node reports that the requested data is corrupt.
 pub(crate) const STORAGE_CORRUPT: &str = "storage_corrupt";

@@ -170,10 +170,10 @@ impl ImportSummary {
     /// Returns a warning for each way in which the imported state differs from etcd's.
     pub fn warnings(&self) -> Vec<String> {
         let all = [
-            (self.keys_skipped, "key", "left out: key or value exceeds the maximum size"),
+            (self.keys_skipped, "key", "skipped: key or value exceeds the maximum size"),
             (self.keys_without_lease, "key", "detached from an expired lease: such keys stay until deleted"),
-            (self.leases_skipped, "lease", "left out: invalid lease id"),
-            (self.permissions_skipped, "permission", "left out: invalid or redundant"),
+            (self.leases_skipped, "lease", "skipped: invalid lease id"),
+            (self.permissions_skipped, "permission", "skipped: invalid or redundant"),
             (
                 self.alarms_skipped,
                 "alarm",

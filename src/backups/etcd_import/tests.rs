@@ -330,7 +330,7 @@ fn oversized_key_is_skipped_and_counted_once() {
     let (_into, store, summary) = restored(&model.save(&dir, 0), None);
     assert_eq!((summary.keys, summary.keys_skipped), (1, 1));
     assert_eq!(state_of(&store, None).into_keys().collect::<Vec<_>>(), ["k"]);
-    assert!(summary.warnings()[0].starts_with("1 key left out"), "{:?}", summary.warnings());
+    assert!(summary.warnings()[0].starts_with("1 key skipped"), "{:?}", summary.warnings());
 }
 
 #[test]

@@ -118,7 +118,7 @@ impl Child {
 
 /// The child process; a no-op when run as an ordinary test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn child_of_the_crash_test() {
+async fn crash_test_child_process() {
     let Ok(dir) = std::env::var(DIR) else { return };
     let dir = Path::new(&dir);
     let data = DataDir::open(&dir.join("data"), NODE).unwrap();
@@ -168,7 +168,7 @@ struct ChildOutput {
 
 fn run_and_kill(dir: &Path, seed: u64, after: Duration) -> ChildOutput {
     let mut child = Process::new(std::env::current_exe().unwrap())
-        .args(["--exact", "store::tests::crash::child_of_the_crash_test", "--nocapture"])
+        .args(["--exact", "store::tests::crash::crash_test_child_process", "--nocapture"])
         .env(DIR, dir)
         .env(SEED, seed.to_string())
         .stdout(Stdio::piped())

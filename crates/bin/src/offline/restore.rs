@@ -136,7 +136,7 @@ struct Restored {
     revision: i64,
     keys: u64,
     /// Number of keys that differ from the source's latest state, if known.
-    keys_left_out: Option<u64>,
+    keys_omitted: Option<u64>,
     /// Number of changes verified, if verification was requested.
     verified: Option<u64>,
     /// The revision from which the new cluster continues.
@@ -152,7 +152,7 @@ impl Restored {
     fn build(args: &RestoreArgs, source: &Source, state: &Path) -> Result<Self, Failure> {
         let store_dir = initial_store_dir(state);
         let staged = source.stage(&store_dir, args.dry_run)?;
-        let RestoredState { store, origin, verified, mut keys_left_out, is_rewound } = staged;
+        let RestoredState { store, origin, verified, mut keys_omitted, is_rewound } = staged;
         let (revision, keys) = (store.revision(), count_keys(&store, &ScanBudget::unlimited())?);
         let bumped = if args.source.keep_revisions {
             revision
@@ -165,13 +165,13 @@ impl Restored {
         store.close()?;
         complete_state(state)?;
         let mut warnings = origin.warnings();
-        if let (Source::Archive(archived), None, true) = (source, keys_left_out, args.dry_run) {
+        if let (Source::Archive(archived), None, true) = (source, keys_omitted, args.dry_run) {
             match archived.keys_changed_between(revision, origin.newest(), &store_dir) {
-                Ok(keys) => keys_left_out = keys,
+                Ok(keys) => keys_omitted = keys,
                 Err(error) => warnings.push(format!("cannot restore the latest state: {error}")),
             }
         }
-        Ok(Self { origin, revision, keys, keys_left_out, verified, bumped, auth_enabled, alarms, warnings })
+        Ok(Self { origin, revision, keys, keys_omitted, verified, bumped, auth_enabled, alarms, warnings })
     }
 
     fn report(&self, args: &RestoreArgs, source: &Source) -> Report {
@@ -219,14 +219,14 @@ impl Restored {
         if later == 0 {
             let lost =
                 if self.origin.is_truncated() { "the unreadable end of the archive" } else { "nothing" };
-            return format!("left out: {lost}");
+            return format!("omitted: {lost}");
         }
-        let mut loss = format!("left out: {}", pluralize(later.unsigned_abs(), "later revision"));
+        let mut loss = format!("omitted: {}", pluralize(later.unsigned_abs(), "later revision"));
         if let Some(Replayed { time_ms: Some(from), newest, .. }) = self.origin.replayed() {
             let [from, to] = [*from, newest.time_ms].map(format_time);
             loss = format!("{loss}, from {from} to {to}");
         }
-        match self.keys_left_out {
+        match self.keys_omitted {
             Some(1) => format!("{loss}, in which 1 key differs"),
             Some(keys) => format!("{loss}, in which {keys} keys differ"),
             None => loss,
@@ -257,7 +257,7 @@ impl Restored {
     }
 
     fn json(&self, args: &RestoreArgs) -> Value {
-        let Self { origin, revision, keys, keys_left_out, verified, bumped, auth_enabled, alarms, warnings } =
+        let Self { origin, revision, keys, keys_omitted, verified, bumped, auth_enabled, alarms, warnings } =
             self;
         let (source, header) = match origin {
             Origin::Backup(header) => ("backup", Some(header)),
@@ -277,7 +277,7 @@ impl Restored {
             "time_ms": origin.time_ms(*revision),
             "keys": keys,
             "revisions_omitted": origin.newest() - revision,
-            "keys_omitted": keys_left_out,
+            "keys_omitted": keys_omitted,
             "bumped_revision": bumped,
             "verified_changes": verified,
             "verified_segments": replayed.map(|replayed| replayed.verified_segments),

@@ -26,7 +26,7 @@ fn options() -> LogOptions {
 
 /// The child process; a no-op when run as an ordinary test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn child_of_the_crash_test() {
+async fn crash_test_child_process() {
     let Ok(dir) = std::env::var(DIR) else { return };
     let mut rng = SplitMix64(seed_from_env(SEED));
     let store = RocksLogStore::open(Path::new(&dir), options(), panicking()).unwrap();
@@ -61,7 +61,7 @@ struct ChildProgress {
 
 fn run_and_kill(dir: &Path, seed: u64, after: Duration) -> ChildProgress {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "store::log::tests::crash::child_of_the_crash_test", "--nocapture"])
+        .args(["--exact", "store::log::tests::crash::crash_test_child_process", "--nocapture"])
         .env(DIR, dir)
         .env(SEED, seed.to_string())
         .stdout(Stdio::piped())
@@ -148,7 +148,7 @@ async fn sigkill_loses_no_acknowledged_step() {
 
 /// The child process of the next test; a no-op when run as an ordinary test.
 #[tokio::test]
-async fn child_of_the_failure_test() {
+async fn failure_test_child_process() {
     let Ok(dir) = std::env::var(DIR) else { return };
     let (probe, syncs) = stepper();
     let reason = "the disk is gone".to_owned();
@@ -162,7 +162,7 @@ async fn child_of_the_failure_test() {
 fn failed_fsync_exits_with_code_1() {
     let dir = tempfile::tempdir().unwrap();
     let status = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "store::log::tests::crash::child_of_the_failure_test"])
+        .args(["--exact", "store::log::tests::crash::failure_test_child_process"])
         .env(DIR, dir.path())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
