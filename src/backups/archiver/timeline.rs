@@ -215,7 +215,7 @@ fn new_timeline(main: &Archive) -> Archive {
     let timeline = main.new_timeline();
     tracing::warn!(
         cluster = main.cluster_id(),
-        timetimeline = timeline.cluster_id(),
+        timeline = timeline.cluster_id(),
         "archive contains log entries that this cluster never had (a copy of a data directory was started elsewhere, or an older one put back); starting a new timeline"
     );
     timeline
