@@ -45,7 +45,7 @@ pub struct Plan {
     #[arg(long, value_delimiter = ',', required = true)]
     endpoints: Vec<String>,
     /// How long to write, in seconds.
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 10, value_parser = kvorum_units::seconds::<u64>)]
     seconds: u64,
     /// The number of concurrent writers.
     #[arg(long, default_value_t = 4)]
