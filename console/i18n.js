@@ -146,7 +146,7 @@ addTexts('error.', {
   older: ['The node runs an older version that does not support this. Finish the upgrade.', '节点版本较旧，不支持此功能。请完成升级。'],
   read_only: ['Writes are disabled', '写入已关闭'],
   lost: ['No response received. The change may have been applied; check before retrying.', '未收到响应，变更可能已生效，请确认后再重试'],
-  unauthenticated: ['Log in first', '请先登录'],
+  unauthenticated: ['Authentication required', '需要身份认证'],
   wrong_password: ['Invalid username or password', '用户名或密码错误'],
   unconfirmed: ['Invalid username or password (checked against local data, because there is no quorum)', '用户名或密码错误（未达到法定人数，仅依据本地数据校验）'],
   permission_denied: ['You do not have permission to do this', '该用户没有此权限'],

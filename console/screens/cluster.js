@@ -71,7 +71,7 @@ addTexts('issue.', {
   lag: ['Node {id} is {lag} entries behind. If this persists, check its disk and network.', '节点 {id} 落后 {lag} 个条目。若持续，请检查磁盘和网络。'],
   NOSPACE: ['Node {id} is out of space. Delete keys, then compact to the revision that the delete prints.', '节点 {id} 空间不足。请删除键，再压缩到该命令输出的修订号。'],
   CORRUPT: ['The CORRUPT alarm on node {id} blocks all reads and writes. Disarm it once the data is repaired.', '节点 {id} 的 CORRUPT 告警已阻止所有读写。数据修复后请解除告警。'],
-  disk: ['Node {id} has {free} of disk space left. Below {reserve}, no data can be added.', '节点 {id} 磁盘剩余 {free}，低于 {reserve} 时无法新增数据。'],
+  disk: ['Node {id} has {free} of disk space left. Below {reserve}, writes that add data are rejected.', '节点 {id} 磁盘剩余 {free}，低于 {reserve} 时无法新增数据。'],
   insecure: ['Security warning on {n|node|nodes} {ids}: {reason}', '节点 {ids} 存在安全警告：{reason}'],
   certificate: ['The certificate of node {id} expires in {days} {days|day|days}. Replace it; no restart is needed.', '节点 {id} 的证书将在 {days} 天后过期。请替换，无需重启。'],
 });

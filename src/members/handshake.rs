@@ -229,7 +229,7 @@ impl Members {
             Ok(response) => Ok(response),
             Err(PeerError::Rejected { message, .. }) => Err(Error::Conflict {
                 code: "wrong_node",
-                message: format!("the node at {addr} can't be a member of this cluster: {message}"),
+                message: format!("the node at {addr} cannot be a member of this cluster: {message}"),
             }),
             Err(error) => Err(Error::unavailable(format!(
                 "no node responds at {addr} ({}); start the node first",

@@ -75,7 +75,7 @@ impl Members {
             return Err(Error::Conflict {
                 code: "no_quorum",
                 message: format!(
-                    "the voters {:?} may not vote yet, and adding a voter could raise the quorum; wait until they are refilled",
+                    "the voters {:?} cannot vote yet, and adding a voter could raise the quorum; wait until they are refilled",
                     Vec::from_iter(cannot_vote)
                 ),
             });

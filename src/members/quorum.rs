@@ -54,7 +54,7 @@ impl Unavailable {
                 format!(" and nodes {unreachable:?} are unreachable")
             };
             format!(
-                "of the voters {voters:?}, nodes {cannot_vote:?} may not vote yet{others}, so the rest is not a quorum; wait until `kvorum status` shows them ready. --force does not skip this check"
+                "of the voters {voters:?}, nodes {cannot_vote:?} cannot vote yet{others}, so the rest is not a quorum; wait until `kvorum status` shows them ready. --force does not skip this check"
             )
         };
         Err(Error::Conflict { code: "no_quorum", message })

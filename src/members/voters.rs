@@ -136,7 +136,7 @@ impl Members {
         voters.extend(successor);
         voters.remove(&id);
         if voters.is_empty() {
-            return Err(Error::Invalid(format!("node {id} is the last voter and can't be removed")));
+            return Err(Error::Invalid(format!("node {id} is the last voter and cannot be removed")));
         }
         self.prepare_voter_change(&voters, force).await?;
         // Change only these two nodes, as in `promote_local`.

@@ -415,7 +415,7 @@ async fn recover_command_loses_nothing_with_two_corrupt_logs() {
     assert_eq!(cluster.node(1).terminate().await.0, Some(0));
     let single_dir_arg = format!("--data-dir={}", cluster.nodes[&1].data_dir().display());
     let output = Cli::new(&cluster).ok(&["recover", &single_dir_arg]).await;
-    assert!(output.contains("do not leave it out"), "{output}");
+    assert!(output.contains("do not omit it"), "{output}");
     cluster.node(1).start().await;
     let mut args = vec!["recover".to_owned(), "--yes".to_owned(), "--json".to_owned()];
     for node in cluster.nodes.values_mut() {

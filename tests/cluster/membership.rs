@@ -320,7 +320,7 @@ async fn change_that_needs_vote_of_catching_up_node_is_rejected_even_with_force(
     ] {
         let rejected = cluster.http.call(method, cluster.addr(2), path, &[], body).await;
         let (message, _) = rejected.error(409, "no_quorum");
-        assert!(message.contains("may not vote yet"), "{path} {body}: {message}");
+        assert!(message.contains("cannot vote yet"), "{path} {body}: {message}");
     }
     let etcd_removal =
         cluster.http.post(cluster.addr(1), "/v3/cluster/member/remove", &json!({ "ID": "2" })).await;

@@ -21,7 +21,7 @@ async fn report(cluster: &TestCluster, directories: &[&PathBuf]) -> String {
 }
 
 fn claims_no_loss(report: &str) -> bool {
-    report.contains("No acknowledged write is lost") || report.contains("nothing is lost")
+    report.contains("No acknowledged write is lost") || report.contains("to avoid data loss")
 }
 
 /// Kills node `id` and returns its data directory.
@@ -125,5 +125,5 @@ async fn recover_detects_directories_from_different_times_and_histories() {
     }
     let [two, three] = [2, 3].map(|id| stop(&mut cluster, id));
     let diverged = report(&cluster, &[&one, &two, &three]).await;
-    assert!(diverged.contains("Node 1 has committed entries that this log contradicts"), "{diverged}");
+    assert!(diverged.contains("Node 1 has committed entries that conflict with this log"), "{diverged}");
 }

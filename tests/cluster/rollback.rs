@@ -124,7 +124,7 @@ async fn rolled_back_follower_neither_votes_nor_confirms_reads_until_caught_up()
         "last_log_id": null, "leadership_transfer": false });
     cluster.http.post(cluster.addr(3), "/vote", &vote).await.error(409, "may_not_vote");
     let status = String::from_utf8(Cli::new(&cluster).output(&["status"], b"").await.stdout).unwrap();
-    assert!(status.contains(&format!("node 3 at {} may not vote yet", cluster.addr(3))), "{status}");
+    assert!(status.contains(&format!("node 3 at {} cannot vote yet", cluster.addr(3))), "{status}");
 
     cluster.node(1).options_mut().snapshot_rate_bytes_per_second = None;
     cluster.node(1).start().await;

@@ -62,7 +62,7 @@ async fn undo_restores_prefix_without_overwriting_concurrent_writes() {
     assert!(matches!(output.status.code(), Some(0 | 4)), "{output:?}");
     let printed: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(printed["to"]["revision"], good);
-    assert!(printed["parts"].as_array().unwrap().len() > 1, "{}", printed["parts"]);
+    assert!(printed["batches"].as_array().unwrap().len() > 1, "{}", printed["batches"]);
     let path = format!("/v1/history/{BUSY_KEY}?limit=10000");
     let history = cluster.http.get(cluster.addr(3), &path).await.ok().json();
     let revision = |version: &Value| version["revision"].as_i64().unwrap();

@@ -29,14 +29,14 @@ macro_rules! help {
             "Examples:\n",
             $examples,
             "\n\nExit codes:\n",
-            "  0  done\n",
-            "  1  failed\n",
-            "  2  invalid usage\n",
+            "  0  success\n",
+            "  1  failure\n",
+            "  2  invalid command line\n",
             "  3  not found\n",
             "  4  condition not met\n",
             "  5  unavailable or timed out; the message says if a write's outcome is unknown\n",
             $more_codes,
-            "  141  the output pipe was closed\n",
+            "  141  output pipe closed\n",
         )
     };
 }

@@ -270,13 +270,14 @@ pub(crate) fn exit_code_for(error: &Error) -> Exit {
 
 fn hint_for(error: &Error) -> Option<&'static str> {
     Some(match error {
+        Error::ConditionFailed { mod_revision: 0, .. } => "the key does not exist",
         Error::ConditionFailed { .. } => "read the key again, and retry based on its current revision",
         // These messages already say what to do.
         Error::InvalidInput(_) | Error::Unavailable { cause: UnavailableCause::NeedsOperator, .. } => {
             return None;
         }
         Error::Unavailable { cause: UnavailableCause::Overloaded, .. } => {
-            "the cluster is busy: try again later, or send fewer requests at a time"
+            "the cluster is overloaded: retry later, or send fewer concurrent requests"
         }
         Error::Unavailable { .. } => {
             "see `kvorum status`; a quorum of members must be running, and --endpoints must include one of them"
@@ -308,7 +309,9 @@ fn hint_for_code(code: &str) -> Option<&'static str> {
         }
         "unknown_route" => "the node may run an older release, or a proxy may have changed the path",
         "user_exists" => "`kvorum user passwd` changes its password",
-        "no_root_user" | "no_root_role" => "`kvorum auth enable` sets that up",
+        "no_root_user" | "no_root_role" => {
+            "`kvorum auth enable` creates the root user and grants it the root role"
+        }
         "invalid_cluster_secret" => {
             "pass the cluster secret with --cluster-secret-file or KVORUM_CLUSTER_SECRET, or pass the operator-token of the single node in --endpoints with --token-file"
         }
@@ -335,7 +338,7 @@ fn auth_hint(code: &str) -> &'static str {
              own node, which --endpoints must name"
         }
         "no_password" => "specify another user with --user",
-        _ => "log in first with `kvorum login --user NAME`, or pass --user NAME or KVORUM_USER",
+        _ => "log in with `kvorum login --user NAME`, or pass --user NAME or KVORUM_USER",
     }
 }
 

@@ -28,9 +28,9 @@ pub(crate) const HELP: &str = help!(
 
 Each line sets one key, as written by `kvorum export`: {\"key\":\"k\",\"value\":\"v\"}, with
 \"key_base64\" or \"value_base64\" for arbitrary bytes; other fields are ignored. Other keys
-are unchanged. An import is not atomic: clients see the part that is done, and that part
-remains if the import fails. It reports where it stopped; resume from there, or start
-over, which only sets the same keys again.
+are unchanged. An import is not atomic: clients see the keys imported so far, and these
+remain if the import fails. It reports where it stopped; resume from there, or start
+over, which is safe because an import is idempotent.
 
 From an etcd snapshot (`etcdctl snapshot save`, or the file db of a data directory), the
 keys at its last revision are imported, with its users, roles and raised alarms. If etcd had
@@ -164,11 +164,9 @@ fn with_resume_hint(failure: Failure, imported: &ImportProgress, unit: &str) -> 
     let (keys, are) = (pluralize(imported.keys, "key"), if imported.keys == 1 { "is" } else { "are" });
     let context = format!("the import stopped at {unit} {next}: {keys} before it {are} imported{rest}");
     let hint = if unit == "line" {
-        format!(
-            "resume with --from-line {next}, or import everything again, which only sets the same keys again"
-        )
+        format!("resume with --from-line {next}, or rerun the whole import, which is idempotent")
     } else {
-        "import everything again, which only sets the same keys again".to_owned()
+        "rerun the whole import, which is idempotent".to_owned()
     };
     failure
         .with_context(&context)

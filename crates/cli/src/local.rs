@@ -136,7 +136,7 @@ async fn supervise(
             exit = processes.next_exit() => exit,
         };
         let rest = match processes.alive() {
-            0 => "no node is left".to_owned(),
+            0 => "no node is running".to_owned(),
             1 => "1 node is still running".to_owned(),
             count => format!("{} are still running", nodes(count)),
         };

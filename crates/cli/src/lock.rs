@@ -212,7 +212,7 @@ impl WaitLimit<'_> {
 }
 
 fn interrupted() -> Failure {
-    Failure::failed("interrupted", "interrupted while waiting to acquire it")
+    Failure::failed("interrupted", "interrupted while waiting for the lock or election")
 }
 
 /// Opens a session and runs `acquire` in it. If the session is lost or its queue entry is deleted before that
@@ -303,7 +303,7 @@ async fn release(session: Session, stop: &mut StopSignals, io: &mut Io<'_>) {
     };
     if let Err(error) = outcome {
         let reason = error.map_or_else(String::new, |error| format!(": {error}"));
-        io.notice(&format!("failed to release it; it expires within {ttl} s{reason}"));
+        io.notice(&format!("failed to revoke the lease; it expires within {ttl} s{reason}"));
     }
 }
 

@@ -23,8 +23,8 @@ precedence, and a saved login is only ever sent to its saved endpoints.
 
 The endpoints, the paths of certificates and of --cluster-secret-file, and a token are
 saved in ~/.config/kvorum/clusters.json, which only you can read. The password is not
-saved. A node drops a token when it restarts, or when the token has been idle for
-auth_token_ttl. Once all nodes have dropped it, the next command prompts for the password."
+saved. A token expires on a node when that node restarts, or when it has been idle for
+auth_token_ttl. Once it has expired on all nodes, the next command prompts for the password."
 );
 pub(crate) const LOGOUT_HELP: &str = help!(
     "  kvorum logout
@@ -99,7 +99,7 @@ pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failur
         |user| format!("logged in to {name} as {user}"),
     );
     let overriding_variable = overriding_variable(&io.environment, &name, &context);
-    let suffix = if overriding_variable.is_some() { "" } else { "; commands use it from now on" };
+    let suffix = if overriding_variable.is_some() { "" } else { "; it is now the current cluster" };
     let text = format!("{done}{suffix}\nconsole: {}", console_url(&context));
     Contexts::update(&io.environment, |contexts| {
         contexts.clusters.insert(name.clone(), context);
@@ -169,7 +169,7 @@ async fn get_token(
     let (user, password) = match (connection.login.credentials()?, context.user.take()) {
         (Credentials::User { name, password }, _) => (name, password),
         (Credentials::Anonymous, Some(user)) => {
-            let password = connection.login.password(&format!("Password of {user}: "), io)?;
+            let password = connection.login.password(&format!("Password for {user}: "), io)?;
             let password = password.ok_or_else(|| no_password(&user))?;
             (user, password)
         }
@@ -219,7 +219,11 @@ pub(crate) fn logout(args: LogOutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             (context.token, context.cluster_secret_file) = (None, None);
         }
     })?;
-    let text = if args.forget { format!("forgot {name}") } else { format!("logged out of {name}") };
+    let text = if args.forget {
+        format!("removed the saved cluster {name}")
+    } else {
+        format!("logged out of {name}")
+    };
     io.done(&text, &json!({ "name": name, "forgotten": args.forget }))
 }
 

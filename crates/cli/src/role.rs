@@ -195,15 +195,14 @@ async fn execute(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
         RoleAction::Grant { role, permission, keys, client } => {
             let permission = Permission { permission_type: permission.into(), keys: keys.range() };
             client.client()?.role_grant(&role, permission.permission_type, &permission.keys).await?;
-            io.done(
-                &format!("{role} may {}", describe_permission(&permission)),
-                &permission_json(&permission).with("role", &role),
-            )
+            let (access, keys) = (permission.permission_type.name(), describe_keys(&permission.keys));
+            let text = format!("granted {access} permission to role {role}: {keys}");
+            io.done(&text, &permission_json(&permission).with("role", &role))
         }
         RoleAction::Revoke { role, keys, client } => {
             let keys = keys.range();
             client.client()?.role_revoke(&role, &keys).await?;
-            let text = format!("revoked the permission of {role} on {}", describe_keys(&keys));
+            let text = format!("revoked permission from role {role}: {}", describe_keys(&keys));
             io.done(&text, &json!({ "role": role, "revoked": keys_json(&keys) }))
         }
     }

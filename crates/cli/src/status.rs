@@ -286,7 +286,7 @@ fn from_members(members: Members) -> Overview {
 
 fn from_member(member: Member) -> Node {
     let reported = member.status.map(from_status).unwrap_or_default();
-    let error = member.error.or_else(|| (!member.reachable).then(|| "it does not respond".to_owned()));
+    let error = member.error.or_else(|| (!member.reachable).then(|| "no response".to_owned()));
     Node {
         id: Some(member.id),
         role: if reported.role.is_empty() { member.role.name().to_owned() } else { reported.role },

@@ -28,7 +28,7 @@ pub(crate) const HELP: &str = help!(
   kvorum txn transfer.json
   echo '{\"then\":[{\"delete\":{\"prefix\":\"tmp/\"}}]}' | kvorum txn -
 
---if, --then and --else may be repeated; every --if must hold. Their syntax is
+--if, --then and --else may be repeated; all conditions must be true. Their syntax is
   --if KEY exists|absent
   --if KEY value|version|create_revision|mod_revision|lease RELATION OPERAND
   --then|--else put KEY VALUE | del KEY | get KEY
@@ -36,7 +36,7 @@ RELATION is =, !=, > or <, or eq, ne, gt, lt to avoid shell quoting. Ranges,
 leases, previous values and other features need a JSON document:
   {\"compare\":[…],\"then\":[…],\"else\":[…]}, as documented for POST /v1/txn.
 
-If any --if does not hold, --else is executed and the exit code is 4.
+If any condition is false, --else is executed and the exit code is 4.
 A document that can delete every key asks for confirmation, or needs --yes without a terminal."
 );
 

@@ -40,7 +40,7 @@ pub struct WatchArgs {
     /// End of the range (exclusive)
     #[arg(long, value_name = "KEY")]
     end: Option<OsString>,
-    /// The first revision to report, at most the next one; only new changes if omitted
+    /// Revision to start watching from, at most the current revision plus one [default: only new changes]
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     from_revision: Option<i64>,
     /// Also print previous values

@@ -147,7 +147,7 @@ impl TlsFault {
             AlertDescription::BadCertificate => "it is missing or malformed",
             AlertDescription::UnsupportedCertificate => "it is not valid for client authentication",
             AlertDescription::AccessDenied => "its name is not on the server's allowlist",
-            AlertDescription::DecryptError | AlertDescription::CertificateUnknown => "it can't be verified",
+            AlertDescription::DecryptError | AlertDescription::CertificateUnknown => "it cannot be verified",
             // Also sent by TLS 1.2 servers that require a client certificate.
             AlertDescription::HandshakeFailure => {
                 let message = "it aborted the handshake; it may require a client certificate";

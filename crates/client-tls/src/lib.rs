@@ -65,7 +65,7 @@ pub enum Error {
         path: PathBuf,
     },
     /// The certificate and the key do not match, or are of an unsupported type.
-    #[error("{} and {} can't be used together: {error}", .certificate.display(), .key.display())]
+    #[error("{} and {} cannot be used together: {error}", .certificate.display(), .key.display())]
     KeyMismatch {
         /// The certificate file.
         certificate: PathBuf,

@@ -114,7 +114,7 @@ async fn invalid_files_are_named_in_error() {
             .ends_with("a.crt holds no private key in PEM")
     );
     let mixed = error(trusting().certificate(&certificate, &other_key));
-    assert!(mixed.contains("a.crt and ") && mixed.contains("b.key can't be used together"), "{mixed}");
+    assert!(mixed.contains("a.crt and ") && mixed.contains("b.key cannot be used together"), "{mixed}");
 }
 
 #[cfg(feature = "options")]

@@ -128,7 +128,7 @@ impl Client {
     /// Sets `key` to `value` with a precondition, a lease or an idempotency key.
     ///
     /// # Errors
-    /// Same as [`Self::put`]; also `ConditionFailed` if the precondition does not hold.
+    /// Same as [`Self::put`]; also `ConditionFailed` if the precondition fails.
     pub async fn put_with(
         &self,
         key: impl AsRef<[u8]>,

@@ -324,9 +324,7 @@ impl RetryState {
         let Some(ambiguity) = self.ambiguity.as_mut().filter(|_| !is_conclusive) else { return error };
         if error.code() == STALE_STAMP {
             // No key is reported: a retry with it could be rejected in the same way, or execute twice.
-            return Error::outcome_unknown(format!(
-                "{ambiguity} (the cluster no longer remembers whether it was executed)"
-            ));
+            return Error::outcome_unknown(format!("{ambiguity} (its idempotency key may have expired)"));
         }
         *ambiguity = format!("{ambiguity} (its retry was rejected: {error})");
         self.error(request)

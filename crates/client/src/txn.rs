@@ -1,6 +1,6 @@
 //! Transactions: a list of compares and two branches of operations, executed atomically.
 //!
-//! The client only builds a [`Txn`]; the cluster validates it. A compare that does not hold is not an error.
+//! The client only builds a [`Txn`]; the cluster validates it. A compare that is false is not an error.
 
 use bytes::Bytes;
 use reqwest::Method;

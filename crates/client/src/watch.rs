@@ -35,8 +35,8 @@ const MAX_MESSAGE_BYTES: usize = 256 << 20;
 pub struct WatchOptions {
     /// The keys to watch.
     pub range: Range,
-    /// The first revision to report, at most the next one. If `None`, the watch starts after the current
-    /// revision.
+    /// The revision to start from, at most the current revision plus one. If `None`, the watch starts after
+    /// the current revision.
     pub from_revision: Option<i64>,
     /// Includes the previous item in each event.
     pub previous: bool,

@@ -200,7 +200,7 @@ pub enum Error {
     #[error(transparent)]
     Access(#[from] AuthError),
     /// The write's condition did not hold.
-    #[error("the condition does not hold: the key's modification revision is {mod_revision}")]
+    #[error("precondition failed: the key's modification revision is {mod_revision}")]
     ConditionFailed {
         /// The key's modification revision; zero if absent.
         mod_revision: i64,
@@ -325,7 +325,7 @@ pub enum Error {
         message: String,
     },
     /// The requested revision has been compacted.
-    #[error("revision {requested} has been compacted; the oldest that can be read is {oldest}")]
+    #[error("revision {requested} has been compacted; the oldest available revision is {oldest}")]
     Compacted {
         /// The requested revision.
         requested: i64,
@@ -333,7 +333,7 @@ pub enum Error {
         oldest: i64,
     },
     /// The requested revision does not exist yet.
-    #[error("revision {requested} is in the future; the current one is {current}")]
+    #[error("revision {requested} is in the future; the current revision is {current}")]
     FutureRevision {
         /// The requested revision.
         requested: i64,

@@ -21,7 +21,7 @@ pub(crate) struct Keys {
 }
 
 fn invalid_key(name: &str, reason: &str) -> OptionsError {
-    OptionsError::Invalid(format!("the key in {name} can't be used: {reason}"))
+    OptionsError::Invalid(format!("the key in {name} cannot be used: {reason}"))
 }
 
 impl Keys {

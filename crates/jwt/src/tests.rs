@@ -175,7 +175,7 @@ fn invalid_options_use_etcd_error_messages() {
     let public = dir.file("other-kind", &pair(&PKCS_ECDSA_P256_SHA256).public_key_pem());
     for method in ["RS256", "ES384", "EdDSA"] {
         let error_message = error_message(&format!("jwt,pub-key={},sign-method={method}", public.display()));
-        assert!(error_message.contains("the key in pub-key can't be used"), "{method}: {error_message}");
+        assert!(error_message.contains("the key in pub-key cannot be used"), "{method}: {error_message}");
     }
     let another = dir.file("public", &pair(&PKCS_ECDSA_P256_SHA256).public_key_pem());
     let key = dir.options("ES256", &pair(&PKCS_ECDSA_P256_SHA256).serialize_pem());

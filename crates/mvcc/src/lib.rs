@@ -216,7 +216,7 @@ pub enum LeaseChange {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ReadError {
     /// The requested revision was compacted, or never existed.
-    #[error("revision {requested} has been compacted; the oldest that can be read is {oldest}")]
+    #[error("revision {requested} has been compacted; the oldest available revision is {oldest}")]
     Compacted {
         /// The requested revision.
         requested: i64,
@@ -224,7 +224,7 @@ pub enum ReadError {
         oldest: i64,
     },
     /// The requested revision has not been written yet.
-    #[error("revision {requested} is in the future; the current one is {current}")]
+    #[error("revision {requested} is in the future; the current revision is {current}")]
     FutureRevision {
         /// The requested revision.
         requested: i64,

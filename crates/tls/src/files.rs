@@ -18,7 +18,7 @@ use x509_parser::revocation_list::CertificateRevocationList;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file cannot be read or written.
-    #[error("{} can't be {action}: {error}", path.display())]
+    #[error("{} cannot be {action}: {error}", path.display())]
     File {
         /// The file.
         path: PathBuf,
@@ -36,7 +36,7 @@ pub enum Error {
         expected: &'static str,
     },
     /// A file's content is invalid.
-    #[error("{} can't be used: {reason}", path.display())]
+    #[error("{} cannot be used: {reason}", path.display())]
     Unusable {
         /// The file.
         path: PathBuf,

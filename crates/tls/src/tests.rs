@@ -596,7 +596,7 @@ fn load_error_names_invalid_file() {
         Tls::load(settings).unwrap_err().to_string()
     };
     let missing = load_error(&|files| files.certificate = pki.path("none.pem"));
-    assert!(missing.contains("none.pem can't be read: No such file"), "{missing}");
+    assert!(missing.contains("none.pem cannot be read: No such file"), "{missing}");
     let own = pki.issue("kv2", Role::Member, &[]);
     pki.write("other-key.pem", &own.key);
     let other = load_error(&|files| files.key = pki.path("other-key.pem"));

@@ -64,7 +64,7 @@ pub(in crate::network) fn write_condition(headers: &HeaderMap) -> Result<Option<
     let invalid = |message: &str| Err(Error::Invalid(message.to_owned()));
     match (if_match, if_none_match) {
         (None, None) => Ok(None),
-        (Some(_), Some(_)) => invalid("If-Match and If-None-Match can't be combined on a write"),
+        (Some(_), Some(_)) => invalid("If-Match and If-None-Match cannot be combined on a write"),
         (Some(Tags::Any), None) => Ok(Some(Condition::Exists)),
         (None, Some(Tags::Any)) => Ok(Some(Condition::Absent)),
         (None, Some(Tags::List(_))) => invalid("If-None-Match on a write takes only *"),

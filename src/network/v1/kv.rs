@@ -423,7 +423,7 @@ impl ListParams {
         let count_only = query.flag("count_only")?;
         if count_only && (keys_only || query.has("limit") || query.has("cursor")) {
             return Err(HttpError::invalid(
-                "count_only counts the whole range; it can't be combined with keys_only, limit or cursor",
+                "count_only counts the whole range; it cannot be combined with keys_only, limit or cursor",
             ));
         }
         let requested = Self::range(ctx, query)?;
@@ -462,7 +462,7 @@ impl ListParams {
                 }
                 Ok(Some((start, end)))
             }
-            (Some(_), _, _) => Err(HttpError::invalid("prefix can't be combined with start or end")),
+            (Some(_), _, _) => Err(HttpError::invalid("prefix cannot be combined with start or end")),
         }
     }
 }

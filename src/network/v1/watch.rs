@@ -340,7 +340,7 @@ fn keys(query: &Query) -> Result<KeyRange, HttpError> {
         (None, None, Some(start), Some(end)) if start < end => Ok(KeyRange::Between { start, end }),
         (None, None, Some(_), Some(_)) => Err(HttpError::invalid("end must be greater than start")),
         (None, None, None, Some(_)) => Err(HttpError::invalid("end needs start")),
-        _ => Err(HttpError::invalid("key, prefix and start can't be combined")),
+        _ => Err(HttpError::invalid("key, prefix and start cannot be combined")),
     }
 }
 

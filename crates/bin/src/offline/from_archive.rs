@@ -52,7 +52,8 @@ impl Replay {
 
     /// Returns warnings for the operator.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let workarounds = self.skipped.iter().map(|error| format!("{error}; the restore worked around it"));
+        let workarounds =
+            self.skipped.iter().map(|error| format!("{error}; the restore bypassed this object"));
         let Replayed { base, revision, end_error: end_fault, .. } = &self.replayed;
         let users = (base.revision > *revision).then(|| {
             let time = format_time(base.time_ms);
@@ -146,7 +147,10 @@ fn with_hint(error: &ReplayError) -> Failure {
             let until = format_time(*time_ms);
             format!("everything up to {until} can still be restored, with --to-revision {revision}")
         }
-        ReplayError::Empty(_) => "restore a single backup; see `kvorum backup status`".to_owned(),
+        ReplayError::Empty(_) => {
+            "restore from a backup file instead; `kvorum backup status` shows the progress of archiving"
+                .to_owned()
+        }
         ReplayError::OutOfRange { .. }
         | ReplayError::BadObject { .. }
         | ReplayError::Archive(_)

@@ -36,12 +36,12 @@ use super::revision_bump::unseen_revision;
 /// Text at the end of the command's help.
 pub(crate) const HELP: &str = "Examples:
   kvorum recover --data-dir /var/lib/kvorum                  inspect only
-  kvorum recover --data-dir kv1 --data-dir kv2               show which one would be chosen
+  kvorum recover --data-dir kv1 --data-dir kv2               show which one would be selected
   kvorum recover --data-dir kv1 --data-dir kv2 --yes
 
 Recovers from permanent quorum loss: half or more of the voters have lost their data directories.
-If they may come back, wait instead, and nothing is lost. The given nodes must be stopped. Each
-directory is read in full, which can take a while. With --yes, the most advanced one becomes the
+If they may come back, wait instead, to avoid data loss. The given nodes must be stopped. Each
+directory is read in full, which can take a while. With --yes, the most up-to-date one becomes the
 only member of a new cluster; copy it first. The others are left unchanged, and are only used to
 repair a corrupt state or log.
 
@@ -120,9 +120,9 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     lines.push(String::new());
     lines.push(match beyond.last().map(|last| last.log_id.index) {
         Some(last) => {
-            format!("{dir} is chosen; the readable parts of all logs extend it to entry {last}.")
+            format!("Selected {dir}; entries merged from all readable logs extend its log to entry {last}.")
         }
-        None => format!("The most advanced is {dir}."),
+        None => format!("Selected {dir}, which has the most up-to-date log."),
     });
     lines.extend(source.as_ref().map(|source| describe_source(source, &others)));
     lines.extend(chosen.warnings(risk, beyond.last()));
@@ -146,7 +146,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         return Ok(Report { lines, json });
     }
     let staged = chosen.stage(source, &beyond).map_err(|error| {
-        let unchanged = "nothing has changed. To use a less advanced directory, pass it alone; to use a \
+        let unchanged = "nothing has changed. To use a less up-to-date directory, pass it alone; to use a \
                          backup or an archive, run `kvorum restore`";
         Failure::from(error).hint(unchanged)
     })?;
@@ -216,10 +216,8 @@ pub(super) fn force_single_member(dir: &Path, id: NodeId) -> Result<(), Failure>
 /// Returns the advice for directories that form a quorum.
 fn quorum_advice(risk: Option<Risk>) -> &'static str {
     match risk {
-        None => "These nodes are a quorum of the voters. Start the nodes instead: nothing is lost then.",
-        Some(_) => {
-            "These nodes are a quorum of the voters, but starting the nodes instead may lose writes too."
-        }
+        None => "These nodes form a quorum. Start the nodes instead, to avoid data loss.",
+        Some(_) => "These nodes form a quorum, but starting the nodes instead may lose writes too.",
     }
 }
 
@@ -230,7 +228,8 @@ fn closing_lines(interrupted: Option<&SurvivingNode>) -> [String; 2] {
         let status = format!("The recovery of {dir} was interrupted, and its node will not start until it");
         (status, "completes: run the command again with --yes.")
     } else {
-        let status = "Nothing was changed. If the other nodes are gone for good, copy that directory and";
+        let status =
+            "Nothing was changed. If the other nodes are permanently lost, back up that directory and";
         (status.to_owned(), "repeat the command with --yes.")
     };
     [status, advice.to_owned()]
@@ -382,11 +381,11 @@ impl SurvivingNode {
         }
         let dir = self.data.root().display();
         let message = format!(
-            "{dir} is the most advanced, but its state is unusable ({corruption}) and cannot be rebuilt from its log or the other given directories"
+            "{dir} is the most up-to-date, but its state is unusable ({corruption}) and cannot be rebuilt from its log or the other given directories"
         );
         Err(Failure::new("storage", message).hint(
             "pass the data directories of all surviving nodes, including corrupt ones; or pass only the \
-             one to use, losing what it lacks; or restore a backup or an archive (`kvorum restore`). \
+             one to use, and lose the writes that it lacks; or restore a backup or an archive (`kvorum restore`). \
              `kvorum export` saves what a running node can still read",
         ))
     }
@@ -424,7 +423,7 @@ impl SurvivingNode {
         }
         vec![
             format!("The other members of cluster {cluster} must not start again: {}.", others.join(", ")),
-            "Disable whatever starts them, or remove their data directories: otherwise clients would see two clusters (split brain)."
+            "Disable their automatic restart, or remove their data directories: otherwise clients would see two clusters (split brain)."
                 .to_owned(),
         ]
     }
@@ -467,19 +466,19 @@ impl SurvivingNode {
         let (applied, revision) = (report.applied, report.revision);
         let mut lines = vec![
             format!("{dir}: node {id} of cluster {cluster}"),
-            format!("  last: {end}; applied: entry {applied}, revision {revision}"),
+            format!("  end of log: {end}; last applied: entry {applied}, revision {revision}"),
         ];
         let members = report.members().into_iter().map(|(id, addr, votes)| {
             if votes { format!("{id} at {addr}") } else { format!("{id} at {addr} (learner)") }
         });
         lines.push(format!("  members: {}", members.collect::<Vec<_>>().join(", ")));
         if report.log == Readability::Missing {
-            lines.push("  its log is missing: it has only what was applied".to_owned());
+            lines.push("  its log is missing: only the applied state is available".to_owned());
         }
         if let Some(corruption) = report.log.corruption() {
             lines.push(format!("  its log is corrupt ({corruption})"));
             lines.push(
-                "  the rest of it may hold writes that no other directory has, so do not leave it out"
+                "  its readable entries may include writes that no other directory has, so do not omit it"
                     .to_owned(),
             );
         }
@@ -499,16 +498,16 @@ impl SurvivingNode {
         let (last, committed) = (end.map_or(0, |end| end.index), self.report.committed);
         let mut lines = match risk {
             Some(Risk::MissingQuorum) if self.report.log != Readability::Intact || beyond.is_some() => vec![
-                "Writes that only missing nodes or corrupt parts of logs had are lost. There is no way to tell whether there are any.".to_owned(),
+                "Acknowledged writes may be lost: any that are stored only on the missing nodes or in corrupt log entries cannot be recovered.".to_owned(),
             ],
             Some(Risk::MissingQuorum) => vec![
-                "Writes that only missing nodes had acknowledged are lost. There is no way to tell whether there are any.".to_owned(),
+                "Acknowledged writes may be lost: any that are stored only on the missing nodes cannot be recovered.".to_owned(),
             ],
             Some(Risk::OlderCopies) => vec![
                 "These directories are from different times. Writes that were acknowledged after they were copied may be lost.".to_owned(),
             ],
             Some(Risk::Diverged(node)) => vec![format!(
-                "Node {node} has committed entries that this log contradicts. Those writes are lost; to keep them instead, name its directory alone."
+                "Node {node} has committed entries that conflict with this log. Those writes are lost; to keep them instead, pass only its directory."
             )],
             None => vec![
                 "No acknowledged write is lost, provided that each directory is the one its node last ran with and not an older copy: the missing nodes could not commit a write alone.".to_owned(),

@@ -107,7 +107,7 @@ impl RestoreArgs {
             ),
             (None, Some(_), None) if !self.dry_run => (
                 "--data-dir is missing",
-                "name the new cluster's data directory with --data-dir DIR, or add --dry-run to verify \
+                "specify the new cluster's data directory with --data-dir DIR, or add --dry-run to verify \
                  only; `kvorum undo` restores keys into the running cluster"
                     .to_owned(),
             ),
@@ -182,7 +182,7 @@ impl Restored {
                 let Header { cluster_id, node_id, created_ms, release, .. } = header;
                 let created = format_time(*created_ms);
                 let by = format!("node {node_id} of cluster {cluster_id}, release {release}");
-                format!("{source}: revision {newest}, made {created} by {by}")
+                format!("{source}: revision {newest}, created {created} by {by}")
             }
             Origin::Etcd(_) => format!("{source}: revision {newest}, an etcd snapshot"),
             Origin::Archive(replay) => {
@@ -200,15 +200,14 @@ impl Restored {
         lines.extend(self.verification_summary());
         match &args.data_dir {
             Some(dir) if !args.dry_run => {
-                let clients = if args.source.keep_revisions {
-                    "allow no writer but `kvorum migrate`, which mirrors the old cluster into it"
+                lines.push(if args.source.keep_revisions {
+                    format!("revision kept at {bumped}; only `kvorum migrate` may write to this cluster until the cutover")
                 } else {
-                    "clients must resynchronize"
-                };
-                lines.push(format!("continues: at revision {bumped}; {clients}"));
+                    format!("revision bumped to {bumped}; clients must resynchronize")
+                });
                 lines.extend(next_steps(dir, args.id, *auth_enabled, matches!(origin, Origin::Etcd(_))));
             }
-            Some(_) | None => lines.push("dry run: nothing was kept".to_owned()),
+            Some(_) | None => lines.push("dry run: no data directory was created".to_owned()),
         }
         Report { lines, json: self.json(args) }
     }

@@ -21,7 +21,7 @@ use super::source::SourceArgs;
 
 /// Hint for an unreadable archive, which may not be the one wanted.
 const SELECT_CLUSTER_HINT: &str =
-    "to restore a different cluster, name it with --cluster; only that one is then read";
+    "to restore a different cluster, specify it with --cluster; the others are then not read";
 /// How long a cluster may keep running after its successor was restored from it, in milliseconds.
 const MAX_OVERLAP_MS: u64 = 3_600_000;
 
@@ -51,7 +51,7 @@ pub(super) async fn select_cluster(
             return Ok(target.archive(named));
         }
         let message = format!("{location} has no archive of cluster {named}; it has {}", clusters.join(", "));
-        return Err(source_error(message).hint("name one of them with --cluster"));
+        return Err(source_error(message).hint("specify one of them with --cluster"));
     }
     if clusters.len() == 1 {
         return Ok(target.archive(first));
@@ -226,7 +226,7 @@ impl Candidate {
 
 /// Builds the error that asks the operator to choose, listing the candidates and a command to inspect one.
 async fn ambiguity_error(all: &[Candidate], args: &SourceArgs, location: &str) -> Failure {
-    let mut message = format!("{location} has several clusters, and none was chosen:");
+    let mut message = format!("{location} has several clusters, and none was selected:");
     for candidate in all {
         let _ = write!(message, "\n  {}", candidate.describe().await);
     }

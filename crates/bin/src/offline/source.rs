@@ -29,7 +29,7 @@ pub(super) struct SourceArgs {
     /// Restore to this revision [default: the latest]
     #[arg(long, value_name = "N", value_parser = RangedI64ValueParser::<i64>::new().range(1..))]
     pub(super) to_revision: Option<i64>,
-    /// Cluster to restore, if the archive has several [default: the latest of those restored from each other]
+    /// Cluster to restore, if the archive has several [default: the newest, if they share one restore lineage]
     #[arg(long, value_name = "ID")]
     pub(super) cluster: Option<String>,
     /// File with the archive's encryption key
@@ -58,7 +58,7 @@ impl SourceArgs {
     /// Identifies the source, and rejects what it can before anything is created.
     pub(super) fn inspect(&self) -> Result<Source, Failure> {
         let Some(from) = &self.from else {
-            let hint = "name a backup, an etcd snapshot or an archive with --from";
+            let hint = "specify a backup, an etcd snapshot or an archive with --from";
             return Err(source_error("there is nothing to restore from").hint(hint));
         };
         if Target::is_target(from) {
@@ -97,21 +97,21 @@ impl SourceArgs {
             return Ok(());
         }
         let message = format!("{from} is not an etcd snapshot, and --keep-revisions works only with those");
-        Err(source_error(message).hint("omit it, or name a snapshot saved by `kvorum migrate --save`"))
+        Err(source_error(message).hint("omit it, or specify a snapshot saved by `kvorum migrate --save`"))
     }
 
     /// Rejects archive-only options for a single file.
     fn ensure_no_archive_options(&self, file: &str) -> Result<(), Failure> {
         if self.at.is_some() {
             let message = format!("{file} is a single file and does not support point-in-time recovery");
-            let hint = "name a revision instead of a time (`restore` takes --to-revision; `kvorum backup \
+            let hint = "specify a revision instead of a time (`restore` takes --to-revision; `kvorum backup \
                         list` shows each backup's), or use the archive at the nodes' --archive-url, which \
                         can be restored to any time";
             return Err(source_error(message).hint(hint));
         }
         if self.cluster.is_some() || self.key_file.is_some() {
             let message = format!("{file} is a single file, and --cluster and --key-file are for archives");
-            return Err(source_error(message).hint("omit them, or name an archive"));
+            return Err(source_error(message).hint("omit them, or specify an archive"));
         }
         Ok(())
     }

@@ -130,7 +130,7 @@ fn backup_restores_to_latest_or_earlier_revision() {
         let mut args = vec!["--from", text(&file), "--data-dir", text(&data_dir), "--id", "5"];
         args.extend(wanted.iter().flat_map(|wanted| ["--to-revision", *wanted]));
         let Report { lines, json } = restored(&args).unwrap();
-        let made = "revision 11, made 2030-01-01 03:00:07 UTC by node 2 of cluster 00000000000000ab";
+        let made = "revision 11, created 2030-01-01 03:00:07 UTC by node 2 of cluster 00000000000000ab";
         assert!(lines[0].contains(made), "{lines:?}");
         let left_out = json!({ "revisions": 11 - revision, "keys": left_out });
         let reported = json!({ "revisions": json["revisions_omitted"], "keys": json["keys_omitted"] });

@@ -147,8 +147,7 @@ fn start_error(error: Error, consistency: ConsistencyArg) -> Failure {
 }
 
 /// Hint after a failed download.
-const RETRY_HINT: &str =
-    "no file was kept; run the command again, unless `kvorum status` reports that this node is corrupt";
+const RETRY_HINT: &str = "the partial file was removed; run the command again, unless `kvorum status` reports that this node is corrupt";
 
 fn invalid_backup(endpoint: &str, error: &FormatError) -> Failure {
     let hint = match error {

@@ -58,7 +58,7 @@ pub(super) async fn status(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Fai
 fn request_error(error: Error) -> Failure {
     let is_unreachable = matches!(error, Error::Transport { tls: None, .. });
     let hint =
-        "specify other nodes with --endpoints; if none is left, --from TARGET reads the archive directly";
+        "specify other nodes with --endpoints; if none is running, --from TARGET reads the archive directly";
     Failure::from_client_error(error, is_unreachable.then_some(hint))
 }
 

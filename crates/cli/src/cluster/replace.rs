@@ -24,7 +24,7 @@ pub(super) const HELP: &str = help!(
   kvorum member replace 3 10.0.0.4:21001
 
 The new node needs an ID and an address that no member has. It catches up as a learner, and
-then takes over the dead member's vote in a single membership change, so that the quorum
+then takes over the failed member's vote in a single membership change, so that the quorum
 never depends on either of them. If the command is interrupted, run it again to resume."
 );
 
@@ -177,7 +177,7 @@ fn current_stage(args: &ReplaceArgs, members: &Members) -> Result<Stage, Failure
             Err(Failure::failed("node_id_in_use", message).hint(hint))
         }
         (Some(old_member), _) if old_member.reachable && !force => {
-            let message = format!("node {dead} at {} is not dead: it is reachable", old_member.addr);
+            let message = format!("node {dead} at {} is still reachable", old_member.addr);
             let hint = format!(
                 "stop it first (SIGTERM, or `systemctl stop`), or replace it while it runs with --force; `kvorum member remove {dead}` removes it without a replacement"
             );
@@ -191,7 +191,7 @@ fn current_stage(args: &ReplaceArgs, members: &Members) -> Result<Stage, Failure
             let message =
                 format!("node {} at {addr} is already a voter, and cannot replace another", at_addr.id);
             let hint = format!(
-                "specify the address of the new node; `kvorum member remove {dead}` removes the dead one without a replacement"
+                "specify the address of the new node; `kvorum member remove {dead}` removes the failed member without a replacement"
             );
             Err(Failure::failed("node_id_in_use", message).hint(hint))
         }

@@ -231,7 +231,10 @@ async fn undo_writes_only_after_confirmation() {
     let mut captured = Captured::default();
     assert_eq!(undo_all(&node, &mut captured, &["--yes", "--json"]).await, Exit::Done);
     let output: Value = serde_json::from_str(captured.out()).unwrap();
-    assert_eq!((&output["written"], &output["parts"]), (&json!(3), &json!([{ "revision": 11, "keys": 3 }])));
+    assert_eq!(
+        (&output["written"], &output["batches"]),
+        (&json!(3), &json!([{ "revision": 11, "keys": 3 }]))
+    );
 }
 
 #[tokio::test]
@@ -513,7 +516,7 @@ async fn compaction_gap_stops_undo_before_first_write_and_keeps_plan() {
 
     let mut captured = Captured { environment, ..Captured::default() };
     assert_eq!(undo_all(&node, &mut captured, &["--yes"]).await, Exit::Done, "{}", captured.err());
-    assert!(captured.err().contains("warning: a compaction removed"), "{}", captured.err());
+    assert!(captured.err().contains("warning: the history has been compacted"), "{}", captured.err());
     assert!(captured.out().ends_with("restored 3 keys at revision 11\n"), "{}", captured.out());
     assert_eq!(std::fs::read_dir(home.path().join("kvorum/undo")).unwrap().count(), 0);
 }

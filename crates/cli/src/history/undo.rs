@@ -358,8 +358,8 @@ fn json_summary(writer: &Writer<'_>, skipped: &Skipped, dry_run: bool) -> Object
     Object::new(
         json!({ "written": writer.written(), "without_lease": writer.without_lease, "dry_run": dry_run }),
     )
-    .with("parts", batches.collect::<Vec<_>>())
-    .with("left_alone", writer.conflicts.json())
+    .with("batches", batches.collect::<Vec<_>>())
+    .with("conflicts", writer.conflicts.json())
     .with("newer", skipped.newer.json())
     .with("leased", skipped.leased.json())
     .with("lease_expired", skipped.expired.json())

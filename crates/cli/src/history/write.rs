@@ -281,7 +281,7 @@ impl<'a> Writer<'a> {
 }
 
 /// Explains why an undo may restore a key that was deleted on purpose.
-pub(super) const UNCERTAIN: &str = "a compaction removed the history that shows whether a client has put and deleted some of these keys since";
+pub(super) const UNCERTAIN: &str = "the history has been compacted, so a later put and delete of these keys by another client cannot be detected";
 
 /// Returns the failure that stops an undo so that the user can decide whether to continue.
 pub(super) fn uncertain() -> Failure {

@@ -123,7 +123,7 @@ async fn failed_import_reports_where_to_resume() {
     let (exit, captured) = import(&node, &format!("\n{}", lines(1_500)), &["-"]).await;
     assert_eq!((exit, captured.out()), (Exit::Failed, ""));
     let expected = "error: too_large; the import stopped at line 1130: 1128 keys before it are imported\n\
-                    hint: resume with --from-line 1130, or import everything again, which only sets the same keys again\n";
+                    hint: resume with --from-line 1130, or rerun the whole import, which is idempotent\n";
     assert_eq!(captured.err(), expected);
 }
 
@@ -147,7 +147,7 @@ async fn rejected_key_is_reported_by_line_after_importing_earlier_ones() {
         let (exit, captured) = import(&node, &input, &["-"]).await;
         let expected = format!(
             "error: {message}; the import stopped at line 1003: 1001 keys before it are imported\n\
-             hint: resume with --from-line 1003, or import everything again, which only sets the same keys again\n"
+             hint: resume with --from-line 1003, or rerun the whole import, which is idempotent\n"
         );
         assert_eq!((exit, captured.err()), (Exit::Failed, expected.as_str()));
         let sizes: Vec<_> = batches.lock().unwrap().iter().map(Vec::len).collect();

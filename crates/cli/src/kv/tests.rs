@@ -111,6 +111,20 @@ async fn put_reports_failed_condition() {
 }
 
 #[tokio::test]
+async fn failed_precondition_hint_matches_the_condition() {
+    for (option, mod_revision, hint) in [
+        ("--if-absent", 4, "hint: the key already exists"),
+        ("--if-exists", 0, "hint: the key does not exist"),
+        ("--if-revision=3", 4, "hint: read the key again"),
+    ] {
+        let details = serde_json::json!({ "mod_revision": mod_revision, "revision": 9 });
+        let body = format!(r#"{{"error":{{"code":"condition_failed","message":"m","details":{details}}}}}"#);
+        let (_, captured, _) = run(Step::reply(412, body), &["put", "k", "v", option]).await;
+        assert!(captured.err().contains(hint), "{option}: {}", captured.err());
+    }
+}
+
+#[tokio::test]
 async fn write_with_lost_response_is_retried_with_same_idempotency_key() {
     for line in [&["put", "k", "v"][..], &["del", "k"], &["txn", "--then", "put", "k", "v"]] {
         let response =

@@ -206,7 +206,7 @@ fn tail(path: &Path, start: u64) -> std::io::Result<String> {
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<_> = text.lines().collect();
     let shown = lines.get(lines.len().saturating_sub(TAIL_LINES)..).unwrap_or_default();
-    Ok(if shown.is_empty() { "(it wrote nothing)".to_owned() } else { shown.join("\n") })
+    Ok(if shown.is_empty() { "(the log is empty)".to_owned() } else { shown.join("\n") })
 }
 
 #[cfg(test)]
@@ -233,6 +233,6 @@ mod tests {
         let nothing = tail(&path, (old.len() + new.len()) as u64).unwrap();
         std::fs::remove_file(&path).unwrap();
         assert!(shown.starts_with("line 5\n") && shown.ends_with("line 19"), "{shown}");
-        assert_eq!(nothing, "(it wrote nothing)");
+        assert_eq!(nothing, "(the log is empty)");
     }
 }

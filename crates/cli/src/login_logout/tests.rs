@@ -259,7 +259,7 @@ async fn login_warns_about_overriding_env_variable() {
         captured.environment.endpoints = endpoints.map(str::to_owned);
         assert_eq!(captured.run(&node.server, &["login", "prod"]).await, Exit::Done);
         assert_eq!(captured.err().split(" points").next(), Some(warning));
-        assert_eq!(captured.out().contains("from now on"), warning.is_empty());
+        assert_eq!(captured.out().contains("now the current cluster"), warning.is_empty());
     }
 }
 

@@ -244,8 +244,8 @@ impl Side {
                 Err(status) if status.code() == Code::Aborted && !metadata.is_empty() => {
                     if attempts.load(Ordering::Relaxed) > 1 {
                         return Err(Status::aborted(
-                            "the outcome of a write is unknown: its response was lost, and the cluster no \
-                             longer remembers whether it was executed",
+                            "the outcome of a write is unknown: its response was lost, and its \
+                             idempotency key may have expired",
                         ));
                     }
                 }

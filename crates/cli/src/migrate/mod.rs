@@ -109,7 +109,8 @@ pub struct MigrateArgs {
 impl MigrateArgs {
     /// Returns the result of a run that is interrupted in `phase`.
     fn interrupted(&self, phase: Phase) -> Result<(), Failure> {
-        let resume_hint = Some("the new cluster keeps what it has, and the next run resumes from there");
+        let resume_hint =
+            Some("the new cluster keeps the replayed changes, and the next run resumes from there");
         let (missing, hint) = match phase {
             Phase::Follow => return Ok(()),
             Phase::GrantLeases => ("all leases were granted", Some(RESTART_HINT)),

@@ -18,16 +18,32 @@ async fn run(step: Step, line: &[&str]) -> (Exit, Captured, Vec<(String, Value)>
 #[tokio::test]
 async fn permission_covers_key_prefix_range_or_all() {
     let cases: [(&[&str], Value, &str); 6] = [
-        (&["a"], json!({ "key": "YQ==" }), "app may read key a\n"),
-        (&["a/", "--prefix"], json!({ "key": "YS8=", "range_end": "YTA=" }), "app may read prefix a/\n"),
-        (&["--prefix", "a/"], json!({ "key": "YS8=", "range_end": "YTA=" }), "app may read prefix a/\n"),
+        (&["a"], json!({ "key": "YQ==" }), "granted read permission to role app: key a\n"),
+        (
+            &["a/", "--prefix"],
+            json!({ "key": "YS8=", "range_end": "YTA=" }),
+            "granted read permission to role app: prefix a/\n",
+        ),
+        (
+            &["--prefix", "a/"],
+            json!({ "key": "YS8=", "range_end": "YTA=" }),
+            "granted read permission to role app: prefix a/\n",
+        ),
         (
             &["a", "--range-end", "c"],
             json!({ "key": "YQ==", "range_end": "Yw==" }),
-            "app may read from a before c\n",
+            "granted read permission to role app: from a before c\n",
         ),
-        (&["a", "--from-key"], json!({ "key": "YQ==", "range_end": "AA==" }), "app may read from a\n"),
-        (&["--all"], json!({ "key": "AA==", "range_end": "AA==" }), "app may read all keys\n"),
+        (
+            &["a", "--from-key"],
+            json!({ "key": "YQ==", "range_end": "AA==" }),
+            "granted read permission to role app: from a\n",
+        ),
+        (
+            &["--all"],
+            json!({ "key": "AA==", "range_end": "AA==" }),
+            "granted read permission to role app: all keys\n",
+        ),
     ];
     for (keys, mut sent, output) in cases {
         let line = [&["role", "grant", "app", "read"], keys].concat();

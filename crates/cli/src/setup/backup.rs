@@ -87,7 +87,7 @@ fn read_key(path: &Path, dirs: &[PathBuf]) -> Result<String, Failure> {
     if let Some(old) = dirs.iter().map(|dir| dir.join(KEY_FILE)).find(differs) {
         let message = format!("{} holds a different key, which existing backups need", old.display());
         let hint =
-            "to change the key, move each backup.key to a safe place, and name a new --archive-url too";
+            "to change the key, move each backup.key to a safe place, and specify a new --archive-url too";
         return Err(Failure::usage(message).hint(hint));
     }
     std::fs::read_to_string(path).map_err(|error| crate::cert::io_failure("read", path, &error))

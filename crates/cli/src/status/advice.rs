@@ -17,7 +17,7 @@ fn free_space_steps(cluster: &str) -> String {
     format!(
         "kvorum del --prefix PREFIX {cluster}   # keys that you no longer need
 kvorum compact REVISION {cluster}      # the revision printed by the delete
-# after that, nothing before that revision can be undone, not even this deletion"
+# compaction discards the history before that revision, so this deletion cannot be undone"
     )
 }
 
@@ -62,10 +62,7 @@ fn for_quorum(overview: &Overview, cluster: &str, reachable_node: &str) -> Optio
     if overview.leader_id.is_some() {
         let ready = voters().filter(|node| node.ready).count();
         let (style, tolerance) = match ready.saturating_sub(needed) {
-            0 => (
-                if ready < all { BAD.bold() } else { WARNING },
-                "the next failure stops the cluster".to_owned(),
-            ),
+            0 => (if ready < all { BAD.bold() } else { WARNING }, "one more failure loses quorum".to_owned()),
             spare => {
                 (if ready < all { WARNING } else { GOOD }, format!("{spare} can fail without an outage"))
             }
@@ -86,7 +83,7 @@ fn for_quorum(overview: &Overview, cluster: &str, reachable_node: &str) -> Optio
             recover.to_owned()
         };
         let message =
-            format!("{running} {of_all} running, but only {voting} may vote and {needed} are needed");
+            format!("{running} {of_all} running, but only {voting} can vote and quorum requires {needed}");
         return Some(Advice::new(BAD.bold(), message, steps));
     }
     if running >= needed {
@@ -104,8 +101,9 @@ systemctl stop kvorum
 kvorum recover --data-dir /var/lib/kvorum   # or wherever its data is",
         start_command(overview, "on their machines")
     );
-    let message =
-        format!("{running} {of_all} running, {needed} needed: start the others, and nothing is lost");
+    let message = format!(
+        "{running} {of_all} running, {needed} needed for quorum: start the others to recover without data loss"
+    );
     Some(Advice::new(BAD.bold(), message, steps))
 }
 
@@ -135,7 +133,7 @@ kvorum member replace {id} NEW-HOST:{port} {cluster}",
         });
         report(BAD, format!("is unreachable: {error}"), &steps.unwrap_or_default());
     } else if let (Some(reason), Some(MemberRole::Voter)) = (&node.cannot_vote, node.membership) {
-        report(WARNING, format!("may not vote yet: {reason}"), "");
+        report(WARNING, format!("cannot vote yet: {reason}"), "");
     } else if let Some(reason) = &node.not_ready_reason {
         if overview.has_stale_leader(node) {
             let steps = format!(
@@ -181,7 +179,7 @@ scp certs/NAME.crt certs/NAME.key {host}:/etc/kvorum/   # over the old ones; no 
         let (free, reserve) = (human_size(free), human_size(reserve));
         report(
             WARNING,
-            format!("has {free} of disk space left; below {reserve} no data can be added"),
+            format!("has {free} of disk space left; below {reserve}, writes that add data are rejected"),
             &free_space_steps(cluster),
         );
     }

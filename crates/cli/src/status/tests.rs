@@ -61,8 +61,8 @@ async fn voter_that_cannot_vote_is_reported_and_not_counted() {
         "matched_index": null, "lag": null, "status": refilled, "error": null });
     let (_, captured) = run(reply(&body), Step::Close, &["status"]).await;
     let out = captured.out();
-    assert!(out.contains("node 2 at b:1 may not vote yet: it is being refilled"), "{out}");
-    assert!(out.contains("2 of 2 voters running, but only 1 may vote and 2 are needed"), "{out}");
+    assert!(out.contains("node 2 at b:1 cannot vote yet: it is being refilled"), "{out}");
+    assert!(out.contains("2 of 2 voters running, but only 1 can vote and quorum requires 2"), "{out}");
     assert!(!out.contains("network"), "{out}");
 }
 
@@ -212,7 +212,7 @@ async fn advice_reports_fault_tolerance_and_recovery_steps() {
         "\n  systemctl start",
         "--id 4",
         "replace 3 NEW-HOST:7 --endpoints 127.",
-        "the next failure stops the cluster",
+        "one more failure loses quorum",
     ] {
         assert!(one_down.contains(part), "{one_down}");
     }
@@ -237,7 +237,7 @@ async fn advice_warns_of_lag_cert_expiry_and_low_disk() {
     {
         assert!(out.contains(part), "{out}");
     }
-    assert!(out.contains("nothing before that revision can be undone"), "{out}");
+    assert!(out.contains("this deletion cannot be undone"), "{out}");
     let mut commands = out.lines().filter(|line| line.starts_with("  kvorum ") && !line.contains(" cert "));
     assert!(commands.all(|line| line.contains(" --endpoints 127.")), "{out}");
 }
@@ -282,7 +282,7 @@ async fn status_polls_again_after_leader_loses_quorum() {
     let node = MockServer::steps([reply(&members(Some(1))), reply(&members(None))]).await;
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["status", "--timeout", "10m"]).await, Exit::Unavailable);
-    assert!(!captured.out().contains("the next failure"), "{}", captured.out());
+    assert!(!captured.out().contains("one more failure"), "{}", captured.out());
 }
 
 #[tokio::test]

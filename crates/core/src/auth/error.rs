@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 pub enum AuthError {
     /// Authentication is enabled, and the request has no credentials.
-    #[error("log in first: send a user name and password, or a login token")]
+    #[error("authentication required: send a user name and password, or a token")]
     Anonymous,
     /// The token is invalid or has expired.
     #[error("the token is invalid or has expired; log in again")]

@@ -21,7 +21,7 @@ const OUTCOME_VERSION: u8 = 1;
 #[serde(rename_all = "snake_case")]
 pub enum Rejection {
     /// The condition did not hold.
-    #[error("the condition does not hold: the key's modification revision is {mod_revision}")]
+    #[error("precondition failed: the key's modification revision is {mod_revision}")]
     ConditionFailed {
         /// The key's `mod_revision` when the command was applied; zero if the key was absent.
         mod_revision: i64,
@@ -29,8 +29,8 @@ pub enum Rejection {
     /// The idempotency key was used by a different write.
     #[error("the idempotency key was used for a different write")]
     IdempotencyMismatch,
-    /// The idempotency key is unknown, and its stamp does not rule out that it was forgotten.
-    #[error("the stamp is older than a forgotten idempotency key, or was never issued")]
+    /// The idempotency key is unknown, and its stamp does not rule out that it was evicted.
+    #[error("the stamp is older than an evicted idempotency key, or was never issued")]
     StaleStamp,
     /// This release cannot decode the command.
     #[error("the command cannot be decoded: {0}")]
@@ -51,7 +51,7 @@ pub enum Rejection {
     #[error("the key whose value or lease should be kept does not exist")]
     KeyNotFound,
     /// The requested revision has been compacted.
-    #[error("revision {requested} has been compacted; the oldest that can be read is {oldest}")]
+    #[error("revision {requested} has been compacted; the oldest available revision is {oldest}")]
     Compacted {
         /// The requested revision.
         requested: i64,
@@ -59,7 +59,7 @@ pub enum Rejection {
         oldest: i64,
     },
     /// The requested revision has not been written yet.
-    #[error("revision {requested} is in the future; the current one is {current}")]
+    #[error("revision {requested} is in the future; the current revision is {current}")]
     FutureRevision {
         /// The requested revision.
         requested: i64,
@@ -108,7 +108,7 @@ pub enum Rejection {
     Access(AuthError),
     /// The write would exceed the quota of a key prefix.
     #[error(
-        "the quota of {prefix} is {limit} bytes, and its keys would take {bytes}",
+        "the quota of {prefix} is {limit} bytes, and its usage would be {bytes}",
         prefix = String::from_utf8_lossy(prefix)
     )]
     QuotaExceeded {
