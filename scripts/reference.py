@@ -87,7 +87,9 @@ def parse_option(block):
     if values and not all(value in text for value in values):
         text += " One of " + ", ".join(f"`{value}`" for value in values) + "."
     if default:
-        text += f" Default: {escape(default[1])}."
+        # A path is formatted as code, so that `.` does not merge with the full stop.
+        value = f"`{default[1]}`" if default[1].startswith(".") else escape(default[1])
+        text += f" Default: {value}."
     return signature, text.strip(), variable[1] if variable else ""
 
 
