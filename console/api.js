@@ -151,7 +151,8 @@ function reauthenticate(error, token, isWrite) {
 // Sends a request, and returns `{ ok, status, data, error, headers }`, with an error `{ code, message, details }` for
 // `explain`. Options: `body` (bytes, or an object to send as JSON); `as` (`json`, `text`, `bytes` or `stream`); `reads`
 // (true for a read-only POST); `headers`; `signal`; `timeout`; `at` (a specific node's origin); `quiet` (never prompt
-// for a login). Key writes carry an idempotency key and a stamp, so they are safe to retry.
+// for a login). Key writes carry an idempotency key and a stamp (a token with which the cluster rejects
+// retries that outlive the key), so they are safe to retry.
 export async function request(method, path, options = {}) {
   const { reads = method === 'GET', as = 'json', quiet, signal, at } = options;
   if (!reads && !session.writing) return localError('read_only');

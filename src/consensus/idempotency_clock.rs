@@ -1,13 +1,13 @@
 //! The replicated clock by which idempotency keys expire. It never runs faster than real time.
 //!
-//! The clock's value is the highest timestamp of any applied command. Only the leader stamps commands, and
-//! only after applying an entry of its own term: it then knows where earlier leaders left the clock, and
+//! The clock's value is the highest timestamp of any applied command. Only the leader timestamps commands,
+//! and only after applying an entry of its own term: it then knows where earlier leaders left the clock, and
 //! advances it from there using monotonic time. Between any two commands, the clock therefore advances by at
 //! most the time that really elapsed.
 //!
 //! Wall-clock time must not be used: a forward jump would expire all keys at once, and retried writes would
 //! be applied twice. Nor may another node's estimate be used: a node whose clock has kept running for a long
-//! time would do the same to keys stamped by a more recently started leader.
+//! time would do the same to keys timestamped by a more recently started leader.
 
 use std::time::Instant;
 

@@ -177,7 +177,7 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
         node.confirm().await?;
         let leases = node.leases();
         let due = leases.due(time, self.batch_size);
-        // Revoked leases with keys left have the lowest priority: clients already see them as gone.
+        // Expired or revoked leases with keys left come last: clients already see them as gone.
         let chunks = (self.batch_size - due.len()) / CHUNK_WEIGHT;
         let ending = leases.ending(chunks);
         let batch: Vec<_> = due.iter().chain(ending.iter().cycle().take(chunks)).copied().collect();

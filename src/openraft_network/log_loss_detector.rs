@@ -68,7 +68,8 @@ impl Followers {
         self.0.lock().remove(&follower);
     }
 
-    /// Records that `follower` has lost its whole log, so that its conflicts are not reported as another loss.
+    /// Records that `follower` has rejoined with an empty log. This clears its acknowledged index, so that
+    /// the log conflicts it is about to return are not detected as a second loss.
     pub fn record_empty(&self, follower: NodeId) {
         if let Some((_, progress)) = self.0.lock().get(&follower) {
             progress.lock().record_loss();

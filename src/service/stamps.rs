@@ -1,6 +1,8 @@
-//! Issues and parses stamps, which keep a late duplicate of a write from executing (I8).
+//! Issues and parses stamps. A *stamp* is a token that a client obtains before a write's first attempt and
+//! sends with every attempt. It lets the cluster reject a retry that arrives after the write's idempotency
+//! key was evicted, and would otherwise execute a second time (I8).
 //!
-//! A stamp is the cluster id and a log index that a node has applied, as `ID-INDEX`; clients treat it as
+//! It consists of the cluster id and a log index that a node has applied, as `ID-INDEX`; clients treat it as
 //! opaque. Any node issues one from its local state, because an older index is only rejected sooner. The node
 //! that receives the write checks the cluster id, and `store/apply/idempotency.rs` checks the index.
 
@@ -13,7 +15,8 @@ use crate::store::data_dir::ClusterId;
 
 /// The header, and the gRPC metadata key, that carries an idempotency key.
 pub const KEY_HEADER: &str = "idempotency-key";
-/// The header, and the gRPC metadata key, that carries a stamp in requests and responses.
+/// Name of the HTTP header and gRPC metadata key for stamps. A request carries the stamp that its idempotency
+/// key was first sent with, and the response carries a fresh one for the next write.
 pub const STAMP_HEADER: &str = "x-kvorum-stamp";
 
 impl Service {

@@ -65,7 +65,7 @@ pub struct PendingExpiry {
     pub clock: u64,
     /// The earliest expiry time; `None` if there is no live lease.
     pub first_expiry: Option<u64>,
-    /// Whether any revoked lease still has keys to delete.
+    /// Whether any expired or revoked lease still has keys to delete.
     pub has_ending: bool,
 }
 
@@ -172,7 +172,7 @@ impl LeaseTable {
         due.take(limit).map(|(_, id)| *id).collect()
     }
 
-    /// Returns the ids of up to `limit` revoked leases that still have keys.
+    /// Returns the ids of up to `limit` expired or revoked leases that still have keys.
     pub fn ending(&self, limit: usize) -> Vec<i64> {
         self.inner.read().ending.iter().take(limit).copied().collect()
     }

@@ -19,7 +19,8 @@ const GROUPS: [(&str, &[&str]); 8] = [
 /// Heading for commands without a group. Tests check that it does not appear.
 pub const UNGROUPED: &str = "Other commands";
 
-/// Commands whose `--timeout` is not the usual 10 s for the whole command, with its meaning and default.
+/// Overrides of the help text of `--timeout`, which normally limits the whole command to 10 s. Each entry has
+/// the commands, the words that follow "How long" in their help, and their default.
 const TIMEOUTS: [(&[&str], &str, &str); 6] = [
     (&["scan", "history", "diff", "export", "restore", "undo"], "each request may take", "10s"),
     (&["watch", "lock", "elect", "import"], "each request may take", "1m"),

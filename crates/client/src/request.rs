@@ -3,7 +3,8 @@
 //! An attempt has one of four outcomes (see [`Attempt`]). It is retried only if that cannot apply a write
 //! twice. Invariant: once an attempt of a write is ambiguous, the request ends with the cluster's definite
 //! response or with `OutcomeUnknown`, never with an error that claims nothing happened, and its retries keep
-//! the same cluster and stamp (`stamp.rs`).
+//! the same cluster and stamp, the token with which the cluster rejects retries that outlive the idempotency
+//! key (`stamp.rs`).
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;

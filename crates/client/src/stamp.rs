@@ -1,8 +1,9 @@
 //! Keeps a late duplicate of a write from executing, with an idempotency key and a stamp.
 //!
-//! The cluster remembers a key for a limited time. The stamp, which a node issues before the first attempt,
-//! lets it reject an attempt that arrives after that. The client may replace the stamp only as long as every
-//! attempt is known not to have executed. Without a stamp it does not retry after an ambiguous attempt.
+//! The cluster remembers a key for a limited time. The *stamp* is an opaque token that a node issues before
+//! the first attempt, and lets the cluster reject an attempt that arrives after that time. The client may
+//! replace the stamp only as long as every attempt is known not to have executed. Without a stamp it does not
+//! retry after an ambiguous attempt.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

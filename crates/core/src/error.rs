@@ -310,8 +310,9 @@ pub enum Error {
     /// The idempotency key was used by another write.
     #[error("the idempotency key was already used for a different write; use a new one")]
     IdempotencyMismatch,
-    /// The write's stamp is too old or from another cluster. This attempt was not executed, but an earlier
-    /// one may have been.
+    /// The write's stamp, a token that dates its first attempt, is too old or from another cluster.
+    ///
+    /// This attempt was not executed, but an earlier one may have been.
     #[error(
         "the request's stamp is too old or from another cluster, and this attempt was not executed; retry with a new stamp only if no earlier attempt can have been executed"
     )]

@@ -22,7 +22,7 @@ pub enum Error {
     File {
         /// The file.
         path: PathBuf,
-        /// `read` or `written`.
+        /// The operation that failed, as it appears in the message: `"read"` or `"written"`.
         action: &'static str,
         /// The OS error.
         error: io::Error,

@@ -1,4 +1,7 @@
 //! Issues stamps, both on request and with every response to a request that carried one.
+//!
+//! A stamp is a token that a client sends with an idempotency key, so that the cluster can reject a retry
+//! that arrives after the key was evicted (`service/stamps.rs`).
 
 use std::rc::Rc;
 

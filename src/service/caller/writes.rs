@@ -36,7 +36,7 @@ impl Caller {
         Ok(Idempotency { key: token, proposed_at_ms: 0, expires_at_ms: ttl, stamp: None })
     }
 
-    /// Parses a request's idempotency key and stamp, both of which are optional.
+    /// Parses a request's idempotency key and [stamp](crate::service::stamps), both of which are optional.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a malformed key or stamp, or a stamp without a key. [`Error::StaleStamp`] for a

@@ -49,7 +49,7 @@ pub(super) fn revoke(session: &mut WriteSession<'_>, id: i64) -> Result<OutcomeR
 enum Revocation {
     /// The lease and its `keys` remaining keys are deleted.
     Complete { keys: usize },
-    /// The lease is revoked and `keys` keys are deleted, but more remain.
+    /// The lease has expired or been revoked, and `keys` keys are deleted, but more remain.
     Partial { keys: usize },
     /// The lease is unchanged, because its keys exceed the command's remaining budget.
     Deferred,

@@ -1,7 +1,7 @@
 //! Decides whether `kvorum recover` can know that the chosen directory has every acknowledged write.
 //!
 //! It can if every quorum that may have committed a write includes a *witness*: a given directory that has
-//! every entry that its node ever acknowledged. The chosen log is the most advanced, so it then has every
+//! every entry that its node ever acknowledged. The chosen log is the most up-to-date, so it then has every
 //! committed entry, unless the directories contradict each other.
 //!
 //! An older copy of a directory looks like that of a node which stopped earlier. Other directories sometimes

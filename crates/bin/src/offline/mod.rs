@@ -8,7 +8,7 @@
 //!   with its full history; an etcd snapshot (`backups/etcd_import/mod.rs`); or an archive, which offers point-in-time recovery
 //!   (`from_archive.rs`) for each cluster in it (`select_cluster.rs`). Given an earlier revision, it rolls back later
 //!   changes.
-//! - `recover.rs` handles permanent quorum loss. It takes the directory of the most advanced surviving node
+//! - `recover.rs` handles permanent quorum loss. It takes the directory of the most up-to-date surviving node
 //!   and applies the rest of its log. `data_loss.rs` decides whether acknowledged writes may be missing.
 //! - `backups/etcd_import/restored_dir.rs` runs at node startup, on a directory restored by etcd's own tools.
 //! - `archive_reader.rs` opens stored states in a temporary directory for `kvorum undo`, `diff` and `history`.

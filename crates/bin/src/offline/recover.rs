@@ -1,4 +1,4 @@
-//! `kvorum recover`: after quorum loss, forces a new single-member cluster from the most advanced surviving
+//! `kvorum recover`: after quorum loss, forces a new single-member cluster from the most up-to-date surviving
 //! node.
 //!
 //! Raft commits an entry once a quorum has it. Among several logs, the one with the latest last entry (by
@@ -269,7 +269,7 @@ struct RecoveryPlan<'a> {
 }
 
 impl<'a> RecoveryPlan<'a> {
-    /// Plans recovery from the most advanced directory. If its state cannot be rebuilt, falls back to one
+    /// Plans recovery from the most up-to-date directory. If its state cannot be rebuilt, falls back to one
     /// with an intact state that the logs can advance equally far.
     fn best(all: &'a [SurvivingNode]) -> Result<Self, Failure> {
         let most_advanced = choose(all)?;
@@ -292,7 +292,7 @@ impl<'a> RecoveryPlan<'a> {
     }
 }
 
-/// Returns the most advanced directory.
+/// Returns the most up-to-date directory.
 fn choose(all: &[SurvivingNode]) -> Result<&SurvivingNode, Failure> {
     // If the logs end alike, prefer the one that an interrupted recovery has already advanced.
     let progress = |node: &&SurvivingNode| (node.report.end, node.report.applied);

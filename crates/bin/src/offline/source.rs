@@ -29,7 +29,8 @@ pub(super) struct SourceArgs {
     /// Restore to this revision [default: the latest]
     #[arg(long, value_name = "N", value_parser = RangedI64ValueParser::<i64>::new().range(1..))]
     pub(super) to_revision: Option<i64>,
-    /// Cluster to restore, if the archive has several [default: the newest, if they share one restore lineage]
+    /// Cluster to restore, if the archive has several [default: the newest, if they share one restore
+    /// lineage]
     #[arg(long, value_name = "ID")]
     pub(super) cluster: Option<String>,
     /// File with the archive's encryption key

@@ -1,9 +1,9 @@
 //! Client for one side of a migration: any cluster that serves etcd's API.
 //!
 //! Requests go to one node and fail over to the next. They are retried for a minute, so that an election or a
-//! restart does not abort the migration. A write to Kvorum carries an idempotency key and a stamp, so it
-//! executes once however late a duplicate arrives. etcd supports neither, so there a transaction's compares
-//! detect whether it was already applied.
+//! restart does not abort the migration. A write to Kvorum carries an idempotency key and a stamp (a token
+//! with which the cluster rejects retries that outlive the key), so it executes once however late a duplicate
+//! arrives. etcd supports neither, so there a transaction's compares detect whether it was already applied.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};

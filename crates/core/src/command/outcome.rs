@@ -29,7 +29,8 @@ pub enum Rejection {
     /// The idempotency key was used by a different write.
     #[error("the idempotency key was used for a different write")]
     IdempotencyMismatch,
-    /// The idempotency key is unknown, and its stamp does not rule out that it was evicted.
+    /// The idempotency key is unknown, and may have been evicted: the write's stamp, a token that dates its
+    /// first attempt, is too old to rule that out.
     #[error("the stamp is older than an evicted idempotency key, or was never issued")]
     StaleStamp,
     /// This release cannot decode the command.

@@ -22,14 +22,15 @@ use super::{
     Batch, ColumnFamily, ColumnFamilySpec, Cursor, EngineOptions, Scan, Wal, Workload, database_error,
 };
 
-/// `RocksDB` requires this column family. It holds only the flush marker.
+/// `RocksDB` requires this column family. It holds only [`FLUSH_MARKER`].
 const DEFAULT_FAMILY: &str = "default";
 /// Up to one part in this many of a column family's SST bytes may be duplicated data when there are few
 /// writes, since only writes trigger compaction.
 const UNCOMPACTED_DIVISOR: u64 = 8;
 /// Property for the total size of the blob files, which store values separately from their keys.
 const TOTAL_BLOB_FILE_SIZE: &CStr = c"rocksdb.total-blob-file-size";
-/// Key of the flush marker: the sequence number of the last requested flush, little-endian.
+/// Key of the flush marker: a little-endian counter that is incremented and written before each flush. Once
+/// the new value is on disk, so are all earlier writes; see [`Db::flush_up_to_marker`].
 const FLUSH_MARKER: &[u8] = b"flush";
 /// Interval between checks whether a flush has reached the disk.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -38,7 +39,7 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// [abandoned](Self::abandon). Dropping also waits for background work to stop.
 pub struct Db {
     inner: DB,
-    /// All column families, including the one that holds the flush marker.
+    /// Names of the column families to flush: the caller's, and `RocksDB`'s mandatory `default`.
     families: Vec<&'static str>,
     tuning: Tuning,
     wal: Wal,

@@ -5,7 +5,8 @@ use super::kinds;
 use super::model::{HistoryBuilder, failed, get, mod_revision, put, txn, unknown};
 use crate::history::{ClientRequest, History, Nanos, Outcome, Record, StepResult};
 
-/// Builder for list transactions. Revisions serve only as version names here.
+/// Builds a history of transactions that read or append to lists. The checker uses a revision only to
+/// identify a version of a list, so these tests use the list's length as its revision.
 struct Lists(HistoryBuilder);
 
 fn record(value: &str, revision: i64) -> Record {
