@@ -35,8 +35,8 @@ mod tasks;
 pub mod watch;
 
 pub use kvorum_core::{
-    NodeId, auth, codec, command, error, fd_limit, grpc_status, keyspace, limit, memory_budget, metrics,
-    mutants,
+    NodeId, auth, codec, command, error, fd_limit, grpc_status, keyspace, memory_budget, metrics, mutants,
+    overload_limit,
 };
 pub use kvorum_mvcc::{self as mvcc, engine};
 #[cfg(not(feature = "simulation"))]

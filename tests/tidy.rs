@@ -177,7 +177,7 @@ const STRAY_IMPLS: [&str; 15] = [
     "crates/mvcc/src/schema.rs",
     "crates/mvcc/src/txn.rs",
     "crates/mvcc/src/verify_hash.rs",
-    "crates/mvcc/src/versions.rs",
+    "crates/mvcc/src/list_versions.rs",
     "crates/mvcc/src/view.rs",
     "src/watch/catch_up.rs",
 ];

@@ -37,9 +37,9 @@ use super::request_tracker::TrackedRequest;
 use crate::auth::Principal;
 use crate::error::Error;
 use crate::fd_limit::{self, FdBudget};
-use crate::limit::LimitKind;
 use crate::memory_budget::FlowKey;
 use crate::metrics::MetricSet;
+use crate::overload_limit::LimitKind;
 
 /// Maximum number of unauthenticated connections. Three quarters of it exceeds the capacity of the login
 /// queue.

@@ -36,9 +36,9 @@ use crate::NodeId;
 use crate::auth::Principal;
 use crate::config::{Limits, RequestClass};
 use crate::error::{Error, RETRY_AFTER, StorageError};
-use crate::limit::LimitKind;
 use crate::memory_budget::{FairShareBudget, FlowKey, MemoryBudget};
 use crate::metrics::MetricSet;
+use crate::overload_limit::LimitKind;
 
 /// Upper bound on the retry delay suggested to a rejected client, since the load may have changed by then.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);

@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::NodeId;
 use crate::config::RequestClass;
 use crate::error::Error;
-use crate::limit::LimitKind;
 use crate::metrics::{Counter, MetricSet};
+use crate::overload_limit::LimitKind;
 
 /// The limits that are checked once the request class is known, and so are counted per class.
 const PER_CLASS_LIMITS: [LimitKind; 4] =

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use crate::admission::overload::OverloadReporter;
 use crate::admission::semaphore::{Permit, TrySemaphore};
 use crate::error::{Error, RETRY_AFTER};
-use crate::limit::LimitKind;
 use crate::memory_budget::MemoryBudget;
+use crate::overload_limit::LimitKind;
 
 /// Number of tracked users at which idle ones are removed.
 const PRUNE_THRESHOLD: usize = 1_024;

@@ -30,8 +30,8 @@ use crate::admission::overload::OverloadReporter;
 use crate::consensus::Consensus;
 use crate::context::NodeContext;
 use crate::error::Error;
-use crate::limit::LimitKind;
 use crate::members::Members;
+use crate::overload_limit::LimitKind;
 
 /// Maximum number of concurrent backups and snapshot exports or imports. Each uses as much disk space as the
 /// store.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::named_value::HOUR_MS;
 use super::{ConfigError, Options, named};
-use crate::limit::RequestClass;
+use crate::overload_limit::RequestClass;
 
 /// Ceiling for `max_request_bytes`: the largest request that fits in a peer message, a batch and the log.
 pub const REQUEST_BYTES_CEILING: usize = 62 << 20;

@@ -36,7 +36,7 @@ use twox_hash::XxHash3_64;
 
 use crate::NodeId;
 use crate::command::FEATURE_LEVEL;
-pub use crate::limit::RequestClass;
+pub use crate::overload_limit::RequestClass;
 pub use archive::ArchiveConfig;
 pub(crate) use cluster_wide::UNSET;
 pub use compaction::{CompactionMode, CompactionRetention, HistoryRetention};

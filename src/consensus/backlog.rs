@@ -13,7 +13,7 @@ use self::latency_estimate::LatencyEstimator;
 use self::permits::{AcquireError, WritePermits};
 use crate::admission::overload::OverloadReporter;
 use crate::error::Error;
-use crate::limit::LimitKind;
+use crate::overload_limit::LimitKind;
 
 /// The writes awaiting their outcome.
 pub(crate) struct Backlog {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::admission::overload::OverloadReporter;
 use crate::error::Error;
-use crate::limit::LimitKind;
+use crate::overload_limit::LimitKind;
 use crate::tasks::Handle;
 
 /// Maximum number of queued keep-alives. Further ones are rejected.

@@ -1,12 +1,12 @@
 //! Background maintenance, which keeps a node's data small and intact.
 //!
-//! `disk` monitors free space, `snapshots` limits the log's length, `compactor` compacts old revisions,
+//! `disk_alarm` monitors free space, `snapshots` limits the log's length, `compactor` compacts old revisions,
 //! `quota` computes quota usage, and `integrity` detects and repairs corruption.
 
 pub(crate) mod snapshots;
 
 mod compactor;
-mod disk;
+mod disk_alarm;
 mod quota;
 mod retention;
 
@@ -50,7 +50,7 @@ impl Maintenance {
             integrity: Integrity::start(members, watch),
         });
         let weak = || Arc::downgrade(&maintenance);
-        node.runtime.spawn(disk::run(weak()));
+        node.runtime.spawn(disk_alarm::run(weak()));
         node.runtime.spawn(snapshots::run(weak()));
         node.runtime.spawn(quota::run(weak(), consensus.raft_status.clone()));
         if let Some(history_retention) = node.config.storage.history_retention {

@@ -413,7 +413,7 @@ struct ErrorBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limit::LimitKind;
+    use crate::overload_limit::LimitKind;
 
     #[test]
     fn long_messages_are_truncated_at_char_boundary() {

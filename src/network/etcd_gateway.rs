@@ -19,7 +19,7 @@ use hyper::{HeaderMap, Method, Request, Response, Uri};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::http::connection::Connection;
-use super::http::{body_channel, streaming_body};
+use super::http::{request_body_channel, streaming_body};
 use crate::admission::client_info::Client;
 use crate::admission::slow_client::STALL_TIMEOUT;
 
@@ -91,7 +91,8 @@ async fn relay(
 /// Converts an Actix request to a Hyper request. Returns `None` if it cannot be represented.
 fn to_hyper_request(request: &HttpRequest, payload: Payload) -> Option<Request<EtcdBody>> {
     let to_frame = |chunk: Result<Bytes, _>| Some(chunk.map(Frame::data).map_err(io::Error::other));
-    let body = ReceiverStream::new(body_channel::forward(payload, BUFFERED_CHUNKS, Duration::MAX, to_frame));
+    let body =
+        ReceiverStream::new(request_body_channel::forward(payload, BUFFERED_CHUNKS, Duration::MAX, to_frame));
     let mut converted = Request::new(StreamBody::new(body).boxed_unsync());
     *converted.method_mut() = Method::from_bytes(request.method().as_str().as_bytes()).ok()?;
     *converted.uri_mut() = Uri::try_from(request.path()).ok()?;

@@ -17,8 +17,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::error::HttpError;
-use super::http::body_channel;
 use super::http::connection::Connection;
+use super::http::request_body_channel;
 use super::http::streaming_body;
 use crate::admission::slow_client::STALL_TIMEOUT;
 use crate::error::Error;
@@ -118,7 +118,7 @@ impl PeerRequest for HttpPeerRequest<'_> {
     }
 
     fn chunks(self, idle_timeout: Duration, exchange: Arc<PeerCounters>) -> mpsc::Receiver<Bytes> {
-        body_channel::forward(self.payload, BUFFERED_CHUNKS, idle_timeout, move |chunk| {
+        request_body_channel::forward(self.payload, BUFFERED_CHUNKS, idle_timeout, move |chunk| {
             let chunk = chunk.ok()?;
             exchange.received(chunk.len());
             Some(chunk)

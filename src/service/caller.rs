@@ -59,9 +59,9 @@ use crate::context::url;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::limit::LimitKind;
 use crate::memory_budget::{AtomicFlowKey, FlowKey, MemoryBudget, ResponseReservation};
 use crate::mvcc::ResponseBudget;
+use crate::overload_limit::LimitKind;
 
 /// A client's identity and request settings. Clones act for the same client.
 #[derive(Clone)]

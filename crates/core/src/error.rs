@@ -14,7 +14,7 @@ use kvorum_rocksdb_manifest::ManifestError;
 use crate::NodeId;
 use crate::auth::AuthError;
 use crate::codec::DecodeError;
-use crate::limit::LimitKind;
+use crate::overload_limit::LimitKind;
 
 /// A failure of this node's own storage. It stops the node, unless it is corruption that the node can
 /// tolerate or repair.

@@ -11,10 +11,10 @@ pub mod fd_limit;
 #[cfg(feature = "grpc")]
 pub mod grpc_status;
 pub mod keyspace;
-pub mod limit;
 pub mod memory_budget;
 pub mod metrics;
 pub mod mutants;
+pub mod overload_limit;
 
 /// A node's ID, unique within its cluster.
 pub type NodeId = u64;

@@ -25,9 +25,10 @@ mod feature_level;
 mod history;
 mod large_values;
 mod lease;
+mod list_changes;
+mod list_versions;
 mod quota;
 mod range;
-mod recent_changes;
 mod record_cache;
 mod rewind;
 mod salvage;
@@ -36,7 +37,6 @@ mod schema;
 mod store;
 mod txn;
 mod verify_hash;
-mod versions;
 mod view;
 mod write;
 
@@ -46,16 +46,16 @@ pub use bulk_load::BulkLoader;
 pub use compaction::{SPAWN, Task};
 pub use dump::{Dump, DumpedChange};
 pub use kvorum_core::keyspace::{KeyValue, Record};
+pub use list_changes::{ChangePage, ChangedKeys, ChangesQuery};
+pub use list_versions::{KeyVersion, Versions, VersionsQuery};
 pub use quota::{Quota, Quotas};
 pub use range::ResponseBudget;
-pub use recent_changes::{ChangePage, ChangedKeys, ChangesQuery};
 pub use salvage::merge_copies::merge;
 pub use salvage::skip_corrupt::SalvagedRange;
 pub use scan_budget::{Extent, ScanBudget};
 pub use schema::{ChangeKind, FORMAT_VERSION, OLDEST_REVISION};
 pub use store::Store;
 pub use txn::TxnLimits;
-pub use versions::{KeyVersion, Versions, VersionsQuery};
 pub use write::{Committed, OpCounts, PutResult, WriteSession};
 
 /// The result of a point read.
@@ -256,7 +256,7 @@ impl ReadError {
             Self::Compacted { requested, oldest } => Error::Compacted { requested, oldest },
             Self::FutureRevision { requested, current } => Error::FutureRevision { requested, current },
             // The scan got no permit. A scan that was stopped by its deadline has no caller left.
-            Self::Stopped => Error::overloaded(node, kvorum_core::limit::LimitKind::Concurrency),
+            Self::Stopped => Error::overloaded(node, kvorum_core::overload_limit::LimitKind::Concurrency),
             Self::Storage(error) if error.is_corruption() => {
                 Error::StorageCorrupt { node, reason: error.to_string() }
             }

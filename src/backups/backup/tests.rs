@@ -161,7 +161,10 @@ fn dropped_backup_releases_checkpoint_and_permit() {
     // Both stay in progress, because they have more chunks than the queue holds.
     let pending = [begin().unwrap(), begin().unwrap()];
     assert_eq!(checkpoint_count(&node), 2);
-    assert!(matches!(begin(), Err(Error::Overloaded { limit: crate::limit::LimitKind::Exports, .. })));
+    assert!(matches!(
+        begin(),
+        Err(Error::Overloaded { limit: crate::overload_limit::LimitKind::Exports, .. })
+    ));
     drop(pending);
     eventually(|| checkpoint_count(&node) == 0);
     eventually(|| begin().is_ok());

@@ -16,7 +16,7 @@ use crate::admission::overload::OverloadReporter;
 use crate::admission::semaphore::{Permit, TrySemaphore};
 use crate::admission::slow_client::{ClientProgress, STALL_TIMEOUT, StallGuard};
 use crate::grpc_status::with_limit;
-use crate::limit::LimitKind;
+use crate::overload_limit::LimitKind;
 
 /// Maximum concurrent streams per connection. The connection window has space for one small unread frame on
 /// each.

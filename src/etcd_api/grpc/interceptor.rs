@@ -26,7 +26,7 @@ use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status};
 
 use super::connection::{Connection, PendingResponse};
-use super::long_running::{WaitHandle, WaitState};
+use super::lock_waiters::{WaitHandle, WaitState};
 use super::metered_body::Metered;
 use super::metrics::{BLOCKING_METHODS, GrpcMetrics, OTHER, code_name};
 use super::request_body::{
@@ -41,8 +41,8 @@ use crate::admission::request_tracker::{RequestSource, TrackedRequest};
 use crate::admission::semaphore::Permit;
 use crate::etcd_api::{Dispatch, MAX_STREAMED_BYTES, ResponseFuture};
 use crate::grpc_status::{no_leader, stopped, too_many_requests};
-use crate::limit::LimitKind;
 use crate::memory_budget::ResponseReservation;
+use crate::overload_limit::LimitKind;
 
 /// The method whose request can grow much larger when decoded.
 const TXN: &str = "/etcdserverpb.KV/Txn";

@@ -28,8 +28,8 @@ use crate::admission::request_tracker::TrackedRequest;
 use crate::admission::semaphore::Permit;
 use crate::etcd_api::MAX_STREAMED_BYTES;
 use crate::grpc_status::too_many_requests;
-use crate::limit::LimitKind;
 use crate::memory_budget::{MemoryBudget, Reservation};
+use crate::overload_limit::LimitKind;
 
 /// Bytes per request that are not counted.
 const UNCOUNTED_BYTES: usize = 4 << 10;

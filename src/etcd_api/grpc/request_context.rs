@@ -10,7 +10,7 @@ use hyper::header::HeaderValue;
 use hyper::http::Extensions;
 
 use super::connection::Connection;
-use super::long_running::WaitHandle;
+use super::lock_waiters::WaitHandle;
 use crate::admission::client_info::Client;
 use crate::admission::connections::{AuthFuture, AuthState, PreAuthPermit};
 use crate::admission::request_tracker::TrackedRequest;

@@ -18,8 +18,8 @@ use super::request_body::RequestBytes;
 use crate::admission::overload::OverloadReporter;
 use crate::admission::slow_client::{CHUNK_BYTES, StallGuard};
 use crate::grpc_status::too_many_requests;
-use crate::limit::LimitKind;
 use crate::memory_budget::{Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
+use crate::overload_limit::LimitKind;
 
 /// Read-only methods that can have large responses.
 const READ_METHODS: [&str; 3] =

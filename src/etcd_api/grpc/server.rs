@@ -29,7 +29,7 @@ use super::connection::{Connection, MAX_STREAMS};
 use super::h2_authority_fix::AuthorityRewriter;
 use super::listener::{Accepted, AsyncListener, Listener, Socket};
 use super::metrics::GrpcMetrics;
-use super::preauth::StreamExecutor;
+use super::preauth_eviction::StreamExecutor;
 use super::request_body::DrainOnDrop;
 use super::request_context::RequestContext;
 use crate::admission::client_info::Client;

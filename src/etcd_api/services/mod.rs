@@ -10,7 +10,7 @@ mod context;
 mod convert;
 mod election;
 mod etcd_metrics;
-mod health_probe;
+mod health_probe_backend;
 mod kv;
 mod lease;
 mod lock;

@@ -27,11 +27,11 @@ use crate::command::{
     Compare, DeleteOp, Idempotency, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome,
 };
 use crate::error::Error;
-use crate::etcd_api::grpc::long_running::WaitHandle;
+use crate::etcd_api::grpc::lock_waiters::WaitHandle;
 use crate::grpc_status;
 use crate::grpc_status::with_limit;
 use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RevisionBounds, Sort, SortBy};
-use crate::limit::LimitKind;
+use crate::overload_limit::LimitKind;
 use crate::service::{Caller, Consistency, WatchCallError};
 use crate::watch::{WatchMessage, WatchRequest};
 
@@ -494,7 +494,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::etcd_api::grpc::long_running;
+    use crate::etcd_api::grpc::lock_waiters;
     use crate::memory_budget::FlowKey;
     use crate::node::replica::testing::{NOWHERE, Node};
 
@@ -506,7 +506,7 @@ mod tests {
         let position = node.run(QueuePosition::enqueue(&caller, waiter)).unwrap();
 
         let _others: Vec<_> = std::iter::from_fn(|| service.admission.waiting.try_acquire()).collect();
-        let wait_state = Arc::new(Mutex::new(long_running::WaitState::InFlight { _permit: None }));
+        let wait_state = Arc::new(Mutex::new(lock_waiters::WaitState::InFlight { _permit: None }));
         let (_open, closed) = watch::channel(false);
         let (admission, wait_state) = (Arc::clone(&service.admission), Arc::downgrade(&wait_state));
         let waiting = WaitHandle { state: wait_state, admission, connection: None, closed, tracked: None };

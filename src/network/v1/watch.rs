@@ -25,11 +25,11 @@ use self::event::EventBody;
 use crate::admission::request_tracker::TrackedRequest;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::limit::LimitKind;
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::Query;
 use crate::network::http::request::HttpRequestContext;
 use crate::network::http::streaming_body;
+use crate::overload_limit::LimitKind;
 use crate::service::{Connectivity, Consistency, WatchCallError, Watches};
 use crate::watch::{CancelReason, CreateWatchError, WatchMessage, WatchRequest};
 

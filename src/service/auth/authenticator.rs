@@ -10,7 +10,7 @@ use crate::admission::overload::OverloadReporter;
 use crate::auth::AuthError;
 use crate::context::NodeContext;
 use crate::error::Error;
-use crate::limit::LimitKind;
+use crate::overload_limit::LimitKind;
 use crate::service::JwtProvider;
 
 /// Maximum password length; bcrypt ignores further bytes.

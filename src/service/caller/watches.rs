@@ -13,7 +13,7 @@ use crate::auth::{AuthError, Principal};
 use crate::config::RequestClass;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::limit::LimitKind;
+use crate::overload_limit::LimitKind;
 use crate::watch::{ALL_WATCHERS, CancelReason, CreateWatchError, WatchMessage, WatchRequest, WatchSession};
 
 /// Why a watcher could not be created.

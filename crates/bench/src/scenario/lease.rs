@@ -16,7 +16,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use super::spread::spread;
+use super::concurrent_requests::spread;
 use super::{Results, ScenarioError, Servers, at_least_one, invalid};
 use crate::plan::seconds;
 use crate::process::ProcessMonitor;

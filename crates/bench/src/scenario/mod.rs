@@ -3,12 +3,12 @@
 //! Each scenario prepares servers through etcd's API, exercises one feature, and reports a few results. Run
 //! them against dedicated servers, because they leave keys and leases behind.
 
+mod concurrent_requests;
 mod lease;
 mod lists;
 mod range;
 mod requests;
 mod results;
-mod spread;
 mod watch;
 
 use std::time::Duration;

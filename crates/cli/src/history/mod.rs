@@ -11,10 +11,10 @@ mod render;
 mod shell_hint;
 mod state;
 mod undo;
-mod undo_file;
-mod undo_plan;
+mod undo_plan_file;
+mod undo_selection;
+mod undo_writer;
 mod versions;
-mod write;
 
 use std::fmt;
 use std::path::PathBuf;

@@ -14,7 +14,7 @@ use twox_hash::XxHash3_64;
 
 use crate::auth::{AuthChange, Principal};
 use crate::codec::{DecodeError, Encode, Reader, Writer as _};
-use crate::limit::RequestClass;
+use crate::overload_limit::RequestClass;
 
 mod alarm;
 mod entry;

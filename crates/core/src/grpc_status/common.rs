@@ -3,7 +3,7 @@
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
-use crate::limit::LimitKind;
+use crate::overload_limit::LimitKind;
 
 /// Returns the status for a request rejected by `limit`.
 pub fn too_many_requests(limit: LimitKind) -> Status {

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 pub use self::common::{no_leader, stopped, too_many_requests, with_limit};
 use crate::auth::AuthError;
 use crate::error::Error;
-use crate::limit::LimitKind;
+use crate::overload_limit::LimitKind;
 
 /// Messages are truncated to this length.
 const MAX_MESSAGE_CHARS: usize = 512;

@@ -9,8 +9,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
 
 use super::Verdict;
-use super::event_order::{EventOrder, KeyChange};
 use super::realtime_bounds::{Ceilings, Floor};
+use super::reference_order::{EventOrder, KeyChange};
 use super::txn_response::{CHECK, TxnResponse, explains, matches, possible_effects};
 use crate::history::{History, Nanos, Operation, Outcome, keys};
 

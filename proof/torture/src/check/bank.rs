@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::Verdict;
-use super::event_order::EventOrder;
+use super::reference_order::EventOrder;
 use super::txn_response::TxnResponse;
 use crate::history::{History, Record, Step, keys};
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::Verdict;
-use super::event_order::EventOrder;
+use super::reference_order::EventOrder;
 use crate::history::{History, LockHold, Nanos, WatchLogEntry, keys};
 
 const CHECK: &str = "lock";

@@ -13,12 +13,12 @@ mod append;
 mod attribute_writes;
 mod bank;
 mod elements;
-mod event_order;
 mod final_state;
 mod graph;
 mod linearizability;
 mod lock;
 mod realtime_bounds;
+mod reference_order;
 mod register;
 mod restores;
 mod revision;
@@ -33,7 +33,7 @@ mod tests;
 pub use verdict::{Problem, Verdict};
 
 use crate::history::History;
-use event_order::EventOrder;
+use reference_order::EventOrder;
 
 /// Checks the nodes' final states against the acknowledged writes only. For use after disaster recovery,
 /// where the watchers did not see the end of the history.

@@ -5,7 +5,7 @@
 //! An operation that starts later must not return an older one, so operations are never compared pairwise. A
 //! completion and a start in the same nanosecond count as concurrent.
 
-use super::event_order::EMPTY_REVISION;
+use super::reference_order::EMPTY_REVISION;
 use crate::history::{History, Nanos, WatchLogEntry};
 
 /// Where a revision was observed.

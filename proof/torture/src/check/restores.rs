@@ -5,7 +5,7 @@
 //! later: if the restore had to roll back later changes, that lease was already gone.
 
 use super::Verdict;
-use super::event_order::EventOrder;
+use super::reference_order::EventOrder;
 use super::txn_response::TxnResponse;
 use crate::history::{History, Nanos, Record, RestoreTarget, RestoredState};
 

@@ -8,8 +8,8 @@
 
 use super::Verdict;
 use super::attribute_writes::Owners;
-use super::event_order::{EventOrder, KeyChange};
 use super::realtime_bounds::{Ceilings, Floor, floors};
+use super::reference_order::{EventOrder, KeyChange};
 use super::txn_response::{CHECK, TxnResponse};
 use crate::history::{ClientRequest, History, Operation, Outcome, Record, Step};
 

@@ -4,7 +4,7 @@
 //! at its revision. Real time plays no part here.
 
 use super::Verdict;
-use super::event_order::{EventOrder, KeyChange};
+use super::reference_order::{EventOrder, KeyChange};
 use crate::history::{ClientRequest, Compare, History, Operation, Outcome, Record, Step, StepResult};
 
 /// Name of the checker under which these problems are reported.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use kvorum_rig::watch::{Change, WatchChecker, WatchViolation};
 
 use super::Verdict;
-use super::event_order::{EventOrder, KeyChange};
+use super::reference_order::{EventOrder, KeyChange};
 use crate::history::{Event, History, WatchLog, WatchLogEntry};
 
 const CHECK: &str = "watch";

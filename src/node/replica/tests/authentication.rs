@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use super::*;
 use crate::admission::client_info::Client;
 use crate::auth::{AuthChange, AuthError, MONITORING, Permission, PermissionType, ROOT};
-use crate::limit::LimitKind;
+use crate::overload_limit::LimitKind;
 use crate::service::{Caller, Credentials, WatchCallError};
 use crate::watch::WatchRequest;
 

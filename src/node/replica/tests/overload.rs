@@ -68,7 +68,7 @@ fn fair_share_sheds_only_the_greedy_client() {
     for write in greedy {
         match node.run(write).unwrap() {
             Ok(_) => {}
-            Err(error @ Error::Overloaded { limit: crate::limit::LimitKind::FairShare, .. }) => {
+            Err(error @ Error::Overloaded { limit: crate::overload_limit::LimitKind::FairShare, .. }) => {
                 assert!(error.to_string().starts_with("client 10.0.0.1 exceeds its fair share "), "{error}");
             }
             Err(other) => panic!("{other}"),

@@ -20,7 +20,7 @@ use serde_json::Value;
 use super::compare::Difference;
 use super::deletions::Deletions;
 use super::state::current_revision;
-use super::undo_plan::{KeySample, UndoSpec};
+use super::undo_selection::{KeySample, UndoSpec};
 use crate::failure::Failure;
 
 /// Maximum keys per transaction. The cluster retains a response of this size, so a retry can recover it if it

@@ -20,7 +20,7 @@ use sha2::{Digest as _, Sha256};
 use super::compare::{Comparison, Difference};
 use super::deletions::Deletions;
 use super::state::{Reader, State, read_items};
-use super::undo_file::Plan;
+use super::undo_plan_file::Plan;
 use crate::failure::Failure;
 use crate::output::{Object, escape, key_json};
 

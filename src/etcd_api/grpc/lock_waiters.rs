@@ -14,7 +14,7 @@ use crate::admission::controller::AdmissionController;
 use crate::admission::request_tracker::TrackedRequest;
 use crate::admission::semaphore::Permit;
 use crate::grpc_status::{stopped, too_many_requests};
-use crate::limit::LimitKind;
+use crate::overload_limit::LimitKind;
 
 /// The permits held by a request that may block.
 #[derive(Debug)]

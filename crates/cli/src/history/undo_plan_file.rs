@@ -17,7 +17,7 @@ use kvorum_client::Item;
 use rustix::process::geteuid;
 
 use super::compare::Difference;
-use super::write::TxnSize;
+use super::undo_writer::TxnSize;
 use crate::atomic_file::{TempFile, private, remove_abandoned, suffixed, sync_parent_dir};
 use crate::failure::Failure;
 use crate::output::{Environment, item_json};
