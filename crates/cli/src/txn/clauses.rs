@@ -22,20 +22,21 @@ pub(crate) struct Clauses {
 
 impl Args for Clauses {
     fn augment_args(command: Command) -> Command {
-        let clause = |name: &'static str, value_name, max_words: usize, help: &'static str| {
-            Arg::new(name)
-                .long(name)
-                .action(ArgAction::Append)
-                .num_args(2..=max_words)
-                .value_name(value_name)
-                .value_parser(clap::value_parser!(OsString))
-                .allow_negative_numbers(true)
-                .help(help)
-        };
+        let clause =
+            |name: &'static str, value_names: [&'static str; 2], max_words: usize, help: &'static str| {
+                Arg::new(name)
+                    .long(name)
+                    .action(ArgAction::Append)
+                    .num_args(2..=max_words)
+                    .value_names(value_names)
+                    .value_parser(clap::value_parser!(OsString))
+                    .allow_negative_numbers(true)
+                    .help(help)
+            };
         command
-            .arg(clause("if", "CONDITION", 4, "A condition on a key"))
-            .arg(clause("then", "OPERATION", 3, "An operation to run if all conditions are true"))
-            .arg(clause("else", "OPERATION", 3, "An operation to run if any condition is false"))
+            .arg(clause("if", ["KEY", "CONDITION"], 4, "A condition on a key"))
+            .arg(clause("then", ["OPERATION", "ARG"], 3, "An operation to run if all conditions are true"))
+            .arg(clause("else", ["OPERATION", "ARG"], 3, "An operation to run if any condition is false"))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
