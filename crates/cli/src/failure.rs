@@ -442,7 +442,7 @@ mod tests {
     #[test]
     fn overload_hint_does_not_mention_quorum() {
         let hint = |cause| hint_for(&Error::Unavailable { message: String::new(), cause }).unwrap();
-        assert!(hint(UnavailableCause::Overloaded).contains("busy"));
+        assert!(hint(UnavailableCause::Overloaded).contains("overloaded"));
         assert!(hint(UnavailableCause::Other).contains("quorum"));
     }
 

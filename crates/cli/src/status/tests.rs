@@ -233,7 +233,7 @@ async fn advice_warns_of_lag_cert_expiry_and_low_disk() {
     body["members"][2]["status"]["disk_reserve_bytes"] = json!(200);
     let out = rendered(&body).await;
     for part in
-        ["behind\n  kvorum member list", "in 1 day\n  kvorum cert --node NAME=n2", "added\n  kvorum del"]
+        ["behind\n  kvorum member list", "in 1 day\n  kvorum cert --node NAME=n2", "rejected\n  kvorum del"]
     {
         assert!(out.contains(part), "{out}");
     }
