@@ -170,6 +170,7 @@ const STRAY_IMPLS: [&str; 15] = [
     "crates/mvcc/src/dump.rs",
     "crates/mvcc/src/feature_level.rs",
     "crates/mvcc/src/lease.rs",
+    "crates/mvcc/src/list_versions.rs",
     "crates/mvcc/src/quota.rs",
     "crates/mvcc/src/range.rs",
     "crates/mvcc/src/rewind.rs",
@@ -177,7 +178,6 @@ const STRAY_IMPLS: [&str; 15] = [
     "crates/mvcc/src/schema.rs",
     "crates/mvcc/src/txn.rs",
     "crates/mvcc/src/verify_hash.rs",
-    "crates/mvcc/src/list_versions.rs",
     "crates/mvcc/src/view.rs",
     "src/watch/catch_up.rs",
 ];
