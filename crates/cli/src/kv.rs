@@ -146,11 +146,11 @@ pub(crate) async fn put(args: PutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     };
     let value = value(args.value, args.file.as_deref(), io)?;
     let key = bytes(args.key);
-    let done = client.put_with(&key, value, options).await.map_err(|error| match error {
-        Error::ConditionFailed { .. } if args.if_absent => {
-            Failure::from(error).hint("the key already exists; omit --if-absent to overwrite it")
+    let done = client.put_with(&key, value, options).await.map_err(|error| {
+        if args.if_absent && matches!(error, Error::ConditionFailed { .. }) {
+            return Failure::from(error).hint("the key already exists; omit --if-absent to overwrite it");
         }
-        error => Failure::from_write_error(error),
+        Failure::from_write_error(error)
     })?;
     let Written { revision, created, version } = done;
     let what = if created { "created".to_owned() } else { format!("version {version}") };
