@@ -14,7 +14,7 @@ use crate::{CHECKSUM_BYTES, FORMAT, Header, MAGIC, MAX_HEADER_BYTES, checksum, c
 ///
 /// # Errors
 /// [`io::Error`] if a file cannot be read or `send` fails. If a file is corrupt, it wraps a
-/// [`kvorum_rocksdb_manifest::Fault`]. The chunks sent so far are then not a valid backup.
+/// [`kvorum_rocksdb_manifest::ManifestError`]. The chunks sent so far are then not a valid backup.
 pub fn pack(dir: &Path, header: &Header, send: impl FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
     let files = files_in(dir).map_err(|error| with_path(dir, &error))?;
     let mut packer = Packer { send, previous_checksum: 0, verifier: StreamVerifier::default() };

@@ -200,7 +200,9 @@ pub(crate) mod tasks {
     pub(crate) use openraft::TokioRuntime as Runtime;
 }
 
-pub use kvorum_core::{NodeId, auth, codec, command, error, grpc_status, keyspace, limit, memory_budget};
+pub use kvorum_core::{
+    NodeId, auth, codec, command, error, grpc_status, keyspace, memory_budget, overload_limit,
+};
 pub use server::raft_types::{
     Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };
