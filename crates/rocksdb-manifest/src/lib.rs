@@ -167,7 +167,7 @@ impl StreamVerifier {
     /// [`CURRENT`] are not a database and are not verified, nor are those whose manifest is too large to buffer.
     ///
     /// # Errors
-    /// [`Fault::Corrupt`] names a corrupt or missing file. [`Fault::Unknown`] if the manifest is not understood.
+    /// [`ManifestError::Corrupt`] names a corrupt or missing file. [`ManifestError::Unknown`] if the manifest is not understood.
     pub fn finish(&mut self) -> Result<(), ManifestError> {
         self.end();
         let buffered = std::mem::take(&mut self.buffered);

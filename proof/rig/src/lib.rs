@@ -1,7 +1,7 @@
 //! Test harness shared by the torture tests, the simulation, the etcd conformance tests and the cluster
 //! tests.
 //!
-//! It provides a seeded RNG ([`dice`]), connections to nodes ([`dial`], [`http`]), network links that can be
+//! It provides a seeded RNG ([`rng`]), connections to nodes ([`dial`], [`http`]), network links that can be
 //! partitioned and delayed ([`links`], [`proxy`]), and a checker for etcd's watch guarantees ([`watch`]). It
 //! treats nodes as black boxes, and knows nothing about the test that uses it.
 
