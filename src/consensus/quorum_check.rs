@@ -26,6 +26,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::openraft_network::Transport;
+use crate::openraft_network::log_loss_detector::is_own_later_term;
 use crate::openraft_network::transport::Purpose;
 use crate::openraft_network::wire::Message;
 use crate::tasks::Handle;
@@ -73,8 +74,8 @@ impl QuorumCheck {
     /// Sends heartbeats under `vote` to the voters of `membership` until a quorum has accepted one.
     ///
     /// # Errors
-    /// [`QuorumCheckError::Deposed`] as soon as a voter has a higher vote, or [`QuorumCheckError::NoQuorum`]
-    /// once all have responded, failed or exceeded `timeout`.
+    /// [`QuorumCheckError::Deposed`] as soon as a voter has a higher vote, unless that vote is a later term of
+    /// this node; or [`QuorumCheckError::NoQuorum`] once all have responded, failed or exceeded `timeout`.
     pub(super) async fn confirm(
         &self,
         vote: Vote,
@@ -121,7 +122,9 @@ impl QuorumCheck {
                 }
             };
             match next {
-                Some((_, Ok(Ok(AppendEntriesResponse::HigherVote(_))))) => {
+                Some((_, Ok(Ok(AppendEntriesResponse::HigherVote(theirs)))))
+                    if !is_own_later_term(&vote, &theirs) =>
+                {
                     return Err(QuorumCheckError::Deposed);
                 }
                 Some((
@@ -135,8 +138,9 @@ impl QuorumCheck {
                     confirmed.insert(voter);
                 }
                 None if others.is_empty() => return Err(QuorumCheckError::NoQuorum { confirmed }),
-                // A failed or malformed response confirms nothing, so contact the remaining voters.
-                Some((_, Ok(Err(_)) | Err(_))) | None => {
+                // A failed or malformed response confirms nothing, and neither does a term that this node has
+                // forgotten in a rollback. Contact the remaining voters.
+                Some((_, Ok(Ok(AppendEntriesResponse::HigherVote(_)) | Err(_)) | Err(_))) | None => {
                     responses.extend(others.drain(..).map(send_heartbeat));
                 }
             }
@@ -195,9 +199,61 @@ fn is_quorum(membership: &Membership, nodes: &BTreeSet<NodeId>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
     use super::*;
     use crate::Member;
-    use std::collections::BTreeMap;
+    use crate::openraft_network::PeerHttpClient;
+    use crate::openraft_network::wire::Encoding;
+    use crate::store::data_dir::DataDir;
+
+    /// Starts a voter that sends `response` to its first request.
+    async fn voter(response: AppendEntriesResponse<TypeConfig>) -> Member {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        tokio::spawn(async move {
+            let (mut connection, _) = listener.accept().await.unwrap();
+            let _ = connection.read(&mut [0; 4_096]).await.unwrap();
+            let body = response.encode(Encoding::Binary);
+            let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", body.len());
+            connection.write_all(&[head.as_bytes(), body.as_ref()].concat()).await.unwrap();
+            let _ = connection.read_to_end(&mut Vec::new()).await;
+        });
+        Member { addr }
+    }
+
+    /// Runs a quorum check on node 1, the leader of term 2. It contacts node 2 first, and node 3 if necessary.
+    async fn confirm(responses: [AppendEntriesResponse<TypeConfig>; 2]) -> Result<(), QuorumCheckError> {
+        let mut nodes = BTreeMap::from([(1, Member { addr: "127.0.0.1:1".to_owned() })]);
+        for (id, response) in (2..).zip(responses) {
+            nodes.insert(id, voter(response).await);
+        }
+        let membership = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
+        let transport = Transport::new(PeerHttpClient::default(), data, Encoding::Binary);
+        let check = QuorumCheck::new(transport, Handle::current());
+        *check.latencies.lock() = latencies(&[(2, Some(1)), (3, Some(2))]);
+        check.confirm(Vote::new_committed(2, 1), &membership, Duration::from_secs(60)).await
+    }
+
+    #[tokio::test]
+    async fn own_forgotten_term_neither_deposes_nor_confirms_the_leader() {
+        let forgotten = || AppendEntriesResponse::HigherVote(Vote::new_committed(16, 1));
+        assert_eq!(confirm([forgotten(), AppendEntriesResponse::Success]).await, Ok(()));
+        let alone = QuorumCheckError::NoQuorum { confirmed: BTreeSet::from([1]) };
+        assert_eq!(confirm([forgotten(), forgotten()]).await, Err(alone));
+    }
+
+    #[tokio::test]
+    async fn later_leader_or_candidate_deposes_the_leader() {
+        let forgotten = || AppendEntriesResponse::HigherVote(Vote::new_committed(16, 1));
+        for later in [Vote::new_committed(3, 3), Vote::new(3, 3), Vote::new(3, 1)] {
+            let responses = [forgotten(), AppendEntriesResponse::HigherVote(later)];
+            assert_eq!(confirm(responses).await, Err(QuorumCheckError::Deposed), "{later}");
+        }
+    }
 
     fn membership(configs: &[&[NodeId]]) -> Membership {
         let configs: Vec<BTreeSet<_>> =

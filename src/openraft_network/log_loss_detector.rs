@@ -94,6 +94,13 @@ pub(super) struct StaleConflict;
 )]
 pub(super) struct OwnLaterTerm(u64);
 
+/// Returns whether a follower's vote `theirs` names the sender of `ours` as the leader of a later term. The
+/// sender has either forgotten that term in a rollback or won it since, so no other node has deposed it.
+pub(crate) fn is_own_later_term(ours: &Vote, theirs: &Vote) -> bool {
+    let (sender, leader) = (ours.leader_id, theirs.leader_id);
+    theirs.is_committed() && leader.node_id == sender.node_id && leader.term > sender.term
+}
+
 /// Tracks one request, or one stream of requests whose responses arrive in order.
 #[derive(Debug, Clone)]
 pub(super) struct Tracker {
@@ -132,9 +139,7 @@ impl Tracker {
     /// [`OwnLaterTerm`] when Openraft must not see the vote. It would lead that term again without an election,
     /// and a node that was rolled back would reuse the log ids of entries that it has lost.
     pub(super) fn check_vote(&self, theirs: &Vote) -> Result<(), OwnLaterTerm> {
-        let (ours, leader) = (self.vote.leader_id, theirs.leader_id);
-        let is_own = theirs.is_committed() && leader.node_id == ours.node_id && leader.term > ours.term;
-        if is_own { Err(OwnLaterTerm(leader.term)) } else { Ok(()) }
+        if is_own_later_term(&self.vote, theirs) { Err(OwnLaterTerm(theirs.leader_id.term)) } else { Ok(()) }
     }
 
     /// Records that the follower lacks the entry `at`, and starts a refill if it had acknowledged that entry.
