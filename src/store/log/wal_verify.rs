@@ -75,8 +75,9 @@ pub(in crate::store) fn verify_wal(
                 return Err(StorageError::CorruptLog { path: end.path.clone(), at: end.stop, why });
             }
         }
-        // An empty file was created but never written.
-        if scan.stop > 0 || scan.is_nonempty {
+        // An empty file after the end was created but never written. The oldest file always counts: RocksDB
+        // writes batches to a later file only once that one has some, or is obsolete.
+        if scan.is_nonempty || before.is_none() {
             let next = scan.next.or(before.and_then(|end| end.next));
             before = Some(End { path, stop: scan.stop, next });
         }

@@ -371,9 +371,27 @@ fn gap_between_wal_files_is_rejected() {
     assert_ne!(first, log.last().file);
     let lost = needed.iter().rev().find(|location| location.file == first).unwrap();
     let file = image.path().join(&first);
-    File::options().write(true).open(&file).unwrap().set_len(lost.start() as u64).unwrap();
-    let error = image.verify().unwrap_err().to_string();
-    assert!(error.contains("the log continues in"), "{error}");
+    for length in [lost.start() as u64, 0] {
+        File::options().write(true).open(&file).unwrap().set_len(length).unwrap();
+        let error = image.verify().unwrap_err().to_string();
+        assert!(error.contains("the log continues in"), "{length}: {error}");
+    }
+}
+
+/// Each start creates a WAL file, which stays empty if the node writes nothing.
+#[test]
+fn empty_wal_files_from_earlier_starts_are_no_gap() {
+    let mut log = Log::new(BUFFER);
+    for _ in 0..3 {
+        let DiskImage { dir, .. } = log.image_after_sync();
+        let idle_wal = wals(dir.path()).pop().unwrap();
+        let db = LogDb::open(dir.path(), BUFFER).unwrap();
+        // The crash also undoes the deletion of the previous file.
+        File::create(idle_wal).unwrap();
+        log = Log { db, dir, ..log };
+    }
+    log.write(noise(0, 100));
+    assert_eq!(entries(log.image_after_sync().path()), 1);
 }
 
 #[test]
