@@ -87,7 +87,7 @@ pub struct Caller {
     client_timeout: Option<Duration>,
     /// Whether it continues work that was already admitted, and is therefore exempt from load shedding.
     pub(super) is_exempt: bool,
-    /// The idempotency key of its write, if the API server has set one with [`Self::once`].
+    /// The idempotency key of its write, if the API server has set one with [`Self::with_idempotency`].
     idempotency: Option<Arc<Idempotency>>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each change holds the record that it replaced, so stepping to the previous version takes a few lookups,
 //! however much other keys have changed. Where the key was absent, the chain continues at its last deletion,
-//! which is always indexed (see [`crate::past`]). It ends at the version that was current at the oldest
+//! which is always indexed (see [`crate::history`]). It ends at the version that was current at the oldest
 //! readable revision.
 
 use bytes::Bytes;

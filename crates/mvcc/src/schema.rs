@@ -19,7 +19,7 @@ pub(super) const EMPTY_HASH: u64 = 0;
 
 /// Key → latest record.
 pub(super) const CURRENT: &str = "current";
-/// Escaped key, revision → the sub revision of the key's change. Holds only [some changes](super::past).
+/// Escaped key, revision → the sub revision of the key's change. Holds only [some changes](super::history).
 pub(super) const HISTORY: &str = "history";
 /// Revision → the change and the record that it replaced.
 pub(super) const CHANGES: &str = "changes";

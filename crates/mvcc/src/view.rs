@@ -1,7 +1,7 @@
 //! Reads: current and historical lookups, ranges, and the change log.
 //!
 //! A read at revision R uses a key's latest record if that is not newer than R. Otherwise it follows the
-//! [history](super::past) of replaced records back to one that is not. If there is none, the key was absent.
+//! [history] of replaced records back to one that is not. If there is none, the key was absent.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;

@@ -5,7 +5,7 @@
 //! does not matter which segment is read.
 //!
 //! A chain starts at a base backup, and only once that backup is in the archive. If the log no longer reaches
-//! back to the chain's end, a new chain is started ([`base_upload`](super::copies)).
+//! back to the chain's end, a new chain is started ([`base_upload`](super::base_upload)).
 //!
 //! Segments are named after their contents, so the target need not support conditional writes. Readers follow
 //! the chain that reaches furthest.

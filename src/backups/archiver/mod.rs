@@ -1,7 +1,7 @@
 //! The archiver: continuous archiving of the Raft log, for point-in-time recovery.
 //!
-//! The leader ships the applied log every few seconds ([`chain`]) and uploads a base backup once a day
-//! ([`base_retry`]). Both are read directly from this node's log and state, so compaction, rate limits and
+//! The leader ships the applied log every few seconds ([`log_shipping`]) and uploads a base backup once a day
+//! ([`base_upload`]). Both are read directly from this node's log and state, so compaction, rate limits and
 //! permissions do not interfere. Followers poll the archive's progress, because every node retains unarchived
 //! log entries for as long as it can afford to (`maintenance/snapshots.rs`).
 //!

@@ -2,8 +2,9 @@
 //!
 //! A large response is sent in slices, so Actix buffers at most one slice ahead of the socket. It holds its
 //! request's permit until it is fully sent, so slow readers exhaust the in-flight limit rather than memory. A
-//! client that leaves an available slice unread for [`STALL`] is disconnected; otherwise a few such clients
-//! could hold all permits forever.
+//! client that leaves an available slice unread for
+//! [`STALL_TIMEOUT`](crate::admission::slow_client::STALL_TIMEOUT) is disconnected; otherwise a few such
+//! clients could hold all permits forever.
 
 use std::error::Error;
 use std::fmt::Display;

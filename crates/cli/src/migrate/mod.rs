@@ -2,9 +2,9 @@
 //!
 //! Both sides are accessed through etcd's API, so the same code works in either direction. That API cannot
 //! write history, so the new cluster starts from a snapshot of the old one, which [`copy`] saves. It then
-//! replays the old cluster's changes, revision by revision ([`feed`], [`replay`]), until all keys are
-//! verified to be equal ([`comparison`]). At the cutover, writes to the old cluster are frozen
-//! (`write_freeze`), and the rest follows: the last changes, users and roles ([`access`]), and leases
+//! replays the old cluster's changes, revision by revision ([`change_feed`], [`replay`]), until all keys are
+//! verified to be equal ([`verify`]). At the cutover, writes to the old cluster are frozen
+//! ([`write_freeze`]), and the rest follows: the last changes, users and roles ([`auth`]), and leases
 //! ([`leases`]).
 //!
 //! No key of the old cluster is ever written. If the command ends before the cutover is complete, the old
