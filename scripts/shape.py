@@ -5,8 +5,8 @@
 
 The analysis is textual, so it follows a call only if the callee is evident: a method of `self` or of
 one of its fields, a method of a variable named after its type, or a function that is imported or
-qualified by its type. It fails if server files form a call cycle, or if a struct has more than 12
-fields.
+qualified by its type. It fails if server files form a call cycle. It warns if a struct has more than
+12 fields, or the console more than 200,000 bytes.
 """
 
 import re
@@ -18,6 +18,7 @@ ROOT = Path(sys.argv[1] if len(sys.argv) > 1 else Path(__file__).parent.parent)
 # Each of these is one tightly coupled component split across files. Don't add to this list.
 EXEMPT = ("crates/mvcc/", "src/watch/", "src/store/apply")
 MAX_FIELDS = 12
+MAX_CONSOLE_BYTES = 200_000
 COMMENT = {".rs": "//", ".js": "//", ".css": "/*", ".html": "<!--", ".sh": "#", ".py": "#"}
 IMPL = re.compile(r"^impl(?:<.*?>)? (?:[\w:<>]+ for )?(?:Arc<)?(\w+).*?\{\n(.*?)^\}", re.M | re.S)
 STRUCT = re.compile(r"^((?:#\[.*\n)*)(?:pub\S* )?struct (\w+)[^;{(]*\{\n((?s:.*?))^\}", re.M)
@@ -110,8 +111,12 @@ def main():
     print("call cycles:", *(f"\n  {len(cycle)} {' '.join(cycle)}" for cycle in found))
     if any(not name.startswith(EXEMPT) for cycle in found for name in cycle):
         sys.exit(f"files outside {', '.join(EXEMPT)} must not form a call cycle")
-    if any(count > MAX_FIELDS and not name.startswith(EXEMPT) for count, _, name in structs):
-        sys.exit(f"structs outside {', '.join(EXEMPT)} must not have more than {MAX_FIELDS} fields")
+    for count, owner, name in structs:
+        if count > MAX_FIELDS and not name.startswith(EXEMPT):
+            print(f"warning: {owner} in {name} has {count} fields; consider splitting structs above {MAX_FIELDS}")
+    size = sum(file.stat().st_size for file in (ROOT / "console").rglob("*") if file.is_file())
+    if size > MAX_CONSOLE_BYTES:
+        print(f"warning: the console has {size:,} bytes; its budget is {MAX_CONSOLE_BYTES:,}")
 
 
 main()

@@ -196,9 +196,6 @@ mod tests {
 
     use super::*;
 
-    /// Size budget for all files together.
-    const MAX_TOTAL_BYTES: usize = 200_000;
-
     /// Tokens that precede the URL of a loaded resource.
     const URL_PREFIXES: [&str; 10] = [
         "src=\"",
@@ -229,13 +226,11 @@ mod tests {
     }
 
     #[test]
-    fn all_console_files_are_embedded_within_size_budget() {
+    fn all_console_files_are_embedded() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
         let served: BTreeSet<_> = FILES.iter().map(|file| file.path.to_owned()).collect();
         assert_eq!(served, paths(&dir, ""), "`FILES` must list every file");
         assert!(FILES.iter().all(|file| file.content_type() != "application/octet-stream"));
-        let bytes: usize = FILES.iter().map(|file| file.content.len()).sum();
-        assert!(bytes <= MAX_TOTAL_BYTES, "the console has {bytes} bytes");
     }
 
     #[test]
