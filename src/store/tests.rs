@@ -15,7 +15,6 @@ mod watch_hub;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::hash::{BuildHasher as _, Hasher as _};
 use std::path::Path;
 use std::time::Duration;
 
@@ -61,12 +60,12 @@ impl SplitMix64 {
     }
 }
 
-/// Returns the seed in the environment variable `variable`, or a random one.
-pub(super) fn seed_from_env(variable: &str) -> u64 {
-    std::env::var(variable).map_or_else(
-        |_| std::collections::hash_map::RandomState::new().build_hasher().finish(),
-        |seed| seed.parse().expect("the seed is a number"),
-    )
+/// The environment variable that overrides the seed of the crash and power loss tests.
+pub(super) const SEED: &str = "TEST_SEED";
+
+/// Returns the seed in [`SEED`], or 1.
+pub(super) fn seed_from_env() -> u64 {
+    std::env::var(SEED).map_or(1, |seed| seed.parse().expect("the seed is a number"))
 }
 
 /// Number of entries per term.

@@ -18,7 +18,7 @@ use openraft::type_config::TypeConfigExt as _;
 use openraft::vote::RaftLeaderId as _;
 use parking_lot::Mutex;
 
-use super::super::tests::{SplitMix64, seed_from_env};
+use super::super::tests::{SEED, SplitMix64, seed_from_env};
 use super::codec::{LeaderId, Payload};
 use super::db::LogDb;
 use super::*;

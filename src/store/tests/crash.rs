@@ -15,7 +15,7 @@
 //! - startup leaves no stray files.
 //!
 //! The next child continues in the directory as the kill left it, so any corruption accumulates.
-//! `KVORUM_CRASH_ROUNDS` (default 20) and `KVORUM_CRASH_SEED` configure the run.
+//! `KVORUM_CRASH_ROUNDS` (default 20) and `TEST_SEED` configure the run.
 
 use std::collections::HashMap;
 use std::io::{BufRead as _, BufReader};
@@ -31,7 +31,6 @@ use crate::TypeConfig;
 use crate::store::{LogOptions, RocksLogStore};
 
 const DIR: &str = "KVORUM_STATE_CRASH_DIR";
-const SEED: &str = "KVORUM_CRASH_SEED";
 
 fn open_log(data: &DataDir) -> RocksLogStore {
     let options = LogOptions { cache_bytes: 50_000, write_buffer_bytes: 128 * 1024, ..LogOptions::default() };
@@ -131,7 +130,7 @@ async fn crash_test_child_process() {
         StateMachineStore::open(&donor_data, &small(), durable.subscribe(), MemoryBudget::new(usize::MAX))
             .unwrap();
     store.check_log().unwrap();
-    let mut child = Child { log, store, donor, rng: SplitMix64(seed_from_env(SEED)) };
+    let mut child = Child { log, store, donor, rng: SplitMix64(seed_from_env()) };
     println!("\nopen");
     if let Some(snapshot) = child.store.get_current_snapshot().await.unwrap()
         && snapshot.meta.last_log_id > child.store.applied_log_id()
@@ -290,7 +289,7 @@ async fn sigkill_keeps_log_state_and_snapshot_consistent() {
         return;
     }
     let rounds = std::env::var("KVORUM_CRASH_ROUNDS").map_or(20, |rounds| rounds.parse().unwrap());
-    let seed = seed_from_env(SEED);
+    let seed = seed_from_env();
     println!("{SEED}={seed}");
     let mut rng = SplitMix64(seed);
     let dir = tempfile::tempdir().unwrap();

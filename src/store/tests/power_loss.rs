@@ -45,8 +45,8 @@ fn listing(dir: &Path) -> BTreeMap<PathBuf, u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn crashed_state_is_at_batch_boundary_and_catches_up_from_log() {
     const LAST: u64 = 5_000;
-    let seed = seed_from_env("KVORUM_POWER_SEED");
-    println!("KVORUM_POWER_SEED={seed}");
+    let seed = seed_from_env();
+    println!("{SEED}={seed}");
     let mut rng = SplitMix64(seed);
     let node = Arc::new(Node::new());
     node.durable.send_replace(None);

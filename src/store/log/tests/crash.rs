@@ -7,7 +7,7 @@
 //! truncated or purged reappears, and the vote is the latest. The next round continues in the same directory,
 //! so any corruption accumulates.
 //!
-//! `KVORUM_CRASH_ROUNDS` (default 30) and `KVORUM_CRASH_SEED` configure the run.
+//! `KVORUM_CRASH_ROUNDS` (default 30) and `TEST_SEED` configure the run.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -17,7 +17,6 @@ use std::time::Duration;
 use super::*;
 
 const DIR: &str = "KVORUM_CRASH_DIR";
-const SEED: &str = "KVORUM_CRASH_SEED";
 
 fn options() -> LogOptions {
     // Small buffers, so that the test covers SST files, flushes and WAL recycling.
@@ -28,7 +27,7 @@ fn options() -> LogOptions {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crash_test_child_process() {
     let Ok(dir) = std::env::var(DIR) else { return };
-    let mut rng = SplitMix64(seed_from_env(SEED));
+    let mut rng = SplitMix64(seed_from_env());
     let store = RocksLogStore::open(Path::new(&dir), options(), panicking()).unwrap();
     let mut model = Model::from_store(&store).await;
     println!("\nopen");
@@ -101,7 +100,7 @@ async fn sigkill_loses_no_acknowledged_step() {
         return;
     }
     let rounds = std::env::var("KVORUM_CRASH_ROUNDS").map_or(30, |rounds| rounds.parse().unwrap());
-    let seed = seed_from_env(SEED);
+    let seed = seed_from_env();
     println!("{SEED}={seed}");
     let mut rng = SplitMix64(seed);
     let dir = tempfile::tempdir().unwrap();

@@ -13,7 +13,7 @@
 //! absent. Buffers are small, so that WAL files are switched and recycled, and a torn tail may be followed by
 //! an older log's records.
 //!
-//! `KVORUM_POWER_SEED` and `KVORUM_POWER_STEPS` (default 150) configure the run.
+//! `TEST_SEED` and `KVORUM_POWER_STEPS` (default 150) configure the run.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -124,8 +124,8 @@ async fn recover(log_dir: &Path) -> Model {
 
 #[tokio::test]
 async fn power_loss_keeps_synced_batches_and_drops_torn_one() {
-    let seed = seed_from_env("KVORUM_POWER_SEED");
-    println!("KVORUM_POWER_SEED={seed}");
+    let seed = seed_from_env();
+    println!("{SEED}={seed}");
     let steps = std::env::var("KVORUM_POWER_STEPS").map_or(150, |steps| steps.parse().unwrap());
     let mut rng = SplitMix64(seed);
     let dir = tempfile::tempdir().unwrap();
