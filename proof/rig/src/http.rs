@@ -286,7 +286,7 @@ mod tests {
 
     use super::*;
 
-    const LIMIT: Duration = Duration::from_millis(300);
+    const LIMIT: Duration = Duration::from_secs(30);
 
     fn put_request() -> HttpRequest {
         HttpRequest::new(Method::PUT, "/v1/kv/a").with_body("x").with_header("if-match", "\"3\"")
@@ -319,7 +319,7 @@ mod tests {
         let server = MockServer::steps([Step::Hang]).await;
         let addr = server.addr().to_owned();
         let mut connection = HttpConnection::new(&addr, &Dialer::default());
-        let timed_out = connection.send(put_request(), LIMIT).await.unwrap_err();
+        let timed_out = connection.send(put_request(), Duration::from_millis(300)).await.unwrap_err();
         assert_eq!(timed_out, SendError::Lost("no response within 300ms".to_owned()));
         let nowhere = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let mut connection = HttpConnection::new(&nowhere.to_string(), &Dialer::default());

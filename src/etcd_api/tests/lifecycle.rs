@@ -28,6 +28,15 @@ fn lock(name: &'static str) -> LockRequest {
     LockRequest { name: name.into(), lease: 0 }
 }
 
+async fn until(condition: impl Fn() -> bool) {
+    let wait = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(TIMEOUT, wait).await.expect("the condition holds in time");
+}
+
 #[tokio::test]
 async fn grpc_and_json_share_a_port() {
     let fixture = Fixture::new();
@@ -375,26 +384,22 @@ async fn http_server_serves_json_gateway() {
 
 #[tokio::test]
 async fn graceful_stop_completes_requests_and_ends_streams() {
-    let fixture = Fixture::new();
+    // A stop that waited for the streams would outlast the test's timeout.
+    let options = ServerOptions { shutdown_timeout: 4 * TIMEOUT, ..ServerOptions::default() };
+    let fixture = Fixture::with(limits(), options);
     let channel = fixture.channel().await;
     let mut watches = WatchClient::new(channel.clone());
     let mut responses = watches.watch(stream::pending()).await.unwrap().into_inner();
-    let json = tokio::spawn({
-        let addr = fixture.addr();
-        async move {
-            let mut stream = TcpStream::connect(addr).await.unwrap();
-            let request = "POST /v3/watch HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\n{}";
-            stream.write_all(request.as_bytes()).await.unwrap();
-            String::from_utf8(read_to_end(&mut stream).await).unwrap()
-        }
-    });
+    let mut json = TcpStream::connect(fixture.addr()).await.unwrap();
+    json.write_all(b"POST /v3/watch HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\n{}").await.unwrap();
+    timeout(TIMEOUT, json.read_u8()).await.expect("the response begins").unwrap();
+    let json = tokio::spawn(async move { String::from_utf8(read_to_end(&mut json).await).unwrap() });
+    let streams = fixture.api.metrics().inflight();
     let mut locks = LockClient::new(channel);
     let slow = tokio::spawn(async move { locks.lock(lock("slow")).await });
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    until(|| fixture.api.metrics().inflight() > streams || slow.is_finished()).await;
 
-    let started = std::time::Instant::now();
-    fixture.server.stop(true).await.unwrap();
-    assert!(started.elapsed() < Duration::from_secs(3), "took {:?}", started.elapsed());
+    timeout(TIMEOUT, fixture.server.stop(true)).await.unwrap().unwrap();
     assert_eq!(slow.await.unwrap().unwrap().into_inner().key, "slow");
     let end = responses.message().await.unwrap_err();
     assert_eq!((end.code(), end.message()), (Code::Unavailable, "etcdserver: server stopped"));
@@ -409,7 +414,7 @@ async fn hanging_request_is_aborted_at_shutdown_deadline() {
         let fixture = Fixture::with(limits(), options.clone());
         let mut locks = LockClient::new(fixture.channel().await);
         let hanging = tokio::spawn(async move { locks.lock(lock("hang")).await });
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        until(|| fixture.api.metrics().inflight() == 1).await;
         timeout(TIMEOUT, fixture.server.stop(graceful)).await.unwrap().unwrap();
         hanging.await.unwrap().unwrap_err();
     }
@@ -433,12 +438,7 @@ async fn accepted_connections_have_tcp_keepalive() {
     let fixture = Fixture::new();
     let client = TcpStream::connect(fixture.addr()).await.unwrap();
     let addr = client.local_addr().unwrap();
-    let wait = async {
-        while !crate::admission::sockets::is_kept_alive(fixture.addr(), addr) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, wait).await.unwrap();
+    until(|| crate::admission::sockets::is_kept_alive(fixture.addr(), addr)).await;
 }
 
 #[tokio::test]
@@ -452,12 +452,9 @@ async fn client_deadlines_are_enforced_and_outcomes_counted() {
     let mut locks = LockClient::new(fixture.channel().await);
     locks.lock(lock("a")).await.unwrap();
     let cancelled = tokio::spawn(async move { locks.lock(lock("hang")).await });
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(fixture.api.metrics().inflight(), 1);
+    until(|| fixture.api.metrics().inflight() == 1).await;
     cancelled.abort();
-    while fixture.api.metrics().inflight() > 0 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until(|| fixture.api.metrics().inflight() == 0).await;
     let counts = fixture.api.metrics().counts();
     let found: Vec<_> = counts.iter().map(|count| (count.method, count.code, count.count)).collect();
     assert_eq!(

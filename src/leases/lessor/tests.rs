@@ -170,9 +170,9 @@ fn only_current_leader_expires_leases() {
         until(|| !node.ticks.lock().is_empty()).await;
         assert!(!node.has_no_leases());
         lessor.raft_status.send_replace(raft_status(ServerState::Follower, 4));
-        tokio::time::sleep(RETRY_BACKOFF + Duration::from_millis(50)).await;
+        // The lessor shares this thread and never yields between its check and a tick, so none is under way.
         let before = node.ticks.lock().len();
-        tokio::time::sleep(2 * RETRY_BACKOFF).await;
+        tokio::time::sleep(3 * RETRY_BACKOFF).await;
         assert_eq!(node.ticks.lock().len(), before);
         lessor.raft_status.send_replace(raft_status(ServerState::Leader, 4));
         until(|| node.has_no_leases()).await;

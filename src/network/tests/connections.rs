@@ -7,11 +7,10 @@ use super::{Fixture, Setup, eventually};
 use crate::fd_limit::FdBudget;
 use crate::network::http::server::Timeouts;
 
-/// Starts a server with a limit of `clients` connections and a 100 ms header timeout.
+/// Starts a server with a limit of `clients` connections.
 fn start_with_limit(clients: usize) -> Fixture {
     let fd_budget = FdBudget { state: 0, log: 0, clients, spare: 2 };
-    let timeouts = Timeouts { headers: Duration::from_millis(100), ..Timeouts::default() };
-    Setup { fd_budget, timeouts, ..Setup::default() }.start()
+    Setup { fd_budget, ..Setup::default() }.start()
 }
 
 #[test]
@@ -57,7 +56,8 @@ fn connection_limit_rejects_clients_but_serves_peers() {
 
 #[test]
 fn header_timeout_applies_to_later_requests() {
-    let t = start_with_limit(8);
+    let timeouts = Timeouts { headers: Duration::from_millis(100), ..Timeouts::default() };
+    let t = Setup { timeouts, ..Setup::default() }.start();
     let mut slow = t.client();
     assert_eq!(slow.request("GET", "/health", &[], b"").status, 200);
     slow.send(b"GET /health HTTP/1.1\r\nHost: x\r\n");

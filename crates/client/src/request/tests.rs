@@ -36,6 +36,8 @@ fn keyed() -> PutOptions {
 
 const SHORT: Duration = Duration::from_millis(1200);
 const LONG: Duration = Duration::from_secs(10);
+/// A call that takes this long is waiting for something that it should not.
+const HANG: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn write_fails_over_on_refused_connection_and_prefers_responding_node() {
@@ -148,10 +150,13 @@ async fn read_is_retried_after_any_failure() {
 #[tokio::test]
 async fn read_times_out_on_hanging_nodes() {
     let node = MockServer::steps([Step::Hang]).await;
-    let started = Instant::now();
-    let outcome = client(&[node.addr()], SHORT).get("k").await;
+    let outcome = tokio::time::timeout(HANG, client(&[node.addr()], SHORT).get("k")).await.unwrap();
     assert!(matches!(outcome, Err(Error::Timeout { .. })), "{outcome:?}");
-    assert!(started.elapsed() < SHORT * 2, "{:?}", started.elapsed());
+    // No attempt may outlast the deadline.
+    for request in node.requests() {
+        let timeout = request.header("x-kvorum-timeout-ms").unwrap().parse().unwrap();
+        assert!(Duration::from_millis(timeout) <= SHORT, "{timeout} ms");
+    }
 }
 
 #[tokio::test]
@@ -183,11 +188,11 @@ async fn retry_after_is_honoured_within_timeout() {
     client(&[node.addr()], LONG).get("k").await.unwrap();
     assert!(started.elapsed() >= Duration::from_secs(1));
 
-    let node = MockServer::steps([busy().with_header("retry-after", "1")]).await;
-    let started = Instant::now();
-    let outcome = client(&[node.addr()], Duration::from_millis(600)).get("k").await;
+    // The client gives up at once, rather than wait for a deadline that comes before the retry.
+    let node = MockServer::steps([Step::error(429, "overloaded").with_header("retry-after", "3600")]).await;
+    let patient = client(&[node.addr()], Duration::from_secs(1_800));
+    let outcome = tokio::time::timeout(HANG, patient.get("k")).await.unwrap();
     assert!(matches!(outcome, Err(Error::Unavailable { .. })), "{outcome:?}");
-    assert!(started.elapsed() < Duration::from_millis(600));
     assert_eq!(node.requests().len(), 1);
 }
 
@@ -235,15 +240,15 @@ async fn unreachable_error_names_all_endpoints() {
     let (a, b) = (closed_port(), closed_port());
     let client = Client::builder()
         .endpoints([a.as_str(), b.as_str()])
+        .timeout(Duration::from_secs(1_800))
         .unreachable_timeout(Duration::from_millis(100))
         .build()
         .unwrap();
-    let started = Instant::now();
-    let Err(Error::Transport { message, tls: None }) = client.get("k").await else {
+    let outcome = tokio::time::timeout(HANG, client.get("k")).await.unwrap();
+    let Err(Error::Transport { message, tls: None }) = outcome else {
         panic!("expected a transport error");
     };
     assert!(message.contains(&a) && message.contains(&b), "{message}");
-    assert!(started.elapsed() < Duration::from_secs(3));
 }
 
 #[tokio::test]

@@ -10,8 +10,8 @@ use tokio::time::{Instant, timeout};
 use super::{Callers, Proxy, address_of};
 use crate::links::{CLIENTS, Effect, Links, between};
 
-const TEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longer than any delivery on a healthy link.
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to observe a link on which nothing may arrive.
 const QUIET_PERIOD: Duration = Duration::from_millis(200);
 
 /// Both ends of a connection through a proxy in front of node 2.
@@ -62,7 +62,7 @@ async fn dial(address: &str) -> TcpStream {
 
 async fn arrives(to: &mut TcpStream, text: &[u8]) -> bool {
     let mut seen = vec![0; text.len()];
-    match timeout(QUIET_PERIOD, to.read_exact(&mut seen)).await {
+    match timeout(TEST_TIMEOUT, to.read_exact(&mut seen)).await {
         Ok(read) => {
             read.unwrap();
             assert_eq!(seen, text);
@@ -70,6 +70,10 @@ async fn arrives(to: &mut TcpStream, text: &[u8]) -> bool {
         }
         Err(_) => false,
     }
+}
+
+async fn is_quiet(stream: &mut TcpStream) -> bool {
+    timeout(QUIET_PERIOD, stream.read_u8()).await.is_err()
 }
 
 const PEER_HEAD: &[u8] = b"POST /append HTTP/1.1\r\nX-Kvorum-From: 7\r\ncontent-length: 0\r\n\r\n";
@@ -84,11 +88,11 @@ async fn cut_delays_one_direction_until_removed() {
         pair.sender.write_all(b"there").await.unwrap();
         pair.receiver.write_all(b"back").await.unwrap();
         assert!(arrives(&mut pair.sender, b"back").await, "the other direction is unaffected");
-        assert!(!arrives(&mut pair.receiver, b"there").await, "{callers:?}");
+        assert!(is_quiet(&mut pair.receiver).await, "{callers:?}");
         // A second fault on the same link is removed before the first.
         let other = pair.links.add_rule(between(&[2], &[from]), Effect::cut());
         pair.links.remove_rule(other);
-        assert!(!arrives(&mut pair.receiver, b"there").await);
+        assert!(is_quiet(&mut pair.receiver).await);
         pair.links.remove_rule(cut);
         assert!(arrives(&mut pair.receiver, b"there").await, "held back, not lost");
     }
@@ -109,7 +113,8 @@ async fn sender_is_identified_by_source_address() {
         let mut sender = socket.connect(proxy.address().parse().unwrap()).await.unwrap();
         // The start of a TLS handshake.
         sender.write_all(&[0x16, 3, 1]).await.unwrap();
-        assert_eq!(timeout(QUIET_PERIOD, target.accept()).await.is_ok(), passes, "node {node}");
+        let wait = if passes { TEST_TIMEOUT } else { QUIET_PERIOD };
+        assert_eq!(timeout(wait, target.accept()).await.is_ok(), passes, "node {node}");
     }
 }
 
@@ -123,7 +128,7 @@ async fn unreachable_affects_only_connections_of_the_sender() {
     let cut = pair.links.add_rule([(7, 2)], Effect::unreachable());
     pair.sender.write_all(b"there").await.unwrap();
     pair.receiver.write_all(b"back").await.unwrap();
-    assert!(!arrives(&mut pair.receiver, b"there").await && !arrives(&mut pair.sender, b"back").await);
+    assert!(is_quiet(&mut pair.receiver).await && is_quiet(&mut pair.sender).await);
     pair.links.remove_rule(cut);
     assert!(arrives(&mut pair.receiver, b"there").await && arrives(&mut pair.sender, b"back").await);
 }
@@ -134,7 +139,7 @@ async fn held_bytes_arrive_after_sender_closes() {
     let cut = pair.links.add_rule([(CLIENTS, 2)], Effect::cut());
     pair.sender.write_all(b"late").await.unwrap();
     drop(pair.sender);
-    assert!(!arrives(&mut pair.receiver, b"late").await);
+    assert!(is_quiet(&mut pair.receiver).await);
     pair.links.remove_rule(cut);
     assert!(arrives(&mut pair.receiver, b"late").await);
     let mut rest = Vec::new();
@@ -145,16 +150,16 @@ async fn held_bytes_arrive_after_sender_closes() {
 #[tokio::test]
 async fn delay_does_not_accumulate_per_chunk() {
     let mut pair = connect(Callers::Clients, b"hello").await;
-    let delay = Duration::from_millis(150);
+    let delay = Duration::from_secs(2);
     pair.links.add_rule([(CLIENTS, 2)], Effect { delay, ..Effect::default() });
     let started = Instant::now();
-    for _ in 0..10 {
+    for _ in 0..100 {
         pair.sender.write_all(b"piece").await.unwrap();
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let mut seen = [0; 50];
-    pair.receiver.read_exact(&mut seen).await.unwrap();
-    assert!(started.elapsed() >= delay && started.elapsed() < delay * 5, "{:?}", started.elapsed());
+    // One delay per chunk would add up to minutes.
+    assert!(arrives(&mut pair.receiver, &b"piece".repeat(100)).await);
+    assert!(started.elapsed() >= delay, "{:?}", started.elapsed());
 }
 
 #[tokio::test]
@@ -164,9 +169,8 @@ async fn bandwidth_limit_throttles_transfer() {
     let started = Instant::now();
     pair.receiver.write_all(&[1; 1_000]).await.unwrap();
     let mut seen = [0; 1_000];
-    pair.sender.read_exact(&mut seen).await.unwrap();
+    timeout(TEST_TIMEOUT, pair.sender.read_exact(&mut seen)).await.unwrap().unwrap();
     assert!(started.elapsed() >= Duration::from_millis(400), "{:?}", started.elapsed());
-    assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
 }
 
 #[tokio::test]

@@ -13,8 +13,11 @@ use crate::cluster::ports::Ports;
 use crate::cluster::{DiskFaults, FaultDirs, Settings, WhenFull};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// Functions that end a script: `idle` keeps running its traps, and `block` has none. Both create a marker.
+const FUNCTIONS: &str = r#"idle() { : >"$0.idle"; while :; do sleep 0.01; done; }
+block() { : >"$0.idle"; exec sleep 60; }"#;
 /// A server script that idles until SIGTERM.
-const IDLE: &str = "trap 'exit 0' TERM; while :; do sleep 0.01; done";
+const IDLE: &str = "trap 'exit 0' TERM; idle";
 
 fn node(root: &TempDir, script: &str) -> Node {
     node_with(root, script, |_| {})
@@ -22,7 +25,7 @@ fn node(root: &TempDir, script: &str) -> Node {
 
 fn node_with(root: &TempDir, script: &str, set: impl FnOnce(&mut Settings)) -> Node {
     let binary = root.path().join("server");
-    fs::write(&binary, format!("#!/bin/sh\n{script}\n")).unwrap();
+    fs::write(&binary, format!("#!/bin/sh\n{FUNCTIONS}\n{script}\n")).unwrap();
     fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
     let mut settings = Settings::new(binary, root.path(), 1);
     set(&mut settings);
@@ -40,10 +43,15 @@ async fn wait_for_exit(node: &mut Node) -> Exit {
     }
 }
 
-/// Starts the node and gives the script time to install its trap.
-async fn start(node: &mut Node) {
+/// Starts the node, and waits until its script has exited or has called `idle` or `block`.
+async fn start(node: &mut Node, root: &TempDir) {
+    let (started, marker) = (Instant::now(), root.path().join("server.idle"));
+    let _ = fs::remove_file(&marker);
     node.start().unwrap();
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    while !marker.exists() && process_state(root.path()) != "Z" {
+        assert!(started.elapsed() < TIMEOUT, "the script did not start: {}", node.log());
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
 
 /// Waits until the kernel reports the process as stopped, or as no longer stopped.
@@ -126,7 +134,7 @@ async fn full_disk_allows_exit_as_fault_specifies() {
 async fn node_restarts_after_data_loss() {
     let root = tempfile::tempdir().unwrap();
     let mut node = node(&root, IDLE);
-    start(&mut node).await;
+    start(&mut node, &root).await;
     let data = node.disk.data();
     fs::create_dir_all(data.join("log")).unwrap();
     node.lose_data().unwrap();
@@ -159,14 +167,14 @@ async fn slow_disk_and_clock_jump_allow_no_exit() {
 async fn shutdown_must_be_clean() {
     let root = tempfile::tempdir().unwrap();
     let mut clean = node(&root, IDLE);
-    start(&mut clean).await;
+    start(&mut clean, &root).await;
     clean.terminate().unwrap();
     assert_eq!(wait_for_exit(&mut clean).await, Exit::Stopped);
     assert!(!clean.wants_start(), "the node is kept down");
 
     let root = tempfile::tempdir().unwrap();
-    let mut other = node(&root, "trap 'exit 3' TERM; while :; do sleep 0.01; done");
-    start(&mut other).await;
+    let mut other = node(&root, "trap 'exit 3' TERM; idle");
+    start(&mut other, &root).await;
     other.terminate().unwrap();
     match wait_for_exit(&mut other).await {
         Exit::Problem(message) => assert!(message.contains("exit status: 3"), "{message}"),
@@ -177,20 +185,20 @@ async fn shutdown_must_be_clean() {
 #[tokio::test]
 async fn death_by_sigterm_is_allowed_only_before_first_log_line() {
     let root = tempfile::tempdir().unwrap();
-    let mut starting = node(&root, "exec sleep 60");
-    start(&mut starting).await;
+    let mut starting = node(&root, "block");
+    start(&mut starting, &root).await;
     starting.terminate().unwrap();
     assert_eq!(wait_for_exit(&mut starting).await, Exit::Stopped);
 
     let root = tempfile::tempdir().unwrap();
-    let mut running = node(&root, "echo the node is running >&2; exec sleep 60");
-    start(&mut running).await;
+    let mut running = node(&root, "echo the node is running >&2; block");
+    start(&mut running, &root).await;
     running.terminate().unwrap();
     assert!(matches!(wait_for_exit(&mut running).await, Exit::Problem(_)));
 
     let root = tempfile::tempdir().unwrap();
-    let mut again = node(&root, r#"echo 'event="restarting"' >&2; echo a late line >&2; exec sleep 60"#);
-    start(&mut again).await;
+    let mut again = node(&root, r#"echo 'event="restarting"' >&2; echo a late line >&2; block"#);
+    start(&mut again, &root).await;
     again.terminate().unwrap();
     assert_eq!(wait_for_exit(&mut again).await, Exit::Stopped);
 }
@@ -199,7 +207,7 @@ async fn death_by_sigterm_is_allowed_only_before_first_log_line() {
 async fn exit_just_before_kill_is_reported() {
     let root = tempfile::tempdir().unwrap();
     let mut node = node(&root, "exit 1");
-    start(&mut node).await;
+    start(&mut node, &root).await;
     node.kill().unwrap();
     assert!(matches!(wait_for_exit(&mut node).await, Exit::Problem(_)));
 }
@@ -209,7 +217,7 @@ async fn node_runs_again_after_last_fault_releases_it() {
     let root = tempfile::tempdir().unwrap();
     let mut node = node(&root, IDLE);
     assert!(node.wants_start());
-    start(&mut node).await;
+    start(&mut node, &root).await;
     node.kill().unwrap();
     node.kill().unwrap();
     assert_eq!(node.reap().unwrap(), None, "a kill by the harness is not reported as an exit");
@@ -218,7 +226,7 @@ async fn node_runs_again_after_last_fault_releases_it() {
     node.release();
     assert!(node.wants_start());
 
-    start(&mut node).await;
+    start(&mut node, &root).await;
     node.pause().unwrap();
     node.pause().unwrap();
     node.resume().unwrap();
