@@ -5,6 +5,7 @@
 #   ./simulate.sh --seed S --show        run one seed and print its events
 #   ./simulate.sh test                   check that it is deterministic and catches mutants
 #   ./simulate.sh build                  build only
+#   ./simulate.sh --quick ...            any of these, unoptimized: it rebuilds in seconds, but runs slowly
 #
 # See proof/simulation/src/main.rs for what is simulated and what is real.
 set -euo pipefail
@@ -19,9 +20,26 @@ CARGO_TARGET_DIR=$(absolute "${KVORUM_SIMULATION_TARGET_DIR:-$CACHE_DIR/simulati
 # shellcheck disable=SC2119  # the default packages are enough
 command -v cc >/dev/null || install_system_packages
 require_cargo
-(cd "$ROOT/proof/simulation" && cargo build --release --locked --quiet) >&2
+cd "$ROOT/proof/simulation"
+claim_target_dir "$CARGO_TARGET_DIR" "$PWD"
+
+optimized() {
+    cargo "$1" --release --locked "${@:2}"
+}
+
+cargo=optimized program=$CARGO_TARGET_DIR/release/kvorum-simulation
+if [[ ${1:-} == --quick ]]; then
+    shift
+    # shellcheck disable=SC2034  # read by `unoptimized`
+    UNOPTIMIZED=(kvorum kvorum-simulation)
+    cargo=unoptimized program=$CARGO_TARGET_DIR/quick/release/kvorum-simulation
+fi
+
 case ${1:-} in
-    build) (cd "$ROOT/proof/simulation" && exec cargo test --release --locked --quiet --test runs --no-run) >&2 ;;
-    test) (cd "$ROOT/proof/simulation" && exec cargo test --release --locked --quiet --test runs) >&2 ;;
-    *) exec "$CARGO_TARGET_DIR/release/kvorum-simulation" "$@" ;;
+    build) "$cargo" test --quiet --test runs --no-run >&2 ;;
+    test) "$cargo" test --quiet --test runs >&2 ;;
+    *)
+        "$cargo" build --quiet >&2
+        exec "$program" "$@"
+        ;;
 esac

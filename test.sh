@@ -1,29 +1,41 @@
 #!/usr/bin/env bash
 # Installs dependencies and runs the test suite. Works on a fresh Debian or Ubuntu machine.
 #
-#   ./test.sh                 the short suite: checks, unit, nodes, cluster, mutants
-#   ./test.sh more            all other parts
+#   ./test.sh                 the short suite, with fixed seeds and no lints
+#   ./test.sh ci              what .ci/run runs: the static checks, the short suite and three more parts
+#   ./test.sh more            what is random or slow, or depends on third-party programs
 #   ./test.sh of FILE [NAME]  the tests of FILE's module or package; with NAME, the package's tests whose path
 #                             contains NAME
 #   ./test.sh PART            one part:
 #
-#     checks      formatting, lints and source structure
+#   In the short suite:
 #     unit        the unit tests of every package
 #     nodes       tests/cluster: real nodes that are killed, paused and partitioned
 #     cluster     an end-to-end scenario on three nodes, driven by curl; and the generated references
-#     mutants     checks that the short suite catches each planted bug
+#     mutants     checks that the unit tests catch each planted bug
 #
-#     documents   rustdoc, doctests, and a compile check of the fuzz targets
+#   In `ci`:
+#     checks      formatting, source structure, dependencies, security advisories, Clippy and rustdoc
+#     doctests    the examples in the API documentation
+#     simulate    the deterministic simulation, with fixed seeds
+#     compare     etcdctl and generated requests against both etcd and Kvorum, with a fixed seed
+#
+#   In `more`:
 #     torture     four minutes of fault injection (one fixed seed, one random), and two minutes of bit flips
-#     simulate    the deterministic simulation, with fixed and random seeds
-#     etcd        etcd's clients, and comparisons with etcd; further arguments go to tests/etcd/run.sh
+#     random      the unit tests and the simulation, with random seeds
+#     etcd        the whole etcd suite, with etcd's clients; further arguments go to tests/etcd/run.sh
 #     monitoring  Prometheus scrapes a cluster and evaluates the alerts and the dashboard
 #     archive     continuous backup to an S3 server, and restores from it
 #     console     browser tests of the console
 #     packages    the Debian package, the container image, the Compose file and the Kubernetes manifests
+#     fuzz        a compile check of the fuzz targets
 #
 # Each step prints a line when it starts and when it finishes. Its output is shown if it fails or if VERBOSE is set.
-# The last line counts the steps; a scenario part that was not reached counts as failed.
+# It times out after STEP_TIMEOUT seconds (default 1200), or three times that for builds and the longest suites.
+# TEST_SEED (default 1) seeds the unit tests and the comparison with etcd.
+#
+# The output ends with the name and message of each failure, and a count of the steps. A scenario part that was not
+# reached counts as failed.
 set -euo pipefail
 
 # shellcheck source=scripts/lib.sh
@@ -31,12 +43,18 @@ source "$(dirname "${BASH_SOURCE[0]}")/scripts/lib.sh"
 # shellcheck source=scripts/steps.sh
 source "$ROOT/scripts/steps.sh"
 
-MORE='`./test.sh more` runs the rest, in 15 to 25 minutes on two cores:
-fault injection, simulation, etcd compatibility, browser tests, Prometheus, S3 backups,
-packaging, documentation and the fuzz targets.'
+MORE='`.ci/run` adds the static checks, the simulation and the comparison with etcd.
+`./test.sh more` runs fault injection, random seeds, etcd clients, the console and packaging.'
 
 # Most tests wait on a disk or a timer, so run more threads than there are cores.
 THREADS=$((4 * $(nproc)))
+
+# use_seed SEED: seeds the property tests, and the tests that crash a store.
+use_seed() {
+    export TEST_SEED=$1 PROPTEST_RNG_SEED=$1
+}
+use_seed "${TEST_SEED:-1}"
+RANDOM_SEED=$((1000 + RANDOM * RANDOM))
 
 # The test executables, one per line: package directory, target kind, target name, path.
 PROGRAMS=$STEPS_WORK/programs
@@ -49,11 +67,12 @@ BINARY=$STEPS_WORK/bin/kvorum
 # ---- builds ----
 
 server() {
-    step 'build the server' build_and_keep SERVER kvorum
+    long_step 'build the server' build_and_keep SERVER kvorum
 }
 
 server_and_torture() {
-    step 'build the server and the torture harness' build_and_keep FAULTS kvorum{,-torture} libkvorum_torture_preload.so
+    long_step 'build the server and the torture harness' \
+        build_and_keep FAULTS kvorum{,-torture} libkvorum_torture_preload.so
 }
 
 # build_and_keep SELECTION FILE...
@@ -63,19 +82,28 @@ build_and_keep() {
 }
 
 tests() {
-    step 'build the tests' build_tests
+    long_step 'build the tests' build_tests
 }
 
 build_tests() {
     "$ROOT/scripts/rocksdb.sh" >/dev/null &&
         quick build --workspace --all-targets --message-format json-render-diagnostics |
         jq -r 'select(.profile.test and .executable)
-            | [(.manifest_path | rtrimstr("/Cargo.toml")), .target.kind[0], .target.name, .executable] | @tsv' >"$PROGRAMS"
+            | [(.manifest_path | rtrimstr("/Cargo.toml")), .target.kind[0], .target.name, .executable] | @tsv' \
+            >"$PROGRAMS.new" && [[ -s $PROGRAMS.new ]] && mv "$PROGRAMS.new" "$PROGRAMS"
+}
+
+simulator() {
+    long_step 'build the simulation' ./simulate.sh build
 }
 
 # run_program DIR PROGRAM [ARGUMENT...]: runs a test executable in its package directory, as Cargo does.
 run_program() {
-    (cd "$1" && exec "$2" --quiet --test-threads "$THREADS" "${@:3}")
+    local code=0
+    (cd "$1" && exec "$2" --quiet --test-threads "$THREADS" "${@:3}") || code=$?
+    # The test harness exits with 101 once it has named the tests that failed.
+    ((code == 0 || code == 101)) || say $'\n'"crashed: ${2##*/} exited with $code"
+    return "$code"
 }
 
 # run_tests NAME KIND [ARGUMENT...]: runs the tests of one target.
@@ -96,15 +124,9 @@ make_scratch() {
 
 # ---- the short suite ----
 
-checks() {
-    step 'format' cargo fmt --all --check
-    step 'no call cycles or oversized structs' scripts/shape.py
-    step 'lints' quick clippy --workspace --all-targets --quiet -- -D warnings
-}
-
 unit() {
-    TMPDIR=$SCRATCH step 'unit tests: server' server_tests
-    step 'unit tests: other packages' other_tests
+    TMPDIR=$SCRATCH step "unit tests: server (seed $TEST_SEED)" server_tests
+    step "unit tests: other packages (seed $TEST_SEED)" other_tests
 }
 
 server_tests() {
@@ -119,7 +141,7 @@ server_tests() {
 other_tests() {
     local dir kind name program failed=0
     while IFS=$'\t' read -r -u 4 dir kind name program; do
-        [[ " ${SERVER_TARGETS[*]} cluster test " != *" $name $kind "* ]] || continue
+        [[ " ${SERVER_TARGETS[*]} cluster test tidy test " != *" $name $kind "* ]] || continue
         say "== $name"
         run_program "$dir" "$program" || failed=1
     done 4<"$PROGRAMS"
@@ -158,29 +180,108 @@ catch_mutants() {
 }
 
 short() {
-    lane server && await_lane
-    lane cluster
-    low_priority_lane tests && await_lane
-    low_priority_lane checks
+    build_server_and_tests || return 0
     lane nodes
     lane unit mutants
 }
 
+# Cargo runs one build at a time. The scenario needs only the server, so it runs while the tests compile.
+build_server_and_tests() {
+    lane server && await_lane
+    ! has_failed || return
+    lane cluster
+    lane tests && await_lane
+    [[ -s $PROGRAMS ]]
+}
+
+# ---- the rest of CI ----
+
+# Runs all checks that need no compilation, and the others only if those pass.
+checks() {
+    local SHOW_WARNINGS=1
+    step 'format' check_format
+    step 'structure: layers and conventions' check_tidy
+    step 'structure: call cycles and sizes' scripts/shape.py
+    step 'dependencies: bans, licenses, sources' \
+        scripts/cargo-deny.sh --locked check --hide-inclusion-graph bans licenses sources
+    step 'dependencies: security advisories' check_advisories
+    ! has_failed || return
+    long_step 'Clippy' quick clippy --workspace --all-targets --keep-going --quiet -- -D warnings || return
+    # RUSTDOCFLAGS affects only rustdoc, so no dependency is recompiled.
+    RUSTDOCFLAGS='-D warnings' long_step 'rustdoc' \
+        quick doc --workspace --no-deps --document-private-items --keep-going --quiet
+}
+
+check_format() {
+    local dir failed=0
+    for dir in . proof/fuzz proof/simulation; do
+        cargo fmt --all --check --manifest-path "$dir/Cargo.toml" || failed=1
+    done
+    ((!failed))
+}
+
+# Cargo would first build the server, which these tests don't use.
+check_tidy() {
+    CARGO_MANIFEST_DIR=$ROOT rustc --edition 2024 --test tests/tidy.rs -o "$STEPS_WORK/tidy" &&
+        run_program "$ROOT" "$STEPS_WORK/tidy"
+}
+
+check_advisories() {
+    if scripts/advisories.py age; then
+        scripts/advisories.py check
+    else
+        say 'warning: the security advisories were not checked; create a copy with `scripts/advisories.py renew`'
+    fi
+}
+
+doctests() {
+    step 'doctests' quick test --workspace --doc --quiet
+    step 'self-test of the advisory check' tests/advisories.sh
+    step 'self-test of the test scripts' tests/scripts.sh
+}
+
+simulate() {
+    step 'simulation: is deterministic and catches planted bugs' ./simulate.sh test
+    step 'simulation: seeds 1 to 150' ./simulate.sh --seeds 150
+}
+
+compare() {
+    etcd_suite --compare --seed "$TEST_SEED"
+}
+
+# The conformance checker and the snapshot generator are test tools, so they come from the test build.
+etcd_suite() {
+    local built=$CARGO_TARGET_DIR/quick/release
+    CONFORMANCE=$built/kvorum-conformance SAMPLE=$built/examples/sample \
+        long_step 'etcd' with_parts tests/etcd/run.sh "$BINARY" "$@"
+}
+
+# The total time is shortest if no core is ever idle. The simulation has its own target directory, so it fills the
+# phases in which a build of the server uses one core. The tests that mostly wait all start as early as possible.
+ci() {
+    install_for checks compare
+    lane checks && await_lane
+    ! has_failed || return 0
+    lane simulator simulate
+    build_server_and_tests || return 0
+    lane nodes
+    lane compare
+    lane unit mutants doctests
+}
+
 # ---- the extended suite ----
 
-documents() {
-    # RUSTDOCFLAGS affects only rustdoc, so no dependency is recompiled.
-    RUSTDOCFLAGS='-D warnings' step 'documentation' quick doc --workspace --no-deps --quiet
-    step 'doctests' quick test --workspace --doc --quiet
-    # A separate workspace. Nothing is linked, so libFuzzer's C++ need not be compiled.
+# A separate workspace. Nothing is linked, so libFuzzer's C++ need not be compiled.
+fuzz() {
+    claim_target_dir "$CACHE_DIR/fuzz" "$ROOT/proof/fuzz"
     CARGO_TARGET_DIR=$CACHE_DIR/fuzz CUSTOM_LIBFUZZER_PATH=/unused/libfuzzer.a \
-        step 'fuzz targets' cargo check --locked --quiet --manifest-path proof/fuzz/Cargo.toml
+        long_step 'fuzz targets' cargo check --locked --quiet --manifest-path proof/fuzz/Cargo.toml
 }
 
 # The fixed seed catches regressions, and the random seed looks for new bugs.
 torture() {
     local seed
-    for seed in 1 $((2 + RANDOM * RANDOM)); do
+    for seed in 1 "$RANDOM_SEED"; do
         step "torture: seed $seed" run_torture run --duration 120 --seed "$seed" \
             --preload "${BINARY%/*}/libkvorum_torture_preload.so"
     done
@@ -191,28 +292,19 @@ torture() {
 run_torture() {
     local dir
     dir=$(mktemp -d)
-    if "$BINARY-torture" "$@" --binary "$BINARY" --dir "$dir" || [[ -n ${terminated-} ]]; then
-        rm -rf "$dir"
-    else
-        say "torture data and logs kept at $dir"
-        return 1
-    fi
+    say "torture data and logs are in $dir, and are kept unless the run passes"
+    "$BINARY-torture" "$@" --binary "$BINARY" --dir "$dir" && rm -rf "$dir"
 }
 
-# A short version of `./simulate.sh --seeds 1000`, with fixed seeds and random ones.
-simulate() {
-    local from=$((1 + RANDOM * RANDOM))
-    step 'build the simulation' ./simulate.sh build || return
-    step 'simulation: is deterministic and catches planted bugs' ./simulate.sh test
-    step 'simulation: fixed seeds' ./simulate.sh --seeds 150
-    step "simulation: random seeds from $from" ./simulate.sh --seeds 150 --from "$from"
+# `TEST_SEED=N ./test.sh unit` repeats the unit tests.
+random() {
+    use_seed "$RANDOM_SEED"
+    unit
+    step "simulation: 150 seeds from $TEST_SEED" ./simulate.sh --seeds 150 --from "$TEST_SEED"
 }
 
-# The conformance checker and the snapshot generator are test tools, so they come from the test build.
 etcd() {
-    local built=$CARGO_TARGET_DIR/quick/release
-    CONFORMANCE=$built/kvorum-conformance SAMPLE=$built/examples/sample \
-        step 'etcd' with_parts tests/etcd/run.sh "$BINARY" "${ARGUMENTS[@]}"
+    etcd_suite --seed "$RANDOM_SEED" "${ARGUMENTS[@]}"
 }
 
 monitoring() {
@@ -224,62 +316,73 @@ archive() {
 }
 
 console() {
-    step 'console' with_parts tests/console/run.sh "$BINARY"
+    long_step 'console' with_parts tests/console/run.sh "$BINARY"
 }
 
 packages() {
-    step 'packages' with_parts packaging/check.sh "$BINARY"
+    long_step 'packages' with_parts packaging/check.sh "$BINARY"
 }
 
 # install_for PART...: installs the system packages that these parts need up front, because sudo can't prompt for a
 # password inside a lane.
 install_for() {
     local required=()
-    if [[ $* == *etcd* ]]; then
-        required+=(etcd-server etcd-client libprotobuf-dev openssl perl protobuf-compiler)
-    fi
+    if [[ $* =~ etcd|compare ]]; then required+=(etcd-server etcd-client openssl perl); fi
+    if [[ $* == *etcd* ]]; then required+=(libprotobuf-dev protobuf-compiler); fi
     if [[ $* == *packages* ]]; then required+=(adduser dpkg-dev iproute2 lintian man-db systemd util-linux); fi
     if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi
     if [[ $* =~ etcd|console ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
     if [[ $* == *torture* ]] && ! command -v node >/dev/null; then required+=(nodejs); fi
-    if [[ $* =~ etcd|monitoring|archive|packages ]] && ! python3 -c 'import ensurepip, pip, venv' 2>/dev/null; then
+    if [[ $* =~ checks|compare|etcd|monitoring|archive|packages ]] &&
+        ! python3 -c 'import ensurepip, pip, venv' 2>/dev/null; then
         required+=(python3 python3-pip python3-venv)
     fi
     install_system_packages "${required[@]}"
 }
 
 more() {
-    low_priority_lane simulate
-    lane server_and_torture tests
     install_for torture console etcd monitoring archive packages
-    await_lane
-    low_priority_lane documents
+    lane simulator
+    lane server_and_torture tests && await_lanes
+    ! has_failed || return 0
+    lane lower_priority fuzz
     lane torture console
-    lane etcd monitoring archive packages
+    lane etcd monitoring archive packages random
 }
 
 # ---- tests for one file ----
 
 # Compiles only what these tests need, and shows Cargo's output directly.
+#
+# Cargo derives the features of dependencies from the selected packages, and recompiles whatever they change. So each
+# selection is either the workspace, or includes kvorum-bin, which has all features and no library to test.
 tests_of() {
-    local file module cargo=(quick test)
+    local file dir package test module='' cargo=(quick test)
     [[ -e ${1-} ]] || die "usage: ./test.sh of FILE [NAME]; no such file: ${1-}"
     file=$(realpath --relative-to "$ROOT" "$1")
     cd "$ROOT"
     case $file in
-        crates/bin/*) cargo+=(-p kvorum-bin --bin kvorum) module= && export TMPDIR=$SCRATCH ;;
-        crates/mvcc/*) cargo+=(-p kvorum-mvcc --lib) module= && export TMPDIR=$SCRATCH ;;
         # A module's tests are in its own file or elsewhere in its top-level directory.
-        src/*) cargo+=(-p kvorum --lib) module=${file#src/} && module=${module%%[/.]*}:: && export TMPDIR=$SCRATCH ;;
-        tests/cluster/*) cargo+=(-p kvorum-bin --test cluster) module=${file#tests/cluster/} && module=${module%%[/.]*}:: ;;
+        src/*) cargo+=(-p kvorum -p kvorum-bin --lib) module=${file#src/} && module=${module%%[/.]*}:: ;;
+        tests/cluster/*) cargo+=(--workspace --test cluster) module=${file#tests/cluster/} && module=${module%%[/.]*}:: ;;
+        crates/bin | crates/bin/*) cargo+=(--workspace --bin kvorum) ;;
         proof/fuzz* | proof/simulation*) die "$file is in a separate workspace; ./test.sh --help lists the parts" ;;
-        # Built alone, a package enables fewer dependency features than the server, so it needs its own build
-        # anyway.
         crates/* | proof/*)
-            cargo=(cargo test --locked --tests --manifest-path "$(cut -d / -f 1,2 <<<"$file")/Cargo.toml") module= ;;
+            dir=$(cut -d / -f 1,2 <<<"$file")
+            package=$(sed -n '/^name = /{s/.*"\(.*\)"/\1/p;q}' "$dir/Cargo.toml")
+            cargo+=(-p "$package" -p kvorum-bin --lib)
+            [[ $package != kvorum-core && $package != kvorum-mvcc ]] || cargo+=(--features kvorum-core/mutants)
+            [[ ! -f $dir/src/main.rs ]] || cargo+=(--bin "$package")
+            for test in "$dir"/tests/*.rs "$dir"/tests/*/main.rs; do
+                [[ ! -f $test ]] || cargo+=(--test "$(basename "${test%/main.rs}" .rs)")
+            done
+            ;;
         *) die "no tests are specific to $file; ./test.sh --help lists the parts of the suite" ;;
     esac
-    [[ ${cargo[0]} == cargo ]] || scripts/rocksdb.sh >/dev/null
+    [[ ! $file =~ ^(src|crates/bin|crates/mvcc) ]] || export TMPDIR=$SCRATCH
+    # An unoptimized server would shed their load.
+    if [[ $file == tests/cluster/bursts.rs ]]; then build_and_keep SERVER kvorum && export TESTED_BINARY=$BINARY; fi
+    scripts/rocksdb.sh >/dev/null
     "${cargo[@]}" --quiet -- --test-threads "$THREADS" "${2-$module}" | tee "$STEPS_WORK/output"
     grep -q '^test result: ok. [1-9]' "$STEPS_WORK/output" ||
         die "no test path contains '${2-$module}'; pass another NAME, or run ./test.sh unit"
@@ -293,10 +396,12 @@ PART=${1:-short}
 ARGUMENTS=("${@:2}")
 # The builds that each part depends on.
 case $PART in
-    short | more | of | checks | simulate) builds=() ;;
-    unit | mutants | documents) builds=(tests) ;;
+    short | ci | more | of | checks | fuzz) builds=() ;;
+    unit | mutants | doctests) builds=(tests) ;;
+    simulate) builds=(simulator) ;;
+    random) builds=(tests simulator) ;;
     cluster | monitoring | archive | console | packages) builds=(server) ;;
-    nodes | etcd) builds=(server tests) ;;
+    nodes | compare | etcd) builds=(server tests) ;;
     torture) builds=(server_and_torture tests) ;;
     -h | --help | help) usage && exit ;;
     *) die "unknown part $PART; ./test.sh --help lists the parts" ;;
@@ -312,8 +417,11 @@ if [[ $PART == of ]]; then tests_of "${ARGUMENTS[@]}"; exit; fi
 cd "$ROOT"
 
 case $PART in
-    short) short ;;
-    more) more ;;
-    *) install_for "$PART"; lane "${builds[@]}" "$PART" ;;
+    short | ci | more) "$PART" ;;
+    *)
+        install_for "$PART"
+        lane "${builds[@]}" && await_lane
+        has_failed || lane "$PART"
+        ;;
 esac
 print_summary "$([[ $PART != short ]] || echo "$MORE")"

@@ -6,7 +6,7 @@
     scripts/advisories.py check [MANIFEST...]  fail if an advisory affects a locked version
 
 The copy is advisories.jsonl, or the file named by ADVISORIES. Its first line holds the date and commit of the
-database, and each later line one advisory. cargo-deny does the matching; set CARGO_DENY to override its path.
+database, and each later line one advisory. cargo-deny does the matching.
 """
 
 import datetime
@@ -73,7 +73,7 @@ def check(*manifests):
         (database / ".git/FETCH_HEAD").touch()
         rules = tomllib.loads((ROOT / "deny.toml").read_text())["advisories"]
         config.write_text(table("advisories", rules | {"db-path": directory}))
-        deny = [os.environ.get("CARGO_DENY", "cargo-deny"), "--frozen", "--workspace", "--all-features"]
+        deny = [ROOT / "scripts/cargo-deny.sh", "--frozen", "--workspace", "--all-features"]
         failed = False
         for manifest in manifests or MANIFESTS:
             subprocess.run(["cargo", "fetch", "--quiet", "--locked", "--manifest-path", manifest], check=True)

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Shared helpers for run.sh, test.sh and .ci/run: system packages, the toolchain and Cargo invocations. Source this
+# Shared helpers for the build and test scripts: system packages, the toolchain and Cargo invocations. Source this
 # file; don't run it.
 
 # Clear CDPATH, which could redirect `cd` and make it print the directory.
@@ -119,10 +119,29 @@ source_of() {
     printf '%s\n' "${manifest%/*}"
 }
 
+# claim_target_dir DIR WORKSPACE: removes our own crates from a target directory that another checkout used last.
+#
+# Cargo compares modification times only, so it would take the other checkout's newer artifacts for this one's.
+# Dependencies are identified by their versions, and stay shared.
+claim_target_dir() (
+    local marker=$1/checkout packages=() selection
+    mkdir -p "$1" && exec 9>>"$marker" && flock 9 || return
+    [[ $(<"$marker") != "$ROOT" ]] || return 0
+    # A package without a source is a path dependency or a member of the workspace.
+    mapfile -t packages < <(awk -v RS= -F '"' '/^\[\[package/ && !/\nsource = / { print "--package=" $2 }' "$2/Cargo.lock")
+    for selection in --profile={dev,release} "--release --target=aarch64-unknown-linux-gnu"; do
+        [[ $selection != *--target=* || -d $1/${selection#*=} ]] || continue
+        # shellcheck disable=SC2086  # one or two arguments
+        (cd "$2" && CARGO_TARGET_DIR=$1 cargo clean --quiet --locked $selection "${packages[@]}") || return
+    done
+    printf '%s\n' "$ROOT" >"$marker"
+)
+
 # Points Cargo at prebuilt libraries, so that it links them instead of compiling them. RocksDB's directory may stay
 # empty until link time, so Cargo can compile in parallel. The allocator is the system's jemalloc.
 use_libraries() {
     local allocator
+    claim_target_dir "$CARGO_TARGET_DIR" "$ROOT" || die "failed to remove another checkout's builds from $CARGO_TARGET_DIR"
     allocator=/usr/lib/$ARCH-linux-gnu/libjemalloc_pic.a
     [[ ! -f $allocator ]] || export JEMALLOC_OVERRIDE=$allocator
     ROCKSDB_LIB_DIR=$("$ROOT/scripts/rocksdb.sh" dir)
@@ -159,19 +178,27 @@ build() {
     (cd "$ROOT" && cargo build "${selection[@]}") >&2
 }
 
-# quick COMMAND [ARGUMENT...]: runs Cargo for tests, lints and documentation. Kvorum's own packages are compiled
-# unoptimized, and dependencies are reused from `build`. A profile can't do this, because each profile has its own
-# output directory. Executables go to quick/, so that they don't overwrite the release binary.
-quick() {
-    # Clap detects inconsistent option definitions only through debug assertions.
-    local dir package setting settings=(--config=profile.release.package.clap_builder.{opt-level=0,debug-assertions=true})
-    # proof/preload is omitted: its output file has no hash in its name, so two builds of it would collide.
-    for dir in "$ROOT"/crates/* "$ROOT"/proof/{conformance,mock-server,rig,torture} ''; do
-        package=kvorum${dir:+-${dir##*/}}
+# unoptimized COMMAND [ARGUMENT...]: runs Cargo with the packages in the array UNOPTIMIZED compiled incrementally and
+# without optimization, and with all others reused from the release build. A profile can't do this, because each
+# profile has its own output directory. Executables go to quick/, so that they don't overwrite the optimized ones.
+unoptimized() {
+    local package setting settings=()
+    for package in "${UNOPTIMIZED[@]}"; do
         for setting in opt-level=0 incremental=true codegen-units=256; do
             settings+=(--config "profile.release.package.$package.$setting")
         done
     done
     CARGO_BUILD_BUILD_DIR=$CARGO_TARGET_DIR CARGO_TARGET_DIR=$CARGO_TARGET_DIR/quick \
         cargo "$1" --release --locked "${settings[@]}" "${@:2}"
+}
+
+# quick COMMAND [ARGUMENT...]: runs Cargo for tests, lints and documentation, with Kvorum's own packages unoptimized.
+quick() {
+    local dir UNOPTIMIZED=(kvorum)
+    # proof/preload is omitted: its output file has no hash in its name, so two builds of it would collide.
+    for dir in "$ROOT"/crates/* "$ROOT"/proof/{conformance,mock-server,rig,torture}; do
+        UNOPTIMIZED+=("kvorum-${dir##*/}")
+    done
+    # Clap detects inconsistent option definitions only through debug assertions.
+    unoptimized "$1" --config=profile.release.package.clap_builder.{opt-level=0,debug-assertions=true} "${@:2}"
 }

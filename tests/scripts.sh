@@ -1,0 +1,53 @@
+#!/usr/bin/env bash
+# Tests the helpers on which the verdict of every other test depends: scripts/steps.sh, and the sharing of a target
+# directory between checkouts in scripts/lib.sh.
+set -euo pipefail
+
+# shellcheck source=scripts/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../scripts/lib.sh"
+require_cargo
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+cd "$work"
+
+# expect_suite CODE PATTERN BODY: runs BODY in a lane, and checks the exit code and that the summary matches the glob.
+expect_suite() {
+    local summary code=0
+    summary=$(bash -euo pipefail -c "source \"\$0\"; body() { $3; }; lane body; print_summary" \
+        "$ROOT/scripts/steps.sh" 2>progress) || code=$?
+    # shellcheck disable=SC2053  # it is a pattern
+    [[ $code == "$1" && $summary == $2 ]] || die "'$3' exited with $code, expected $1 and $2: $summary$(<progress)"
+}
+
+expect_suite 0 '*2 passed, 0 failed' 'step one true; step two true'
+expect_suite 1 '*0 passed, 0 failed' 'true'
+expect_suite 1 '*FAILED  body*1 passed, 1 failed' 'step one true; false'
+expect_suite 1 '*FAILED  one*the cause*1 passed, 1 failed' 'step one sh -c "echo the cause; exit 1"; step two true'
+
+# A failed Rust test is named with its message, however much output follows.
+printf '%s\n' '#[test] fn passes() {}' '#[test] fn breaks() { panic!("the message") }' >sample.rs
+rustc --test sample.rs
+expect_suite 1 '*FAILED  tests*breaks*sample.rs:2*the message*0 passed, 1 failed' \
+    'step tests sh -c "./sample; seq 100; exit 1"'
+
+# A step that hangs fails even if it then exits cleanly. A child that ignores SIGTERM is killed, and so loses its lock.
+printf '%s\n' 'trap "exit 0" TERM' '(trap "" TERM; exec flock lock sleep 600) &' 'wait' >hang.sh
+expect_suite 1 '*FAILED  hang*timed out after 2 s*0 passed, 1 failed' 'STEP_TIMEOUT=2 STOP_TIMEOUT=1 step hang sh hang.sh'
+flock --wait 30 lock true || die 'a child of the step that timed out is still running'
+
+# Two checkouts whose files are older than any build must each get their own code.
+for checkout in first second; do
+    mkdir -p "$checkout/src"
+    printf '[package]\nname = "sample"\nedition = "2024"\n[workspace]\n' >"$checkout/Cargo.toml"
+    printf 'fn main() { print!("%s") }\n' "$checkout" >"$checkout/src/main.rs"
+    cargo generate-lockfile --quiet --offline --manifest-path "$checkout/Cargo.toml"
+    touch -d 2001-01-01 "$checkout/src/main.rs"
+done
+for checkout in first second first; do
+    ROOT=$work/$checkout claim_target_dir "$work/target" "$work/$checkout"
+    ran=$(CARGO_TARGET_DIR=$work/target cargo run --quiet --release --offline --manifest-path "$checkout/Cargo.toml")
+    [[ $ran == "$checkout" ]] || die "the $checkout checkout ran the code of the $ran"
+done
+ROOT=$work/first claim_target_dir "$work/target" "$work/first"
+[[ -e target/release/sample ]] || die 'the same checkout lost its build'
