@@ -16,7 +16,6 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::support::WAIT_TIMEOUT;
 use super::support::cluster::Builder;
-use super::support::node::Mode;
 
 const LEASES: i64 = 10_000;
 const TTL: i64 = 600;
@@ -58,7 +57,7 @@ async fn renew_all(channel: &mut Channel, addr: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_thousand_leases_are_granted_and_renewed_on_one_connection() {
     let options = |options: &mut kvorum::config::Options| options.grpc_addr = Some("127.0.0.1:0".to_owned());
-    let cluster = Builder::new().mode(Mode::InProcess).options(options).bootstrap(1).await;
+    let cluster = Builder::new().options(options).bootstrap(1).await;
     let addr = cluster.status(1).await.grpc_addr.unwrap();
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).unwrap();
     let mut channel = endpoint.initial_connection_window_size(64 << 20).connect().await.unwrap();

@@ -366,7 +366,7 @@ async fn node_with_corrupt_log_tail_reports_it_and_waits_for_other_voters() {
     corrupt_log(&cluster, 2, 10);
     cluster.node(2).start().await;
     wait_for_status(&cluster, "because its log is corrupt; voters [3] are unreachable; start them").await;
-    cluster.put(2, "k", "v").await.error(503, "unavailable");
+    cluster.put_once(2, "k", "v").await.error(503, "unavailable");
     cluster.node(3).start().await;
     wait_until_repaired(&cluster, 2).await;
     cluster.assert_has_all(&acknowledged).await;

@@ -576,7 +576,7 @@ async fn alarms_reject_requests_with_etcd_and_http_errors() {
     let no_space = "etcdserver: mvcc: database space exceeded";
     alarms(&client, AlarmAction::Activate, 3, pb::AlarmType::Nospace).await;
     assert_rejected(keys.put(put.clone()).await, Code::ResourceExhausted, no_space);
-    let (message, details) = cluster.put(3, "k", "v").await.error(507, "no_space");
+    let (message, details) = cluster.put_once(3, "k", "v").await.error(507, "no_space");
     assert!(message.contains("NOSPACE") && message.contains("member 3"), "{message}");
     assert!(message.contains("etcdctl alarm disarm"), "{message}");
     assert_eq!(details["member"], 3);
@@ -595,7 +595,7 @@ async fn alarms_reject_requests_with_etcd_and_http_errors() {
     assert_rejected(keys.range(range(false)).await, Code::DataLoss, corrupt);
     // The rejected linearizable read shows that this node has applied the alarm.
     assert_rejected(keys.range(range(true)).await, Code::DataLoss, corrupt);
-    cluster.put(3, "k", "v").await.error(500, "corrupt_alarm");
+    cluster.put_once(3, "k", "v").await.error(500, "corrupt_alarm");
     for path in ["/v1/kv/k", "/v1/kv?prefix=k"] {
         cluster.http.get(cluster.addr(3), path).await.error(500, "corrupt_alarm");
     }

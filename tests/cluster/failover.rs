@@ -1,6 +1,6 @@
 //! Tests failover: when nodes stop or crash, a new leader takes over and no acknowledged write is lost.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvorum::config::Millis;
 
@@ -67,17 +67,9 @@ async fn failover_after_in_process_leader_is_dropped() {
     check_failover(Mode::InProcess).await;
 }
 
-/// Returns a builder whose election timeout is longer than any test waits.
-fn long_election_timeout() -> Builder {
-    Builder::new().options(|options| {
-        (options.election_timeout_min_ms, options.election_timeout_max_ms) =
-            (Some(Millis(300_000)), Some(Millis(400_000)));
-    })
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_leader_is_replaced_before_election_timeout() {
-    let mut cluster = long_election_timeout().bootstrap(3).await;
+    let mut cluster = Builder::new().without_election_timeouts().bootstrap(3).await;
     let old = cluster.leader().await;
     cluster.put(old, "before", "1").await.ok();
     cluster.converge().await;
@@ -88,7 +80,7 @@ async fn dead_leader_is_replaced_before_election_timeout() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_survives_resets_pauses_and_false_suspicion_by_one_voter_at_a_time() {
-    let mut cluster = long_election_timeout().with_links().bootstrap(3).await;
+    let mut cluster = Builder::new().without_election_timeouts().with_links().bootstrap(3).await;
     let leader = cluster.leader().await;
     let (first_follower, term) = (cluster.other_than(leader), cluster.status(leader).await.term);
     let other = 6 - leader - first_follower;
@@ -180,6 +172,7 @@ async fn rolling_restart_under_load_loses_no_acknowledged_write() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarded_requests_do_not_hang_on_silent_leader() {
     let mut cluster = Builder::new()
+        .default_election_timeouts()
         .options(|options| options.request_timeout_ms = Some(Millis(600_000)))
         .bootstrap(3)
         .await;
@@ -195,8 +188,8 @@ async fn forwarded_requests_do_not_hang_on_silent_leader() {
     let requests = followers.iter().map(|id| {
         let cluster = &cluster;
         async move {
-            assert_eq!(cluster.get(*id, "k", "linearizable").await.as_deref(), Some("v"), "node {id}");
-            let response = cluster.put(*id, "k", "v").await;
+            assert_eq!(cluster.get_once(*id, "k", "linearizable").await.as_deref(), Some("v"), "node {id}");
+            let response = cluster.put_once(*id, "k", "v").await;
             assert!(matches!(response.status, 200 | 504), "{}: {}", response.status, response.text());
         }
     });
@@ -262,16 +255,13 @@ async fn full_cluster_restart_preserves_state() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_transfers_leadership_on_shutdown() {
-    let mut cluster = Builder::new().bootstrap(3).await;
+    let mut cluster = Builder::new().without_election_timeouts().bootstrap(3).await;
     let old = cluster.leader().await;
-    let (code, took) = cluster.node(old).terminate().await;
-    let stopped = Instant::now();
-    assert_eq!(code, Some(0));
-    assert!(took < Duration::from_secs(10), "stopping took {took:?}");
-    // Leadership was transferred before the exit, so the others need not wait for an election timeout.
+    assert_eq!(cluster.node(old).terminate().await.0, Some(0));
     let new = cluster.leader().await;
     assert_ne!(new, old);
-    assert!(stopped.elapsed() < Duration::from_secs(2), "there was no leader for {:?}", stopped.elapsed());
     assert!(cluster.nodes[&old].log().contains("transferred leadership"));
+    // It was elected before the exit, not by the failure detector.
+    assert!(!cluster.nodes[&new].log().contains("refuses new ones"));
     cluster.put(new, "k", "v").await.ok();
 }

@@ -107,7 +107,7 @@ async fn full_disk_rejects_puts_until_delete_and_compaction_free_space() {
         let status = cluster.status(id).await;
         assert!(status.alarms.iter().all(|alarm| alarm.alarm == "NOSPACE"), "{status:?}");
         assert!(status.disk_free_bytes > 0 && status.disk_reserve_bytes == 16 * MIB, "{status:?}");
-        let rejected = cluster.put(id, "small", "x").await;
+        let rejected = cluster.put_once(id, "small", "x").await;
         rejected.error(507, "no_space");
         cluster.http.get(cluster.addr(id), "/v1/kv/large-000000").await.ok();
     }

@@ -48,12 +48,32 @@ async fn renew(cluster: &TestCluster, via: NodeId, id: &str) -> Result<u64, Stri
     Ok(renewed["TTL"].as_str().map_or(0, |ttl| ttl.parse().unwrap()))
 }
 
-/// Keeps a three-second lease alive for `time`.
-async fn keep_alive(cluster: &TestCluster, via: NodeId, id: &str, time: Duration) {
+/// The TTL of the lease that [`keep_alive`] renews.
+const SHORT_TTL: Duration = Duration::from_secs(3);
+
+/// Renews a lease for `time`, and returns when the last renewal was sent. `renewed` is when the previous one
+/// was. Returns `None` if the lease expired because this test stalled for longer than the TTL.
+async fn keep_alive(
+    cluster: &TestCluster,
+    via: NodeId,
+    id: &str,
+    mut renewed: Instant,
+    time: Duration,
+) -> Option<Instant> {
     let started = Instant::now();
-    while started.elapsed() < time {
-        assert_eq!(renew(cluster, via, id).await, Ok(3));
-        tokio::time::sleep(Duration::from_millis(300)).await;
+    loop {
+        let sent = Instant::now();
+        let ttl = eventually("the renewal gets a response", async || renew(cluster, via, id).await).await;
+        if ttl == 0 {
+            assert!(renewed.elapsed() >= SHORT_TTL, "the lease expired after {:?}", renewed.elapsed());
+            return None;
+        }
+        assert_eq!(ttl, SHORT_TTL.as_secs());
+        renewed = sent;
+        if started.elapsed() >= time {
+            return Some(renewed);
+        }
+        tokio::time::sleep(SHORT_TTL / 10).await;
     }
 }
 
@@ -154,28 +174,35 @@ async fn repeated_elections_do_not_extend_lease_forever() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resumed_old_leader_does_not_expire_renewed_lease() {
-    let mut cluster = Builder::new().bootstrap(3).await;
+    for _ in 0..3 {
+        if renew_across_leader_pause().await.is_some() {
+            return;
+        }
+    }
+    panic!("the lease was never renewed in time");
+}
+
+/// Returns `None` if a renewal came too late, so that the case was not reached.
+async fn renew_across_leader_pause() -> Option<()> {
+    let mut cluster = Builder::new().default_election_timeouts().bootstrap(3).await;
     let old = cluster.leader().await;
-    let (id, _) = grant(&cluster, old, 3, "k").await;
+    let (id, renewed) = grant(&cluster, old, 3, "k").await;
     cluster.node(old).pause();
     let others: Vec<_> = cluster.ids().into_iter().filter(|node| *node != old).collect();
     let new = cluster.leader_among(&others).await;
     // Renew for longer than the TTL, also by the old leader's clock.
-    keep_alive(&cluster, new, &id, Duration::from_secs(6)).await;
+    let renewed = keep_alive(&cluster, new, &id, renewed, Duration::from_secs(6)).await?;
     cluster.node(old).resume();
-    keep_alive(&cluster, new, &id, Duration::from_secs(4)).await;
+    let mut renewed = keep_alive(&cluster, new, &id, renewed, Duration::from_secs(4)).await?;
     for node in cluster.ids() {
-        assert!(key_exists(&cluster, node, "k").await, "node {node} lost the key");
+        let exists = key_exists(&cluster, node, "k").await;
+        renewed = keep_alive(&cluster, new, &id, renewed, Duration::ZERO).await?;
+        assert!(exists, "node {node} lost the key");
     }
-    let renewed = Instant::now();
-    assert_eq!(renew(&cluster, new, &id).await, Ok(3));
-    let expired_at = wait_until_deleted(&cluster, new, "k").await;
-    assert!(
-        expired_at - renewed >= Duration::from_secs(3),
-        "the lease expired after {:?}",
-        expired_at - renewed
-    );
+    let lived = wait_until_deleted(&cluster, new, "k").await - renewed;
+    assert!(lived >= SHORT_TTL, "the lease expired after {lived:?}");
     cluster.converge().await;
+    Some(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

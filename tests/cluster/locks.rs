@@ -141,9 +141,9 @@ async fn lock_passes_in_order_on_unlock_or_lease_expiry() {
     assert_eq!(second, format!("l/{b:x}"));
 
     // A holder that disappears without unlocking.
-    let short = fixture.grant(1, 2).await;
     fixture.unlock(1, &second).await;
     let requested_at = Instant::now();
+    let short = fixture.grant(1, 2).await;
     completed(fixture.lock(1, "l", short)).await.unwrap();
     let next = fixture.lock(2, "l", a);
     assert_eq!(completed(next).await.unwrap(), first);

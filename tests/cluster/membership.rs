@@ -81,7 +81,7 @@ async fn leader_transfer_to_down_voter_is_rejected() {
         cluster.http.post(cluster.addr(leader), "/v1/leader/transfer", &json!({ "to": stopped })).await;
     let (message, _) = rejected.error(409, "unreachable_successor");
     assert!(message.contains(&format!("node {stopped}")), "{message}");
-    cluster.put(leader, "k", "v").await.ok();
+    cluster.put_once(leader, "k", "v").await.ok();
     let status = cluster.status(leader).await;
     assert_eq!((status.leader_id, status.term), (Some(leader), term));
     // Without a target, leadership goes to a live node.
@@ -281,9 +281,6 @@ async fn cluster_with_wiped_voter() -> TestCluster {
     let slow = Builder::new().options(|options| {
         options.snapshot_rate_bytes_per_second = Some(kvorum::config::ByteSize(64 << 10));
         options.learner_catch_up_timeout_ms = Some(Millis(500));
-        // Node 1 must stay the leader on a busy machine.
-        options.election_timeout_min_ms = Some(Millis(2_000));
-        options.election_timeout_max_ms = Some(Millis(3_000));
     });
     let mut cluster = slow.bootstrap(3).await;
     for number in 0..10 {

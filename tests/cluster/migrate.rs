@@ -70,7 +70,7 @@ async fn migration_preserves_revisions_history_and_leases() {
         assert_eq!(new_cli.ok(&["get", "k-a", "--revision", &revision.to_string()]).await, value);
     }
     new.put(1, "k-a", "fourth").await.ok();
-    assert_eq!(old.put(1, "k-a", "lost").await.status, 500, "the old cluster rejects writes");
+    assert_eq!(old.put_once(1, "k-a", "lost").await.status, 500, "the old cluster rejects writes");
     assert_eq!(cli.code(&migrate).await, Some(1), "a migration cannot be resumed after cutover");
 }
 

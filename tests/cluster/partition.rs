@@ -18,14 +18,14 @@ fn isolate(cluster: &TestCluster, id: u64) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn isolated_leader_acknowledges_nothing_while_majority_continues() {
-    let cluster = partitionable().bootstrap(3).await;
+    let cluster = partitionable().default_election_timeouts().bootstrap(3).await;
     let old = cluster.leader().await;
     cluster.put(old, "k", "before").await.ok();
     let majority = isolate(&cluster, old);
 
     // Some writes arrive before it steps down, and some after.
     for number in 0..3 {
-        let response = cluster.put(old, "k", &format!("doubtful {number}")).await;
+        let response = cluster.put_once(old, "k", &format!("doubtful {number}")).await;
         assert!(matches!(response.status, 503 | 504), "{}: {}", response.status, response.text());
         assert!(matches!(response.code().as_str(), "unavailable" | "outcome_unknown" | "not_leader"));
     }
@@ -53,10 +53,16 @@ async fn isolated_leader_acknowledges_nothing_while_majority_continues() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejoining_isolated_follower_does_not_depose_leader() {
-    let cluster = partitionable().bootstrap(3).await;
+    let mut cluster = partitionable().bootstrap(3).await;
     let leader = cluster.leader().await;
     let term = cluster.status(leader).await.term;
     let follower = cluster.other_than(leader);
+    // With the default timeouts, it campaigns before a request to it times out.
+    cluster.node(follower).terminate().await;
+    let options = cluster.node(follower).options_mut();
+    (options.election_timeout_min_ms, options.election_timeout_max_ms) = (None, None);
+    cluster.node(follower).start().await;
+    cluster.converge().await;
     let majority = isolate(&cluster, follower);
     // Wait until the follower notices that it has lost the leader.
     eventually("the follower has lost its leader", async || {
@@ -64,7 +70,7 @@ async fn rejoining_isolated_follower_does_not_depose_leader() {
         if response.status == 404 { Err("it still serves reads".to_owned()) } else { Ok(()) }
     })
     .await;
-    cluster.put(leader, "k", "v").await.ok();
+    cluster.put_once(leader, "k", "v").await.ok();
     assert_eq!(cluster.leader_among(&majority).await, leader);
 
     cluster.links.heal();
@@ -75,13 +81,13 @@ async fn rejoining_isolated_follower_does_not_depose_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_that_cannot_receive_acknowledges_nothing() {
-    let cluster = partitionable().bootstrap(3).await;
+    let cluster = partitionable().default_election_timeouts().bootstrap(3).await;
     let old = cluster.leader().await;
     let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != old).collect();
     for other in &others {
         cluster.links.cut(*other, old);
     }
-    let response = cluster.put(old, "k", "doubtful").await;
+    let response = cluster.put_once(old, "k", "doubtful").await;
     assert!(matches!(response.status, 503 | 504), "{}: {}", response.status, response.text());
     let read = cluster.http.get(cluster.addr(old), "/v1/kv/k?consistency=lease").await;
     assert!(matches!(read.status, 503 | 504), "{}: {}", read.status, read.text());
@@ -106,10 +112,10 @@ async fn slow_links_only_increase_latency() {
     let term = cluster.status(leader).await.term;
     for number in 0..10 {
         let started = std::time::Instant::now();
-        cluster.put(leader, "k", &number.to_string()).await.ok();
+        cluster.put_once(leader, "k", &number.to_string()).await.ok();
         assert!(started.elapsed() >= 2 * delay, "{:?} is less than a round trip", started.elapsed());
         let follower = cluster.other_than(leader);
-        assert_eq!(cluster.get(follower, "k", "linearizable").await, Some(number.to_string()));
+        assert_eq!(cluster.get_once(follower, "k", "linearizable").await, Some(number.to_string()));
     }
     assert_eq!(cluster.status(leader).await.term, term);
     cluster.links.heal();
@@ -119,22 +125,28 @@ async fn slow_links_only_increase_latency() {
 /// Each heartbeat response arrives after the next heartbeat is due.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_keeps_quorum_when_round_trip_exceeds_heartbeat_interval() {
-    let cluster = partitionable().bootstrap(3).await;
+    // Three times the defaults, so that a busy machine does not cause an election.
+    let scaled = Builder::new().with_links().options(|options| {
+        options.heartbeat_interval_ms = Some(Millis(300));
+        options.election_timeout_min_ms = Some(Millis(1_200));
+        options.election_timeout_max_ms = Some(Millis(1_800));
+    });
+    let cluster = scaled.bootstrap(3).await;
     let leader = cluster.leader().await;
     let term = cluster.status(leader).await.term;
     for from in cluster.ids() {
         for to in cluster.ids() {
-            cluster.links.delay(from, to, Duration::from_millis(80));
+            cluster.links.delay(from, to, Duration::from_millis(240));
         }
     }
     // Stay idle, so that only heartbeats confirm the quorum.
     let started = std::time::Instant::now();
-    while started.elapsed() < Duration::from_secs(4) {
+    while started.elapsed() < Duration::from_secs(12) {
         let status = cluster.status(leader).await;
         assert!(status.ready, "{:?} after {:?}", status.not_ready_reason, started.elapsed());
         tokio::time::sleep(crate::support::POLL_INTERVAL).await;
     }
-    cluster.put(leader, "k", "v").await.ok();
+    cluster.put_once(leader, "k", "v").await.ok();
     assert_eq!(cluster.status(leader).await.term, term);
     cluster.links.heal();
     cluster.converge().await;

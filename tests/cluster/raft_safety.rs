@@ -3,18 +3,19 @@
 
 use std::time::{Duration, Instant};
 
+use kvorum::NodeId;
 use kvorum::config::Millis;
+use serde_json::json;
 
-use crate::support::cluster::Builder;
+use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
-use crate::support::load::Load;
 use crate::support::node::copy_dir;
 
 /// A leader that resumed its term after a restart would not first append an entry of its own. If its disk had
 /// lost the newest entries, which other nodes hold, it would reuse their log IDs for different entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_leader_does_not_resume_its_term() {
-    let mut cluster = Builder::new().bootstrap(3).await;
+    let mut cluster = Builder::new().default_election_timeouts().bootstrap(3).await;
     for round in 0..6 {
         let leader = cluster.leader().await;
         let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
@@ -46,7 +47,7 @@ async fn restarted_leader_does_not_resume_its_term() {
 /// as if the leader's disk had been the slowest and had lost it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_that_lost_log_tail_does_not_reuse_log_ids() {
-    let mut cluster = Builder::new().bootstrap(3).await;
+    let mut cluster = Builder::new().default_election_timeouts().bootstrap(3).await;
     let mut valid_rounds = 0;
     for round in 0..8 {
         if valid_rounds == 3 {
@@ -101,6 +102,7 @@ async fn leader_that_lost_log_tail_does_not_reuse_log_ids() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_leader_serves_no_stale_read_when_followers_forget_its_lease() {
     let mut cluster = Builder::new()
+        .default_election_timeouts()
         .with_links()
         .options(|options| options.request_timeout_ms = Some(Millis(1_000)))
         .bootstrap(3)
@@ -165,7 +167,7 @@ async fn old_leader_serves_no_stale_read_when_followers_forget_its_lease() {
 /// a write, it could elect a leader that lacks the write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voter_that_lost_its_data_dir_does_not_vote() {
-    let mut cluster = Builder::new().bootstrap(3).await;
+    let mut cluster = Builder::new().default_election_timeouts().bootstrap(3).await;
     let leader = cluster.leader().await;
     cluster.put(leader, "k", "acknowledged").await.ok();
     cluster.converge().await;
@@ -176,7 +178,7 @@ async fn voter_that_lost_its_data_dir_does_not_vote() {
     std::fs::remove_dir_all(cluster.nodes[&wiped].data_dir()).unwrap();
     cluster.node(wiped).start().await;
     // The request waits through several election timeouts.
-    cluster.put(third, "k", "must not commit").await.error(503, "unavailable");
+    cluster.put_once(third, "k", "must not commit").await.error(503, "unavailable");
     assert_ne!(cluster.status(third).await.role, "leader");
     assert_eq!(cluster.status(wiped).await.role, "uninitialized");
     // With the old leader back, a quorum has intact data and replicates it to the wiped node.
@@ -189,7 +191,7 @@ async fn voter_that_lost_its_data_dir_does_not_vote() {
 /// still says that the node is a member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voter_that_lost_its_log_does_not_vote() {
-    let mut cluster = Builder::new().bootstrap(3).await;
+    let mut cluster = Builder::new().default_election_timeouts().bootstrap(3).await;
     let leader = cluster.leader().await;
     cluster.put(leader, "k", "acknowledged").await.ok();
     cluster.converge().await;
@@ -201,7 +203,7 @@ async fn voter_that_lost_its_log_does_not_vote() {
         std::fs::remove_dir_all(cluster.nodes[&wiped].data_dir().join(part)).unwrap();
     }
     cluster.node(wiped).start().await;
-    cluster.put(third, "k", "must not commit").await.error(503, "unavailable");
+    cluster.put_once(third, "k", "must not commit").await.error(503, "unavailable");
     assert_eq!(cluster.status(wiped).await.role, "uninitialized");
     // Nor may it bootstrap a cluster of its own.
     let init = cluster.http.call("POST", cluster.addr(wiped), "/init", &[], "[]").await;
@@ -233,54 +235,82 @@ async fn lost_state_is_rebuilt_from_snapshot_and_log() {
     }
 }
 
-/// The leader is paused while its followers' responses are in flight. They elect a new leader, which commits
-/// a write. The old leader resumes, receives a linearizable read, and only then gets the stale responses, one
-/// at a time. The first commits entries, which triggers appends that end at the same index as the second
-/// stale response.
+/// The followers' responses to an append are held back while they elect a new leader, which commits a write.
+/// The old leader receives a linearizable read, and only then gets the stale responses, one at a time. The
+/// first commits the entry, which triggers appends that end at the same index as the second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deposed_leader_does_not_confirm_read_with_stale_responses() {
-    let mut cluster = Builder::new().with_links().bootstrap(3).await;
-    for round in 0..4 {
-        let leader = cluster.leader().await;
-        let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
-        let load = Load::start(&[cluster.addr(leader).to_owned()], 8);
-        load.progress(100).await;
-        let cuts: Vec<_> = others.iter().map(|other| cluster.links.cut(*other, leader)).collect();
-        // Long enough for entries to reach the followers. They cannot commit.
-        tokio::time::sleep(Duration::from_millis(30)).await;
-        cluster.node(leader).pause();
-        let key = format!("round-{round}");
-        let written = eventually("the others elect a leader and write", async || {
-            let http = cluster.http.with_timeout(Duration::from_secs(3));
-            let path = format!("/v1/kv/{key}");
-            let response = http.send("PUT", cluster.addr(others[0]), &path, &[], "new").await;
-            let response = response.map_err(|error| error.to_string())?;
-            match response.status {
-                200 | 201 => Ok(response.json()["revision"].as_i64().unwrap()),
-                status => Err(format!("{status}: {}", response.text())),
-            }
+    let cluster = Builder::new().without_election_timeouts().with_links().bootstrap(3).await;
+    for round in 0..10 {
+        if deliver_stale_responses_during_read(&cluster, &format!("round-{round}")).await {
+            return;
+        }
+    }
+    panic!("the stale responses never reached the old leader during a read");
+}
+
+/// Returns whether the responses arrived during the read, at a node that still believed that it was the leader.
+/// It abandons an append after two seconds, which a busy machine may need for the election.
+async fn deliver_stale_responses_during_read(cluster: &TestCluster, key: &str) -> bool {
+    let before = cluster.converge().await;
+    let old = cluster.leader().await;
+    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != old).collect();
+    let request = |method: &'static str, path: String| {
+        let (http, addr) = (cluster.http.clone(), cluster.addr(old).to_owned());
+        tokio::spawn(async move { http.call(method, &addr, &path, &[], "").await })
+    };
+
+    // From now on, only responses to the old leader's own requests can reach it.
+    let mut cuts = Vec::new();
+    for &other in &others {
+        cluster.links.block_requests(other, old);
+        cuts.push(cluster.links.cut(other, old));
+    }
+    let writing = request("PUT", "/v1/kv/uncommitted".to_owned());
+    for &other in &others {
+        eventually("the follower has the entry", async || {
+            let last = cluster.status(other).await.last_log_index;
+            if last > before.last_log_index { Ok(()) } else { Err(format!("{last:?}")) }
         })
         .await;
-        for other in &others {
-            cluster.links.cut(leader, *other);
-            cluster.links.block_new_connections(*other, leader);
-        }
-        let http = cluster.http.with_timeout(Duration::from_millis(500));
-        let (addr, path) =
-            (cluster.addr(leader).to_owned(), format!("/v1/kv/{key}?consistency=linearizable"));
-        let reading = tokio::spawn(async move { http.send("GET", &addr, &path, &[], "").await });
-        cluster.node(leader).resume();
-        for cut in cuts {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-            cluster.links.restore(cut);
-        }
-        if let Ok(response) = reading.await.unwrap()
-            && let Some(seen) = response.number("x-kvorum-revision")
-        {
-            assert!(seen >= written, "round {round}: a read saw {seen} after {written} was acknowledged");
-        }
-        cluster.links.heal();
-        drop(load.stop().await);
-        cluster.converge().await;
+        cluster.links.cut(old, other);
     }
+    let vote = json!({ "leader_id": { "term": before.term, "node_id": old }, "committed": true });
+    let transfer = json!({ "from_leader": vote, "to_node_id": others[0], "last_log_id": null });
+    cluster.http.post(cluster.addr(others[0]), "/transfer-leader", &transfer).await.ok();
+    let new = cluster.leader_among(&others).await;
+    cluster.put(new, key, "new").await.ok();
+
+    let rounds = cluster.counter(old, "read_index_rounds").await;
+    let reading = request("GET", format!("/v1/kv/{key}?consistency=linearizable"));
+    eventually("the old leader tries to confirm the read", async || {
+        let now = cluster.counter(old, "read_index_rounds").await;
+        if now > rounds { Ok(()) } else { Err(format!("{now} rounds")) }
+    })
+    .await;
+    let mut arrived = true;
+    for (&other, cut) in others.iter().zip(cuts) {
+        cluster.links.restore(cut);
+        arrived &= eventually("the response arrives, or the read ends", async || {
+            let is_reading = !reading.is_finished();
+            let has_arrived = matched_index(cluster, old, other).await > before.last_log_index;
+            if has_arrived || !is_reading { Ok(has_arrived && is_reading) } else { Err("neither".to_owned()) }
+        })
+        .await;
+    }
+    let status = cluster.status(old).await;
+    arrived &= status.role == "leader" && status.term == before.term;
+
+    // Nothing fresh can reach the old leader, so its read must not succeed.
+    let read = reading.await.unwrap();
+    assert!(matches!(read.status, 503 | 504), "{}: {}", read.status, read.text());
+    cluster.links.heal();
+    writing.await.unwrap();
+    arrived
+}
+
+/// Returns the last index that `leader` believes `follower` to have.
+async fn matched_index(cluster: &TestCluster, leader: NodeId, follower: NodeId) -> Option<u64> {
+    let metrics = cluster.http.get(cluster.addr(leader), "/metrics").await.ok().json();
+    metrics["replication"][follower.to_string()]["index"].as_u64()
 }

@@ -155,8 +155,8 @@ async fn node_without_inbound_traffic_is_unready_and_closes_watches() {
     assert_closed_with(with_leader, "etcdserver: no leader").await;
     // Other nodes have events that this watcher would miss.
     assert_closed_with(without_leader, "etcdserver: server stopped").await;
-    let revision = cluster.put(leader, "k", "v").await.ok().json()["revision"].clone();
-    let (message, _) = cluster.put(firewalled, "k", "lost").await.error(503, "unavailable");
+    let revision = cluster.put_once(leader, "k", "v").await.ok().json()["revision"].clone();
+    let (message, _) = cluster.put_once(firewalled, "k", "lost").await.error(503, "unavailable");
     assert!(message.contains(&format!("its messages don't reach node {firewalled}")), "{message}");
     cluster.http.get(cluster.addr(firewalled), "/v1/kv/k").await.error(503, "unavailable");
     assert_eq!(cluster.status(leader).await.revision, revision);
@@ -183,7 +183,7 @@ async fn removed_node_serves_nothing_until_added_again() {
     assert_closed_with(without_leader, "etcdserver: server stopped").await;
     assert!(cluster.nodes[&removed].log().contains("was removed from the cluster"));
     let revision = cluster.status(leader).await.revision;
-    let (message, _) = cluster.put(removed, "k", "lost").await.error(503, "unavailable");
+    let (message, _) = cluster.put_once(removed, "k", "lost").await.error(503, "unavailable");
     assert!(message.contains(&format!("node {removed} was removed from the cluster")), "{message}");
     for consistency in ["linearizable", "local"] {
         let path = format!("/v1/kv/k?consistency={consistency}");

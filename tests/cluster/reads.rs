@@ -17,7 +17,7 @@ async fn every_follower_forwards_writes_and_serves_linearizable_reads() {
         let written = cluster.http.post(addr, "/write", &json!({"Put": {"key": key, "value": "v"}})).await;
         assert_eq!(written.ok().json(), json!("Ok"));
         for reader in cluster.ids() {
-            assert_eq!(cluster.get(reader, &key, "linearizable").await.as_deref(), Some("v"));
+            assert_eq!(cluster.get_once(reader, &key, "linearizable").await.as_deref(), Some("v"));
             let path = "/read?consistency=linearizable";
             assert_eq!(
                 cluster.http.post(cluster.addr(reader), path, &json!(key)).await.ok().json()["Ok"],
@@ -26,7 +26,7 @@ async fn every_follower_forwards_writes_and_serves_linearizable_reads() {
         }
         let deleted = cluster.http.call("DELETE", addr, &format!("/v1/kv/{key}"), &[], "").await;
         assert_eq!(deleted.ok().json()["deleted"], 1);
-        assert_eq!(cluster.get(leader, &key, "linearizable").await, None);
+        assert_eq!(cluster.get_once(leader, &key, "linearizable").await, None);
         assert!(cluster.counter(id, "writes_forwarded").await >= 2);
     }
 }
@@ -37,10 +37,14 @@ async fn linearizable_follower_read_sees_latest_acknowledged_write() {
     let leader = cluster.leader().await;
     for number in 0..300_u32 {
         let value = number.to_string();
-        cluster.put(leader, "k", &value).await.ok();
+        cluster.put_once(leader, "k", &value).await.ok();
         for id in cluster.ids() {
             let consistency = if number % 2 == 0 { "linearizable" } else { "lease" };
-            assert_eq!(cluster.get(id, "k", consistency).await.as_deref(), Some(value.as_str()), "node {id}");
+            assert_eq!(
+                cluster.get_once(id, "k", consistency).await.as_deref(),
+                Some(value.as_str()),
+                "node {id}"
+            );
         }
     }
 }
@@ -51,10 +55,10 @@ async fn linearizable_reads_reuse_peer_connections() {
     const READS: u64 = 200;
     let cluster = Builder::new().with_links().bootstrap(3).await;
     let leader = cluster.leader().await;
-    cluster.put(leader, "k", "v").await.ok();
+    cluster.put_once(leader, "k", "v").await.ok();
     let before = cluster.links.connections();
     for _ in 0..READS {
-        assert_eq!(cluster.get(leader, "k", "linearizable").await.as_deref(), Some("v"));
+        assert_eq!(cluster.get_once(leader, "k", "linearizable").await.as_deref(), Some("v"));
     }
     let opened = cluster.links.connections() - before;
     assert!(opened < READS / 4, "{READS} reads opened {opened} connections");
@@ -63,7 +67,7 @@ async fn linearizable_reads_reuse_peer_connections() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditional_write_works_through_any_node() {
     let cluster = Builder::new().bootstrap(3).await;
-    let mut revision = cluster.put(1, "k", "0").await.ok().json()["revision"].as_i64().unwrap();
+    let mut revision = cluster.put_once(1, "k", "0").await.ok().json()["revision"].as_i64().unwrap();
     for number in 0..12_u64 {
         let addr = cluster.addr(1 + number % 3);
         let tag = format!("\"{revision}\"");
@@ -89,8 +93,8 @@ async fn follower_applies_write_before_acknowledging_it() {
         async move {
             for round in 0..100 {
                 let (key, value) = (format!("of-{follower}-{writer}"), round.to_string());
-                cluster.put(follower, &key, &value).await.ok();
-                assert_eq!(cluster.get(follower, &key, "local").await, Some(value));
+                cluster.put_once(follower, &key, &value).await.ok();
+                assert_eq!(cluster.get_once(follower, &key, "local").await, Some(value));
             }
         }
     });

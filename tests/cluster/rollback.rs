@@ -42,12 +42,8 @@ pub(crate) fn roll_back(cluster: &mut TestCluster, id: NodeId, copy: PathBuf) {
     fs::rename(copy, directory).unwrap();
 }
 
-/// Starts three voters with node 1 as leader, and election timeouts that tolerate a busy machine.
+/// Starts three voters with node 1 as leader.
 async fn stable_cluster(builder: Builder) -> TestCluster {
-    let builder = builder.options(|options| {
-        options.election_timeout_min_ms = Some(Millis(2_000));
-        options.election_timeout_max_ms = Some(Millis(3_000));
-    });
     let cluster = Box::pin(builder.bootstrap(3)).await;
     make_node_1_leader(&cluster).await;
     cluster
@@ -191,8 +187,8 @@ async fn node_whose_committed_log_conflicts_with_leader_stops_serving_and_keeps_
         assert_eq!(status.revision, revision);
         let local = cluster.http.get(cluster.addr(1), "/v1/kv/k?consistency=local").await;
         assert!(local.error(503, "unavailable").0.contains("contradicts"));
-        cluster.put(1, "k", "new").await.error(503, "unavailable");
-        assert_eq!(cluster.get(2, "k", "linearizable").await.as_deref(), Some("old"));
+        cluster.put_once(1, "k", "new").await.error(503, "unavailable");
+        assert_eq!(cluster.get_once(2, "k", "linearizable").await.as_deref(), Some("old"));
         assert_ne!(cluster.members(2).await.members[0].lag, Some(0));
         assert_eq!(Cli::new(&cluster).code(&["status"]).await, Some(1));
         assert_eq!(cluster.node(1).terminate().await.0, Some(0));
@@ -232,5 +228,5 @@ async fn rolled_back_leader_does_not_resume_its_forgotten_term() {
     let read = cluster.http.get(cluster.addr(1), "/v1/kv/k").await;
     assert!(matches!(read.status, 503 | 504), "{}", read.text());
     assert!(cluster.status(2).await.term < forgotten);
-    assert_eq!(cluster.get(3, "k", "linearizable").await.as_deref(), Some("new"));
+    assert_eq!(cluster.get_once(3, "k", "linearizable").await.as_deref(), Some("new"));
 }

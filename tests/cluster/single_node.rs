@@ -8,7 +8,7 @@ use crate::support::node::Mode;
 async fn check_durability(mode: Mode) {
     let mut cluster = Builder::new().mode(mode).start(1).await;
     let addr = cluster.addr(1).to_owned();
-    let early = cluster.put(1, "k", "v").await;
+    let early = cluster.put_once(1, "k", "v").await;
     early.error(503, "unavailable");
 
     cluster.http.post(&addr, "/init", &json!([])).await.ok();
@@ -46,7 +46,7 @@ async fn single_in_process_node_keeps_data_across_stop_and_drop() {
 async fn failed_writes_are_counted_by_error_code() {
     let cluster = Builder::new().mode(Mode::InProcess).start(1).await;
     let addr = cluster.addr(1).to_owned();
-    cluster.put(1, "k", "v").await.error(503, "unavailable");
+    cluster.put_once(1, "k", "v").await.error(503, "unavailable");
     cluster.http.post(&addr, "/init", &json!([])).await.ok();
     cluster.leader().await;
     cluster.put(1, "k", "v").await.ok();

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
-use kvorum::config::{Millis, Options};
+use kvorum::config::Options;
 use kvorum_certs::{CertAndKey, CertificateAuthority, Role, Subject};
 use kvorum_tls::{AnyServer, HTTP_1, PEER_PROTOCOL};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
@@ -441,9 +441,6 @@ async fn cluster_with_peer_certificates(certificates: &Certificates) -> TestClus
         let (file, options) = (certificates.issue_to_peer(id, 300_000), cluster.options_mut());
         (options.peer_cert_file, options.peer_key_file) = (Some(file.clone()), Some(file));
         options.peer_trusted_ca_file = Some(certificates.path("ca.pem"));
-        // A spurious election would drop the connections that these tests depend on.
-        (options.election_timeout_min_ms, options.election_timeout_max_ms) =
-            (Some(Millis(2_000)), Some(Millis(3_000)));
         cluster.add_node(id).await;
     }
     let voters: Vec<_> = cluster.ids().into_iter().map(|id| (id, cluster.addr(id))).collect();

@@ -105,7 +105,7 @@ async fn burst_until_throttled(cluster: &TestCluster, token: &str) {
             let mut client = KvClient::new(channel.clone());
             async move { client.put(request).await }
         });
-        let other = cluster.put(1, "other", "v");
+        let other = cluster.put_once(1, "other", "v");
         let (puts, rpcs, other) = tokio::join!(join_all(puts), join_all(rpcs), other);
         other.ok();
         let rejected: Vec<_> = puts.iter().filter(|put| put.status / 100 != 2).collect();

@@ -65,7 +65,7 @@ async fn address_update_succeeds_for_member_needed_for_quorum() {
     begin_update(&cluster, mover, mover, &addr).await;
     cluster.node(mover).kill();
     // This makes the other node's log longer, so the moving node cannot be elected.
-    cluster.put(leader, "unanswered", "v").await;
+    cluster.put_once(leader, "unanswered", "v").await;
     restart_at(&mut cluster, mover, &addr).await;
     cluster.leader().await;
     cluster.put(mover, "k", "v").await.ok();

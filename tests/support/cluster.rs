@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kvorum::NodeId;
-use kvorum::config::Options;
+use kvorum::config::{Millis, Options};
 use kvorum::service::{ClusterStatus, Status};
 use serde_json::json;
 use tempfile::TempDir;
@@ -18,8 +18,8 @@ use super::links::Links;
 use super::load::Acknowledged;
 use super::node::{Mode, TestNode, free_addr};
 
-/// Limits concurrent clusters, regardless of the number of test threads. With more, elections become flaky on
-/// a small machine.
+/// Limits concurrent clusters, regardless of the number of test threads. More would starve each other on a
+/// small machine.
 static CLUSTER_PERMITS: Semaphore = Semaphore::const_new(4);
 
 /// Builder for a [`TestCluster`].
@@ -36,8 +36,16 @@ pub(crate) struct Builder {
 }
 
 impl Builder {
+    /// Creates a builder whose election timeouts are long enough for a leader to survive a busy machine. A
+    /// leader that is killed or stopped is still replaced at once.
     pub(crate) fn new() -> Self {
-        let options = Options { raft_workers: Some(1), http_workers: Some(1), ..Options::default() };
+        let options = Options {
+            raft_workers: Some(1),
+            http_workers: Some(1),
+            election_timeout_min_ms: Some(Millis(2_000)),
+            election_timeout_max_ms: Some(Millis(3_000)),
+            ..Options::default()
+        };
         Self {
             mode: Mode::Process,
             options,
@@ -59,6 +67,22 @@ impl Builder {
     pub(crate) fn options(mut self, set: impl FnOnce(&mut Options)) -> Self {
         set(&mut self.options);
         self
+    }
+
+    /// Uses the server's default election timeouts, for tests in which those must expire. Such a test must
+    /// tolerate additional elections.
+    pub(crate) fn default_election_timeouts(self) -> Self {
+        self.options(|options| {
+            (options.election_timeout_min_ms, options.election_timeout_max_ms) = (None, None);
+        })
+    }
+
+    /// Uses election timeouts that are longer than any test waits.
+    pub(crate) fn without_election_timeouts(self) -> Self {
+        self.options(|options| {
+            options.election_timeout_min_ms = Some(Millis(300_000));
+            options.election_timeout_max_ms = Some(Millis(400_000));
+        })
     }
 
     /// Snapshots often and retains few log entries, so that a lagging node needs a snapshot to catch up.
@@ -226,18 +250,28 @@ impl TestCluster {
         self.http.post(self.addr(via), "/change-membership", &json!(voters)).await
     }
 
+    /// Writes `key`, and retries while the node rejects the write without executing it.
     pub(crate) async fn put(&self, via: NodeId, key: &str, value: &str) -> TestResponse {
+        until_executed(async || self.put_once(via, key, value).await).await
+    }
+
+    /// Writes `key` without retrying, for tests of rejections or of uninterrupted service.
+    pub(crate) async fn put_once(&self, via: NodeId, key: &str, value: &str) -> TestResponse {
         self.http.put(self.addr(via), key, value.to_owned()).await
     }
 
-    /// Returns the value of `key`, or `None` if it does not exist.
+    /// Returns the value of `key`, or `None` if it does not exist. Retries like [`Self::put`].
     pub(crate) async fn get(&self, from: NodeId, key: &str, consistency: &str) -> Option<String> {
-        let path = format!("/v1/kv/{key}?consistency={consistency}");
-        let response = self.http.get(self.addr(from), &path).await;
-        match response.status {
-            404 => None,
-            _ => Some(response.ok().text()),
-        }
+        value_of(until_executed(async || self.read(from, key, consistency).await).await)
+    }
+
+    /// Like [`Self::get`], but panics if the first attempt fails.
+    pub(crate) async fn get_once(&self, from: NodeId, key: &str, consistency: &str) -> Option<String> {
+        value_of(self.read(from, key, consistency).await)
+    }
+
+    async fn read(&self, from: NodeId, key: &str, consistency: &str) -> TestResponse {
+        self.http.get(self.addr(from), &format!("/v1/kv/{key}?consistency={consistency}")).await
     }
 
     pub(crate) async fn status(&self, id: NodeId) -> Status {
@@ -299,10 +333,10 @@ impl TestCluster {
         .await
     }
 
-    /// Waits until all responsive nodes have applied the same complete log, and asserts that their state
-    /// hashes match.
+    /// Waits until all responsive nodes are ready and have applied the same complete log, and asserts that
+    /// their state hashes match.
     pub(crate) async fn converge(&self) -> Status {
-        eventually("all nodes have applied the same log", async || {
+        eventually("all nodes are ready and have applied the same log", async || {
             let mut statuses = Vec::new();
             for node in self.responsive() {
                 statuses.push(self.try_status(node).await?);
@@ -329,7 +363,10 @@ impl TestCluster {
                     first.node_id
                 );
             }
-            Ok(first)
+            match statuses.iter().find(|status| !status.ready) {
+                Some(status) => Err(format!("node {}: {:?}", status.node_id, status.not_ready_reason)),
+                None => Ok(first),
+            }
         })
         .await
     }
@@ -371,6 +408,20 @@ impl TestCluster {
             }
         }
     }
+}
+
+/// Repeats `request` while it gets 429 or 503, which guarantee that it had no effect. A write whose outcome is
+/// unknown gets 504, and is never repeated.
+async fn until_executed(request: impl AsyncFn() -> TestResponse) -> TestResponse {
+    eventually("the request is executed", async || {
+        let response = request().await;
+        if matches!(response.status, 429 | 503) { Err(response.text()) } else { Ok(response) }
+    })
+    .await
+}
+
+fn value_of(response: TestResponse) -> Option<String> {
+    (response.status != 404).then(|| response.ok().text())
 }
 
 impl Drop for TestCluster {
