@@ -3,7 +3,8 @@
 #
 #   ./simulate.sh --seeds N [--from S]   run N seeds on all cores
 #   ./simulate.sh --seed S --show        run one seed and print its events
-#   ./simulate.sh test                   check that it is deterministic and catches mutants
+#   ./simulate.sh --scenario JSON        run one scripted fault and print what the clients saw
+#   ./simulate.sh test [NAME]            check determinism, the mutants and the scenarios
 #   ./simulate.sh build                  build only
 #   ./simulate.sh --quick ...            any of these, unoptimized: it rebuilds in seconds, but runs slowly
 #
@@ -36,8 +37,8 @@ if [[ ${1:-} == --quick ]]; then
 fi
 
 case ${1:-} in
-    build) "$cargo" test --quiet --test runs --no-run >&2 ;;
-    test) "$cargo" test --quiet --test runs >&2 ;;
+    build) "$cargo" test --quiet --test runs --test scenarios --no-run >&2 ;;
+    test) "$cargo" test --quiet --test runs --test scenarios -- "${@:2}" >&2 ;;
     *)
         "$cargo" build --quiet >&2
         exec "$program" "$@"

@@ -241,7 +241,7 @@ doctests() {
 }
 
 simulate() {
-    step 'simulation: is deterministic and catches planted bugs' ./simulate.sh test
+    step 'simulation: determinism, planted bugs and scenarios' ./simulate.sh test
     step 'simulation: seeds 1 to 150' ./simulate.sh --seeds 150
 }
 

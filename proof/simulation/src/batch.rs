@@ -6,13 +6,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::plan::Canary;
 use crate::run::{Report, run};
+use crate::scenario::Scenario;
 use crate::trace;
 
 const USAGE: &str = "\
 Usage: simulate.sh --seeds N [--from S] [--jobs J] [--canary restore|lie]
        simulate.sh --seed S [--show] [--canary restore|lie]
+       simulate.sh --scenario JSON [--seed S] [--show]
 
 Runs N seeds, each in its own process, or a single seed in this process.
+--scenario runs one fault with default settings, and prints what the clients saw, for example
+for '{\"fault\":\"kill_leader\",\"round_trip_ms\":150}'. See proof/simulation/src/scenario.rs.
 --show prints the trace.
 --canary injects a bug to verify that it is detected: `restore` lets a restarted leader
 resume its term, `lie` makes disks acknowledge syncs without performing them.
@@ -26,6 +30,7 @@ struct Args {
     jobs: usize,
     show_trace: bool,
     canary: Option<String>,
+    scenario: Option<String>,
 }
 
 fn parse() -> Option<Args> {
@@ -39,6 +44,7 @@ fn parse() -> Option<Args> {
             "--from" => args.from = words.next()?.parse().ok()?,
             "--jobs" => args.jobs = words.next()?.parse().ok()?,
             "--canary" => args.canary = Some(words.next()?),
+            "--scenario" => args.scenario = Some(words.next()?),
             "--show" => args.show_trace = true,
             _ => return None,
         }
@@ -60,6 +66,9 @@ pub(crate) fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+    if let Some(scenario) = &args.scenario {
+        return run_scenario(scenario, args.seed.unwrap_or(1), args.show_trace);
+    }
     match (args.seed, args.seeds) {
         (Some(seed), None) => run_one(seed, canary, args.show_trace),
         (None, Some(seeds)) => run_many(&args, seeds),
@@ -70,14 +79,33 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "run results are the program's output")]
-fn run_one(seed: u64, canary: Option<Canary>, show_trace: bool) -> ExitCode {
+fn set_up_output(show_trace: bool) {
     if show_trace {
         trace::show();
     }
     if let Ok(filter) = std::env::var("RUST_LOG") {
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).without_time().init();
     }
+}
+
+#[expect(clippy::print_stdout, reason = "run results are the program's output")]
+fn run_scenario(json: &str, seed: u64, show_trace: bool) -> ExitCode {
+    set_up_output(show_trace);
+    match serde_json::from_str::<Scenario>(json).map_err(Into::into).and_then(|scenario| scenario.run(seed)) {
+        Ok(observed) => {
+            println!("{}", serde_json::to_string(&observed).expect("a report serializes to JSON"));
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("failed to run the scenario {json}: {error}");
+            ExitCode::from(3)
+        }
+    }
+}
+
+#[expect(clippy::print_stdout, reason = "run results are the program's output")]
+fn run_one(seed: u64, canary: Option<Canary>, show_trace: bool) -> ExitCode {
+    set_up_output(show_trace);
     match run(seed, canary) {
         Ok(report) => {
             println!("{}", serde_json::to_string(&report).expect("a report serializes to JSON"));

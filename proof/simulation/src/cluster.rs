@@ -327,6 +327,9 @@ fn fatal(scope: &Scope) -> FatalHook {
 
 fn config(plan: &Plan, root: &Path, id: NodeId) -> Config {
     let mut config = Config::with_defaults(id, root.join(id.to_string()));
+    if plan.uses_defaults {
+        return config;
+    }
     config.raft.heartbeat_interval = plan.heartbeat;
     config.raft.election_timeout_min = plan.heartbeat * 4;
     config.raft.election_timeout_max = plan.heartbeat * 6;

@@ -19,6 +19,8 @@
 //!   its current incarnation (`kvorum::simulation::Scope`) and die with it.
 //! - Clocks and random numbers (`system.rs`).
 //!
+//! Random runs check safety. Scenarios (`scenario.rs`) inject one fault each, and measure availability.
+//!
 //! Tasks run in Tokio's order, perturbed by random yields derived from the seed.
 //!
 //! The simulation **cannot find** data races or deadlocks between threads (there are none), bugs in the HTTP
@@ -35,6 +37,7 @@ mod net;
 mod peer;
 mod plan;
 mod run;
+mod scenario;
 mod system;
 mod trace;
 mod users;

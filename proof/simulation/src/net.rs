@@ -4,6 +4,9 @@
 //! Each request has its own full-duplex connection: request chunks go to the peer's service while response
 //! chunks come back. A cut link holds chunks back, as TCP does, until it heals or one side gives up. A reset
 //! connection loses the chunks in flight, and the receiver sees the reset. Nothing is delivered twice.
+//!
+//! In a random run, chance decides whether a request finds a pooled connection. Scenarios measure time, so they
+//! [model the pools](model_pools) and the round trips that a new connection costs.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +35,52 @@ use crate::trace;
 const MAX_CHUNKS_IN_FLIGHT: usize = 16;
 /// Timeout for connecting to an unreachable peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a connection stays in its pool.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Size of the chunks in which data crosses a link with limited bandwidth.
+const THROTTLED_CHUNK_BYTES: usize = 16 << 10;
+
+/// The connection pools of all nodes.
+struct Pools {
+    /// Round trips before a new connection can carry a request.
+    setup_round_trips: u32,
+    /// The idle connections and since when they are idle, most recently used last.
+    idle: Vec<(Route, Purpose, Instant)>,
+}
+
+/// One direction of a connection.
+#[derive(Clone, Copy)]
+struct Route {
+    from: NodeId,
+    to: NodeId,
+    /// The node that accepted the connection.
+    server: NodeId,
+    opened_at: Instant,
+}
+
+impl Route {
+    fn reverse(self) -> Self {
+        Self { from: self.to, to: self.from, ..self }
+    }
+
+    fn is_blocked(self) -> bool {
+        with_net(|net| {
+            net.cut.contains(&(self.from, self.to))
+                || net.blocked_ports.contains(&self.server)
+                || net.dropped_at.is_some_and(|dropped_at| self.opened_at < dropped_at)
+        })
+    }
+
+    /// Waits until the route is not blocked.
+    async fn wait_until_open(self) {
+        let mut changes = with_net(|net| net.changes.subscribe());
+        while self.is_blocked() {
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
 
 struct Net {
     rng: SeededRng,
@@ -40,6 +89,13 @@ struct Net {
     peers: BTreeMap<NodeId, (Handle, PeerServices)>,
     cut: BTreeSet<(NodeId, NodeId)>,
     slow: BTreeMap<(NodeId, NodeId), Duration>,
+    /// Nodes behind a firewall that drops all packets of incoming connections.
+    blocked_ports: BTreeSet<NodeId>,
+    /// When a firewall started to drop the packets of all connections that were open then.
+    dropped_at: Option<Instant>,
+    /// Bytes per second that each connection to a node carries.
+    bandwidth: BTreeMap<NodeId, u64>,
+    pools: Option<Pools>,
     /// Notifies waiters when links are cut or healed.
     changes: watch::Sender<u64>,
 }
@@ -61,8 +117,17 @@ pub(crate) fn begin(rng: SeededRng, latency_us: usize, resets_per_10k: usize) {
         peers: BTreeMap::new(),
         cut: BTreeSet::new(),
         slow: BTreeMap::new(),
+        blocked_ports: BTreeSet::new(),
+        dropped_at: None,
+        bandwidth: BTreeMap::new(),
+        pools: None,
         changes: watch::Sender::new(0),
     }));
+}
+
+/// Pools connections as the server does. A new one takes `setup_round_trips` before it carries a request.
+pub(crate) fn model_pools(setup_round_trips: u32) {
+    with_net(|net| net.pools = Some(Pools { setup_round_trips, idle: Vec::new() }));
 }
 
 /// Tears down the network.
@@ -86,7 +151,27 @@ pub(crate) fn join(node: NodeId, handle: Handle, services: PeerServices) {
 
 /// Disconnects a node.
 pub(crate) fn leave(node: NodeId) {
-    drop(with_net(|net| net.peers.remove(&node)));
+    drop(with_net(|net| {
+        if let Some(pools) = &mut net.pools {
+            pools.idle.retain(|(route, ..)| route.from != node && route.to != node);
+        }
+        net.peers.remove(&node)
+    }));
+}
+
+/// Drops all packets of the connections that `node` accepts. Those that it opens keep working.
+pub(crate) fn block_port(node: NodeId) {
+    with_net(|net| net.blocked_ports.insert(node));
+}
+
+/// Drops all packets of the connections that are open now. New connections work.
+pub(crate) fn drop_connections() {
+    with_net(|net| net.dropped_at = Some(Instant::now()));
+}
+
+/// Limits each connection to `node` to `bytes_per_second`.
+pub(crate) fn throttle(node: NodeId, bytes_per_second: u64) {
+    with_net(|net| net.bandwidth.insert(node, bytes_per_second));
 }
 
 /// Cuts the given links.
@@ -133,22 +218,8 @@ fn delay(from: NodeId, to: NodeId) -> Duration {
     })
 }
 
-fn is_cut(from: NodeId, to: NodeId) -> bool {
-    with_net(|net| net.cut.contains(&(from, to)))
-}
-
 fn should_reset() -> bool {
     with_net(|net| net.resets_per_10k > 0 && net.rng.below(10_000) < net.resets_per_10k)
-}
-
-/// Waits until the link is not cut.
-async fn wait_for_link(from: NodeId, to: NodeId) {
-    let mut changes = with_net(|net| net.changes.subscribe());
-    while is_cut(from, to) {
-        if changes.changed().await.is_err() {
-            return;
-        }
-    }
 }
 
 /// A unit of traffic on a connection, with its arrival time.
@@ -159,20 +230,19 @@ enum Chunk {
 
 /// The sending end of one direction of a connection.
 struct ChunkSender {
-    from: NodeId,
-    to: NodeId,
+    route: Route,
     chunks: mpsc::Sender<Chunk>,
     last: Instant,
 }
 
 impl ChunkSender {
-    fn new(from: NodeId, to: NodeId, chunks: mpsc::Sender<Chunk>) -> Self {
-        Self { from, to, chunks, last: Instant::now() }
+    fn new(route: Route, chunks: mpsc::Sender<Chunk>) -> Self {
+        Self { route, chunks, last: Instant::now() }
     }
 
     /// Returns the arrival time of a chunk sent now, which is never before that of the previous chunk.
     fn due(&mut self) -> Instant {
-        self.last = self.last.max(Instant::now() + delay(self.from, self.to));
+        self.last = self.last.max(Instant::now() + delay(self.route.from, self.route.to));
         self.last
     }
 
@@ -181,13 +251,23 @@ impl ChunkSender {
         if should_reset() {
             return false;
         }
-        let due = self.due();
-        self.chunks.send(Chunk::Data(data, due)).await.is_ok()
+        self.due();
+        self.send_in_same_packet(data).await
     }
 
-    /// Sends data in the same packet as the previous chunk.
-    async fn send_in_same_packet(&mut self, data: Bytes) {
-        let _ = self.chunks.send(Chunk::Data(data, self.last)).await;
+    /// Sends data with no latency after the previous chunk. Returns false if the connection is broken.
+    async fn send_in_same_packet(&mut self, mut data: Bytes) -> bool {
+        let Some(bandwidth) = with_net(|net| net.bandwidth.get(&self.route.to).copied()) else {
+            return self.chunks.send(Chunk::Data(data, self.last)).await.is_ok();
+        };
+        while !data.is_empty() {
+            let chunk = data.split_to(data.len().min(THROTTLED_CHUNK_BYTES));
+            self.last += Duration::from_secs_f64(chunk.len() as f64 / bandwidth as f64);
+            if self.chunks.send(Chunk::Data(chunk, self.last)).await.is_err() {
+                return false;
+            }
+        }
+        true
     }
 
     async fn end(mut self) {
@@ -202,7 +282,7 @@ impl ChunkSender {
 }
 
 /// Returns the next chunk of a connection, or `None` at the end of the stream.
-async fn receive(chunks: &mut mpsc::Receiver<Chunk>, from: NodeId, to: NodeId) -> io::Result<Option<Bytes>> {
+async fn receive(chunks: &mut mpsc::Receiver<Chunk>, route: Route) -> io::Result<Option<Bytes>> {
     let reset = || io::Error::new(io::ErrorKind::ConnectionReset, "connection reset");
     let Some(chunk) = chunks.recv().await else { return Err(reset()) };
     let (data, due) = match chunk {
@@ -210,8 +290,38 @@ async fn receive(chunks: &mut mpsc::Receiver<Chunk>, from: NodeId, to: NodeId) -
         Chunk::End(due) => (None, due),
     };
     sleep_until(due).await;
-    wait_for_link(from, to).await;
+    route.wait_until_open().await;
     Ok(data)
+}
+
+/// Takes a connection from the pool or opens one. Returns it, and whether it is new.
+async fn connect(from: NodeId, to: NodeId, purpose: Purpose) -> (Route, bool) {
+    let new = Route { from, to, server: to, opened_at: Instant::now() };
+    let (route, is_new, round_trips) = with_net(|net| {
+        let Some(Pools { setup_round_trips, idle }) = &mut net.pools else {
+            return (new, net.rng.chance(30), 0);
+        };
+        idle.retain(|(.., since)| since.elapsed() < IDLE_TIMEOUT);
+        match idle.iter().rposition(|(it, pool, _)| (it.from, it.to, *pool) == (from, to, purpose)) {
+            Some(position) => (idle.remove(position).0, false, 0),
+            None => (new, true, if net.peers.contains_key(&to) { *setup_round_trips } else { 0 }),
+        }
+    });
+    if !route.is_blocked() {
+        for _ in 0..round_trips {
+            sleep(delay(from, to) + delay(to, from)).await;
+        }
+    }
+    (route, is_new)
+}
+
+/// Returns a connection to its pool, once its response is complete.
+fn release(route: Route, purpose: Purpose) {
+    with_net(|net| {
+        if let Some(pools) = &mut net.pools {
+            pools.idle.push((route, purpose, Instant::now()));
+        }
+    });
 }
 
 /// Delivers a request to the peer in its URI, and returns the response.
@@ -229,10 +339,10 @@ pub(crate) fn send_request(
             return Err(SendError { not_delivered: true, reason, ..SendError::default() });
         };
         trace::record(|| format!("{from}>{to} {purpose:?} {}", head.uri.path()));
-        // Either reuse a pooled connection or open a new one.
-        let is_new = with_net(|net| net.rng.chance(30));
+        let (route, is_new) = connect(from, to, purpose).await;
+        let back = route.reverse();
         sleep(delay(from, to)).await;
-        if is_new && (is_cut(from, to) || is_cut(to, from)) {
+        if is_new && (route.is_blocked() || back.is_blocked()) {
             sleep(CONNECT_TIMEOUT).await;
             return Err(SendError {
                 not_delivered: true,
@@ -240,10 +350,10 @@ pub(crate) fn send_request(
                 ..SendError::default()
             });
         }
-        wait_for_link(from, to).await;
+        route.wait_until_open().await;
         let Some((remote, services)) = with_net(|net| net.peers.get(&to).cloned()) else {
             sleep(delay(to, from)).await;
-            wait_for_link(to, from).await;
+            back.wait_until_open().await;
             // A pooled connection has been closed by the peer.
             let reason = if is_new { "connection refused" } else { "connection reset" };
             return Err(SendError {
@@ -258,22 +368,25 @@ pub(crate) fn send_request(
         let (status_tx, status_rx) = oneshot::channel();
         // Dropping the response closes the connection.
         let (cancel_guard, canceled) = oneshot::channel::<()>();
-        local.spawn(upload(ChunkSender::new(from, to, up), body, canceled));
-        let incoming = IncomingBody { chunks: incoming, from, to };
-        remote.spawn(serve(services, head, incoming, status_tx, ChunkSender::new(to, from, down)));
+        local.spawn(upload(ChunkSender::new(route, up), body, canceled));
+        let incoming = IncomingBody { chunks: incoming, route };
+        remote.spawn(serve(services, head, incoming, status_tx, ChunkSender::new(back, down)));
         let Ok((status, due)) = status_rx.await else {
             sleep(delay(to, from)).await;
             return Err(SendError { reason: "connection reset".to_owned(), ..SendError::default() });
         };
         sleep_until(due).await;
-        wait_for_link(to, from).await;
+        back.wait_until_open().await;
         let chunks = stream::unfold(
             Some((take_receiver(&mut response_chunks), cancel_guard)),
             move |state| async move {
                 let (mut chunks, cancel_guard) = state?;
-                match receive(&mut chunks, to, from).await {
+                match receive(&mut chunks, back).await {
                     Ok(Some(data)) => Some((Ok(Frame::data(data)), Some((chunks, cancel_guard)))),
-                    Ok(None) => None,
+                    Ok(None) => {
+                        release(route, purpose);
+                        None
+                    }
                     Err(error) => Some((Err(error), None)),
                 }
             },
@@ -316,14 +429,13 @@ async fn upload(mut sender: ChunkSender, mut body: PeerBody, canceled: oneshot::
 /// A request body, as seen by the receiver.
 pub(crate) struct IncomingBody {
     chunks: mpsc::Receiver<Chunk>,
-    from: NodeId,
-    to: NodeId,
+    route: Route,
 }
 
 impl IncomingBody {
     /// Returns the next chunk, or `None` at the end.
     pub(crate) async fn next(&mut self) -> io::Result<Option<Bytes>> {
-        receive(&mut self.chunks, self.from, self.to).await
+        receive(&mut self.chunks, self.route).await
     }
 }
 

@@ -126,6 +126,8 @@ pub(crate) struct Plan {
     pub(crate) is_json: bool,
     pub(crate) snapshot_rate: u64,
     pub(crate) canary: Option<Canary>,
+    /// Whether the nodes run with their default settings, and ignore those above.
+    pub(crate) uses_defaults: bool,
     /// RNG from which the components of the run fork their own.
     pub(crate) rng: SeededRng,
 }
@@ -168,8 +170,25 @@ impl Plan {
             is_json: rng.chance(10),
             snapshot_rate: *rng.pick(&[0, 0, 64 << 10]),
             canary,
+            uses_defaults: false,
             faults,
             rng,
+        }
+    }
+
+    /// Returns the plan of a scenario: default settings, fast disks and links, and no faults of its own.
+    pub(crate) fn scripted(seed: u64, voters: u64) -> Self {
+        Self {
+            voters,
+            spares: 0,
+            faults: Vec::new(),
+            auth_enabled: false,
+            latency_us: 200,
+            resets_per_10k: 0,
+            jitter: 0,
+            sync_ms: 1,
+            uses_defaults: true,
+            ..Self::generate(seed, None)
         }
     }
 

@@ -83,26 +83,38 @@ impl Drop for TempDir {
     }
 }
 
-/// Runs a seed. Only one run per process is possible, because it takes over the process's clock and random
-/// numbers.
+/// Runs the random workload and faults of a seed.
+pub(crate) fn run(seed: u64, canary: Option<Canary>) -> std::io::Result<Report> {
+    run_plan(Plan::generate(seed, canary), simulate)
+}
+
+/// Sets up the simulated world of `plan`, and runs `script` on its cluster, whose nodes are not started yet.
+/// Only one run per process is possible, because it takes over the process's clock and random numbers.
 ///
 /// The run gets a fresh thread, whose thread-local RNGs are not yet seeded, so earlier activity of the
 /// process cannot affect it.
-pub(crate) fn run(seed: u64, canary: Option<Canary>) -> std::io::Result<Report> {
+pub(crate) fn run_plan<T: Send + 'static>(
+    mut plan: Plan,
+    script: impl AsyncFnOnce(&mut Plan, &Rc<Cluster>) -> T + Send + 'static,
+) -> std::io::Result<T> {
     let thread = std::thread::Builder::new().name("run".to_owned()).stack_size(STACK_BYTES);
-    let run = thread.spawn(move || run_on_current_thread(seed, canary))?;
+    let run = thread.spawn(move || {
+        let dir = TempDir::new()?;
+        install_watchdog()?;
+        system::begin(plan.seed);
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+        Ok(LocalSet::new().block_on(&runtime, async {
+            let cluster = set_up(&mut plan, &dir.0);
+            let result = script(&mut plan, &cluster).await;
+            for node in cluster.all() {
+                cluster.crash(node, rocksdb::disk::Crash::Process).await;
+            }
+            net::end();
+            result
+        }))
+    })?;
     run.join().map_err(|_| std::io::Error::other("the run panicked"))?
-}
-
-fn run_on_current_thread(seed: u64, canary: Option<Canary>) -> std::io::Result<Report> {
-    let dir = TempDir::new()?;
-    install_watchdog()?;
-    system::begin(seed);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-    let mut plan = Plan::generate(seed, canary);
-    let local = LocalSet::new();
-    let report = local.block_on(&runtime, simulate(&mut plan, &dir.0));
-    Ok(report)
 }
 
 /// Installs a panic counter, and a watchdog that exits the process if the run hangs.
@@ -120,7 +132,7 @@ fn install_watchdog() -> std::io::Result<()> {
     Ok(())
 }
 
-async fn simulate(plan: &mut Plan, root: &Path) -> Report {
+fn set_up(plan: &mut Plan, root: &Path) -> Rc<Cluster> {
     trace::record(|| format!("{plan:?}"));
     rocksdb::disk::begin(DiskRng { rng: plan.rng.fork(), flush_percent: plan.flush_percent });
     if plan.canary == Some(Canary::LyingDisk) {
@@ -128,23 +140,25 @@ async fn simulate(plan: &mut Plan, root: &Path) -> Report {
     }
     net::begin(plan.rng.fork(), plan.latency_us, plan.resets_per_10k);
     kvorum::simulation::install(Rc::new(SeededWorld::new(plan)));
-    let cluster = Cluster::new(plan, root);
-    let watcher = Watcher::new(Rc::clone(&cluster), plan.rng.fork());
     // Task steps advance the clock, so keep one task running even when all nodes are down.
-    let ticker = Scope::new(0);
-    ticker.handle().spawn(async {
+    Scope::new(0).handle().spawn(async {
         loop {
             sleep(Duration::from_millis(10)).await;
         }
     });
+    Cluster::new(plan, root)
+}
+
+async fn simulate(plan: &mut Plan, cluster: &Rc<Cluster>) -> Report {
+    let watcher = Watcher::new(Rc::clone(cluster), plan.rng.fork());
     let (mut recorded, mut final_states) = (Recorded::default(), Vec::new());
-    if bootstrap(plan, &cluster).await && (!plan.auth_enabled || set_up_auth(&cluster).await) {
+    if bootstrap(plan, cluster).await && (!plan.auth_enabled || set_up_auth(cluster).await) {
         let supervisor = cluster.supervise();
         let watching = tokio::task::spawn_local(Rc::clone(&watcher).run());
-        recorded = nemesis_task(plan, &cluster, &watcher).await;
-        match wait_for_convergence(&cluster).await {
-            Some(members) => final_states = states(&cluster, &members),
-            None => cluster.report_problem(format!("the cluster did not converge: {}", describe(&cluster))),
+        recorded = nemesis_task(plan, cluster, &watcher).await;
+        match wait_for_convergence(cluster).await {
+            Some(members) => final_states = states(cluster, &members),
+            None => cluster.report_problem(format!("the cluster did not converge: {}", describe(cluster))),
         }
         let last = final_states.first().map_or(0, |state| state.revision);
         if !watcher.wait_for_revision(last).await {
@@ -156,7 +170,6 @@ async fn simulate(plan: &mut Plan, root: &Path) -> Report {
     } else {
         cluster.report_problem("cluster bootstrap failed".to_owned());
     }
-    ticker.end();
     recorded.watches.push(watcher.log());
     let mut problems = cluster.take_problems();
     problems.append(&mut recorded.violations);
@@ -169,12 +182,7 @@ async fn simulate(plan: &mut Plan, root: &Path) -> Report {
     if panics > 0 {
         problems.push(format!("{panics} panics occurred"));
     }
-    let report = summarize(plan.seed, &history, problems);
-    for node in cluster.all() {
-        cluster.crash(node, rocksdb::disk::Crash::Process).await;
-    }
-    net::end();
-    report
+    summarize(plan.seed, &history, problems)
 }
 
 fn summarize(seed: u64, history: &History, problems: Vec<String>) -> Report {
@@ -197,7 +205,7 @@ fn summarize(seed: u64, history: &History, problems: Vec<String>) -> Report {
 }
 
 /// Starts all nodes and bootstraps a cluster of the voters.
-async fn bootstrap(plan: &Plan, cluster: &Rc<Cluster>) -> bool {
+pub(crate) async fn bootstrap(plan: &Plan, cluster: &Rc<Cluster>) -> bool {
     for node in cluster.all() {
         cluster.start(node).await;
     }

@@ -1,0 +1,349 @@
+//! Scripted scenarios: one round-trip time, one fsync time and one fault, on nodes with default settings.
+//!
+//! A scenario reports what the clients saw, in simulated time. `tests/scenarios.rs` asserts on that.
+
+use std::cell::RefCell;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvorum::NodeId;
+use kvorum::command::Command;
+use kvorum::error::Error;
+use kvorum::service::{Caller, Consistency};
+use rocksdb::disk::Crash;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_local;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::Cluster;
+use crate::plan::Plan;
+use crate::run::{bootstrap, run_plan};
+use crate::{net, trace, world};
+
+/// How long the cluster idles before the fault. Connections that only the bootstrap used are closed by then.
+const IDLE_TIME: Duration = Duration::from_secs(35);
+/// How long the clients run before the fault, unless the cluster is idle.
+const WARM_UP: Duration = Duration::from_secs(3);
+/// How long the clients run after the fault has started.
+const FAULT_TIME: Duration = Duration::from_secs(20);
+/// Time after the fault from which latency is measured.
+const RECOVERY_TIME: Duration = Duration::from_secs(5);
+/// TTL of the clients' leases, in seconds.
+const LEASE_TTL: i64 = 10;
+/// Amount of data that a follower misses before [`Fault::ThinLink`].
+const BACKLOG_MEGABYTES: usize = 6;
+
+/// A fault that lasts until the scenario ends. Times are in milliseconds.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Fault {
+    #[default]
+    None,
+    /// The leader's process is killed.
+    KillLeader,
+    /// The followers are restarted one by one, and then the leader's process is killed.
+    RestartFollowersThenKillLeader,
+    /// Each fsync takes this long on the leader.
+    LeaderFsync(u64),
+    /// Each fsync takes this long on the leader, and on the follower with the highest id.
+    TwoNodesFsync(u64),
+    /// Each fsync takes this long on all nodes.
+    AllFsync(u64),
+    /// One fsync takes this long on the leader, every three seconds.
+    LeaderFsyncStalls(u64),
+    /// The leader can open connections, but accept none.
+    BlockLeaderPort,
+    /// Likewise, and the followers cannot reach each other either.
+    BlockLeaderPortAndSplitFollowers,
+    /// A firewall drops the packets of all open connections.
+    DropConnections,
+    /// A follower misses [`BACKLOG_MEGABYTES`], and is then reconnected by a link of this many kbit/s.
+    ThinLink(u64),
+}
+
+/// The conditions of a scenario.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Scenario {
+    fault: Fault,
+    /// Number of nodes; three if absent.
+    voters: Option<u64>,
+    round_trip_ms: u64,
+    fsync_ms: u64,
+    /// Whether a new connection takes three round trips, as with a cluster secret, instead of one.
+    secret: bool,
+    /// Number of log entries that are written first.
+    entries: u64,
+    /// Whether the clients start only with the fault.
+    idle: bool,
+}
+
+/// What the clients of the nodes that were followers at the fault have seen.
+#[derive(Debug, Serialize)]
+pub(crate) struct Observed {
+    /// New terms before the fault.
+    idle_terms: u64,
+    /// New terms since the fault.
+    terms: u64,
+    /// The longest time without an acknowledged put at one node.
+    write_gap_ms: u128,
+    /// The longest time without a successful linearizable read at one node.
+    read_gap_ms: u128,
+    /// The median latency of the puts that started after the [`RECOVERY_TIME`].
+    put_ms: Option<u128>,
+    /// Number of leases that expired although their clients kept renewing them.
+    lost_leases: usize,
+    /// Time until all had applied the leader's revision at the fault; absent if one never did.
+    catch_up_ms: Option<u128>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Request {
+    Put,
+    Read,
+    Renew(i64),
+}
+
+impl Request {
+    fn interval(self) -> Duration {
+        Duration::from_millis(match self {
+            Self::Put => 50,
+            Self::Read => 100,
+            Self::Renew(_) => 1_000,
+        })
+    }
+
+    async fn send(self, caller: Caller) -> Result<(), Error> {
+        match self {
+            Self::Put => caller.write(Command::put("key", "value")).await.map(drop),
+            Self::Read => caller.get(b"key", None, Consistency::Linearizable).await.map(drop),
+            Self::Renew(id) => caller.lease_keep_alive(id).await.map(drop),
+        }
+    }
+}
+
+/// A request that succeeded.
+struct Success {
+    node: NodeId,
+    request: Request,
+    start: Instant,
+    end: Instant,
+}
+
+/// Clients that stay with their node, send requests at a fixed rate, and never retry.
+#[derive(Clone)]
+struct Clients {
+    cluster: Rc<Cluster>,
+    successes: Rc<RefCell<Vec<Success>>>,
+}
+
+impl Clients {
+    fn start(&self, node: NodeId, request: Request) {
+        let this = self.clone();
+        spawn_local(async move {
+            loop {
+                let this = this.clone();
+                spawn_local(async move {
+                    let start = Instant::now();
+                    if call(&this.cluster, node, move |caller| request.send(caller)).await.is_ok() {
+                        this.successes.borrow_mut().push(Success {
+                            node,
+                            request,
+                            start,
+                            end: Instant::now(),
+                        });
+                    }
+                });
+                sleep(request.interval()).await;
+            }
+        });
+    }
+
+    /// Returns the longest time since `begin` in which one of `nodes` completed no `request`.
+    fn gap(&self, nodes: &[NodeId], request: Request, begin: Instant) -> Duration {
+        let successes = self.successes.borrow();
+        let gap_at = |node: &NodeId| {
+            let own =
+                successes.iter().filter(|it| (it.node, it.request) == (*node, request) && it.end >= begin);
+            let ends = own.map(|it| it.end).chain([Instant::now()]);
+            ends.scan(begin, |last, end| Some(end - std::mem::replace(last, end))).max()
+        };
+        nodes.iter().filter_map(gap_at).max().unwrap_or_default()
+    }
+
+    /// Returns the median latency of the puts that started at `nodes` after `begin`.
+    fn put_latency(&self, nodes: &[NodeId], begin: Instant) -> Option<Duration> {
+        let successes = self.successes.borrow();
+        let puts = successes.iter().filter(|it| it.request == Request::Put && nodes.contains(&it.node));
+        let mut latencies: Vec<_> = puts.filter(|it| it.start >= begin).map(|it| it.end - it.start).collect();
+        latencies.sort();
+        latencies.get(latencies.len() / 2).copied()
+    }
+}
+
+/// Runs `request` on `node` as the operator.
+async fn call<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
+    cluster: &Cluster,
+    node: NodeId,
+    request: impl FnOnce(Caller) -> F,
+) -> io::Result<T> {
+    let (scope, service) = cluster.service(node).ok_or_else(|| io::Error::other("the node is down"))?;
+    scope
+        .handle()
+        .spawn(request(Arc::clone(&service).caller(cluster.operator())))
+        .await?
+        .map_err(io::Error::other)
+}
+
+fn leader(cluster: &Cluster) -> io::Result<NodeId> {
+    cluster.leader().ok_or_else(|| io::Error::other("the cluster has no leader before the fault"))
+}
+
+/// Returns the highest term that a running node has persisted.
+fn term(cluster: &Cluster) -> u64 {
+    let votes = cluster.all().into_iter().filter_map(|node| cluster.core(node)?.log.vote());
+    votes.map(|vote| vote.leader_id.term).max().unwrap_or_default()
+}
+
+fn links(from: &[NodeId], to: &[NodeId]) -> Vec<(NodeId, NodeId)> {
+    from.iter().flat_map(|from| to.iter().map(|to| (*from, *to))).collect()
+}
+
+fn slow_disks(nodes: &[NodeId], ms: u64) {
+    for node in nodes {
+        world::slow_disk(*node, Duration::from_millis(ms));
+    }
+}
+
+impl Scenario {
+    /// Runs the scenario. `seed` decides election timeouts and small variations in latency.
+    pub(crate) fn run(self, seed: u64) -> io::Result<Observed> {
+        run_plan(Plan::scripted(seed, self.voters.unwrap_or(3)), async move |plan, cluster| {
+            self.set_up(plan, cluster).await?;
+            self.observe(cluster).await
+        })?
+    }
+
+    async fn set_up(&self, plan: &Plan, cluster: &Rc<Cluster>) -> io::Result<()> {
+        net::model_pools(if self.secret { 3 } else { 1 });
+        if !bootstrap(plan, cluster).await {
+            return Err(io::Error::other("cluster bootstrap failed"));
+        }
+        for _ in 0..=self.entries {
+            call(cluster, 1, |caller| Request::Put.send(caller)).await?;
+        }
+        let all = cluster.all();
+        net::slow(&links(&all, &all), Duration::from_millis(self.round_trip_ms) / 2);
+        slow_disks(&all, self.fsync_ms);
+        // The sudden change may cause an election.
+        sleep(RECOVERY_TIME * 2).await;
+        Ok(())
+    }
+
+    async fn observe(&self, cluster: &Rc<Cluster>) -> io::Result<Observed> {
+        let first_term = term(cluster);
+        sleep(IDLE_TIME).await;
+        let clients = Clients { cluster: Rc::clone(cluster), successes: Rc::default() };
+        let start_clients = || {
+            for node in cluster.all() {
+                clients.start(node, Request::Put);
+                clients.start(node, Request::Read);
+            }
+        };
+        let mut leases = Vec::new();
+        if !self.idle {
+            for node in cluster.all() {
+                let lease =
+                    call(cluster, node, async |caller| caller.lease_grant(0, LEASE_TTL).await).await?;
+                clients.start(node, Request::Renew(lease.id));
+                leases.push((node, lease.id));
+            }
+            start_clients();
+            sleep(WARM_UP).await;
+        }
+
+        let (leader, fault_term) = (leader(cluster)?, term(cluster));
+        let followers: Vec<_> = cluster.all().into_iter().filter(|node| *node != leader).collect();
+        self.inject(cluster, leader, &followers).await?;
+        trace::record(|| format!("injected {:?}; the leader was {leader}", self.fault));
+        let begin = Instant::now();
+        if self.idle {
+            start_clients();
+        }
+        let revision = |node: &NodeId| cluster.core(*node).map(|it| it.store.store().revision());
+        let (target, mut caught_up) = (revision(&leader), None);
+        while begin.elapsed() < FAULT_TIME {
+            if followers.iter().all(|follower| revision(follower) >= target) {
+                caught_up.get_or_insert(begin.elapsed());
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+
+        let is_lost = |(node, id): &&(NodeId, i64)| {
+            followers.contains(node)
+                && cluster.core(*node).is_none_or(|it| it.store.leases().get(*id).is_none())
+        };
+        Ok(Observed {
+            idle_terms: fault_term - first_term,
+            terms: term(cluster) - fault_term,
+            write_gap_ms: clients.gap(&followers, Request::Put, begin).as_millis(),
+            read_gap_ms: clients.gap(&followers, Request::Read, begin).as_millis(),
+            put_ms: clients.put_latency(&followers, begin + RECOVERY_TIME).map(|it| it.as_millis()),
+            lost_leases: leases.iter().filter(is_lost).count(),
+            catch_up_ms: caught_up.map(|it| it.as_millis()),
+        })
+    }
+
+    async fn inject(&self, cluster: &Cluster, leader: NodeId, followers: &[NodeId]) -> io::Result<()> {
+        match self.fault {
+            Fault::None => {}
+            Fault::KillLeader => cluster.crash(leader, Crash::Process).await,
+            Fault::RestartFollowersThenKillLeader => {
+                for follower in followers {
+                    cluster.crash(*follower, Crash::Process).await;
+                    sleep(Duration::from_secs(1)).await;
+                    cluster.start(*follower).await;
+                    sleep(Duration::from_millis(500)).await;
+                }
+                cluster.crash(leader, Crash::Process).await;
+            }
+            Fault::LeaderFsync(ms) => slow_disks(&[leader], ms),
+            Fault::TwoNodesFsync(ms) => {
+                slow_disks(&[leader, followers.last().copied().unwrap_or(leader)], ms)
+            }
+            Fault::AllFsync(ms) => slow_disks(&cluster.all(), ms),
+            Fault::LeaderFsyncStalls(ms) => drop(spawn_local(async move {
+                loop {
+                    slow_disks(&[leader], ms);
+                    // Long enough for the next put to start an fsync.
+                    sleep(Request::Put.interval() + Duration::from_millis(10)).await;
+                    slow_disks(&[leader], 0);
+                    sleep(Duration::from_secs(3)).await;
+                }
+            })),
+            Fault::BlockLeaderPort => net::block_port(leader),
+            Fault::BlockLeaderPortAndSplitFollowers => {
+                net::cut(&links(followers, followers));
+                sleep(RECOVERY_TIME * 3).await;
+                net::block_port(leader);
+            }
+            Fault::DropConnections => net::drop_connections(),
+            Fault::ThinLink(kbit_per_second) => {
+                let lagging = followers.last().copied().unwrap_or(leader);
+                net::cut(&links(&[leader], &[lagging]));
+                // Let the append stream fail, so that the data is not sent before the link is throttled.
+                call(cluster, leader, |caller| Request::Put.send(caller)).await?;
+                sleep(RECOVERY_TIME).await;
+                for _ in 0..BACKLOG_MEGABYTES {
+                    let put = Command::put("large", vec![0; 1_000_000]);
+                    call(cluster, leader, async |caller| caller.write(put).await).await?;
+                }
+                net::throttle(lagging, kbit_per_second * 1_000 / 8);
+                net::heal_links(&links(&[leader], &[lagging]));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,31 @@
+//! Availability under gray failures, in simulated time. See `src/scenario.rs` for the fields.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+/// Runs `scenario` with several seeds, and asserts that no field of the result exceeds its limit.
+#[track_caller]
+fn assert_at_most(scenario: &Value, limits: &[(&str, u64)]) {
+    for seed in ["1", "2", "3"] {
+        let mut program = Command::new(env!("CARGO_BIN_EXE_kvorum-simulation"));
+        let output = program.args(["--scenario", &scenario.to_string(), "--seed", seed]).output();
+        let output = output.expect("the simulator starts");
+        let command = format!("./simulate.sh --scenario '{scenario}' --seed {seed} --show");
+        assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
+        let observed: Value = serde_json::from_slice(&output.stdout).expect("a scenario prints a report");
+        for (field, limit) in limits {
+            let value = observed.get(field).and_then(Value::as_u64);
+            assert!(
+                value.is_some_and(|value| value <= *limit),
+                "{field} exceeds {limit}: {observed}\n{command}"
+            );
+        }
+    }
+}
+
+#[test]
+fn killed_leader_is_replaced_at_once_on_a_lan() {
+    let limits = [("idle_terms", 0), ("write_gap_ms", 200), ("read_gap_ms", 200), ("lost_leases", 0)];
+    assert_at_most(&json!({"fault": "kill_leader", "secret": true}), &limits);
+}
