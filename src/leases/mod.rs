@@ -15,7 +15,8 @@ mod lessor;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::timeout_at;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
 
 use self::lessor::Leader;
 use self::renewals::{LeaseRenewed, Renew, Renewals, Renewed};
@@ -33,6 +34,9 @@ use crate::store::LeaseTable;
 
 /// How long a no-op renewal waits for a read index before it falls back to the Raft log.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long renewals go straight to the Raft log after that timeout. On a long link, each would wait in vain.
+/// It is short, because a busy node on a LAN can time out too, and the log serves far fewer renewals.
+const READ_INDEX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// This node's lease service.
 pub(crate) struct Leases {
@@ -40,6 +44,8 @@ pub(crate) struct Leases {
     consensus: Arc<Consensus>,
     /// Keep-alives waiting to be proposed.
     renewals: Renewals,
+    /// When a renewal last timed out waiting for a read index.
+    read_index_timed_out: Mutex<Option<Instant>>,
     /// Number of renewals served by this node.
     pub(crate) renewed: Counter,
     /// Number of leases that this node expired as leader.
@@ -56,6 +62,7 @@ impl Leases {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),
             renewals,
+            read_index_timed_out: Mutex::default(),
             renewed: Counter::default(),
             expired: Counter::default(),
         });
@@ -75,18 +82,29 @@ impl Leases {
     /// [`Error::Overloaded`] if too many renewals are queued, or the proposal's error if no leader commits it
     /// in time.
     pub(crate) async fn renew(&self, id: i64) -> Result<LeaseRenewed, Error> {
-        match self.renew_by_read_index(&[id]).await.and_then(|mut renewed| renewed.pop()) {
-            Some(renewed) => Ok(renewed),
-            None => self.renewals.renew(id).await,
+        if let Some(renewed) = self.renew_by_read_index(&[id]).await.and_then(|mut renewed| renewed.pop()) {
+            return Ok(renewed);
         }
+        self.expedite_if_late(&[id]);
+        self.renewals.renew(id).await
     }
 
     /// Renews the leases `ids` and returns the results in the same order. Unlike [`Self::renew`], waits when
     /// the queue is full.
     pub(crate) async fn renew_all(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
-        match self.renew_by_read_index(ids).await {
-            Some(renewed) => renewed.into_iter().map(Ok).collect(),
-            None => self.renewals.renew_all(ids).await,
+        if let Some(renewed) = self.renew_by_read_index(ids).await {
+            return renewed.into_iter().map(Ok).collect();
+        }
+        self.expedite_if_late(ids);
+        self.renewals.renew_all(ids).await
+    }
+
+    /// Skips the batching interval if the first of `ids` has less than a third of its TTL left. Its client is
+    /// behind schedule, perhaps because it renews sequentially while other clients keep the batches large.
+    fn expedite_if_late(&self, ids: &[i64]) {
+        let first = ids.first().and_then(|id| self.node.store.leases().remaining(*id, Instant::now().into()));
+        if first.is_some_and(|(lease, remaining)| remaining.saturating_mul(3) < lease.ttl) {
+            self.renewals.expedite();
         }
     }
 
@@ -94,13 +112,19 @@ impl Leases {
     /// state.
     async fn renew_by_read_index(&self, ids: &[i64]) -> Option<Vec<LeaseRenewed>> {
         let fresh = |id: &i64| self.node.store.leases().fresh(*id);
-        if ids.is_empty() || !ids.iter().all(|id| fresh(id).is_some()) {
+        if ids.is_empty()
+            || !ids.iter().all(|id| fresh(id).is_some())
+            || self.read_index_timed_out.lock().is_some_and(|at| at.elapsed() < READ_INDEX_BACKOFF)
+        {
             return None;
         }
         let deadline = Deadline::after(READ_INDEX_TIMEOUT);
-        let index =
-            timeout_at(deadline.at, self.consensus.read_index.get(Reader::ApiWorker)).await.ok()?.ok()?;
-        self.consensus.wait_applied(index, deadline).await.ok()?;
+        let Ok(index) = timeout_at(deadline.at, self.consensus.read_index.get(Reader::ApiWorker)).await
+        else {
+            *self.read_index_timed_out.lock() = Some(Instant::now());
+            return None;
+        };
+        self.consensus.wait_applied(index.ok()?, deadline).await.ok()?;
         // Read the revision first, so that the leases are known to have been alive at it.
         let revision = self.node.revision();
         let renewed = ids.iter().map(|id| Some(LeaseRenewed { revision, ttl: fresh(id)? }));

@@ -1,43 +1,74 @@
 //! Batches lease keep-alives into Raft commands.
 //!
-//! An idle node proposes a keep-alive immediately. Keep-alives that arrive during a proposal, or shortly
-//! after it started, are batched into the next one. A hundred thousand leases therefore cost a few commands
-//! per second, and need no task per lease.
+//! A client may renew its leases one after another, waiting for each response, so any delay limits the number
+//! of leases that it can keep alive. Keep-alives are therefore proposed as soon as the previous proposal has
+//! completed. Only when many arrive concurrently do they wait for an interval, so that a hundred thousand
+//! leases cost a few commands per second and need no task per lease. A lease that is close to expiry ends that
+//! wait.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::admission::overload::OverloadReporter;
 use crate::error::Error;
 use crate::overload_limit::LimitKind;
-use crate::tasks::Handle;
+use crate::tasks::{self, Handle};
 
 /// Maximum number of queued keep-alives. Further ones are rejected.
 const QUEUE_CAPACITY: usize = 16_384;
 /// Maximum number of leases per command, so that applying it does not delay other writes.
 const MAX_BATCH: usize = 1_024;
-/// Batching intervals. Clients with very many leases renew them concurrently and gain nothing from low
-/// latency, whereas a client that renews sequentially waits for every response.
-const BATCH_INTERVALS: BatchIntervals =
-    BatchIntervals { small_batch: Duration::from_millis(20), large_batch: Duration::from_millis(100) };
+/// Maximum number of proposals in flight.
+const MAX_INFLIGHT_PROPOSALS: usize = 16;
 /// Batch size from which the longer interval applies.
 const LARGE_BATCH: usize = 64;
+/// Keep-alives do not wait for an interval while they are this far apart on average: 400 per second.
+const UNBATCHED_SPACING: Duration = Duration::from_micros(2_500);
+/// How far keep-alives may run ahead of that rate.
+const UNBATCHED_BURST: Duration = Duration::from_millis(100);
 
-/// Minimum time from one proposal to the next, unless the next batch is full.
+const BATCH_DELAYS: BatchDelays = BatchDelays {
+    small_batch: Duration::from_millis(20),
+    large_batch: Duration::from_millis(100),
+    pipelining: Duration::from_millis(20),
+};
+
+/// The times that separate one proposal from the next.
 #[derive(Debug, Clone, Copy)]
-struct BatchIntervals {
+struct BatchDelays {
+    /// The interval after a small batch, at a high rate.
     small_batch: Duration,
     /// The interval after a large batch.
     large_batch: Duration,
+    /// How long a proposal in flight holds back the next one. It takes longer only on a long link, a slow disk
+    /// or a dead connection.
+    pipelining: Duration,
 }
 
-impl BatchIntervals {
-    fn after(self, leases: usize) -> Duration {
-        if leases < LARGE_BATCH { self.small_batch } else { self.large_batch }
+/// Decides how long keep-alives wait for a batch. It meters their rate with the generic cell rate algorithm.
+struct Pacer {
+    delays: BatchDelays,
+    /// When the keep-alives so far would have been proposed at [`UNBATCHED_SPACING`].
+    drained_at: Instant,
+}
+
+impl Pacer {
+    /// Records a batch of `leases` that is proposed `now`, and returns the minimum time until the next.
+    fn interval_after(&mut self, leases: usize, now: Instant) -> Duration {
+        let cost = UNBATCHED_SPACING.saturating_mul(u32::try_from(leases).unwrap_or(u32::MAX));
+        self.drained_at = (self.drained_at.max(now) + cost).min(now + 2 * UNBATCHED_BURST);
+        if leases >= LARGE_BATCH {
+            self.delays.large_batch
+        } else if leases > 1 && self.drained_at > now + UNBATCHED_BURST {
+            self.delays.small_batch
+        } else {
+            Duration::ZERO
+        }
     }
 }
 
@@ -51,7 +82,7 @@ pub struct LeaseRenewed {
 }
 
 /// Executes a batch of renewals.
-pub(super) trait Renew: Send + 'static {
+pub(super) trait Renew: Clone + Send + Sync + 'static {
     /// Renews all of `ids`. Some of the leases may no longer exist.
     fn renew(&self, ids: Vec<i64>) -> impl Future<Output = Result<Renewed, Error>> + Send;
 }
@@ -75,18 +106,27 @@ struct Job {
 pub(crate) struct Renewals {
     overload: OverloadReporter,
     jobs: mpsc::Sender<Job>,
+    expedited: Arc<Notify>,
 }
 
 /// The receiving half of the queue, until it is [started](Self::start).
 pub(super) struct RenewalQueue {
     jobs: mpsc::Receiver<Job>,
+    expedited: Arc<Notify>,
 }
 
 impl Renewals {
     /// Creates both halves of the queue.
     pub(super) fn new(overload: OverloadReporter) -> (Self, RenewalQueue) {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        (Self { overload, jobs: sender }, RenewalQueue { jobs: receiver })
+        let expedited = Arc::default();
+        let queue = RenewalQueue { jobs: receiver, expedited: Arc::clone(&expedited) };
+        (Self { overload, jobs: sender, expedited }, queue)
+    }
+
+    /// Ends the current wait for a batching interval, or else the next one.
+    pub(super) fn expedite(&self) {
+        self.expedited.notify_one();
     }
 
     /// Renews the leases `ids`, batched with other renewals. Returns the results in the same order.
@@ -127,35 +167,49 @@ impl Renewals {
 
 impl RenewalQueue {
     /// Processes the queue on `runtime` until all senders are dropped.
-    pub(super) fn start(self, renew: impl Renew + Sync, runtime: &Handle) {
-        runtime.spawn(serve(self.jobs, renew, BATCH_INTERVALS));
+    pub(super) fn start(self, renew: impl Renew, runtime: &Handle) {
+        runtime.spawn(self.serve(renew, BATCH_DELAYS));
+    }
+
+    async fn serve(mut self, renew: impl Renew, delays: BatchDelays) {
+        let mut earliest = Instant::now();
+        let mut pacer = Pacer { delays, drained_at: earliest };
+        let inflight = Arc::new(Semaphore::new(MAX_INFLIGHT_PROPOSALS));
+        while let Ok(permit) = Arc::clone(&inflight).acquire_owned().await {
+            let mut jobs = Vec::new();
+            if self.jobs.recv_many(&mut jobs, MAX_BATCH).await == 0 {
+                return;
+            }
+            if jobs.len() < MAX_BATCH && Instant::now() < earliest {
+                let _ = timeout_at(earliest, self.expedited.notified()).await;
+                while jobs.len() < MAX_BATCH
+                    && let Ok(job) = self.jobs.try_recv()
+                {
+                    jobs.push(job);
+                }
+            }
+            let now = Instant::now();
+            earliest = now + pacer.interval_after(jobs.len(), now);
+            let renew = renew.clone();
+            let proposal = tasks::spawn(async move {
+                propose(&renew, jobs).await;
+                drop(permit);
+            });
+            let _ = timeout(delays.pipelining, proposal).await;
+        }
     }
 }
 
-async fn serve(mut queue: mpsc::Receiver<Job>, renew: impl Renew + Sync, intervals: BatchIntervals) {
-    let mut jobs = Vec::new();
-    let mut earliest = Instant::now();
-    while queue.recv_many(&mut jobs, MAX_BATCH).await > 0 {
-        if jobs.len() < MAX_BATCH && Instant::now() < earliest {
-            tokio::time::sleep_until(earliest).await;
-            while jobs.len() < MAX_BATCH
-                && let Ok(job) = queue.try_recv()
-            {
-                jobs.push(job);
+async fn propose(renew: &impl Renew, jobs: Vec<Job>) {
+    match renew.renew(jobs.iter().map(|job| job.id).collect()).await {
+        Ok(Renewed { revision, ttls }) => {
+            for (job, ttl) in jobs.into_iter().zip(ttls) {
+                let _ = job.reply.send(Ok(LeaseRenewed { revision, ttl }));
             }
         }
-        earliest = Instant::now() + intervals.after(jobs.len());
-        let renewed = renew.renew(jobs.iter().map(|job| job.id).collect()).await;
-        match renewed {
-            Ok(Renewed { revision, ttls }) => {
-                for (job, ttl) in jobs.drain(..).zip(ttls) {
-                    let _ = job.reply.send(Ok(LeaseRenewed { revision, ttl }));
-                }
-            }
-            Err(error) => {
-                for job in jobs.drain(..) {
-                    let _ = job.reply.send(Err(error.clone()));
-                }
+        Err(error) => {
+            for job in jobs {
+                let _ = job.reply.send(Err(error.clone()));
             }
         }
     }
@@ -163,10 +217,7 @@ async fn serve(mut queue: mpsc::Receiver<Job>, renew: impl Renew + Sync, interva
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use parking_lot::Mutex;
-    use tokio::sync::Semaphore;
 
     use super::*;
 
@@ -183,13 +234,11 @@ mod tests {
             Self { batches: Arc::default(), gate: Arc::new(Semaphore::new(permits)), failure: None }
         }
 
-        fn start(&self, interval: Duration) -> Renewals {
+        /// Starts a queue whose interval after a large batch never ends.
+        fn start(&self, pipelining: Duration) -> Renewals {
             let (renewals, queue) = Renewals::new(OverloadReporter::new(1));
-            tokio::spawn(serve(
-                queue.jobs,
-                self.clone(),
-                BatchIntervals { small_batch: interval, large_batch: interval },
-            ));
+            let delays = BatchDelays { small_batch: Duration::ZERO, large_batch: NEVER, pipelining };
+            tokio::spawn(queue.serve(self.clone(), delays));
             renewals
         }
 
@@ -228,38 +277,48 @@ mod tests {
         }
     }
 
-    const NO_INTERVAL: Duration = Duration::ZERO;
-    const LONG_INTERVAL: Duration = Duration::from_millis(300);
+    const NEVER: Duration = Duration::from_secs(24 * 3_600);
+
+    /// Returns the intervals, in milliseconds, after batches of `leases` that are `spacing_us` apart.
+    fn intervals(leases: usize, spacing_us: u64) -> Vec<u128> {
+        let start = Instant::now();
+        let mut pacer = Pacer { delays: BATCH_DELAYS, drained_at: start };
+        let at = |batch| start + Duration::from_micros(batch * spacing_us);
+        (0..1_000).map(|batch| pacer.interval_after(leases, at(batch)).as_millis()).collect()
+    }
 
     #[test]
-    fn idle_node_renews_immediately_then_waits_for_interval() {
-        run(async {
-            let fake = Fake::new(9);
-            let renewals = fake.start(LONG_INTERVAL);
-            let started = Instant::now();
-            assert_eq!(renewals.renew(4).await.unwrap(), LeaseRenewed { revision: 7, ttl: 4 });
-            assert!(started.elapsed() < LONG_INTERVAL);
-            assert_eq!(renewals.renew(3).await.unwrap().ttl, 0);
-            assert!(started.elapsed() >= LONG_INTERVAL);
-            tokio::time::sleep(LONG_INTERVAL).await;
-            let started = Instant::now();
-            renewals.renew(4).await.unwrap();
-            assert!(started.elapsed() < LONG_INTERVAL);
-        });
+    fn lone_renewals_never_wait_at_any_rate() {
+        assert_eq!(intervals(1, 0), [0; 1_000]);
+    }
+
+    #[test]
+    fn concurrent_renewals_wait_only_at_a_high_rate() {
+        assert_eq!(intervals(4, 10_000), [0; 1_000]);
+        assert_eq!(intervals(20, 20_000)[2..], [20; 998]);
+        assert_eq!(intervals(LARGE_BATCH, 100_000), [100; 1_000]);
+    }
+
+    #[test]
+    fn pacer_forgets_a_flood() {
+        let start = Instant::now();
+        let mut pacer = Pacer { delays: BATCH_DELAYS, drained_at: start };
+        pacer.interval_after(1_000_000, start);
+        assert_eq!(pacer.interval_after(2, start + 2 * UNBATCHED_BURST), Duration::ZERO);
     }
 
     #[test]
     fn renewals_during_proposal_are_batched_with_individual_results() {
         run(async {
             let fake = Fake::new(0);
-            let renewals = fake.start(NO_INTERVAL);
+            let renewals = fake.start(NEVER);
             let first = tokio::spawn(many(renewals.clone(), 2..3));
             settle().await;
             let rest = tokio::spawn(many(renewals.clone(), 10..110));
             settle().await;
             assert_eq!(fake.sizes(), [1]);
             fake.gate.add_permits(9);
-            assert_eq!(first.await.unwrap()[0].as_ref().unwrap().ttl, 2);
+            assert_eq!(first.await.unwrap()[0].as_ref().unwrap(), &LeaseRenewed { revision: 7, ttl: 2 });
             for (id, renewed) in (10..110).zip(rest.await.unwrap()) {
                 assert_eq!(renewed.unwrap().ttl, if id % 2 == 0 { id } else { 0 });
             }
@@ -268,72 +327,54 @@ mod tests {
     }
 
     #[test]
-    fn renewals_within_interval_are_batched() {
+    fn renewals_wait_for_the_interval_unless_expedited() {
         run(async {
-            let fake = Fake::new(99);
-            let renewals = fake.start(LONG_INTERVAL);
-            renewals.renew(0).await.unwrap();
-            let staggered = (0..10).map(|at| {
-                let renewals = renewals.clone();
-                async move {
-                    tokio::time::sleep(Duration::from_millis(at)).await;
-                    renewals.renew(2).await.unwrap();
-                }
-            });
-            futures_util::future::join_all(staggered).await;
-            assert_eq!(fake.sizes(), [1, 10]);
+            let fake = Fake::new(9);
+            let renewals = fake.start(NEVER);
+            many(renewals.clone(), 0..i64::try_from(LARGE_BATCH).unwrap()).await;
+            let mut waiting = Vec::new();
+            for id in 0..3 {
+                waiting.push(tokio::spawn(many(renewals.clone(), id..id + 1)));
+                settle().await;
+            }
+            assert_eq!(fake.sizes(), [LARGE_BATCH]);
+            renewals.expedite();
+            futures_util::future::join_all(waiting).await;
+            assert_eq!(fake.sizes(), [LARGE_BATCH, 3]);
         });
     }
 
     #[test]
-    fn large_batch_uses_longer_interval() {
+    fn slow_proposals_are_pipelined_up_to_a_limit() {
         run(async {
-            let fake = Fake::new(99);
-            let (renewals, queue) = Renewals::new(OverloadReporter::new(1));
-            tokio::spawn(serve(
-                queue.jobs,
-                fake.clone(),
-                BatchIntervals { small_batch: Duration::ZERO, large_batch: LONG_INTERVAL },
-            ));
-            many(renewals.clone(), 0..LARGE_BATCH as i64).await;
-            let started = Instant::now();
-            renewals.renew(2).await.unwrap();
-            assert!(started.elapsed() >= LONG_INTERVAL / 2);
-            let before = fake.sizes().len();
-            for _ in 0..3 {
-                renewals.renew(2).await.unwrap();
+            let fake = Fake::new(0);
+            let renewals = fake.start(Duration::ZERO);
+            for started in 1..=MAX_INFLIGHT_PROPOSALS {
+                tokio::spawn(many(renewals.clone(), 0..1));
+                while fake.sizes().len() < started {
+                    tokio::task::yield_now().await;
+                }
             }
-            assert_eq!(fake.sizes().len(), before + 3);
+            let last = tokio::spawn(many(renewals, 0..1));
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            assert_eq!(fake.sizes().len(), MAX_INFLIGHT_PROPOSALS);
+            fake.gate.add_permits(99);
+            assert!(last.await.unwrap()[0].is_ok());
         });
     }
 
     #[test]
     fn full_batch_does_not_wait_and_full_queue_rejects() {
         run(async {
-            let fake = Fake::new(0);
-            // Long enough that even a loaded machine executes the commands in less time.
-            let interval = Duration::from_secs(2);
-            let renewals = fake.start(interval);
-            let flood = tokio::spawn(many(renewals, 0..40_000));
-            settle().await;
-            fake.gate.add_permits(99);
-            let started = Instant::now();
-            let replies = flood.await.unwrap();
-            let rejected = replies
-                .iter()
-                .filter(|reply| {
-                    matches!(reply, Err(Error::Overloaded { limit: LimitKind::LeaseKeepalives, .. }))
-                })
-                .count();
-            let renewed = replies.iter().filter(|reply| reply.is_ok()).count();
-            assert_eq!(renewed + rejected, 40_000);
-            assert!(
-                (QUEUE_CAPACITY..=QUEUE_CAPACITY + MAX_BATCH).contains(&renewed),
-                "{renewed} were renewed"
-            );
-            assert!(fake.sizes().iter().all(|size| *size <= MAX_BATCH));
-            // At least 16 batches complete within a few intervals.
-            assert!(fake.sizes().len() >= 16 && started.elapsed() < 8 * interval);
+            let fake = Fake::new(99);
+            // Nothing else runs until all are queued or rejected.
+            let replies = tokio::task::unconstrained(many(fake.start(NEVER), 0..20_000)).await;
+            let (queued, rejected) = replies.split_at(QUEUE_CAPACITY);
+            assert!(queued.iter().all(Result::is_ok));
+            assert!(rejected.iter().all(|reply| {
+                matches!(reply, Err(Error::Overloaded { limit: LimitKind::LeaseKeepalives, .. }))
+            }));
+            assert_eq!(fake.sizes(), [MAX_BATCH; QUEUE_CAPACITY / MAX_BATCH]);
         });
     }
 
@@ -341,7 +382,7 @@ mod tests {
     fn failure_reaches_all_waiters_and_queue_keeps_running() {
         run(async {
             let fake = Fake { failure: Some(Error::Unknown { reason: "x".to_owned() }), ..Fake::new(9) };
-            let renewals = fake.start(NO_INTERVAL);
+            let renewals = fake.start(NEVER);
             for reply in many(renewals.clone(), 0..3).await {
                 assert!(matches!(reply, Err(Error::Unknown { .. })));
             }

@@ -4,10 +4,12 @@
 
 use std::cell::RefCell;
 use std::io;
+use std::mem::discriminant;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use kvorum::NodeId;
 use kvorum::command::Command;
 use kvorum::error::Error;
@@ -78,6 +80,10 @@ pub(crate) struct Scenario {
     entries: u64,
     /// Whether the clients start only with the fault.
     idle: bool,
+    /// Number of leases that one more client renews one after another, waiting for each response.
+    sequential_leases: usize,
+    /// Number of leases that one more client renews every second, in concurrent batches.
+    bulk_leases: usize,
 }
 
 /// What the clients of the nodes that were followers at the fault have seen.
@@ -91,8 +97,10 @@ pub(crate) struct Observed {
     write_gap_ms: u128,
     /// The longest time without a successful linearizable read at one node.
     read_gap_ms: u128,
-    /// The median latency of the puts that started after the [`RECOVERY_TIME`].
+    /// The median latency of the puts that started after the [`RECOVERY_TIME`], at the slowest node.
     put_ms: Option<u128>,
+    /// The median latency of the renewals that started then.
+    renewal_ms: Option<u128>,
     /// Number of leases that expired although their clients kept renewing them.
     lost_leases: usize,
     /// Time until all had applied the leader's revision at the fault; absent if one never did.
@@ -173,13 +181,18 @@ impl Clients {
         nodes.iter().filter_map(gap_at).max().unwrap_or_default()
     }
 
-    /// Returns the median latency of the puts that started at `nodes` after `begin`.
-    fn put_latency(&self, nodes: &[NodeId], begin: Instant) -> Option<Duration> {
+    /// Returns the highest median latency at one of `nodes`, for requests of this `kind` that started after
+    /// `begin`.
+    fn latency(&self, nodes: &[NodeId], kind: Request, begin: Instant) -> Option<Duration> {
         let successes = self.successes.borrow();
-        let puts = successes.iter().filter(|it| it.request == Request::Put && nodes.contains(&it.node));
-        let mut latencies: Vec<_> = puts.filter(|it| it.start >= begin).map(|it| it.end - it.start).collect();
-        latencies.sort();
-        latencies.get(latencies.len() / 2).copied()
+        let median_at = |node: &NodeId| {
+            let own = successes.iter().filter(|it| it.node == *node && it.start >= begin);
+            let own = own.filter(|it| discriminant(&it.request) == discriminant(&kind));
+            let mut latencies: Vec<_> = own.map(|it| it.end - it.start).collect();
+            latencies.sort();
+            latencies.get(latencies.len() / 2).copied()
+        };
+        nodes.iter().map(median_at).collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 }
 
@@ -266,6 +279,7 @@ impl Scenario {
 
         let (leader, fault_term) = (leader(cluster)?, term(cluster));
         let followers: Vec<_> = cluster.all().into_iter().filter(|node| *node != leader).collect();
+        leases.extend(self.start_renewing(cluster, followers.first().copied().unwrap_or(leader)).await?);
         self.inject(cluster, leader, &followers).await?;
         trace::record(|| format!("injected {:?}; the leader was {leader}", self.fault));
         let begin = Instant::now();
@@ -285,15 +299,47 @@ impl Scenario {
             followers.contains(node)
                 && cluster.core(*node).is_none_or(|it| it.store.leases().get(*id).is_none())
         };
+        let latency =
+            |kind| clients.latency(&followers, kind, begin + RECOVERY_TIME).map(|it| it.as_millis());
         Ok(Observed {
             idle_terms: fault_term - first_term,
             terms: term(cluster) - fault_term,
             write_gap_ms: clients.gap(&followers, Request::Put, begin).as_millis(),
             read_gap_ms: clients.gap(&followers, Request::Read, begin).as_millis(),
-            put_ms: clients.put_latency(&followers, begin + RECOVERY_TIME).map(|it| it.as_millis()),
+            put_ms: latency(Request::Put),
+            renewal_ms: latency(Request::Renew(0)),
             lost_leases: leases.iter().filter(is_lost).count(),
             catch_up_ms: caught_up.map(|it| it.as_millis()),
         })
+    }
+
+    /// Starts the clients with many leases on `node`, and returns their leases.
+    async fn start_renewing(&self, cluster: &Rc<Cluster>, node: NodeId) -> io::Result<Vec<(NodeId, i64)>> {
+        let grants = (0..self.sequential_leases + self.bulk_leases)
+            .map(|_| call(cluster, node, async |caller| Ok(caller.lease_grant(0, LEASE_TTL).await?.id)));
+        let mut sequential = try_join_all(grants).await?;
+        let leases = sequential.iter().map(|id| (node, *id)).collect();
+        let bulk = sequential.split_off(self.sequential_leases);
+        let renewing = Rc::clone(cluster);
+        spawn_local(async move {
+            while !sequential.is_empty() {
+                for id in sequential.iter().copied() {
+                    let _ = call(&renewing, node, move |caller| Request::Renew(id).send(caller)).await;
+                }
+                sleep(Duration::from_secs(1)).await;
+            }
+        });
+        let renewing = Rc::clone(cluster);
+        spawn_local(async move {
+            // Renewing a lease twice within a tick would bypass the log, so take turns.
+            for ids in bulk.chunks(bulk.len().div_ceil(20).max(1)).cycle() {
+                let (cluster, ids) = (Rc::clone(&renewing), ids.to_vec());
+                let renew = async move |caller: Caller| Ok(caller.lease_keep_alive_batch(&ids).await);
+                spawn_local(async move { call(&cluster, node, renew).await });
+                sleep(Duration::from_millis(50)).await;
+            }
+        });
+        Ok(leases)
     }
 
     async fn inject(&self, cluster: &Cluster, leader: NodeId, followers: &[NodeId]) -> io::Result<()> {

@@ -29,3 +29,19 @@ fn killed_leader_is_replaced_at_once_on_a_lan() {
     let limits = [("idle_terms", 0), ("write_gap_ms", 200), ("read_gap_ms", 200), ("lost_leases", 0)];
     assert_at_most(&json!({"fault": "kill_leader", "secret": true}), &limits);
 }
+
+#[test]
+fn sequential_renewals_keep_their_leases_alive() {
+    assert_at_most(&json!({"sequential_leases": 700}), &[("lost_leases", 0)]);
+}
+
+#[test]
+fn sequential_renewals_keep_their_leases_alive_beside_large_batches() {
+    assert_at_most(&json!({"sequential_leases": 200, "bulk_leases": 2_000}), &[("lost_leases", 0)]);
+}
+
+#[test]
+fn renewal_on_a_long_link_takes_as_long_as_a_put() {
+    let scenario = json!({"round_trip_ms": 170, "bulk_leases": 40});
+    assert_at_most(&scenario, &[("put_ms", 400), ("renewal_ms", 400)]);
+}
