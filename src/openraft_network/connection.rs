@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::Stream;
+use futures_util::{FutureExt as _, Stream};
 use openraft::OptionalSend;
 use openraft::alias::SnapshotOf;
 use openraft::base::{BoxFuture, BoxStream};
@@ -17,7 +17,7 @@ use openraft::raft::{
 };
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::append_stream::{self, STALL, to_rpc_error};
@@ -54,8 +54,10 @@ pub struct Peer {
     failed_snapshot: (String, u32),
     /// The entry at which a heartbeat conflicted, until it is reported to Openraft.
     unreported_conflict: Arc<Mutex<Option<LogId>>>,
-    /// Counts the heartbeats that the peer has acknowledged.
-    heartbeat_acks: watch::Sender<u64>,
+    /// The higher vote with which the peer has rejected a heartbeat.
+    higher_vote: Arc<Mutex<Option<Vote>>>,
+    /// Holds a permit while an acknowledged heartbeat has not been reported to Openraft.
+    unreported_ack: Arc<Notify>,
     /// The time after which the next heartbeat is late.
     late_at: Option<tokio::time::Instant>,
 }
@@ -76,7 +78,8 @@ impl Peer {
             rate,
             failed_snapshot: Default::default(),
             unreported_conflict: Arc::default(),
-            heartbeat_acks: watch::Sender::new(0),
+            higher_vote: Arc::default(),
+            unreported_ack: Arc::default(),
             late_at: None,
         }
     }
@@ -127,11 +130,12 @@ impl Peer {
             (AppendEntriesResponse::Conflict, None) => return Ok(response),
             (AppendEntriesResponse::HigherVote(vote), _) => {
                 tracker.check_vote(vote).map_err(|own| RPCError::Network(NetworkError::new(&own)))?;
+                *self.higher_vote.lock() = Some(*vote);
                 return Ok(response);
             }
         };
         tracker.record_acknowledged(matched);
-        self.heartbeat_acks.send_modify(|heartbeat_acks| *heartbeat_acks += 1);
+        self.unreported_ack.notify_one();
         Ok(response)
     }
 }
@@ -156,14 +160,21 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         if self.unreported_conflict.lock().take().is_some_and(|at| Some(at) == rpc.prev_log_id) {
             return Ok(AppendEntriesResponse::Conflict);
         }
+        // Likewise, an idle leader would never learn that it was deposed.
+        if let Some(vote) = self.higher_vote.lock().filter(|vote| *vote > rpc.vote) {
+            return Ok(AppendEntriesResponse::HigherVote(vote));
+        }
         // Openraft cancels a heartbeat when the next one is due. Cancelling a request closes its connection,
         // so on a high-latency link every heartbeat would time out while reconnecting. The request therefore
-        // runs in its own task, and a late response counts for whichever heartbeat is waiting when it
-        // arrives. Otherwise a busy follower would stay loyal to a leader that believes it has lost quorum
+        // runs in its own task, and a late response counts once, for a later heartbeat that gets none in time.
+        // Otherwise a busy or distant follower would stay loyal to a leader that believes it has lost quorum
         // and rejects all writes. No read depends on the acknowledgement time that Openraft derives from
         // this: see `consensus/quorum_check.rs`.
-        let (peer, mut earlier_acks) = (self.clone(), self.heartbeat_acks.subscribe());
-        let is_heartbeat = rpc.entries.is_empty();
+        let (peer, is_heartbeat) = (self.clone(), rpc.entries.is_empty());
+        let late_ack = async {
+            tokio::time::sleep(option.hard_ttl() / 2).await;
+            self.unreported_ack.notified().await;
+        };
         let task = tasks::spawn(async move { peer.append(rpc).await });
         tokio::select! {
             biased;
@@ -171,10 +182,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 if matches!(response, Ok(Ok(AppendEntriesResponse::Conflict))) {
                     *self.unreported_conflict.lock() = None;
                 }
+                let _ = self.unreported_ack.notified().now_or_never();
                 response.unwrap_or_else(|error| Err(RPCError::Network(NetworkError::new(&error))))
             }
-            // The sender lives as long as this peer.
-            Ok(()) = earlier_acks.changed(), if is_heartbeat => Ok(AppendEntriesResponse::Success),
+            () = late_ack, if is_heartbeat => Ok(AppendEntriesResponse::Success),
         }
     }
 
@@ -278,17 +289,35 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 
 #[cfg(test)]
 mod tests {
+    use openraft::entry::RaftEntry as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::Entry;
     use crate::openraft_network::wire::Encoding;
     use crate::store::data_dir::DataDir;
 
-    /// The follower acknowledges the first heartbeat after Openraft has cancelled it, and does not respond to
-    /// the second in time either.
-    #[tokio::test]
-    async fn late_heartbeat_response_counts_for_next_heartbeat() {
+    const TTL: Duration = Duration::from_millis(10);
+
+    fn append(entries: Vec<Entry>) -> AppendEntriesRequest<TypeConfig> {
+        AppendEntriesRequest {
+            vote: Vote::new_committed(1, 1),
+            prev_log_id: None,
+            entries,
+            leader_commit: None,
+        }
+    }
+
+    /// Sends an append as Openraft sends a heartbeat, and returns the response unless it takes too long.
+    async fn send(peer: &mut Peer, entries: Vec<Entry>) -> Option<AppendEntriesResponse<TypeConfig>> {
+        let sending = peer.append_entries(append(entries), RPCOption::new(TTL));
+        tokio::time::timeout(TTL, sending).await.ok().map(Result::unwrap)
+    }
+
+    /// Returns a peer that has received `response` after its first heartbeat was cancelled, and the listener of
+    /// the follower, which never responds again.
+    async fn peer_with_late(response: AppendEntriesResponse<TypeConfig>) -> (Peer, TcpListener) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let dir = tempfile::tempdir().unwrap();
@@ -297,29 +326,34 @@ mod tests {
             Transport::new(crate::openraft_network::PeerHttpClient::default(), data, Encoding::Binary);
         let mut peer =
             Peer::new(transport, 2, addr, Purpose::Heartbeat, SnapshotRate { bytes_per_second: 0 });
-        let heartbeat = || AppendEntriesRequest {
-            vote: Vote::new_committed(1, 1),
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        let option = || RPCOption::new(Duration::from_millis(10));
+        assert_eq!(send(&mut peer, Vec::new()).await, None);
+        let (mut connection, _) = listener.accept().await.unwrap();
+        let _ = connection.read(&mut [0; 4_096]).await.unwrap();
+        let body = response.encode(Encoding::Binary);
+        let head = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len());
+        connection.write_all(&[head.as_bytes(), body.as_ref()].concat()).await.unwrap();
+        // The request's task has a clone of the peer until it has recorded the response.
+        while Arc::strong_count(&peer.higher_vote) > 1 {
+            tokio::task::yield_now().await;
+        }
+        (peer, listener)
+    }
 
-        let first = peer.append_entries(heartbeat(), option());
-        assert!(tokio::time::timeout(Duration::from_millis(10), first).await.is_err());
-        let (mut busy, _) = listener.accept().await.unwrap();
-        let _ = busy.read(&mut [0; 4_096]).await.unwrap();
-        let second = peer.append_entries(heartbeat(), option());
-        let responder = async {
-            // The second heartbeat opens a new connection, which never gets a response.
-            let second = listener.accept().await.unwrap();
-            let body = AppendEntriesResponse::<TypeConfig>::Success.encode(Encoding::Binary);
-            let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", body.len());
-            busy.write_all(&[head.as_bytes(), body.as_ref()].concat()).await.unwrap();
-            second
-        };
-        let (response, _second) = tokio::join!(second, responder);
-        assert!(matches!(response, Ok(AppendEntriesResponse::Success)), "{response:?}");
+    #[tokio::test]
+    async fn late_acknowledgement_counts_for_one_heartbeat_and_no_entries() {
+        let (mut peer, _listener) = peer_with_late(AppendEntriesResponse::Success).await;
+        let blank = Entry::new_blank(LogId::new(Vote::new_committed(1, 1).leader_id, 0));
+        assert_eq!(send(&mut peer, vec![blank]).await, None);
+        let response = peer.append_entries(append(Vec::new()), RPCOption::new(TTL)).await;
+        assert_eq!(response.unwrap(), AppendEntriesResponse::Success);
+        assert_eq!(send(&mut peer, Vec::new()).await, None);
+    }
+
+    #[tokio::test]
+    async fn late_higher_vote_deposes_the_leader() {
+        let higher = || AppendEntriesResponse::HigherVote(Vote::new_committed(2, 3));
+        let (mut peer, _listener) = peer_with_late(higher()).await;
+        assert_eq!(send(&mut peer, Vec::new()).await, Some(higher()));
     }
 
     #[test]

@@ -45,3 +45,12 @@ fn renewal_on_a_long_link_takes_as_long_as_a_put() {
     let scenario = json!({"round_trip_ms": 170, "bulk_leases": 40});
     assert_at_most(&scenario, &[("put_ms", 400), ("renewal_ms", 400)]);
 }
+
+/// Near the heartbeat interval, each response arrives between two heartbeats.
+#[test]
+fn idle_cluster_on_a_long_link_holds_no_elections() {
+    for round_trip_ms in [98, 400] {
+        let scenario = json!({"round_trip_ms": round_trip_ms, "secret": true, "idle": true});
+        assert_at_most(&scenario, &[("idle_terms", 0), ("terms", 0)]);
+    }
+}
