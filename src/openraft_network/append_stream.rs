@@ -11,7 +11,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{io, mem};
@@ -48,8 +47,10 @@ type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>
 
 /// Opens the exchange, and returns the stream of responses, which ends with it.
 ///
-/// Waits for the first request before connecting. Openraft implements backoff inside the request stream, so
-/// connecting first would retry a dead peer in a tight loop.
+/// Connects once there is a request, or the follower has acknowledged a heartbeat. Openraft implements backoff
+/// inside the request stream, so connecting at once would retry a dead peer in a tight loop. An idle follower
+/// needs the exchange too, because its end reveals that the leader has exited
+/// (`consensus/failure_detector.rs`).
 ///
 /// # Errors
 /// An [`RPCError`] if the peer is unreachable, rejects the request or times out.
@@ -62,14 +63,18 @@ pub async fn open<S>(
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
-    let Some(first) = requests.next().await else {
-        return Ok(stream::empty().boxed());
+    let heartbeat_acks = transport.peer_status().heartbeat_acks(target);
+    let first = tokio::select! {
+        biased;
+        first = requests.next() => match first {
+            Some(first) => Some(first),
+            None => return Ok(stream::empty().boxed()),
+        },
+        () = heartbeat_acks.notified() => None,
     };
-    let tracker = transport.peer_status().followers.track(target, first.vote);
-    let send_tracker = tracker.clone();
     let encoding = transport.encoding();
-    let sent = Arc::new(AtomicU64::new(0));
-    let counter = Arc::clone(&sent);
+    let inflight = Arc::new(Mutex::new(Inflight::default()));
+    let (sending, sender) = (Arc::clone(&inflight), transport.clone());
     let exchange = transport.counters(target);
     let send_metrics = Arc::clone(&exchange);
     let source =
@@ -82,9 +87,10 @@ where
         }
         request
     });
-    let frames = stream::iter([first]).chain(requests).map(move |request| {
-        counter.fetch_add(1, Ordering::Relaxed);
-        send_tracker.record_sent(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id));
+    let frames = stream::iter(first).chain(requests).map(move |request| {
+        sending
+            .lock()
+            .record_request(&request, || sender.peer_status().followers.track(target, request.vote));
         let frame = encode_frame(&request, encoding);
         send_metrics.sent(frame.len());
         Ok::<_, io::Error>(Frame::data(frame))
@@ -98,12 +104,10 @@ where
     let responses = ResponseStream {
         body: BodyStream::new(response.into_body()),
         decoder: FrameDecoder::new(encoding),
-        sent,
-        received: 0,
+        inflight,
         exchange,
         transport,
         target,
-        tracker,
         ended: false,
         _close_guard: close_guard,
     };
@@ -175,15 +179,56 @@ impl Drop for CloseOnDrop {
     }
 }
 
+/// The appends of one exchange that await their responses.
+#[derive(Default)]
+struct Inflight {
+    count: u64,
+    /// Created for the vote of the first append.
+    tracker: Option<Tracker>,
+}
+
+impl Inflight {
+    fn record_request(
+        &mut self,
+        request: &AppendEntriesRequest<TypeConfig>,
+        track: impl FnOnce() -> Tracker,
+    ) {
+        self.count += 1;
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        self.tracker.get_or_insert_with(track).record_sent(last);
+    }
+
+    /// Records the response to the oldest append, and fails if Openraft must not see it.
+    fn record_response(
+        &mut self,
+        response: &StreamAppendResult<TypeConfig>,
+    ) -> Result<(), NetworkError<TypeConfig>> {
+        let Some(tracker) = self.tracker.as_mut().filter(|_| self.count > 0) else {
+            return Err(NetworkError::from_string("the follower sent a response without a request"));
+        };
+        self.count -= 1;
+        match response {
+            Ok(matched) => {
+                tracker.record_acknowledged(*matched);
+                Ok(())
+            }
+            Err(StreamAppendError::Conflict(at)) => {
+                tracker.record_conflict(*at).map_err(|stale| NetworkError::new(&stale))
+            }
+            Err(StreamAppendError::HigherVote(vote)) => {
+                tracker.check_vote(vote).map_err(|own| NetworkError::new(&own))
+            }
+        }
+    }
+}
+
 struct ResponseStream {
     body: BodyStream<PeerResponseBody>,
     decoder: FrameDecoder,
-    sent: Arc<AtomicU64>,
-    received: u64,
+    inflight: Arc<Mutex<Inflight>>,
     exchange: Arc<PeerCounters>,
     transport: Transport,
     target: NodeId,
-    tracker: Tracker,
     ended: bool,
     _close_guard: CloseOnDrop,
 }
@@ -204,21 +249,11 @@ impl ResponseStream {
                     return Some(self.fail(RPCError::Network(NetworkError::from_string(reason))));
                 }
                 Ok(Some(response)) => {
-                    self.received += 1;
-                    match response {
-                        Ok(matched) => self.tracker.record_acknowledged(matched),
-                        Err(StreamAppendError::Conflict(at)) => {
-                            if let Err(stale) = self.tracker.record_conflict(at) {
-                                return Some(self.fail(RPCError::Network(NetworkError::new(&stale))));
-                            }
-                        }
-                        Err(StreamAppendError::HigherVote(vote)) => {
-                            if let Err(own) = self.tracker.check_vote(&vote) {
-                                return Some(self.fail(RPCError::Network(NetworkError::new(&own))));
-                            }
-                        }
-                    }
-                    return Some((Ok(response), self));
+                    let recorded = self.inflight.lock().record_response(&response);
+                    return Some(match recorded {
+                        Ok(()) => (Ok(response), self),
+                        Err(error) => self.fail(RPCError::Network(error)),
+                    });
                 }
                 Ok(None) => {}
                 Err(error) => return Some(self.fail(RPCError::Network(NetworkError::new(&error)))),
@@ -234,7 +269,7 @@ impl ResponseStream {
     /// Waits for the next chunk: indefinitely while no append is outstanding, and for [`STALL`] otherwise.
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, RPCError<TypeConfig>> {
         loop {
-            let outstanding_before = self.sent.load(Ordering::Relaxed) > self.received;
+            let outstanding_before = self.inflight.lock().count > 0;
             match tokio::time::timeout(STALL, self.body.next()).await {
                 Ok(Some(Ok(frame))) => {
                     if let Ok(data) = frame.into_data() {

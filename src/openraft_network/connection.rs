@@ -136,6 +136,7 @@ impl Peer {
         };
         tracker.record_acknowledged(matched);
         self.unreported_ack.notify_one();
+        self.transport.peer_status().heartbeat_acks(self.target).notify_waiters();
         Ok(response)
     }
 }

@@ -1,6 +1,7 @@
 //! Peer status: which peers are unreachable, uninitialized, or have left this cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -23,6 +24,8 @@ pub struct PeerStatus {
     uninitialized_changed: Notify,
     /// Notified when a peer closes its append stream.
     hangup: Notify,
+    /// For each follower, notified when it acknowledges a heartbeat.
+    heartbeat_acks: Mutex<BTreeMap<NodeId, Arc<Notify>>>,
     /// When this node last suspected that its leader had failed.
     leader_suspected_at: Mutex<Option<Instant>>,
     /// Peers that have left to form another cluster, with their error messages.
@@ -61,6 +64,11 @@ impl PeerStatus {
     /// Cancel safe, with a single waiting task.
     pub async fn hangup(&self) {
         self.hangup.notified().await;
+    }
+
+    /// Returns the signal that wakes all waiters when `follower` acknowledges a heartbeat.
+    pub(super) fn heartbeat_acks(&self, follower: NodeId) -> Arc<Notify> {
+        Arc::clone(self.heartbeat_acks.lock().entry(follower).or_default())
     }
 
     /// Records that this node suspects its leader has failed.

@@ -54,3 +54,9 @@ fn idle_cluster_on_a_long_link_holds_no_elections() {
         assert_at_most(&scenario, &[("idle_terms", 0), ("terms", 0)]);
     }
 }
+
+#[test]
+fn killed_leader_is_replaced_at_once_by_followers_that_received_no_entry() {
+    let scenario = json!({"fault": "restart_followers_then_kill_leader", "idle": true, "secret": true});
+    assert_at_most(&scenario, &[("write_gap_ms", 100)]);
+}
