@@ -138,7 +138,7 @@ const CRATES: [(&str, &[&str]); 10] = [
             "src/simulation.rs",
             // Only as a target in the default log filter.
             "src/config/options.rs",
-            "src/tasks.rs",
+            "src/tasks/",
         ],
     ),
 ];

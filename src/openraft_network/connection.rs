@@ -31,6 +31,10 @@ use crate::{LogId, NodeId, TypeConfig, Vote};
 /// Initial and maximum backoff before retrying an unreachable peer.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
+/// Minimum timeout of a vote, pre-vote or leadership transfer request. It covers a new connection on a link
+/// around the globe, and the voter's fsync. Raft tolerates a response however late it is.
+pub(super) const ELECTION_RPC_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Initial and maximum backoff after a failed snapshot transfer to a reachable peer.
 const SNAPSHOT_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
 
@@ -107,6 +111,19 @@ impl Peer {
             Err(error) => return Err(to_rpc_error(&error)),
         };
         A::decode(encoding, response).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+    }
+
+    /// Sends a request of an election, and waits longer for it than Openraft would.
+    async fn call_for_election<Q: Message, A: Message>(
+        &self,
+        action: RPCTypes,
+        path: &str,
+        request: &Q,
+        option: &RPCOption,
+    ) -> Result<A, RPCError<TypeConfig>> {
+        let timeout = option.hard_ttl().max(ELECTION_RPC_TIMEOUT);
+        tasks::extend_timeout(timeout);
+        self.call(Purpose::Heartbeat, action, path, request, timeout).await
     }
 
     /// Sends one append and records its response, also if Openraft no longer waits for it.
@@ -218,7 +235,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Purpose::Heartbeat, RPCTypes::Vote, "/vote", &rpc, option.hard_ttl()).await
+        self.call_for_election(RPCTypes::Vote, "/vote", &rpc, &option).await
     }
 
     async fn pre_vote(
@@ -226,7 +243,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Purpose::Heartbeat, RPCTypes::Vote, "/pre-vote", &rpc, option.hard_ttl()).await
+        self.call_for_election(RPCTypes::Vote, "/pre-vote", &rpc, &option).await
     }
 
     async fn full_snapshot(
@@ -278,8 +295,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Purpose::Heartbeat, RPCTypes::TransferLeader, "/transfer-leader", &req, option.hard_ttl())
-            .await
+        self.call_for_election(RPCTypes::TransferLeader, "/transfer-leader", &req, &option).await
     }
 
     fn backoff(&self) -> Option<Backoff> {

@@ -20,6 +20,7 @@ use openraft::storage::Snapshot;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::append_stream::send_responses;
+use super::connection::ELECTION_RPC_TIMEOUT;
 use super::metrics::PeerCounters;
 use super::peer_key;
 use super::snapshot_receiver::{ReceiveError, Received, receive};
@@ -484,7 +485,18 @@ impl Inbound {
         if let Some(vote) = self.recovered_leader_vote().await? {
             return Ok(VoteResponse::<TypeConfig>::new(vote, None, false).encode(encoding));
         }
-        Ok(self.inner.raft.pre_vote(request).await.map_err(stopped)?.encode(encoding))
+        let mut response = self.inner.raft.pre_vote(request).await.map_err(stopped)?;
+        // Checked last, because Raft handles the request only after it has saved a pending vote.
+        response.vote_granted &= !self.awaits_election_result();
+        Ok(response.encode(encoding))
+    }
+
+    /// Returns whether the election in which this node last voted may still be waiting for fsyncs on other nodes.
+    /// On slow disks these outlast the election timeout, and each new election would abort the previous one.
+    fn awaits_election_result(&self) -> bool {
+        self.inner.log.vote_saved().is_some_and(|saved| {
+            saved.end.elapsed() < (2 * (saved.end - saved.start)).min(ELECTION_RPC_TIMEOUT)
+        })
     }
 
     /// Returns the leader's vote if this node has heard from it recently, and after suspecting its failure.

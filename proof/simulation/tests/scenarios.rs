@@ -60,3 +60,17 @@ fn killed_leader_is_replaced_at_once_by_followers_that_received_no_entry() {
     let scenario = json!({"fault": "restart_followers_then_kill_leader", "idle": true, "secret": true});
     assert_at_most(&scenario, &[("write_gap_ms", 100)]);
 }
+
+#[test]
+fn killed_leader_is_replaced_in_one_term_on_slow_disks() {
+    for (voters, fsync_ms, gap_ms) in [(3, 450, 5_000), (5, 450, 5_000), (3, 1_000, 10_000)] {
+        let scenario = json!({"fault": "kill_leader", "voters": voters, "fsync_ms": fsync_ms});
+        assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", gap_ms), ("lost_leases", 0)]);
+    }
+}
+
+#[test]
+fn killed_leader_is_replaced_in_one_term_on_a_long_link() {
+    let scenario = json!({"fault": "kill_leader", "round_trip_ms": 400, "secret": true});
+    assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", 10_000), ("lost_leases", 0)]);
+}

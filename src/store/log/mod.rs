@@ -25,10 +25,11 @@ pub(super) mod writer;
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use futures_util::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -173,6 +174,11 @@ impl RocksLogStore {
         self.shared.tail.lock().vote
     }
 
+    /// Returns when saving the latest vote started and ended, if one was saved since the log was opened.
+    pub fn vote_saved(&self) -> Option<Range<Instant>> {
+        self.shared.tail.lock().vote_saved.clone()
+    }
+
     /// Returns the last log id that this node knows to be committed. After a restart, the state may have
     /// applied more.
     pub fn committed(&self) -> Option<LogId> {
@@ -270,9 +276,11 @@ impl RocksLogStore {
 
     async fn save_vote_durably(&self, vote: Vote) -> Result<(), StorageError> {
         self.shared.check()?;
-        let (done, synced) = oneshot::channel();
+        let (started, (done, synced)) = (Instant::now(), oneshot::channel());
         self.enqueue(move |_| Ok(Op::Vote { vote, done })).await?;
-        synced.await.map_err(|_| closed())?
+        synced.await.map_err(|_| closed())??;
+        self.shared.tail.lock().vote_saved = Some(started..Instant::now());
+        Ok(())
     }
 
     async fn truncate_durably(&self, last: Option<LogId>) -> Result<(), StorageError> {

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -35,6 +36,8 @@ pub(in crate::store) struct Tail {
     pub(in crate::store) committed: Option<LogId>,
     /// The durable vote. A vote that is still being written is not exposed.
     pub(super) vote: Option<Vote>,
+    /// When saving that vote started and ended; `None` if it was loaded at startup.
+    pub(super) vote_saved: Option<Range<Instant>>,
     /// Sequence number of the last request.
     pub(super) seq: u64,
     /// Incremented whenever entries are removed, so that a concurrent read can detect it.
@@ -84,6 +87,7 @@ impl Shared {
                 purged,
                 committed,
                 vote,
+                vote_saved: None,
                 seq: 0,
                 removals: 0,
             }),
