@@ -47,31 +47,17 @@ type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>
 
 /// Opens the exchange, and returns the stream of responses, which ends with it.
 ///
-/// Connects once there is a request, or the follower has acknowledged a heartbeat. Openraft implements backoff
-/// inside the request stream, so connecting at once would retry a dead peer in a tight loop. An idle follower
-/// needs the exchange too, because its end reveals that the leader has exited
-/// (`consensus/failure_detector.rs`).
-///
 /// # Errors
 /// An [`RPCError`] if the peer is unreachable, rejects the request or times out.
 pub async fn open<S>(
     transport: Transport,
     target: NodeId,
     addr: String,
-    mut requests: S,
+    requests: S,
 ) -> Result<stream::BoxStream<'static, AppendResult>, RPCError<TypeConfig>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
-    let heartbeat_acks = transport.peer_status().heartbeat_acks(target);
-    let first = tokio::select! {
-        biased;
-        first = requests.next() => match first {
-            Some(first) => Some(first),
-            None => return Ok(stream::empty().boxed()),
-        },
-        () = heartbeat_acks.notified() => None,
-    };
     let encoding = transport.encoding();
     let inflight = Arc::new(Mutex::new(Inflight::default()));
     let (sending, sender) = (Arc::clone(&inflight), transport.clone());
@@ -87,7 +73,7 @@ where
         }
         request
     });
-    let frames = stream::iter(first).chain(requests).map(move |request| {
+    let frames = requests.map(move |request| {
         sending
             .lock()
             .record_request(&request, || sender.peer_status().followers.track(target, request.vote));

@@ -1,11 +1,11 @@
 //! Implements Openraft's network trait for one peer.
 
 use std::future::Future;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{FutureExt as _, Stream};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use openraft::OptionalSend;
 use openraft::alias::SnapshotOf;
 use openraft::base::{BoxFuture, BoxStream};
@@ -34,6 +34,9 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::fro
 /// Minimum timeout of a vote, pre-vote or leadership transfer request. It covers a new connection on a link
 /// around the globe, and the voter's fsync. Raft tolerates a response however late it is.
 pub(super) const ELECTION_RPC_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum size of a probe that is sent as a plain request, which must complete within [`STALL`] on any link.
+const MAX_PROBE_BYTES: usize = 16 << 10;
 
 /// Initial and maximum backoff after a failed snapshot transfer to a reachable peer.
 const SNAPSHOT_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
@@ -113,6 +116,17 @@ impl Peer {
         A::decode(encoding, response).map_err(|error| RPCError::Network(NetworkError::new(&error)))
     }
 
+    /// Returns whether `probe` is small enough for a plain request. Removes the entries of a large one if its
+    /// previous log ID alone narrows the search.
+    fn shrink_probe(&self, probe: &mut AppendEntriesRequest<TypeConfig>) -> bool {
+        let acknowledged =
+            self.transport.peer_status().followers.track(self.target, probe.vote).acknowledged();
+        if probe.size_hint() > MAX_PROBE_BYTES && probe.prev_log_id.map(|prev| prev.index) > acknowledged {
+            probe.entries.clear();
+        }
+        probe.size_hint() <= MAX_PROBE_BYTES
+    }
+
     /// Sends a request of an election, and waits longer for it than Openraft would.
     async fn call_for_election<Q: Message, A: Message>(
         &self,
@@ -188,7 +202,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         // Otherwise a busy or distant follower would stay loyal to a leader that believes it has lost quorum
         // and rejects all writes. No read depends on the acknowledgement time that Openraft derives from
         // this: see `consensus/quorum_check.rs`.
-        let (peer, is_heartbeat) = (self.clone(), rpc.entries.is_empty());
+        let (peer, is_heartbeat) =
+            (self.clone(), self.append_purpose == Purpose::Heartbeat && rpc.entries.is_empty());
         let late_ack = async {
             tokio::time::sleep(option.hard_ttl() / 2).await;
             self.unreported_ack.notified().await;
@@ -226,8 +241,32 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         if self.append_purpose == Purpose::Heartbeat {
             return stream_append_sequential(self, input, option);
         }
-        let opening = append_stream::open(self.transport.clone(), self.target, self.addr(), input);
-        Box::pin(async move { opening.await.map(|responses| responses as BoxStream<'s, _>) })
+        Box::pin(async move {
+            // Openraft implements backoff inside the request stream, so connecting at once would retry a dead
+            // peer in a tight loop. An idle follower needs the stream too, because its end reveals that the
+            // leader has exited (`consensus/failure_detector.rs`).
+            let heartbeat_acks = self.transport.peer_status().heartbeat_acks(self.target);
+            let mut input = input.peekable();
+            let mut first = tokio::select! {
+                biased;
+                first = input.next() => match first {
+                    Some(first) => Some(first),
+                    None => return Ok(stream::empty().boxed()),
+                },
+                () = heartbeat_acks.notified() => None,
+            };
+            // A new leader commits nothing until it has bisected the follower's log, with a stream of one append
+            // for each probe. These reuse a pooled connection too.
+            // Peeking costs a step of the backoff, so it is skipped for a peer that is down.
+            let is_probe = self.transport.peer_status().is_reachable(self.target)
+                && matches!(Pin::new(&mut input).peek().now_or_never(), Some(None));
+            if let Some(probe) = first.take_if(|first| is_probe && self.shrink_probe(first)) {
+                return stream_append_sequential(self, stream::iter([probe]), option).await;
+            }
+            let requests = stream::iter(first).chain(input);
+            let opening = append_stream::open(self.transport.clone(), self.target, self.addr(), requests);
+            opening.await.map(|responses| responses as BoxStream<'s, _>)
+        })
     }
 
     async fn vote(

@@ -113,6 +113,11 @@ pub(super) struct Tracker {
 }
 
 impl Tracker {
+    /// Returns the highest index that the follower is known to have.
+    pub(super) fn acknowledged(&self) -> Option<u64> {
+        self.acknowledged
+    }
+
     /// Records that the log up to `last` is about to be sent.
     pub(super) fn record_sent(&self, last: Option<LogId>) {
         let sent = last.map(|last| LogPosition { term: self.vote.leader_id.term, index: last.index });

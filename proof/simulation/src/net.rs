@@ -333,6 +333,8 @@ pub(crate) fn send_request(
     let local = Handle::current();
     async move {
         let (head, body) = request.into_parts();
+        // The server closes a connection after a streamed request.
+        let is_reusable = body.size_hint().exact().is_some();
         let to = head.uri.authority().and_then(|addr| node_at(addr.as_str()));
         let Some(to) = to else {
             let reason = "no such host".to_owned();
@@ -384,7 +386,9 @@ pub(crate) fn send_request(
                 match receive(&mut chunks, back).await {
                     Ok(Some(data)) => Some((Ok(Frame::data(data)), Some((chunks, cancel_guard)))),
                     Ok(None) => {
-                        release(route, purpose);
+                        if is_reusable {
+                            release(route, purpose);
+                        }
                         None
                     }
                     Err(error) => Some((Err(error), None)),

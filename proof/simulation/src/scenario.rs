@@ -45,7 +45,9 @@ enum Fault {
     None,
     /// The leader's process is killed.
     KillLeader,
-    /// The followers are restarted one by one, and then the leader's process is killed.
+    /// The followers are restarted one by one. Each must become ready again.
+    RestartFollowers,
+    /// Likewise, and then the leader's process is killed.
     RestartFollowersThenKillLeader,
     /// Each fsync takes this long on the leader.
     LeaderFsync(u64),
@@ -78,6 +80,8 @@ pub(crate) struct Scenario {
     secret: bool,
     /// Number of log entries that are written first.
     entries: u64,
+    /// Size of the value in each of those entries.
+    value_bytes: usize,
     /// Whether the clients start only with the fault.
     idle: bool,
     /// Number of leases that one more client renews one after another, waiting for each response.
@@ -210,6 +214,29 @@ async fn call<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + '
         .map_err(io::Error::other)
 }
 
+/// Restarts `nodes` one by one, and waits until each is ready.
+async fn restart(cluster: &Cluster, nodes: &[NodeId]) -> io::Result<()> {
+    for node in nodes {
+        cluster.crash(*node, Crash::Process).await;
+        sleep(Duration::from_secs(1)).await;
+        cluster.start(*node).await;
+        let deadline = Instant::now() + FAULT_TIME;
+        while let Err(error) = ready(cluster, *node).await {
+            if Instant::now() > deadline {
+                return Err(error);
+            }
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+    Ok(())
+}
+
+/// Checks `node` as `/ready` does.
+async fn ready(cluster: &Cluster, node: NodeId) -> io::Result<()> {
+    let core = cluster.core(node).ok_or_else(|| io::Error::other("the node is down"))?;
+    call(cluster, node, async move |_| core.consensus.ready().await).await
+}
+
 fn leader(cluster: &Cluster) -> io::Result<NodeId> {
     cluster.leader().ok_or_else(|| io::Error::other("the cluster has no leader before the fault"))
 }
@@ -241,14 +268,20 @@ impl Scenario {
 
     async fn set_up(&self, plan: &Plan, cluster: &Rc<Cluster>) -> io::Result<()> {
         net::model_pools(if self.secret { 3 } else { 1 });
+        let all = cluster.all();
+        let set_latency = || net::slow(&links(&all, &all), Duration::from_millis(self.round_trip_ms) / 2);
+        // Each entry costs a round trip, so write them first.
+        if self.entries == 0 {
+            set_latency();
+        }
         if !bootstrap(plan, cluster).await {
             return Err(io::Error::other("cluster bootstrap failed"));
         }
-        for _ in 0..=self.entries {
-            call(cluster, 1, |caller| Request::Put.send(caller)).await?;
+        for _ in 0..self.entries {
+            let put = Command::put("entry", vec![0; self.value_bytes]);
+            call(cluster, 1, async |caller| caller.write(put).await).await?;
         }
-        let all = cluster.all();
-        net::slow(&links(&all, &all), Duration::from_millis(self.round_trip_ms) / 2);
+        set_latency();
         slow_disks(&all, self.fsync_ms);
         // The sudden change may cause an election.
         sleep(RECOVERY_TIME * 2).await;
@@ -346,13 +379,9 @@ impl Scenario {
         match self.fault {
             Fault::None => {}
             Fault::KillLeader => cluster.crash(leader, Crash::Process).await,
+            Fault::RestartFollowers => restart(cluster, followers).await?,
             Fault::RestartFollowersThenKillLeader => {
-                for follower in followers {
-                    cluster.crash(*follower, Crash::Process).await;
-                    sleep(Duration::from_secs(1)).await;
-                    cluster.start(*follower).await;
-                    sleep(Duration::from_millis(500)).await;
-                }
+                restart(cluster, followers).await?;
                 cluster.crash(leader, Crash::Process).await;
             }
             Fault::LeaderFsync(ms) => slow_disks(&[leader], ms),
