@@ -355,8 +355,14 @@ impl ReadIndex {
     }
 
     /// Requests the unconfirmed commit index from `leader`.
+    ///
+    /// The request continues if the caller gives up. Cancelling it would close its connection, and on a long link
+    /// every readiness probe would time out while it reconnects.
     pub(super) async fn request_commit_index(&self, leader: NodeId, addr: &str) -> Committed {
-        match self.send_request(&ForwardRequest::Committed, leader, addr).await? {
+        let (this, addr) = (self.clone(), addr.to_owned());
+        let request = async move { this.send_request(&ForwardRequest::Committed, leader, &addr).await };
+        let response = self.inner.runtime.spawn(request).await;
+        match response.map_err(|_| ForwardError::Unavailable("the node is stopping".to_owned()))?? {
             ForwardResponse::Committed(index) => index,
             ForwardResponse::ReadLogId(_) | ForwardResponse::Write { .. } => Err(unexpected_response(leader)),
         }

@@ -13,13 +13,14 @@ use tokio::time::Instant;
 use super::Members;
 use super::handshake::HandshakeResponse;
 use super::learners::check_member;
-use super::status::STATUS_TIMEOUT;
 use super::voters::in_progress;
 use crate::NodeId;
 use crate::consensus::wait_to_retry;
 use crate::error::{Error, RETRY_AFTER};
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 
+/// How long a status request waits for the leader to report the replication progress.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Backoff between handshakes with a node that is being added.
 const HANDSHAKE_BACKOFF: Duration = Duration::from_millis(200);
 /// If a request fails with `NotLeader` after this long, the deposed leader may have started executing it.
@@ -244,7 +245,7 @@ impl Members {
             return (None, Vec::new());
         }
         let result =
-            tokio::time::timeout(STATUS_TIMEOUT, self.manage(ManageRequest::Replication, timeout)).await;
+            tokio::time::timeout(PROGRESS_TIMEOUT, self.manage(ManageRequest::Replication, timeout)).await;
         match result {
             Ok(Ok(ManageResponse::Replication { last_log_index, matched })) => (last_log_index, matched),
             Ok(_) | Err(_) => (None, Vec::new()),

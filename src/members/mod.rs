@@ -24,11 +24,11 @@ mod cert_expiry;
 mod client_addrs;
 mod feature_level;
 mod joint_consensus;
+mod keep_connected;
 mod leader_transfer;
 mod learners;
 mod promotion;
 mod quorum;
-mod reconnect;
 mod update_address;
 
 use std::sync::{Arc, OnceLock};
@@ -77,7 +77,7 @@ impl Members {
         node.runtime.spawn(promotion::run(weak(), members.promotion.watch()));
         node.runtime.spawn(bootstrap::rejoin::run(weak(), node.transport.clone(), status()));
         node.runtime.spawn(joint_consensus::run(node.raft.clone(), status()));
-        node.runtime.spawn(reconnect::run(node.transport.clone(), status()));
+        node.runtime.spawn(keep_connected::run(node.transport.clone(), status()));
         members
     }
 }

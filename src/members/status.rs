@@ -11,10 +11,10 @@ use super::Members;
 use crate::NodeId;
 use crate::command::Alarm;
 use crate::openraft_network::inbound::PeerRejection;
-use crate::openraft_network::transport::{PeerError, Purpose};
+use crate::openraft_network::transport::{HANDSHAKE_TIMEOUT, PeerError, Purpose};
 
-/// Timeout of a peer status request.
-pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of a peer status request, which may need a new connection like a handshake.
+pub(super) const STATUS_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 
 /// A node's status, as reported by that node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

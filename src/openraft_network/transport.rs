@@ -41,8 +41,9 @@ pub const ANY_NODE: NodeId = 0;
 /// Path of the peer handshake.
 pub const HANDSHAKE_PATH: &str = "/handshake";
 
-/// Timeout for the peer handshake.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the peer handshake. With a cluster secret, a request on a new connection takes four round trips,
+/// and a round trip around the globe takes 400 ms.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Size limit for reading an error response, or a handshake response for its incarnation.
 const MAX_SMALL_RESPONSE_BYTES: usize = 64 << 10;

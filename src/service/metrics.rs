@@ -194,7 +194,7 @@ impl Service {
             late,
         );
         let round_trips = peers.iter().map(|(id, peer)| (label(id), peer.round_trips));
-        out.histograms("peer_round_trip_seconds", "Round-trip time of heartbeats to a peer", round_trips);
+        out.histograms("peer_round_trip_seconds", "Round-trip time to a peer", round_trips);
     }
 
     fn collect_watch_metrics(&self, out: &mut MetricSet) {

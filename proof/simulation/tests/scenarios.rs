@@ -84,3 +84,10 @@ fn new_leader_bisects_a_long_log_on_one_connection() {
         assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", 3_500)]);
     }
 }
+
+/// A request on a new connection takes 1.6 s here, which is longer than a readiness probe.
+#[test]
+fn cluster_on_a_long_link_bootstraps_and_its_restarted_followers_become_ready() {
+    let scenario = json!({"fault": "restart_followers", "round_trip_ms": 400, "secret": true, "idle": true});
+    assert_at_most(&scenario, &[("terms", 0)]);
+}
