@@ -2,6 +2,8 @@
 //!
 //! Openraft sees a node as an ID and an address, and commands and outcomes as opaque log input and output.
 
+use std::collections::BTreeSet;
+
 use openraft::errors::Fatal;
 use openraft::storage::RaftStateMachine;
 use openraft::{RaftState, alias};
@@ -43,6 +45,11 @@ pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 /// Returns whether both entries can be in the same log, along which the leader ID never decreases.
 pub(crate) fn can_share_log(one: &LogId, other: &LogId) -> bool {
     one.cmp(other) == one.index.cmp(&other.index)
+}
+
+/// Returns whether `nodes` form a quorum, of both voter sets during joint consensus.
+pub(crate) fn is_quorum(membership: &Membership, nodes: &BTreeSet<NodeId>) -> bool {
+    membership.get_joint_config().iter().all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
 }
 
 /// Runs `inspect` on Raft's state between two steps of the Raft task, and returns its result.

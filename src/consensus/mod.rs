@@ -155,6 +155,11 @@ impl Consensus {
         self.raft_status.borrow().state == ServerState::Leader
     }
 
+    /// Returns whether this node is the leader, and a quorum has acknowledged it recently.
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.read_index.unconfirmed_commit_index().is_ok()
+    }
+
     /// Returns whether this node is a non-voting member.
     pub fn is_learner(&self) -> bool {
         let membership = &self.raft_status.borrow().membership;

@@ -29,6 +29,7 @@ use crate::openraft_network::Transport;
 use crate::openraft_network::log_loss_detector::is_own_later_term;
 use crate::openraft_network::transport::Purpose;
 use crate::openraft_network::wire::Message;
+use crate::raft_types::is_quorum;
 use crate::tasks::Handle;
 use crate::{Membership, NodeId, TypeConfig, Vote};
 
@@ -190,11 +191,6 @@ impl VoterLatencies {
         let others = voters.split_off(needed.min(voters.len()));
         (voters, others)
     }
-}
-
-/// Returns whether `nodes` form a quorum, of both voter sets during joint consensus.
-fn is_quorum(membership: &Membership, nodes: &BTreeSet<NodeId>) -> bool {
-    membership.get_joint_config().iter().all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
 }
 
 #[cfg(test)]

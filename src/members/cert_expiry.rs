@@ -17,6 +17,7 @@ use super::Members;
 use super::leader_transfer::has_expired;
 use crate::NodeId;
 use crate::openraft_network::transport::PeerError;
+use crate::raft_types::is_quorum;
 
 /// Interval between certificate checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -96,7 +97,6 @@ impl Members {
                 Ok(_) | Err(_) => {}
             }
         }
-        let is_quorum = |voters: &BTreeSet<_>| voters.intersection(&valid).count() > voters.len() / 2;
-        membership.get_joint_config().iter().all(is_quorum).then_some(successors)
+        is_quorum(membership.membership(), &valid).then_some(successors)
     }
 }

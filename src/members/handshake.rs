@@ -66,6 +66,9 @@ pub struct HandshakeResponse {
     /// Whether it cannot vote because it may lack entries that it once acknowledged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cannot_vote: bool,
+    /// The members to which its last attempt to connect failed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreachable: Vec<NodeId>,
     /// Its view of the membership. Absent if it has no cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub membership: Option<CachedMembership>,
@@ -146,6 +149,7 @@ impl Members {
             log_progress: self.log_progress(),
             cert_expires_in_seconds: self.cert_expires_in_seconds(),
             cannot_vote: cluster_state.is_none() || self.node.vote_guard.may_vote().is_err(),
+            unreachable: self.node.transport.peer_status().unreachable(),
             // With authentication enabled, unauthenticated callers must not learn member addresses.
             membership: cluster_state
                 .filter(|_| knows_secret || !self.node.store.auth_store().is_enabled())

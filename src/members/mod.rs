@@ -7,7 +7,7 @@
 //! 2. `leader_transfer`, `bootstrap::rejoin`, `voters` and `learners`: the leader's individual steps.
 //! 3. `changes`: a whole membership change, from whichever node receives the request.
 //! 4. The rest of `bootstrap`, `promotion`, `attributes`, `update_address`, `cert_expiry`, `feature_level`,
-//!    `config_check` and `list`: the features built on those.
+//!    `auto_transfer`, `config_check` and `list`: the features built on those.
 
 pub(crate) mod admin_rpc;
 pub(crate) mod bootstrap;
@@ -20,6 +20,7 @@ pub mod status;
 pub(crate) mod voters;
 
 mod attributes;
+mod auto_transfer;
 mod cert_expiry;
 mod client_addrs;
 mod feature_level;
@@ -78,6 +79,9 @@ impl Members {
         node.runtime.spawn(bootstrap::rejoin::run(weak(), node.transport.clone(), status()));
         node.runtime.spawn(joint_consensus::run(node.raft.clone(), status()));
         node.runtime.spawn(keep_connected::run(node.transport.clone(), status()));
+        if node.config.raft.auto_leader_transfer {
+            node.runtime.spawn(auto_transfer::run(weak(), status()));
+        }
         members
     }
 }

@@ -37,13 +37,14 @@ pub(crate) struct Builder {
 
 impl Builder {
     /// Creates a builder whose election timeouts are long enough for a leader to survive a busy machine. A
-    /// leader that is killed or stopped is still replaced at once.
+    /// leader that is killed or stopped is still replaced at once, but one whose disk stalls is not.
     pub(crate) fn new() -> Self {
         let options = Options {
             raft_workers: Some(1),
             http_workers: Some(1),
             election_timeout_min_ms: Some(Millis(2_000)),
             election_timeout_max_ms: Some(Millis(3_000)),
+            auto_leader_transfer: Some(false),
             ..Options::default()
         };
         Self {

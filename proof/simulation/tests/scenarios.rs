@@ -91,3 +91,28 @@ fn cluster_on_a_long_link_bootstraps_and_its_restarted_followers_become_ready() 
     let scenario = json!({"fault": "restart_followers", "round_trip_ms": 400, "secret": true, "idle": true});
     assert_at_most(&scenario, &[("terms", 0)]);
 }
+
+#[test]
+fn leader_with_a_hung_disk_transfers_leadership() {
+    for (round_trip_ms, gap_ms) in [(0, 2_000), (150, 4_000)] {
+        let fault = json!({"leader_fsync": 1_000_000});
+        let scenario = json!({"fault": fault, "round_trip_ms": round_trip_ms, "secret": true});
+        assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", gap_ms), ("lost_leases", 0)]);
+    }
+}
+
+#[test]
+fn leader_with_a_slow_disk_transfers_leadership_once() {
+    assert_at_most(&json!({"fault": {"leader_fsync": 200}}), &[("terms", 1), ("put_ms", 20)]);
+    // The successor must not be the other slow node.
+    assert_at_most(&json!({"fault": {"two_nodes_fsync": 200}, "voters": 5}), &[("terms", 1)]);
+}
+
+#[test]
+fn leader_stays_if_no_quorum_is_faster_or_its_stalls_are_short() {
+    for fault in
+        [json!({"all_fsync": 200}), json!({"two_nodes_fsync": 200}), json!({"leader_fsync_stalls": 300})]
+    {
+        assert_at_most(&json!({"fault": fault}), &[("terms", 0)]);
+    }
+}

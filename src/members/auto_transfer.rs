@@ -1,0 +1,147 @@
+//! Automatic leadership transfer, for faults that stop the cluster although heartbeats keep flowing.
+//!
+//! The leader responds to a write only once its own log has it, so a slow disk there delays all writes. It gives
+//! way only to a successor that does not share the fault, so leadership cannot flap.
+
+mod slow_disk;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Weak;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::ServerState;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use self::slow_disk::SlowDiskDetector;
+use super::Members;
+use super::handshake::HandshakeResponse;
+use super::quorum::Availability;
+use crate::consensus::raft_status::RaftStatus;
+use crate::error::Error;
+use crate::raft_types::is_quorum;
+use crate::{LogId, Membership, NodeId};
+
+/// Interval at which the leader checks itself.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+/// Time until the next search for a successor, if there was none.
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
+/// Minimum time between two transfers by this node.
+const COOLDOWN: Duration = Duration::from_secs(10);
+
+/// The handshake responses of other voters that could take part in an election.
+type Voters = BTreeMap<NodeId, HandshakeResponse>;
+
+/// Monitors this node whenever it leads, until Raft stops.
+pub(super) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
+    while raft_status.wait_for(|status| status.state == ServerState::Leader).await.is_ok() {
+        let vote = raft_status.borrow().vote;
+        let (mut disk, mut retry_at) = (SlowDiskDetector::default(), Instant::now());
+        loop {
+            sleep(SAMPLE_INTERVAL).await;
+            let Some(members) = members.upgrade() else { return };
+            // A leader that has lost its quorum, or is transferring leadership, is replaced anyway.
+            if raft_status.borrow().vote != vote || !members.consensus.has_quorum() {
+                break;
+            }
+            let faster = members.sample_disk(&mut disk);
+            if Instant::now() < retry_at {
+                continue;
+            }
+            let Some(faster) = faster else { continue };
+            let reason = "its Raft log fsyncs are much slower than those of a quorum";
+            if members.give_way(&members.survey(faster).await, reason).await {
+                drop(members);
+                sleep(COOLDOWN).await;
+                break;
+            }
+            retry_at = Instant::now() + RETRY_BACKOFF;
+        }
+    }
+}
+
+impl Members {
+    /// Takes a sample. Returns the voters with faster disks if this node's is too slow.
+    fn sample_disk(&self, detector: &mut SlowDiskDetector) -> Option<BTreeSet<NodeId>> {
+        let index = |log_id: Option<LogId>| log_id.map_or(0, |it| it.index);
+        let (end, durable) = (index(self.node.log.end()), index(*self.node.log.durable().borrow()));
+        detector.sample(end, durable, |wanted| {
+            let metrics = self.node.metrics();
+            let matched = metrics.replication.unwrap_or_default();
+            let has_entry = |id: &NodeId| index(matched.get(id).copied().flatten()) >= wanted;
+            let others = metrics.membership_config.voter_ids().filter(|id| *id != self.node.id());
+            let holders = others.filter(has_entry).collect();
+            is_quorum(metrics.membership_config.membership(), &holders).then_some(holders)
+        })
+    }
+
+    /// Performs a handshake with each of `voters`.
+    async fn survey(&self, voters: impl IntoIterator<Item = NodeId>) -> Voters {
+        let probes = voters.into_iter().map(async |id| match self.availability_of(id).await {
+            Availability::Votes(response) => Some((id, *response)),
+            Availability::CannotVote | Availability::Unreachable => None,
+        });
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// Transfers leadership to the best of `voters`, and logs `reason`. Returns false if none can take over.
+    async fn give_way(&self, voters: &Voters, reason: &str) -> bool {
+        let candidates = successors(self.consensus.raft_status().membership.membership(), voters);
+        let Ok(to) = self.successor_among(&candidates).await else { return false };
+        tracing::warn!(to, reason, "transferring leadership away from this node");
+        match self.transfer_local(Some(to)).await {
+            // A node with such a fault may never learn that the transfer has succeeded.
+            Ok(_) | Err(Error::StillRunning(_)) => true,
+            Err(error) => {
+                tracing::warn!(to, %error, "failed to transfer leadership; retrying");
+                false
+            }
+        }
+    }
+}
+
+/// Returns those of `voters` that have intact data and are connected to a quorum of them. The current leader
+/// does not count, because it may be unable to vote.
+fn successors(membership: &Membership, voters: &Voters) -> BTreeSet<NodeId> {
+    let can_lead = |(id, own): &(&NodeId, &HandshakeResponse)| {
+        let is_connected = |(peer, theirs): &(&NodeId, &HandshakeResponse)| {
+            !own.unreachable.contains(peer) && !theirs.unreachable.contains(id)
+        };
+        let connected = voters.iter().filter(is_connected).map(|(peer, _)| *peer).collect();
+        own.log_progress.is_some() && is_quorum(membership, &connected)
+    };
+    voters.iter().filter(can_lead).map(|(id, _)| *id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::Member;
+
+    /// Returns the successors of node 1 among the voters 1 to 5. Each of `voters` is an id, whether its data is
+    /// intact, and the peers that it cannot reach.
+    fn successors_among(voters: &[(NodeId, bool, &[NodeId])]) -> Vec<NodeId> {
+        let nodes: BTreeMap<_, _> = (1..=5).map(|id| (id, Member::default())).collect();
+        let membership = Membership::new(vec![(1..=5).collect()], nodes).unwrap();
+        let voters = voters.iter().map(|(id, is_intact, unreachable)| {
+            let progress = is_intact.then(|| json!({"log_end": 9, "applied": 9, "members": 0}));
+            let response = json!({
+                "node_id": id, "initialized": true, "feature_level": 1, "incarnation": "",
+                "log_progress": progress, "unreachable": unreachable,
+            });
+            (*id, serde_json::from_value(response).unwrap())
+        });
+        successors(&membership, &voters.collect()).into_iter().collect()
+    }
+
+    #[test]
+    fn successor_has_intact_data_and_a_quorum_without_the_leader() {
+        assert_eq!(successors_among(&[(2, true, &[1]), (3, false, &[1]), (4, true, &[5])]), [2, 4]);
+        assert!(successors_among(&[(2, true, &[]), (3, true, &[])]).is_empty());
+        // A link counts only if it works in both directions.
+        assert_eq!(successors_among(&[(2, true, &[3]), (3, true, &[]), (4, true, &[])]), [4]);
+    }
+}
