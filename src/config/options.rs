@@ -319,7 +319,7 @@ options! {
     #[arg(env = "KVORUM_ELECTION_TIMEOUT_MAX_MS", value_name = "MS", help_heading = RAFT)]
     election_timeout_max_ms: Millis = Some(Millis(600));
 
-    /// Transfer leadership automatically when this node's disk is much slower than the others' (default true)
+    /// Transfer leadership automatically when this node's disk is much slower than the others', or a quorum cannot connect to it (default true)
     #[arg(env = "KVORUM_AUTO_LEADER_TRANSFER", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = RAFT)]
     auto_leader_transfer: bool = Some(true);
 

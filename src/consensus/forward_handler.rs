@@ -5,6 +5,7 @@
 use std::sync::atomic::Ordering;
 
 use openraft::ServerState;
+use tokio::time::Instant;
 
 use super::{Consensus, timeout_error};
 use crate::LogId;
@@ -37,6 +38,9 @@ impl Consensus {
             ForwardRequest::Committed => {
                 let committed = self.read_index.unconfirmed_commit_index();
                 let is_non_member = committed.is_ok() && self.is_non_member(sender);
+                if let Some(node) = sender.node.filter(|_| committed.is_ok() && !is_non_member) {
+                    self.probed_at.lock().insert(node, Instant::now());
+                }
                 ForwardResponse::Committed(if is_non_member {
                     Err(ForwardError::NotMember)
                 } else {

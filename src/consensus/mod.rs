@@ -25,6 +25,7 @@ mod quorum_check;
 mod reads;
 mod write_queue;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +42,7 @@ use self::raft_status::{RaftStatus, no_leader_reason};
 use self::read_index::ReadIndex;
 use self::readiness::{Readiness, ReadinessProbe};
 use self::write_queue::{ProposalResult, WriteQueue};
+use crate::NodeId;
 use crate::admission::controller::AdmissionController;
 use crate::command::{Command, Outcome, Proposal, Write};
 use crate::context::NodeContext;
@@ -75,6 +77,8 @@ pub struct Consensus {
     pub(crate) counters: Arc<ConsensusCounters>,
     /// Why this node cannot bootstrap or join a cluster, and what to do. Only relevant while it has none.
     blocker: Mutex<Option<String>>,
+    /// When each member last sent a readiness probe to this node as its leader.
+    probed_at: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl Consensus {
@@ -129,6 +133,7 @@ impl Consensus {
             backlog,
             counters,
             blocker,
+            probed_at: Mutex::default(),
         })
     }
 
@@ -158,6 +163,11 @@ impl Consensus {
     /// Returns whether this node is the leader, and a quorum has acknowledged it recently.
     pub(crate) fn has_quorum(&self) -> bool {
         self.read_index.unconfirmed_commit_index().is_ok()
+    }
+
+    /// Returns the members whose readiness probes have reached this leader within the last `window`.
+    pub(crate) fn recent_probers(&self, window: Duration) -> BTreeSet<NodeId> {
+        self.probed_at.lock().iter().filter(|(_, at)| at.elapsed() <= window).map(|(id, _)| *id).collect()
     }
 
     /// Returns whether this node is a non-voting member.

@@ -1,7 +1,9 @@
 //! Automatic leadership transfer, for faults that stop the cluster although heartbeats keep flowing.
 //!
-//! The leader responds to a write only once its own log has it, so a slow disk there delays all writes. It gives
-//! way only to a successor that does not share the fault, so leadership cannot flap.
+//! The leader responds to a write only once its own log has it, so a slow disk there delays all writes. It also
+//! opens the connections for replication itself, so it keeps leading if its peer port is blocked, while the
+//! followers can forward nothing. It gives way only to a successor that does not share the fault, so leadership
+//! cannot flap.
 
 mod slow_disk;
 
@@ -27,6 +29,11 @@ use crate::{LogId, Membership, NodeId};
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// Time until the next search for a successor, if there was none.
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
+/// How long a follower may send no readiness probe, which it does every second, before the leader asks why.
+const PROBE_SILENCE: Duration = Duration::from_millis(1_500);
+/// How long a new leader disregards reports that it is unreachable. They may date from before it started, until the
+/// followers have learned of it and connected.
+const NEW_LEADER_GRACE: Duration = Duration::from_secs(4);
 /// Minimum time between two transfers by this node.
 const COOLDOWN: Duration = Duration::from_secs(10);
 
@@ -36,8 +43,8 @@ type Voters = BTreeMap<NodeId, HandshakeResponse>;
 /// Monitors this node whenever it leads, until Raft stops.
 pub(super) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
     while raft_status.wait_for(|status| status.state == ServerState::Leader).await.is_ok() {
-        let vote = raft_status.borrow().vote;
-        let (mut disk, mut retry_at) = (SlowDiskDetector::default(), Instant::now());
+        let (vote, started) = (raft_status.borrow().vote, Instant::now());
+        let (mut disk, mut retry_at) = (SlowDiskDetector::default(), started);
         loop {
             sleep(SAMPLE_INTERVAL).await;
             let Some(members) = members.upgrade() else { return };
@@ -49,9 +56,15 @@ pub(super) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver
             if Instant::now() < retry_at {
                 continue;
             }
-            let Some(faster) = faster else { continue };
-            let reason = "its Raft log fsyncs are much slower than those of a quorum";
-            if members.give_way(&members.survey(faster).await, reason).await {
+            let has_transferred = if let Some(faster) = faster {
+                let reason = "its Raft log fsyncs are much slower than those of a quorum";
+                members.give_way(&members.survey(faster).await, reason).await
+            } else if started.elapsed() > NEW_LEADER_GRACE && members.is_quorum_silent() {
+                members.give_way_if_unreachable().await
+            } else {
+                continue;
+            };
+            if has_transferred {
                 drop(members);
                 sleep(COOLDOWN).await;
                 break;
@@ -74,6 +87,23 @@ impl Members {
             let holders = others.filter(has_entry).collect();
             is_quorum(metrics.membership_config.membership(), &holders).then_some(holders)
         })
+    }
+
+    /// Returns whether this node and the followers that have recently called it are too few for a quorum.
+    fn is_quorum_silent(&self) -> bool {
+        let mut callers = self.consensus.recent_probers(PROBE_SILENCE);
+        callers.insert(self.node.id());
+        !is_quorum(self.consensus.raft_status.borrow().membership.membership(), &callers)
+    }
+
+    /// Transfers leadership if the other voters confirm that no quorum can connect to this node. Returns whether
+    /// it did.
+    async fn give_way_if_unreachable(&self) -> bool {
+        let (me, membership) = (self.node.id(), self.consensus.raft_status().membership);
+        let voters = self.survey(membership.voter_ids().filter(|id| *id != me)).await;
+        let connected = voters.iter().filter(|(_, it)| !it.unreachable.contains(&me)).map(|(id, _)| *id);
+        !is_quorum(membership.membership(), &connected.chain([me]).collect())
+            && self.give_way(&voters, "a quorum cannot connect to its peer address").await
     }
 
     /// Performs a handshake with each of `voters`.

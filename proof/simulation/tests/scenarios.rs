@@ -116,3 +116,16 @@ fn leader_stays_if_no_quorum_is_faster_or_its_stalls_are_short() {
         assert_at_most(&json!({"fault": fault}), &[("terms", 0)]);
     }
 }
+
+#[test]
+fn leader_that_nobody_can_call_transfers_leadership() {
+    let limits = [("terms", 1), ("write_gap_ms", 3_500), ("read_gap_ms", 3_500), ("lost_leases", 0)];
+    for voters in [3, 5] {
+        assert_at_most(&json!({"fault": "block_leader_port", "voters": voters, "secret": true}), &limits);
+    }
+}
+
+#[test]
+fn leader_that_nobody_can_call_stays_if_no_other_node_could_lead() {
+    assert_at_most(&json!({"fault": "block_leader_port_and_split_followers"}), &[("terms", 0)]);
+}
