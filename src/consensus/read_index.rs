@@ -3,16 +3,20 @@
 //! The leader takes its commit index, confirms its leadership with a quorum (`quorum_check.rs`), and returns
 //! the index together with its leader id as one log id. Reads are batched: while one confirmation round is in
 //! flight, new readers queue for the next. They must not join the round in flight, because it may have
-//! started before a write they have to observe was acknowledged.
+//! started before a write they have to observe was acknowledged. A round that takes long, on a distant or dead
+//! connection, does not hold back the next, and its readers join later rounds too. Any round that started
+//! after a reader arrived may answer it.
 //!
 //! If no round is in flight, a client read runs one on its own thread, because the hop to Raft's thread and
 //! back would be a fifth of its latency. All other rounds run on Raft's runtime, so a busy worker thread
 //! delays other readers by at most one round.
 
 use std::mem;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use openraft::async_runtime::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -37,6 +41,13 @@ use crate::{LogId, NodeId, Raft};
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of yields while collecting readers for a round.
 const MAX_YIELDS: usize = 8;
+/// How long a round in flight holds back the next one.
+const PIPELINING_DELAY: Duration = Duration::from_millis(20);
+/// Added to that delay for each earlier round that is still in flight. Each needs a connection, so this limits
+/// them to about 40 within the default request timeout.
+const DELAY_PER_SLOW_ROUND: Duration = Duration::from_millis(5);
+/// Interval at which a reader without a response joins another round.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Rounds that take longer than this are counted as slow.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 
@@ -57,6 +68,8 @@ struct Queue {
     busy: bool,
     /// Readers waiting for the next round.
     waiting: Vec<oneshot::Sender<Confirmation>>,
+    /// Has a clone for each round in flight that no longer holds back the next.
+    slow_rounds: Arc<()>,
 }
 
 /// The kind of thread on which a read waits.
@@ -96,9 +109,26 @@ struct Inner {
 struct RoundOwner(ReadIndex, QueueKind);
 
 impl RoundOwner {
-    async fn run_one_round(self) {
-        self.0.collect_readers(self.1).await;
-        self.0.round(self.1).await;
+    /// Runs a round, and returns the ownership unless no reader was waiting or the round was slow.
+    async fn run_round(self) -> Option<Self> {
+        let (this, kind) = (self.0.clone(), self.1);
+        this.collect_readers(kind).await;
+        let (waiting, slow_rounds) = {
+            let mut queue = this.queue(kind).lock();
+            (mem::take(&mut queue.waiting), Arc::strong_count(&queue.slow_rounds) - 1)
+        };
+        if waiting.is_empty() {
+            return None;
+        }
+        let delay = DELAY_PER_SLOW_ROUND.saturating_mul(u32::try_from(slow_rounds).unwrap_or(u32::MAX));
+        let mut round = pin!(this.round(kind, waiting));
+        if tokio::time::timeout(PIPELINING_DELAY + delay, &mut round).await.is_ok() {
+            return Some(self);
+        }
+        let _slow = Arc::clone(&this.queue(kind).lock().slow_rounds);
+        drop(self);
+        round.await;
+        None
     }
 }
 
@@ -106,7 +136,13 @@ impl Drop for RoundOwner {
     fn drop(&mut self) {
         let (this, kind) = (self.0.clone(), self.1);
         if !this.try_go_idle(kind) {
-            self.0.inner.runtime.spawn(async move { this.run_rounds(kind).await });
+            // The task creates its own owner, since a runtime that has stopped drops new tasks at once.
+            self.0.inner.runtime.spawn(async move {
+                let mut owner = Some(Self(this, kind));
+                while let Some(current) = owner {
+                    owner = current.run_round().await;
+                }
+            });
         }
     }
 }
@@ -161,6 +197,21 @@ impl ReadIndex {
     }
 
     async fn join(&self, kind: QueueKind, reader: Reader) -> Confirmation {
+        let (mut latest, mut earlier) = (self.enqueue(kind, reader), Vec::new());
+        let mut response = tokio::time::timeout(RETRY_INTERVAL, &mut latest).await;
+        loop {
+            if let Ok(result) = response {
+                return result
+                    .unwrap_or_else(|_| Err(ForwardError::Unavailable("the node is stopping".to_owned())));
+            }
+            earlier.push(mem::replace(&mut latest, self.enqueue(kind, reader)));
+            let any = select_all(earlier.iter_mut().chain([&mut latest]));
+            response = tokio::time::timeout(RETRY_INTERVAL, any).await.map(|(result, ..)| result);
+        }
+    }
+
+    /// Queues a reader for the next round, and starts that if no round holds it back.
+    fn enqueue(&self, kind: QueueKind, reader: Reader) -> oneshot::Receiver<Confirmation> {
         let (sender, receiver) = oneshot::channel();
         let was_busy = {
             let mut queue = self.queue(kind).lock();
@@ -170,28 +221,19 @@ impl ReadIndex {
         if !was_busy {
             let owner = RoundOwner(self.clone(), kind);
             match reader {
-                Reader::ApiWorker => drop(tasks::nearest(&self.inner.runtime).spawn(owner.run_one_round())),
+                Reader::ApiWorker => {
+                    tasks::nearest(&self.inner.runtime).spawn(async move { drop(owner.run_round().await) });
+                }
                 Reader::Other => drop(owner),
             }
         }
-        receiver.await.unwrap_or_else(|_| Err(ForwardError::Unavailable("the node is stopping".to_owned())))
+        receiver
     }
 
     fn queue(&self, kind: QueueKind) -> &Mutex<Queue> {
         match kind {
             QueueKind::Local => &self.inner.local_queue,
             QueueKind::Leader => &self.inner.leader_queue,
-        }
-    }
-
-    /// Runs rounds until the queue is empty.
-    async fn run_rounds(&self, kind: QueueKind) {
-        loop {
-            self.collect_readers(kind).await;
-            if self.try_go_idle(kind) {
-                return;
-            }
-            self.round(kind).await;
         }
     }
 
@@ -202,9 +244,8 @@ impl ReadIndex {
         !queue.busy
     }
 
-    /// Runs one confirmation round for all queued readers.
-    async fn round(&self, kind: QueueKind) {
-        let waiting = mem::take(&mut self.queue(kind).lock().waiting);
+    /// Runs one confirmation round for the `waiting` readers.
+    async fn round(&self, kind: QueueKind, waiting: Vec<oneshot::Sender<Confirmation>>) {
         let (counters, started) = (&self.inner.counters, Instant::now());
         counters.read_index_rounds.increment();
         let result = match kind {

@@ -169,6 +169,8 @@ impl Drop for CloseOnDrop {
 #[derive(Default)]
 struct Inflight {
     count: u64,
+    /// Since when the follower has owed a response and sent nothing.
+    silent_since: Option<Instant>,
     /// Created for the vote of the first append.
     tracker: Option<Tracker>,
 }
@@ -180,6 +182,7 @@ impl Inflight {
         track: impl FnOnce() -> Tracker,
     ) {
         self.count += 1;
+        self.silent_since.get_or_insert_with(Instant::now);
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         self.tracker.get_or_insert_with(track).record_sent(last);
     }
@@ -254,9 +257,13 @@ impl ResponseStream {
 
     /// Waits for the next chunk: indefinitely while no append is outstanding, and for [`STALL`] otherwise.
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, RPCError<TypeConfig>> {
+        {
+            let mut inflight = self.inflight.lock();
+            inflight.silent_since = (inflight.count > 0).then(Instant::now);
+        }
         loop {
-            let outstanding_before = self.inflight.lock().count > 0;
-            match tokio::time::timeout(STALL, self.body.next()).await {
+            let silent_since = self.inflight.lock().silent_since;
+            match timeout_at(silent_since.unwrap_or_else(Instant::now) + STALL, self.body.next()).await {
                 Ok(Some(Ok(frame))) => {
                     if let Ok(data) = frame.into_data() {
                         self.exchange.received(data.len());
@@ -265,8 +272,8 @@ impl ResponseStream {
                 }
                 Ok(Some(Err(error))) => return Err(RPCError::Network(NetworkError::new(&error))),
                 Ok(None) => return Ok(None),
+                Err(_) if silent_since.is_some() => return Err(timed_out(&self.transport, self.target)),
                 // An append sent during this wait has not had its full timeout yet.
-                Err(_) if outstanding_before => return Err(timed_out(&self.transport, self.target)),
                 Err(_) => {}
             }
         }

@@ -103,8 +103,12 @@ pub(crate) struct Observed {
     read_gap_ms: u128,
     /// The median latency of the puts that started after the [`RECOVERY_TIME`], at the slowest node.
     put_ms: Option<u128>,
+    /// The median latency of the reads that started then.
+    read_ms: Option<u128>,
     /// The median latency of the renewals that started then.
     renewal_ms: Option<u128>,
+    /// Number of reads that failed.
+    failed_reads: usize,
     /// Number of leases that expired although their clients kept renewing them.
     lost_leases: usize,
     /// Time until all had applied the leader's revision at the fault; absent if one never did.
@@ -149,6 +153,7 @@ struct Success {
 struct Clients {
     cluster: Rc<Cluster>,
     successes: Rc<RefCell<Vec<Success>>>,
+    failures: Rc<RefCell<Vec<(NodeId, Request)>>>,
 }
 
 impl Clients {
@@ -166,6 +171,8 @@ impl Clients {
                             start,
                             end: Instant::now(),
                         });
+                    } else {
+                        this.failures.borrow_mut().push((node, request));
                     }
                 });
                 sleep(request.interval()).await;
@@ -291,7 +298,8 @@ impl Scenario {
     async fn observe(&self, cluster: &Rc<Cluster>) -> io::Result<Observed> {
         let first_term = term(cluster);
         sleep(IDLE_TIME).await;
-        let clients = Clients { cluster: Rc::clone(cluster), successes: Rc::default() };
+        let clients =
+            Clients { cluster: Rc::clone(cluster), successes: Rc::default(), failures: Rc::default() };
         let start_clients = || {
             for node in cluster.all() {
                 clients.start(node, Request::Put);
@@ -332,6 +340,7 @@ impl Scenario {
             followers.contains(node)
                 && cluster.core(*node).is_none_or(|it| it.store.leases().get(*id).is_none())
         };
+        let is_failed_read = |(node, request): &&_| followers.contains(node) && *request == Request::Read;
         let latency =
             |kind| clients.latency(&followers, kind, begin + RECOVERY_TIME).map(|it| it.as_millis());
         Ok(Observed {
@@ -340,7 +349,9 @@ impl Scenario {
             write_gap_ms: clients.gap(&followers, Request::Put, begin).as_millis(),
             read_gap_ms: clients.gap(&followers, Request::Read, begin).as_millis(),
             put_ms: latency(Request::Put),
+            read_ms: latency(Request::Read),
             renewal_ms: latency(Request::Renew(0)),
+            failed_reads: clients.failures.borrow().iter().filter(is_failed_read).count(),
             lost_leases: leases.iter().filter(is_lost).count(),
             catch_up_ms: caught_up.map(|it| it.as_millis()),
         })

@@ -129,3 +129,17 @@ fn leader_that_nobody_can_call_transfers_leadership() {
 fn leader_that_nobody_can_call_stays_if_no_other_node_could_lead() {
     assert_at_most(&json!({"fault": "block_leader_port_and_split_followers"}), &[("terms", 0)]);
 }
+
+#[test]
+fn reads_pass_connections_that_a_firewall_has_dropped() {
+    let scenario = json!({"fault": "drop_connections", "secret": true});
+    assert_at_most(
+        &scenario,
+        &[("terms", 0), ("read_gap_ms", 2_500), ("write_gap_ms", 2_500), ("failed_reads", 0)],
+    );
+}
+
+#[test]
+fn read_at_a_follower_takes_two_round_trips() {
+    assert_at_most(&json!({"round_trip_ms": 150}), &[("read_ms", 350)]);
+}
