@@ -3,7 +3,8 @@
 //!
 //! The leader sends without waiting, and the follower responds in order. The exchange lasts as long as the
 //! leader keeps replicating, so an append costs one frame each way and no HTTP headers. If the peer leaves
-//! appends unacknowledged for [`STALL`], the exchange fails, and Openraft backs off and opens a new one.
+//! appends unacknowledged for [`STALL`], the exchange fails, and Openraft backs off and opens a new one. A
+//! large append takes longer than that on a slow link, so the follower sends keep-alive frames while it arrives.
 //!
 //! Each commit is announced by an empty append, which would double the socket writes and wake-ups on both
 //! sides. The leader therefore yields before sending it, so that it is coalesced with any entries that follow
@@ -30,13 +31,15 @@ use tokio::time::{Instant, timeout_at};
 use super::log_loss_detector::Tracker;
 use super::metrics::PeerCounters;
 use super::transport::{PeerBody, PeerError, PeerResponseBody, Purpose, Transport};
-use super::wire::{Encoding, FrameDecoder, encode_frame};
+use super::wire::{Encoding, FrameDecoder, encode_frame, keep_alive_frame};
 use crate::{NodeId, TypeConfig};
 
 /// How long a peer may leave appends unacknowledged. Well above a slow disk's latency spike, since a timeout
 /// means retransmitting.
 pub const STALL: Duration = Duration::from_secs(2);
 
+/// Minimum interval between keep-alive frames.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a response that reports no progress waits to be coalesced with the next one. Far below [`STALL`].
 const COALESCE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum bytes of such delayed responses (I10).
@@ -135,6 +138,20 @@ pub(super) async fn send_responses(
     }
 }
 
+/// Follower side: returns a function to call whenever another part of an incomplete append has arrived.
+pub(super) fn keep_alive_sender(encoding: Encoding, responses: &mpsc::Sender<Bytes>) -> impl FnMut() + use<> {
+    // The requests may outlive the responses, and must not keep them open.
+    let (responses, mut due_at) = (responses.downgrade(), Instant::now());
+    move || {
+        if Instant::now() >= due_at
+            && let Some(responses) = responses.upgrade()
+        {
+            due_at = Instant::now() + KEEP_ALIVE_INTERVAL;
+            let _ = responses.try_send(Bytes::from_static(keep_alive_frame(encoding)));
+        }
+    }
+}
+
 /// Feeds Openraft's requests into the body of one exchange.
 ///
 /// Openraft generates the next exchange's requests from the same state, and a connection may hold a body
@@ -228,6 +245,7 @@ impl ResponseStream {
             return None;
         }
         loop {
+            self.decoder.skip_keep_alives();
             match self.decoder.next_frame::<StreamAppendResult<TypeConfig>>() {
                 Ok(Some(Ok(Some(matched)))) if self.transport.is_cut_off(matched.index) => {
                     tracing::warn!(

@@ -19,7 +19,7 @@ use openraft::raft::{
 use openraft::storage::Snapshot;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::append_stream::send_responses;
+use super::append_stream::{keep_alive_sender, send_responses};
 use super::connection::ELECTION_RPC_TIMEOUT;
 use super::metrics::PeerCounters;
 use super::peer_key;
@@ -436,9 +436,11 @@ impl Inbound {
         let (this, raft, transport) = (self.clone(), self.inner.raft.clone(), self.inner.transport.clone());
         let mut closed = self.inner.closed.subscribe();
         self.inner.runtime.spawn(async move {
-            let mut decoder = FrameDecoder::new(encoding);
-            let requests =
-                poll_fn(move |context| this.next_request(sender, &mut decoder, &mut chunks, context));
+            let (mut decoder, mut keep_alive) =
+                (FrameDecoder::new(encoding), keep_alive_sender(encoding, &responses));
+            let requests = poll_fn(move |context| {
+                this.next_request(sender, &mut decoder, &mut chunks, &mut keep_alive, context)
+            });
             let results = raft.stream_append(requests);
             // On a fatal error, end the stream; the leader then opens a new one.
             let results = tokio_stream::StreamExt::map_while(results, Result::ok);
@@ -594,6 +596,7 @@ impl Inbound {
         sender: Sender,
         decoder: &mut FrameDecoder,
         chunks: &mut mpsc::Receiver<Bytes>,
+        keep_alive: &mut impl FnMut(),
         context: &mut Context<'_>,
     ) -> Poll<Option<AppendEntriesRequest<TypeConfig>>> {
         loop {
@@ -605,10 +608,11 @@ impl Inbound {
                     return Poll::Ready(None);
                 }
             }
-            match ready!(chunks.poll_recv(context)) {
-                Some(chunk) => decoder.push(&chunk),
-                None => return Poll::Ready(None),
+            let Some(chunk) = ready!(chunks.poll_recv(context)) else { return Poll::Ready(None) };
+            if !decoder.is_empty() {
+                keep_alive();
             }
+            decoder.push(&chunk);
         }
     }
 

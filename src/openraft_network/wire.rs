@@ -353,6 +353,14 @@ pub fn encode_frame<M: Message>(message: &M, encoding: Encoding) -> Bytes {
     if encoding == Encoding::Json { frame } else { frame.slice(1..) }
 }
 
+/// Returns an empty frame, which shows that its sender is making progress.
+pub fn keep_alive_frame(encoding: Encoding) -> &'static [u8] {
+    match encoding {
+        Encoding::Binary => &[0; 4],
+        Encoding::Json => b"\n",
+    }
+}
+
 /// Reassembles frames from a stream's chunks, wherever they are split.
 #[derive(Debug)]
 pub struct FrameDecoder {
@@ -376,6 +384,14 @@ impl FrameDecoder {
     /// Returns whether no partial frame is buffered.
     pub fn is_empty(&self) -> bool {
         self.buffer.is_empty()
+    }
+
+    /// Discards the [keep-alive frames](keep_alive_frame) before the next message.
+    pub fn skip_keep_alives(&mut self) {
+        let frame = keep_alive_frame(self.encoding);
+        while self.buffer.starts_with(frame) {
+            self.buffer.advance(frame.len());
+        }
     }
 
     /// Returns the next message, if it has fully arrived.

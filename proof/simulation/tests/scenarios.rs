@@ -143,3 +143,10 @@ fn reads_pass_connections_that_a_firewall_has_dropped() {
 fn read_at_a_follower_takes_two_round_trips() {
     assert_at_most(&json!({"round_trip_ms": 150}), &[("read_ms", 350)]);
 }
+
+/// The 6 MB take 12 s at the link's full rate, and 17 s at 70% of it.
+#[test]
+fn follower_catches_up_over_a_thin_link() {
+    let scenario = json!({"fault": {"thin_link": 4_000}, "round_trip_ms": 30, "idle": true});
+    assert_at_most(&scenario, &[("terms", 0), ("catch_up_ms", 17_000)]);
+}

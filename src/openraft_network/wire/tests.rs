@@ -158,3 +158,18 @@ fn declared_frame_length_reserves_little_memory() {
     assert!(decoder.next_frame::<SnapshotFrame>().unwrap().is_none());
     assert!(decoder.buffer.capacity() <= 2 * MAX_RESERVED_BYTES, "{}", decoder.buffer.capacity());
 }
+
+#[test]
+fn keep_alives_are_skipped_wherever_the_stream_is_split() {
+    for encoding in [Encoding::Binary, Encoding::Json] {
+        let (keep_alive, message) = (keep_alive_frame(encoding), StreamAppendResult::<TypeConfig>::Ok(None));
+        let frame = encode_frame(&message, encoding);
+        let (mut decoder, mut messages) = (FrameDecoder::new(encoding), 0);
+        for byte in [keep_alive, keep_alive, &frame, keep_alive, &frame, keep_alive].concat() {
+            decoder.push(&[byte]);
+            decoder.skip_keep_alives();
+            messages += decoder.next_frame::<StreamAppendResult<TypeConfig>>().unwrap().iter().count();
+        }
+        assert_eq!((messages, decoder.is_empty()), (2, true), "{encoding:?}");
+    }
+}
