@@ -135,6 +135,18 @@ groups:
             Common causes are slow disks, a slow or lossy network, and overloaded machines.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumleaderchanges
 
+      - alert: KvorumDiskStalled
+        # The latency histogram counts an fsync only once it has returned.
+        expr: kvorum_raft_log_fsync_age_seconds >= 10
+        labels:
+          severity: warning
+        annotations:
+          summary: The disk of node {{ $labels.instance }} of {{ $labels.job }} has stalled.
+          description: >-
+            An fsync of the Raft log has been running for {{ $value | humanizeDuration }}. The node
+            acknowledges no writes until it returns.
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskstalled
+
       - alert: KvorumSlowDisk
         expr: |
           histogram_quantile(0.99, sum by (job, instance, le) (rate(kvorum_raft_log_fsync_duration_seconds_bucket[5m]))) > 0.1

@@ -77,7 +77,7 @@ impl Consensus {
     /// Returns the error for a read that missed its deadline, with the cause if this node is known not to be
     /// ready.
     fn read_timeout_error(&self, deadline: Deadline) -> Error {
-        match self.readiness.not_ready_reason() {
+        match self.stalled_disk_reason().or_else(|| self.readiness.not_ready_reason()) {
             Some(reason) => Error::unavailable(reason),
             None => Error::ReadTimeout(deadline.timeout),
         }
@@ -92,7 +92,7 @@ impl Consensus {
             return Err(Error::unavailable(reason));
         }
         let not_ready = self.readiness.probe_now().await.not_ready_reason(self.node.id());
-        if let Some(reason) = not_ready.or_else(|| self.node.vote_blocker()) {
+        if let Some(reason) = self.stalled_disk_reason().or(not_ready).or_else(|| self.node.vote_blocker()) {
             return Err(Error::unavailable(reason));
         }
         if self.node.awaits_root() {
@@ -112,12 +112,24 @@ impl Consensus {
             .or_else(|| self.node.vote_blocker())
     }
 
-    /// Returns a reason for not being ready that does not depend on the leader.
+    /// Returns a reason for not being ready that lies with this node.
     fn local_not_ready_reason(&self) -> Option<String> {
         self.node
             .divergence()
             .or_else(|| self.node.health.quarantine_reason())
             .or_else(|| self.bootstrap_blocker())
+            .or_else(|| self.stalled_disk_reason())
+    }
+
+    /// Blames the disk if it has stalled and the latest probe failed. The probe fails once peers
+    /// commit an entry that this node cannot apply; until then, the node still serves reads.
+    fn stalled_disk_reason(&self) -> Option<String> {
+        let seconds = self.node.stalled_fsync_seconds()?;
+        self.readiness.not_ready_reason()?;
+        Some(format!(
+            "the disk of node {} has stalled: an fsync of the Raft log has been running for {seconds} s; check the disk",
+            self.node.id()
+        ))
     }
 
     /// Returns whether this node knows that it was removed from the cluster.

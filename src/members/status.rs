@@ -46,6 +46,12 @@ pub struct Status {
     /// Why it may not vote, for example during a refill; absent if it may vote, or could once promoted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cannot_vote: Option<String>,
+    /// Seconds for which an fsync of its Raft log has been running; absent below three.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stalled_fsync_seconds: Option<u64>,
+    /// The members that keep calling it, although it cannot connect to their peer addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blocked_peers: Vec<u64>,
     /// Index of the last log entry.
     pub last_log_index: Option<u64>,
     /// Index of the last entry known to be committed.

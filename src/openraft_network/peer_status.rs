@@ -13,11 +13,24 @@ use super::log_loss_detector::Followers;
 use super::transport::ANY_NODE;
 use crate::NodeId;
 
+/// How long a peer counts as blocked after the last evidence. Members call each other every five to seven seconds.
+const BLOCKED_TTL: Duration = Duration::from_secs(15);
+
+/// What is known of a peer since connections to it started to fail.
+#[derive(Debug, Default)]
+struct Outage {
+    /// Whether the peer has called this node since the last failure.
+    has_called: bool,
+    /// The last two failures that followed a call, the latest first. One is no evidence of a blocked port: the
+    /// attempt may have started before the peer did.
+    failed_after_call: [Option<Instant>; 2],
+}
+
 /// Tracks the peers that do not respond like healthy members.
 #[derive(Debug, Default)]
 pub struct PeerStatus {
     /// Peers that were unreachable at the last attempt.
-    down: Mutex<BTreeSet<NodeId>>,
+    down: Mutex<BTreeMap<NodeId, Outage>>,
     /// Peers that reported belonging to no cluster.
     uninitialized: Mutex<BTreeSet<NodeId>>,
     /// Notified when a peer reports that it is uninitialized.
@@ -108,19 +121,41 @@ impl PeerStatus {
         }
         let mut down = self.down.lock();
         match reachable {
-            Ok(()) if down.remove(&target) => {
+            Ok(()) if down.remove(&target).is_some() => {
                 tracing::info!(node = target, addr, "peer is reachable again");
             }
-            Err(reason) if down.insert(target) => {
-                tracing::warn!(node = target, addr, reason, "peer is unreachable");
+            Ok(()) => {}
+            Err(reason) => {
+                let outage = down.entry(target).or_insert_with(|| {
+                    tracing::warn!(node = target, addr, reason, "peer is unreachable");
+                    Outage::default()
+                });
+                if std::mem::take(&mut outage.has_called) {
+                    let [latest, _] = outage.failed_after_call;
+                    outage.failed_after_call = [Some(Instant::now()), latest];
+                }
             }
-            Ok(()) | Err(_) => {}
         }
+    }
+
+    /// Records that a request from `peer` has arrived.
+    pub fn record_call_from(&self, peer: NodeId) {
+        if let Some(outage) = self.down.lock().get_mut(&peer) {
+            outage.has_called = true;
+        }
+    }
+
+    /// Returns the peers that are running and call this node, but to which it cannot connect.
+    pub fn blocked(&self) -> Vec<NodeId> {
+        let is_blocked = |outage: &Outage| {
+            outage.failed_after_call.iter().all(|at| at.is_some_and(|at| at.elapsed() < BLOCKED_TTL))
+        };
+        self.down.lock().iter().filter(|(_, outage)| is_blocked(outage)).map(|(peer, _)| *peer).collect()
     }
 
     /// Returns the peers that were unreachable at the last attempt.
     pub fn unreachable(&self) -> Vec<NodeId> {
-        self.down.lock().iter().copied().collect()
+        self.down.lock().keys().copied().collect()
     }
 
     /// Stops tracking `peer`.
@@ -131,6 +166,29 @@ impl PeerStatus {
 
     /// Returns whether the peer was reachable at the last attempt.
     pub(super) fn is_reachable(&self, target: NodeId) -> bool {
-        !self.down.lock().contains(&target)
+        !self.down.lock().contains_key(&target)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_is_blocked_only_if_it_keeps_calling_while_connections_to_it_fail() {
+        let status = PeerStatus::default();
+        let fail = || status.record_reachable(2, "kv2:1", Err("connect timed out"));
+        // A restart: it is down, and calls while an earlier attempt is still waiting.
+        fail();
+        fail();
+        status.record_call_from(2);
+        fail();
+        fail();
+        assert_eq!((status.unreachable(), status.blocked()), (vec![2], vec![]));
+        status.record_call_from(2);
+        fail();
+        assert_eq!(status.blocked(), [2]);
+        status.record_reachable(2, "kv2:1", Ok(()));
+        assert_eq!((status.unreachable(), status.blocked()), (vec![], vec![]));
     }
 }

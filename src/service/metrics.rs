@@ -231,6 +231,11 @@ impl Service {
         out.counter("raft_log_appended_entries", "Entries appended to the Raft log", log.appended_entries);
         out.counter("raft_log_appended_bytes", "Bytes appended to the Raft log", log.appended_bytes);
         out.histogram("raft_log_fsync_duration_seconds", "Latency of fsynced Raft log writes", log.syncs);
+        out.gauge(
+            "raft_log_fsync_age_seconds",
+            "Whole seconds for which the current Raft log fsync has been running; 0 if there is none",
+            self.node.log.fsync_age().as_secs(),
+        );
         out.gauge("raft_log_cache_bytes", "Bytes of Raft log entries cached in memory", log.cache_bytes);
         let apply = self.node.store.counters();
         out.counter("applied_entries", "Log entries applied", get(&apply.entries));

@@ -103,6 +103,9 @@ impl Service {
             return self.json(&self.members.handle_handshake(parse(&handshake)?, rpc.knows_secret()).await?);
         }
         let sender = admit(inbound, &rpc)?;
+        if let Some(peer) = sender.node {
+            self.node.transport.peer_status().record_call_from(peer);
+        }
         // Any other content type is parsed as JSON, so that a plain `curl -d` works.
         let content_type = rpc.header("content-type").unwrap_or_default();
         let is_stream = [BINARY_STREAM, JSON_STREAM].contains(&content_type);

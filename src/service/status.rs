@@ -112,6 +112,8 @@ impl Service {
             ready: not_ready_reason.is_none(),
             not_ready_reason,
             cannot_vote: self.node.vote_blocker(),
+            stalled_fsync_seconds: self.node.stalled_fsync_seconds(),
+            blocked_peers: self.node.transport.peer_status().blocked(),
             last_log_index: metrics.last_log_index,
             committed_index: index(metrics.local_committed),
             applied_index: index(metrics.last_applied),

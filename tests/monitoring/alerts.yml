@@ -269,6 +269,26 @@ tests:
                 slow disks, a slow or lossy network, and overloaded machines.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumleaderchanges
 
+  - name: one fsync hangs and another is only slow
+    interval: 30s
+    input_series:
+      - series: 'kvorum_raft_log_fsync_age_seconds{job="kvorum", instance="n1"}'
+        values: '0 0 20 50 0'
+      - series: 'kvorum_raft_log_fsync_age_seconds{job="kvorum", instance="n2"}'
+        values: '0 2 4 0 0'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: KvorumDiskStalled
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kvorum, instance: n1 }
+            exp_annotations:
+              summary: The disk of node n1 of kvorum has stalled.
+              description: >-
+                An fsync of the Raft log has been running for 20s. The node acknowledges no writes until
+                it returns.
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskstalled
+      - { eval_time: 2m, alertname: KvorumDiskStalled }
+
   - name: disk, network and writes are slow
     interval: 30s
     input_series:

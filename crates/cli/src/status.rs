@@ -32,8 +32,9 @@ problem. The leader is marked with *. LAG is the number of log entries by which 
 trails the leader. Nodes at the same revision must have the same HASH, which is shown
 only to users who may read all keys. CERTIFICATE is the remaining validity of a node's
 certificate, if it has one. The exit code is 5 if no leader is confirmed, and 1 if an
-alarm is active, data is corrupt or a new cluster was forced from a member. Settings that
-differ between nodes and a stopped backup are reported, but do not change the exit code."
+alarm is active, data is corrupt, a disk has stalled, a running node's peer port is
+blocked, or a new cluster was forced from a member. Settings that differ between nodes and
+a stopped backup are reported, but do not change the exit code."
 );
 
 /// Nodes learn of a new leader at different times. Poll up to this many times for them to agree.
@@ -68,6 +69,10 @@ struct Node {
     not_ready_reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     cannot_vote: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stalled_fsync_seconds: Option<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    blocked_peers: Vec<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     cert_expires_in_days: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -108,6 +113,27 @@ impl Overview {
         let unreachable = voters().filter(|node| !node.reachable).count();
         let lacks_quorum = self.leader_id.is_some() && unreachable > 0 && 2 * unreachable >= voters().count();
         !lacks_quorum && !self.nodes.iter().any(|node| self.has_stale_leader(node))
+    }
+
+    /// Returns the nodes that `node` calls, but that cannot connect to it.
+    fn blocked_callers(&self, node: &Node) -> Vec<u64> {
+        let callers = self.nodes.iter().filter(|it| node.id.is_some_and(|id| it.blocked_peers.contains(&id)));
+        callers.filter_map(|it| it.id).collect()
+    }
+
+    /// Returns the error for a node that is running, but has a stalled disk or a blocked peer port.
+    fn gray_failure(&self) -> Option<Failure> {
+        self.nodes.iter().find_map(|node| {
+            let id = node.id?;
+            let (code, message) = if node.stalled_fsync_seconds.is_some() {
+                ("disk_stalled", format!("the disk of node {id} has stalled"))
+            } else if self.blocked_callers(node).is_empty() {
+                return None;
+            } else {
+                ("peer_port_blocked", format!("the peer port of node {id} is unreachable"))
+            };
+            Some(Failure::failed(code, message).hint("see \"Gray failures\" in docs/how-to/operations.md"))
+        })
     }
 
     /// Returns whether a reachable node has not learned of the leader.
@@ -194,7 +220,7 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
             let hint = "nodes repair themselves if they can; see \"Data corruption\" in docs/how-to/disaster-recovery.md";
             return Err(Failure::failed("storage_corrupt", "a node's data is corrupt").hint(hint));
         }
-        return Ok(());
+        return overview.gray_failure().map_or(Ok(()), Err);
     }
     let fresh = overview.nodes.iter().all(|node| !node.reachable || node.role == "uninitialized");
     Err(if fresh {
@@ -355,6 +381,8 @@ fn from_status(status: NodeStatus) -> Node {
         ready: status.ready,
         not_ready_reason: status.not_ready_reason,
         cannot_vote: status.cannot_vote,
+        stalled_fsync_seconds: status.stalled_fsync_seconds,
+        blocked_peers: status.blocked_peers,
         cert_expires_in_days: status.cert_expires_in_days,
         corruption: status.corruption,
         last_repair_ms: status.last_repair_ms,

@@ -82,6 +82,11 @@ pub struct NodeStatus {
     /// Why it may not vote, for example while it recovers lost data. Absent if it may vote, or could once
     /// promoted.
     pub cannot_vote: Option<String>,
+    /// Seconds for which an fsync of its Raft log has been running. Absent unless its disk has stalled.
+    pub stalled_fsync_seconds: Option<u64>,
+    /// The members that keep calling it, although it cannot connect to their peer addresses.
+    #[serde(default)]
+    pub blocked_peers: Vec<u64>,
     /// Index of its last log entry.
     pub last_log_index: Option<u64>,
     /// Index of the last entry that it knows to be committed.

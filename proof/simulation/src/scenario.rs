@@ -113,6 +113,12 @@ pub(crate) struct Observed {
     lost_leases: usize,
     /// Time until all had applied the leader's revision at the fault; absent if one never did.
     catch_up_ms: Option<u128>,
+    /// Why the node that led at the fault is not ready at the end; absent if it is.
+    former_leader_not_ready: Option<String>,
+    /// Number of nodes whose status reports a stalled disk at the end.
+    stalled_disks: usize,
+    /// Number of nodes whose status reports that the peer port of the former leader is blocked.
+    blocked_port_reports: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -343,6 +349,8 @@ impl Scenario {
         let is_failed_read = |(node, request): &&_| followers.contains(node) && *request == Request::Read;
         let latency =
             |kind| clients.latency(&followers, kind, begin + RECOVERY_TIME).map(|it| it.as_millis());
+        let statuses: Vec<_> =
+            cluster.all().into_iter().filter_map(|node| Some(cluster.service(node)?.1.status())).collect();
         Ok(Observed {
             idle_terms: fault_term - first_term,
             terms: term(cluster) - fault_term,
@@ -354,6 +362,9 @@ impl Scenario {
             failed_reads: clients.failures.borrow().iter().filter(is_failed_read).count(),
             lost_leases: leases.iter().filter(is_lost).count(),
             catch_up_ms: caught_up.map(|it| it.as_millis()),
+            stalled_disks: statuses.iter().filter(|it| it.stalled_fsync_seconds.is_some()).count(),
+            blocked_port_reports: statuses.iter().filter(|it| it.blocked_peers == [leader]).count(),
+            former_leader_not_ready: ready(cluster, leader).await.err().map(|error| error.to_string()),
         })
     }
 

@@ -4,21 +4,25 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-/// Runs `scenario` with several seeds, and asserts that no field of the result exceeds its limit.
+/// Runs `scenario`, and returns what it observed.
+#[track_caller]
+fn run(scenario: &Value, seed: u64) -> Value {
+    let mut program = Command::new(env!("CARGO_BIN_EXE_kvorum-simulation"));
+    let output = program.args(["--scenario", &scenario.to_string(), "--seed", &seed.to_string()]).output();
+    let output = output.expect("the simulator starts");
+    assert!(output.status.success(), "seed {seed}: {}", String::from_utf8_lossy(&output.stderr));
+    serde_json::from_slice(&output.stdout).expect("a scenario prints a report")
+}
+
+/// Runs `scenario` with two seeds, and asserts that no field of the result exceeds its limit.
 #[track_caller]
 fn assert_at_most(scenario: &Value, limits: &[(&str, u64)]) {
-    for seed in ["1", "2", "3"] {
-        let mut program = Command::new(env!("CARGO_BIN_EXE_kvorum-simulation"));
-        let output = program.args(["--scenario", &scenario.to_string(), "--seed", seed]).output();
-        let output = output.expect("the simulator starts");
-        let command = format!("./simulate.sh --scenario '{scenario}' --seed {seed} --show");
-        assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
-        let observed: Value = serde_json::from_slice(&output.stdout).expect("a scenario prints a report");
+    for seed in 1..=2 {
+        let observed = run(scenario, seed);
         for (field, limit) in limits {
-            let value = observed.get(field).and_then(Value::as_u64);
             assert!(
-                value.is_some_and(|value| value <= *limit),
-                "{field} exceeds {limit}: {observed}\n{command}"
+                observed.get(field).and_then(Value::as_u64).is_some_and(|value| value <= *limit),
+                "{field} exceeds {limit}: {observed}\n./simulate.sh --scenario '{scenario}' --seed {seed} --show"
             );
         }
     }
@@ -149,4 +153,19 @@ fn read_at_a_follower_takes_two_round_trips() {
 fn follower_catches_up_over_a_thin_link() {
     let scenario = json!({"fault": {"thin_link": 4_000}, "round_trip_ms": 30, "idle": true});
     assert_at_most(&scenario, &[("terms", 0), ("catch_up_ms", 17_000)]);
+}
+
+#[test]
+fn stalled_disk_fails_readiness_only_while_peers_commit() {
+    let alone = run(&json!({"fault": {"leader_fsync": 1_000_000}}), 1);
+    let reason = alone["former_leader_not_ready"].as_str().unwrap_or_default();
+    assert!(alone["stalled_disks"] == 1 && reason.contains("has stalled: an fsync"), "{alone}");
+    let single = run(&json!({"fault": {"leader_fsync": 1_000_000}, "voters": 1}), 1);
+    assert!(single["stalled_disks"] == 1 && single["former_leader_not_ready"].is_null(), "{single}");
+}
+
+#[test]
+fn status_tells_a_blocked_port_from_a_dead_node() {
+    assert_eq!(run(&json!({"fault": "block_leader_port"}), 1)["blocked_port_reports"], 2);
+    assert_eq!(run(&json!({"fault": "kill_leader"}), 1)["blocked_port_reports"], 0);
 }

@@ -3,7 +3,9 @@
 //! Each counter is exact, but they are read without a lock and so do not form a consistent snapshot.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::metrics::{Buckets, Counter, Histogram};
 
@@ -35,6 +37,8 @@ pub(in crate::store) struct Counters {
     syncs: Histogram,
     batch_counts: [Counter; BATCH_BOUNDS.len() + 1],
     cache_bytes: AtomicU64,
+    /// When the writer started the batch that it is writing, if any.
+    pub(super) sync_started: Mutex<Option<Instant>>,
 }
 
 impl Counters {

@@ -29,7 +29,7 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -218,6 +218,11 @@ impl RocksLogStore {
     /// Returns the first corruption error since the log was opened, if any.
     pub fn corruption(&self) -> Option<StorageError> {
         self.shared.corruption.first()
+    }
+
+    /// Returns for how long the current batch has been waiting for its write and fsync; zero if there is none.
+    pub fn fsync_age(&self) -> Duration {
+        self.shared.counters.sync_started.lock().map_or(Duration::ZERO, |started| started.elapsed())
     }
 
     /// Returns the store's metrics.

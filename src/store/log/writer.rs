@@ -282,6 +282,7 @@ impl<P: Probe> Writer<P> {
     }
 
     fn prepare(&self, requests: Vec<Request>) -> Prepared {
+        *self.shared.counters.sync_started.lock() = Some(Instant::now());
         let end = requests.last().map(|request| (request.seq, request.last));
         let committed = requests.last().and_then(|request| request.committed);
         let mut effects = BatchEffects::default();
@@ -300,6 +301,7 @@ impl<P: Probe> Writer<P> {
         let Prepared { batch, effects, end, filled } = prepared;
         let shared = Arc::clone(&self.shared);
         let result = filled.and_then(|()| shared.with_db(|db| self.commit(db, batch, &effects)));
+        *self.shared.counters.sync_started.lock() = None;
         self.complete(result, effects, end);
     }
 

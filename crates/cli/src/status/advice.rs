@@ -120,7 +120,26 @@ fn for_node(overview: &Overview, node: &Node, cluster: &str) -> Vec<Advice> {
     let mut report = |style, message: String, steps: &str| {
         found.push(Advice::new(style, format!("{subject} {message}"), steps));
     };
-    if let Some(error) = &node.error {
+    let blocked: Vec<_> = overview.blocked_callers(node).iter().map(u64::to_string).collect();
+    if let Some(seconds) = node.stalled_fsync_seconds {
+        let message = format!("has a stalled disk: an fsync has been running for {seconds} s");
+        report(
+            BAD,
+            message,
+            "dmesg; iostat -x 1   # on its machine; if the disk does not recover, replace the node",
+        );
+    } else if !blocked.is_empty() {
+        let nodes = if blocked.len() == 1 { "node" } else { "nodes" };
+        let cause = node.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+        let message = format!(
+            "is running, but its peer port is unreachable from {nodes} {}{cause}",
+            blocked.join(", ")
+        );
+        let steps = format!(
+            "nc -vz {host} {port}   # from there; check firewalls, and that this address is the node's"
+        );
+        report(BAD, message, &steps);
+    } else if let Some(error) = &node.error {
         // Without a leader no member can be replaced, and the quorum advice covers the rest.
         let steps = node.id.filter(|_| overview.leader_id.is_some()).map(|id| {
             let next = overview.nodes.iter().filter_map(|node| node.id).max().unwrap_or(id).saturating_add(1);

@@ -199,6 +199,35 @@ fn three(running: u64) -> Value {
     json!({ "leader_id": (running > 1).then_some(1), "members": [member(1), member(2), member(3)] })
 }
 
+#[tokio::test]
+async fn stalled_disk_is_named_and_fails() {
+    let mut body = three(3);
+    body["members"][2]["status"]["stalled_fsync_seconds"] = json!(12);
+    let (exit, captured) = run(reply(&body), Step::Close, &["status"]).await;
+    assert_eq!(exit, Exit::Failed);
+    let out = captured.out();
+    assert!(out.contains("node 3 at n3:7 has a stalled disk: an fsync has been running for 12 s"), "{out}");
+    assert!(captured.err().starts_with("error: the disk of node 3 has stalled\n"), "{}", captured.err());
+}
+
+#[tokio::test]
+async fn blocked_peer_port_is_named_and_fails() {
+    // The node that responds is either the blocked one, which reaches all others, or one of those.
+    for running in [3, 2] {
+        let mut body = three(running);
+        body["members"][0]["status"]["blocked_peers"] = json!([3]);
+        body["members"][1]["status"]["blocked_peers"] = json!([3]);
+        let (exit, captured) = run(reply(&body), Step::Close, &["status"]).await;
+        assert_eq!(exit, Exit::Failed);
+        let out = captured.out();
+        assert!(
+            out.contains("node 3 at n3:7 is running, but its peer port is unreachable from nodes 1, 2"),
+            "{out}"
+        );
+        assert!(!out.contains("systemctl start"), "{out}");
+    }
+}
+
 async fn rendered(members: &Value) -> String {
     run(reply(members), Step::Close, &["status"]).await.1.out().to_owned()
 }
