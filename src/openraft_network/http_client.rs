@@ -54,6 +54,7 @@ mod real {
     use tokio::net::TcpStream;
     use tokio::runtime::{self, Handle};
     use tokio::task::JoinSet;
+    use tokio::time::error::Elapsed;
     use tower_service::Service;
 
     use super::{PeerBody, Purpose, Request, Response, SendError};
@@ -150,13 +151,18 @@ mod real {
                 let connection_refused =
                     cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused);
                 let is_wrong_port = matches!(cause.downcast_ref(), Some(ConnectError::WrongPort(_)));
+                let reason = if cause.is::<Elapsed>() {
+                    format!("no connection within {CONNECT_TIMEOUT:?}")
+                } else {
+                    cause.to_string()
+                };
                 SendError {
                     not_delivered: error.is_connect(),
                     lacks_secret,
                     is_wrong_port,
                     connection_refused,
                     own_cert_expired: false,
-                    reason: cause.to_string(),
+                    reason,
                 }
             };
             let response = client.request(request).await.map_err(to_send_error)?;
