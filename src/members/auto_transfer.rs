@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::ServerState;
+use openraft::raft::VoteRequest;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -23,7 +24,7 @@ use super::quorum::Availability;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
 use crate::raft_types::is_quorum;
-use crate::{LogId, Membership, NodeId};
+use crate::{LogId, Membership, NodeId, Vote};
 
 /// Interval at which the leader checks itself.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
@@ -117,16 +118,39 @@ impl Members {
 
     /// Transfers leadership to the best of `voters`, and logs `reason`. Returns false if none can take over.
     async fn give_way(&self, voters: &Voters, reason: &str) -> bool {
-        let candidates = successors(self.consensus.raft_status().membership.membership(), voters);
+        let RaftStatus { vote, membership, .. } = self.consensus.raft_status();
+        let candidates = successors(membership.membership(), voters);
         let Ok(to) = self.successor_among(&candidates).await else { return false };
         tracing::warn!(to, reason, "transferring leadership away from this node");
         match self.transfer_local(Some(to)).await {
-            // A node with such a fault may never learn that the transfer has succeeded.
-            Ok(_) | Err(Error::StillRunning(_)) => true,
+            Ok(_) => true,
+            // A node with such a fault may never learn whether the transfer has succeeded.
+            Err(Error::StillRunning(_)) => {
+                self.step_down(vote, to);
+                true
+            }
             Err(error) => {
                 tracing::warn!(to, %error, "failed to transfer leadership; retrying");
                 false
             }
+        }
+    }
+
+    /// Ends the leadership of `vote` by voting for `successor`, as its vote request would have done.
+    ///
+    /// During a transfer, Openraft neither leads nor campaigns until it hears of a later term. If the successor
+    /// could not win without this node's vote, nobody would ever lead again. The vote is sent to no one, so it
+    /// counts towards no quorum.
+    fn step_down(&self, vote: Vote, successor: NodeId) {
+        let request = VoteRequest {
+            vote: Vote::new(vote.leader_id.term + 1, successor),
+            last_log_id: self.node.log.end(),
+            leadership_transfer: true,
+        };
+        if self.consensus.raft_status.borrow().vote == vote {
+            // This never completes on a hung disk.
+            let raft = self.node.raft.clone();
+            self.node.runtime.spawn(async move { drop(raft.vote(request).await) });
         }
     }
 }

@@ -66,6 +66,9 @@ pub struct HandshakeResponse {
     /// Whether it cannot vote because it may lack entries that it once acknowledged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cannot_vote: bool,
+    /// Whether its disk has stalled, so that it could not persist a vote.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disk_stalled: bool,
     /// The members to which its last attempt to connect failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<NodeId>,
@@ -149,6 +152,7 @@ impl Members {
             log_progress: self.log_progress(),
             cert_expires_in_seconds: self.cert_expires_in_seconds(),
             cannot_vote: cluster_state.is_none() || self.node.vote_guard.may_vote().is_err(),
+            disk_stalled: self.node.stalled_fsync_seconds().is_some(),
             unreachable: self.node.transport.peer_status().unreachable(),
             // With authentication enabled, unauthenticated callers must not learn member addresses.
             membership: cluster_state

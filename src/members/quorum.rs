@@ -22,7 +22,7 @@ pub(super) enum Availability {
     Votes(Box<HandshakeResponse>),
     /// The member may not vote until a leader has replicated the log to it.
     CannotVote,
-    /// The node does not respond as a member of this cluster.
+    /// The node does not respond as a member of this cluster, or its disk has stalled.
     Unreachable,
 }
 
@@ -75,6 +75,8 @@ impl Members {
         match response {
             Ok(it) if it.cannot_vote => Availability::CannotVote,
             Ok(it) if it.cluster_id != self.node.cluster_id() => Availability::Unreachable,
+            // Like a node that is down, it may be back soon.
+            Ok(it) if it.disk_stalled => Availability::Unreachable,
             // It has lost entries, and no heartbeat has revealed that yet.
             Ok(it) if it.log_progress.is_some_and(|progress| Some(progress.log_end) < matched) => {
                 Availability::CannotVote

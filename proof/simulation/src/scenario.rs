@@ -61,6 +61,8 @@ enum Fault {
     BlockLeaderPort,
     /// Likewise, and the followers cannot reach each other either.
     BlockLeaderPortAndSplitFollowers,
+    /// A follower's disk hangs, and five seconds later the leader's port is blocked.
+    HangFollowerThenBlockLeaderPort,
     /// A firewall drops the packets of all open connections.
     DropConnections,
     /// A follower misses [`BACKLOG_MEGABYTES`], and is then reconnected by a link of this many kbit/s.
@@ -99,6 +101,8 @@ pub(crate) struct Observed {
     terms: u64,
     /// The longest time without an acknowledged put at one node.
     write_gap_ms: u128,
+    /// Likewise, at the node that led.
+    former_leader_write_gap_ms: u128,
     /// The longest time without a successful linearizable read at one node.
     read_gap_ms: u128,
     /// The median latency of the puts that started after the [`RECOVERY_TIME`], at the slowest node.
@@ -342,6 +346,7 @@ impl Scenario {
             sleep(Duration::from_millis(100)).await;
         }
 
+        let former_leader_not_ready = ready(cluster, leader).await.err().map(|error| error.to_string());
         let is_lost = |(node, id): &&(NodeId, i64)| {
             followers.contains(node)
                 && cluster.core(*node).is_none_or(|it| it.store.leases().get(*id).is_none())
@@ -355,6 +360,7 @@ impl Scenario {
             idle_terms: fault_term - first_term,
             terms: term(cluster) - fault_term,
             write_gap_ms: clients.gap(&followers, Request::Put, begin).as_millis(),
+            former_leader_write_gap_ms: clients.gap(&[leader], Request::Put, begin).as_millis(),
             read_gap_ms: clients.gap(&followers, Request::Read, begin).as_millis(),
             put_ms: latency(Request::Put),
             read_ms: latency(Request::Read),
@@ -364,7 +370,7 @@ impl Scenario {
             catch_up_ms: caught_up.map(|it| it.as_millis()),
             stalled_disks: statuses.iter().filter(|it| it.stalled_fsync_seconds.is_some()).count(),
             blocked_port_reports: statuses.iter().filter(|it| it.blocked_peers == [leader]).count(),
-            former_leader_not_ready: ready(cluster, leader).await.err().map(|error| error.to_string()),
+            former_leader_not_ready,
         })
     }
 
@@ -423,7 +429,11 @@ impl Scenario {
             Fault::BlockLeaderPort => net::block_port(leader),
             Fault::BlockLeaderPortAndSplitFollowers => {
                 net::cut(&links(followers, followers));
-                sleep(RECOVERY_TIME * 3).await;
+                net::block_port(leader);
+            }
+            Fault::HangFollowerThenBlockLeaderPort => {
+                slow_disks(followers.get(..1).unwrap_or_default(), 1_000_000);
+                sleep(RECOVERY_TIME).await;
                 net::block_port(leader);
             }
             Fault::DropConnections => net::drop_connections(),

@@ -130,8 +130,16 @@ fn leader_that_nobody_can_call_transfers_leadership() {
 }
 
 #[test]
-fn leader_that_nobody_can_call_stays_if_no_other_node_could_lead() {
-    assert_at_most(&json!({"fault": "block_leader_port_and_split_followers"}), &[("terms", 0)]);
+fn leader_that_nobody_can_call_stays_if_the_others_need_a_hung_disk() {
+    let scenario = json!({"fault": "hang_follower_then_block_leader_port"});
+    assert_at_most(&scenario, &[("terms", 0), ("former_leader_write_gap_ms", 100)]);
+}
+
+/// The followers do not know yet that they cannot reach each other.
+#[test]
+fn leader_that_nobody_can_call_returns_if_its_successor_cannot_win() {
+    let scenario = json!({"fault": "block_leader_port_and_split_followers"});
+    assert_at_most(&scenario, &[("terms", 3), ("former_leader_write_gap_ms", 8_000)]);
 }
 
 #[test]
