@@ -29,8 +29,6 @@ use crate::{NodeId, Raft, TypeConfig};
 
 /// The key that the storage health check reads. It need not exist.
 const HEALTH_PROBE_KEY: &[u8] = b"health";
-/// Age of a running fsync from which the disk counts as stalled.
-const STALLED_FSYNC_AGE: Duration = Duration::from_secs(3);
 
 /// A node's network addresses.
 #[derive(Debug, Clone)]
@@ -178,7 +176,7 @@ impl NodeContext {
 
     /// Returns the age of the Raft log's running fsync in seconds, if the disk has stalled.
     pub(crate) fn stalled_fsync_seconds(&self) -> Option<u64> {
-        Some(self.log.fsync_age()).filter(|age| *age >= STALLED_FSYNC_AGE).map(|age| age.as_secs())
+        Some(self.log.fsync_age().as_secs()).filter(|_| self.log.is_stalled())
     }
 
     /// Returns the reason that this node may not vote, if any.

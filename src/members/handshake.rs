@@ -152,7 +152,7 @@ impl Members {
             log_progress: self.log_progress(),
             cert_expires_in_seconds: self.cert_expires_in_seconds(),
             cannot_vote: cluster_state.is_none() || self.node.vote_guard.may_vote().is_err(),
-            disk_stalled: self.node.stalled_fsync_seconds().is_some(),
+            disk_stalled: self.node.log.is_stalled(),
             unreachable: self.node.transport.peer_status().unreachable(),
             // With authentication enabled, unauthenticated callers must not learn member addresses.
             membership: cluster_state

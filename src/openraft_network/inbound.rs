@@ -36,6 +36,8 @@ use crate::{LogId, NodeId, Raft, TypeConfig, Vote};
 
 /// Number of responses that may be queued on one stream.
 const STREAM_WINDOW: usize = 64;
+/// How long a heartbeat waits for Raft before it is answered from what is on disk.
+const HEARTBEAT_WAIT: Duration = Duration::from_millis(20);
 
 /// Why a peer message was rejected. The message had no effect.
 #[derive(Debug, thiserror::Error)]
@@ -387,7 +389,32 @@ impl Inbound {
         self.check_initialized(sender)?;
         let request = AppendEntriesRequest::decode(encoding, body)?;
         self.admit_append(sender, &request)?;
-        Ok(self.inner.raft.append_entries(request).await.map_err(stopped)?.encode(encoding))
+        let (is_empty, vote, prev) = (request.entries.is_empty(), request.vote, request.prev_log_id);
+        let raft = self.inner.raft.clone();
+        let mut response = Box::pin(async move { raft.append_entries(request).await });
+        // Raft responds to a heartbeat only after all pending fsyncs. On slow disks the leader would lose its
+        // quorum meanwhile, reject writes and fall silent.
+        if is_empty {
+            match tokio::time::timeout(HEARTBEAT_WAIT, &mut response).await {
+                Ok(response) => return Ok(response.map_err(stopped)?.encode(encoding)),
+                Err(_) if self.is_durable(vote, prev) => {
+                    self.inner.runtime.spawn(response);
+                    return Ok(AppendEntriesResponse::<TypeConfig>::Success.encode(encoding));
+                }
+                Err(_) => {}
+            }
+        }
+        Ok(response.await.map_err(stopped)?.encode(encoding))
+    }
+
+    /// Returns whether this node has `vote` and the leader's entry `prev` on a disk that has not stalled.
+    fn is_durable(&self, vote: Vote, prev: Option<LogId>) -> bool {
+        let log = &self.inner.log;
+        let durable = *log.durable().borrow();
+        // A log that ends with an entry of this leader is a prefix of that leader's log.
+        let has_prev =
+            durable == prev || (durable >= prev && durable.is_some_and(|it| it.leader_id == vote.leader_id));
+        has_prev && log.vote() == Some(vote) && !log.is_stalled()
     }
 
     /// Handles an `/append` that only asks whether this node still follows the sender.

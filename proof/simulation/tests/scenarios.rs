@@ -177,3 +177,10 @@ fn status_tells_a_blocked_port_from_a_dead_node() {
     assert_eq!(run(&json!({"fault": "block_leader_port"}), 1)["blocked_port_reports"], 2);
     assert_eq!(run(&json!({"fault": "kill_leader"}), 1)["blocked_port_reports"], 0);
 }
+
+#[test]
+fn leader_keeps_its_quorum_when_all_disks_are_slow() {
+    for fsync_ms in [700, 2_000] {
+        assert_at_most(&json!({"fault": {"all_fsync": fsync_ms}}), &[("terms", 0), ("read_gap_ms", 200)]);
+    }
+}

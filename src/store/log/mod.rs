@@ -49,6 +49,9 @@ use crate::error::StorageError;
 /// is limited by [`LogOptions::queue_bytes`].
 const QUEUE_LENGTH: usize = 1024;
 
+/// Age of a running fsync from which the disk counts as stalled.
+const STALLED_FSYNC_AGE: Duration = Duration::from_secs(3);
+
 /// Bytes per permit of the queue's semaphore.
 const BYTES_PER_PERMIT: usize = 1024;
 
@@ -223,6 +226,11 @@ impl RocksLogStore {
     /// Returns for how long the current batch has been waiting for its write and fsync; zero if there is none.
     pub fn fsync_age(&self) -> Duration {
         self.shared.counters.sync_started.lock().map_or(Duration::ZERO, |started| started.elapsed())
+    }
+
+    /// Returns whether the current fsync has been running for so long that the disk counts as stalled.
+    pub fn is_stalled(&self) -> bool {
+        self.fsync_age() >= STALLED_FSYNC_AGE
     }
 
     /// Returns the store's metrics.
