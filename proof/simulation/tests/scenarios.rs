@@ -79,13 +79,14 @@ fn killed_leader_is_replaced_in_one_term_on_a_long_link() {
     assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", 10_000), ("lost_leases", 0)]);
 }
 
+/// Without an open connection between the followers, the election alone would take 450 ms longer.
 #[test]
 fn new_leader_bisects_a_long_log_on_one_connection() {
     for (entries, value_bytes) in [(3_000, 0), (500, 10_000)] {
         let scenario = json!({
             "fault": "kill_leader", "round_trip_ms": 150, "secret": true, "entries": entries, "value_bytes": value_bytes
         });
-        assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", 3_500)]);
+        assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", 2_700)]);
     }
 }
 
