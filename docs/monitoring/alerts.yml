@@ -183,9 +183,8 @@ groups:
         annotations:
           summary: The network between nodes of {{ $labels.job }} is slow.
           description: >-
-            The p99 heartbeat round-trip time from {{ $labels.instance }} to node {{ $labels.peer }} is
-            {{ $value | humanizeDuration }}. If the nodes are far apart by design, raise the heartbeat
-            interval, the election timeouts and this threshold.
+            The p99 round-trip time from {{ $labels.instance }} to node {{ $labels.peer }} is
+            {{ $value | humanizeDuration }}. If the nodes are far apart by design, raise this threshold.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslownetwork
 
       - alert: KvorumDiskNearlyFull

@@ -339,8 +339,8 @@ tests:
             exp_annotations:
               summary: The network between nodes of kvorum is slow.
               description: >-
-                The p99 heartbeat round-trip time from n1 to node 2 is 175ms. If the nodes are far apart
-                by design, raise the heartbeat interval, the election timeouts and this threshold.
+                The p99 round-trip time from n1 to node 2 is 175ms. If the nodes are far apart
+                by design, raise this threshold.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslownetwork
 
   - name: one disk is filling up and another is nearly full
