@@ -23,6 +23,7 @@ use super::handshake::HandshakeResponse;
 use super::quorum::Availability;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
+use crate::openraft_network::transport::ANY_NODE;
 use crate::raft_types::is_quorum;
 use crate::{LogId, Membership, NodeId, Vote};
 
@@ -126,7 +127,7 @@ impl Members {
             Ok(_) => true,
             // A node with such a fault may never learn whether the transfer has succeeded.
             Err(Error::StillRunning(_)) => {
-                self.step_down(vote, to);
+                self.step_down(vote);
                 true
             }
             Err(error) => {
@@ -136,14 +137,14 @@ impl Members {
         }
     }
 
-    /// Ends the leadership of `vote` by voting for `successor`, as its vote request would have done.
+    /// Ends the leadership of `vote` by moving to the next term.
     ///
     /// During a transfer, Openraft neither leads nor campaigns until it hears of a later term. If the successor
-    /// could not win without this node's vote, nobody would ever lead again. The vote is sent to no one, so it
-    /// counts towards no quorum.
-    fn step_down(&self, vote: Vote, successor: NodeId) {
+    /// could not win without this node's vote, nobody would ever lead again. The new vote is for no node and is
+    /// the lowest of its term, so it cannot depose the winner.
+    fn step_down(&self, vote: Vote) {
         let request = VoteRequest {
-            vote: Vote::new(vote.leader_id.term + 1, successor),
+            vote: Vote::new(vote.leader_id.term + 1, ANY_NODE),
             last_log_id: self.node.log.end(),
             leadership_transfer: true,
         };

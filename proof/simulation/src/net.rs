@@ -205,6 +205,7 @@ pub(crate) fn heal() {
     with_net(|net| {
         net.cut.clear();
         net.slow.clear();
+        net.blocked_ports.clear();
         net.resets_per_10k = 0;
         net.changes.send_modify(|changes| *changes += 1);
     });

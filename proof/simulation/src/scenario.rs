@@ -37,7 +37,7 @@ const LEASE_TTL: i64 = 10;
 /// Amount of data that a follower misses before [`Fault::ThinLink`].
 const BACKLOG_MEGABYTES: usize = 6;
 
-/// A fault that lasts until the scenario ends. Times are in milliseconds.
+/// A fault, which lasts until the scenario ends unless stated otherwise. Times are in milliseconds.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Fault {
@@ -59,7 +59,9 @@ enum Fault {
     LeaderFsyncStalls(u64),
     /// The leader can open connections, but accept none.
     BlockLeaderPort,
-    /// Likewise, and the followers cannot reach each other either.
+    /// Likewise, but only for ten seconds.
+    BlockLeaderPortBriefly,
+    /// The leader's port is blocked, and the followers cannot reach each other either.
     BlockLeaderPortAndSplitFollowers,
     /// A follower's disk hangs, and five seconds later the leader's port is blocked.
     HangFollowerThenBlockLeaderPort,
@@ -427,6 +429,13 @@ impl Scenario {
                 }
             })),
             Fault::BlockLeaderPort => net::block_port(leader),
+            Fault::BlockLeaderPortBriefly => {
+                net::block_port(leader);
+                spawn_local(async {
+                    sleep(RECOVERY_TIME * 2).await;
+                    net::heal();
+                });
+            }
             Fault::BlockLeaderPortAndSplitFollowers => {
                 net::cut(&links(followers, followers));
                 net::block_port(leader);

@@ -136,6 +136,12 @@ fn leader_that_nobody_can_call_stays_if_the_others_need_a_hung_disk() {
     assert_at_most(&scenario, &[("terms", 0), ("former_leader_write_gap_ms", 100)]);
 }
 
+#[test]
+fn former_leader_rejoins_without_an_election_once_its_port_is_open() {
+    let scenario = json!({"fault": "block_leader_port_briefly"});
+    assert_at_most(&scenario, &[("terms", 1), ("former_leader_write_gap_ms", 13_000)]);
+}
+
 /// The followers do not know yet that they cannot reach each other.
 #[test]
 fn leader_that_nobody_can_call_returns_if_its_successor_cannot_win() {
