@@ -310,6 +310,7 @@ impl NodeContext {
                 Error::DeletionTooLarge { max_keys, max_bytes }
             }
             Rejection::ScanTooLarge { max_keys, max_bytes } => Error::ScanTooLarge { max_keys, max_bytes },
+            Rejection::RewriteTooLarge { max_bytes } => Error::RewriteTooLarge { max_bytes },
             Rejection::Access(error) => Error::Access(error),
             Rejection::QuotaExceeded { prefix, limit, bytes } => {
                 Error::QuotaExceeded { prefix: String::from_utf8_lossy(&prefix).into_owned(), limit, bytes }

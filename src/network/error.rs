@@ -255,6 +255,7 @@ fn service_status(error: &Error) -> StatusCode {
         Error::TooLarge { .. }
         | Error::DeletionTooLarge { .. }
         | Error::ScanTooLarge { .. }
+        | Error::RewriteTooLarge { .. }
         | Error::ResponseTooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
         Error::NotFound(_) | Error::LeaseNotFound { .. } | Error::KeyNotFound => StatusCode::NOT_FOUND,
         Error::Unauthorized(_) => StatusCode::UNAUTHORIZED,
@@ -354,6 +355,7 @@ fn service_details(error: &Error) -> Value {
         Error::LeaseNotFound { id } | Error::LeaseExists { id } => json!({ "lease": id }),
         Error::LeaseTtlTooLarge { ttl, limit } => json!({ "ttl": ttl, "limit": limit }),
         Error::TooManyOperations { count, limit } => json!({ "count": count, "limit": limit }),
+        Error::RewriteTooLarge { max_bytes } => json!({ "max_bytes": max_bytes }),
         Error::DeletionTooLarge { max_keys, max_bytes } | Error::ScanTooLarge { max_keys, max_bytes } => {
             json!({ "max_keys": max_keys, "max_bytes": max_bytes })
         }
@@ -473,6 +475,7 @@ mod tests {
                 "scan_too_large",
                 json!({"max_keys": 1, "max_bytes": 2}),
             ),
+            (Error::RewriteTooLarge { max_bytes: 2 }, 413, "rewrite_too_large", json!({"max_bytes": 2})),
             (Error::ResponseTooLarge { limit: 1 }, 413, "response_too_large", json!({"limit": 1})),
             (
                 Error::ResponseUnavailable { revision: 5, reason: "x" },

@@ -389,6 +389,7 @@ impl ManageError {
             | Error::TooManyOperations { .. }
             | Error::DeletionTooLarge { .. }
             | Error::ScanTooLarge { .. }
+            | Error::RewriteTooLarge { .. }
             | Error::ResponseTooLarge { .. }
             | Error::ResponseUnavailable { .. }
             | Error::NoSpace { .. }

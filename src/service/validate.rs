@@ -10,9 +10,15 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::command::{MAX_TXN_DEPTH, Op, Txn};
-use crate::config::Limits;
+use crate::config::{KEY_BYTES_CEILING, Limits};
 use crate::error::Error;
 use crate::keyspace::{KeyRange, KeySet, RangeRequest};
+
+/// Maximum number of compares and operations at all depths of a transaction, unless `max_txn_ops` allows a
+/// flat one to have more. `max_txn_ops` limits each path through the nesting, and not their number.
+const MAX_TOTAL_OPS: usize = 32_768;
+/// Maximum length of the start or end of a range in a write.
+const MAX_BOUND_BYTES: usize = KEY_BYTES_CEILING + 1;
 
 /// Validates the key of a put or delete.
 pub(super) fn check_key(key: &[u8], limits: &Limits) -> Result<(), Error> {
@@ -50,9 +56,42 @@ pub(super) fn check_range(request: &RangeRequest) -> Result<(), Error> {
 /// [`Error::TooLarge`] for each key and value, and last [`Error::DuplicateKey`].
 pub(super) fn check_txn(txn: &Txn, limits: &Limits) -> Result<(), Error> {
     check_operations(txn, limits, 0, 1)?;
+    // A flat transaction has three lists.
+    let (count, limit) = (txn.total_ops(), MAX_TOTAL_OPS.max(3 * limits.max_txn_ops));
+    if count > limit {
+        return Err(Error::TooManyOperations { count, limit });
+    }
+    if !txn.is_read_only() {
+        check_bounds(txn)?;
+    }
     write_set(&txn.success)?;
     write_set(&txn.failure)?;
     Ok(())
+}
+
+/// Rejects a range bound that is longer than the successor of any key. Apply copies and compares the bounds
+/// of a range many times.
+fn check_bounds(txn: &Txn) -> Result<(), Error> {
+    let check = |keys: &KeyRange| {
+        let size = match keys {
+            KeyRange::One(_) => 0,
+            KeyRange::From(start) => start.len(),
+            KeyRange::Between { start, end } => start.len().max(end.len()),
+        };
+        if size <= MAX_BOUND_BYTES {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!(
+            "the start or end of a range has {size} bytes; a write allows {MAX_BOUND_BYTES}"
+        )))
+    };
+    txn.compares.iter().try_for_each(|compare| check(&compare.keys))?;
+    txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
+        Op::Put(_) => Ok(()),
+        Op::Delete(delete) => check(&delete.keys),
+        Op::Range(request) => check(&request.keys),
+        Op::Txn(nested) => check_bounds(nested),
+    })
 }
 
 /// Rejects an empty single key. A range may start at the empty key, which sorts before all keys.

@@ -236,7 +236,7 @@ pub enum Error {
     )]
     DuplicateKey,
     /// A transaction has more operations than allowed.
-    #[error("the transaction has {count} operations, and the limit is {limit} (max_txn_ops)")]
+    #[error("the transaction has {count} operations, and the limit is {limit}; split it, or see max_txn_ops")]
     TooManyOperations {
         /// The number of operations.
         count: usize,
@@ -261,6 +261,14 @@ pub enum Error {
         /// The maximum number of keys.
         max_keys: u64,
         /// The maximum bytes of keys and values.
+        max_bytes: u64,
+    },
+    /// The puts of a transaction would keep or overwrite too many bytes of values. Not executed.
+    #[error(
+        "the puts of the transaction would keep or overwrite more than {max_bytes} bytes of values; put fewer keys at a time"
+    )]
+    RewriteTooLarge {
+        /// The maximum bytes of values.
         max_bytes: u64,
     },
     /// The result of a read exceeds the response size limit.
@@ -461,6 +469,7 @@ impl Error {
             Self::TooManyOperations { .. } => "too_many_operations",
             Self::DeletionTooLarge { .. } => "deletion_too_large",
             Self::ScanTooLarge { .. } => "scan_too_large",
+            Self::RewriteTooLarge { .. } => "rewrite_too_large",
             Self::ResponseTooLarge { .. } => "response_too_large",
             Self::ResponseUnavailable { .. } => "response_unavailable",
             Self::NoSpace { .. } => "no_space",

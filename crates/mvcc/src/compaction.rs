@@ -237,7 +237,12 @@ impl Progress {
             // Include the compacted revision: the records that it replaced served only earlier reads. Its
             // changes stay, for watches that start there.
             let end = schema::change_key(compacted.saturating_add(1), 0);
-            let scan = Scan { start: Some(from.clone()), end: Some(end.to_vec()), bypass_cache: true };
+            let scan = Scan {
+                start: Some(from.clone()),
+                end: Some(end.to_vec()),
+                bypass_cache: true,
+                max_skipped: None,
+            };
             let mut cursor = db.cursor(changes, scan);
             cursor.first()?;
             while let Some((key, value)) = cursor.entry()

@@ -21,7 +21,7 @@ use crate::{Change, ChangeKind, KeyValue, Lease, ReadError, Record, ScanBudget, 
 /// same buffer.
 const CHANGE_BUFFER_LEN: usize = 1_000;
 /// Dumps bypass the block cache, because they read everything once.
-const ALL: Scan = Scan { start: None, end: None, bypass_cache: true };
+const ALL: Scan = Scan { start: None, end: None, bypass_cache: true, max_skipped: None };
 
 /// A change and its resulting record.
 #[derive(Debug, Clone, PartialEq, Eq)]

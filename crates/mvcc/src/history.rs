@@ -114,8 +114,19 @@ impl LaterChange {
         entries: &(impl Entries + ?Sized),
         key: &[u8],
     ) -> Result<Option<Vec<u8>>, StorageError> {
+        self.find_replaced(entries, key, &mut 0)
+    }
+
+    /// Like [`Self::replaced`], and adds the number of changes that it reads to `lookups`.
+    fn find_replaced(
+        self,
+        entries: &(impl Entries + ?Sized),
+        key: &[u8],
+        lookups: &mut u64,
+    ) -> Result<Option<Vec<u8>>, StorageError> {
         let mut sub = self.sub.unwrap_or(0);
         while let Some(stored) = entries.entry(CHANGES, &schema::change_key(self.revision, sub))? {
+            *lookups += 1;
             let change = StoredChange::decode(&stored).map_err(corrupt_change)?;
             if change.key == key {
                 return Ok(change.replaced.map(<[u8]>::to_vec));
@@ -129,22 +140,24 @@ impl LaterChange {
     }
 }
 
-/// Returns the encoded record of `key` at revision `at`, following the chain back from `later`.
+/// Returns the encoded record of `key` at revision `at`, following the chain back from `later`, and the
+/// number of changes that it read.
 pub(super) fn follow_chain(
     entries: &(impl Entries + ?Sized),
     key: &[u8],
     at: i64,
     mut later: Option<LaterChange>,
-) -> Result<Option<Vec<u8>>, StorageError> {
+) -> Result<(Option<Vec<u8>>, u64), StorageError> {
+    let mut lookups = 0;
     while let Some(change) = later {
-        let Some(stored) = change.replaced(entries, key)? else { break };
+        let Some(stored) = change.find_replaced(entries, key, &mut lookups)? else { break };
         let (record, _) = Record::decode(&stored).map_err(corrupt_record)?;
         if record.mod_revision <= at {
-            return Ok(Some(stored));
+            return Ok((Some(stored), lookups));
         }
         later = LaterChange::from_record(&record, at);
     }
-    Ok(None)
+    Ok((None, lookups))
 }
 
 /// Returns the encoded record of `key` at revision `at`.
@@ -164,7 +177,7 @@ pub(super) fn stored_at(
         later = LaterChange::from_record(&record, at);
     }
     let later = LaterChange::first_indexed(entries, key, at)?.or(later);
-    follow_chain(entries, key, at, later)
+    Ok(follow_chain(entries, key, at, later)?.0)
 }
 
 /// Returns the record of `key` at revision `at`.

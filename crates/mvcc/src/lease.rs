@@ -11,6 +11,7 @@ use kvorum_core::codec::DecodeError;
 use kvorum_core::error::StorageError;
 
 use crate::engine::{Batch, ColumnFamily, Scan};
+use crate::gaps::GapCursor;
 use crate::schema::{self, ATTACHMENT_PREFIX_BYTES, LEASE_CLOCK_KEY, LEASE_KEYS, LEASES, META};
 use crate::store::Shared;
 use crate::{Lease, LeaseChange, Store, WriteSession};
@@ -46,24 +47,17 @@ impl Store {
         after: Option<&[u8]>,
         limit: usize,
     ) -> Result<Vec<Bytes>, StorageError> {
-        let mut keys = Vec::new();
-        walk_attachments(&self.shared, id, from_after(after), |key| {
-            if keys.len() < limit {
-                keys.push(Bytes::copy_from_slice(key));
-            }
-            keys.len() < limit
-        })?;
-        Ok(keys)
+        self.lease_keys_from(id, after.map_or(Bound::Unbounded, Bound::Excluded), limit)
     }
 
     /// Returns the first key at or after `from` that is attached to the lease `id`.
     pub fn first_lease_key(&self, id: i64, from: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let mut first = None;
-        walk_attachments(&self.shared, id, Bound::Included(from), |key| {
-            first = Some(Bytes::copy_from_slice(key));
-            false
-        })?;
-        Ok(first)
+        Ok(self.lease_keys_from(id, Bound::Included(from), 1)?.pop())
+    }
+
+    fn lease_keys_from(&self, id: i64, from: Bound<&[u8]>, limit: usize) -> Result<Vec<Bytes>, StorageError> {
+        let cursor = GapCursor::open(&*self.shared, LEASE_KEYS, attachments(id, from), None, |_| false)?;
+        read_attachments(cursor, limit)
     }
 
     /// Returns the lease clock in milliseconds.
@@ -112,53 +106,29 @@ impl WriteSession<'_> {
 
     /// Returns up to `limit` keys attached to the lease `id` as of this session, in key order.
     pub fn lease_keys(&self, id: i64, limit: usize) -> Result<Vec<Bytes>, StorageError> {
-        let swept = self.swept(id);
-        let from = match &swept {
-            Some(key) => Bound::Excluded((id, key.clone())),
-            None => Bound::Included((id, Bytes::new())),
-        };
-        let changed: BTreeMap<&[u8], bool> = self
-            .attachments
-            .range((from, Bound::Unbounded))
-            .take_while(|((lease, _), _)| *lease == id)
-            .map(|((_, key), attached)| (key.as_ref(), *attached))
-            .collect();
-        let mut added = changed.iter().filter(|(_, attached)| **attached).map(|(key, _)| *key).peekable();
-        let mut keys: Vec<Bytes> = Vec::new();
-        walk_attachments(self.shared, id, from_after(swept.as_deref()), |stored| {
-            while keys.len() < limit
-                && let Some(key) = added.next_if(|key| *key < stored)
-            {
-                keys.push(Bytes::copy_from_slice(key));
-            }
-            // A key that this session changed is either in `added` or detached.
-            if keys.len() < limit && !changed.contains_key(stored) {
-                keys.push(Bytes::copy_from_slice(stored));
-            }
-            keys.len() < limit
-        })?;
-        while keys.len() < limit
-            && let Some(key) = added.next()
-        {
-            keys.push(Bytes::copy_from_slice(key));
-        }
-        Ok(keys)
+        self.lease_keys_from(id, &Bytes::new(), limit)
     }
 
     /// Returns the first key at or after `from` that is attached to the lease `id` as of this session.
     pub fn first_lease_key(&self, id: i64, from: &Bytes) -> Result<Option<Bytes>, StorageError> {
-        let changed = |key: &[u8]| self.attachments.get(&(id, Bytes::copy_from_slice(key)));
+        Ok(self.lease_keys_from(id, from, 1)?.pop())
+    }
+
+    fn lease_keys_from(&self, id: i64, from: &Bytes, limit: usize) -> Result<Vec<Bytes>, StorageError> {
         let swept = self.swept(id).filter(|swept| swept >= from);
         let start = swept.as_deref().map_or(Bound::Included(from.as_ref()), Bound::Excluded);
-        let mut first = None;
-        walk_attachments(self.shared, id, start, |key| {
-            let is_attached = changed(key).is_none_or(|attached| *attached);
-            first = is_attached.then(|| Bytes::copy_from_slice(key));
-            !is_attached
-        })?;
-        let added = self.attachments.range((id, from.clone())..).take_while(|((lease, _), _)| *lease == id);
-        let added = added.filter(|(_, attached)| **attached).map(|((_, key), _)| key).next();
-        Ok(first.into_iter().chain(added.cloned()).min())
+        let scan = attachments(id, start);
+        let added = self.attached.range(Bytes::from(scan.start.clone().unwrap_or_default())..);
+        let lease = schema::lease_key(id);
+        let added = added.map_while(|added| added.strip_prefix(&lease)).take(limit);
+        let mut keys: Vec<_> = added.map(Bytes::copy_from_slice).collect();
+        let is_detached = |stored: &[u8]| self.detached.contains(stored);
+        let stored =
+            GapCursor::open(self.shared, LEASE_KEYS, scan, Some(&self.gaps.lease_keys), is_detached)?;
+        keys.extend(read_attachments(stored, limit)?);
+        keys.sort();
+        keys.truncate(limit);
+        Ok(keys)
     }
 
     /// Returns the lease clock in milliseconds.
@@ -180,10 +150,12 @@ impl WriteSession<'_> {
         }
         store_attachment(&mut self.batch, self.families.lease_keys, key, from, to);
         if from != 0 {
-            self.attachments.insert((from, key.clone()), false);
+            let index_key = index_key(from, key);
+            self.attached.remove(index_key.as_slice());
+            self.detached.insert(index_key.into());
         }
         if to != 0 {
-            self.attachments.insert((to, key.clone()), true);
+            self.attached.insert(index_key(to, key).into());
         }
     }
 }
@@ -200,16 +172,19 @@ pub(super) fn store_attachment(
     if from == to {
         return;
     }
-    let mut stored = Vec::with_capacity(ATTACHMENT_PREFIX_BYTES + key.len());
     if from != 0 {
-        schema::attachment_key(&mut stored, from, key);
-        batch.delete(lease_keys, &stored);
+        batch.delete(lease_keys, &index_key(from, key));
     }
     if to != 0 {
-        stored.clear();
-        schema::attachment_key(&mut stored, to, key);
-        batch.put(lease_keys, &stored, &[]);
+        batch.put(lease_keys, &index_key(to, key), &[]);
     }
+}
+
+/// Returns the key of `key`'s attachment to the lease `id` in the index.
+fn index_key(id: i64, key: &[u8]) -> Vec<u8> {
+    let mut stored = Vec::with_capacity(ATTACHMENT_PREFIX_BYTES + key.len());
+    schema::attachment_key(&mut stored, id, key);
+    stored
 }
 
 impl Shared {
@@ -241,33 +216,25 @@ fn stored_clock(shared: &Shared) -> Result<u64, StorageError> {
         .map_err(|source| StorageError::Corrupt { what: "the lease clock", source })
 }
 
-/// Returns the lower bound for the keys after `after`, or for all keys.
-fn from_after(after: Option<&[u8]>) -> Bound<&[u8]> {
-    after.map_or(Bound::Unbounded, Bound::Excluded)
-}
-
-/// Visits a lease's stored keys in order until `visit` returns `false`.
-fn walk_attachments(
-    shared: &Shared,
-    id: i64,
-    from: Bound<&[u8]>,
-    mut visit: impl FnMut(&[u8]) -> bool,
-) -> Result<(), StorageError> {
-    let mut start = Vec::new();
-    match from {
-        Bound::Included(key) => schema::attachment_key(&mut start, id, key),
-        Bound::Excluded(key) => {
-            schema::attachment_key(&mut start, id, key);
-            start.push(0);
-        }
-        Bound::Unbounded => schema::attachment_key(&mut start, id, &[]),
-    }
+/// Returns the scan of a lease's attachments, starting at the key `from`.
+fn attachments(id: i64, from: Bound<&[u8]>) -> Scan {
+    let start = match from {
+        Bound::Included(key) => index_key(id, key),
+        Bound::Excluded(key) => index_key(id, &[key, &[0]].concat()),
+        Bound::Unbounded => index_key(id, &[]),
+    };
     // The largest id has no successor, so its keys run to the end of the column family.
     let end = id.checked_add(1).map(|next| schema::lease_key(next).to_vec());
-    let scan = Scan { start: Some(start), end, bypass_cache: false };
-    let mut cursor = shared.db.cursor(shared.family(LEASE_KEYS), scan);
-    cursor.first()?;
-    while let Some(stored) = cursor.key() {
+    Scan { start: Some(start), end, ..Scan::default() }
+}
+
+/// Returns the keys of the first `limit` attachments.
+fn read_attachments(
+    mut cursor: GapCursor<'_, impl Fn(&[u8]) -> bool>,
+    limit: usize,
+) -> Result<Vec<Bytes>, StorageError> {
+    let mut keys = Vec::new();
+    while let Some(stored) = cursor.key().filter(|_| keys.len() < limit) {
         let (_, key) = stored.split_at_checked(ATTACHMENT_PREFIX_BYTES).ok_or(StorageError::Corrupt {
             what: "a lease attachment",
             source: DecodeError::Truncated {
@@ -276,12 +243,12 @@ fn walk_attachments(
                 have: stored.len(),
             },
         })?;
-        if !visit(key) {
-            break;
+        keys.push(Bytes::copy_from_slice(key));
+        if keys.len() < limit {
+            cursor.step()?;
         }
-        cursor.step()?;
     }
-    Ok(())
+    Ok(keys)
 }
 
 fn corrupt_lease(source: DecodeError) -> StorageError {

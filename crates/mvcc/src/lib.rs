@@ -22,6 +22,7 @@ mod count_cache;
 mod dump;
 pub mod engine;
 mod feature_level;
+mod gaps;
 mod history;
 mod large_values;
 mod lease;

@@ -81,7 +81,7 @@ impl ChangesQuery {
             return Ok(page);
         }
         let [start, end] = [first, before].map(|main| Some(schema::change_key(main, 0).to_vec()));
-        let mut changes = view.cursor(CHANGES, Scan { start, end, bypass_cache: true });
+        let mut changes = view.cursor(CHANGES, Scan { start, end, bypass_cache: true, max_skipped: None });
         changes.last()?;
         let (mut at, mut seen, mut bytes) = (before, 0, 0);
         while let Some((position, stored)) = changes.entry() {

@@ -81,7 +81,7 @@ fn quota_key(prefix: &[u8]) -> Vec<u8> {
 /// Loads the quotas from `db`.
 pub(super) fn stored(db: &Db) -> Result<Quotas, StorageError> {
     let end = KeyRange::prefix(QUOTA_KEY_PREFIX).end().map(|end| end.to_vec());
-    let scan = Scan { start: Some(QUOTA_KEY_PREFIX.to_vec()), end, bypass_cache: false };
+    let scan = Scan { start: Some(QUOTA_KEY_PREFIX.to_vec()), end, bypass_cache: false, max_skipped: None };
     let mut cursor = db.cursor(db.family(META), scan);
     cursor.first()?;
     let mut quotas = Quotas::new();
@@ -118,13 +118,11 @@ pub(super) struct Growth {
     quotas: Arc<Quotas>,
     /// Bytes added and removed, by prefix.
     changes: BTreeMap<Bytes, (u64, u64)>,
-    /// Keys already counted as removed, because several deletions may cover one key.
-    removed_keys: BTreeSet<Bytes>,
 }
 
 impl Growth {
     fn new(quotas: Arc<Quotas>) -> Self {
-        Self { quotas, changes: BTreeMap::new(), removed_keys: BTreeSet::new() }
+        Self { quotas, changes: BTreeMap::new() }
     }
 
     /// Records that the command writes `key` with a value of length `value`.
@@ -136,11 +134,7 @@ impl Growth {
 
     /// Records that the command replaces or deletes `key`, whose value has length `value`.
     pub(super) fn remove(&mut self, key: &[u8], value: usize) {
-        let mut covering = covering(&self.quotas, key).peekable();
-        if covering.peek().is_none() || !self.removed_keys.insert(Bytes::copy_from_slice(key)) {
-            return;
-        }
-        for (prefix, _) in covering {
+        for (prefix, _) in covering(&self.quotas, key) {
             self.changes.entry(prefix.clone()).or_default().1 += (key.len() + value) as u64;
         }
     }

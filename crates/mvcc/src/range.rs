@@ -200,7 +200,9 @@ pub(super) fn read_range(
     }
     if let (KeyRange::One(key), None) = (&request.keys, request.at) {
         let wants_value = !request.count_only && !request.keys_only;
-        return Ok(read_one(source.point(key, wants_value)?, key, request, response_budget));
+        let record = source.point(key, wants_value)?;
+        scan_budget.count(key.len() + record.as_ref().map_or(0, |record| record.value.len()))?;
+        return Ok(read_one(record, key, request, response_budget));
     }
     let mut result = RangeResult::default();
     if request.count_only {
@@ -359,7 +361,11 @@ pub(super) fn eval_compare(
 ) -> Result<bool, ReadError> {
     if let KeyRange::One(key) = &compare.keys {
         let wants_value = matches!(compare.target, Target::Value(_));
-        return Ok(match source.point(key, wants_value)? {
+        let record = source.point(key, wants_value)?;
+        // A value that was not requested may be present or not, depending on the replica's caches.
+        let value = record.as_ref().filter(|_| wants_value).map_or(0, |record| record.value.len());
+        scan_budget.count(key.len() + value)?;
+        return Ok(match record {
             Some(record) => record_matches(compare, &record, &record.value),
             None => absent_key_matches(compare),
         });

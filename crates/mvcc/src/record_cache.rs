@@ -12,8 +12,6 @@
 //!
 //! By comparison, a RocksDB lookup traverses a skip list, with a cache miss at every step.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use twox_hash::XxHash3_64;
@@ -137,7 +135,7 @@ impl RecordCache {
     }
 
     /// Applies a batch's records. Call it before the batch becomes visible.
-    pub(super) fn update(&self, records: BTreeMap<Bytes, Option<LazyRecord>>) {
+    pub(super) fn update(&self, records: impl IntoIterator<Item = (Bytes, Option<LazyRecord>)>) {
         let mut eviction = self.eviction.lock();
         for (key, record) in records {
             let Some((set, tag)) = self.set(&key) else { return };
@@ -171,7 +169,7 @@ mod tests {
     }
 
     fn update(cache: &RecordCache, key: impl Into<Bytes>, record: Option<Record>) {
-        cache.update(BTreeMap::from([(key.into(), record.map(Into::into))]));
+        cache.update([(key.into(), record.map(Into::into))]);
     }
 
     #[test]
@@ -215,7 +213,7 @@ mod tests {
         record(Bytes::new(), 2).encode_to(LARGE_VALUE_BYTES, &mut stored);
         let unread = LazyRecord::decode(&stored).unwrap();
         let cache = RecordCache::new(1 << 20);
-        cache.update(BTreeMap::from([("k".into(), Some(unread))]));
+        cache.update([("k".into(), Some(unread))]);
         assert_eq!(cache.get(b"k"), None);
     }
 

@@ -110,7 +110,12 @@ impl Store {
 
 /// Returns a scan of the changes after `revision` that bypasses the block cache.
 fn after(revision: i64) -> Scan {
-    Scan { start: Some(schema::change_key(revision + 1, 0).to_vec()), end: None, bypass_cache: true }
+    Scan {
+        start: Some(schema::change_key(revision + 1, 0).to_vec()),
+        end: None,
+        bypass_cache: true,
+        max_skipped: None,
+    }
 }
 
 /// A batch of changes being undone, newest first.

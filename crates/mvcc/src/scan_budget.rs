@@ -70,7 +70,7 @@ impl<'a> ScanBudget<'a> {
         Ok(())
     }
 
-    /// Counts `keys` that were skipped without being read. The number must not exceed one polling interval.
+    /// Counts `keys` that were skipped, or old versions that were looked up. The number must not exceed one polling interval.
     ///
     /// # Errors
     /// As for [`Self::count`].
@@ -79,12 +79,6 @@ impl<'a> ScanBudget<'a> {
         let Some(keys) = remaining.keys.checked_sub(keys) else { return self.poll() };
         self.remaining.set(Extent { keys, ..remaining });
         Ok(())
-    }
-
-    /// Counts an entry that is only visited because it has not been reclaimed yet. Reclamation timing differs
-    /// between replicas, so this never counts against a fixed budget.
-    pub(super) fn count_obsolete(&self) -> Result<(), ReadError> {
-        if self.may_continue.is_some() { self.count(0) } else { Ok(()) }
     }
 
     fn poll(&self) -> Result<(), ReadError> {
@@ -103,11 +97,7 @@ mod tests {
     #[test]
     fn fixed_budget_stops_read_at_limit() {
         let scan_budget = ScanBudget::fixed(Extent { keys: 2, bytes: 100 });
-        assert!(
-            scan_budget.count(60).is_ok()
-                && scan_budget.count_obsolete().is_ok()
-                && scan_budget.count(40).is_ok()
-        );
+        assert!(scan_budget.count(60).is_ok() && scan_budget.count(40).is_ok());
         assert!(matches!(scan_budget.count(0), Err(ReadError::Stopped)));
         let scan_budget = ScanBudget::fixed(Extent { keys: 9, bytes: 100 });
         assert!(scan_budget.count(60).is_ok() && scan_budget.count(41).is_err());
@@ -126,6 +116,6 @@ mod tests {
         assert_eq!((polls.get(), visited as u64), (3, 3 * POLL_INTERVAL.keys + 2));
         let always = || true;
         let large = ScanBudget::polled(&always);
-        assert!(large.count(1 << 30).is_ok() && large.count_obsolete().is_ok());
+        assert!(large.count(1 << 30).is_ok());
     }
 }

@@ -22,6 +22,7 @@ mod revision_bump;
 mod rewind;
 mod throughput;
 mod txn;
+mod txn_cost;
 mod versions;
 
 use model::{Model, Op, Step, query, steps};

@@ -1,20 +1,22 @@
 //! Transactions: evaluate the compares, choose a branch, and execute it at one revision.
 //!
 //! All compares, including nested ones, are evaluated first. The chosen branches are then validated, and only
-//! then is anything changed. A transaction that would delete more than 100,000 keys or 64 MiB is rejected,
-//! because every replica holds those in memory. Compares and range reads block all other writes, so they have
-//! a fixed limit too. It is in keys and bytes, never time, because all replicas must reject the same
-//! transactions (I3). All parts of the response share one budget. A transaction that reads a historical
-//! revision is applied after the preceding batch has been written, because an uncommitted batch has no
-//! history.
+//! then is anything changed. A transaction blocks all other writes, and every replica holds its changes in
+//! memory, so [`TxnLimits`] bounds what it scans, deletes and rewrites. The limits are in keys and bytes, never
+//! time, because all replicas must reject the same transactions (I3). Tombstones cannot be counted, and are
+//! skipped once instead (`gaps.rs`).
+//!
+//! All parts of the response share one budget. A transaction that reads a historical revision is applied after
+//! the preceding batch has been written, because an uncommitted batch has no history.
 
-use std::ops::ControlFlow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, ControlFlow};
 
+use bytes::Bytes;
 use kvorum_core::command::{DeleteOp, Op, OpOutcome, PutOp, Rejection, Txn, TxnOutcome};
 use kvorum_core::error::StorageError;
-use kvorum_core::keyspace::{KeyRange, RangeRequest};
+use kvorum_core::keyspace::{KeyRange, KeySet, RangeRequest};
 
-use crate::quota::Growth;
 use crate::range::{ResponseBudget, Source, eval_compare, read_range};
 use crate::{Extent, KeyValue, OpCounts, ReadError, ScanBudget, WriteSession};
 
@@ -25,6 +27,23 @@ pub struct TxnLimits {
     pub removed: Extent,
     /// The total that its compares and range reads may scan.
     pub scanned: Extent,
+    /// The total bytes of the values that its puts keep, each of which is written again.
+    pub rewritten_bytes: u64,
+    /// The total bytes of the values that its puts overwrite, all of which are loaded for watchers.
+    pub overwritten_bytes: u64,
+}
+
+/// What the operations of a plan do, up to the one being validated.
+#[derive(Default)]
+struct Effects<'t> {
+    /// The keys that are put, with the lengths of their values.
+    puts: BTreeMap<&'t [u8], usize>,
+    /// Bytes of the values that are kept.
+    rewritten_bytes: u64,
+    /// Bytes of the values that are overwritten, including those.
+    overwritten_bytes: u64,
+    deleted_keys: BTreeSet<&'t Bytes>,
+    deleted_ranges: KeySet,
 }
 
 /// A transaction's steps after all compares are evaluated. Compares always see the state before the
@@ -61,15 +80,24 @@ impl WriteSession<'_> {
             Ok(plan) => plan,
             Err(error) => return rejection(error, limits.scanned).map(Err),
         };
-        if let Some(rejection) = self.validate(&plan, &scan_budget, limits)? {
+        let mut effects = Effects::default();
+        if let Some(rejection) = self.validate(&plan, &mut effects, &scan_budget, limits)? {
             return Ok(Err(rejection));
         }
+        for (bytes, max_bytes) in [
+            (effects.rewritten_bytes, limits.rewritten_bytes),
+            (effects.overwritten_bytes, limits.overwritten_bytes),
+        ] {
+            if bytes > max_bytes {
+                return Ok(Err(Rejection::RewriteTooLarge { max_bytes }));
+            }
+        }
         let mut remaining = limits.removed;
-        if !self.removes_within(&plan, &mut remaining)? {
+        if !self.all_deleted(&effects, |key, value| remaining.take(key.len() + value))? {
             let Extent { keys, bytes } = limits.removed;
             return Ok(Err(Rejection::DeletionTooLarge { max_keys: keys, max_bytes: bytes }));
         }
-        if let Some(rejection) = self.plan_quota_rejection(&plan)? {
+        if let Some(rejection) = self.txn_quota_rejection(&effects)? {
             return Ok(Err(rejection));
         }
         let operations = |counts: &OpCounts| counts.puts + counts.deletes + counts.ranges;
@@ -101,21 +129,30 @@ impl WriteSession<'_> {
     }
 
     /// Validates all operations before any is executed, and returns the first rejection in operation order.
-    fn validate(
+    fn validate<'t>(
         &mut self,
-        plan: &Plan<'_>,
+        plan: &Plan<'t>,
+        effects: &mut Effects<'t>,
         scan_budget: &ScanBudget<'_>,
         limits: TxnLimits,
     ) -> Result<Option<Rejection>, StorageError> {
         for step in &plan.steps {
             let rejection = match step {
-                Step::Nested(nested) => self.validate(nested, scan_budget, limits)?,
-                Step::Op(Op::Put(put)) => self.validate_put(put)?,
-                Step::Op(Op::Range(request)) => match self.charge_range(request, scan_budget) {
+                Step::Nested(nested) => self.validate(nested, effects, scan_budget, limits)?,
+                Step::Op(Op::Put(put)) => self.validate_put(put, effects)?,
+                Step::Op(Op::Range(request)) => match self.charge_range(request, effects, scan_budget) {
                     Ok(()) => None,
                     Err(error) => Some(rejection(error, limits.scanned)?),
                 },
-                Step::Op(Op::Delete(_) | Op::Txn(_)) => None,
+                Step::Op(Op::Delete(DeleteOp { keys: KeyRange::One(key), .. })) => {
+                    effects.deleted_keys.insert(key);
+                    None
+                }
+                Step::Op(Op::Delete(delete)) => {
+                    effects.deleted_ranges.add(&delete.keys);
+                    None
+                }
+                Step::Op(Op::Txn(_)) => None,
             };
             if rejection.is_some() {
                 return Ok(rejection);
@@ -126,20 +163,43 @@ impl WriteSession<'_> {
 
     /// Charges a range to the scan budget even if no response is wanted, because all replicas must reject the
     /// same transactions.
-    fn charge_range(&self, request: &RangeRequest, scan_budget: &ScanBudget<'_>) -> Result<(), ReadError> {
-        if let Some(at) = request.at {
-            self.check_readable(at)?;
-        }
-        if let KeyRange::One(_) = request.keys {
-            return Ok(());
+    fn charge_range(
+        &mut self,
+        request: &RangeRequest,
+        effects: &Effects<'_>,
+        scan_budget: &ScanBudget<'_>,
+    ) -> Result<(), ReadError> {
+        match (&request.keys, request.at) {
+            (KeyRange::One(key), None) => {
+                let record = self.get_lazy(key)?.filter(|_| !request.count_only && !request.keys_only);
+                return scan_budget.count(key.len() + record.map_or(0, |record| record.value().len()));
+            }
+            (_, Some(at)) => self.check_readable(at)?,
+            (keys, None) => {
+                // The read also visits what the transaction has put by then.
+                let puts =
+                    effects.puts.range::<[u8], _>((Bound::Included(&**keys.start()), Bound::Unbounded));
+                for (key, value) in puts.take_while(|(key, _)| keys.contains(key)) {
+                    scan_budget.count(key.len() + value)?;
+                }
+            }
         }
         self.walk(&request.keys, request.at, true, scan_budget, &mut |_| Ok(ControlFlow::Continue(())))
     }
 
-    fn validate_put(&mut self, put: &PutOp) -> Result<Option<Rejection>, StorageError> {
-        if (put.value.is_none() || put.lease.is_none()) && self.get_lazy(&put.key)?.is_none() {
+    fn validate_put<'t>(
+        &mut self,
+        put: &'t PutOp,
+        effects: &mut Effects<'t>,
+    ) -> Result<Option<Rejection>, StorageError> {
+        let before = self.value_len(&put.key)?;
+        if before.is_none() && (put.value.is_none() || put.lease.is_none()) {
             return Ok(Some(Rejection::KeyNotFound));
         }
+        let before = before.unwrap_or_default();
+        effects.overwritten_bytes += before as u64;
+        effects.rewritten_bytes += if put.value.is_none() { before as u64 } else { 0 };
+        effects.puts.insert(&put.key, put.value.as_ref().map_or(before, Bytes::len));
         self.attach_rejection(put.lease.unwrap_or_default())
     }
 
@@ -151,79 +211,51 @@ impl WriteSession<'_> {
         Ok(Some(Rejection::LeaseNotFound { id }))
     }
 
-    /// Deducts the plan's deletions from `remaining`, and returns whether they fit. A key covered by two
-    /// deletions counts twice. The scan stops at the limit.
-    fn removes_within(&mut self, plan: &Plan<'_>, remaining: &mut Extent) -> Result<bool, StorageError> {
-        for step in &plan.steps {
-            let fits = match step {
-                Step::Nested(nested) => self.removes_within(nested, remaining)?,
-                Step::Op(Op::Delete(delete)) => self.range_is_within(&delete.keys, remaining)?,
-                Step::Op(Op::Put(_) | Op::Range(_) | Op::Txn(_)) => true,
-            };
-            if !fits {
+    /// Returns whether `accept` holds for every key that the transaction deletes and the length of its value.
+    /// Each key is visited once, however many deletions cover it, and the scan stops at the first failure.
+    fn all_deleted(
+        &mut self,
+        effects: &Effects<'_>,
+        mut accept: impl FnMut(&[u8], usize) -> bool,
+    ) -> Result<bool, StorageError> {
+        for key in effects.deleted_keys.iter().filter(|key| !effects.deleted_ranges.contains(key)) {
+            if self.value_len(key)?.is_some_and(|value| !accept(key, value)) {
+                return Ok(false);
+            }
+        }
+        for keys in effects.deleted_ranges.ranges() {
+            let mut is_accepted = true;
+            let walked = self.walk(&keys, None, false, &ScanBudget::unlimited(), &mut |found| {
+                is_accepted = accept(found.key, found.value.len());
+                Ok(if is_accepted { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+            });
+            walked.map_err(ReadError::into_storage_error)?;
+            if !is_accepted {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    fn range_is_within(&mut self, keys: &KeyRange, remaining: &mut Extent) -> Result<bool, StorageError> {
-        if let KeyRange::One(key) = keys {
-            return Ok(self
-                .get_lazy(key)?
-                .is_none_or(|record| remaining.take(key.len() + record.value().len())));
-        }
-        let mut fits = true;
-        let walked = self.walk(keys, None, false, &ScanBudget::unlimited(), &mut |found| {
-            fits = remaining.take(found.key.len() + found.value.len());
-            Ok(if fits { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-        });
-        walked.map_err(ReadError::into_storage_error)?;
-        Ok(fits)
-    }
-
-    /// Returns the rejection if the plan's changes together would exceed a quota. Assumes that no key is
-    /// changed twice.
-    fn plan_quota_rejection(&mut self, plan: &Plan<'_>) -> Result<Option<Rejection>, StorageError> {
+    /// Returns the rejection if the changes together would exceed a quota. Assumes that no key is changed
+    /// twice.
+    fn txn_quota_rejection(&mut self, effects: &Effects<'_>) -> Result<Option<Rejection>, StorageError> {
         let Some(mut growth) = self.growth() else { return Ok(None) };
-        add_puts(plan, &mut growth);
+        effects.puts.iter().for_each(|(key, value)| growth.add(key, *value));
         // Read the replaced values only if the additions alone exceed a quota.
-        if growth.rejection().is_some() {
-            self.record_removals(plan, &mut growth)?;
+        if growth.rejection().is_none() {
+            return Ok(None);
         }
-        Ok(growth.rejection())
-    }
-
-    /// Records the keys that the plan deletes and the values that it overwrites.
-    fn record_removals(&mut self, plan: &Plan<'_>, growth: &mut Growth) -> Result<(), StorageError> {
-        for step in &plan.steps {
-            match step {
-                Step::Nested(nested) => self.record_removals(nested, growth)?,
-                Step::Op(Op::Put(PutOp { key, value: Some(_), .. })) => {
-                    if let Some(before) = self.value_len(key)? {
-                        growth.remove(key, before);
-                    }
-                }
-                Step::Op(Op::Delete(delete)) => self.record_range_removal(&delete.keys, growth)?,
-                // A put without a value keeps the existing one.
-                Step::Op(Op::Put(_) | Op::Range(_) | Op::Txn(_)) => {}
-            }
-        }
-        Ok(())
-    }
-
-    fn record_range_removal(&mut self, keys: &KeyRange, growth: &mut Growth) -> Result<(), StorageError> {
-        if let KeyRange::One(key) = keys {
+        for key in effects.puts.keys() {
             if let Some(before) = self.value_len(key)? {
                 growth.remove(key, before);
             }
-            return Ok(());
         }
-        let walked = self.walk(keys, None, false, &ScanBudget::unlimited(), &mut |found| {
-            growth.remove(found.key, found.value.len());
-            Ok(ControlFlow::Continue(()))
-        });
-        walked.map_err(ReadError::into_storage_error)
+        self.all_deleted(effects, |key, value| {
+            growth.remove(key, value);
+            true
+        })?;
+        Ok(growth.rejection())
     }
 
     fn execute(
@@ -307,17 +339,6 @@ impl WriteSession<'_> {
             self.remove(key)?;
         }
         Ok(OpOutcome::Deleted { revision: self.revision(), count, previous })
-    }
-}
-
-/// Records the keys that the plan puts, with their new values.
-fn add_puts(plan: &Plan<'_>, growth: &mut Growth) {
-    for step in &plan.steps {
-        match step {
-            Step::Nested(nested) => add_puts(nested, growth),
-            Step::Op(Op::Put(PutOp { key, value: Some(value), .. })) => growth.add(key, value.len()),
-            Step::Op(Op::Put(_) | Op::Delete(_) | Op::Range(_) | Op::Txn(_)) => {}
-        }
     }
 }
 

@@ -39,7 +39,7 @@ impl Store {
         let head = shared.head();
         let mut hash = self.hash_at(head.oldest())?;
         let start = Some(schema::change_key(head.oldest() + 1, 0).to_vec());
-        let later = Scan { start, end: None, bypass_cache: true };
+        let later = Scan { start, end: None, bypass_cache: true, max_skipped: None };
         let mut cursor = shared.db.cursor(shared.family(CHANGES), later);
         cursor.first()?;
         let (mut verified, mut reached, mut scratch) = (0, head.oldest(), Vec::new());

@@ -13,7 +13,8 @@ use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::KeyRange;
 
 use crate::count_cache::{CountGuard, SPAN_KEYS, Step};
-use crate::engine::{Cursor, DbView, Scan};
+use crate::engine::{DbView, Scan};
+use crate::gaps::{GapCursor, SessionGaps};
 use crate::history::{self, ChangeRecords, ChangeRun, LaterChange};
 use crate::large_values::{LazyRecord, read_record, read_value};
 use crate::schema::{
@@ -228,6 +229,8 @@ pub(super) struct View<'a> {
     pub(super) shared: &'a Shared,
     pub(super) db: DbView<'a>,
     pub(super) head: Head,
+    /// The gaps known to the write session that reads through this view, if any.
+    pub(super) gaps: Option<&'a SessionGaps>,
 }
 
 /// The key bounds of a scan.
@@ -261,6 +264,7 @@ impl Bounds {
             start: Some(self.start.to_vec()),
             end: self.end.as_ref().map(|end| end.to_vec()),
             bypass_cache: self.bypass_cache,
+            max_skipped: None,
         }
     }
 }
@@ -276,7 +280,7 @@ impl<'a> View<'a> {
         // The view may be ahead of the published head. Publish it, so that a client never learns a revision
         // that its next read rejects as a future one.
         shared.publish(head);
-        Ok(Self { shared, db, head })
+        Ok(Self { shared, db, head, gaps: None })
     }
 
     /// Returns the record of `key` in this view. The value may be omitted unless `wants_value` is set.
@@ -389,7 +393,8 @@ impl<'a> View<'a> {
         counting: &CountGuard<'_>,
         scan_budget: &ScanBudget<'_>,
     ) -> Result<u64, ReadError> {
-        let mut current = self.current(bounds)?;
+        let mut current = self.db.cursor(self.shared.family(CURRENT), bounds.scan());
+        current.first()?;
         let mut start = bounds.start.clone();
         let mut count = 0;
         loop {
@@ -460,16 +465,13 @@ impl<'a> View<'a> {
                 _ => {
                     let later =
                         later.or(record.as_ref().and_then(|record| LaterChange::from_record(record, at)));
-                    history::follow_chain(self, key, at, later)?.map(Cow::Owned)
+                    let (found, lookups) = history::follow_chain(self, key, at, later)?;
+                    scan_budget.count_keys(lookups)?;
+                    found.map(Cow::Owned)
                 }
             };
-            // History entries before `at` may or may not have been reclaimed, so they count only as obsolete.
-            let scanned_bytes =
-                found.as_deref().or(latest.map(|(_, stored)| stored)).map(schema::size_with_value);
-            match scanned_bytes.or(later.map(|_| 0)) {
-                Some(bytes) => scan_budget.count(key.len() + bytes)?,
-                None => scan_budget.count_obsolete()?,
-            }
+            let stored = found.as_deref().or(latest.map(|(_, stored)| stored));
+            scan_budget.count(key.len() + stored.map_or(0, schema::size_with_value))?;
             if let Some(stored) = found
                 && visit(key, &stored)?.is_break()
             {
@@ -484,26 +486,23 @@ impl<'a> View<'a> {
         }
     }
 
-    fn current(&self, bounds: &Bounds) -> Result<Cursor<'_>, StorageError> {
-        let mut cursor = self.db.cursor(self.shared.family(CURRENT), bounds.scan());
-        cursor.first()?;
-        Ok(cursor)
+    fn current(&self, bounds: &Bounds) -> Result<GapCursor<'_, impl Fn(&[u8]) -> bool>, StorageError> {
+        GapCursor::open(self, CURRENT, bounds.scan(), self.gaps.map(|gaps| &gaps.committed), |_| false)
     }
 
-    fn history(&self, bounds: &Bounds) -> Result<Cursor<'_>, StorageError> {
+    fn history(&self, bounds: &Bounds) -> Result<GapCursor<'_, impl Fn(&[u8]) -> bool>, StorageError> {
         let bound = |key: &Bytes| {
             let mut out = Vec::new();
             schema::escape_key(&mut out, key);
             out
         };
-        let scan = Scan {
-            start: Some(bound(&bounds.start)),
-            end: bounds.end.as_ref().map(bound),
-            bypass_cache: bounds.bypass_cache,
-        };
-        let mut cursor = self.db.cursor(self.shared.family(HISTORY), scan);
-        cursor.first()?;
-        Ok(cursor)
+        let scan =
+            Scan { start: Some(bound(&bounds.start)), end: bounds.end.as_ref().map(bound), ..bounds.scan() };
+        // Compacted entries are reclaimed at different times on each replica, so a write session must not
+        // count them (I3). The revision is the big-endian end of the key.
+        let oldest = self.head.oldest().to_be_bytes();
+        let is_compacted = move |key: &[u8]| key.last_chunk().is_some_and(|revision| *revision <= oldest);
+        GapCursor::open(self, HISTORY, scan, self.gaps.map(|gaps| &gaps.history), is_compacted)
     }
 }
 
@@ -526,7 +525,7 @@ fn entry_bytes((key, stored): Entry<'_>) -> usize {
 }
 
 /// Advances to the first entry at or after `key`.
-fn advance_to(cursor: &mut Cursor<'_>, key: &[u8]) -> Result<(), StorageError> {
+fn advance_to(cursor: &mut GapCursor<'_, impl Fn(&[u8]) -> bool>, key: &[u8]) -> Result<(), StorageError> {
     for _ in 0..STEPS_BEFORE_SEEK {
         if cursor.key().is_none_or(|here| here >= key) {
             return Ok(());

@@ -8,7 +8,7 @@
 //! fail clearly with `compacted`. The bump is recorded as a change of its own, which enters the state hash
 //! but produces no event.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::Ordering;
 
@@ -17,7 +17,8 @@ use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::KeyRange;
 
 use crate::alarm::Alarms;
-use crate::engine::{Batch, ColumnFamily, Cursor, Scan};
+use crate::engine::{Batch, ColumnFamily, Scan};
+use crate::gaps::{GapCursor, SessionGaps};
 use crate::large_values::LazyRecord;
 use crate::quota::QuotaDelta;
 use crate::range::{ScanItem, Source, Visitor};
@@ -94,8 +95,11 @@ pub struct WriteSession<'a> {
     written_bytes: usize,
     /// Bytes of replaced values kept for events.
     event_bytes: usize,
-    /// The keys read or written, with their current records.
-    records: BTreeMap<Bytes, Option<LazyRecord>>,
+    /// The existing keys that were read or written, with their current records.
+    records: BTreeMap<Bytes, LazyRecord>,
+    /// The keys that were deleted or found absent. They are kept apart so that scans do not step over them.
+    absent: BTreeSet<Bytes>,
+    pub(super) gaps: SessionGaps,
     /// Dedup entries that were set or removed. Each is added to the batch once, at commit.
     dedup: BTreeMap<Bytes, Option<Bytes>>,
     /// Size of `dedup` in bytes.
@@ -110,8 +114,10 @@ pub struct WriteSession<'a> {
     read_bytes: usize,
     /// The modified leases; `None` if removed.
     pub(super) leases: BTreeMap<i64, Option<Lease>>,
-    /// Lease attachments that were added (`true`) or removed (`false`).
-    pub(super) attachments: BTreeMap<(i64, Bytes), bool>,
+    /// The index keys of the lease attachments that were added.
+    pub(super) attached: BTreeSet<Bytes>,
+    /// The index keys of those that were removed, even if they were added again.
+    pub(super) detached: BTreeSet<Bytes>,
     /// For each lease, the key up to which none remain; `None` once the lease is removed.
     pub(super) swept: BTreeMap<i64, Option<Bytes>>,
     /// The new lease clock, if it was advanced.
@@ -175,6 +181,8 @@ impl<'a> WriteSession<'a> {
             written_bytes: 0,
             event_bytes: 0,
             records: BTreeMap::new(),
+            absent: BTreeSet::new(),
+            gaps: SessionGaps::default(),
             dedup: BTreeMap::new(),
             dedup_bytes: 0,
             dedup_prefetch: BTreeMap::new(),
@@ -182,7 +190,8 @@ impl<'a> WriteSession<'a> {
             created: Vec::new(),
             read_bytes: 0,
             leases: BTreeMap::new(),
-            attachments: BTreeMap::new(),
+            attached: BTreeSet::new(),
+            detached: BTreeSet::new(),
             swept: BTreeMap::new(),
             lease_clock: None,
             alarms: None,
@@ -209,15 +218,25 @@ impl<'a> WriteSession<'a> {
 
     /// Returns the current record of `key` without loading a large value.
     pub(super) fn get_lazy(&mut self, key: &[u8]) -> Result<Option<&LazyRecord>, StorageError> {
-        if !self.records.contains_key(key) {
+        if !self.records.contains_key(key) && !self.absent.contains(key) {
             let record = self.stored(key)?;
             if let Some(StoredValue::Inline(value)) = record.as_ref().map(LazyRecord::value) {
                 self.read_bytes += value.len();
             }
             // Cache the record, because a compare is usually followed by a write to the same key.
-            self.records.insert(Bytes::copy_from_slice(key), record);
+            self.set_record(Bytes::copy_from_slice(key), record);
         }
-        Ok(self.records.get(key).and_then(Option::as_ref))
+        Ok(self.records.get(key))
+    }
+
+    fn set_record(&mut self, key: Bytes, record: Option<LazyRecord>) {
+        if let Some(record) = record {
+            self.absent.remove(&key);
+            self.records.insert(key, record);
+        } else {
+            self.records.remove(&key);
+            self.absent.insert(key);
+        }
     }
 
     /// Returns the mod revision of `key`, or 0 if it is absent.
@@ -277,7 +296,7 @@ impl<'a> WriteSession<'a> {
         let created = previous.is_none();
         let record = Record { value, create_revision, mod_revision: revision, version, lease };
         self.change(ChangeKind::Put, &key, previous.as_ref(), Some(&record))?;
-        self.records.insert(key, Some(record.into()));
+        self.set_record(key, Some(record.into()));
         Ok(PutResult { revision, created, version })
     }
 
@@ -291,7 +310,7 @@ impl<'a> WriteSession<'a> {
     pub(super) fn remove(&mut self, key: Bytes) -> Result<Option<i64>, StorageError> {
         let Some(previous) = self.peek(&key)? else { return Ok(None) };
         self.change(ChangeKind::Delete, &key, Some(&previous), None)?;
-        self.records.insert(key, None);
+        self.set_record(key, None);
         Ok(Some(self.head.revision))
     }
 
@@ -435,7 +454,8 @@ impl<'a> WriteSession<'a> {
 
     fn peek(&self, key: &[u8]) -> Result<Option<LazyRecord>, StorageError> {
         match self.records.get(key) {
-            Some(record) => Ok(record.clone()),
+            Some(record) => Ok(Some(record.clone())),
+            None if self.absent.contains(key) => Ok(None),
             None => self.stored(key),
         }
     }
@@ -554,9 +574,7 @@ impl<'a> WriteSession<'a> {
         let scratch = &mut self.scratch;
         for (key, record) in &self.records {
             // Skip records that were only read.
-            if let Some(record) = record
-                && record.header().mod_revision > self.start_revision
-            {
+            if record.header().mod_revision > self.start_revision {
                 scratch.clear();
                 record.encode_to(scratch);
                 self.batch.put(self.families.current, key, scratch);
@@ -586,7 +604,8 @@ impl<'a> WriteSession<'a> {
         // Overestimate: unused capacity costs nothing, but a batch that outgrows its capacity is copied.
         let expected = (2 * self.batch.size_in_bytes()).min(MAX_PREALLOCATED_BYTES);
         self.shared.batch_capacity.store(expected, Ordering::Relaxed);
-        self.shared.record_cache.update(self.records);
+        let records = self.records.into_iter().map(|(key, record)| (key, Some(record)));
+        self.shared.record_cache.update(records.chain(self.absent.into_iter().map(|key| (key, None))));
         self.shared.counts.record_changes(self.head.revision, &self.created);
         self.shared.commit(self.batch, self.head, self.alarms, self.quotas.into_changed())?;
         if let Some(level) = self.feature_level {
@@ -617,7 +636,8 @@ impl Source for WriteSession<'_> {
         visit: Visitor<'_>,
     ) -> Result<(), ReadError> {
         if at.is_some() {
-            return Source::walk(&View::new(self.shared)?, keys, at, count_only, scan_budget, visit);
+            let view = View { gaps: Some(&self.gaps), ..View::new(self.shared)? };
+            return Source::walk(&view, keys, at, count_only, scan_budget, visit);
         }
         let bounds = Bounds::from_range(keys, count_only);
         if bounds.is_empty() { Ok(()) } else { self.walk_latest(&bounds, scan_budget, visit) }
@@ -641,8 +661,8 @@ impl WriteSession<'_> {
 
     /// Scans the stored records merged with the session's changes.
     ///
-    /// Only existing keys are charged to the budget. Which absent keys the session knows of depends on how
-    /// this replica batched the log (I3).
+    /// Only existing keys are charged to the budget. The number of tombstones, and of keys that the session
+    /// has deleted, differs between replicas (I3).
     fn walk_latest(
         &self,
         bounds: &Bounds,
@@ -651,8 +671,9 @@ impl WriteSession<'_> {
     ) -> Result<(), ReadError> {
         let upper = bounds.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let mut changed = self.records.range((Bound::Included(bounds.start.clone()), upper)).peekable();
-        let mut stored: Cursor<'_> = self.shared.db.cursor(self.families.current, bounds.scan());
-        stored.first()?;
+        // If a deleted key is put again, its stored record is still irrelevant, so the gap remains valid.
+        let (gaps, is_deleted) = (Some(&self.gaps.current), |key: &[u8]| self.absent.contains(key));
+        let mut stored = GapCursor::open(self.shared, schema::CURRENT, bounds.scan(), gaps, is_deleted)?;
         loop {
             // The session's record takes precedence over the stored one.
             let changed_first = match (changed.peek(), stored.key()) {
@@ -666,15 +687,10 @@ impl WriteSession<'_> {
                 if stored.key() == Some(key.as_ref()) {
                     stored.step()?;
                 }
-                match record {
-                    Some(record) => {
-                        let value = record.value();
-                        scan_budget.count(key.len() + value.len())?;
-                        let header = Record { value: Bytes::new(), ..*record.header() };
-                        visit(&ScanItem { key, header, value, entries: self.shared })?
-                    }
-                    None => ControlFlow::Continue(()),
-                }
+                let value = record.value();
+                scan_budget.count(key.len() + value.len())?;
+                let header = Record { value: Bytes::new(), ..*record.header() };
+                visit(&ScanItem { key, header, value, entries: self.shared })?
             } else {
                 let Some((key, bytes)) = stored.entry() else { return Ok(()) };
                 let (header, value) = Record::decode(bytes).map_err(corrupt_record)?;

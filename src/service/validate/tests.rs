@@ -205,6 +205,32 @@ fn op_count_sums_longest_list_per_level() {
 }
 
 #[test]
+fn nesting_does_not_multiply_total_op_count() {
+    let reads = |count| vec![range(one("k")); count];
+    // 32 * (1 + 31 * (1 + 32)) operations, of which no path has more than 128.
+    let full = vec![nested(vec![nested(reads(16), reads(16)); 31], vec![]); 32];
+    assert_eq!(code(&success(full.clone()), &Limits::default()), "ok");
+    let more = Txn { compares: vec![compare(one("k"))], ..success(full) };
+    let error = check_txn(&more, &Limits::default());
+    assert!(matches!(error, Err(Error::TooManyOperations { count: 32_769, limit: 32_768 })), "{error:?}");
+
+    let most = 65_536;
+    let flat = Txn { compares: vec![compare(one("k")); most], success: reads(most), failure: reads(most) };
+    assert_eq!(code(&flat, &Limits { max_txn_ops: most, ..Limits::default() }), "ok");
+}
+
+#[test]
+fn range_bounds_of_write_are_limited() {
+    let (longest, limits) = ("z".repeat(MAX_BOUND_BYTES), Limits::default());
+    let longer = format!("{longest}z");
+    assert_eq!(code(&success(vec![delete(between("a", &longest))]), &limits), "ok");
+    assert_eq!(code(&success(vec![range(between("a", &longer))]), &limits), "ok");
+    for op in [delete(between(&longer, "a")), nested(vec![], vec![range(between("a", &longer))])] {
+        assert_eq!(code(&success(vec![put("0"), op]), &limits), "invalid_request");
+    }
+}
+
+#[test]
 fn op_count_is_checked_before_duplicates() {
     let limits = Limits { max_txn_ops: 2, ..Limits::default() };
     assert_eq!(code(&success(vec![put("a"), put("a"), put("")]), &limits), "too_many_operations");

@@ -45,7 +45,18 @@ const MAX_REMOVAL: Extent = Extent { keys: 100_000, bytes: 64 << 20 };
 /// Maximum that the compares and range reads of one command may scan, because they block apply. It counts
 /// keys instead of time, since all replicas must reject the same commands.
 const MAX_SCAN: Extent = Extent { keys: 1_000_000, bytes: 1 << 30 };
-const TXN_LIMITS: TxnLimits = TxnLimits { removed: MAX_REMOVAL, scanned: MAX_SCAN };
+/// Maximum bytes of values that the puts of one command may keep. Each is read and written again, in one
+/// in-memory batch, although the command does not contain it.
+const MAX_REWRITTEN_BYTES: u64 = 64 << 20;
+/// Maximum bytes of values that the puts of one command may overwrite, because a node with watchers loads them
+/// all. A flat transaction within the default limits overwrites at most 192 MiB.
+const MAX_OVERWRITTEN_BYTES: u64 = 256 << 20;
+const TXN_LIMITS: TxnLimits = TxnLimits {
+    removed: MAX_REMOVAL,
+    scanned: MAX_SCAN,
+    rewritten_bytes: MAX_REWRITTEN_BYTES,
+    overwritten_bytes: MAX_OVERWRITTEN_BYTES,
+};
 
 /// A command's log entry metadata.
 #[derive(Debug, Clone, Copy)]

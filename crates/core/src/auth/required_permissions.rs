@@ -4,6 +4,8 @@
 //! its permissions are defined. Keys are given as the storage engine's own `KeyRange`, so authorization and
 //! execution cannot interpret a range differently.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use crate::command::{Command, Op, Subject, Txn, Write};
@@ -114,7 +116,7 @@ impl<'a> Request<'a> {
             Self::Write(command) => check_command(command, check),
             Self::ReadKey(key) => check(RequiredPermission::Read(KeyRange::One(Bytes::copy_from_slice(key)))),
             Self::Read(keys) => check(RequiredPermission::Read(keys.clone())),
-            Self::Txn(txn) => check_txn(txn, check),
+            Self::Txn(txn) => check_txn(txn, &mut BTreeSet::new(), check),
             Self::LeaseKeys(lease) => {
                 check(RequiredPermission::Authenticated)?;
                 check(RequiredPermission::ReadLeaseKeys(lease))
@@ -150,7 +152,7 @@ fn check_command<'a, E>(
             check(RequiredPermission::Write(key))?;
             check_lease(lease, check)
         }
-        Subject::Txn(txn) => check_txn(txn, check),
+        Subject::Txn(txn) => check_txn(txn, &mut BTreeSet::new(), check),
         Subject::NewLease => check(RequiredPermission::Authenticated),
         Subject::Lease(id) => {
             check(RequiredPermission::Authenticated)?;
@@ -180,8 +182,10 @@ fn check_lease<'a, E>(
 }
 
 /// Checks both branches, regardless of the compares: otherwise a denial would reveal which branch was taken.
+/// `leases` holds those that are already checked, because each check scans the lease's keys.
 fn check_txn<'a, E>(
     txn: &Txn,
+    leases: &mut BTreeSet<i64>,
     check: &mut dyn FnMut(RequiredPermission<'a>) -> Result<(), E>,
 ) -> Result<(), E> {
     if Mutant::UncheckedTxn.is_active() {
@@ -198,7 +202,9 @@ fn check_txn<'a, E>(
                     check(RequiredPermission::Read(key.clone()))?;
                 }
                 check(RequiredPermission::Write(key))?;
-                check_lease(put.lease.unwrap_or_default(), check)?;
+                if let Some(lease) = put.lease.filter(|lease| *lease != 0 && leases.insert(*lease)) {
+                    check(RequiredPermission::WriteLeaseKeys(lease))?;
+                }
             }
             Op::Delete(delete) => {
                 if delete.want_previous {
@@ -207,7 +213,7 @@ fn check_txn<'a, E>(
                 check(RequiredPermission::Write(delete.keys.clone()))?;
             }
             Op::Range(request) => check(RequiredPermission::Read(request.keys.clone()))?,
-            Op::Txn(nested) => check_txn(nested, check)?,
+            Op::Txn(nested) => check_txn(nested, leases, check)?,
         }
     }
     Ok(())

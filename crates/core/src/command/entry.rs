@@ -11,8 +11,9 @@ use crate::codec::{DecodeError, Reader, Writer as _};
 
 /// First byte of a batch entry; no feature level is this high.
 const BATCH_MARKER: u8 = 0xff;
-/// Maximum number of commands in an entry.
-const MAX_COMMANDS: usize = 1_024;
+/// Maximum number of operations in a batch entry, counting each compare and operation of a transaction. The
+/// limits of apply are per command, so this is what bounds the work of the entry.
+const MAX_OPS: usize = 1_024;
 /// Maximum bytes of commands in an entry, not counting the last one.
 const MAX_BYTES: usize = 1 << 20;
 
@@ -21,14 +22,15 @@ impl Proposal {
     /// commands.
     pub fn batch_entries(commands: Vec<Self>) -> Vec<(Self, usize)> {
         let mut entries = Vec::new();
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let (mut batch, mut bytes, mut total_ops) = (Vec::new(), 0, 0);
         for command in commands {
-            let is_small = command.is_small_write();
-            if !is_small || batch.len() >= MAX_COMMANDS || bytes >= MAX_BYTES {
+            let ops = command.small_write_ops();
+            if ops.is_none_or(|ops| total_ops + ops > MAX_OPS) || bytes >= MAX_BYTES {
                 entries.extend(Self::from_commands(std::mem::take(&mut batch)));
-                bytes = 0;
+                (bytes, total_ops) = (0, 0);
             }
-            if is_small {
+            if let Some(ops) = ops {
+                total_ops += ops;
                 bytes += command.as_bytes().len();
                 batch.push(command);
             } else {
@@ -70,27 +72,30 @@ impl Proposal {
         Ok(commands)
     }
 
-    /// Returns the number of small writes in the entry; `None` for any other command.
+    /// Returns the number of commands in a batch, or of operations in a small write; `None` for any other
+    /// command.
     pub fn small_writes(&self) -> Option<usize> {
         if self.is_batch() {
             let mut r = Reader::new(self.as_bytes().clone());
             return r.u8("mark").and_then(|_| r.u32("commands")).ok().map(|count| count as usize);
         }
-        self.is_small_write().then_some(1)
+        self.small_write_ops()
     }
 
-    /// Returns whether the command grants a lease or touches only single keys at the current revision. Such a
-    /// command applies quickly, and cannot read a revision created within the same entry.
-    fn is_small_write(&self) -> bool {
+    /// Returns the number of operations, if the command grants a lease or touches only single keys at the
+    /// current revision, and contains every value that it writes. Such a command applies quickly, and cannot
+    /// read a revision created within the same entry.
+    fn small_write_ops(&self) -> Option<usize> {
         let mut r = Reader::new(self.as_bytes().clone());
-        if read_header(&mut r).is_err() {
-            return false;
-        }
+        read_header(&mut r).ok()?;
         // The tags match those in `decode`.
-        match r.u8("write") {
-            Ok(1 | 2 | 5) => true,
-            Ok(3) => Txn::decode_from(&mut r).is_ok_and(|txn| txn.has_only_point_ops()),
-            Ok(_) | Err(_) => false,
+        match r.u8("write").ok()? {
+            1 | 2 | 5 => Some(1),
+            3 => {
+                let txn = Txn::decode_from(&mut r).ok()?;
+                (txn.has_only_point_ops() && !txn.may_keep_value()).then(|| txn.total_ops().max(1))
+            }
+            _ => None,
         }
     }
 }
@@ -133,7 +138,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::command::{DeleteOp, Op, Write};
+    use crate::command::{DeleteOp, Op, PutOp, Write};
     use crate::keyspace::{KeyRange, RangeRequest};
 
     fn put(key: &str) -> Proposal {
@@ -175,10 +180,25 @@ mod tests {
     }
 
     #[test]
+    fn batch_does_not_multiply_work_of_txns() {
+        let counts = |command: Proposal| {
+            Proposal::batch_entries(vec![command; 5]).into_iter().map(|(_, count)| count).collect::<Vec<_>>()
+        };
+        let reads = |count| {
+            let success = vec![Op::Range(RangeRequest::new(KeyRange::One("k".into()))); count];
+            Command::new(Write::Txn(Txn { success, ..Txn::default() })).encode()
+        };
+        assert_eq!(counts(reads(MAX_OPS / 2)), [2, 2, 1]);
+        assert_eq!(counts(reads(MAX_OPS + 1)), [1; 5]);
+        let keep = PutOp { key: "k".into(), value: None, lease: Some(0), want_previous: false };
+        assert_eq!(counts(txn(Op::Put(keep))), [1; 5]);
+    }
+
+    #[test]
     fn batch_respects_count_and_size_limits() {
-        let many = vec![put("k"); 2 * MAX_COMMANDS + 1];
+        let many = vec![put("k"); 2 * MAX_OPS + 1];
         let counts = |commands| Proposal::batch_entries(commands).into_iter().map(|(_, count)| count);
-        assert_eq!(counts(many).collect::<Vec<_>>(), [MAX_COMMANDS, MAX_COMMANDS, 1]);
+        assert_eq!(counts(many).collect::<Vec<_>>(), [MAX_OPS, MAX_OPS, 1]);
         let large = Command::put("k", vec![0; MAX_BYTES / 2]).encode();
         assert_eq!(counts(vec![large; 5]).collect::<Vec<_>>(), [2, 2, 1]);
         assert_eq!(counts(Vec::new()).count(), 0);

@@ -104,6 +104,12 @@ pub enum Rejection {
         /// Maximum bytes of keys and values.
         max_bytes: u64,
     },
+    /// The values that the command's puts keep or overwrite would exceed their limit.
+    #[error("it would keep or overwrite more than {max_bytes} bytes of values")]
+    RewriteTooLarge {
+        /// Maximum bytes of values.
+        max_bytes: u64,
+    },
     /// Authorization failed, or the auth change is invalid.
     #[error(transparent)]
     Access(AuthError),
@@ -332,6 +338,7 @@ impl Encode for Rejection {
                 out.tag(23).field(prefix).field(limit).field(bytes)
             }
             Self::StaleStamp => out.tag(24),
+            Self::RewriteTooLarge { max_bytes } => out.tag(25).field(max_bytes),
         };
     }
 }
@@ -362,6 +369,7 @@ fn read_rejection(r: &mut Reader, tag: u8) -> Result<Rejection, DecodeError> {
             bytes: r.u64("bytes")?,
         },
         24 => Rejection::StaleStamp,
+        25 => Rejection::RewriteTooLarge { max_bytes: r.u64("max bytes")? },
         tag => return Err(DecodeError::UnknownTag { field: "outcome", tag }),
     })
 }

@@ -232,6 +232,7 @@ fn outcomes() -> impl Strategy<Value = Outcome> {
         any::<(u64, u64)>()
             .prop_map(|(max_keys, max_bytes)| Rejection::DeletionTooLarge { max_keys, max_bytes }),
         any::<(u64, u64)>().prop_map(|(max_keys, max_bytes)| Rejection::ScanTooLarge { max_keys, max_bytes }),
+        any::<u64>().prop_map(|max_bytes| Rejection::RewriteTooLarge { max_bytes }),
         proptest::sample::select(AuthError::all().collect::<Vec<_>>()).prop_map(Rejection::Access),
         (bytes(), any::<(u64, u64)>()).prop_map(|(prefix, (limit, bytes))| Rejection::QuotaExceeded {
             prefix,

@@ -126,6 +126,24 @@ impl Txn {
         })
     }
 
+    /// Returns the number of compares and operations in both branches, including nested ones.
+    pub fn total_ops(&self) -> usize {
+        let ops = self.success.iter().chain(&self.failure).map(|op| match op {
+            Op::Put(_) | Op::Delete(_) | Op::Range(_) => 1,
+            Op::Txn(txn) => 1 + txn.total_ops(),
+        });
+        self.compares.len() + ops.sum::<usize>()
+    }
+
+    /// Returns whether either branch has a put that keeps the key's value.
+    pub fn may_keep_value(&self) -> bool {
+        self.success.iter().chain(&self.failure).any(|op| match op {
+            Op::Put(put) => put.value.is_none(),
+            Op::Delete(_) | Op::Range(_) => false,
+            Op::Txn(txn) => txn.may_keep_value(),
+        })
+    }
+
     /// Returns whether it touches only single keys at the current revision.
     pub fn has_only_point_ops(&self) -> bool {
         let is_one = |keys: &KeyRange| matches!(keys, KeyRange::One(_));

@@ -43,7 +43,10 @@ pub fn from_error(error: &Error) -> Status {
             let message = "etcdserver: too much to delete at once; delete smaller ranges";
             return with_error_code(Status::resource_exhausted(message), error);
         }
-        Error::ScanTooLarge { .. } | Error::ResponseTooLarge { .. } | Error::QuotaExceeded { .. } => {
+        Error::ScanTooLarge { .. }
+        | Error::RewriteTooLarge { .. }
+        | Error::ResponseTooLarge { .. }
+        | Error::QuotaExceeded { .. } => {
             return kvorum_status(Code::ResourceExhausted, error);
         }
         Error::NoSpace { .. } => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),

@@ -105,6 +105,14 @@ impl KeyRange {
         }
     }
 
+    /// Returns the range from `start` to the exclusive `end`, which is `None` if it is unbounded.
+    pub fn from_bounds(start: Bytes, end: Option<Bytes>) -> Self {
+        match end {
+            Some(end) => Self::Between { start, end },
+            None => Self::From(start),
+        }
+    }
+
     /// Returns the range of keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start = prefix.into();

@@ -1,6 +1,7 @@
 //! A set of keys, stored as disjoint ranges.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use bytes::Bytes;
 
@@ -58,9 +59,19 @@ impl KeySet {
     }
 
     /// Returns whether the set contains `key`.
-    pub fn contains(&self, key: &Bytes) -> bool {
-        let before = self.0.range::<Bytes, _>(..=key).next_back();
-        before.is_some_and(|(_, end)| end.as_ref().is_none_or(|end| key < end))
+    pub fn contains(&self, key: &[u8]) -> bool {
+        let before = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
+        before.is_some_and(|(_, end)| end.as_ref().is_none_or(|end| key < end.as_ref()))
+    }
+
+    /// Returns the disjoint ranges in key order.
+    pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
+        self.0.iter().map(|(start, end)| KeyRange::from_bounds(start.clone(), end.clone()))
+    }
+
+    /// Returns the start of the first range that starts at or after `from`, if any.
+    pub fn next_start(&self, from: &Bytes) -> Option<Bytes> {
+        self.0.range::<Bytes, _>(from..).next().map(|(start, _)| start.clone())
     }
 
     /// Returns whether the set contains any of `keys`.

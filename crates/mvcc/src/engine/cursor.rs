@@ -1,7 +1,7 @@
 //! Iteration over a column family in key order.
 
 use kvorum_core::error::StorageError;
-use rocksdb::{DBRawIterator, ReadOptions};
+use rocksdb::{DBRawIterator, ErrorKind, ReadOptions};
 
 use super::database_error;
 
@@ -14,16 +14,22 @@ pub struct Scan {
     pub end: Option<Vec<u8>>,
     /// Keeps blocks out of the block cache, for long scans that would evict what point reads need.
     pub bypass_cache: bool,
+    /// Maximum number of tombstones and old versions that one move skips before it is
+    /// [interrupted](Cursor::is_interrupted), or `None` for no limit.
+    pub max_skipped: Option<u64>,
 }
 
 impl Scan {
-    pub(super) fn read_options(self) -> ReadOptions {
+    fn read_options(self) -> ReadOptions {
         let mut options = ReadOptions::default();
         if let Some(start) = self.start {
             options.set_iterate_lower_bound(start);
         }
         if let Some(end) = self.end {
             options.set_iterate_upper_bound(end);
+        }
+        if let Some(max) = self.max_skipped {
+            options.set_max_skippable_internal_keys(max);
         }
         options.fill_cache(!self.bypass_cache);
         options
@@ -36,11 +42,12 @@ impl Scan {
 /// mistaken for the end of the data.
 pub struct Cursor<'a> {
     inner: DBRawIterator<'a>,
+    is_interruptible: bool,
 }
 
 impl<'a> Cursor<'a> {
-    pub(super) fn new(inner: DBRawIterator<'a>) -> Self {
-        Self { inner }
+    pub(super) fn new(scan: Scan, open: impl FnOnce(ReadOptions) -> DBRawIterator<'a>) -> Self {
+        Self { is_interruptible: scan.max_skipped.is_some(), inner: open(scan.read_options()) }
     }
 
     /// Seeks to the first entry.
@@ -113,10 +120,19 @@ impl<'a> Cursor<'a> {
         self.inner.item()
     }
 
+    /// Returns whether the last move stopped at [`Scan::max_skipped`]. The cursor is then unpositioned.
+    #[inline]
+    pub fn is_interrupted(&self) -> bool {
+        !self.inner.valid() && self.inner.status().is_err()
+    }
+
     fn check(&self) -> Result<(), StorageError> {
         if self.inner.valid() {
             return Ok(());
         }
-        self.inner.status().map_err(|error| database_error("reading a range", &error))
+        match self.inner.status() {
+            Err(error) if self.is_interruptible && error.kind() == ErrorKind::Incomplete => Ok(()),
+            status => status.map_err(|error| database_error("reading a range", &error)),
+        }
     }
 }

@@ -197,7 +197,7 @@ impl Db {
 
     /// Returns a cursor over the current state of a column family.
     pub fn cursor(&self, family: ColumnFamily<'_>, scan: Scan) -> Cursor<'_> {
-        Cursor::new(self.inner.raw_iterator_cf_opt(&family.0, scan.read_options()))
+        Cursor::new(scan, |options| self.inner.raw_iterator_cf_opt(&family.0, options))
     }
 
     /// Returns the last key of a column family.
@@ -424,7 +424,7 @@ impl DbView<'_> {
 
     /// Returns a cursor over a column family in this view.
     pub fn cursor(&self, family: ColumnFamily<'_>, scan: Scan) -> Cursor<'_> {
-        Cursor::new(self.snapshot.raw_iterator_cf_opt(&family.0, scan.read_options()))
+        Cursor::new(scan, |options| self.snapshot.raw_iterator_cf_opt(&family.0, options))
     }
 }
 

@@ -101,6 +101,7 @@ fn synced_append_survives_crash_in_order() {
         start: Some(255_u64.to_be_bytes().to_vec()),
         end: Some(258_u64.to_be_bytes().to_vec()),
         bypass_cache: true,
+        max_skipped: None,
     };
     assert_eq!(indexes(&db, middle), [255, 256, 257]);
     let entry = db.get(db.family("log"), &256_u64.to_be_bytes()).unwrap().unwrap();

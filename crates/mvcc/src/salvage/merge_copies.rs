@@ -170,7 +170,7 @@ impl Merger<'_> {
 }
 
 fn scan_from(start: &[u8], end: Option<&[u8]>) -> Scan {
-    Scan { start: Some(start.to_vec()), end: end.map(<[u8]>::to_vec), bypass_cache: true }
+    Scan { start: Some(start.to_vec()), end: end.map(<[u8]>::to_vec), bypass_cache: true, max_skipped: None }
 }
 
 #[cfg(test)]

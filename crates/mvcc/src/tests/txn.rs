@@ -21,7 +21,8 @@ use crate::{
 
 const LARGE_BUDGET: usize = 1 << 20;
 const ALL: Extent = Extent { keys: u64::MAX, bytes: u64::MAX };
-const NO_LIMITS: TxnLimits = TxnLimits { removed: ALL, scanned: ALL };
+const NO_LIMITS: TxnLimits =
+    TxnLimits { removed: ALL, scanned: ALL, rewritten_bytes: u64::MAX, overwritten_bytes: u64::MAX };
 
 type State = BTreeMap<Bytes, Record>;
 
@@ -664,12 +665,13 @@ fn txn_over_scan_limit_is_rejected_deterministically_without_changes() {
         ],
         failure: vec![Op::Range(count(None)); 9],
     };
-    // 5 compared keys, 9 current keys and 10 historical keys, one of which has since been deleted.
-    let scanned = Extent { keys: 24, bytes: u64::MAX };
+    // 5 compared keys, 9 current keys and the one just put, 10 historical keys, the old version of the one that
+    // has since been deleted, and a single key.
+    let scanned = Extent { keys: 27, bytes: u64::MAX };
     for wants_responses in [true, false] {
         for (scanned, is_executed) in [
             (scanned, true),
-            (Extent { keys: 23, ..scanned }, false),
+            (Extent { keys: 26, ..scanned }, false),
             (Extent { bytes: 24 * 100, ..scanned }, false),
         ] {
             let mut session = store.begin();
@@ -686,7 +688,7 @@ fn txn_over_scan_limit_is_rejected_deterministically_without_changes() {
 }
 
 #[test]
-fn unreclaimed_history_does_not_count_towards_scan_limit() {
+fn compacted_history_does_not_count_towards_scan_limit() {
     let (_dir, store) = fresh();
     for key in 0..20 {
         let mut session = store.begin();
@@ -695,14 +697,15 @@ fn unreclaimed_history_does_not_count_towards_scan_limit() {
         session.commit().unwrap();
     }
     let at = store.revision() - 1;
-    let limits = TxnLimits { scanned: Extent { keys: 1, bytes: 100 }, ..NO_LIMITS };
+    let limits = TxnLimits { scanned: Extent { keys: 2, bytes: 100 }, ..NO_LIMITS };
     let past = Txn::from_op(Op::Range(RangeRequest { at: Some(at), ..RangeRequest::new(KeyRange::all()) }));
     let run = || store.begin().run(&past, true, &mut ResponseBudget::new(LARGE_BUDGET), limits).unwrap();
-    let before = run();
-    assert!(before.is_ok(), "{before:?}");
+    assert!(matches!(run(), Err(Rejection::ScanTooLarge { .. })), "retained deletions count");
     let mut session = store.begin();
     session.compact(at).unwrap();
     session.commit().unwrap();
+    let before = run();
+    assert!(before.is_ok(), "{before:?}");
     assert!(store.wait_reclaimed(Instant::now() + Duration::from_secs(30)).unwrap());
     assert_eq!(run(), before);
 }

@@ -21,6 +21,15 @@ pub(crate) const TABLE: &str = "000001.sst";
 /// Contents of [`CURRENT`] in a checkpoint: the name of a MANIFEST, which exists but is empty.
 pub(crate) const CHECKPOINT: &str = "MANIFEST-000002\n";
 
+/// The kinds of error that callers distinguish.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// An iterator reached its limit of skipped keys, which never happens in the simulation.
+    Incomplete,
+    /// The disk failed.
+    IOError,
+}
+
 /// A database error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error(String);
@@ -28,6 +37,11 @@ pub struct Error(String);
 impl Error {
     pub(crate) fn new(reason: impl Into<String>) -> Self {
         Self(reason.into())
+    }
+
+    /// Returns the kind of error.
+    pub fn kind(&self) -> ErrorKind {
+        ErrorKind::IOError
     }
 
     /// Returns the error message.

@@ -14,7 +14,8 @@ mod db;
 mod options;
 
 pub use db::{
-    AsColumnFamilyRef, ColumnFamily, DB, DBPinnableSlice, DBRawIterator, Error, Snapshot, WriteBatch,
+    AsColumnFamilyRef, ColumnFamily, DB, DBPinnableSlice, DBRawIterator, Error, ErrorKind, Snapshot,
+    WriteBatch,
 };
 pub use options::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, CompactionPri, DBCompressionType, DBRecoveryMode,

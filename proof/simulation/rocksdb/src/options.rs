@@ -227,6 +227,9 @@ impl ReadOptions {
     /// Has no effect in the simulation.
     pub fn fill_cache(&mut self, _fill: bool) {}
 
+    /// Has no effect in the simulation, whose iterators see no tombstones.
+    pub fn set_max_skippable_internal_keys(&mut self, _max: u64) {}
+
     /// Sets which data the read may see.
     pub fn set_read_tier(&mut self, tier: ReadTier) {
         self.tier = tier;

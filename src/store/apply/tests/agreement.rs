@@ -10,7 +10,7 @@ use std::path::Path;
 use twox_hash::XxHash3_64;
 
 use super::*;
-use crate::command::{DeleteOp, PutOp, QuotaChange, Txn};
+use crate::command::{Compare, DeleteOp, PutOp, QuotaChange, Relation, Target, Txn};
 use crate::keyspace::{KeyRange, RangeRequest};
 use crate::mvcc::Quota;
 
@@ -182,7 +182,26 @@ fn scan_limits_are_pinned() {
     script.run(&Command::put("mebi", vec![7; 1 << 20]));
     assert!(matches!(script.txn(count_from("m".into(), 1_023)), OutcomeResult::Txn(_)));
     assert_eq!(script.txn(count_from("m".into(), 1_024)), rejected);
+    let value = Target::Value(Bytes::new());
+    let compare = Compare { keys: KeyRange::One("mebi".into()), target: value, relation: Relation::NotEqual };
+    let compares =
+        |times| Command::new(Write::Txn(Txn { compares: vec![compare.clone(); times], ..Txn::default() }));
+    assert!(matches!(script.run(&compares(1_023)), OutcomeResult::Txn(_)));
+    assert_eq!(script.run(&compares(1_024)), rejected);
     script.assert_golden("limits of scans");
+}
+
+#[test]
+fn rewrite_limit_is_pinned() {
+    let mut script = Script::new();
+    let sizes =
+        (0..=64).map(|number| Command::put(key(number), vec![7; if number < 64 { 1 << 20 } else { 1 }]));
+    script.run_all(&sizes.collect::<Vec<_>>());
+    let keep = |number| Op::Put(PutOp { key: key(number), value: None, lease: None, want_previous: false });
+    let rejected = OutcomeResult::Rejected(Rejection::RewriteTooLarge { max_bytes: 64 << 20 });
+    assert_eq!(script.txn((0..=64).map(keep).collect()), rejected);
+    assert!(matches!(script.txn((0..64).map(keep).collect()), OutcomeResult::Txn(_)));
+    script.assert_golden("limit of kept values");
 }
 
 #[test]
