@@ -15,6 +15,13 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CAUGHT_UP_LAG: u64 = 1_000;
 
 impl Members {
+    /// Returns whether this node believes that it is the leader, and has applied its whole log.
+    pub(crate) fn is_up_to_date_leader(&self) -> bool {
+        let metrics = self.node.metrics();
+        self.consensus.is_leader()
+            && metrics.last_applied.map(|applied| applied.index) == metrics.last_log_index
+    }
+
     /// Returns the leader's last log index and the match index of node `id`.
     pub(crate) fn progress_of(&self, id: NodeId) -> (Option<u64>, Option<u64>) {
         let metrics = self.node.metrics();

@@ -12,8 +12,8 @@
 //! have waited for a permit, so it is authorized again when it ends if the auth store has changed.
 //!
 //! Peers are trusted: a forwarded command states its own principal (see `docs/how-to/security.md` for how
-//! peers authenticate). A node whose auth store may be stale therefore catches up before it forwards a
-//! membership change to the leader (`sync_auth_state`).
+//! peers authenticate). A node therefore catches up before it authorizes a membership change, which the
+//! leader executes without knowing the user (`authorize_membership_change`).
 
 pub mod alarms;
 pub mod history;
@@ -381,6 +381,11 @@ impl Caller {
         self.presented.is_some()
     }
 
+    /// Returns whether it presented the cluster secret or this node's operator token.
+    pub(super) fn has_secret(&self) -> bool {
+        self.presented.as_ref().is_some_and(|presented| presented.is_secret)
+    }
+
     /// Rejects an unauthenticated client if authentication is enabled, before anything is read or reserved
     /// for it.
     ///
@@ -505,7 +510,7 @@ impl Caller {
 
     /// Authorizes `request` while authentication is disabled.
     fn check_secret(&self, request: Request<'_>, auth_store: &AuthStore) -> Result<(), Error> {
-        if self.presented.as_ref().is_some_and(|presented| presented.is_secret) {
+        if self.has_secret() {
             return Ok(());
         }
         // Use the given auth store, not a newer one that may have been applied since.
@@ -659,9 +664,7 @@ impl Caller {
     /// Waits until a node that starts with authentication on knows its users, unless the caller has the
     /// cluster secret. The error tells an unauthenticated client nothing about other nodes.
     async fn await_root(&self, deadline: Deadline) -> Result<(), Error> {
-        if self.service.node.awaits_root()
-            && !self.presented.as_ref().is_some_and(|presented| presented.is_secret)
-        {
+        if self.service.node.awaits_root() && !self.has_secret() {
             Box::pin(self.service.await_root(deadline)).await?;
         }
         Ok(())

@@ -155,9 +155,9 @@ impl Service {
 
     /// Waits until this node knows whether authentication is enabled.
     ///
-    /// The leader executes membership changes for any member that forwards them. Without a cluster secret, a
+    /// The leader executes join requests for any member that forwards them. Without a cluster secret, a
     /// member that is new, or was down when authentication was enabled, would otherwise forward them for
-    /// unauthenticated clients.
+    /// unauthenticated senders.
     ///
     /// # Errors
     /// [`Error::Unavailable`] or [`Error::ReadTimeout`] if no leader provides a read index, or this node does

@@ -32,10 +32,21 @@ const MAX_URL_BYTES: usize = 1_024;
 
 impl Caller {
     /// Authorizes a membership or leadership change against the latest auth store, and returns the request's
-    /// concurrency permit.
+    /// concurrency permit. Such a change is not a command, so apply does not authorize it again.
     pub(super) async fn authorize_membership_change(&self) -> Result<ConcurrencyPermit<'_>, Error> {
-        self.may_manage().await?;
-        self.service.sync_auth_state(self.timeout()).await?;
+        // The secret does not depend on the auth store, and must work without a quorum.
+        // An up-to-date leader without authentication goes on too, and can then say which voters are missing.
+        let is_open = self.service.members.is_up_to_date_leader() && !self.service.auth_enabled();
+        if !self.has_secret() && !is_open {
+            match self
+                .catch_up_and_authorize(Request::Manage, Consistency::Linearizable, self.deadline())
+                .await
+            {
+                // To a client, a timeout would mean that the change is still running.
+                Err(error @ Error::ReadTimeout(_)) => return Err(Error::unavailable(error.to_string())),
+                authorized => authorized?,
+            }
+        }
         self.authorize_admin_work(Request::Manage).await
     }
 

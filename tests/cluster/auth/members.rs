@@ -190,3 +190,37 @@ async fn lagging_node_does_not_forward_unauthenticated_membership_changes() {
     let members = cluster.http.call("GET", cluster.addr(leader), "/v1/members", &as_root, "").await.ok();
     assert_eq!(members.json()["members"].as_array().unwrap().len(), 3);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lagging_node_does_not_forward_changes_of_former_administrator() {
+    let cluster = fast_auth_cluster().with_links().without_election_timeouts().bootstrap(3).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
+    let leader = cluster.leader().await;
+    let lagging = cluster.other_than(leader);
+    let third = cluster.ids().into_iter().find(|id| ![leader, lagging].contains(id)).unwrap();
+    let change = async |path: &str, body: Value| {
+        cluster.http.post(cluster.addr(leader), &format!("/v3/auth/{path}"), &body).await.ok();
+    };
+    change("user/grant", json!({"user": "bob", "role": "root"})).await;
+    cluster.converge().await;
+    for other in [leader, third] {
+        cluster.links.block_requests(other, lagging);
+    }
+    change("user/revoke", json!({"name": "bob", "role": "root"})).await;
+
+    let headers = [("authorization", callers.bob.as_str()), ("x-kvorum-timeout-ms", "1000")];
+    let removal = format!("/v1/members/{third}?force=true");
+    let transfer = json!({"to": third}).to_string();
+    for (method, path, body) in
+        [("DELETE", removal.as_str(), String::new()), ("POST", "/v1/leader/transfer", transfer)]
+    {
+        let response = callers.http.call(method, cluster.addr(lagging), path, &headers, body).await;
+        response.error(503, "unavailable");
+    }
+    cluster.links.heal();
+    cluster.converge().await;
+    let response = callers.http.call("DELETE", cluster.addr(lagging), &removal, &headers[..1], "").await;
+    response.error(403, "permission_denied");
+    let members = cluster.http.get(cluster.addr(leader), "/v1/members").await.ok().json();
+    assert_eq!((members["members"].as_array().unwrap().len(), cluster.leader().await), (3, leader));
+}
