@@ -233,8 +233,7 @@ impl NodeContext {
 
     /// Returns whether `command` is a retry of one whose outcome is recorded.
     pub(crate) fn has_recorded_outcome(&self, command: &Command) -> bool {
-        let key = command.idempotency.as_ref().map(|idempotency| &idempotency.key);
-        key.is_some_and(|key| self.store.has_cached_outcome(key).unwrap_or(true))
+        self.store.has_cached_outcome(command).unwrap_or(true)
     }
 
     /// Checks that this node can read from its store.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::corrupt;
+use super::idempotency::expire_stamps;
 use crate::auth::{AuthChange, AuthError, AuthStore};
 use crate::error::StorageError;
 use crate::mvcc::{Dump, Store, WriteSession};
@@ -63,14 +64,18 @@ pub fn with_auth_hash((revision, keys): (i64, u64), auth_hash: u64) -> (i64, u64
     (revision, keys ^ auth_hash)
 }
 
-/// Applies a change to users or roles.
+/// Applies a change to users or roles, from the log entry at `index`.
 pub(super) fn apply_auth_change(
     session: &mut WriteSession<'_>,
     auth: &mut AuthBatch,
     change: &AuthChange,
+    index: u64,
 ) -> Result<(), AuthError> {
     let Some(changed) = auth.auth_store.with_change(change)? else { return Ok(()) };
     save_auth_store(session, &changed)?;
+    if changed.is_enabled() != auth.auth_store.is_enabled() {
+        expire_stamps(session, index);
+    }
     auth.auth_store = Arc::new(changed);
     Ok(())
 }

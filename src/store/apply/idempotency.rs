@@ -1,6 +1,7 @@
 //! Deduplication: executes a command with an idempotency key once, and caches its outcome for a while.
 //!
-//! Keys expire by a replicated clock that is part of the state.
+//! Each user has its own keys. The fingerprint cannot tell users apart, because it is not a
+//! cryptographic hash. Keys expire by a replicated clock that is part of the state.
 //!
 //! Stamps keep a write from executing twice after its key has been evicted (I8). A stamp is a log index that
 //! was applied before the write was first sent, so every attempt is applied at a higher index. A key's record
@@ -11,6 +12,7 @@
 use bytes::{BufMut, Bytes};
 
 use super::{AuthBatch, Context, MAX_RESPONSE_BYTES, alarm_rejection, corrupt, execute, rejected};
+use crate::auth::Principal;
 use crate::codec::{DecodeError, Reader, put_bytes, read_versioned, versioned};
 use crate::command::{Command, Idempotency, Outcome, OutcomeResult, Rejection};
 use crate::error::StorageError;
@@ -20,7 +22,7 @@ use crate::mvcc::{ResponseBudget, Store, WriteSession};
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 
 const FORMAT_VERSION: u8 = 1;
-/// Prefix of the records, by idempotency key.
+/// Prefix of the records, by user and idempotency key.
 pub(super) const RECORD: u8 = b't';
 /// Prefix of the expiry index, which sorts the oldest key first.
 pub(super) const EXPIRY: u8 = b'e';
@@ -61,11 +63,12 @@ pub(super) fn execute_idempotent(
     let expires_at = table.clock.saturating_add(lifetime);
 
     let fingerprint = context.proposal.fingerprint();
-    let record_key = Bytes::from([&[RECORD], idempotency.key.as_ref()].concat());
+    let scoped_key = scoped_key(&command.principal, &idempotency.key);
+    let record_key = Bytes::from([&[RECORD], scoped_key.as_ref()].concat());
     if let Some(stored) = session.dedup_get(&record_key)? {
         let cached =
             DedupRecord::decode(stored).map_err(|source| corrupt("an idempotency record", source))?;
-        let key = expiry_key(cached.expires_at, &idempotency.key);
+        let key = expiry_key(cached.expires_at, &scoped_key);
         if cached.expires_at > table.clock {
             if let Some((stamp, last_use)) = idempotency.stamp.zip(last_use)
                 && !is_used_after(session, &key, stamp)?
@@ -74,7 +77,7 @@ pub(super) fn execute_idempotent(
                 // now: if it were evicted sooner, the horizon would overtake other clients' fresh stamps.
                 let expires_at = expires_at.max(cached.expires_at);
                 session.dedup_delete(key);
-                session.dedup_put(expiry_key(expires_at, &idempotency.key), last_use);
+                session.dedup_put(expiry_key(expires_at, &scoped_key), last_use);
                 session.dedup_put(
                     record_key,
                     DedupRecord { expires_at, outcome: cached.outcome.clone(), ..cached }.encode().into(),
@@ -89,7 +92,7 @@ pub(super) fn execute_idempotent(
         }
         // Remove both entries of the expired record, even if no new record replaces it.
         let last_use = session.dedup_get(&key)?.unwrap_or_default();
-        let (expires_at, idempotency_key) = (cached.expires_at, idempotency.key.clone());
+        let (expires_at, idempotency_key) = (cached.expires_at, scoped_key.clone());
         table.evict(session, Expiry { key, expires_at, idempotency_key, last_use })?;
     }
     if let Some(stamp) = idempotency.stamp
@@ -127,10 +130,30 @@ pub(super) fn execute_idempotent(
     };
     let idempotency_key = DedupRecord { fingerprint, expires_at, outcome: cached_outcome };
     session.dedup_put(record_key, idempotency_key.encode().into());
-    session.dedup_put(expiry_key(expires_at, &idempotency.key), last_use.unwrap_or_default());
+    session.dedup_put(expiry_key(expires_at, &scoped_key), last_use.unwrap_or_default());
     table.count += 1;
     table.save(session);
     Ok(outcome)
+}
+
+/// Returns the idempotency key `key` prefixed with its owner, as the table stores it.
+pub(super) fn scoped_key(principal: &Principal, key: &[u8]) -> Bytes {
+    // Operators and anonymous clients share their keys: an operator token is valid on one node only, so with
+    // authentication disabled, one client may be either.
+    let user = match principal {
+        Principal::User { name, at: _ } => name.as_str(),
+        Principal::Anonymous | Principal::Operator => "",
+    };
+    let mut scoped = Vec::with_capacity(size_of::<u32>() + user.len() + key.len());
+    put_bytes(&mut scoped, user.as_bytes());
+    scoped.extend_from_slice(key);
+    scoped.into()
+}
+
+/// Makes all stamps issued before the entry at `index` stale. Enabling or disabling authentication changes
+/// the principal of a retry, which would then not find its record.
+pub(super) fn expire_stamps(session: &mut WriteSession<'_>, index: u64) {
+    session.dedup_put(Bytes::from_static(HORIZON), versioned(FORMAT_VERSION, &index).into());
 }
 
 /// Returns whether the record with the expiry entry `key` was used after `stamp` was issued.
@@ -199,9 +222,10 @@ pub(super) struct DedupTable {
     pub(super) count: u64,
 }
 
-/// Returns whether an outcome is cached for this idempotency key.
-pub(in crate::store) fn has_cached_outcome(store: &Store, key: &[u8]) -> Result<bool, StorageError> {
-    Ok(store.dedup(&[&[RECORD], key].concat())?.is_some())
+/// Returns whether an outcome is cached for the idempotency key of `command`.
+pub(in crate::store) fn has_cached_outcome(store: &Store, command: &Command) -> Result<bool, StorageError> {
+    let Some(Idempotency { key, .. }) = &command.idempotency else { return Ok(false) };
+    Ok(store.dedup(&[&[RECORD], scoped_key(&command.principal, key).as_ref()].concat())?.is_some())
 }
 
 /// Returns the idempotency clock, in milliseconds.

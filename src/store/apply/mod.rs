@@ -214,7 +214,7 @@ fn execute(
             OutcomeResult::Nothing
         }
         Write::BumpRevision { revision } => bump(session, *revision)?,
-        Write::Access(change) => match apply_auth_change(session, auth, change) {
+        Write::Access(change) => match apply_auth_change(session, auth, change, context.index) {
             Ok(()) => OutcomeResult::Nothing,
             Err(denial) => OutcomeResult::Rejected(Rejection::Access(denial)),
         },

@@ -43,6 +43,7 @@ use super::generation::{self, Generation};
 use super::lease_table::LeaseTable;
 use super::recovery::corruption_reports::{CorruptionReports, CorruptionTracker};
 use crate::auth::AuthStore;
+use crate::command::Command;
 use crate::engine::EngineOptions;
 use crate::error::StorageError;
 use crate::metrics::Histogram;
@@ -219,8 +220,8 @@ impl StateMachineStore {
     ///
     /// # Errors
     /// [`StorageError`] if the store cannot be read.
-    pub fn has_cached_outcome(&self, key: &[u8]) -> Result<bool, StorageError> {
-        apply::has_cached_outcome(&self.store(), key)
+    pub fn has_cached_outcome(&self, command: &Command) -> Result<bool, StorageError> {
+        apply::has_cached_outcome(&self.store(), command)
     }
 
     /// Returns the node's snapshots.

@@ -85,8 +85,8 @@ fn alarms_and_cached_outcomes_do_not_bypass_authorization() {
     assert_eq!(machine.run(&put("bob")).result, set(true, 1));
     assert_eq!(machine.run(&put("bob")).result, set(true, 1), "a retry returns the cached outcome");
     assert_eq!(machine.run(&put("eve")).result, rejected(AuthError::Denied));
-    let mismatch = OutcomeResult::Rejected(Rejection::IdempotencyMismatch);
-    assert_eq!(machine.run(&put("root")).result, mismatch, "another user never gets the cached outcome");
+    assert_eq!(machine.run(&put("root")).result, set(false, 2), "another user has its own keys");
+    assert_eq!(machine.run(&put("bob")).result, set(true, 1));
     for kind in [AlarmKind::NoSpace, AlarmKind::Corrupt] {
         machine.run(
             &Command::new(Write::Alarm { kind, member: 7, raised: true }).with_principal(Principal::Operator),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::auth::AuthChange;
+use crate::auth::{AuthChange, Principal};
 use crate::command::QuotaChange;
 
 const STALE: OutcomeResult = OutcomeResult::Rejected(Rejection::StaleStamp);
@@ -235,5 +235,26 @@ proptest! {
             }
         }
         prop_assert_eq!(log.machine.store().revision(), 1 + i64::try_from(succeeded.len()).unwrap());
+    }
+}
+
+#[test]
+fn retry_as_another_principal_is_stale_after_auth_is_enabled_or_disabled() {
+    let mut log = Log::new();
+    let change = |change| Command::new(Write::Access(change)).with_principal(Principal::Operator);
+    let name = || "root".to_owned();
+    log.run(&change(AuthChange::AddUser { name: name(), hash: "hash".to_owned(), no_password: false }));
+    log.run(&change(AuthChange::GrantRole { user: name(), role: name() }));
+    let root = Principal::User { name: name(), at: 3 };
+    for (key, before, toggle, after) in [
+        ("a", Principal::Anonymous, AuthChange::Enable, root.clone()),
+        ("b", root, AuthChange::Disable, Principal::Anonymous),
+    ] {
+        let put = log.stamped(key, Command::put(key, "v"));
+        assert_eq!(log.run(&put.clone().with_principal(before)), set(true, 1));
+        log.run(&change(toggle));
+        assert_eq!(log.run(&put.with_principal(after.clone())), STALE);
+        let next = log.stamped("next", Command::put(key, "v")).with_principal(after);
+        assert_eq!(log.run(&next), set(false, 2));
     }
 }
