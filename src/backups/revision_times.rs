@@ -215,7 +215,7 @@ pub(super) async fn run(
 }
 
 /// Returns the Unix time in milliseconds. The clock may jump.
-#[expect(clippy::disallowed_methods, reason = "only reported to users; no command depends on it")]
+#[expect(clippy::disallowed_methods, reason = "never called by apply")]
 pub(crate) fn unix_ms() -> u64 {
     millis(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
 }

@@ -115,6 +115,7 @@ impl Service {
             stats,
             config_check: Mutex::default(),
         });
+        service.node.runtime.spawn(auth::authenticate::track_freshness(Arc::downgrade(&service)));
         if service.node.awaits_root() {
             service.node.runtime.spawn(auth::initial_root::run(Arc::downgrade(&service)));
         }

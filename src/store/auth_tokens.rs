@@ -4,12 +4,16 @@
 //! not part of the replicated state: each member expires those that have been idle by its own clock, and
 //! drops all of them on restart. Clients then log in again.
 //!
+//! A node that was down, paused or partitioned applies a login late, perhaps after its token has expired
+//! everywhere else. The idle timer therefore starts at the login. The wall clock dates it, but never earlier
+//! than the last time at which this node had every committed login, so that clock skew expires no new token.
+//!
 //! The number after a token's dot is the log index that a node must have applied before it may reject the
 //! token as unknown.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -30,14 +34,16 @@ pub struct TokenTable {
     tokens: RwLock<HashMap<Bytes, Entry>>,
     ttl_ms: AtomicU64,
     started: Instant,
+    /// The last time at which every committed login was applied, on the scale of `Entry::last_used`.
+    current_at: AtomicI64,
 }
 
 #[derive(Debug)]
 struct Entry {
     name: String,
     at: u64,
-    /// Time of last use, in milliseconds since the table was created.
-    last_used: AtomicU64,
+    /// Time of last use, in milliseconds since the table was created; negative for an earlier login.
+    last_used: AtomicI64,
 }
 
 impl Default for TokenTable {
@@ -46,6 +52,7 @@ impl Default for TokenTable {
             tokens: RwLock::default(),
             ttl_ms: AtomicU64::new(millis(DEFAULT_TTL)),
             started: Instant::now(),
+            current_at: AtomicI64::new(i64::MIN),
         }
     }
 }
@@ -56,19 +63,32 @@ impl TokenTable {
         self.ttl_ms.store(millis(ttl), Ordering::Relaxed);
     }
 
-    /// Adds the tokens of new logins.
-    pub fn add(&self, logins: Vec<Login>, now: Instant) {
+    /// Returns the idle timeout of tokens.
+    pub fn ttl(&self) -> Duration {
+        Duration::from_millis(self.ttl_ms.load(Ordering::Relaxed))
+    }
+
+    /// Records that every login committed before `time` has been added.
+    pub fn mark_current(&self, time: Instant) {
+        self.current_at.fetch_max(self.since_start(time), Ordering::Relaxed);
+    }
+
+    /// Adds the tokens of logins that are applied at `now`, which is `wall_time` by the wall clock.
+    pub fn add(&self, logins: Vec<Login>, now: Instant, wall_time: SystemTime) {
         if logins.is_empty() {
             return;
         }
         let now = self.since_start(now);
+        let unix_ms = millis(wall_time.duration_since(UNIX_EPOCH).unwrap_or_default());
+        let current_at = self.current_at.load(Ordering::Relaxed);
         let mut tokens = self.tokens.write();
         tokens.retain(|_, entry| self.is_alive(entry, now));
-        for Login { token, name, at } in logins {
+        for Login { token, name, at, time_ms } in logins {
             if tokens.len() >= MAX_TOKENS {
                 evict_lru(&mut tokens);
             }
-            tokens.insert(token, Entry { name, at, last_used: AtomicU64::new(now) });
+            let logged_in = now.saturating_sub_unsigned(unix_ms.saturating_sub(time_ms)).max(current_at);
+            tokens.insert(token, Entry { name, at, last_used: AtomicI64::new(logged_in) });
         }
     }
 
@@ -91,12 +111,15 @@ impl TokenTable {
         self.len() == 0
     }
 
-    fn is_alive(&self, entry: &Entry, now: u64) -> bool {
-        now.saturating_sub(entry.last_used.load(Ordering::Relaxed)) < self.ttl_ms.load(Ordering::Relaxed)
+    fn is_alive(&self, entry: &Entry, now: i64) -> bool {
+        now < entry
+            .last_used
+            .load(Ordering::Relaxed)
+            .saturating_add_unsigned(self.ttl_ms.load(Ordering::Relaxed))
     }
 
-    fn since_start(&self, now: Instant) -> u64 {
-        millis(now.saturating_duration_since(self.started))
+    fn since_start(&self, now: Instant) -> i64 {
+        millis(now.saturating_duration_since(self.started)).try_into().unwrap_or(i64::MAX)
     }
 }
 
@@ -116,7 +139,7 @@ mod tests {
     use super::*;
 
     fn login(token: &'static str) -> Login {
-        Login { token: token.into(), name: "bob".to_owned(), at: 3 }
+        Login { token: token.into(), name: "bob".to_owned(), at: 3, time_ms: 0 }
     }
 
     #[test]
@@ -124,25 +147,52 @@ mod tests {
         let table = TokenTable::default();
         table.set_ttl(Duration::from_secs(10));
         let at = |seconds| table.started + Duration::from_secs(seconds);
-        table.add(vec![login("one"), login("two")], at(0));
+        table.add(vec![login("one"), login("two")], at(0), UNIX_EPOCH);
         assert_eq!(table.find(b"one", at(9)), Some(("bob".to_owned(), 3)));
         assert_eq!((table.find(b"two", at(10)), table.find(b"other", at(0))), (None, None));
         assert!(table.find(b"one", at(18)).is_some());
         assert!(table.find(b"one", at(28)).is_none());
-        table.add(vec![login("three")], at(28));
+        table.add(vec![login("three")], at(28), UNIX_EPOCH);
         assert_eq!(table.len(), 1, "expired tokens are removed");
+    }
+
+    #[test]
+    fn idle_timer_of_late_login_starts_at_login() {
+        let table = TokenTable::default();
+        table.set_ttl(Duration::from_secs(10));
+        let at = |seconds| table.started + Duration::from_secs(seconds);
+        let add =
+            |token, now, age| table.add(vec![login(token)], at(now), UNIX_EPOCH + Duration::from_secs(age));
+        add("before the start", 0, 10);
+        assert_eq!(table.find(b"before the start", at(0)), None);
+        table.mark_current(at(1));
+        add("expired", 30, 10);
+        add("late", 30, 6);
+        add("late and unused", 30, 6);
+        assert!(table.find(b"expired", at(30)).is_none() && table.find(b"late", at(33)).is_some());
+        assert_eq!(table.find(b"late and unused", at(34)), None);
+    }
+
+    #[test]
+    fn clock_skew_does_not_expire_new_token() {
+        let table = TokenTable::default();
+        table.set_ttl(Duration::from_secs(10));
+        let at = |seconds| table.started + Duration::from_secs(seconds);
+        table.mark_current(at(20));
+        table.add(vec![login("new")], at(21), UNIX_EPOCH + Duration::from_secs(3_600));
+        assert!(table.find(b"new", at(29)).is_some());
     }
 
     #[test]
     fn least_recently_used_tokens_are_evicted() {
         let table = TokenTable::default();
         let many = (0..MAX_TOKENS).map(|number| Login { token: number.to_string().into(), ..login("") });
-        table.add(many.collect(), table.started);
+        table.add(many.collect(), table.started, UNIX_EPOCH);
         let later = table.started + Duration::from_secs(1);
         for number in EVICTION_BATCH..MAX_TOKENS {
             table.find(number.to_string().as_bytes(), later).unwrap();
         }
-        table.add(vec![login("new")], later);
+        table.add(vec![login("new")], later, UNIX_EPOCH);
         assert!(table.find(b"new", later).is_some() && table.len() == MAX_TOKENS - EVICTION_BATCH + 1);
         for number in 0..MAX_TOKENS {
             let is_present = table.find(number.to_string().as_bytes(), later).is_some();

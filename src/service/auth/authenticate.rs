@@ -2,13 +2,15 @@
 //! authentication is enabled.
 
 use std::net::SocketAddr;
+use std::sync::Weak;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvorum_jwt::SignError;
 
 use super::credentials::fingerprint;
 use crate::auth::{AuthChange, AuthError, PEER_KEY_PREFIX, Principal};
+use crate::backups::revision_times::unix_ms;
 use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
@@ -19,6 +21,33 @@ use crate::service::Service;
 const TOKEN_SECRET_LEN: usize = 22;
 /// Maximum login attempts if the user is modified concurrently.
 const MAX_LOGIN_ATTEMPTS: usize = 3;
+/// Backoff after a failed read index request.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+
+/// Tells the token table, ten times per token TTL, when this node last had every committed login. Exits when
+/// the node shuts down.
+pub(in crate::service) async fn track_freshness(weak: Weak<Service>) {
+    let Some(mut auth_store) = weak.upgrade().map(|service| service.node.store.watch_auth_store()) else {
+        return;
+    };
+    while let Some(service) = weak.upgrade() {
+        let store = service.node.store.clone();
+        let (is_enabled, started) = (store.auth_store().is_enabled(), Instant::now());
+        let mut interval = store.tokens().ttl() / 10;
+        if is_enabled {
+            match service.consensus.wait_for(Consistency::Linearizable, service.node.deadline()).await {
+                Ok(()) => store.tokens().mark_current(started),
+                Err(_) => interval = interval.min(RETRY_BACKOFF),
+            }
+        }
+        drop((service, store));
+        if is_enabled {
+            tokio::time::sleep(interval).await;
+        } else if auth_store.changed().await.is_err() {
+            return;
+        }
+    }
+}
 
 impl Service {
     /// Verifies a user name and password, and returns a token that is valid on all members. `from` is the
@@ -75,7 +104,8 @@ impl Service {
         at: u64,
         deadline: Deadline,
     ) -> Result<String, Error> {
-        let login = Write::Login { name: name.to_owned(), token: fingerprint(secret), at };
+        let login =
+            Write::Login { name: name.to_owned(), token: fingerprint(secret), at, time_ms: unix_ms() };
         self.write(&Command::new(login), deadline).await?;
         // This node has applied the login, so its log index is at most the applied index.
         let index = self.node.store.applied_index().load(Ordering::Acquire);

@@ -35,6 +35,8 @@ pub struct Login {
     pub name: String,
     /// The auth revision at which the password was verified.
     pub at: u64,
+    /// The Unix time of the login in milliseconds, by another node's clock.
+    pub time_ms: u64,
 }
 
 /// Reads the auth store from `store`.

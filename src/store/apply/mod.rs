@@ -218,11 +218,16 @@ fn execute(
             Ok(()) => OutcomeResult::Nothing,
             Err(denial) => OutcomeResult::Rejected(Rejection::Access(denial)),
         },
-        Write::Login { name, token, at } => {
+        Write::Login { name, token, at, time_ms } => {
             if !auth.auth_store.is_enabled() {
                 OutcomeResult::Rejected(Rejection::Access(AuthError::NotEnabled))
             } else if auth.auth_store.is_login_valid(name, *at) {
-                auth.logins.push(Login { token: token.clone(), name: name.clone(), at: *at });
+                auth.logins.push(Login {
+                    token: token.clone(),
+                    name: name.clone(),
+                    at: *at,
+                    time_ms: *time_ms,
+                });
                 OutcomeResult::Nothing
             } else {
                 OutcomeResult::Rejected(Rejection::Access(AuthError::WrongPassword))

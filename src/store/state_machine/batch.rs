@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use openraft::EntryPayload;
@@ -189,7 +189,8 @@ impl StateMachineStore {
             self.shared.state.generation.load().store().flush()?;
         }
         self.shared.leases.apply(&committed.leases);
-        self.shared.tokens.add(auth.logins, Instant::now());
+        #[expect(clippy::disallowed_methods, reason = "tokens are not part of the replicated state")]
+        self.shared.tokens.add(auth.logins, Instant::now(), SystemTime::now());
         match committed.revisions {
             Some(revisions) => self.shared.recent.push(revisions),
             // A watcher created meanwhile reads these events from the store.

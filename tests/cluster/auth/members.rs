@@ -4,6 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
+use kvorum::config::Seconds;
 use serde_json::{Value, json};
 
 use super::{AuthOutcome, base64, enable_auth, fast_auth_cluster, log_in};
@@ -223,4 +224,39 @@ async fn lagging_node_does_not_forward_changes_of_former_administrator() {
     response.error(403, "permission_denied");
     let members = cluster.http.get(cluster.addr(leader), "/v1/members").await.ok().json();
     assert_eq!((members["members"].as_array().unwrap().len(), cluster.leader().await), (3, leader));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_token_is_invalid_on_node_that_applies_its_login_late() {
+    const TTL: u64 = 2;
+    let builder = fast_auth_cluster().options(|options| options.auth_token_ttl = Some(Seconds(TTL)));
+    let mut cluster = builder.with_links().without_election_timeouts().bootstrap(3).await;
+    let (http, leader) = (cluster.http.clone(), cluster.leader().await);
+    for (path, body) in [
+        ("user/add", json!({"name": "root", "password": "root"})),
+        ("user/grant", json!({"user": "root", "role": "root"})),
+        ("enable", json!({})),
+    ] {
+        http.post(cluster.addr(leader), &format!("/v3/auth/{path}"), &body).await.ok();
+    }
+    let late = cluster.other_than(leader);
+    for is_down in [true, false] {
+        cluster.converge().await;
+        if is_down {
+            cluster.node(late).kill();
+        } else {
+            cluster.links.isolate(late, cluster.ids());
+        }
+        let login = json!({"name": "root", "password": "root"});
+        let login = http.post(cluster.addr(leader), "/v3/auth/authenticate", &login).await.ok().json();
+        tokio::time::sleep(Duration::from_secs(TTL)).await;
+        if is_down {
+            cluster.node(late).start().await;
+        }
+        cluster.links.heal();
+        cluster.converge().await;
+        let headers = [("authorization", login["token"].as_str().unwrap())];
+        let response = Http::new().call("PUT", cluster.addr(late), "/v1/kv/k", &headers, "v").await;
+        response.error(401, "invalid_token");
+    }
 }

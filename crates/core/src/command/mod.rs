@@ -144,6 +144,8 @@ pub enum Write {
         token: Bytes,
         /// Auth revision at which the password was verified.
         at: u64,
+        /// Unix time of the login in milliseconds, by the clock of the node that served it.
+        time_ms: u64,
     },
     /// Changes the storage quota of a key prefix.
     Quota(QuotaChange),
@@ -342,7 +344,9 @@ impl Encode for Write {
             Self::FeatureLevel { term, level } => out.tag(10).field(term).field(level),
             Self::BumpRevision { revision } => out.tag(11).field(revision),
             Self::Access(change) => out.tag(12).field(change),
-            Self::Login { name, token, at } => out.tag(13).field(name).field(token).field(at),
+            Self::Login { name, token, at, time_ms } => {
+                out.tag(13).field(name).field(token).field(at).field(time_ms)
+            }
             Self::Quota(change) => out.tag(14).field(change),
             Self::Member(change) => out.tag(15).field(change),
         };
@@ -525,6 +529,7 @@ impl Proposal {
                 name: r.string("user")?,
                 token: r.bytes("token")?,
                 at: r.u64("auth revision")?,
+                time_ms: r.u64("login time")?,
             },
             14 => Write::Quota(QuotaChange::decode_from(&mut r)?),
             15 => Write::Member(MemberChange::decode_from(&mut r)?),

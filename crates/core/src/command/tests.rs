@@ -138,7 +138,7 @@ fn commands() -> impl Strategy<Value = Command> {
         1 => any::<(u64, u8)>().prop_map(|(term, level)| Write::FeatureLevel { term, level }),
         1 => any::<i64>().prop_map(|revision| Write::BumpRevision { revision }),
         1 => ".{0,9}".prop_map(|name| Write::Access(AuthChange::DeleteUser { name })),
-        1 => (".{0,9}", bytes(), any::<u64>()).prop_map(|(name, token, at)| Write::Login { name, token, at }),
+        1 => (".{0,9}", bytes(), any::<(u64, u64)>()).prop_map(|(name, token, (at, time_ms))| Write::Login { name, token, at, time_ms }),
         1 => quota_changes().prop_map(Write::Quota),
         1 => member_changes().prop_map(Write::Member),
     ];

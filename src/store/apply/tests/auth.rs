@@ -126,12 +126,13 @@ fn login_is_rejected_if_user_changed() {
     let mut auth = AuthBatch { auth_store, logins: Vec::new() };
     let mut session = machine.store().begin();
     let mut run = |command: &Command| apply_with(&mut session, &mut auth, &command.encode()).unwrap().result;
-    let login = |name: &str, at| Command::new(Write::Login { name: text(name), token: "t".into(), at });
+    let login =
+        |name: &str, at| Command::new(Write::Login { name: text(name), token: "t".into(), at, time_ms: 5 });
     assert_eq!(run(&login("bob", AUTH_REVISION)), OutcomeResult::Nothing);
     run(&change(AuthChange::SetPassword { name: text("bob"), hash: text("new") }));
     assert_eq!(run(&login("bob", AUTH_REVISION)), rejected(AuthError::WrongPassword));
     assert_eq!(run(&login("nobody", AUTH_REVISION)), rejected(AuthError::WrongPassword));
     run(&change(AuthChange::Disable));
     assert_eq!(run(&login("bob", AUTH_REVISION + 2)), rejected(AuthError::NotEnabled));
-    assert_eq!(auth.logins, [Login { token: "t".into(), name: text("bob"), at: AUTH_REVISION }]);
+    assert_eq!(auth.logins, [Login { token: "t".into(), name: text("bob"), at: AUTH_REVISION, time_ms: 5 }]);
 }

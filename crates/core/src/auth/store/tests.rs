@@ -112,7 +112,7 @@ fn auth_disabled_allows_everything() {
 fn authorization_matches_etcd_for_each_principal() {
     let fixture = Fixture::new();
     let compact = Command::new(Write::Compact { revision: 1 });
-    let login = Command::new(Write::Login { name: text("bob"), token: Bytes::new(), at: 9 });
+    let login = Command::new(Write::Login { name: text("bob"), token: Bytes::new(), at: 9, time_ms: 0 });
     let grant_lease = Command::new(Write::LeaseGrant { id: 1, ttl: 1 });
     let (with_keys, without) =
         (Command::new(Write::LeaseRevoke { id: 7 }), Command::new(Write::LeaseRevoke { id: 8 }));
