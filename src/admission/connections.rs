@@ -97,7 +97,7 @@ pub trait Authenticator: Send + Sync {
     /// the request holding `permit` is marked authenticated. A failed login is recorded on `tracked`.
     fn authenticate(
         self: Arc<Self>,
-        authorization: &str,
+        authorization: Option<&str>,
         client: Client,
         permit: Arc<PreAuthPermit>,
         tracked: Option<Arc<TrackedRequest>>,
@@ -641,20 +641,24 @@ impl PreAuthPermit {
         }
     }
 
-    /// Returns the check for the credentials in the headers that `header` looks up, or `None` if there are
-    /// none.
+    /// Returns the check for the client's certificate and the headers that `header` looks up, or `None` if
+    /// authentication is disabled. It passes if the caller has authenticated by the time that it is run.
     pub fn auth_future<'a>(
         self: &Arc<Self>,
         client: &Client,
         header: impl Fn(&'static str) -> Option<&'a [u8]>,
         tracked: Option<Arc<TrackedRequest>>,
     ) -> Option<AuthFuture> {
-        Some(self.connection.limiter.active_authenticator()?.authenticate(
-            presented_credentials(header)?,
+        let authenticator = self.connection.limiter.active_authenticator()?;
+        let check = authenticator.authenticate(
+            presented_credentials(header),
             client.clone(),
             Arc::clone(self),
             tracked,
-        ))
+        );
+        let permit = Arc::clone(self);
+        // A stream outlives its token.
+        Some(Box::pin(async move { if permit.busy.get().is_some() { Ok(()) } else { check.await } }))
     }
 
     /// Protects the request and its connection from eviction while `check` verifies a login. Marks both as
@@ -731,7 +735,7 @@ mod tests {
 
         fn authenticate(
             self: Arc<Self>,
-            _: &str,
+            _: Option<&str>,
             _: Client,
             _: Arc<PreAuthPermit>,
             _: Option<Arc<TrackedRequest>>,

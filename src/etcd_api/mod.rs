@@ -51,7 +51,7 @@ use grpc::interceptor::Interceptor;
 pub use grpc::listener::Listener;
 use grpc::metered_body::Metered;
 pub use grpc::metrics::GrpcMetrics;
-use grpc::request_body::{RequestBytes, RequestMeter, UploadMeter, authenticate_body};
+use grpc::request_body::{RequestBytes, RequestMeter, UploadMeter};
 use grpc::request_context::RequestContext;
 use grpc::response_body::MeteredResponse;
 pub use grpc::server::{GrpcServer, ServerOptions};
@@ -237,11 +237,10 @@ impl EtcdApi {
                 .with_partial_hook(PartialRequestHook(Arc::new(move |bytes| unfinished.grow_to(bytes))));
         }
         let name = method.map_or("", |method| method.path);
-        let auth =
-            meter.preauth_permit().and(counted.as_ref()).and_then(|_| RequestContext::auth_future(&request));
+        let gate = RequestContext::auth_gate(&request);
         Box::pin(async move {
             let request = request.map(|body| Metered {
-                body: RequestMeter::json(authenticate_body(body, auth), counted),
+                body: RequestMeter::json(gate.guard(body, counted.is_some()), counted),
                 meter,
             });
             let response = gateway.handle(request).await;

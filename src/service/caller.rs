@@ -219,15 +219,16 @@ impl Authenticator for Service {
 
     fn authenticate(
         self: Arc<Self>,
-        authorization: &str,
+        authorization: Option<&str>,
         client: Client,
         preauth: Arc<PreAuthPermit>,
         tracked: Option<Arc<TrackedRequest>>,
     ) -> AuthFuture {
-        let credentials = Credentials { client, ..Credentials::from_authorization(authorization) };
+        let credentials =
+            Credentials { client, ..authorization.map(Credentials::from_authorization).unwrap_or_default() };
         Box::pin(async move {
             let caller = self.caller(credentials).with_tracker(tracked).with_preauth(Some(preauth));
-            caller.authenticate(caller.deadline()).await?;
+            caller.ensure_authenticated().await?;
             caller.principal(&self.node.store.auth_store())?;
             Ok(())
         })
@@ -456,6 +457,7 @@ impl Caller {
         match (&presented.token, &presented.login) {
             (Some(Token::Simple { fingerprint, from: _ }), _) => {
                 let found = self.service.node.store.tokens().find(fingerprint, StdInstant::now());
+                let found = found.filter(|(name, at)| auth_store.is_login_valid(name, *at));
                 let (name, at) = found.ok_or(AuthError::InvalidToken)?;
                 Ok(Principal::User { name, at })
             }

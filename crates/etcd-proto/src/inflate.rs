@@ -29,24 +29,35 @@ pub fn take_gzip(headers: &mut HeaderMap) -> bool {
 }
 
 /// Decompresses the messages of `body`, each limited to `max_bytes` both before and after decompression.
-pub fn inflated<B>(body: B, max_bytes: usize) -> Body
+///
+/// `admit` gets the decompressed length of each message before any work is done for it, and ends the body by
+/// returning an error.
+pub fn inflated<B, A, F>(body: B, max_bytes: usize, admit: A) -> Body
 where
     B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
+    A: Fn(usize) -> F + Send + Sync + 'static,
+    F: Future<Output = Result<(), Status>> + Send,
 {
-    let state = Some((body, BytesMut::new()));
+    let state = Some((body, BytesMut::new(), admit));
     Body::new(StreamBody::new(stream::unfold(state, move |state| async move {
-        let (mut body, mut buffer) = state?;
-        match next(&mut body, &mut buffer, max_bytes).await {
+        let (mut body, mut buffer, admit) = state?;
+        match next(&mut body, &mut buffer, max_bytes, &admit).await {
             Ok(None) => None,
-            Ok(Some(message)) => Some((Ok(Frame::data(message)), Some((body, buffer)))),
+            Ok(Some(message)) => Some((Ok(Frame::data(message)), Some((body, buffer, admit)))),
             Err(status) => Some((Err(status), None)),
         }
     })))
 }
 
 /// Returns the next message with its prefix, once it is complete.
-async fn next<B>(body: &mut B, buffer: &mut BytesMut, max_bytes: usize) -> Result<Option<Bytes>, Status>
+async fn next<B, F>(
+    body: &mut B,
+    buffer: &mut BytesMut,
+    max_bytes: usize,
+    admit: &impl Fn(usize) -> F,
+) -> Result<Option<Bytes>, Status>
 where
+    F: Future<Output = Result<(), Status>>,
     B: HttpBody<Data = Bytes, Error = Status> + Unpin,
 {
     loop {
@@ -64,6 +75,7 @@ where
                 if length > max_bytes {
                     return Err(too_large(length, max_bytes));
                 }
+                admit(length).await?;
                 return offload(length, move || inflate(&message, length)).await?.map(Some);
             }
         }
@@ -125,7 +137,10 @@ mod tests {
     async fn read(sent: &[u8], size: usize) -> Result<Bytes, Status> {
         let chunks: Vec<_> =
             sent.chunks(size).map(|chunk| Ok(Frame::data(Bytes::copy_from_slice(chunk)))).collect();
-        Ok(inflated(StreamBody::new(stream::iter(chunks)), MAX_BYTES).collect().await?.to_bytes())
+        Ok(inflated(StreamBody::new(stream::iter(chunks)), MAX_BYTES, |_| async { Ok(()) })
+            .collect()
+            .await?
+            .to_bytes())
     }
 
     #[tokio::test]

@@ -29,9 +29,7 @@ use super::connection::{Connection, PendingResponse};
 use super::lock_waiters::{WaitHandle, WaitState};
 use super::metered_body::Metered;
 use super::metrics::{BLOCKING_METHODS, GrpcMetrics, OTHER, code_name};
-use super::request_body::{
-    RequestBytes, RequestMeter, StreamMeter, TxnMeter, UploadMeter, authenticate_body,
-};
+use super::request_body::{AuthGate, RequestBytes, RequestMeter, StreamMeter, TxnMeter, UploadMeter};
 use super::request_context::RequestContext;
 use super::response_body::{JsonStreamMeter, MeteredResponse, trailers};
 use crate::admission::connections::PreAuthPermit;
@@ -143,25 +141,23 @@ impl Interceptor {
         self.shared.closed.send_replace(true);
     }
 
-    /// Meters the body of a request that consists of a single message.
+    /// Meters the body of a request that consists of a single message. `gzip` is set if it may be
+    /// compressed.
     fn meter_request<B>(
         &self,
         name: &str,
         body: Metered<B, UploadMeter>,
-        is_gzip: bool,
+        gzip: Option<AuthGate>,
         bytes: &RequestBytes,
     ) -> Body
     where
         B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {
-        let preauth_permit = body.meter.preauth_permit().filter(|_| is_gzip).cloned();
+        let preauth_permit = body.meter.preauth_permit().filter(|_| gzip.is_some()).cloned();
         let body = self.meter_with_timeout(body, bytes);
-        if !is_gzip {
-            return self.meter_txn(name, body, bytes);
-        }
+        let Some(gate) = gzip else { return self.meter_txn(name, body, bytes) };
         // Also charge for the decompressed message. A rejection keeps its original status.
-        let body = charge_preauth(inflated(body, self.shared.max_message_bytes), preauth_permit)
-            .map_err(BodyRejection);
+        let body = inflate(body, self.shared.max_message_bytes, gate, preauth_permit).map_err(BodyRejection);
         self.meter_txn(name, self.meter_with_timeout(body, bytes), bytes)
     }
 
@@ -353,22 +349,24 @@ impl Service<Request<Body>> for Interceptor {
         let (name, is_gateway) = (in_flight.name, self.is_gateway);
         let metrics = is_streaming.then(|| Arc::clone(self.metrics()));
         let is_gzip = take_gzip(request.headers_mut());
-        let needs_auth = preauth_permit.is_some() && has_one_request && !is_gateway;
-        let auth = needs_auth.then(|| RequestContext::auth_future(&request)).flatten();
+        // A JSON body has already passed a gate.
+        let gate = if is_gateway { AuthGate::default() } else { RequestContext::auth_gate(&request) };
         let mut future = self.shared.services.call(request.map(|body| {
+            let body = gate.guard(body, has_one_request);
             let Some(bytes) = &bytes else {
-                let body = if let Some(meter) = upload { Body::new(Metered { body, meter }) } else { body };
+                let body = Body::new(Metered { body, meter: upload.unwrap_or_default() });
                 let body = self.meter_stream(self.metrics().count_received(name, body));
                 if !is_gzip {
                     return body;
                 }
-                return self.meter_stream(charge_preauth(
-                    inflated(body, MAX_STREAMED_BYTES),
-                    preauth_permit.clone(),
-                ));
+                return self.meter_stream(inflate(body, MAX_STREAMED_BYTES, gate, preauth_permit.clone()));
             };
-            let body = authenticate_body(body, auth);
-            self.meter_request(name, Metered { body, meter: upload.unwrap_or_default() }, is_gzip, bytes)
+            self.meter_request(
+                name,
+                Metered { body, meter: upload.unwrap_or_default() },
+                is_gzip.then_some(gate),
+                bytes,
+            )
         }));
         if preauth_permit.is_some() {
             future = Box::pin(async move {
@@ -412,8 +410,13 @@ impl Service<Request<Body>> for Interceptor {
     }
 }
 
-/// Charges `body` to the pre-auth pool if the request is unauthenticated.
-fn charge_preauth(body: Body, preauth_permit: Option<Arc<PreAuthPermit>>) -> Body {
+/// Decompresses the messages of `body` that `gate` admits, and charges them to the pre-auth pool if the request
+/// is unauthenticated.
+fn inflate<B>(body: B, max_bytes: usize, gate: AuthGate, preauth_permit: Option<Arc<PreAuthPermit>>) -> Body
+where
+    B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
+{
+    let body = inflated(body, max_bytes, move |bytes| gate.clone().admit(bytes));
     let Some(preauth_permit) = preauth_permit else { return body };
     Body::new(body.map_frame(move |frame| {
         preauth_permit.grow(frame.data_ref().map_or(0, Bytes::len));
@@ -657,7 +660,7 @@ mod tests {
                 let bytes =
                     RequestBytes::new(interceptor.admission().memory(), &interceptor.admission().overload);
                 let body = Metered { body: Body::new(Full::from(sent)), meter: UploadMeter::default() };
-                let metered = interceptor.meter_request(name, body, true, &bytes);
+                let metered = interceptor.meter_request(name, body, Some(AuthGate::default()), &bytes);
                 let error = metered.collect().await.unwrap_err();
                 assert!(error.code() == code && error.message().contains(message), "{error:?}");
             }

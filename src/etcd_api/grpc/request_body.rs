@@ -33,7 +33,8 @@ use crate::overload_limit::LimitKind;
 
 /// Bytes per request that are not counted.
 const UNCOUNTED_BYTES: usize = 4 << 10;
-/// Bytes of an unauthenticated request that are read before its credentials are verified.
+/// Bytes of an unauthenticated request that are accepted before its credentials are verified. A compressed
+/// message counts both as it arrives and as it would be decompressed.
 const MAX_BYTES_BEFORE_AUTH: usize = 16 << 10;
 /// Approximate memory overhead of a decoded transaction operation, excluding its payload.
 const OPERATION_OVERHEAD_BYTES: usize = 256;
@@ -160,36 +161,66 @@ impl<B: HttpBody<Data = Bytes> + Send + Unpin + 'static> Drop for DrainOnDrop<B>
     }
 }
 
-/// Wraps a unary request body so that, beyond its first bytes, it is read only after the credentials in the
-/// headers have passed `auth`.
+/// Verifies the credentials of an unauthenticated request once it exceeds `MAX_BYTES_BEFORE_AUTH`, so that a
+/// client without valid credentials cannot have a large message buffered, decompressed or decoded. It also
+/// keeps large requests from not-yet-authenticated users from evicting each other from the pre-auth pool.
 ///
-/// This keeps large requests from not-yet-authenticated users from evicting each other from the pre-auth
-/// pool. If the credentials are invalid, the rest of the body is discarded before the error is returned, or a
-/// client that is still sending would not see it. Short requests pass unchecked, because etcd reports some
-/// validation errors before authentication errors.
-pub(in crate::etcd_api) fn authenticate_body<B>(
-    body: B,
-    auth: Option<AuthFuture>,
-) -> Either<B, impl HttpBody<Data = Bytes, Error = StdError> + Send + Unpin>
-where
-    B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + 'static,
-{
-    if auth.is_none() {
-        return Either::Left(body);
+/// Short requests pass unchecked, because etcd reports some validation errors before authentication errors.
+#[derive(Clone, Default)]
+pub(in crate::etcd_api) struct AuthGate(Option<Arc<Mutex<PendingAuth>>>);
+
+struct PendingAuth {
+    /// `None` once it has been started.
+    check: Option<AuthFuture>,
+    bytes: usize,
+}
+
+impl AuthGate {
+    /// Creates a gate that runs `check`, or one that is open.
+    pub(in crate::etcd_api) fn new(check: Option<AuthFuture>) -> Self {
+        Self(check.map(|check| Arc::new(Mutex::new(PendingAuth { check: Some(check), bytes: 0 }))))
     }
-    let state = (Box::pin(body.map_err(Into::into)), auth, 0);
-    let frames = stream::try_unfold(state, |(mut body, mut auth, before)| async move {
-        let Some(frame): Option<Frame<Bytes>> = body.frame().await.transpose()? else { return Ok(None) };
-        let received = before + frame.data_ref().map_or(0, Bytes::len);
-        if let Some(auth) = auth.take_if(|_| received > MAX_BYTES_BEFORE_AUTH)
-            && let Err(error) = auth.await
-        {
-            while let Some(Ok(_)) = body.frame().await {}
-            return Err(StdError::from(BodyRejection(error.into())));
+
+    /// Counts `bytes` more of the request.
+    ///
+    /// # Errors
+    /// The reason why the credentials are invalid, if the request has become too large without them.
+    pub(in crate::etcd_api) async fn admit(self, bytes: usize) -> Result<(), Status> {
+        let check = self.0.and_then(|pending| {
+            let PendingAuth { check, bytes: total } = &mut *pending.lock();
+            *total = total.saturating_add(bytes);
+            check.take_if(|_| *total > MAX_BYTES_BEFORE_AUTH)
+        });
+        match check {
+            Some(check) => Ok(check.await?),
+            None => Ok(()),
         }
-        Ok(Some((frame, (body, auth, received))))
-    });
-    Either::Right(Box::pin(StreamBody::new(frames)))
+    }
+
+    /// Passes `body` through the gate. If `is_unary`, the rest of a rejected body is discarded before the
+    /// error is returned, or a client that is still sending would not see it.
+    pub(in crate::etcd_api) fn guard<B>(
+        &self,
+        body: B,
+        is_unary: bool,
+    ) -> Either<B, impl HttpBody<Data = Bytes, Error = StdError> + Send + Unpin + use<B>>
+    where
+        B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + 'static,
+    {
+        if self.0.is_none() {
+            return Either::Left(body);
+        }
+        let state = (Box::pin(body.map_err(Into::into)), self.clone());
+        let frames = stream::try_unfold(state, move |(mut body, gate)| async move {
+            let Some(frame): Option<Frame<Bytes>> = body.frame().await.transpose()? else { return Ok(None) };
+            if let Err(status) = gate.clone().admit(frame.data_ref().map_or(0, Bytes::len)).await {
+                while is_unary && let Some(Ok(_)) = body.frame().await {}
+                return Err(StdError::from(BodyRejection(status)));
+            }
+            Ok(Some((frame, (body, gate))))
+        });
+        Either::Right(Box::pin(StreamBody::new(frames)))
+    }
 }
 
 /// Charges a request body to its caller: to the pre-auth pool, or to the user's limits.

@@ -11,8 +11,9 @@ use hyper::http::Extensions;
 
 use super::connection::Connection;
 use super::lock_waiters::WaitHandle;
+use super::request_body::AuthGate;
 use crate::admission::client_info::Client;
-use crate::admission::connections::{AuthFuture, AuthState, PreAuthPermit};
+use crate::admission::connections::{AuthState, PreAuthPermit};
 use crate::admission::request_tracker::TrackedRequest;
 use crate::memory_budget::ResponseReservation;
 
@@ -54,14 +55,13 @@ impl RequestContext {
         self.auth_state.as_ref()?.permit()
     }
 
-    /// Returns the credential check for `request`, if it is not yet authenticated and presents credentials.
-    pub(in crate::etcd_api) fn auth_future<B>(request: &Request<B>) -> Option<AuthFuture> {
-        let request_context = Self::from_extensions(request.extensions());
+    /// Returns the gate for the body of `request`, which is open if the request is authenticated.
+    pub(in crate::etcd_api) fn auth_gate<B>(request: &Request<B>) -> AuthGate {
+        let context = Self::from_extensions(request.extensions());
         let header = |name| request.headers().get(name).map(HeaderValue::as_bytes);
-        request_context.preauth_permit()?.auth_future(
-            &request_context.client,
-            header,
-            request_context.tracked.clone(),
+        let permit = context.preauth_permit();
+        AuthGate::new(
+            permit.and_then(|permit| permit.auth_future(&context.client, header, context.tracked.clone())),
         )
     }
 

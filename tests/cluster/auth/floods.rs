@@ -2,11 +2,14 @@
 //! as behind a proxy.
 
 use std::collections::BTreeSet;
+use std::future::poll_fn;
 use std::io::Write as _;
 
+use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::future::{join_all, select_all};
+use http_body_util::{BodyExt as _, Full};
 use kvorum::config::Millis;
 use kvorum_etcd_proto::etcdserverpb::PutRequest;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
@@ -15,8 +18,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::timeout;
+use tonic::body::Body;
+use tonic::codegen::Service as _;
 use tonic::transport::Endpoint;
-use tonic::{Code, Request};
+use tonic::{Code, Request, Status};
 
 use super::{base64, enable_auth, fast_auth_cluster};
 use crate::support::cluster::TestCluster;
@@ -27,7 +32,6 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const PUT: &str = r#"{"key":"Yi8x"}"#;
 
 /// HTTP/2 frame types and flags.
-const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RESET: u8 = 3;
 const SETTINGS: u8 = 4;
@@ -308,24 +312,41 @@ async fn unauthenticated_buffered_bytes_cause_eviction_but_probe_survives() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unauthenticated_compressed_messages_count_at_decompressed_size() {
+async fn large_request_without_valid_credentials_is_rejected_before_it_is_decoded() {
     let cluster = fast_auth_cluster().bootstrap(1).await;
-    let (_, [_, etcd]) = (enable_auth(&cluster).await, ports(&cluster).await);
-    // An unknown protobuf field of 128 KiB.
-    let mut message = GzEncoder::new(Vec::new(), Compression::default());
-    message.write_all(&[&[0x7a, 0x80, 0x80, 0x08][..], &vec![0; 128 << 10]].concat()).unwrap();
-    let message = message.finish().unwrap();
-    let message = [&[1][..], &(message.len() as u32).to_be_bytes(), &message].concat();
-    let (reader, mut writer) = connect_http2(&etcd).await.into_split();
-    for stream in (1..300).step_by(2) {
-        let call =
-            [headers_frame(stream, WATCH, Some(("grpc-encoding", "gzip"))), frame(DATA, 0, stream, &message)];
-        writer.write_all(&call.concat()).await.unwrap();
+    let (callers, [http, etcd]) = (enable_auth(&cluster).await.with_long_timeout(), ports(&cluster).await);
+    cluster.http.post(&http, "/v3/auth/user/delete", &json!({"name": "bob"})).await.ok();
+    // Neither is a valid request, so decoding one would result in another error.
+    let (protobuf, json) = (vec![0xff; 17 << 10], "x".repeat(17 << 10));
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
+    gzip.write_all(&protobuf).unwrap();
+    let framed =
+        |flag, message: &[u8]| [&[flag][..], &(message.len() as u32).to_be_bytes(), message].concat();
+    let messages = [framed(0, &protobuf), framed(1, &gzip.finish().unwrap())];
+    let mut channel = Endpoint::from_shared(format!("http://{etcd}")).unwrap().connect().await.unwrap();
+    for (token, error) in [(None, "user name is empty"), (Some(callers.bob.as_str()), "invalid auth token")] {
+        let credentials: Vec<_> = token.map(|token| ("authorization", token)).into_iter().collect();
+        for port in [&http, &etcd] {
+            let response = callers.http.call("POST", port, "/v3/kv/txn", &credentials, json.clone()).await;
+            assert!(response.text().contains(error), "{port}: {}", response.text());
+        }
+        for (path, message) in ["/etcdserverpb.Cluster/MemberAdd", WATCH]
+            .iter()
+            .flat_map(|path| messages.iter().map(move |it| (path, it)))
+        {
+            let headers = [("content-type", "application/grpc"), ("grpc-encoding", "gzip")];
+            let request = headers
+                .iter()
+                .chain(&credentials)
+                .fold(hyper::Request::post(*path), |request, (name, value)| request.header(*name, *value));
+            let request = request.body(Body::new(Full::new(Bytes::from(message.clone())))).unwrap();
+            poll_fn(|context| channel.poll_ready(context)).await.unwrap();
+            let (head, body) = channel.call(request).await.unwrap().into_parts();
+            let trailers = body.collect().await.unwrap().trailers().cloned().unwrap_or(head.headers);
+            let status = Status::from_header_map(&trailers).unwrap();
+            assert!(status.message().contains(error), "{path}, {} bytes: {status}", message.len());
+        }
     }
-    assert!(
-        timeout(WAIT_TIMEOUT, closed(reader, 1)).await.unwrap().contains(&1),
-        "the oldest stream is evicted"
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -101,7 +101,12 @@ impl std::fmt::Display for BodyRejection {
     }
 }
 
-impl std::error::Error for BodyRejection {}
+impl std::error::Error for BodyRejection {
+    // tonic looks for a status among the sources.
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&self.0)
+    }
+}
 
 /// Converts a request body error, either a connection failure or a [`BodyRejection`], into a status.
 pub(super) fn body_error(error: &StdError) -> Status {
