@@ -45,8 +45,6 @@ pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_LEAVE_ATTEMPTS: usize = 5;
 /// Maximum attempts to write a key while the outcome is unknown.
 const MAX_WRITE_ATTEMPTS: usize = 5;
-/// Lifetime of a write's idempotency key, in milliseconds. It outlasts all of those attempts.
-const IDEMPOTENCY_TTL_MS: u64 = 120_000;
 
 /// A request to acquire a lock or win an election.
 pub(super) struct LockWaiter {
@@ -416,8 +414,8 @@ async fn write_once(caller: &Caller, txn: Txn) -> Result<(i64, TxnOutcome), Erro
         node: caller.node_id(),
         reason: format!("failed to generate an idempotency key: {error}"),
     })?;
+    // A shorter lifetime than that of other keys would make their stamps stale when this one is evicted.
     let mut idempotency = caller.idempotency(Bytes::copy_from_slice(&random_key))?;
-    idempotency.expires_at_ms = IDEMPOTENCY_TTL_MS;
     let is_retry = AtomicBool::new(false);
     let attempt = |idempotency: Idempotency| {
         let (txn, is_retry) = (txn.clone(), &is_retry);
