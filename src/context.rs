@@ -14,10 +14,12 @@ use openraft::metrics::RaftMetrics;
 
 use super::admission::scan_limiter::ScanLimiter;
 use super::store::recovery::health::StorageHealth;
+use crate::auth::Principal;
 use crate::command::{Alarm, AlarmKind, Command, Rejection};
 use crate::config::{Config, Limits};
 use crate::deadline::Deadline;
 use crate::error::Error;
+use crate::keyspace::KeyRange;
 use crate::memory_budget::FlowKey;
 use crate::mvcc::{ReadError, ScanBudget, Store};
 use crate::openraft_network::{Transport, VoteGuard};
@@ -284,8 +286,13 @@ impl NodeContext {
         }
     }
 
-    /// Converts the rejection of a command at `revision` to the client's error.
-    pub(crate) fn rejection_error(&self, rejection: Rejection, revision: i64) -> Error {
+    /// Converts the rejection of a command of `principal` at `revision` to the client's error.
+    pub(crate) fn rejection_error(
+        &self,
+        rejection: Rejection,
+        principal: &Principal,
+        revision: i64,
+    ) -> Error {
         match rejection {
             Rejection::ConditionFailed { mod_revision } => Error::ConditionFailed { mod_revision, revision },
             Rejection::IdempotencyMismatch => Error::IdempotencyMismatch,
@@ -312,7 +319,10 @@ impl NodeContext {
             Rejection::RewriteTooLarge { max_bytes } => Error::RewriteTooLarge { max_bytes },
             Rejection::Access(error) => Error::Access(error),
             Rejection::QuotaExceeded { prefix, limit, bytes } => {
-                Error::QuotaExceeded { prefix: String::from_utf8_lossy(&prefix).into_owned(), limit, bytes }
+                let denial =
+                    self.store.auth_store().authorize_read(principal, &KeyRange::prefix(prefix.clone()));
+                let usage = denial.is_none().then_some((limit, bytes));
+                Error::QuotaExceeded { prefix: String::from_utf8_lossy(&prefix).into_owned(), usage }
             }
         }
     }

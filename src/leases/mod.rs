@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use self::lessor::Leader;
 use self::renewals::{LeaseRenewed, Renew, Renewals, Renewed};
 use crate::admission::overload::OverloadReporter;
+use crate::auth::Principal;
 use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
 use crate::consensus::Consensus;
 use crate::consensus::read_index::Reader;
@@ -141,7 +142,7 @@ impl Renew for Weak<Leases> {
         let Outcome { revision, result } =
             leases.consensus.commit_internal(Write::LeaseRenew { ids }).await?;
         if let OutcomeResult::Rejected(rejection) = result {
-            return Err(leases.node.rejection_error(rejection, revision));
+            return Err(leases.node.rejection_error(rejection, &Principal::Operator, revision));
         }
         if let OutcomeResult::LeasesRenewed { ttls } = result
             && ttls.len() == requested

@@ -79,7 +79,10 @@ impl Maintenance {
         let quota_error = || {
             let store = self.node.store.store();
             let found = store.quota_rejection(key, value.len());
-            found.ok().flatten().map(|rejection| self.node.rejection_error(rejection, store.revision()))
+            found
+                .ok()
+                .flatten()
+                .map(|rejection| self.node.rejection_error(rejection, &command.principal, store.revision()))
         };
         if command.condition.is_some() || quota_error().is_none() {
             return Ok(());
@@ -144,7 +147,10 @@ mod tests {
         assert_eq!(node.run(caller.quotas()).unwrap().1, [(prefix.clone(), counted())]);
 
         let rejected = node.run(caller.write(Command::put("a/", "v")));
-        assert!(matches!(rejected, Err(Error::QuotaExceeded { bytes: 80_803, .. })), "{rejected:?}");
+        assert!(
+            matches!(rejected, Err(Error::QuotaExceeded { usage: Some((_, 80_803)), .. })),
+            "{rejected:?}"
+        );
         assert!(node.run(caller.remove_quota(prefix.clone())).unwrap().1);
         assert!(!node.run(caller.remove_quota(prefix)).unwrap().1);
         node.run(caller.write(Command::put("a/", "v"))).unwrap();
@@ -163,7 +169,7 @@ mod tests {
         for _ in 0..3 {
             let rejected = node.run(caller.write(Command::put("a/l", "")));
             assert!(
-                matches!(rejected, Err(Error::QuotaExceeded { limit: 8, bytes: 11, .. })),
+                matches!(rejected, Err(Error::QuotaExceeded { usage: Some((8, 11)), .. })),
                 "{rejected:?}"
             );
         }

@@ -364,9 +364,10 @@ fn service_details(error: &Error) -> Value {
         Error::ResponseTooLarge { limit } => json!({ "limit": limit }),
         Error::ResponseUnavailable { revision, reason: _ } => json!({ "revision": revision }),
         Error::NoSpace { member } | Error::CorruptAlarm { member } => json!({ "member": member }),
-        Error::QuotaExceeded { prefix, limit, bytes } => {
+        Error::QuotaExceeded { prefix, usage: Some((limit, bytes)) } => {
             json!({ "prefix": prefix, "limit": limit, "bytes": bytes })
         }
+        Error::QuotaExceeded { prefix, usage: None } => json!({ "prefix": prefix }),
         Error::Invalid(_)
         | Error::KeyNotFound
         | Error::DuplicateKey
@@ -536,7 +537,7 @@ mod tests {
             ),
             (Error::NoSpace { member: 1 }, 507, "no_space", json!({"member": 1})),
             (
-                Error::QuotaExceeded { prefix: "a/".to_owned(), limit: 1, bytes: 2 },
+                Error::QuotaExceeded { prefix: "a/".to_owned(), usage: Some((1, 2)) },
                 507,
                 "quota_exceeded",
                 json!({"prefix": "a/", "limit": 1, "bytes": 2}),

@@ -139,18 +139,23 @@ impl Service {
         while self.node.awaits_root() {
             let has_no_cluster = self.consensus.bootstrap_blocker().is_some();
             if has_no_cluster || deadline.has_passed() {
-                let state = if has_no_cluster { "has no cluster" } else { "has not heard from a leader" };
-                let reason = format!(
-                    "node {} {state} yet, so it cannot authenticate clients; see its log or `kvorum status --cluster-secret-file FILE` for what it is waiting for",
-                    self.node.id()
-                );
-                return Err(Error::unavailable(reason).without_cluster(has_no_cluster));
+                return Err(self.cannot_authenticate(has_no_cluster));
             }
             if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, auth_changes.changed()).await {
                 return Err(self.node.state_machine_stopped());
             }
         }
         Ok(())
+    }
+
+    /// Returns the error of a node that does not know its users yet. It names no other node.
+    pub(super) fn cannot_authenticate(&self, has_no_cluster: bool) -> Error {
+        let state = if has_no_cluster { "has no cluster" } else { "has not heard from a leader" };
+        let reason = format!(
+            "node {} {state} yet, so it cannot authenticate clients; see its log or `kvorum status --cluster-secret-file FILE` for what it is waiting for",
+            self.node.id()
+        );
+        Error::unavailable(reason).without_cluster(has_no_cluster)
     }
 
     /// Waits until this node knows whether authentication is enabled.

@@ -50,7 +50,9 @@ impl Service {
             Some(own) if own.cluster_id == cluster => Ok(index),
             Some(_) => Err(Error::StaleStamp),
             // The write must not wait for a cluster, which could turn out to differ from the stamp's.
+            // The client is not authenticated yet, and the reason names peers.
             None => Err(match self.consensus.bootstrap_blocker() {
+                Some(_) if self.auth_enabled() => self.cannot_authenticate(true),
                 Some(reason) => Error::unavailable(reason).without_cluster(true),
                 None => no_leader(),
             }),

@@ -34,7 +34,7 @@ impl Service {
         let outcome = self.consensus.commit(&proposal, deadline).await?;
         self.consensus.backlog.record_completed(1);
         if let OutcomeResult::Rejected(rejection) = outcome.result {
-            return Err(self.node.rejection_error(rejection, outcome.revision));
+            return Err(self.node.rejection_error(rejection, &command.principal, outcome.revision));
         }
         Ok(outcome)
     }

@@ -297,15 +297,18 @@ pub enum Error {
     },
     /// The write would exceed the quota of a key prefix. Not executed.
     #[error(
-        "the quota of {prefix:?} is {limit} bytes, and this write would bring its usage to {bytes}; delete some keys, or ask an administrator to raise the quota (`kvorum quota set`)"
+        "{}; delete some keys, or ask an administrator to raise the quota (`kvorum quota set`)",
+        match usage {
+            Some((limit, bytes)) => format!("the quota of {prefix:?} is {limit} bytes, and this write would bring its usage to {bytes}"),
+            None => format!("this write would exceed the quota of {prefix:?}"),
+        }
     )]
     QuotaExceeded {
         /// The prefix that has the quota, as text.
         prefix: String,
-        /// The quota, in bytes of keys and values.
-        limit: u64,
-        /// The usage that the write would result in.
-        bytes: u64,
+        /// The quota and the usage that the write would result in, in bytes of keys and values. `None` if the
+        /// caller may not read the prefix, because the usage reveals the length of its values.
+        usage: Option<(u64, u64)>,
     },
     /// The CORRUPT alarm is active. Not executed.
     #[error(

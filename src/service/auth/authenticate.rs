@@ -16,6 +16,7 @@ use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::service::Service;
+use crate::service::probes::no_leader;
 
 /// Length of a token's secret.
 const TOKEN_SECRET_LEN: usize = 22;
@@ -68,7 +69,15 @@ impl Service {
         loop {
             attempts += 1;
             // The read index makes users that were created through other nodes visible here.
-            self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
+            let caught_up = self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await;
+            // The client is not authenticated yet, and the detailed reasons name members.
+            caught_up.map_err(|error| {
+                if self.auth_enabled() && !matches!(error, Error::ReadTimeout(_)) {
+                    no_leader()
+                } else {
+                    error
+                }
+            })?;
             if !self.node.store.auth_store().is_enabled() {
                 return Err(AuthError::NotEnabled.into());
             }

@@ -82,6 +82,14 @@ mod tests {
         let early = put(&node.anonymous()).unwrap_err();
         assert!(matches!(early, Error::Unavailable { has_no_cluster: true, .. }), "{early}");
         assert!(node.run(node.anonymous().may_view_status()).is_err());
+        service.consensus.set_bootstrap_blocker(Some("waiting for 10.0.0.2".to_owned()));
+        let stamped =
+            node.anonymous().stamped_idempotency(Some(b"k"), Some(b"0000000000000001-1")).unwrap_err();
+        assert!(
+            matches!(stamped, Error::Unavailable { .. }) && !stamped.to_string().contains("10.0.0.2"),
+            "{stamped}"
+        );
+        service.consensus.set_bootstrap_blocker(None);
 
         node.run(node.replica.members.init(Vec::new())).unwrap();
         let error = put(&node.anonymous()).unwrap_err();

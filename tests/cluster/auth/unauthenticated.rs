@@ -135,6 +135,9 @@ async fn no_leader_error_hides_cause_from_unauthenticated_clients() {
     for body in join_all(requests).await {
         assert!(body.contains(redacted_message) && !body.contains("node "), "{body}");
     }
+    let login = json!({"name": "bob", "password": "wrong"});
+    let body = callers.http.post(addr, "/v3/auth/authenticate", &login).await.text();
+    assert!(body.contains("no leader") && !body.contains("node "), "{body}");
     let body = get_unavailable(&etcd, "/health", None).await;
     assert!(
         body.contains("\"RAFT NO LEADER\"") || body.contains(&format!("\"RANGE ERROR:{redacted_message}\"")),

@@ -384,3 +384,18 @@ fn remote_user_management_needs_secret_while_auth_is_off() {
     let unsecured = single_voter();
     unsecured.run(at(&unsecured, "10.0.0.1:1", None).add_user(ROOT.to_owned(), None)).unwrap();
 }
+
+#[test]
+fn quota_error_shows_usage_only_to_readers_of_its_prefix() {
+    let node = with_auth(|_| {});
+    let (root, bob) = (with_names(&node, &["root"], None), with_names(&node, &["bob"], None));
+    node.run(root.set_quota("b".into(), 1)).unwrap();
+    // The first is rejected before it is proposed, and the second by apply.
+    for command in [Command::put("b", "v"), Command::put("b", "v").only_if(crate::command::Condition::Absent)]
+    {
+        for (caller, shown) in [(&root, Some((1, 2))), (&bob, None)] {
+            let error = node.run(caller.write(command.clone())).unwrap_err();
+            assert!(matches!(error, Error::QuotaExceeded { usage, .. } if usage == shown), "{error}");
+        }
+    }
+}
