@@ -234,8 +234,8 @@ fn put(item: KeyValue) -> etcd::Event {
         mod_revision: record.mod_revision,
         version: record.version,
         value: record.value,
-        // Keys are detached from a lease that cannot be exported.
-        lease: record.lease.max(0),
+        // etcd has no negative ids. The key keeps a positive one, so that a restore does not make it permanent.
+        lease: record.lease & i64::MAX,
     })
 }
 

@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use serde_json::json;
+
 use crate::cli::Cli;
 use crate::support::cluster::Builder;
 use crate::support::eventually;
@@ -33,4 +35,35 @@ async fn restored_node_killed_during_bootstrap_completes_it_on_restart() {
         assert_eq!(cluster.get(1, "k", "linearizable").await.as_deref(), Some("v"));
         assert_eq!(cluster.voters(1).await, [1]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn key_whose_lease_has_ended_is_deleted_after_restore_to_earlier_revision() {
+    let source = Builder::new().bootstrap(1).await;
+    let (cli, addr) = (Cli::new(&source), source.addr(1));
+    for (id, key) in [(7, "ended"), (8, "live")] {
+        source.http.post(addr, "/v1/leases", &json!({"ttl": 3_600, "id": id})).await.ok();
+        source.http.call("PUT", addr, &format!("/v1/kv/{key}?lease={id}"), &[], "v").await.ok();
+    }
+    source.http.call("DELETE", addr, "/v1/leases/7", &[], "").await.ok();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("kv.backup");
+    let file = file.to_str().unwrap();
+    cli.ok(&["backup", "create", file]).await;
+
+    let mut cluster = Builder::new().second_cluster().start(0).await;
+    cluster.prepare_node(1);
+    let data = cluster.nodes[&1].data_dir();
+    let output = cli
+        .ok(&["restore", "--from", file, "--to-revision", "3", "--data-dir", data.to_str().unwrap()])
+        .await;
+    let leases = "expired: 1 key whose lease has ended, to be deleted when the cluster starts: ended\n\
+                  leased: 1 key, to expire after a full TTL unless renewed\n";
+    assert!(output.contains(leases), "{output}");
+    cluster.node(1).start().await;
+    eventually("the key is deleted", async || {
+        cluster.get(1, "ended", "linearizable").await.map_or(Ok(()), Err)
+    })
+    .await;
+    assert_eq!(cluster.get(1, "live", "linearizable").await.as_deref(), Some("v"));
 }

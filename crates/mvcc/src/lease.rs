@@ -16,6 +16,14 @@ use crate::schema::{self, ATTACHMENT_PREFIX_BYTES, LEASE_CLOCK_KEY, LEASE_KEYS, 
 use crate::store::Shared;
 use crate::{Lease, LeaseChange, Store, WriteSession};
 
+impl Lease {
+    /// Returns a stand-in for the lease `id`, which has expired or was revoked, for restored keys that are
+    /// still attached to it. It cannot be renewed, and the leader deletes its keys at once.
+    pub fn ended(id: i64) -> Self {
+        Self { id, ttl: 1, expires_at: 0, ending: true }
+    }
+}
+
 impl Store {
     /// Returns the lease `id`, even if it is `ending`.
     pub fn lease(&self, id: i64) -> Result<Option<Lease>, StorageError> {

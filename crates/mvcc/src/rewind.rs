@@ -6,25 +6,25 @@
 //! again resumes it.
 //!
 //! Only key changes are undone. Leases, the lease clock, users, alarms and the feature level have no
-//! revisions and stay. Quotas stay too, but are recounted. A key whose lease no longer exists is restored
-//! without a lease, because nothing could revoke it. The idempotency table is cleared, because it may hold
-//! the outcome of an undone command. A retry of an earlier command is then not recognized either, which is
-//! the lesser evil: acknowledging a write that no longer exists could not be corrected.
+//! revisions and stay. Quotas stay too, but are recounted. If a restored key's lease no longer exists, it
+//! returns as [ended](Lease::ended), so that the key is deleted instead of holding a lock forever. The
+//! idempotency table is cleared, because it may hold the outcome of an undone command. A retry of an earlier
+//! command is then not recognized either, which is the lesser evil: acknowledging a write that no longer
+//! exists could not be corrected.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use bytes::Bytes;
 use kvorum_core::error::StorageError;
 
 use crate::engine::{Batch, Scan};
 use crate::lease::store_attachment;
 use crate::schema::{
-    self, CHANGES, CURRENT, DEDUP, HEAD_KEY, HISTORY, Head, LEASE_KEYS, META, RecordCodec as _, StoredChange,
-    StoredValue, VALUES,
+    self, CHANGES, CURRENT, DEDUP, HEAD_KEY, HISTORY, Head, LEASE_KEYS, LEASES, META, RecordCodec as _,
+    StoredChange, StoredValue, VALUES,
 };
 use crate::view::{check_readable, corrupt_change, corrupt_record};
-use crate::{Change, ChangeKind, ReadError, Record, Store, history};
+use crate::{Change, ChangeKind, Lease, ReadError, Record, Store, history};
 
 /// Maximum number of changes undone per batch.
 const CHANGES_PER_BATCH: usize = 2_000;
@@ -204,29 +204,16 @@ impl<'a> UndoBatch<'a> {
                     0
                 }
                 Some(stored) => {
-                    let (header, value) = Record::decode(stored).map_err(corrupt_record)?;
-                    if header.lease == 0 || store.lease(header.lease)?.is_some() {
-                        batch.put(current, &key, stored);
-                        header.lease
-                    } else {
-                        batch.put(current, &key, &without_lease(&header, value));
-                        0
+                    batch.put(current, &key, stored);
+                    let id = Record::decode(stored).map_err(corrupt_record)?.0.lease;
+                    if id != 0 && store.lease(id)?.is_none() {
+                        batch.put(shared.family(LEASES), &schema::lease_key(id), &Lease::ended(id).encode());
                     }
+                    id
                 }
             };
             store_attachment(&mut batch, lease_keys, &key, before, lease);
         }
         Ok(batch)
     }
-}
-
-/// Encodes a record with its lease cleared.
-fn without_lease(header: &Record, value: StoredValue<'_>) -> Vec<u8> {
-    let inline = match value {
-        StoredValue::Inline(value) => Bytes::copy_from_slice(value),
-        StoredValue::Separate(_) => Bytes::new(),
-    };
-    let mut stored = Vec::new();
-    Record { value: inline, lease: 0, ..*header }.encode_to(value.len(), &mut stored);
-    stored
 }

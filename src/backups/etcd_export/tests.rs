@@ -142,7 +142,7 @@ fn leases_are_exported_with_remaining_ttl() {
         Event::Put(put) => put.lease,
         Event::Delete { .. } => panic!("nothing was deleted"),
     });
-    assert_eq!(attached.collect::<Vec<_>>(), [4, 5, 0]);
+    assert_eq!(attached.collect::<Vec<_>>(), [4, 5, i64::MAX - 5]);
 }
 
 #[test]

@@ -9,7 +9,7 @@
 //!   readable one.
 //! - **Leases** restart with their full TTL, as in etcd's own restore, since no client could renew them
 //!   meanwhile. etcd keeps no lease history, so these are the leases at the end of the file. At an earlier
-//!   revision a key may have had a lease that has since expired; it is kept without a lease.
+//!   revision a key may have had a lease that has since expired; it is deleted when the cluster starts.
 //! - **Users, roles, and whether authentication is enabled** have no history either. They are imported with a
 //!   new peer key, without which any client could impersonate a member.
 //! - **Alarms** are dropped, because they concern the disks and data of members that no longer exist. Each
@@ -22,7 +22,7 @@
 mod history;
 pub mod restored_dir;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::fs::File;
 use std::io;
@@ -36,7 +36,7 @@ use crate::auth::{AuthStore, PEER_KEY_PREFIX};
 use crate::command::MAX_BUMPED_REVISION;
 use crate::config::{KEY_BYTES_CEILING, VALUE_BYTES_CEILING};
 use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, OLDEST_REVISION, Record, Store};
+use crate::mvcc::{EngineOptions, Lease, OLDEST_REVISION, Record, Store};
 use crate::store::apply::{granted, save_auth_store};
 
 /// Engine memory sizes: enough for one pass over a state, with a node or two running on the same machine.
@@ -154,8 +154,8 @@ pub struct ImportSummary {
     pub users: usize,
     /// Keys skipped because the key or value exceeds the maximum size.
     pub keys_skipped: usize,
-    /// Keys detached from a lease that has since expired.
-    pub keys_without_lease: usize,
+    /// Keys whose lease is not in the snapshot, and which the new cluster therefore deletes.
+    pub keys_expired: usize,
     /// Leases skipped because their id is invalid.
     pub leases_skipped: usize,
     /// Permissions skipped because they are invalid or redundant.
@@ -171,8 +171,7 @@ impl ImportSummary {
     pub fn warnings(&self) -> Vec<String> {
         let all = [
             (self.keys_skipped, "key", "skipped: key or value exceeds the maximum size"),
-            (self.keys_without_lease, "key", "detached from an expired lease: such keys stay until deleted"),
-            (self.leases_skipped, "lease", "skipped: invalid lease id"),
+            (self.leases_skipped, "lease", "skipped, with any keys: invalid lease id"),
             (self.permissions_skipped, "permission", "skipped: invalid or redundant"),
             (
                 self.alarms_skipped,
@@ -220,8 +219,10 @@ pub fn build(
     let store = Store::open(into, options)?;
     // Load keys first, because that step rejects a directory that already holds a state.
     let oldest = if keeps_history { snapshot.oldest() } else { revision };
-    snapshot.load_keys(&store, &leases, oldest, &mut summary)?;
-    load_leases(&store, &leases)?;
+    let ended = snapshot.load_keys(&store, &leases, oldest, &mut summary)?;
+    // The lease clock starts at zero.
+    let live = leases.iter().map(|(id, ttl)| granted(*id, *ttl, 0));
+    load_leases(&store, live.chain(ended.into_iter().map(Lease::ended)))?;
     snapshot.load_auth(&store, &mut summary)?;
     store.close()?;
     Ok(summary)
@@ -302,17 +303,18 @@ impl<'a> Snapshot<'a> {
         Ok(leases)
     }
 
-    /// Loads the keys at the target revision, with their history from `oldest` on.
+    /// Loads the keys at the target revision, with their history from `oldest` on. Returns the ids of those
+    /// of their leases that are not among `leases`.
     fn load_keys(
         &self,
         store: &Store,
         leases: &Leases,
         oldest: i64,
         summary: &mut ImportSummary,
-    ) -> Result<(), EtcdImportError> {
+    ) -> Result<BTreeSet<i64>, EtcdImportError> {
         let mut loader = HistoryLoader::begin(store, oldest)?;
-        // Sets of key hashes, not counters: a later change to a key can undo the reason for counting it.
-        let (mut too_large, mut without_lease) = (HashSet::new(), HashSet::new());
+        // By key hash, not counters: a later change to a key can undo the reason for counting it.
+        let (mut too_large, mut expired) = (HashSet::new(), HashMap::new());
         for event in self.reader.keys() {
             let (at, event) = event.map_err(|error| self.unreadable(error))?;
             if at.main > summary.revision {
@@ -323,7 +325,7 @@ impl<'a> Snapshot<'a> {
             let key = event.key().clone();
             let key_hash = XxHash3_64::oneshot(&key);
             too_large.remove(&key_hash);
-            without_lease.remove(&key_hash);
+            expired.remove(&key_hash);
             let record = match event {
                 etcd::Event::Delete { .. } => None,
                 etcd::Event::Put(put)
@@ -333,16 +335,16 @@ impl<'a> Snapshot<'a> {
                     None
                 }
                 etcd::Event::Put(put) => {
-                    let lease = if leases.contains_key(&put.lease) { put.lease } else { 0 };
-                    if lease != put.lease {
-                        without_lease.insert(key_hash);
+                    if put.lease != 0 && !leases.contains_key(&put.lease) {
+                        expired.insert(key_hash, put.lease);
                     }
-                    Some(Record {
+                    // No lease can have this id, so the key is left out.
+                    (put.lease != i64::MIN).then_some(Record {
                         value: put.value,
                         create_revision: put.create_revision,
                         mod_revision: put.mod_revision,
                         version: put.version,
-                        lease,
+                        lease: put.lease,
                     })
                 }
             };
@@ -350,8 +352,8 @@ impl<'a> Snapshot<'a> {
         }
         summary.keys = loader.finish(summary.revision)?;
         summary.keys_skipped = too_large.len();
-        summary.keys_without_lease = without_lease.len();
-        Ok(())
+        summary.keys_expired = expired.len();
+        Ok(expired.into_values().filter(|id| *id != i64::MIN).collect())
     }
 
     /// Loads users and roles.
@@ -372,11 +374,10 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// Loads the leases as if just granted, with the lease clock at zero.
-fn load_leases(store: &Store, leases: &Leases) -> Result<(), StorageError> {
+fn load_leases(store: &Store, leases: impl Iterator<Item = Lease>) -> Result<(), StorageError> {
     let mut session = store.begin();
-    for (id, ttl) in leases {
-        session.set_lease(granted(*id, *ttl, 0));
+    for lease in leases {
+        session.set_lease(lease);
         if session.size_in_bytes() >= LEASES_BATCH_BYTES {
             session.commit()?;
             session = store.begin();

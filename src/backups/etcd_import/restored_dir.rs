@@ -54,6 +54,12 @@ fn take_over(config: &Config) -> Result<(), Box<dyn Error>> {
     sync_dir(data.root())?;
     force_new_cluster_at_start(data.root(), config.id)?;
     tracing::info!(summary = %summary, "imported the restored data");
+    if summary.keys_expired > 0 {
+        tracing::warn!(
+            keys = summary.keys_expired,
+            "keys whose lease is not in the etcd snapshot will be deleted"
+        );
+    }
     for warning in summary.warnings() {
         tracing::warn!(detail = %warning, "imported data differs from the etcd snapshot");
     }

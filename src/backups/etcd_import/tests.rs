@@ -77,11 +77,7 @@ impl Etcd {
 
     /// Returns the keys that a restore at `revision` should produce.
     fn at(&self, revision: i64) -> State {
-        let mut state = self.states[&revision].clone();
-        for record in state.values_mut().filter(|record| !LEASES.contains(&record.lease)) {
-            record.lease = 0;
-        }
-        state
+        self.states[&revision].clone()
     }
 
     /// Writes a snapshot into `dir`, compacted at `compacted` if that is above zero.
@@ -189,8 +185,9 @@ proptest! {
             prop_assert_eq!((summary.revision, summary.last_revision), (revision, last));
             prop_assert_eq!(summary.keys, expected.len() as u64);
             let had_another = |record: &&Record| record.lease == 3;
-            let without_lease = model.states[&revision].values().filter(had_another).count();
-            prop_assert_eq!(summary.keys_without_lease, without_lease);
+            let expired = expected.values().filter(had_another).count();
+            prop_assert_eq!(summary.keys_expired, expired);
+            prop_assert_eq!(store.lease(3).unwrap(), (expired > 0).then(|| Lease::ended(3)));
             prop_assert_eq!(store.revision(), revision);
             for lease in LEASES {
                 let attached = expected.iter().filter(|(_, record)| record.lease == lease);
@@ -234,10 +231,7 @@ fn repeat(store: &Store, changes: Changes) {
     let made = session.at_one_revision(|session| {
         for (key, wanted) in changes {
             match wanted {
-                Some((value, lease)) => {
-                    let lease = if LEASES.contains(&lease) { lease } else { 0 };
-                    session.put(key, value, lease).map(drop)?;
-                }
+                Some((value, lease)) => session.put(key, value, lease).map(drop)?,
                 None => session.delete(key).map(drop)?,
             }
         }

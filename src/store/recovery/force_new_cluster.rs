@@ -21,6 +21,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use openraft::vote::RaftLeaderId as _;
 
 use crate::codec::{read_versioned, versioned};
@@ -38,7 +39,7 @@ use crate::{LogId, Member, Membership, NodeId, StoredMembership};
 /// Metadata key that names the archive of the cluster whose state this one was bootstrapped from.
 const FORMER_ARCHIVE_KEY: &str = "former";
 const FORMER_VERSION: u8 = 1;
-/// Number of leases renewed per batch.
+/// Number of leases, or of their keys, read at a time.
 const LEASES_PER_BATCH: usize = 4_096;
 
 /// Rewrites the state in `data` for a cluster whose voters are `members`, including this node, and removes
@@ -153,13 +154,12 @@ pub fn complete_state(state: &Path) -> Result<(), StorageError> {
 }
 
 /// Prepares a restored store for clients that have seen later revisions: bumps the revision to `unseen`,
-/// which no client can know, and compacts all earlier ones. Resets every lease to its full TTL, because no
-/// client could renew it meanwhile. With `revives_leases`, this includes leases that were being revoked,
-/// because their deleted keys are back. Returns the new revision.
+/// which no client can know, and compacts all earlier ones. Resets every lease that has not ended to its full
+/// TTL, because no client could renew it meanwhile. Returns the new revision.
 ///
 /// # Errors
 /// [`StorageError`] if storage fails.
-pub fn bump_revision(store: &Store, unseen: i64, revives_leases: bool) -> Result<i64, StorageError> {
+pub fn bump_revision(store: &Store, unseen: i64) -> Result<i64, StorageError> {
     // Without the `max`, a store already at the bump limit would reuse revisions.
     let revision = unseen.min(MAX_BUMPED_REVISION).max(store.revision() + 1);
     let mut session = store.begin();
@@ -171,10 +171,49 @@ pub fn bump_revision(store: &Store, unseen: i64, revives_leases: bool) -> Result
         let Some(last) = leases.last() else { return Ok(revision) };
         after = last.id;
         let mut session = store.begin();
-        for lease in leases.iter().filter(|lease| revives_leases || !lease.ending) {
+        for lease in leases.iter().filter(|lease| !lease.ending) {
             session.set_lease(apply::granted(lease.id, lease.ttl, clock));
         }
         session.commit()?;
+    }
+}
+
+/// What becomes of the leased keys of a restored state.
+#[derive(Debug, Default)]
+pub struct LeasedKeys {
+    /// Number of keys whose lease is live. They expire unless a client renews it.
+    pub live: u64,
+    /// Number of keys whose lease has ended. The new cluster deletes them when it starts.
+    pub expired: u64,
+    /// The first few of those.
+    pub first_expired: Vec<Bytes>,
+}
+
+/// Counts the leased keys of a restored state.
+///
+/// # Errors
+/// [`StorageError`] if storage fails.
+pub fn leased_keys(store: &Store) -> Result<LeasedKeys, StorageError> {
+    /// Maximum number of expired keys that are named.
+    const MAX_NAMED: usize = 10;
+    let (mut found, mut after) = (LeasedKeys::default(), i64::MIN);
+    loop {
+        let leases = store.leases(after, LEASES_PER_BATCH)?;
+        let Some(last) = leases.last() else { return Ok(found) };
+        after = last.id;
+        for lease in leases {
+            let mut from = None;
+            loop {
+                let keys = store.lease_keys(lease.id, from.as_deref(), LEASES_PER_BATCH)?;
+                *if lease.ending { &mut found.expired } else { &mut found.live } += keys.len() as u64;
+                let named = if lease.ending { MAX_NAMED - found.first_expired.len() } else { 0 };
+                found.first_expired.extend(keys.iter().take(named).cloned());
+                from = keys.into_iter().nth(LEASES_PER_BATCH - 1);
+                if from.is_none() {
+                    break;
+                }
+            }
+        }
     }
 }
 

@@ -166,6 +166,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         ));
     }
     lines.push(format!("recovered: revision {revision}, bumped to {bumped}"));
+    lines.push("clients that held locks must restart".to_owned());
     lines.extend(chosen.former_member_warnings());
     lines.extend(next_steps(chosen.data.root(), chosen.data.node_id(), auth_enabled, false));
     if let Some(object) = json.as_object_mut() {
@@ -448,7 +449,7 @@ impl SurvivingNode {
         }
         let revision = store.store().revision();
         let verified = staged.map(|_| store.store().verify_hash_chain()).transpose()?;
-        let bumped = bump_revision(&store.store(), unseen_revision(revision), false)?;
+        let bumped = bump_revision(&store.store(), unseen_revision(revision))?;
         let auth_enabled = load_auth_store(&store.store())?.is_enabled();
         set_former_archive(&store.store(), &self.cluster_state.cluster_id.to_string())?;
         store.flush()?;

@@ -9,7 +9,7 @@ use kvorum::command::Alarm;
 use kvorum::mvcc::ScanBudget;
 use kvorum::store::apply::load_auth_store;
 use kvorum::store::recovery::force_new_cluster::{
-    bump_revision, complete_state, count_keys, initial_store_dir, set_former_archive,
+    LeasedKeys, bump_revision, complete_state, count_keys, initial_store_dir, leased_keys, set_former_archive,
 };
 use kvorum::store::replay::Replayed;
 use kvorum_backup_format::Header;
@@ -135,6 +135,7 @@ struct Restored {
     /// Its revision in the source.
     revision: i64,
     keys: u64,
+    leased: LeasedKeys,
     /// Number of keys that differ from the source's latest state, if known.
     keys_omitted: Option<u64>,
     /// Number of changes verified, if verification was requested.
@@ -152,12 +153,13 @@ impl Restored {
     fn build(args: &RestoreArgs, source: &Source, state: &Path) -> Result<Self, Failure> {
         let store_dir = initial_store_dir(state);
         let staged = source.stage(&store_dir, args.dry_run)?;
-        let RestoredState { store, origin, verified, mut keys_omitted, is_rewound } = staged;
+        let RestoredState { store, origin, verified, mut keys_omitted } = staged;
         let (revision, keys) = (store.revision(), count_keys(&store, &ScanBudget::unlimited())?);
+        let leased = leased_keys(&store)?;
         let bumped = if args.source.keep_revisions {
             revision
         } else {
-            bump_revision(&store, unseen_revision(origin.newest()), is_rewound)?
+            bump_revision(&store, unseen_revision(origin.newest()))?
         };
         let (auth_enabled, alarms) = (load_auth_store(&store)?.is_enabled(), store.alarms());
         // Always overwrite it: the source may record a predecessor of its own.
@@ -171,7 +173,18 @@ impl Restored {
                 Err(error) => warnings.push(format!("cannot restore the latest state: {error}")),
             }
         }
-        Ok(Self { origin, revision, keys, keys_omitted, verified, bumped, auth_enabled, alarms, warnings })
+        Ok(Self {
+            origin,
+            revision,
+            keys,
+            leased,
+            keys_omitted,
+            verified,
+            bumped,
+            auth_enabled,
+            alarms,
+            warnings,
+        })
     }
 
     fn report(&self, args: &RestoreArgs, source: &Source) -> Report {
@@ -193,6 +206,7 @@ impl Restored {
         let at = time_ms.map(|time_ms| format!(" at {}", format_time(time_ms))).unwrap_or_default();
         lines.push(format!("restored: revision {revision}{at}, {}", pluralize(*keys, "key")));
         lines.push(self.loss_summary());
+        lines.extend(self.lease_summary());
         lines.extend(warnings.iter().map(|warning| format!("note: {warning}")));
         lines.extend(
             alarms.iter().map(|alarm| format!("note: the alarm {alarm} is active, as it was in the source")),
@@ -203,7 +217,7 @@ impl Restored {
                 lines.push(if args.source.keep_revisions {
                     format!("revision kept at {bumped}; only `kvorum migrate` may write to this cluster until the cutover")
                 } else {
-                    format!("revision bumped to {bumped}; clients must resynchronize")
+                    format!("revision bumped to {bumped}; clients must resynchronize, and those that held locks must restart")
                 });
                 lines.extend(next_steps(dir, args.id, *auth_enabled, matches!(origin, Origin::Etcd(_))));
             }
@@ -232,6 +246,28 @@ impl Restored {
         }
     }
 
+    /// Describes what becomes of the leased keys.
+    fn lease_summary(&self) -> Vec<String> {
+        let LeasedKeys { live, expired, first_expired } = &self.leased;
+        let mut lines = Vec::new();
+        if *expired > 0 {
+            let named: Vec<_> = first_expired.iter().map(|key| key.escape_ascii().to_string()).collect();
+            let more = if *expired > named.len() as u64 { ", …" } else { "" };
+            lines.push(format!(
+                "expired: {} whose lease has ended, to be deleted when the cluster starts: {}{more}",
+                pluralize(*expired, "key"),
+                named.join(", ")
+            ));
+        }
+        if *live > 0 {
+            lines.push(format!(
+                "leased: {}, to expire after a full TTL unless renewed",
+                pluralize(*live, "key")
+            ));
+        }
+        lines
+    }
+
     /// Describes what was verified, if anything.
     fn verification_summary(&self) -> Option<String> {
         // etcd's changes have no hashes.
@@ -256,8 +292,18 @@ impl Restored {
     }
 
     fn json(&self, args: &RestoreArgs) -> Value {
-        let Self { origin, revision, keys, keys_omitted, verified, bumped, auth_enabled, alarms, warnings } =
-            self;
+        let Self {
+            origin,
+            revision,
+            keys,
+            leased,
+            keys_omitted,
+            verified,
+            bumped,
+            auth_enabled,
+            alarms,
+            warnings,
+        } = self;
         let (source, header) = match origin {
             Origin::Backup(header) => ("backup", Some(header)),
             Origin::Etcd(_) => ("etcd", None),
@@ -275,6 +321,9 @@ impl Restored {
             "revision": revision,
             "time_ms": origin.time_ms(*revision),
             "keys": keys,
+            "keys_leased": leased.live,
+            "keys_expired": leased.expired,
+            "first_expired_keys": leased.first_expired.iter().map(|key| key.escape_ascii().to_string()).collect::<Vec<_>>(),
             "revisions_omitted": origin.newest() - revision,
             "keys_omitted": keys_omitted,
             "bumped_revision": bumped,

@@ -204,8 +204,6 @@ pub(super) struct RestoredState {
     pub(super) verified: Option<u64>,
     /// Number of keys that differ from the source's latest state, if known.
     pub(super) keys_omitted: Option<u64>,
-    /// Whether later changes were rolled back.
-    pub(super) is_rewound: bool,
 }
 
 impl Source {
@@ -236,18 +234,16 @@ impl Source {
         };
         self.check(&store, &origin)?;
         let verified = verify.then(|| store.verify_hash_chain()).transpose()?;
-        let mut is_rewound = matches!(&origin, Origin::Archive(replay) if replay.replayed.is_rewound);
         let mut keys_omitted = None;
         if let Some(revision) = wanted.filter(|revision| store.revision() > *revision) {
             keys_omitted = Some(store.keys_changed_since(revision)?);
             store.rewind(revision)?;
             store.close()?;
             store = Store::open(dir, &ENGINE_OPTIONS)?;
-            is_rewound = true;
         } else if store.revision() == origin.newest() && !origin.is_truncated() {
             keys_omitted = Some(0);
         }
-        Ok(RestoredState { store, origin, verified, keys_omitted, is_rewound })
+        Ok(RestoredState { store, origin, verified, keys_omitted })
     }
 
     /// Rejects a state that does not match its header, or that this release cannot run.

@@ -146,8 +146,7 @@ fn backup_restores_to_latest_or_earlier_revision() {
         assert_eq!(json["bumped_revision"], store.revision());
         reached = store.revision();
         assert_eq!([value(&store, "a"), value(&store, "b")], [a, b]);
-        // An expiring lease has lost keys, which return only if their deletion was rolled back.
-        assert_eq!(store.lease(7).unwrap().unwrap().ending, wanted.is_none());
+        assert!(store.lease(7).unwrap().unwrap().ending, "a lease that has ended is not revived");
     }
 }
 

@@ -150,17 +150,12 @@ impl Model {
         self.changes.retain(|(at, _, _)| *at >= revision);
     }
 
-    /// Discards the history after `revision`, and detaches keys from the `revoked` lease.
-    pub(super) fn rewind(&mut self, revision: i64, revoked: i64) {
+    /// Discards the history after `revision`.
+    pub(super) fn rewind(&mut self, revision: i64) {
         self.revision = revision;
         self.changes.retain(|(at, _, _)| *at <= revision);
         for versions in self.versions.values_mut() {
             versions.retain(|at, _| *at <= revision);
-            if let Some((_, Some(record))) = versions.iter_mut().next_back()
-                && record.lease == revoked
-            {
-                record.lease = 0;
-            }
         }
     }
 

@@ -95,7 +95,7 @@ proptest! {
         let differing = model.keys().filter(|key| model.get(key, revision) != model.get(key, model.revision));
         prop_assert_eq!(store.keys_changed_since(revision).unwrap(), differing.count() as u64);
         let store = rewound(dir.path(), store, revision);
-        model.rewind(revision, REVOKED_LEASE);
+        model.rewind(revision);
         prop_assert_eq!(store.state_hash(), (revision, hash));
         assert_equal(&store, &model, &queries);
         let attached = |lease| {
@@ -103,7 +103,10 @@ proptest! {
             model.keys().filter(|key| lease_of(key) == lease).cloned().collect::<Vec<_>>()
         };
         prop_assert_eq!(store.lease_keys(LIVE_LEASE, None, usize::MAX).unwrap(), attached(LIVE_LEASE));
-        prop_assert!(store.lease_keys(REVOKED_LEASE, None, usize::MAX).unwrap().is_empty());
+        prop_assert_eq!(store.lease_keys(REVOKED_LEASE, None, usize::MAX).unwrap(), attached(REVOKED_LEASE));
+        if !attached(REVOKED_LEASE).is_empty() {
+            prop_assert_eq!(store.lease(REVOKED_LEASE).unwrap(), Some(crate::Lease::ended(REVOKED_LEASE)));
+        }
 
         apply(&store, &mut model, &later, 1);
         assert_equal(&store, &model, &queries);
