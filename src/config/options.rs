@@ -127,7 +127,8 @@ options! {
     cluster_secret_optional: bool = Some(false);
 
     /// Bcrypt hash of root's initial password. The node enables authentication with it in any cluster that
-    /// has never had it enabled, and serves no unauthenticated client until then. Requires a cluster secret
+    /// has not had it enabled since it was created, restored or recovered, and serves no unauthenticated client
+    /// until then. Requires a cluster secret
     #[arg(env = "KVORUM_INITIAL_ROOT_PASSWORD_HASH", value_name = "HASH", hide_env_values = true, help_heading = NODE)]
     initial_root_password_hash: Secret = None;
 

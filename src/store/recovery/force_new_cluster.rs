@@ -69,6 +69,10 @@ pub fn adopt_state(
     applied.put(&mut session, true);
     // Otherwise the former cluster's unstarted members would be admitted to the new one.
     apply::clear_member_attributes(&mut session);
+    // Otherwise a node with `initial_root_password_hash` would start with authentication disabled.
+    if let Some(auth_store) = apply::load_auth_store(store)?.as_never_enabled() {
+        apply::save_auth_store(&mut session, &auth_store).expect("it has the size of the stored one");
+    }
     session.commit()?;
     store.flush()?;
     Ok(log_id)

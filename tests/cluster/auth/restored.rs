@@ -11,7 +11,8 @@ use super::{
     fast_auth_cluster, grant_lease_with_key, routes,
 };
 use crate::support::cluster::TestCluster;
-use crate::support::node::binary;
+use crate::support::http::Http;
+use crate::support::node::{Mode, binary};
 
 /// Starts a second cluster and imports a snapshot of `cluster` into it.
 async fn restore_into_new_cluster(cluster: &TestCluster) -> TestCluster {
@@ -49,4 +50,29 @@ async fn authorization_is_unchanged_after_restore() {
     check_ranges(&other, &callers, state).await;
     check_allowed(&other, &callers, state).await;
     routes::check_allowed(&other, &callers, state).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn initial_root_password_secures_restored_cluster_whose_auth_was_disabled() {
+    let source = fast_auth_cluster().bootstrap(1).await;
+    enable_auth(&source).await;
+    source.http.post(source.addr(1), "/v3/auth/disable", &json!({})).await.ok();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("kv.backup");
+    std::fs::write(&file, source.http.get(source.addr(1), "/v1/backup").await.ok().body).unwrap();
+
+    let hash = bcrypt::hash("new", 4).unwrap();
+    let builder =
+        fast_auth_cluster().options(|options| options.initial_root_password_hash = Some(hash.into()));
+    let mut cluster = builder.mode(Mode::InProcess).second_cluster().start(0).await;
+    cluster.prepare_node(1);
+    let mut restore = Command::new(binary());
+    restore.args(["restore", "--from"]).arg(&file).arg("--data-dir").arg(cluster.nodes[&1].data_dir());
+    let output = restore.output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    cluster.node(1).start().await;
+    cluster.leader().await;
+    let (http, root) = (Http::new(), format!("Basic {}", base64("root:new")));
+    http.get(cluster.addr(1), "/read-all").await.error(401, "unauthenticated");
+    http.call("GET", cluster.addr(1), "/read-all", &[("authorization", &root)], "").await.ok();
 }

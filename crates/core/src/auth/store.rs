@@ -189,6 +189,16 @@ impl AuthStore {
         !self.enabled && self.min_login_revision == 0
     }
 
+    /// Returns a copy that [was never enabled](Self::was_never_enabled), if authentication was enabled and
+    /// then disabled. It is for a restored cluster, which has no earlier logins to invalidate.
+    pub fn as_never_enabled(&self) -> Option<Self> {
+        (!self.enabled && !self.was_never_enabled()).then(|| Self {
+            min_login_revision: 0,
+            hash: OnceLock::new(),
+            ..self.clone()
+        })
+    }
+
     /// Returns the auth revision, which counts changes to the store.
     pub fn revision(&self) -> u64 {
         self.revision
