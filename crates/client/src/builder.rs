@@ -11,6 +11,7 @@ use crate::Error;
 use crate::cluster_id_check::ClusterPin;
 use crate::credentials::Credentials;
 use crate::endpoint::{Endpoint, Scheme};
+use crate::ping::LastResponse;
 use crate::stamp::StampCache;
 
 /// Default timeout of a request.
@@ -30,6 +31,7 @@ pub struct Client {
     /// False if the client was built without a TLS configuration.
     pub(crate) has_tls: bool,
     pub(crate) preferred: Arc<AtomicUsize>,
+    pub(crate) last_response: LastResponse,
     pub(crate) cluster_pin: ClusterPin,
     pub(crate) stamps: StampCache,
     pub(crate) credentials: Credentials,
@@ -83,8 +85,8 @@ impl Client {
         if endpoints.is_empty() {
             return Err(Error::InvalidInput("no endpoints were given".to_owned()));
         }
-        let (cluster_pin, stamps) = Default::default();
-        Ok(Self { endpoints, preferred: Arc::default(), cluster_pin, stamps, ..self.clone() })
+        let (last_response, cluster_pin, stamps) = Default::default();
+        Ok(Self { endpoints, preferred: Arc::default(), last_response, cluster_pin, stamps, ..self.clone() })
     }
 
     /// Returns a copy of this client that keeps retrying even if no endpoint accepts connections. For use
@@ -251,6 +253,7 @@ impl Builder {
             has_tls,
             endpoints: endpoints.into(),
             preferred: Arc::default(),
+            last_response: LastResponse::default(),
             cluster_pin: ClusterPin::default(),
             stamps: StampCache::default(),
             credentials,

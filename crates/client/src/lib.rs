@@ -22,6 +22,7 @@ mod kv;
 mod lease;
 mod list;
 mod lock;
+mod ping;
 mod query;
 mod quota;
 mod range;

@@ -22,6 +22,7 @@ use crate::endpoint::{Endpoint, Scheme};
 use crate::error::{ErrorBody, ErrorParts, STORAGE_CORRUPT, find_cause, protocol_error, root_cause};
 use crate::etcd_error;
 use crate::kv::new_idempotency_key;
+use crate::ping::INITIAL_PING_TIMEOUT;
 use crate::stamp::{STALE_STAMP, STAMP};
 use crate::{Client, Error};
 
@@ -102,7 +103,7 @@ pub(crate) struct ApiRequest {
     pub(crate) path: String,
     headers: HeaderMap,
     body: Bytes,
-    effect: Effect,
+    pub(crate) effect: Effect,
     scope: AuthScope,
     /// Whether the caller can retry with the key that [`Error::OutcomeUnknown`] reports.
     reports_key: bool,
@@ -298,6 +299,10 @@ struct RetryState {
 }
 
 impl RetryState {
+    fn start_round(&mut self) {
+        *self = Self { last: self.last.take(), ambiguity: self.ambiguity.take(), ..Self::default() };
+    }
+
     fn record(&mut self, error: Error, retry_after: Option<Duration>) {
         self.uninitialized += usize::from(retry_after == Some(NEVER));
         let retry_after = retry_after.filter(|wait| *wait != NEVER);
@@ -378,15 +383,12 @@ impl Client {
         let started = Instant::now();
         let deadline = started + self.timeout;
         let count = self.endpoints.len();
-        let mut backoff = INITIAL_BACKOFF;
+        let (mut backoff, mut ping_timeout) = (INITIAL_BACKOFF, INITIAL_PING_TIMEOUT);
         if request.effect.is_write() {
             self.pin_cluster().await?;
         }
         loop {
-            state.unreachable.clear();
-            state.tls_errors.clear();
-            (state.corrupt, state.foreign, state.uninitialized, state.token_rejections) = (0, 0, 0, 0);
-            state.retry_after = None;
+            state.start_round();
             let first = self.preferred.load(Ordering::Relaxed);
             for offset in 0..count {
                 let remaining = deadline.saturating_duration_since(Instant::now());
@@ -397,7 +399,12 @@ impl Client {
                 let Some(endpoint) = self.endpoints.get(index) else { break };
                 let limit = |request: &ApiRequest| attempt_timeout(request, deadline, count - offset);
                 let cluster = self.cluster_pin.cluster();
-                let attempt = if request.effect == Effect::KeyedWrite && state.ambiguity.is_none() {
+                let ping_limit = ping_timeout.min(fair_share(deadline, count - offset));
+                let attempt = if self.needs_ping(request, index)
+                    && let Err(error) = self.ping(endpoint, ping_limit).await
+                {
+                    Attempt::Rejected { error, retry_after: None }
+                } else if request.effect == Effect::KeyedWrite && state.ambiguity.is_none() {
                     self.stamp_and_attempt(request.to_mut(), endpoint, limit).await
                 } else {
                     self.attempt(request, endpoint, limit(request)).await
@@ -405,6 +412,7 @@ impl Client {
                 match attempt {
                     Attempt::Done(reply) => {
                         self.preferred.store(index, Ordering::Relaxed);
+                        self.last_response.record(index);
                         return Ok(reply);
                     }
                     Attempt::Final(error) if is_invalid_token(&error) && request.effect != Effect::Probe => {
@@ -472,6 +480,8 @@ impl Client {
             }
             tokio::time::sleep(wait).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
+            // The network may just be slow.
+            ping_timeout = ping_timeout.saturating_mul(2);
         }
     }
 
@@ -492,7 +502,7 @@ impl Client {
         self.attempt_as(Some(fallback), request, endpoint, limit.saturating_sub(started.elapsed())).await
     }
 
-    async fn attempt_as<T: FromResponse>(
+    pub(crate) async fn attempt_as<T: FromResponse>(
         &self,
         credentials: Option<&HeaderValue>,
         api_request: &ApiRequest,
@@ -562,10 +572,12 @@ impl Client {
 /// Returns the timeout of one attempt. A retryable request leaves time for the remaining endpoints. For any
 /// other, a short timeout would only turn a slow response into an unknown outcome.
 fn attempt_timeout(request: &ApiRequest, deadline: Instant, endpoints_left: usize) -> Duration {
+    fair_share(deadline, if request.is_retryable_if_ambiguous() { endpoints_left } else { 1 })
+}
+
+/// Returns one endpoint's share of the time until `deadline`.
+fn fair_share(deadline: Instant, endpoints_left: usize) -> Duration {
     let remaining = deadline.saturating_duration_since(Instant::now());
-    if !request.is_retryable_if_ambiguous() {
-        return remaining;
-    }
     let share = remaining / u32::try_from(endpoints_left.max(1)).unwrap_or(u32::MAX);
     share.max(MIN_ATTEMPT_TIMEOUT).min(remaining)
 }

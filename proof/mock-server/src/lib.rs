@@ -101,8 +101,8 @@ pub struct MockServer {
 }
 
 impl MockServer {
-    /// Starts a server that handles each request with `script`. Requests to `/v1/stamp` are served directly
-    /// and not recorded.
+    /// Starts a server that handles each request with `script`. Requests to `/v1/stamp` and `/version` are
+    /// served directly and not recorded.
     ///
     /// # Panics
     /// If no loopback port can be bound.
@@ -110,7 +110,7 @@ impl MockServer {
         Self::listen(Box::new(script), true).await
     }
 
-    /// Starts a server whose `script` also handles requests to `/v1/stamp`.
+    /// Starts a server whose `script` also handles requests to `/v1/stamp` and `/version`.
     ///
     /// # Panics
     /// If no loopback port can be bound.
@@ -118,7 +118,7 @@ impl MockServer {
         Self::listen(Box::new(script), false).await
     }
 
-    async fn listen(script: Box<Script>, issues_stamps: bool) -> Self {
+    async fn listen(script: Box<Script>, serves_preflights: bool) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port can be bound");
         let addr = listener.local_addr().expect("a bound socket has an address").to_string();
         let requests = Arc::new(Mutex::new(Vec::new()));
@@ -128,7 +128,7 @@ impl MockServer {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
                 let (seen, script) = (Arc::clone(&seen), Arc::clone(&script));
-                connections.spawn(async move { serve(stream, &seen, &script, issues_stamps).await });
+                connections.spawn(async move { serve(stream, &seen, &script, serves_preflights).await });
             }
         });
         Self { addr, requests, task }
@@ -172,13 +172,15 @@ async fn serve(
     stream: TcpStream,
     seen: &Mutex<Vec<Request>>,
     script: &Mutex<Box<Script>>,
-    issues_stamps: bool,
+    serves_preflights: bool,
 ) -> Option<()> {
     let mut stream = BufReader::new(stream);
     loop {
         let request = read(&mut stream).await?;
-        let step = if issues_stamps && request.target == "/v1/stamp" {
+        let step = if serves_preflights && request.target == "/v1/stamp" {
             Step::reply(200, r#"{"stamp":"scripted"}"#)
+        } else if serves_preflights && request.target == "/version" {
+            Step::reply(200, "{}")
         } else {
             let step = (*script.lock().unwrap_or_else(PoisonError::into_inner))(&request);
             seen.lock().unwrap_or_else(PoisonError::into_inner).push(request);
