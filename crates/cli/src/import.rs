@@ -7,13 +7,14 @@ mod auth;
 mod json_lines;
 mod snapshot;
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{Client, Error, Operation};
+use kvorum_client::{Client, Error, Operation, Txn};
 use serde_json::json;
 
 use crate::args::{ClientArgs, LONG_TIMEOUT, help};
@@ -45,8 +46,10 @@ is skipped if the cluster's revision is already past the snapshot's."
 );
 
 /// Limits of one batch, far below what a node accepts.
-const BATCH_OPERATIONS: usize = 1_000;
+const BATCH_KEYS: usize = 1_000;
 const BATCH_BYTES: usize = 1 << 20;
+/// Keys per nested transaction, so that a batch is within the default `max_txn_ops` of 128.
+const KEYS_PER_LIST: usize = 100;
 
 /// Arguments of `import`.
 #[derive(Debug, Args)]
@@ -160,7 +163,11 @@ fn progress(keys: u64, fractions: Option<(f64, f64)>, elapsed: Duration) -> Stri
 
 fn with_resume_hint(failure: Failure, imported: &ImportProgress, unit: &str) -> Failure {
     let next = imported.line + 1;
-    let rest = if failure.is_outcome_unknown() { ", and some of the following may be too" } else { "" };
+    let rest = if failure.is_outcome_unknown() {
+        ", and some of the following may be too, now or when a hung node resumes"
+    } else {
+        ""
+    };
     let (keys, are) = (pluralize(imported.keys, "key"), if imported.keys == 1 { "is" } else { "are" });
     let context = format!("the import stopped at {unit} {next}: {keys} before it {are} imported{rest}");
     let hint = if unit == "line" {
@@ -174,93 +181,85 @@ fn with_resume_hint(failure: Failure, imported: &ImportProgress, unit: &str) -> 
         .hint(hint)
 }
 
-/// Keys that are sent together.
+/// Keys that are put in one transaction. It has an idempotency key and a stamp, so it can be retried on another
+/// node. Once it has succeeded, an attempt that arrives late cannot overwrite newer writes.
 #[derive(Debug, Default)]
 struct Batch {
-    operations: Vec<Operation>,
-    /// The line of each operation.
-    lines: Vec<u64>,
+    records: Vec<Record>,
+    /// A transaction cannot put a key twice.
+    keys: HashSet<Bytes>,
     bytes: usize,
+    /// The number of keys per transaction, if the cluster's `max_txn_ops` does not allow a whole batch.
+    max_keys: Option<usize>,
 }
 
 impl Batch {
     fn has_capacity_for(&self, record: &Record) -> bool {
         let bytes = record.key.len() + record.value.len();
-        self.operations.is_empty()
-            || (self.operations.len() < BATCH_OPERATIONS && self.bytes + bytes <= BATCH_BYTES)
+        let fits = self.records.len() < BATCH_KEYS && self.bytes + bytes <= BATCH_BYTES;
+        self.records.is_empty() || (fits && !self.keys.contains(&record.key))
     }
 
     fn push(&mut self, record: Record) {
         self.bytes += record.key.len() + record.value.len();
-        self.lines.push(record.line);
-        self.operations.push(Operation::put(record.key, record.value));
+        self.keys.insert(record.key.clone());
+        self.records.push(record);
     }
 
-    /// Sends the batch, retrying as long as each attempt makes progress. If the cluster rejects an operation,
-    /// the operations before it are still sent.
+    /// Sends the batch and empties it. A rejected transaction is halved until the cluster accepts it or a
+    /// single key remains, so that the keys before that one are imported and its line can be reported.
     async fn send(
         &mut self,
         client: &Client,
         unit: &str,
         imported: &mut ImportProgress,
     ) -> Result<(), Failure> {
-        let mut outcome = Ok(());
-        while !self.operations.is_empty() {
-            match client.batch(&self.operations).await {
-                Ok(response) => {
-                    imported.revision = Some(response.revision);
-                    self.complete(self.operations.len(), imported);
+        let records = std::mem::take(&mut self.records);
+        self.keys.clear();
+        self.bytes = 0;
+        let (mut rest, mut size) = (records.as_slice(), self.max_keys.unwrap_or(BATCH_KEYS));
+        while let (part @ [.., last], later) = rest.split_at(size.min(rest.len())) {
+            match put_all(client, part).await {
+                Ok(revision) => {
+                    (imported.revision, imported.line, rest) = (Some(revision), last.line, later);
+                    imported.keys += part.len() as u64;
                 }
-                Err(Error::BatchStopped { completed, cause }) => {
-                    self.complete(usize::try_from(completed).unwrap_or(usize::MAX), imported);
-                    // The remaining operations were definitely not executed.
-                    if !matches!(*cause, Error::Unavailable { .. }) {
-                        return Err((*cause).into());
+                Err(error @ (Error::Api { .. } | Error::PermissionDenied { .. })) => {
+                    if part.len() == 1 {
+                        // The lines since the previous key had nothing to import.
+                        imported.line = last.line - 1;
+                        return Err(at_line(error, unit, last.line).into());
+                    }
+                    size = part.len() / 2;
+                    if error.code() == "too_many_operations" {
+                        self.max_keys = Some(size);
                     }
                 }
-                Err(error) => {
-                    let Some((index, reason)) = rejected_operation(&error) else { return Err(error.into()) };
-                    let Some(line) = self.lines.get(index).copied() else { return Err(error.into()) };
-                    let message = format!("{unit} {line}: {reason}");
-                    self.operations.truncate(index);
-                    self.lines.truncate(index);
-                    outcome = Err((line, with_message(error, message)));
-                }
+                Err(error) => return Err(error.into()),
             }
         }
-        self.bytes = 0;
-        outcome.map_err(|(line, error)| {
-            // The lines between this one and the previous one in the batch had nothing to import.
-            imported.line = line - 1;
-            error.into()
-        })
-    }
-
-    /// Records that the first `count` operations were executed.
-    fn complete(&mut self, count: usize, imported: &mut ImportProgress) {
-        let count = count.min(self.operations.len());
-        self.operations.drain(..count);
-        imported.line = self.lines.drain(..count).next_back().unwrap_or(imported.line);
-        imported.keys += count as u64;
+        Ok(())
     }
 }
 
-/// Returns the index of the operation that the cluster rejected, and the reason. None of that batch was
-/// executed.
-fn rejected_operation(error: &Error) -> Option<(usize, String)> {
-    let Error::Api { message, details, .. } = error else { return None };
-    let index = details.get("operation")?.as_u64()?;
-    // The user knows the line number and not the index in the batch.
-    let reason = message.strip_prefix(&format!("operations[{index}]")).unwrap_or(message);
-    Some((index.try_into().ok()?, reason.trim_start_matches(['.', ':', ' ']).to_owned()))
+/// Puts `records` in one transaction, and returns its revision.
+async fn put_all(client: &Client, records: &[Record]) -> Result<i64, Error> {
+    let puts: Vec<_> =
+        records.iter().map(|record| Operation::put(&record.key, record.value.clone())).collect();
+    let txn = if puts.len() <= KEYS_PER_LIST {
+        puts.into_iter().fold(Txn::new(), Txn::then)
+    } else {
+        let nested = |puts: &[Operation]| Operation::Txn(puts.iter().cloned().fold(Txn::new(), Txn::then));
+        puts.chunks(KEYS_PER_LIST).map(nested).fold(Txn::new(), Txn::then)
+    };
+    Ok(client.txn(&txn).await?.revision)
 }
 
-/// Replaces the message of an API error.
-fn with_message(error: Error, message: String) -> Error {
-    if let Error::Api { status, code, details, .. } = error {
-        return Error::Api { status, code, message, details };
-    }
-    error
+/// Makes an API error name the line of its only operation, which the user knows, instead of its index.
+fn at_line(error: Error, unit: &str, line: u64) -> Error {
+    let Error::Api { status, code, message, details } = error else { return error };
+    let reason = message.strip_prefix("then[0]").unwrap_or(&message).trim_start_matches(['.', ':', ' ']);
+    Error::Api { status, code, message: format!("{unit} {line}: {reason}"), details }
 }
 
 #[cfg(test)]

@@ -14,31 +14,37 @@ use crate::failure::Exit;
 use crate::testing::Captured;
 use serde_json::Value;
 
-/// The operations of each request.
+/// The puts of each transaction that was executed.
 type Batches = Arc<Mutex<Vec<Vec<Value>>>>;
 
-/// Starts a node at revision 1 that responds to batch number `n` with `respond(n)`, or with success.
-async fn node(mut respond: impl FnMut(usize) -> Option<Step> + Send + 'static) -> (MockServer, Batches) {
+/// Starts a node at revision 1 that responds to a transaction with `respond(its puts)`, or else executes it.
+async fn node(mut respond: impl FnMut(&[Value]) -> Option<Step> + Send + 'static) -> (MockServer, Batches) {
     let batches = Batches::default();
-    let recorded = Arc::clone(&batches);
+    let executed = Arc::clone(&batches);
     let node = MockServer::start(move |request: &Request| {
         if let Some(step) = revisions(request, 1) {
             return step;
         }
-        assert_eq!((request.method.as_str(), request.target.as_str()), ("POST", "/v1/batch"));
-        let body: Value = serde_json::from_slice(&request.body).unwrap();
-        let operations = body["operations"].as_array().unwrap().clone();
-        let count = operations.len();
-        let number = {
-            let mut recorded = recorded.lock().unwrap();
-            recorded.push(operations);
-            recorded.len()
-        };
-        let done = json!({ "revision": 100 + number, "operations": count, "transactions": 1 });
-        respond(number).unwrap_or_else(|| Step::reply(200, done.to_string()))
+        assert_eq!((request.method.as_str(), request.target.as_str()), ("POST", "/v1/txn"));
+        assert!(request.header("idempotency-key").is_some() && request.header("x-kvorum-stamp").is_some());
+        let puts = puts_in(&serde_json::from_slice(&request.body).unwrap());
+        respond(&puts).unwrap_or_else(|| {
+            let mut executed = executed.lock().unwrap();
+            executed.push(puts);
+            Step::reply(200, json!({ "revision": 100 + executed.len(), "succeeded": true }).to_string())
+        })
     })
     .await;
     (node, batches)
+}
+
+fn puts_in(txn: &Value) -> Vec<Value> {
+    let ops = txn["then"].as_array().unwrap().iter();
+    ops.flat_map(|op| op.get("txn").map_or_else(|| vec![op.clone()], puts_in)).collect()
+}
+
+fn sizes(batches: &Batches) -> Vec<usize> {
+    batches.lock().unwrap().iter().map(Vec::len).collect()
 }
 
 /// Returns the response of a node at `revision` to a revision query or bump.
@@ -67,11 +73,6 @@ fn lines(count: usize) -> String {
     (1..=count)
         .map(|number| json!({ "key": format!("k{number}"), "value": "v" }).to_string() + "\n")
         .collect()
-}
-
-fn error(status: u16, code: &str, completed: u64) -> Step {
-    let details = json!({ "completed": completed });
-    Step::reply(status, json!({ "error": { "code": code, "message": code, "details": details } }).to_string())
 }
 
 #[tokio::test]
@@ -103,90 +104,55 @@ async fn empty_input_imports_nothing() {
 }
 
 #[tokio::test]
-async fn batches_are_limited_by_count_and_size() {
-    let (many, batches) = node(|_| None).await;
-    import(&many, &lines(2_500), &["-"]).await;
-    let sizes: Vec<_> = batches.lock().unwrap().iter().map(Vec::len).collect();
-    assert_eq!(sizes, [1_000, 1_000, 500]);
-
-    let (large, batches) = node(|_| None).await;
-    let value = |size: usize| json!({ "key": "k", "value": "x".repeat(size) }).to_string() + "\n";
-    let input: String = [400_000, 400_000, 400_000, 2_000_000, 1].map(value).concat();
-    let (exit, _) = import(&large, &input, &["-"]).await;
-    let sizes: Vec<_> = batches.lock().unwrap().iter().map(Vec::len).collect();
-    assert_eq!((exit, sizes), (Exit::Done, vec![2, 1, 1, 1]));
+async fn batches_are_limited_by_count_size_and_repeated_keys() {
+    let value = |(key, size)| json!({ "key": key, "value": "x".repeat(size) }).to_string() + "\n";
+    let large = [("a", 400_000), ("b", 400_000), ("c", 400_000), ("d", 2_000_000), ("e", 1)];
+    for (input, expected) in [
+        (lines(2_500), &[1_000, 1_000, 500][..]),
+        (large.map(value).concat(), &[2, 1, 1, 1]),
+        (lines(3) + &lines(2), &[3, 2]),
+    ] {
+        let (node, batches) = node(|_| None).await;
+        assert_eq!(import(&node, &input, &["-"]).await.0, Exit::Done);
+        assert_eq!(sizes(&batches), expected);
+    }
 }
 
 #[tokio::test]
-async fn failed_import_reports_where_to_resume() {
-    let (node, _) = node(|number| (number == 2).then(|| error(413, "too_large", 128))).await;
-    let (exit, captured) = import(&node, &format!("\n{}", lines(1_500)), &["-"]).await;
-    assert_eq!((exit, captured.out()), (Exit::Failed, ""));
-    let expected = "error: too_large; the import stopped at line 1130: 1128 keys before it are imported\n\
-                    hint: resume with --from-line 1130, or rerun the whole import, which is idempotent\n";
-    assert_eq!(captured.err(), expected);
-}
-
-fn rejection(message: &str, operation: Option<u64>) -> Step {
-    let error =
-        json!({ "code": "invalid_request", "message": message, "details": { "operation": operation } });
-    Step::reply(400, json!({ "error": error }).to_string())
+async fn batches_shrink_to_clusters_limit() {
+    let (node, batches) =
+        node(|puts| (puts.len() > 300).then(|| Step::error(400, "too_many_operations"))).await;
+    assert_eq!(import(&node, &lines(2_000), &["-"]).await.0, Exit::Done);
+    assert_eq!((sizes(&batches), node.requests().len()), (vec![250; 8], 2 + 8));
 }
 
 #[tokio::test]
 async fn rejected_key_is_reported_by_line_after_importing_earlier_ones() {
-    for (reply, message) in [
-        (rejection("operations[1].put.key is empty", Some(1)), "line 1003: put.key is empty"),
-        (
-            rejection("operations[1].put: the value is too large", Some(1)),
-            "line 1003: put: the value is too large",
-        ),
-    ] {
-        let (node, batches) = node(move |number| (number == 2).then(|| reply.clone())).await;
-        let input = format!("{}\n{}", lines(1_001), lines(3));
-        let (exit, captured) = import(&node, &input, &["-"]).await;
-        let expected = format!(
-            "error: {message}; the import stopped at line 1003: 1001 keys before it are imported\n\
-             hint: resume with --from-line 1003, or rerun the whole import, which is idempotent\n"
-        );
-        assert_eq!((exit, captured.err()), (Exit::Failed, expected.as_str()));
-        let sizes: Vec<_> = batches.lock().unwrap().iter().map(Vec::len).collect();
-        assert_eq!(sizes, [1_000, 4, 1]);
-    }
+    let error = json!({ "error": { "code": "invalid_request", "message": "then[0].put.key is invalid" } });
+    let rejection = Step::reply(400, error.to_string());
+    let (node, batches) =
+        node(move |puts| puts.contains(&put("k1129", "v")).then(|| rejection.clone())).await;
+    let (exit, captured) = import(&node, &format!("\n{}", lines(1_500)), &["-"]).await;
+    let expected = "error: line 1130: put.key is invalid; the import stopped at line 1130: 1128 keys before it are imported\n\
+                    hint: resume with --from-line 1130, or rerun the whole import, which is idempotent\n";
+    assert_eq!((exit, captured.out(), captured.err()), (Exit::Failed, "", expected));
+    assert_eq!(
+        batches.lock().unwrap().concat(),
+        (1..=1_128).map(|n| put(&format!("k{n}"), "v")).collect::<Vec<_>>()
+    );
 }
 
 #[tokio::test]
-async fn rejection_without_index_fails_whole_batch() {
-    for (message, operation) in
-        [("operations is too long", None), ("operations[9].put.key is empty", Some(9))]
-    {
-        let (node, batches) = node(move |_| Some(rejection(message, operation))).await;
-        let (_, captured) = import(&node, &lines(3), &["-"]).await;
-        let said = captured.err();
-        assert!(said.contains(message) && said.contains("stopped at line 1: 0 keys"), "{said}");
-        assert_eq!(batches.lock().unwrap().len(), 1);
-    }
-}
-
-#[tokio::test]
-async fn unknown_outcome_is_reported() {
-    for step in [Step::Close, error(504, "outcome_unknown", 0)] {
-        let (node, _) = node(move |_| Some(step.clone())).await;
-        let (exit, captured) = import(&node, &lines(3), &["-", "-o", "json"]).await;
-        assert_eq!(exit, Exit::Unavailable);
-        let error: Value = serde_json::from_str(captured.err()).unwrap();
-        let error = &error["error"];
-        assert_eq!((&error["code"], &error["details"]["stopped_at"]), (&json!("outcome_unknown"), &json!(1)));
-        assert!(error["message"].as_str().unwrap().contains("some of the following may be too"), "{error}");
-    }
-}
-
-#[tokio::test]
-async fn unexecuted_rest_of_batch_is_resent() {
-    let (node, batches) = node(|number| (number == 1).then(|| error(503, "unavailable", 2))).await;
-    let (exit, captured) = import(&node, &lines(3), &["-"]).await;
-    assert_eq!((exit, captured.out()), (Exit::Done, "imported 3 keys (revision 102)\n"));
-    assert_eq!(batches.lock().unwrap()[1], [put("k3", "v")]);
+async fn unknown_outcome_is_retried_with_same_key_and_then_reported() {
+    let (node, _) = node(|_| Some(Step::Close)).await;
+    let (exit, captured) = import(&node, &lines(3), &["-", "-o", "json", "--timeout", "2s"]).await;
+    assert_eq!(exit, Exit::Unavailable);
+    let error: Value = serde_json::from_str(captured.err()).unwrap();
+    let error = &error["error"];
+    assert_eq!((&error["code"], &error["details"]["stopped_at"]), (&json!("outcome_unknown"), &json!(1)));
+    assert!(error["message"].as_str().unwrap().contains("some of the following may be too"), "{error}");
+    let requests = node.requests();
+    assert!(requests.iter().all(|it| it.header("idempotency-key") == requests[0].header("idempotency-key")));
 }
 
 #[tokio::test]
@@ -315,7 +281,7 @@ async fn revision_is_bumped_before_keys_are_imported() {
         (1, Some("0"), None),
         (20, Some("5"), None),
     ] {
-        let done = json!({ "revision": 77, "operations": 2, "transactions": 1 }).to_string();
+        let done = json!({ "revision": 77, "succeeded": true }).to_string();
         let node = MockServer::start(move |request: &Request| {
             revisions(request, revision).unwrap_or_else(|| Step::reply(200, done.clone()))
         })
@@ -328,7 +294,7 @@ async fn revision_is_bumped_before_keys_are_imported() {
         assert_eq!(shown["revision"], 77);
         let requests = node.requests();
         let bump_at = requests.iter().position(|request| request.target == "/v1/bump-revision");
-        let keys = requests.iter().position(|request| request.target == "/v1/batch");
+        let keys = requests.iter().position(|request| request.target == "/v1/txn");
         assert!(bump_at.is_none_or(|bump_at| Some(bump_at) < keys), "{revision} {option:?}");
         assert!(bumped.is_none() || bump_at.is_some());
     }
@@ -416,7 +382,9 @@ async fn etcd_auth_and_alarms_are_imported_unless_cluster_has_other_users() {
 async fn failed_snapshot_import_counts_keys() {
     let path = std::env::temp_dir().join(format!("kvorum-import-stopped-{}", std::process::id()));
     write_snapshot(&path);
-    let (node, _) = node(|_| Some(error(413, "too_large", 1))).await;
+    let (node, _) =
+        node(|puts| puts.iter().any(|op| op["put"]["key"] == "b").then(|| Step::error(413, "too_large")))
+            .await;
     let (exit, captured) = import(&node, "", &["--etcd-snapshot", path.to_str().unwrap()]).await;
     std::fs::remove_file(&path).unwrap();
     assert_eq!(exit, Exit::Failed);
