@@ -1,8 +1,10 @@
 //! `export`: writes all keys and values at one revision as JSON lines.
 //!
-//! Only one page is in memory at a time. A file is written under a temporary name and renamed when complete,
+//! Only one page, and the TTLs of the leases, are in memory. A file is written under a temporary name and renamed when complete,
 //! so a file that exists is a complete export. Keys that are corrupt on all nodes are omitted and reported.
 
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::io::{self, BufWriter, Write};
@@ -10,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{Item, ListOptions, Range, Scan};
+use kvorum_client::{Client, Item, ListOptions, Range, Scan};
 use serde_json::json;
 
 use crate::args::{ClientArgs, bytes, help};
@@ -25,10 +27,10 @@ pub(crate) const HELP: &str = help!(
   kvorum export --endpoints a:21001 | kvorum import --endpoints b:21001 -
 
 Each line is one key: {\"key\":\"k\",\"value\":\"v\"}, with \"key_base64\" or \"value_base64\"
-for bytes that are not UTF-8. All keys are read at the same revision. Revisions, versions
-and leases are not exported: a key with a lease is exported, but no longer expires once it
-is imported. Keys of locks and elections are skipped, because without their lease they
-would hold the lock forever.
+for bytes that are not UTF-8. All keys are read at the same revision. Revisions and
+versions are not exported. A key with a lease has its TTL in \"ttl\", and expires that many
+seconds after it is imported. Keys of locks and elections, and those whose lease has ended,
+are skipped.
 
 Keys that are corrupt on all nodes are omitted and reported; the exit code is then 4."
 );
@@ -57,6 +59,10 @@ struct ExportStats {
     leased: u64,
     /// Number of skipped lock and election keys.
     locks: u64,
+    /// Number of keys that were skipped because their lease has ended.
+    expired: u64,
+    /// The TTL in seconds of each lease seen so far, or `None` if it has ended.
+    ttls: HashMap<i64, Option<i64>>,
     revision: Option<i64>,
     /// The ranges that could not be read.
     gaps: Vec<Gap>,
@@ -75,23 +81,31 @@ struct Gap {
 pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let range = args.prefix.map_or(Range::All, |prefix| Range::Prefix(bytes(prefix)));
     let options = ListOptions { range, revision: args.revision, ..ListOptions::default() };
-    let scan = args.client.client()?.scan(options);
+    let client = args.client.client()?;
+    let scan = client.scan(options);
     let exported = match &args.out {
-        None => to_output(scan, io).await?,
-        Some(path) => to_file(scan, path, io).await?,
+        None => to_output(&client, scan, io).await?,
+        Some(path) => to_file(&client, scan, path, io).await?,
     };
-    let ExportStats { keys, leased, locks, revision, gaps, .. } = exported;
+    let ExportStats { keys, leased, locks, expired, revision, gaps, .. } = exported;
     let summary =
         format!("exported {} at revision {}", crate::pluralize(keys, "key"), revision.unwrap_or_default());
     if args.out.is_some() {
         let done = Object::new(json!({ "exported": keys, "leased": leased, "revision": revision }));
+        let done = done.some("expired_skipped", (expired > 0).then_some(expired));
         io.done(&summary, &done.some("locks_skipped", (locks > 0).then_some(locks)))?;
     } else if !io.is_json() {
         // Stdout carries only keys, so that it can be piped.
         io.notice(&summary);
     }
     if leased > 0 && !io.is_json() {
-        io.notice(&format!("warning: {leased} of the keys have a lease, which is not exported"));
+        io.notice(&format!(
+            "{} had a lease, and will expire after an import",
+            crate::pluralize(leased, "key")
+        ));
+    }
+    if expired > 0 && !io.is_json() {
+        io.notice(&format!("skipped {} whose lease has ended", crate::pluralize(expired, "key")));
     }
     if locks > 0 && !io.is_json() {
         io.notice(&format!("skipped {} of locks and elections", crate::pluralize(locks, "key")));
@@ -125,11 +139,15 @@ impl fmt::Display for Gap {
 }
 
 /// Returns the next page, skipping corrupt ranges.
-async fn next_page(scan: &mut Scan, exported: &mut ExportStats) -> Result<Option<Vec<Item>>, Failure> {
+async fn next_page(
+    client: &Client,
+    scan: &mut Scan,
+    exported: &mut ExportStats,
+) -> Result<Option<Vec<Item>>, Failure> {
     loop {
         match scan.next_page().await {
             Ok(Some(mut page)) => {
-                exported.add(&mut page);
+                exported.add(client, &mut page).await?;
                 return Ok(Some(page));
             }
             Ok(None) => return Ok(None),
@@ -139,24 +157,29 @@ async fn next_page(scan: &mut Scan, exported: &mut ExportStats) -> Result<Option
     }
 }
 
-async fn to_output(mut scan: Scan, io: &mut Io<'_>) -> Result<ExportStats, Failure> {
+async fn to_output(client: &Client, mut scan: Scan, io: &mut Io<'_>) -> Result<ExportStats, Failure> {
     let mut exported = ExportStats::default();
-    while let Some(page) = next_page(&mut scan, &mut exported).await? {
-        write_lines(io.out, &page)?;
+    while let Some(page) = next_page(client, &mut scan, &mut exported).await? {
+        write_lines(io.out, &page, &exported)?;
         io.out.flush()?;
     }
     exported.revision = scan.revision();
     Ok(exported)
 }
 
-async fn to_file(mut scan: Scan, path: &Path, io: &mut Io<'_>) -> Result<ExportStats, Failure> {
+async fn to_file(
+    client: &Client,
+    mut scan: Scan,
+    path: &Path,
+    io: &mut Io<'_>,
+) -> Result<ExportStats, Failure> {
     let write_error = |error: io::Error| Failure::cannot_write(path, error);
     let temp_file = create_temp_file(path).map_err(write_error)?;
     let mut out = BufWriter::new(&temp_file.file);
     let mut exported = ExportStats::default();
     io.stage_on_terminal("exporting");
-    while let Some(page) = next_page(&mut scan, &mut exported).await? {
-        write_lines(&mut out, &page).map_err(write_error)?;
+    while let Some(page) = next_page(client, &mut scan, &mut exported).await? {
+        write_lines(&mut out, &page, &exported).map_err(write_error)?;
         io.detail(&crate::pluralize(exported.keys, "key"));
     }
     io.clear_progress();
@@ -193,16 +216,33 @@ fn create_temp_file(path: &Path) -> io::Result<TempFile> {
 }
 
 impl ExportStats {
-    /// Counts the keys of a page, and removes lock keys from it.
-    fn add(&mut self, page: &mut Vec<Item>) {
+    /// Counts the keys of a page, looks up their leases, and removes the keys that are skipped.
+    async fn add(&mut self, client: &Client, page: &mut Vec<Item>) -> Result<(), Failure> {
         if let Some(gap) = self.gaps.last_mut().filter(|gap| gap.after == self.last_key) {
             gap.before = gap.before.take().or_else(|| page.first().map(|item| item.key.clone()));
         }
         self.last_key = page.last().map(|item| item.key.clone()).or(self.last_key.take());
         let locks = page.extract_if(.., |item| item.lease.is_some_and(|lease| is_lock_key(&item.key, lease)));
         self.locks += locks.count() as u64;
+        for lease in page.iter().filter_map(|item| item.lease) {
+            if let Entry::Vacant(unknown) = self.ttls.entry(lease) {
+                unknown.insert(match client.lease_time_to_live(lease, false).await {
+                    Ok(status) => Some(status.granted_ttl),
+                    Err(error) if error.code() == "lease_not_found" => None,
+                    Err(error) => return Err(error.into()),
+                });
+            }
+        }
+        let expired = page.extract_if(.., |item| item.lease.is_some() && self.ttl(item).is_none()).count();
+        self.expired += expired as u64;
         self.keys += page.len() as u64;
         self.leased += page.iter().filter(|item| item.lease.is_some()).count() as u64;
+        Ok(())
+    }
+
+    /// Returns the TTL of the key's lease, if it has one that has not ended.
+    fn ttl(&self, item: &Item) -> Option<i64> {
+        *self.ttls.get(&item.lease?)?
     }
 
     /// Records a gap after the last key.
@@ -214,10 +254,10 @@ impl ExportStats {
     }
 }
 
-fn write_lines(out: &mut (impl Write + ?Sized), page: &[Item]) -> io::Result<()> {
+fn write_lines(out: &mut (impl Write + ?Sized), page: &[Item], exported: &ExportStats) -> io::Result<()> {
     for item in page {
         let line = key_json(&item.key).bytes("value", item.value.as_deref().unwrap_or_default());
-        writeln!(out, "{}", json!(line))?;
+        writeln!(out, "{}", json!(line.some("ttl", exported.ttl(item))))?;
     }
     Ok(())
 }

@@ -7,19 +7,19 @@ mod auth;
 mod json_lines;
 mod snapshot;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{Client, Error, Operation, Txn};
+use kvorum_client::{Client, Error, Operation, Put, Txn};
 use serde_json::json;
 
 use crate::args::{ClientArgs, LONG_TIMEOUT, help};
 use crate::failure::Failure;
-use crate::output::{Io, pluralize};
+use crate::output::{Io, Object, pluralize};
 use json_lines::LineSource;
 
 pub(crate) const HELP: &str = help!(
@@ -28,15 +28,16 @@ pub(crate) const HELP: &str = help!(
   kvorum import --etcd-snapshot /backup/etcd.db
 
 Each line sets one key, as written by `kvorum export`: {\"key\":\"k\",\"value\":\"v\"}, with
-\"key_base64\" or \"value_base64\" for arbitrary bytes; other fields are ignored. Other keys
-are unchanged. An import is not atomic: clients see the keys imported so far, and these
+\"key_base64\" or \"value_base64\" for arbitrary bytes. With \"ttl\", the key gets a new lease
+and expires after that many seconds. Other fields are ignored, and other keys are unchanged.
+An import is not atomic: clients see the keys imported so far, and these
 remain if the import fails. It reports where it stopped; resume from there, or start
 over, which is safe because an import is idempotent.
 
 From an etcd snapshot (`etcdctl snapshot save`, or the file db of a data directory), the
 keys at its last revision are imported, with its users, roles and raised alarms. If etcd had
-authentication enabled, it is enabled here too. History and leases are not imported, nor are
-the keys of locks and elections, which would hold the lock forever without their lease.
+authentication enabled, it is enabled here too. History is not imported. A leased key gets a
+new lease with the same TTL. Keys of locks and elections, and those whose lease has ended, are skipped.
 All keys are held in memory during the import, but not their values.
 
 Clients of that etcd remember its revisions, and would silently wait for them. So the cluster's
@@ -74,6 +75,8 @@ pub struct ImportArgs {
 struct Record {
     key: Bytes,
     value: Bytes,
+    /// The TTL in seconds after which the key expires, if it had a lease.
+    ttl: Option<u64>,
     /// Its position in the source, starting at 1.
     line: u64,
 }
@@ -93,6 +96,8 @@ trait Source {
 #[derive(Debug, Default)]
 struct ImportProgress {
     keys: u64,
+    /// Number of those keys that expire.
+    leased: u64,
     revision: Option<i64>,
     /// The last line that was definitely imported.
     line: u64,
@@ -108,7 +113,8 @@ pub(crate) async fn import(args: ImportArgs, io: &mut Io<'_>) -> Result<(), Fail
         path.map(|path| File::open(&path).map_err(|error| Failure::cannot_read(&path, error))).transpose()?;
     let mut source = LineSource::new(file, args.from_line);
     let imported = run(&client, &mut source, args.from_line - 1, io).await?;
-    io.done(&summary(&imported), &json!({ "imported": imported.keys, "revision": imported.revision }))
+    let done = Object::new(json!({ "imported": imported.keys, "revision": imported.revision }));
+    io.done(&summary(&imported), &done.some("leased", (imported.leased > 0).then_some(imported.leased)))
 }
 
 fn summary(imported: &ImportProgress) -> String {
@@ -148,6 +154,12 @@ async fn run<S: Source>(
     };
     io.clear_progress();
     outcome.map_err(|failure| with_resume_hint(failure, &imported, S::UNIT))?;
+    if imported.leased > 0 && !io.is_json() {
+        io.notice(&format!(
+            "{} had a lease, and will expire after the same TTL",
+            pluralize(imported.leased, "key")
+        ));
+    }
     Ok(imported)
 }
 
@@ -223,6 +235,7 @@ impl Batch {
                 Ok(revision) => {
                     (imported.revision, imported.line, rest) = (Some(revision), last.line, later);
                     imported.keys += part.len() as u64;
+                    imported.leased += part.iter().filter(|record| record.ttl.is_some()).count() as u64;
                 }
                 Err(error @ (Error::Api { .. } | Error::PermissionDenied { .. })) => {
                     if part.len() == 1 {
@@ -244,8 +257,21 @@ impl Batch {
 
 /// Puts `records` in one transaction, and returns its revision.
 async fn put_all(client: &Client, records: &[Record]) -> Result<i64, Error> {
-    let puts: Vec<_> =
-        records.iter().map(|record| Operation::put(&record.key, record.value.clone())).collect();
+    // Each transaction gets new leases, so that none expires during a long import.
+    let mut leases = HashMap::new();
+    let mut puts = Vec::with_capacity(records.len());
+    for Record { key, value, ttl, .. } in records {
+        if let Some(ttl) = ttl.filter(|ttl| !leases.contains_key(ttl)) {
+            leases.insert(ttl, client.lease_grant(Duration::from_secs(ttl)).await?.id);
+        }
+        let lease = ttl.and_then(|ttl| leases.get(&ttl).copied());
+        puts.push(Operation::Put(Put {
+            key: key.clone(),
+            value: Some(value.clone()),
+            lease,
+            ..Put::default()
+        }));
+    }
     let txn = if puts.len() <= KEYS_PER_LIST {
         puts.into_iter().fold(Txn::new(), Txn::then)
     } else {

@@ -25,7 +25,7 @@ fn page(items: &[(&str, Option<i64>)], cursor: Option<&str>) -> Step {
 }
 
 fn two_pages() -> [Step; 2] {
-    [page(&[("a", None), ("b\n", Some(7))], Some("c1")), page(&[("c", None)], None)]
+    [page(&[("a", None), ("b\n", None)], Some("c1")), page(&[("c", None)], None)]
 }
 
 const LINES: &str = "{\"key\":\"a\",\"value_base64\":\"/w==\"}\n{\"key\":\"b\\n\",\"value_base64\":\"/w==\"}\n\
@@ -48,26 +48,38 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn export_writes_one_line_per_key_and_warns_of_leases() {
+async fn export_writes_one_line_per_key() {
     let node = MockServer::steps(two_pages()).await;
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["export", "--prefix", "p/"]).await, Exit::Done);
     assert_eq!(captured.out(), LINES);
-    let message =
-        "exported 3 keys at revision 5\nwarning: 1 of the keys have a lease, which is not exported\n";
-    assert_eq!(captured.err(), message);
+    assert_eq!(captured.err(), "exported 3 keys at revision 5\n");
     assert_eq!(node.requests()[0].target, "/v1/kv?prefix=p%2F");
 }
 
 #[tokio::test]
-async fn export_skips_keys_of_locks() {
-    let items = [("lock/1f", Some(31)), ("lock/20", Some(32)), ("node/1f", Some(7)), ("plain/1f", None)];
-    let node = MockServer::steps([page(&items, None)]).await;
+async fn export_skips_keys_of_locks_and_ended_leases_and_writes_ttl_of_others() {
+    let items = [
+        ("ended", Some(8)),
+        ("lock/1f", Some(31)),
+        ("node/1f", Some(7)),
+        ("node/2", Some(7)),
+        ("plain/1f", None),
+    ];
+    let live = Step::reply(200, json!({ "revision": 5, "id": 7, "ttl": 3, "granted_ttl": 60 }).to_string());
+    let node = MockServer::steps([page(&items, None), Step::error(404, "lease_not_found"), live]).await;
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["export"]).await, Exit::Done);
-    let key = |line| serde_json::from_str::<Value>(line).unwrap()["key"].clone();
-    assert_eq!(captured.out().lines().map(key).collect::<Vec<_>>(), ["node/1f", "plain/1f"]);
-    assert!(captured.err().ends_with("skipped 2 keys of locks and elections\n"), "{}", captured.err());
+    let lines = captured.out().lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let lines: Value = lines.map(|line| json!([line["key"], line["ttl"]])).collect();
+    assert_eq!(
+        (lines, node.requests().len()),
+        (json!([["node/1f", 60], ["node/2", 60], ["plain/1f", null]]), 3)
+    );
+    let notices = "2 keys had a lease, and will expire after an import\n\
+                   skipped 1 key whose lease has ended\n\
+                   skipped 1 key of locks and elections\n";
+    assert!(captured.err().ends_with(notices), "{}", captured.err());
 }
 
 #[tokio::test]
@@ -84,7 +96,7 @@ async fn file_appears_only_when_complete() {
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &line).await, Exit::Done);
     assert_eq!(std::fs::read_to_string(&path).unwrap(), LINES);
-    assert_eq!(captured.out(), "{\"exported\":3,\"leased\":1,\"revision\":5}\n");
+    assert_eq!(captured.out(), "{\"exported\":3,\"leased\":0,\"revision\":5}\n");
     assert_eq!(names(&dir), ["f"]);
     std::fs::remove_dir_all(&dir).unwrap();
 }

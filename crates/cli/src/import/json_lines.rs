@@ -63,7 +63,7 @@ impl LineSource {
         })?;
         let key = self.bytes("key", body.key, body.key_base64)?;
         let value = self.bytes("value", body.value, body.value_base64)?;
-        Ok(Record { key, value, line: self.line })
+        Ok(Record { key, value, ttl: body.ttl, line: self.line })
     }
 
     fn bytes(&self, name: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, Failure> {
@@ -112,4 +112,5 @@ struct LineBody {
     key_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
+    ttl: Option<u64>,
 }

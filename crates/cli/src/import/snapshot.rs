@@ -37,23 +37,25 @@ pub(super) async fn import(
     let reader = Reader::open(file).map_err(read_error)?;
     let revision = reader.revision().map_err(read_error)?;
     let live = live_keys(&reader).map_err(read_error)?;
-    let leases =
-        reader.leases().try_fold(0_u64, |count, lease| lease.map(|_| count + 1)).map_err(read_error)?;
+    let ttls = reader.leases().map(|lease| lease.map(|lease| (lease.id, lease.ttl.try_into().unwrap_or(0))));
+    let ttls = ttls.collect::<Result<_, _>>().map_err(read_error)?;
 
     let bumped = bump_revision(client, revision, bump).await?;
-    let mut source = SnapshotSource { keys: reader.keys(), live, number: 0, leased: 0, locks: 0, path };
+    let mut source =
+        SnapshotSource { keys: reader.keys(), live, ttls, number: 0, expired: 0, locks: 0, path };
     let mut imported = run(client, &mut source, 0, io).await?;
     imported.revision = imported.revision.or(bumped);
-    let (detached, locks) = (source.leased, source.locks);
+    let (expired, locks) = (source.expired, source.locks);
     let auth_summary = auth::import_auth(client, &reader, io).await?;
     if io.is_json() {
         let done = json!({
             "imported": imported.keys, "revision": imported.revision, "etcd_revision": revision,
-            "bumped_revision": bumped, "leases_dropped": leases, "keys_without_their_lease": detached
+            "bumped_revision": bumped, "leased": imported.leased
         });
         return io.json(
             &Object::new(done)
                 .some("access", auth_summary)
+                .some("expired_skipped", (expired > 0).then_some(expired))
                 .some("locks_skipped", (locks > 0).then_some(locks)),
         );
     }
@@ -64,12 +66,8 @@ pub(super) async fn import(
     if let Some(auth_summary) = auth_summary {
         io.line(&auth_summary.summary())?;
     }
-    if leases > 0 {
-        io.notice(&format!(
-            "warning: leases are not imported: the snapshot has {}, with {} that will stay until deleted",
-            pluralize(leases, "lease"),
-            pluralize(detached, "key")
-        ));
+    if expired > 0 {
+        io.notice(&format!("skipped {} whose lease has ended", pluralize(expired, "key")));
     }
     if locks > 0 {
         io.notice(&format!("skipped {} of locks and elections", pluralize(locks, "key")));
@@ -118,7 +116,10 @@ struct SnapshotSource<'a, K> {
     live: LiveKeys,
     /// The number of the last key returned.
     number: u64,
-    leased: u64,
+    /// The TTL in seconds, by lease ID.
+    ttls: HashMap<i64, u64>,
+    /// Number of keys that were skipped because their lease has ended.
+    expired: u64,
     /// Number of skipped lock and election keys.
     locks: u64,
     path: &'a Path,
@@ -141,9 +142,13 @@ impl<K: Iterator<Item = Result<(Revision, Event), ReadError>>> Source for Snapsh
                     self.locks += 1;
                     continue;
                 }
+                let ttl = self.ttls.get(&put.lease).copied().filter(|_| put.lease != 0);
+                if put.lease != 0 && ttl.is_none() {
+                    self.expired += 1;
+                    continue;
+                }
                 self.number += 1;
-                self.leased += u64::from(put.lease != 0);
-                return Ok(Some(Record { key: put.key, value: put.value, line: self.number }));
+                return Ok(Some(Record { key: put.key, value: put.value, ttl, line: self.number }));
             }
         }
         Ok(None)

@@ -47,8 +47,13 @@ fn sizes(batches: &Batches) -> Vec<usize> {
     batches.lock().unwrap().iter().map(Vec::len).collect()
 }
 
-/// Returns the response of a node at `revision` to a revision query or bump.
+/// Returns the response of a node at `revision` to a revision query, a bump, or the grant of a lease, whose ID
+/// is its TTL.
 fn revisions(request: &Request, revision: i64) -> Option<Step> {
+    if request.target == "/v1/leases" {
+        let ttl = &serde_json::from_slice::<Value>(&request.body).unwrap()["ttl"];
+        return Some(Step::reply(200, json!({ "revision": revision, "id": ttl, "ttl": ttl }).to_string()));
+    }
     if request.target == "/v1/bump-revision" {
         let body: Value = serde_json::from_slice(&request.body).unwrap();
         let reached = revision.max(body["revision"].as_i64().unwrap());
@@ -67,6 +72,10 @@ async fn import(node: &MockServer, input: &str, more: &[&str]) -> (Exit, Capture
 
 fn put(key: &str, value: &str) -> Value {
     json!({ "put": { "key": key, "value": value } })
+}
+
+fn leased_put(key: &str, value: &str, ttl: u64) -> Value {
+    json!({ "put": { "key": key, "value": value, "lease": ttl } })
 }
 
 fn lines(count: usize) -> String {
@@ -93,6 +102,21 @@ async fn lines_become_puts_in_order() {
         assert_eq!((exit, captured.out(), captured.err()), (Exit::Done, shown, ""));
         assert_eq!(*batches.lock().unwrap(), expected);
     }
+}
+
+#[tokio::test]
+async fn keys_with_equal_ttl_share_new_lease() {
+    let line =
+        |(key, ttl): (&str, Option<u64>)| json!({ "key": key, "value": "v", "ttl": ttl }).to_string() + "\n";
+    let input = [("a", Some(5)), ("b", None), ("c", Some(9)), ("d", Some(5))].map(line).concat();
+    let (node, batches) = node(|_| None).await;
+    let (exit, captured) = import(&node, &input, &["-"]).await;
+    assert_eq!(
+        (exit, captured.err()),
+        (Exit::Done, "3 keys had a lease, and will expire after the same TTL\n")
+    );
+    let expected = [leased_put("a", "v", 5), put("b", "v"), leased_put("c", "v", 9), leased_put("d", "v", 5)];
+    assert_eq!((batches.lock().unwrap().concat(), node.requests().len()), (expected.to_vec(), 2 + 1));
 }
 
 #[tokio::test]
@@ -222,10 +246,10 @@ fn write_snapshot(path: &Path) {
         })
     };
     let events = [
-        event("a", "old", 2, 0),
+        event("ended", "", 2, 9),
         event("lock/8", "", 3, 8),
         event("b", "1", 4, 7),
-        Event::Delete { key: "gone".into() },
+        event("a", "old", 5, 0),
         event("a", "new", 6, 0),
         Event::Delete { key: "b".into() },
         event("b", "again", 8, 7),
@@ -240,7 +264,7 @@ fn write_snapshot(path: &Path) {
 }
 
 #[tokio::test]
-async fn etcd_snapshot_imports_latest_keys_without_leases() {
+async fn etcd_snapshot_imports_latest_keys_with_new_leases() {
     let path = std::env::temp_dir().join(format!("kvorum-import-etcd-{}", std::process::id()));
     write_snapshot(&path);
     let file = path.to_str().unwrap();
@@ -256,14 +280,14 @@ async fn etcd_snapshot_imports_latest_keys_without_leases() {
     let message = "imported 2 keys (revision 101) from etcd revision 8\n\
                 bumped the revision to 1000000008, so that clients of this etcd reload their keys\n";
     assert_eq!((exit, captured.out()), (Exit::Done, message));
-    let warning = "warning: leases are not imported: the snapshot has 2 leases, \
-                   with 1 key that will stay until deleted\n\
+    let warning = "1 key had a lease, and will expire after the same TTL\n\
+                   skipped 1 key whose lease has ended\n\
                    skipped 1 key of locks and elections\n";
     assert_eq!(captured.err(), warning);
-    assert_eq!(batches.lock().unwrap()[0], [put("a", "new"), put("b", "again")]);
+    assert_eq!(batches.lock().unwrap()[0], [put("a", "new"), leased_put("b", "again", 60)]);
     let shown: Value = serde_json::from_str(json.out()).unwrap();
     let expected = json!({ "imported": 2, "revision": 102, "etcd_revision": 8, "bumped_revision": 1_000_000_008,
-                           "leases_dropped": 2, "keys_without_their_lease": 1, "locks_skipped": 1 });
+                           "leased": 1, "expired_skipped": 1, "locks_skipped": 1 });
     assert_eq!(shown, expected);
     assert!(failed == Exit::Failed && rejected.err().contains("SHA-256"), "{}", rejected.err());
 }
