@@ -1,5 +1,5 @@
 // Backups screen: restorable time windows, restore commands for a chosen point in time, and the last test restore.
-// Reports the same problems as `kvorum backup status`.
+// Reports the problems of a running archive as `kvorum backup status` does.
 
 import { get, nameOf, poll } from '../api.js';
 import { badge, code, count, duration, field, h, header, icon, input, panel, s, shellQuote, time, undoCommand, update } from '../dom.js';

@@ -46,12 +46,25 @@ pub(super) async fn status(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Fai
                 io.line(&format!("warning: {}", other.message))?;
             }
         }
-        return finish(&problems(&status, now_ms()), io);
+        let problems = problems(&status, now_ms());
+        if problems.is_empty() && status.target.is_none() {
+            io.out.flush()?;
+            return Err(Failure::new(
+                Exit::NotFound,
+                "no_archive",
+                "nothing can be restored without an archive",
+            ));
+        }
+        return finish(&problems, io);
     };
     let found = read(&open(from, args.key_file.as_deref(), args.unencrypted_until)?).await?;
     print_statuses(&found, &json!({ "clusters": found }), io)?;
     // Ignore lag: the archive of a cluster without nodes is expected to be stale.
-    finish(&found.iter().filter_map(restore_problem).collect::<Vec<_>>(), io)
+    let mut problems: Vec<_> = found.iter().filter_map(restore_problem).collect();
+    if problems.is_empty() && found.iter().all(|status| status.windows.is_empty()) {
+        problems.push(empty_archive());
+    }
+    finish(&problems, io)
 }
 
 /// Converts a request error, suggesting `--from` if no node is reachable.
@@ -169,7 +182,15 @@ fn problems(status: &ArchiveStatus, now_ms: u64) -> Vec<Failure> {
         }
         (None, Some(_) | None) => {}
     }
+    if problems.is_empty() && status.target.is_some() && status.windows.is_empty() {
+        problems
+            .push(empty_archive().hint("a new archive is restorable once its first base backup is complete"));
+    }
     problems
+}
+
+fn empty_archive() -> Failure {
+    Failure::failed("backup_empty", "nothing can be restored from the archive")
 }
 
 /// Returns an error if the last test restore failed or the archive is unreadable.

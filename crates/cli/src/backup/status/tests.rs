@@ -71,7 +71,8 @@ async fn gaps_are_shown_between_windows() {
 #[tokio::test]
 async fn lagging_or_unverified_archive_fails_with_hint() {
     type Change = (fn(&mut Value), &'static str, &'static str);
-    let changes: [Change; 5] = [
+    let changes: [Change; 6] = [
+        (|status| status["windows"] = json!([]), "nothing can be restored", "first base backup"),
         (
             |status| {
                 (status["last_error"], status["blocking_error"]) =
@@ -124,7 +125,10 @@ async fn missing_archive_explains_how_to_enable_one() {
         "windows": [], "bases": 0, "segments": 0, "bytes": 0, "last_test_restore": null, "last_error": null
     });
     let (exit, captured) = run(&none, &["backup", "status"]).await;
-    assert_eq!((exit, captured.err()), (Exit::Done, ""));
+    assert_eq!(
+        (exit, captured.err()),
+        (Exit::NotFound, "error: nothing can be restored without an archive\n")
+    );
     assert!(captured.out().contains("--archive-url"), "{}", captured.out());
 }
 
