@@ -127,14 +127,14 @@ async fn replaced_node_inherits_backup_and_one_without_it_is_reported_everywhere
     cluster.edit_config(4, |config| config.replace("archive_url", "#archive_url"));
     cluster.start(4);
     let mismatch = format!("archive_url differs between nodes: {archive} on nodes 1, 2; unset on node 4");
-    cluster.until("kvorum status", true, &mismatch).await;
+    cluster.until("kvorum status", false, &mismatch).await;
     cluster.until_backup_status(false, &mismatch).await;
     cluster.until_logged("configuration mismatch between nodes").await;
 
     cluster.until("kvorum leader transfer 4", true, "").await;
     cluster.until("kvorum put second 2", true, "").await;
     let stopped = "continuous backup has stopped: node 4 is the leader and has no archive_url";
-    cluster.until("kvorum status", true, stopped).await;
+    cluster.until("kvorum status", false, stopped).await;
     cluster.until_backup_status(false, stopped).await;
     cluster.until_logged("continuous backup has stopped").await;
     // An unauthenticated scraper learns the setting and the nodes, but not the target.
@@ -214,8 +214,13 @@ async fn joining_learner_is_compared_without_revealing_its_secrets() {
     until_backup_status(&cluster, &[1, 2], 1, "s3://***@bucket/kv on node 2").await;
     let cli = Cli::new(&cluster);
     let mut printed = eventually("both nodes are compared", async || {
-        let status = cli.ok(&["status"]).await;
-        if status.contains("backup error on node 2") { Ok(status) } else { Err(status) }
+        let output = cli.output(&["status"], b"").await;
+        let status = String::from_utf8(output.stdout).unwrap();
+        if output.status.code() == Some(1) && status.contains("backup error on node 2") {
+            Ok(status)
+        } else {
+            Err(status)
+        }
     })
     .await;
     for line in [

@@ -33,8 +33,8 @@ trails the leader. Nodes at the same revision must have the same HASH, which is 
 only to users who may read all keys. CERTIFICATE is the remaining validity of a node's
 certificate, if it has one. The exit code is 5 if no leader is confirmed, and 1 if an
 alarm is active, data is corrupt, a disk has stalled, a running node's peer port is
-blocked, or a new cluster was forced from a member. Settings that differ between nodes and
-a stopped backup are reported, but do not change the exit code."
+blocked, a new cluster was forced from a member, continuous backup has stopped or cannot
+run on some node, or settings differ between nodes."
 );
 
 /// Nodes learn of a new leader at different times. Poll up to this many times for them to agree.
@@ -220,7 +220,10 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
             let hint = "nodes repair themselves if they can; see \"Data corruption\" in docs/how-to/disaster-recovery.md";
             return Err(Failure::failed("storage_corrupt", "a node's data is corrupt").hint(hint));
         }
-        return overview.gray_failure().map_or(Ok(()), Err);
+        return overview
+            .gray_failure()
+            .or_else(|| config_check::failure(&overview.config_check))
+            .map_or(Ok(()), Err);
     }
     let fresh = overview.nodes.iter().all(|node| !node.reachable || node.role == "uninitialized");
     Err(if fresh {

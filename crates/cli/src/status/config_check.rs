@@ -3,6 +3,7 @@
 use kvorum_client::{BackupError, ConfigCheck, Mismatch};
 
 use super::advice::Advice;
+use crate::failure::Failure;
 use crate::output::{BAD, WARNING};
 
 /// Returns the advice for each finding. `cluster` holds the cluster's connection options.
@@ -24,4 +25,18 @@ pub(super) fn advice(check: &ConfigCheck, cluster: &str) -> Vec<Advice> {
         steps: backup_status(),
     });
     mismatches.chain(errors).chain(stopped).collect()
+}
+
+/// Returns the error for the most urgent finding, if any.
+pub(super) fn failure(check: &ConfigCheck) -> Option<Failure> {
+    let ConfigCheck { mismatches, backup_stopped, backup_errors, .. } = check;
+    let stopped =
+        backup_stopped.as_ref().map(|_| Failure::failed("backup_stopped", "continuous backup has stopped"));
+    let mismatch = mismatches
+        .first()
+        .map(|it| Failure::failed("config_mismatch", format!("{} differs between nodes", it.setting)));
+    let error = backup_errors.first().map(|it| {
+        Failure::failed("backup_needs_attention", format!("node {} has a backup error", it.node_id))
+    });
+    stopped.or(mismatch).or(error)
 }

@@ -342,7 +342,7 @@ async fn terminal_shows_leader_green_and_dead_node_red() {
 }
 
 #[tokio::test]
-async fn mismatch_and_stopped_backup_are_reported_without_failing() {
+async fn mismatch_and_stopped_backup_are_reported_and_fail() {
     let mut body = members(Some(1));
     body["backup_stopped"] = json!("node 1 is the leader and has no archive_url");
     body["backup_errors"] = json!([{ "node_id": 2, "message": "access denied" }]);
@@ -351,7 +351,7 @@ async fn mismatch_and_stopped_backup_are_reported_without_failing() {
         "message": "archive_url differs", "advice": "it matters; make it equal"
     }]);
     let (exit, captured) = run(reply(&body), Step::Close, &["status"]).await;
-    assert_eq!(exit, Exit::Done, "a rolling restart may wait for this command");
+    assert_eq!(exit, Exit::Failed);
     for line in [
         "warning: archive_url differs\n  # it matters\n  # make it equal\n",
         "warning: backup error on node 2: access denied\n",
@@ -363,5 +363,8 @@ async fn mismatch_and_stopped_backup_are_reported_without_failing() {
     let rendered: Value = serde_json::from_str(captured.out()).unwrap();
     for field in ["mismatches", "backup_stopped", "backup_errors"] {
         assert_eq!(rendered[field], body[field]);
+        let mut alone = members(Some(1));
+        alone[field] = body[field].clone();
+        assert_eq!(run(reply(&alone), Step::Close, &["status"]).await.0, Exit::Failed, "{field}");
     }
 }
