@@ -17,6 +17,8 @@ use crate::config::UNSET;
 pub(crate) const ARCHIVE_URL: &str = "archive_url";
 /// How long a new archive may stay invisible to other nodes. NFS clients cache directories for a minute.
 const VISIBILITY_DELAY_MS: u64 = 90_000;
+/// Allowance for the time between the reports of two members.
+const REPORT_SKEW_MS: u64 = 5_000;
 /// The archive lag above which the archive counts as behind.
 const MAX_LAG_MS: u64 = 300_000;
 
@@ -198,11 +200,18 @@ fn backup_error(member: Report<'_>, leader: Option<Report<'_>>) -> Option<String
     if archiver.error.is_some() || !leader.shares_target(member) {
         return archiver.error.clone();
     }
-    let ages = writer.found_ms_ago.zip(archiver.missing_ms_ago);
-    let is_missing = ages.is_some_and(|(found, missing)| found.saturating_sub(missing) > VISIBILITY_DELAY_MS);
-    let lags = archiver.lag_ms.zip(writer.lag_ms);
-    let is_stale = lags.is_some_and(|(own, leaders)| own.saturating_sub(leaders) > MAX_LAG_MS);
-    (is_missing || is_stale).then(|| {
+    let exceeds = |age: Option<u64>, other: Option<u64>, margin| {
+        age.zip(other).is_some_and(|(age, other)| age.saturating_sub(other) > margin)
+    };
+    // A node that started after the archive existed has cached no earlier view of the directory.
+    let is_newer = exceeds(writer.found_ms_ago, archiver.started_ms_ago, REPORT_SKEW_MS);
+    let delay = if is_newer { 0 } else { VISIBILITY_DELAY_MS };
+    let is_missing = exceeds(writer.found_ms_ago, archiver.missing_ms_ago, delay);
+    let is_stale = exceeds(archiver.lag_ms, writer.lag_ms, MAX_LAG_MS);
+    // The leader began an archive although the member had one, which has stood still since.
+    let is_replaced = exceeds(archiver.found_ms_ago, writer.created_ms_ago, REPORT_SKEW_MS)
+        && exceeds(archiver.lag_ms, writer.created_ms_ago, 0);
+    (is_missing || is_stale || is_replaced).then(|| {
         format!(
             "what the leader archives in {} is not visible on node {}; check that nodes {} and {} mount the \
              same share or use the same S3 endpoint",
@@ -297,5 +306,24 @@ mod tests {
             "the follower checked before archiving started"
         );
         assert_eq!(errors(Some(600_000), None, Some(180_000)), 0, "the follower checks only once a minute");
+    }
+
+    #[test]
+    fn new_node_without_the_share_is_reported_at_once_as_follower_and_as_leader() {
+        let errors = |old: &ArchiverStatus, new: ArchiverStatus, leader| {
+            check(&[member("/b", old.clone()), member("/b", new)], leader).backup_errors.len()
+        };
+        let old = ArchiverStatus { found_ms_ago: Some(20_000), lag_ms: Some(4_000), ..Default::default() };
+        let follower = |started| ArchiverStatus {
+            started_ms_ago: Some(started),
+            missing_ms_ago: Some(1_000),
+            ..Default::default()
+        };
+        assert_eq!(errors(&old, follower(2_000), 1), 1);
+        assert_eq!(errors(&old, follower(30_000), 1), 0, "it may have cached the empty directory");
+        let leader = |created| ArchiverStatus { created_ms_ago: Some(created), ..Default::default() };
+        assert_eq!(errors(&old, leader(2_000), 2), 1);
+        assert_eq!(errors(&old, leader(10_000), 2), 0, "the other node sees the new archive advance");
+        assert_eq!(errors(&old, leader(25_000), 2), 0, "it created the archive that the other node found");
     }
 }

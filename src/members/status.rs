@@ -136,6 +136,10 @@ pub struct ArchiverStatus {
     pub found_ms_ago: Option<u64>,
     /// Milliseconds since it last checked for that archive, if it found none.
     pub missing_ms_ago: Option<u64>,
+    /// Milliseconds since the archiver started.
+    pub started_ms_ago: Option<u64>,
+    /// Milliseconds since it found no archive as the leader, and began a new one.
+    pub created_ms_ago: Option<u64>,
 }
 
 /// An active alarm.

@@ -62,6 +62,10 @@ pub(super) struct Health {
     found: Option<Instant>,
     /// When the last poll found no archive; `None` once one is seen.
     pub(super) missing: Option<Instant>,
+    /// When the archiver started.
+    pub(super) started: Option<Instant>,
+    /// When this node, as the leader, last found no archive and began a new one.
+    pub(super) created: Option<Instant>,
 }
 
 impl ArchiveMetrics {
@@ -77,7 +81,8 @@ impl ArchiveMetrics {
 
     /// Returns the archiver's state at `now_ms` of Unix time.
     pub(crate) fn status(&self, now_ms: u64) -> ArchiverStatus {
-        let Health { resolved_target, error, busy_since, found, missing } = self.health.clone();
+        let Health { resolved_target, error, busy_since, found, missing, started, created } =
+            self.health.clone();
         let stalled = busy_since.map(|since| since.elapsed()).filter(|time| *time > STALL_TIMEOUT);
         let stalled = stalled.map(|time| format!("no progress for {} s; check the target", time.as_secs()));
         let age = |since: Instant| millis(since.elapsed());
@@ -88,6 +93,8 @@ impl ArchiveMetrics {
             lag_ms: (self.last_shipped_ms > 0).then(|| self.lag_ms(self.last_shipped_ms, now_ms)),
             found_ms_ago: found.map(age),
             missing_ms_ago: missing.map(age),
+            started_ms_ago: started.map(age),
+            created_ms_ago: created.map(age),
         }
     }
 

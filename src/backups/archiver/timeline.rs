@@ -65,7 +65,10 @@ impl Archiver {
             (None, None) if self.known_dir_id.is_some() && self.known_dir_id != self.dir_id() => {
                 return Err(ArchiverError::Moved { cluster: main.cluster_id().to_owned() });
             }
-            (None, None) => (main.clone(), Chain::Broken),
+            (None, None) => {
+                self.state.progress.update(|metrics| metrics.health.created = Some(Instant::now()));
+                (main.clone(), Chain::Broken)
+            }
         };
         (self.timeline, self.chain) = (Some(timeline), chain);
         self.record_other_timelines(&all).await

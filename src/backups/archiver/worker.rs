@@ -25,7 +25,8 @@ const PROBE_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::
 /// Starts the archiver on its own thread, which exits when Raft shuts down.
 pub(crate) fn start(state: ArchiverState) {
     // If the thread does not start, or hangs while it opens the target, the archiver is reported as stalled.
-    state.progress.update(|metrics| metrics.health.busy_since = Some(Instant::now()));
+    let now = Some(Instant::now());
+    state.progress.update(|metrics| (metrics.health.started, metrics.health.busy_since) = (now, now));
     let (raft_status, archiver) = (state.raft_status.clone(), Archiver::new(state));
     let spawned = thread::Builder::new()
         .name("kvorum-archive".to_owned())
