@@ -94,6 +94,9 @@ pub struct Status {
     /// known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub corruption: Option<String>,
+    /// Whether `corruption` is a leader's log that contradicts its own, which only an operator can resolve.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub log_diverged: bool,
     /// When its corrupt data was last discarded and replaced from its peers, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_repair_ms: Option<u64>,

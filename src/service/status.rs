@@ -132,6 +132,7 @@ impl Service {
             peers_authenticated: self.node.config.security.authenticates_peers(),
             cert_expires_in_days: self.stats.cert_expires_in_days.get().map(|days| days()),
             corruption: self.node.divergence().or_else(|| self.upkeep.integrity.corruption()),
+            log_diverged: self.node.divergence().is_some(),
             last_repair_ms: self.node.health.last_repair_ms,
             superseded: self.node.transport.peer_status().departed(),
             settings: self.node.config.shared_settings(),

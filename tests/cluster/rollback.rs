@@ -190,7 +190,9 @@ async fn node_whose_committed_log_conflicts_with_leader_stops_serving_and_keeps_
         cluster.put_once(1, "k", "new").await.error(503, "unavailable");
         assert_eq!(cluster.get_once(2, "k", "linearizable").await.as_deref(), Some("old"));
         assert_ne!(cluster.members(2).await.members[0].lag, Some(0));
-        assert_eq!(Cli::new(&cluster).code(&["status"]).await, Some(1));
+        let status = Cli::new(&cluster).output(&["status"], b"").await;
+        let hint = String::from_utf8_lossy(&status.stderr);
+        assert!(status.status.code() == Some(1) && hint.contains("Rolled-back node"), "{status:?}");
         assert_eq!(cluster.node(1).terminate().await.0, Some(0));
     }
 }

@@ -52,6 +52,7 @@ pub struct StatusArgs {
 
 /// One row of the table. The field names are those of the JSON output.
 #[derive(Debug, Default, Serialize)]
+#[expect(clippy::struct_excessive_bools, reason = "these are independent facts about the node")]
 struct Node {
     id: Option<u64>,
     addr: String,
@@ -84,6 +85,8 @@ struct Node {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     security_warnings: Vec<SecurityWarning>,
     error: Option<String>,
+    #[serde(skip)]
+    log_diverged: bool,
     #[serde(skip)]
     membership: Option<MemberRole>,
     /// The leader according to this node.
@@ -215,6 +218,11 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
                 "fix the cause: NOSPACE then clears automatically; clear others with `kvorum alarm disarm {cluster}`"
             );
             return Err(Failure::failed("alarm", "an alarm is active").hint(hint));
+        }
+        if overview.nodes.iter().any(|node| node.log_diverged) {
+            let hint =
+                "that node waits for you; see \"Rolled-back node\" in docs/how-to/disaster-recovery.md";
+            return Err(Failure::failed("log_diverged", "a node's log contradicts the leader's").hint(hint));
         }
         if overview.nodes.iter().any(|node| node.corruption.is_some()) {
             let hint = "nodes repair themselves if they can; see \"Data corruption\" in docs/how-to/disaster-recovery.md";
@@ -388,6 +396,7 @@ fn from_status(status: NodeStatus) -> Node {
         blocked_peers: status.blocked_peers,
         cert_expires_in_days: status.cert_expires_in_days,
         corruption: status.corruption,
+        log_diverged: status.log_diverged,
         last_repair_ms: status.last_repair_ms,
         superseded: status.superseded,
         security_warnings: status.security_warnings,

@@ -128,6 +128,9 @@ pub struct NodeStatus {
     pub cert_expires_in_days: Option<i64>,
     /// Describes corruption of its data, or a mismatch with other members; absent if none is known.
     pub corruption: Option<String>,
+    /// Whether `corruption` is a leader's log that contradicts its own, which only an operator can resolve.
+    #[serde(default)]
+    pub log_diverged: bool,
     /// When it last discarded corrupt data to repair it from its peers, in Unix milliseconds.
     pub last_repair_ms: Option<u64>,
     /// Describes a new cluster that was forced from a former member's data; absent if none is known.
