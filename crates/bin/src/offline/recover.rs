@@ -168,7 +168,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     lines.push(format!("recovered: revision {revision}, bumped to {bumped}"));
     lines.push("clients that held locks must restart".to_owned());
     lines.extend(chosen.former_member_warnings());
-    lines.extend(next_steps(chosen.data.root(), chosen.data.node_id(), auth_enabled, false));
+    lines.extend(next_steps(chosen.data.root(), last_id(&chosen.data, &chosen.report), auth_enabled, false));
     if let Some(object) = json.as_object_mut() {
         object.insert("revision".to_owned(), revision.into());
         object.insert("bumped_revision".to_owned(), bumped.into());
@@ -214,6 +214,11 @@ pub(super) fn force_single_member(dir: &Path, id: NodeId) -> Result<(), Failure>
     Ok(())
 }
 
+/// Returns the highest id among the node and its former peers, which must not start again.
+fn last_id(data: &DataDir, report: &DataDirReport) -> NodeId {
+    report.members().into_iter().map(|(id, ..)| id).fold(data.node_id(), NodeId::max)
+}
+
 /// Returns the advice for directories that form a quorum.
 fn quorum_advice(risk: Option<Risk>) -> &'static str {
     match risk {
@@ -256,7 +261,8 @@ fn finish_interrupted(data: &DataDir, confirmed: bool) -> Result<Report, Failure
     }
     let dir = data.root().display().to_string();
     let mut lines = vec![format!("{dir} has already been recovered or restored.")];
-    lines.extend(next_steps(data.root(), data.node_id(), false, false));
+    let last_id = DataDirReport::inspect(data).map_or(data.node_id(), |report| last_id(data, &report));
+    lines.extend(next_steps(data.root(), last_id, false, false));
     Ok(Report { lines, json: json!({ "data_dirs": [], "chosen": dir, "recovered": true }) })
 }
 

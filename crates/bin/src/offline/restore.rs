@@ -338,10 +338,10 @@ impl Restored {
 }
 
 /// Returns instructions for starting a cluster from the directory. One imported from etcd needs a gRPC port
-/// for etcd's clients.
-pub(super) fn next_steps(dir: &Path, id: NodeId, auth_enabled: bool, was_etcd: bool) -> Vec<String> {
+/// for etcd's clients. Further nodes get ids above `last_id`, the highest one that is or was in use.
+pub(super) fn next_steps(dir: &Path, last_id: NodeId, auth_enabled: bool, was_etcd: bool) -> Vec<String> {
     let grpc = if was_etcd { " --grpc-addr HOST:2379" } else { "" };
-    let (dir, other) = (dir.display(), if id == 2 { 3 } else { 2 });
+    let (dir, other) = (dir.display(), last_id.saturating_add(1));
     let mut lines = vec![
         String::new(),
         "Start the node. Its peers will use the address that it starts with:".to_owned(),
