@@ -99,8 +99,7 @@ mod tests {
     async fn empty_list_prints_a_note_only_on_a_terminal() {
         let empty = r#"{"revision":5,"alarms":[],"quotas":[],"leases":[],"items":[],"more":false}"#;
         let node = MockServer::start(move |_| Step::reply(200, empty)).await;
-        for line in ["alarm list", "quota list", "lease list", "user list", "role list", "role get r", "scan"]
-        {
+        for line in ["alarm list", "quota list", "lease list", "user list", "role get r", "scan"] {
             for out_is_terminal in [true, false] {
                 let mut captured = Captured { out_is_terminal, ..Captured::default() };
                 assert_eq!(captured.run(&node, &line.split(' ').collect::<Vec<_>>()).await, Exit::Done);

@@ -19,6 +19,9 @@ pub(crate) const HELP: &str = help!(
 A role has permissions on keys, and a user has the permissions of all its roles. The
 root role has every permission and does not need to be added."
 );
+/// The built-in role for monitoring. Every cluster has it, and it has no key permissions.
+pub(crate) const MONITORING: &str = "kvorum:monitoring";
+
 const ADD_HELP: &str = help!("  kvorum role add billing");
 const LIST_HELP: &str = help!("  kvorum role list\n  kvorum role list -o json");
 const GET_HELP: &str = help!("  kvorum role get billing\n  kvorum role get billing -o json");
@@ -184,7 +187,11 @@ async fn execute(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
             io.done(&format!("added role {role}"), &json!({ "role": role }))
         }
         RoleAction::List { client } => {
-            let roles = client.client()?.roles().await?;
+            let mut roles = client.client()?.roles().await?;
+            // The API omits it, so that etcd's tools see the same list as on etcd.
+            roles.push(MONITORING.to_owned());
+            roles.sort();
+            roles.dedup();
             print_names("roles", &roles, io)
         }
         RoleAction::Get { role, client } => get(&role, &client, io).await,

@@ -13,9 +13,8 @@ use serde::Serialize;
 
 use crate::failure::Failure;
 use crate::output::Io;
+use crate::role::MONITORING;
 
-/// The built-in role for monitoring. Every cluster has it, and it has no key permissions.
-const MONITORING: &str = "kvorum:monitoring";
 const ROOT: &str = "root";
 
 /// A summary of what was imported.

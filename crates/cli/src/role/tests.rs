@@ -90,9 +90,9 @@ async fn get_prints_one_permission_per_line() {
 async fn list_prints_one_name_per_line() {
     let names = || Step::reply(200, r#"{"roles":["app","root"]}"#);
     let (_, captured, _) = run(names(), &["role", "list"]).await;
-    assert_eq!(captured.out(), "app\nroot\n");
+    assert_eq!(captured.out(), "app\nkvorum:monitoring\nroot\n");
     let (_, captured, _) = run(names(), &["role", "list", "-o", "json"]).await;
-    assert_eq!(captured.out(), "{\"roles\":[\"app\",\"root\"]}\n");
+    assert_eq!(captured.out(), "{\"roles\":[\"app\",\"kvorum:monitoring\",\"root\"]}\n");
 }
 
 #[tokio::test]
