@@ -14,7 +14,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
 FROM debian:bookworm-slim AS base
 # hadolint ignore=DL3008
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends ca-certificates curl libstdc++6 \
+    && apt-get install -y --no-install-recommends ca-certificates curl libstdc++6 tzdata \
     && rm -rf /var/lib/apt/lists/*
 COPY --from=build /built/kvorum /usr/bin/kvorum
 RUN ln -s kvorum /usr/bin/etcd

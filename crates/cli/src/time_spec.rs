@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 
 use jiff::Timestamp;
 use jiff::fmt::temporal::DateTimeParser;
-use jiff::tz::{Disambiguation, Offset};
+use jiff::tz::{Disambiguation, Offset, TimeZone};
 
 /// Smaller numbers are assumed to be revisions. As Unix seconds, this is a date in 2001.
 const MIN_UNIX_SECONDS: u64 = 1_000_000_000;
@@ -56,7 +56,16 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
     } else {
         parse_date_ms(text)
     };
-    time.ok_or_else(|| FORMATS_HINT.to_owned())
+    time.ok_or_else(|| match unknown_zone(text) {
+        Some(zone) => format!("the time zone {zone} is unknown; check its name, install the tzdata package, or write an offset such as +01:00"),
+        None => FORMATS_HINT.to_owned(),
+    })
+}
+
+/// Returns the time zone that `text` names, if the system's database does not have it.
+fn unknown_zone(text: &str) -> Option<&str> {
+    let (_, zone) = text.strip_suffix(']')?.rsplit_once('[')?;
+    (zone.starts_with(char::is_alphabetic) && TimeZone::get(zone).is_err()).then_some(zone)
 }
 
 /// Parses a command-line revision or time. A plain number is a revision, and Unix seconds need an `@` prefix.
@@ -67,8 +76,10 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
 pub fn parse_point_in_time(text: &str) -> Result<PointInTime, String> {
     let text = text.trim();
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
-        let to_error =
-            |formats: String| format!("write a revision as a plain number, or {formats} prefixed with @");
+        let to_error = |error: String| match unknown_zone(text) {
+            Some(_) => error,
+            None => format!("write a revision as a plain number, or {error} prefixed with @"),
+        };
         return parse_time(text).map(PointInTime::Time).map_err(to_error);
     }
     let revision = text.parse::<i64>().ok().filter(|revision| *revision > 0).map(PointInTime::Revision);
@@ -151,8 +162,10 @@ mod tests {
     #[test]
     fn named_time_zones_apply_unless_the_local_time_is_ambiguous() {
         assert_eq!(parse_time("2026-12-12 15:03:07[+01:00]"), Ok(THEN));
+        let unknown = parse_point_in_time("2026-12-12 15:03[Europe/Atlantis]").unwrap_err();
+        assert!(unknown.starts_with("the time zone Europe/Atlantis is unknown"), "{unknown}");
         // Named zones come from the system's database, which minimal containers lack.
-        if jiff::tz::TimeZone::get("Europe/Berlin").is_ok() {
+        if TimeZone::get("Europe/Berlin").is_ok() {
             assert_eq!(parse_time("2026-12-12 15:03[Europe/Berlin]"), Ok(THEN - 7_000));
             assert!(parse_time("2026-10-25 02:30[Europe/Berlin]").is_err());
         }
@@ -193,7 +206,6 @@ mod tests {
             "2026-12-00",
             "2026-12-12 24:00",
             "2026-12-12 14:60",
-            "2026-12-12 14:03[Nowhere/Land]",
             "2026-12-12 14:03 CET",
             "2026-12-12 14:03 +1",
             "2026-12-12 14:03 +é",
