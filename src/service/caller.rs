@@ -201,7 +201,7 @@ impl Service {
 
 impl Authenticator for Service {
     fn auth_enabled(&self) -> bool {
-        self.node.store.auth_store().is_enabled()
+        Self::auth_enabled(self)
     }
 
     fn authenticate_cached(
@@ -214,7 +214,9 @@ impl Authenticator for Service {
             let at = self.authenticator.verify_cached(&name, &password, client.addr)?;
             return Some(Principal::User { name, at });
         }
-        self.caller(Credentials { client: client.clone(), ..credentials }).known_principal()
+        // Any credentials are anonymous to a node that is still waiting for its users.
+        let principal = self.caller(Credentials { client: client.clone(), ..credentials }).known_principal();
+        principal.filter(|principal| *principal != Principal::Anonymous)
     }
 
     fn authenticate(
@@ -228,9 +230,7 @@ impl Authenticator for Service {
             Credentials { client, ..authorization.map(Credentials::from_authorization).unwrap_or_default() };
         Box::pin(async move {
             let caller = self.caller(credentials).with_tracker(tracked).with_preauth(Some(preauth));
-            caller.ensure_authenticated().await?;
-            caller.principal(&self.node.store.auth_store())?;
-            Ok(())
+            caller.ensure_authenticated().await
         })
     }
 }
@@ -391,10 +391,11 @@ impl Caller {
     /// for it.
     ///
     /// # Errors
-    /// [`AuthError::Anonymous`], [`AuthError::InvalidToken`] or [`AuthError::WrongPassword`], or
-    /// another [`Error`] if the credentials cannot be verified in time.
+    /// [`Error::Access`] if the credentials are missing or invalid, or another [`Error`] if they cannot be
+    /// verified in time.
     pub async fn ensure_authenticated(&self) -> Result<(), Error> {
         let store = &self.service.node.store;
+        self.await_root(self.deadline()).await?;
         if !store.auth_store().is_enabled() {
             return Ok(());
         }
@@ -403,10 +404,11 @@ impl Caller {
         }
         self.authenticate(self.deadline()).await?;
         match self.principal(&store.auth_store()) {
-            Err(error @ AuthError::InvalidToken) => Err(error.into()),
-            // Other errors are left to the authorization of the specific request.
-            Ok(_) | Err(_) => Ok(()),
+            // This node may not have applied the certificate's user yet.
+            Err(AuthError::Denied) => self.catch_up(Consistency::Linearizable, self.deadline()).await?,
+            principal => return Ok(principal.map(drop)?),
         }
+        Ok(self.principal(&store.auth_store()).map(drop)?)
     }
 
     /// Returns whether the token is valid, or `None` if there is no token or this node may be too far behind

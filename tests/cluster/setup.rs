@@ -48,12 +48,7 @@ async fn setup_cluster_is_secured_from_start_and_accepts_new_node() {
         }
     };
     // `user add` goes through etcd's API, which has its own error messages.
-    assert_rejected_with([
-        "has no cluster yet",
-        "has no data until its cluster is bootstrapped",
-        "no leader",
-    ])
-    .await;
+    assert_rejected_with(["has no cluster yet", "has no cluster yet", "no leader"]).await;
     running.extend(["kv2", "kv3"].map(|name| start(&operator, line("kvorum serve "), name)));
     assert_rejected_with(["--user"; 3]).await;
 

@@ -67,7 +67,11 @@ fn next_step(auth_store: &AuthStore, hash: &str) -> AuthChange {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+    use crate::admission::client_info::Client;
+    use crate::admission::connections::Authenticator;
     use crate::auth::AuthError;
     use crate::config::Secret;
     use crate::node::replica::testing::{NOWHERE, Node};
@@ -83,6 +87,12 @@ mod tests {
         let early = put(&node.anonymous()).unwrap_err();
         assert!(matches!(early, Error::Unavailable { has_no_cluster: true, .. }), "{early}");
         assert!(node.run(node.anonymous().may_view_status()).is_err());
+        let junk = Authenticator::authenticate_cached(Arc::clone(service), Some("junk"), &Client::default());
+        assert!(
+            Authenticator::auth_enabled(&**service) && junk.is_none(),
+            "its requests use the pre-auth pool"
+        );
+        assert!(node.run(node.anonymous().ensure_authenticated()).is_err());
         service.consensus.set_bootstrap_blocker(Some("waiting for 10.0.0.2".to_owned()));
         let stamped =
             node.anonymous().stamped_idempotency(Some(b"k"), Some(b"0000000000000001-1")).unwrap_err();

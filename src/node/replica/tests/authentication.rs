@@ -94,6 +94,7 @@ fn certificate_authenticates_as_first_matching_user_unless_token_is_sent() {
     let unknown = with_names(&node, &["gateway", "spiffe://example.org/billing"], None);
     assert_eq!(auth_error(put(&node, &unknown, "b")), AuthError::Denied);
     assert_eq!(auth_error(node.run(unknown.status())), AuthError::Denied);
+    assert_eq!(auth_error(node.run(unknown.ensure_authenticated())), AuthError::Denied);
     assert_eq!(auth_error(put(&node, &with_names(&node, &[], None), "b")), AuthError::Anonymous);
 
     let token = log_in(&node, "prom", "prom").unwrap();
@@ -130,6 +131,7 @@ fn jwt_is_valid_until_auth_store_changes() {
     let root = with_names(&node, &["root"], None);
     node.run(root.change_auth(AuthChange::AddRole { name: "other".to_owned() })).unwrap();
     assert_eq!(auth_error(put(&node, &bob, "b")), AuthError::OldRevision);
+    assert_eq!(auth_error(node.run(bob.ensure_authenticated())), AuthError::OldRevision);
     assert_eq!(
         auth_error(node.run(bob.status())),
         AuthError::OldRevision,
