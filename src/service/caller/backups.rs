@@ -2,6 +2,8 @@
 
 use tokio::sync::OwnedSemaphorePermit;
 
+use std::time::Duration;
+
 use super::Caller;
 use crate::auth::Request;
 use crate::backups::backup::Backup;
@@ -9,6 +11,7 @@ use crate::backups::etcd_export::EtcdExport;
 use crate::backups::status::BackupStatus;
 use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
+use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::service::config_monitor::Round;
 
@@ -27,9 +30,24 @@ impl Caller {
     /// [`Error::ReadTimeout`] if the node cannot catch up in time, and [`Error::Overloaded`] if no permit is
     /// available.
     pub async fn backup(&self, consistency: Consistency) -> Result<BackupPermit, Error> {
+        if consistency == Consistency::Local {
+            self.try_refresh_auth_store().await?;
+        }
         self.catch_up_and_authorize(Request::Backup, consistency, self.deadline()).await?;
         let permit = self.service.backups.reserve()?;
         Ok(BackupPermit { caller: self.clone(), permit })
+    }
+
+    /// Catches up with the leader if one responds soon, so that a lagging node does not give its whole state to
+    /// a former administrator. A local backup must also work without a quorum.
+    async fn try_refresh_auth_store(&self) -> Result<(), Error> {
+        /// How long to wait for a leader.
+        const TIMEOUT: Duration = Duration::from_secs(2);
+        self.ensure_authenticated().await?;
+        if self.service.auth_enabled() && !self.has_secret() {
+            let _ = self.catch_up(Consistency::Linearizable, Deadline::after(TIMEOUT)).await;
+        }
+        Ok(())
     }
 
     /// Returns the state of the archive as this node sees it, and whether the cluster is archiving.
@@ -67,6 +85,7 @@ impl Caller {
     /// As for [`Self::may_export`], [`Error::Conflict`] if the node is empty or being refilled, and
     /// [`Error::Overloaded`] if no permit is available.
     pub async fn etcd_export(&self) -> Result<EtcdExport, Error> {
+        self.try_refresh_auth_store().await?;
         self.may_export().await?;
         // A backup job that keeps only the newest snapshots would replace good ones with an empty one. The
         // error is not `Unavailable`, which `etcdctl snapshot save` retries forever.

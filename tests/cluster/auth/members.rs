@@ -260,3 +260,26 @@ async fn expired_token_is_invalid_on_node_that_applies_its_login_late() {
         response.error(401, "invalid_token");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn local_backup_waits_briefly_for_leader_but_does_not_need_one() {
+    let cluster = fast_auth_cluster().with_links().without_election_timeouts().bootstrap(3).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
+    let leader = cluster.leader().await;
+    let lagging = cluster.other_than(leader);
+    let change = async |path: &str, body: Value| {
+        cluster.http.post(cluster.addr(leader), &format!("/v3/auth/{path}"), &body).await.ok();
+    };
+    let backup = async |token: &str| {
+        let path = "/v1/backup?consistency=local";
+        callers.http.call("GET", cluster.addr(lagging), path, &[("authorization", token)], "").await
+    };
+    change("user/grant", json!({"user": "bob", "role": "root"})).await;
+    cluster.converge().await;
+    cluster.links.isolate(lagging, cluster.ids());
+    backup(&callers.root).await.ok();
+    cluster.links.heal();
+    cluster.converge().await;
+    change("user/revoke", json!({"name": "bob", "role": "root"})).await;
+    backup(&callers.bob).await.error(403, "permission_denied");
+}
