@@ -1,5 +1,5 @@
 //! Generates code from the definitions in `proto/`: messages and services, their JSON encoding, the method
-//! table, and the descriptors for reflection.
+//! table, the schemas of responses, and the descriptors for reflection.
 //!
 //! A library compiles the definitions, so `protoc` does not have to be installed.
 
@@ -9,7 +9,7 @@ use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use prost_reflect::{DescriptorPool, ExtensionDescriptor, MessageDescriptor, MethodDescriptor, Value};
+use prost_reflect::{DescriptorPool, ExtensionDescriptor, Kind, MessageDescriptor, MethodDescriptor, Value};
 
 /// The files, under the names that etcd registers, which reflection exposes.
 const FILES: [&str; 5] = ["kv.proto", "auth.proto", "rpc.proto", "v3lock.proto", "v3election.proto"];
@@ -46,7 +46,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         fs::write(&path, source)?;
     }
 
-    write_methods(&compiler.descriptor_pool(), &out.join("methods.rs"))
+    let responses = write_methods(&compiler.descriptor_pool(), &out.join("methods.rs"))?;
+    write_schemas(responses, &out.join("schemas.rs"))
 }
 
 /// Treats `null` as an absent field, as the protobuf JSON mapping specifies.
@@ -95,10 +96,11 @@ fn accept_null_in_oneof(source: &str) -> Result<String, Box<dyn Error>> {
     Ok(out)
 }
 
-/// Writes the method table and its lookup functions.
-fn write_methods(pool: &DescriptorPool, path: &Path) -> Result<(), Box<dyn Error>> {
+/// Writes the method table and its lookup functions. Returns the response types, in the order of their schemas.
+fn write_methods(pool: &DescriptorPool, path: &Path) -> Result<Vec<MessageDescriptor>, Box<dyn Error>> {
     let http =
         pool.get_extension_by_name("google.api.http").ok_or("the google.api.http option is not defined")?;
+    let mut responses = Vec::new();
     let mut table = String::new();
     let mut by_http_path = String::new();
     let mut by_path = String::new();
@@ -110,11 +112,11 @@ fn write_methods(pool: &DescriptorPool, path: &Path) -> Result<(), Box<dyn Error
         writeln!(
             table,
             "Method {{ path: {grpc_path:?}, http_paths: &{paths:?}, client_streaming: {}, server_streaming: {}, \
-             to_protobuf: request::<{}>, to_json: response::<{}> }},",
+             to_protobuf: request::<{}>, response: Schema({}) }},",
             method.is_client_streaming(),
             method.is_server_streaming(),
             rust_type(&method.input()),
-            rust_type(&method.output()),
+            schema_index(&mut responses, method.output()),
         )?;
         writeln!(by_path, "{grpc_path:?} => {index},")?;
         if !paths.is_empty() {
@@ -129,7 +131,59 @@ fn write_methods(pool: &DescriptorPool, path: &Path) -> Result<(), Box<dyn Error
          fn at_http_path(path: &str) -> Option<usize> {{ Some(match path {{ {by_http_path} _ => return None }}) }}\n",
         methods.len()
     );
-    Ok(fs::write(path, text)?)
+    fs::write(path, text)?;
+    Ok(responses)
+}
+
+/// Returns the index of `message` in `messages`, and appends it if it is new.
+fn schema_index(messages: &mut Vec<MessageDescriptor>, message: MessageDescriptor) -> usize {
+    messages.iter().position(|known| *known == message).unwrap_or_else(|| {
+        messages.push(message);
+        messages.len() - 1
+    })
+}
+
+/// Writes the fields of `messages`, and of the messages that they contain, for `src/transcoder.rs`.
+fn write_schemas(mut messages: Vec<MessageDescriptor>, path: &Path) -> Result<(), Box<dyn Error>> {
+    let mut table = String::from("static SCHEMAS: &[&[Field]] = &[\n");
+    let mut written = 0;
+    while let Some(message) = messages.get(written).cloned() {
+        table.push_str("&[");
+        for field in message.fields() {
+            let unsupported = format!("the transcoder does not support the type of {}", field.full_name());
+            let kind = match field.kind() {
+                _ if field.is_packed() || field.is_map() => return Err(unsupported.into()),
+                Kind::Bool => "Bool".to_owned(),
+                Kind::Uint32 => "Uint32".to_owned(),
+                Kind::Int64 => "Int64".to_owned(),
+                Kind::Uint64 => "Uint64".to_owned(),
+                Kind::String => "String".to_owned(),
+                Kind::Bytes => "Bytes".to_owned(),
+                Kind::Enum(values) => {
+                    let names = values.values().map(|value| (value.number(), value.name().to_owned()));
+                    format!("Enum(&{:?})", names.collect::<Vec<_>>())
+                }
+                Kind::Message(nested) => format!("Message(Schema({}))", schema_index(&mut messages, nested)),
+                Kind::Double
+                | Kind::Float
+                | Kind::Int32
+                | Kind::Sint32
+                | Kind::Sint64
+                | Kind::Fixed32
+                | Kind::Fixed64
+                | Kind::Sfixed32
+                | Kind::Sfixed64 => return Err(unsupported.into()),
+            };
+            let (number, name, is_repeated) = (field.number(), field.name(), field.is_list());
+            writeln!(
+                table,
+                "Field {{ number: {number}, name: {name:?}, kind: Kind::{kind}, is_repeated: {is_repeated} }},"
+            )?;
+        }
+        table.push_str("],\n");
+        written += 1;
+    }
+    Ok(fs::write(path, table + "];\n")?)
 }
 
 /// Returns the HTTP paths that a method is bound to, all of which must use POST.

@@ -74,7 +74,7 @@ pub(crate) const EXEMPT_ROUTES: [(&str, &str); 19] = [
 /// length.
 pub const MAX_STREAMED_BYTES: usize = 256 << 10;
 
-/// Streamed requests get a separate budget: the memory budget divided by this.
+/// Streamed requests and JSON responses each get a separate budget: the memory budget divided by this.
 const STREAMED_BUDGET_DIVISOR: usize = 4;
 
 /// The API on which a request arrived. Each has its own `max_inflight_requests` permits, so that slow clients
@@ -116,6 +116,8 @@ pub struct AdmissionController {
     /// Memory budget for streamed request messages. A client can leave one incomplete indefinitely, so they
     /// must not count against the main budget.
     pub streamed: Arc<MemoryBudget>,
+    /// Memory budget for long messages of JSON streams, which a client can leave unread indefinitely.
+    pub json_lines: Arc<MemoryBudget>,
     concurrency: ConcurrencyLimiter,
     rate_limiter: RateLimiter,
     /// Per-user limits and the access log, if either is configured.
@@ -149,6 +151,7 @@ impl AdmissionController {
             memory: FairShareBudget::new(memory),
             // Fit at least one message together with its compressed form.
             streamed: MemoryBudget::new((memory.max() / STREAMED_BUDGET_DIVISOR).max(2 * MAX_STREAMED_BYTES)),
+            json_lines: MemoryBudget::new(memory.max() / STREAMED_BUDGET_DIVISOR),
             concurrency: ConcurrencyLimiter::new(limits.max_inflight_requests),
             rate_limiter: RateLimiter::new(&limits.rates, Instant::now()),
             tracker: RequestTracker::open(&options, memory, &overload)?,

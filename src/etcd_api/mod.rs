@@ -23,6 +23,7 @@ mod grpc;
 mod health;
 pub mod services;
 mod websocket;
+mod whole_lines;
 
 #[cfg(test)]
 mod tests;
@@ -53,7 +54,6 @@ use grpc::metered_body::Metered;
 pub use grpc::metrics::GrpcMetrics;
 use grpc::request_body::{RequestBytes, RequestMeter, UploadMeter};
 use grpc::request_context::RequestContext;
-use grpc::response_body::MeteredResponse;
 pub use grpc::server::{GrpcServer, ServerOptions};
 pub use health::HealthSource;
 use health::{Health, Probe};
@@ -203,6 +203,18 @@ impl EtcdApi {
                 let (health, metrics) = (Arc::clone(&self.health), Arc::clone(self.metrics()));
                 Box::pin(async move { Ok(probe.respond(health, &metrics).await) })
             }
+            None if request.version() == Version::HTTP_11
+                && method_at(request.uri().path()).is_some_and(|method| method.server_streaming) =>
+            {
+                let (response, budget) =
+                    (self.json(request), Arc::clone(&self.interceptor.admission().json_lines));
+                Box::pin(async move {
+                    let response = response.await?;
+                    let is_stream = response.body().size_hint().exact().is_none();
+                    let join = |body| whole_lines::join(body, budget, whole_lines::MAX_WAIT);
+                    Ok(if is_stream { response.map(join) } else { response })
+                })
+            }
             None => self.json(request),
         }
     }
@@ -236,18 +248,17 @@ impl EtcdApi {
             Ok(upload) => upload,
             Err(status) => return Box::pin(async move { Ok(gateway::error_response(&status)) }),
         };
-        let RequestContext { client, connection, tracked, .. } = &*request_context;
+        let RequestContext { client, tracked, .. } = &*request_context;
         let tracked = tracked.clone();
-        let (admission, connection) = (self.interceptor.admission(), connection.clone());
+        let admission = self.interceptor.admission();
         let bytes = RequestBytes::new(admission.memory_of(client.flow_key()), &admission.overload);
-        let counted = method.is_some_and(|method| !method.client_streaming).then(|| bytes.clone());
+        let counted = method.is_some_and(|method| !method.client_streaming).then_some(bytes);
         let mut gateway = self.gateway.clone();
         if counted.is_none() {
             let unfinished = RequestBytes::new(&admission.streamed, &admission.overload);
             gateway = gateway
                 .with_partial_hook(PartialRequestHook(Arc::new(move |bytes| unfinished.grow_to(bytes))));
         }
-        let name = method.map_or("", |method| method.path);
         let gate = RequestContext::auth_gate(&request);
         Box::pin(async move {
             let request = request.map(|body| Metered {
@@ -256,19 +267,10 @@ impl EtcdApi {
             });
             let response = gateway.handle(request).await;
             // A request whose body was rejected never reached the interceptor.
-            if let Some(tracked) = tracked {
+            if let Some(tracked) = tracked.filter(|_| !response.status().is_success()) {
                 tracked.finish(response.status().as_str());
             }
-            let Some(size) =
-                response.body().size_hint().exact().filter(|size| grpc::response_body::is_counted(*size))
-            else {
-                return Ok(response);
-            };
-            Ok(if bytes.grow(usize::try_from(size).unwrap_or(usize::MAX)) {
-                response.map(|body| Body::new(MeteredResponse::precharged(body, name, bytes, connection)))
-            } else {
-                gateway::error_response(&grpc::response_body::over_budget_status(name, &bytes))
-            })
+            Ok(response)
         })
     }
 

@@ -11,9 +11,9 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::{SinkExt as _, StreamExt as _, stream};
-use http_body_util::{BodyDataStream, StreamBody};
-use hyper::body::{Frame, Incoming};
+use futures_util::{SinkExt as _, Stream, StreamExt as _, stream};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Body as _, Frame, Incoming};
 use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
@@ -23,9 +23,11 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame as WebSocketFrame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
-use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 use tokio_util::io::InspectReader;
 use tonic::body::Body;
 
@@ -127,7 +129,7 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
     let (requests, body) = mpsc::channel(BUFFERED_REQUESTS);
     let rpc = rpc.map(|()| StreamBody::new(ReceiverStream::new(body)));
     let response = stream::once(api.json(rpc));
-    let mut lines = pin!(response.flat_map(|Ok(response)| BodyDataStream::new(response.into_body())));
+    let mut fragments = pin!(response.flat_map(|Ok(response)| fragments(response.into_body())));
 
     // Every write is awaited before the next read, so a client that does not read cannot fill the write
     // buffer with responses or pongs.
@@ -147,11 +149,9 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
                     slot.send(Ok::<_, io::Error>(Frame::data(request)));
                 }
             }
-            line = lines.next() => {
-                let Some(Ok(line)) = line else { break };
-                let line = line.strip_suffix(b"\n").map_or_else(|| line.clone(), |text| line.slice_ref(text));
-                let Ok(line) = Utf8Bytes::try_from(line) else { break };
-                if socket.send(Message::Text(line)).await.is_err() {
+            fragment = fragments.next() => {
+                let Some(fragment) = fragment else { break };
+                if socket.send(Message::Frame(fragment)).await.is_err() {
                     break;
                 }
             }
@@ -160,6 +160,24 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
     // Errors mean that the client has already disconnected.
     let _ = socket.close(None).await;
     let _ = socket.get_mut().shutdown().await;
+}
+
+/// Converts a JSON body to the frames of text messages, one message per document. A long one has several frames
+/// (RFC 6455, section 5.4).
+fn fragments(body: Body) -> impl Stream<Item = WebSocketFrame> {
+    stream::unfold((body, Data::Text), async |(mut body, kind)| {
+        let (text, is_last) = match body.frame().await {
+            Some(frame) => {
+                let piece = frame.ok()?.into_data().ok()?;
+                let line = piece.strip_suffix(b"\n").map(|text| (piece.slice_ref(text), true));
+                line.unwrap_or_else(|| (piece, body.is_end_stream()))
+            }
+            None if kind == Data::Continue => (Bytes::new(), true),
+            None => return None,
+        };
+        let next = if is_last { Data::Text } else { Data::Continue };
+        Some((WebSocketFrame::message(text, OpCode::Data(kind), is_last), (body, next)))
+    })
 }
 
 /// Returns whether the `Upgrade` header lists `protocol`.

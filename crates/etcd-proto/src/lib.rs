@@ -13,6 +13,7 @@ mod methods;
 mod offload;
 #[cfg(test)]
 mod tests;
+mod transcoder;
 mod txn_size;
 pub mod unary;
 pub mod watch_encoding;
@@ -22,8 +23,9 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 
 pub use generated::{authpb, etcdserverpb, mvccpb, v3electionpb, v3lockpb};
 pub use inflate::{inflated, take_gzip};
-pub use methods::{JsonEncodeError, METHODS, MalformedRequest, Method, method, method_at};
+pub use methods::{METHODS, MalformedRequest, Method, method, method_at};
 pub use offload::{LARGE_BYTES, Large, offload};
+pub use transcoder::JsonEncodeError;
 pub use txn_size::operations_in_txn;
 
 #[expect(missing_docs, clippy::all, clippy::pedantic, clippy::allow_attributes, reason = "generated")]

@@ -3,9 +3,10 @@
 
 use bytes::Bytes;
 use prost::Message;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
+
+use crate::transcoder::{self, JsonEncodeError, Schema};
 
 /// A method of a service.
 #[derive(Debug)]
@@ -26,12 +27,19 @@ pub struct Method {
     /// # Errors
     /// [`MalformedRequest`], with the location of the error.
     pub to_protobuf: fn(&[u8]) -> Result<Bytes, MalformedRequest>,
+    /// The type of its responses.
+    pub(crate) response: Schema,
+}
+
+impl Method {
     /// Converts one protobuf response to JSON: field names as defined, 64-bit integers as strings, bytes as
     /// Base64, enums by name, and default values omitted.
     ///
     /// # Errors
     /// [`JsonEncodeError`] if the bytes are not such a message, or contain an unknown enum value.
-    pub to_json: fn(Bytes) -> Result<Vec<u8>, JsonEncodeError>,
+    pub fn to_json(&self, response: &[u8]) -> Result<Vec<u8>, JsonEncodeError> {
+        transcoder::to_json(self.response, response)
+    }
 }
 
 /// JSON that is not a valid request for the method.
@@ -61,17 +69,6 @@ impl MalformedRequest {
     }
 }
 
-/// A response that cannot be converted to JSON.
-#[derive(Debug, Error)]
-pub enum JsonEncodeError {
-    /// The bytes are not a valid response of the method.
-    #[error("the response cannot be decoded")]
-    Decode(#[from] prost::DecodeError),
-    /// The response contains a value that its definition does not name.
-    #[error("the response cannot be written as JSON")]
-    Write(#[from] serde_json::Error),
-}
-
 /// Returns the method whose gRPC path is `path`.
 pub fn method(path: &str) -> Option<&'static Method> {
     at_path(path).and_then(|index| METHODS.get(index))
@@ -92,10 +89,6 @@ fn request<M: Message + DeserializeOwned>(json: &[u8]) -> Result<Bytes, Malforme
     let message: M = serde_path_to_error::deserialize(&mut reader).map_err(MalformedRequest::from_serde)?;
     reader.end()?;
     Ok(message.encode_to_vec().into())
-}
-
-fn response<M: Message + Default + Serialize>(protobuf: Bytes) -> Result<Vec<u8>, JsonEncodeError> {
-    Ok(serde_json::to_vec(&M::decode(protobuf)?)?)
 }
 
 include!(concat!(env!("OUT_DIR"), "/methods.rs"));

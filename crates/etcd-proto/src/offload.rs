@@ -1,6 +1,6 @@
 //! Offloads work on large messages from the async worker threads.
 //!
-//! Encoding 40 MB as JSON blocks a thread for most of a second, during which it serves no other request. Such
+//! Encoding 60 MB of small items blocks a thread for a long time, during which it serves no other request. Such
 //! work runs on the blocking pool, with at most one job per CPU: more would be no faster, and would use more
 //! memory.
 

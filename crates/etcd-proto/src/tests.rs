@@ -31,7 +31,7 @@ fn parse_error(path: &str, json: &str) -> String {
 }
 
 fn response(path: &str, message: &impl Message) -> String {
-    String::from_utf8((at(path).to_json)(message.encode_to_vec().into()).unwrap()).unwrap()
+    String::from_utf8(at(path).to_json(&message.encode_to_vec()).unwrap()).unwrap()
 }
 
 #[test]
@@ -247,8 +247,8 @@ fn deep_nesting_is_rejected_without_stack_overflow() {
 fn unknown_enum_value_errors_without_panic() {
     let event = Event { r#type: 9, ..Default::default() };
     let message = WatchResponse { events: vec![event], ..Default::default() };
-    (at("/v3/watch").to_json)(message.encode_to_vec().into()).unwrap_err();
-    (at("/v3/watch").to_json)(Bytes::from_static(&[0x0a, 0x05])).unwrap_err();
+    at("/v3/watch").to_json(&message.encode_to_vec()).unwrap_err();
+    at("/v3/watch").to_json(&[0x0a, 0x05]).unwrap_err();
 }
 
 #[test]
@@ -352,7 +352,7 @@ fn method_table_is_complete() {
 fn every_method_converts_empty_messages() {
     for method in &METHODS {
         assert!((method.to_protobuf)(b"{}").unwrap().is_empty(), "{}", method.path);
-        let json = (method.to_json)(Bytes::new()).unwrap();
+        let json = method.to_json(&[]).unwrap();
         assert_eq!(serde_json::from_slice::<Value>(&json).unwrap(), json!({}), "{}", method.path);
     }
 }

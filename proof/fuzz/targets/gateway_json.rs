@@ -7,7 +7,6 @@
 
 use std::fmt::Debug;
 
-use bytes::Bytes;
 use kvorum_etcd_proto::METHODS;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::{v3electionpb, v3lockpb};
@@ -20,7 +19,7 @@ fuzz_target!(|data: &[u8]| {
     let Some((choice, document)) = data.split_first() else { return };
     let method = &METHODS[usize::from(*choice) % METHODS.len()];
     let _ = (method.to_protobuf)(document);
-    if let Ok(json) = (method.to_json)(Bytes::copy_from_slice(document)) {
+    if let Ok(json) = method.to_json(document) {
         serde_json::from_slice::<serde_json::Value>(&json).expect("a converted response is valid JSON");
     }
     match choice % 16 {

@@ -31,7 +31,7 @@ use super::metered_body::Metered;
 use super::metrics::{BLOCKING_METHODS, GrpcMetrics, OTHER, code_name};
 use super::request_body::{AuthGate, RequestBytes, RequestMeter, StreamMeter, TxnMeter, UploadMeter};
 use super::request_context::RequestContext;
-use super::response_body::{JsonStreamMeter, MeteredResponse, trailers};
+use super::response_body::{MeteredResponse, trailers};
 use crate::admission::connections::PreAuthPermit;
 use crate::admission::controller::{AdmissionController, Api};
 use crate::admission::request_metrics::RequestTimer;
@@ -345,7 +345,6 @@ impl Service<Request<Body>> for Interceptor {
             .then(|| termination(self.shared.closed.subscribe(), deadline, preauth_permit.clone()));
         let has_one_request = method.is_some_and(|method| !method.client_streaming);
         let bytes = has_one_request.then(|| RequestBytes::new(budget, overload));
-        let json_meter = (self.is_gateway && is_streaming).then(|| (budget.reserve(), overload.clone()));
         let (name, is_gateway) = (in_flight.name, self.is_gateway);
         let metrics = is_streaming.then(|| Arc::clone(self.metrics()));
         let is_gzip = take_gzip(request.headers_mut());
@@ -395,15 +394,10 @@ impl Service<Request<Body>> for Interceptor {
                     return body;
                 }
                 let body = if let Some(metrics) = metrics { metrics.count_sent(name, body) } else { body };
-                let body = match json_meter {
-                    Some((held, overload)) => Body::new(JsonStreamMeter::new(body, held, overload)),
-                    None => body,
-                };
                 let pending_response =
                     connection.as_ref().filter(|_| !is_streaming).map(Connection::track_response);
                 let body =
                     MeteredResponse::new(body, name, bytes.filter(|_| !is_streaming), counted, connection);
-                let body = if is_gateway { body.unchunked() } else { body };
                 Body::new(ObservedBody { body, in_flight, termination, pending_response })
             }))
         })

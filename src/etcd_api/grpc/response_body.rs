@@ -1,7 +1,7 @@
 //! Response bodies, charged to the memory budget until they have been sent.
 //!
 //! Small responses are not counted, since the overhead would outweigh the benefit. Neither are the messages
-//! of protobuf streams, because a large one is encoded only as the client reads it.
+//! of streams, because a large one is encoded only as the client reads it.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -9,17 +9,12 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
-use kvorum_etcd_proto::framing::{PREFIX_BYTES, Prefix};
 use tonic::Status;
 
 use super::connection::Connection;
-use super::metered_body::{Meter, Metered};
 use super::request_body::RequestBytes;
-use crate::admission::overload::OverloadReporter;
 use crate::admission::slow_client::{CHUNK_BYTES, StallGuard};
-use crate::grpc_status::too_many_requests;
-use crate::memory_budget::{Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
-use crate::overload_limit::LimitKind;
+use crate::memory_budget::{ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 
 /// Read-only methods that can have large responses.
 const READ_METHODS: [&str; 3] =
@@ -27,7 +22,7 @@ const READ_METHODS: [&str; 3] =
 
 /// Returns the status for a response to `method` that does not fit in the budget. A write that was executed
 /// must not appear to have been rejected.
-pub(in crate::etcd_api) fn over_budget_status(method: &str, bytes: &RequestBytes) -> Status {
+fn over_budget_status(method: &str, bytes: &RequestBytes) -> Status {
     if READ_METHODS.contains(&method) {
         bytes.reject(0)
     } else {
@@ -43,11 +38,6 @@ pub(in crate::etcd_api) fn trailers(status: &Status) -> Result<Frame<Bytes>, Sta
     status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
 }
 
-/// Returns whether a response of `size` counts against the budget.
-pub(in crate::etcd_api) fn is_counted(size: u64) -> bool {
-    size > UNCOUNTED_RESPONSE_BYTES as u64
-}
-
 /// A response body that is metered and sent in chunks.
 pub(in crate::etcd_api) struct MeteredResponse<B> {
     body: B,
@@ -58,7 +48,6 @@ pub(in crate::etcd_api) struct MeteredResponse<B> {
     reserved: ResponseReservation,
     connection: Option<Connection>,
     rest: Bytes,
-    chunk_bytes: usize,
     is_counted: bool,
     guard: Option<StallGuard>,
 }
@@ -76,41 +65,11 @@ impl<B> MeteredResponse<B> {
         // Watch for a stall from the start, because the client's flow-control window may not admit even the
         // first byte.
         let guard = connection.as_ref().filter(|_| reserved.count() > 0).map(Connection::stall_guard);
-        Self {
-            body,
-            method,
-            bytes,
-            reserved,
-            connection,
-            rest: Bytes::new(),
-            chunk_bytes: CHUNK_BYTES,
-            is_counted: false,
-            guard,
-        }
-    }
-
-    /// Wraps a response that is already fully charged to `bytes`.
-    pub(in crate::etcd_api) fn precharged(
-        body: B,
-        method: &'static str,
-        bytes: RequestBytes,
-        connection: Option<Connection>,
-    ) -> Self {
-        let guard = connection.as_ref().map(Connection::stall_guard);
-        Self {
-            guard,
-            is_counted: true,
-            ..Self::new(body, method, Some(bytes), ResponseReservation::default(), connection)
-        }
-    }
-
-    /// Disables chunking, for a caller that re-encodes the response.
-    pub(in crate::etcd_api) fn unchunked(self) -> Self {
-        Self { chunk_bytes: usize::MAX, ..self }
+        Self { body, method, bytes, reserved, connection, rest: Bytes::new(), is_counted: false, guard }
     }
 
     fn next_chunk(&mut self) -> Frame<Bytes> {
-        Frame::data(self.rest.split_to(self.rest.len().min(self.chunk_bytes)))
+        Frame::data(self.rest.split_to(self.rest.len().min(CHUNK_BYTES)))
     }
 }
 
@@ -134,7 +93,7 @@ where
         }
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         let is_large =
-            |frame: &Frame<Bytes>| frame.data_ref().is_some_and(|data| is_counted(data.len() as u64));
+            |frame: &Frame<Bytes>| frame.data_ref().is_some_and(|data| data.len() > UNCOUNTED_RESPONSE_BYTES);
         let data = match frame {
             Some(Ok(frame)) if is_large(&frame) && self.bytes.is_some() => {
                 frame.into_data().unwrap_or_default()
@@ -171,61 +130,6 @@ where
     }
 }
 
-/// Meters a stream whose messages are converted to JSON. That needs each large message in memory as a whole,
-/// for as long as the client takes to read it, so it is charged until the next one is polled.
-pub(in crate::etcd_api) struct JsonStreamMeter {
-    reservation: Reservation,
-    overload: OverloadReporter,
-    /// Remaining bytes of the current message.
-    remaining: usize,
-    is_large: bool,
-}
-
-impl JsonStreamMeter {
-    /// Meters the stream `body` against `reservation`.
-    pub(in crate::etcd_api) fn new<B>(
-        body: B,
-        reservation: Reservation,
-        overload: OverloadReporter,
-    ) -> Metered<B, Self> {
-        Metered { body, meter: Self { reservation, overload, remaining: 0, is_large: false } }
-    }
-}
-
-impl Meter for JsonStreamMeter {
-    type Error = Status;
-
-    fn on_poll(&mut self) {
-        if self.remaining == 0 && self.reservation.bytes() > 0 {
-            self.reservation.shrink_to(0);
-        }
-    }
-
-    /// Tracks message boundaries in `data`, and charges for the bytes of large messages.
-    fn count(&mut self, mut data: &[u8]) -> Result<(), Status> {
-        let mut large_bytes = 0;
-        while !data.is_empty() {
-            if self.remaining == 0 {
-                // Our services never split a length prefix across chunks.
-                let Some(Prefix { length, .. }) = Prefix::parse(data) else { break };
-                self.remaining = PREFIX_BYTES + length;
-                self.is_large = is_counted(length as u64);
-            }
-            let (now, rest) = data.split_at(self.remaining.min(data.len()));
-            if self.is_large {
-                large_bytes += now.len();
-            }
-            self.remaining -= now.len();
-            data = rest;
-        }
-        if large_bytes == 0 || self.reservation.grow(large_bytes) {
-            return Ok(());
-        }
-        self.overload.record(LimitKind::InflightBytes, None);
-        Err(too_many_requests(LimitKind::InflightBytes))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use http_body_util::{BodyExt as _, Full};
@@ -233,7 +137,8 @@ mod tests {
     use tonic::body::Body;
 
     use super::*;
-    use crate::etcd_api::tests::{framed, parts};
+    use crate::admission::overload::OverloadReporter;
+    use crate::etcd_api::tests::parts;
     use crate::memory_budget::MemoryBudget;
 
     #[tokio::test]
@@ -287,30 +192,6 @@ mod tests {
         }
         assert_eq!(left, 3 * CHUNK_BYTES + 100);
         drop(response);
-        assert_eq!(budget.reserved(), 0);
-    }
-
-    #[tokio::test]
-    async fn json_stream_message_is_charged_until_next_poll() {
-        let budget = MemoryBudget::new(4 * CHUNK_BYTES);
-        let (long, short) = (framed(&vec![7; 2 * CHUNK_BYTES]), framed(b"short"));
-        let sent = vec![long[..CHUNK_BYTES].to_vec(), [&long[CHUNK_BYTES..], &short].concat(), short, long];
-        let sizes: Vec<_> = sent.iter().map(Vec::len).collect();
-        let mut stream = JsonStreamMeter::new(parts(sent), budget.reserve(), OverloadReporter::new(1));
-        let mut held = Vec::new();
-        while let Some(frame) = stream.frame().await {
-            held.push((frame.unwrap().into_data().unwrap().len(), budget.reserved()));
-        }
-        let whole = 2 * CHUNK_BYTES + PREFIX_BYTES;
-        assert_eq!(held, [(sizes[0], CHUNK_BYTES), (sizes[1], whole), (sizes[2], 0), (sizes[3], whole)]);
-        assert_eq!(budget.reserved(), 0);
-
-        let mut stream = JsonStreamMeter::new(
-            parts(vec![framed(&vec![7; 4 * CHUNK_BYTES])]),
-            budget.reserve(),
-            OverloadReporter::new(1),
-        );
-        assert_eq!(stream.frame().await.unwrap().unwrap_err().code(), Code::ResourceExhausted);
         assert_eq!(budget.reserved(), 0);
     }
 

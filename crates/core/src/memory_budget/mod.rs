@@ -1,7 +1,7 @@
 //! Memory budget for requests and responses in flight, shared by all APIs.
 //!
-//! A reservation that does not fit is rejected immediately, because a queued request would keep holding its
-//! memory. Bytes are released when their [`Reservation`] is dropped, however the request ends. A response
+//! A reservation that cannot grow fails immediately, because requests that wait while they hold memory could
+//! deadlock. A request that holds none can wait ([`MemoryBudget::acquire`]). Bytes are released when their [`Reservation`] is dropped, however the request ends. A response
 //! counts from the time its items are collected until it has been sent, and carries its
 //! [`ResponseReservation`] along.
 //!
@@ -13,6 +13,8 @@ mod fair_share;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+use tokio::sync::{Mutex, Notify};
 
 pub use fair_share::{AtomicFlowKey, FairShareBudget, FlowKey, may_hold_more};
 
@@ -29,6 +31,32 @@ pub struct MemoryBudget {
     parent: Option<Arc<Self>>,
     /// Whether this is one caller's fair share, which must leave some of the parent to other callers.
     is_fair_share: bool,
+    /// Number of requests that wait for this budget or for a part of it.
+    waiters: AtomicUsize,
+    /// Held by the first of the requests that wait for this budget itself. The lock is granted in FIFO order.
+    queue: Mutex<()>,
+    /// Notified when bytes are released while requests wait. Only the root's is used.
+    released: Notify,
+}
+
+/// Counts a request as waiting for a budget and its ancestors, until dropped.
+struct Waiter<'a>(&'a MemoryBudget);
+
+impl<'a> Waiter<'a> {
+    fn new(budget: &'a MemoryBudget) -> Self {
+        for budget in budget.ancestors() {
+            budget.waiters.fetch_add(1, Ordering::SeqCst);
+        }
+        Self(budget)
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        for budget in self.0.ancestors() {
+            budget.waiters.fetch_sub(1, Ordering::SeqCst);
+        }
+    }
 }
 
 impl MemoryBudget {
@@ -48,7 +76,17 @@ impl MemoryBudget {
     }
 
     fn with_parent(parent: Option<Arc<Self>>, max: usize, is_fair_share: bool) -> Arc<Self> {
-        Arc::new(Self { reserved: AtomicUsize::new(0), max, parent, is_fair_share })
+        let (reserved, waiters, queue, released) = Default::default();
+        Arc::new(Self { reserved, max, parent, is_fair_share, waiters, queue, released })
+    }
+
+    /// Returns this budget and those that it is a part of.
+    fn ancestors(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |budget| budget.parent.as_deref())
+    }
+
+    fn root(&self) -> &Self {
+        self.ancestors().last().unwrap_or(self)
     }
 
     /// Reserves `bytes` more for a request that already holds `own`. Returns `false`, changing nothing, if
@@ -75,10 +113,60 @@ impl MemoryBudget {
     }
 
     fn shrink(&self, bytes: usize) {
-        self.reserved.fetch_sub(bytes, Ordering::Relaxed);
-        if let Some(parent) = &self.parent {
-            parent.shrink(bytes);
+        if bytes > 0 {
+            for budget in self.ancestors() {
+                budget.reserved.fetch_sub(bytes, Ordering::SeqCst);
+            }
+            self.wake_waiters();
         }
+    }
+
+    /// Call it after releasing bytes. A waiter is counted before it tries to reserve, and both sides are sequentially
+    /// consistent, so either it sees the bytes or this sees the waiter.
+    fn wake_waiters(&self) {
+        if self.is_contended() {
+            self.root().released.notify_waiters();
+        }
+    }
+
+    /// Reserves `bytes`, waiting until they fit. Never completes if they exceed the [capacity](Self::capacity).
+    ///
+    /// The waiters of one budget are served in FIFO order. Each caller has its own part of the node's budget, so
+    /// it does not queue behind others.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future leaves the queue.
+    pub async fn acquire(self: &Arc<Self>, bytes: usize) -> Reservation {
+        let mut reservation = self.reserve();
+        if reservation.grow_in_order(bytes) {
+            return reservation;
+        }
+        let _waiter = Waiter::new(self);
+        let _first = self.queue.lock().await;
+        loop {
+            let released = self.root().released.notified();
+            if reservation.grow(bytes) {
+                return reservation;
+            }
+            released.await;
+        }
+    }
+
+    /// Returns whether requests wait for this budget or for a part of it.
+    #[inline]
+    pub fn has_waiters(&self) -> bool {
+        self.waiters.load(Ordering::SeqCst) > 0
+    }
+
+    /// Returns whether requests wait for any part of the node's budget.
+    #[inline]
+    pub fn is_contended(&self) -> bool {
+        self.root().has_waiters()
+    }
+
+    /// Returns the most that one request can reserve, in bytes.
+    pub fn capacity(&self) -> usize {
+        self.ancestors().map(Self::max).min().unwrap_or(self.max)
     }
 
     /// Reserves `bytes` in this budget only, because the parent already counts them. Returns `false`,
@@ -91,7 +179,8 @@ impl MemoryBudget {
     /// Releases bytes reserved with [`Self::reserve_local`].
     #[inline]
     pub fn release_local(&self, bytes: usize) {
-        self.reserved.fetch_sub(bytes, Ordering::Relaxed);
+        self.reserved.fetch_sub(bytes, Ordering::SeqCst);
+        self.wake_waiters();
     }
 
     /// Returns whether this budget has fewer bytes available than its parent.
@@ -128,7 +217,7 @@ impl MemoryBudget {
     /// Returns the number of bytes currently reserved.
     #[inline]
     pub fn reserved(&self) -> usize {
-        self.reserved.load(Ordering::Relaxed)
+        self.reserved.load(Ordering::SeqCst)
     }
 }
 
@@ -148,6 +237,12 @@ impl Reservation {
             self.bytes += bytes;
         }
         fits
+    }
+
+    /// Like [`Self::grow`], for a request that can wait: an empty reservation does not overtake the waiters.
+    #[inline]
+    pub fn grow_in_order(&mut self, bytes: usize) -> bool {
+        (self.bytes > 0 || !self.budget.has_waiters()) && self.grow(bytes)
     }
 
     /// Returns the number of bytes reserved.
@@ -205,21 +300,53 @@ impl Drop for Reservation {
     }
 }
 
-/// Adds `amount` if the sum stays within `limit`. The counters synchronize no other memory, so relaxed
-/// ordering suffices.
+/// Adds `amount` if the sum stays within `limit`.
 #[inline]
 pub fn try_add(counter: &AtomicUsize, amount: usize, limit: usize) -> bool {
-    let before = counter.fetch_add(amount, Ordering::Relaxed);
-    let fits = before.checked_add(amount).is_some_and(|sum| sum <= limit);
-    if !fits {
-        counter.fetch_sub(amount, Ordering::Relaxed);
-    }
-    fits
+    let add = |before: usize| before.checked_add(amount).filter(|sum| *sum <= limit);
+    counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).is_ok()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::pin::{Pin, pin};
+    use std::task::{Context, Poll, Waker};
+
     use super::*;
+
+    fn poll(waiter: Pin<&mut impl Future<Output = Reservation>>) -> Option<Reservation> {
+        match waiter.poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(reservation) => Some(reservation),
+            Poll::Pending => None,
+        }
+    }
+
+    #[test]
+    fn waiters_of_one_caller_are_served_in_order_and_do_not_block_others() {
+        let total = MemoryBudget::new(100);
+        let (greedy, modest) = (total.fair_share(), total.fair_share());
+        let held = poll(pin!(greedy.acquire(90))).unwrap();
+        let (mut large, mut small) = (pin!(greedy.acquire(70)), pin!(greedy.acquire(1)));
+        assert!(poll(large.as_mut()).is_none() && poll(small.as_mut()).is_none());
+        assert!(modest.is_contended() && !modest.has_waiters());
+        drop(poll(pin!(modest.acquire(10))).unwrap());
+
+        drop(held);
+        assert!(!greedy.reserve().grow_in_order(1) && poll(small.as_mut()).is_none());
+        let served = [poll(large).unwrap(), poll(small).unwrap()];
+        assert_eq!((total.reserved(), total.is_contended()), (71, false));
+        drop(served);
+    }
+
+    #[test]
+    fn cancelled_waiter_leaves_the_queue() {
+        let budget = MemoryBudget::new(10).child(50);
+        let mut impossible = Box::pin(budget.acquire(budget.capacity() + 1));
+        let mut next = pin!(budget.acquire(10));
+        assert!(poll(impossible.as_mut()).is_none() && poll(next.as_mut()).is_none());
+        drop(impossible);
+        assert!(poll(next).is_some() && !budget.is_contended());
+    }
 
     #[test]
     fn reservation_above_limit_fails_and_drop_releases() {

@@ -3,8 +3,9 @@
 //! Each HTTP request becomes an in-memory gRPC request and passes through the same service and layers as one
 //! from a gRPC connection. The gateway knows only the method table, not what any method means.
 //!
-//! Only the current message is buffered: streams are read and written incrementally, with backpressure from
-//! the slower side. No task is spawned; dropping the response body cancels the RPC.
+//! Only the current request and a piece of the current response are buffered: both are converted incrementally,
+//! with backpressure from the slower side. An error after the first piece of a response aborts the body, so that
+//! no client takes it for a complete one. No task is spawned; dropping the response body cancels the RPC.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Version, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
@@ -23,7 +24,7 @@ use tonic::body::Body;
 use tower_service::Service;
 
 use crate::{MalformedRequest, Method, method_at, offload};
-use frames::{Messages, frame};
+use frames::{Piece, Responses, error_status, frame};
 use json_stream::Documents;
 
 mod body_timeout;
@@ -118,29 +119,22 @@ where
         }
     }
 
-    async fn unary(&mut self, method: &Method, request: Request<Body>) -> Response<Body> {
+    async fn unary(&mut self, method: &'static Method, request: Request<Body>) -> Response<Body> {
         let response = self.call(request).await;
         if let Some(status) = error_status(response.headers()) {
             return response::error_response(&status);
         }
-        let mut responses = Responses::new(response.into_body());
-        let message = match responses.next().await {
-            Some(Ok(message)) => message,
-            Some(Err(status)) => return response::error_response(&status),
-            None => return response::error_response(&Status::internal("the RPC ended without a response")),
-        };
-        // The status follows the message, and only the status says whether the RPC succeeded.
-        match responses.next().await {
-            None => {}
-            Some(Err(status)) => return response::error_response(&status),
-            Some(Ok(_)) => {
-                return response::error_response(&Status::internal(
-                    "the RPC returned more than one response",
-                ));
+        let mut responses = Responses::new(method, response.into_body());
+        match unary_piece(&mut responses).await {
+            Ok(Piece { json, is_last: true }) => response::json(StatusCode::OK, json),
+            Ok(Piece { json, is_last: false }) => {
+                let rest = stream::try_unfold(Some(responses), async |responses| {
+                    let Some(mut responses) = responses else { return Ok(None) };
+                    let Piece { json, is_last } = unary_piece(&mut responses).await?;
+                    Ok(Some((json.into(), (!is_last).then_some(responses))))
+                });
+                response::chunked(json.into(), rest)
             }
-        }
-        match to_json(method, message).await {
-            Ok(json) => response::json(StatusCode::OK, json),
             Err(status) => response::error_response(&status),
         }
     }
@@ -163,15 +157,13 @@ where
         if let Some(status) = error_status(response.headers()) {
             return response::stream_error_response(&status);
         }
-        let mut responses = Responses::new(response.into_body());
-        let first = match line(&mut responses, method, &mut request_error).await {
-            Some(Ok(line)) => line,
-            Some(Err(status)) => return response::stream_error_response(&status),
-            None => return response::with_body(StatusCode::OK, Body::empty()),
-        };
-        let first = stream::iter([Ok(Frame::data(first))]);
-        let lines = first.chain(lines(responses, method, request_error));
-        response::with_body(StatusCode::OK, Body::new(StreamBody::new(lines)))
+        let responses = Responses::new(method, response.into_body());
+        let mut lines = Lines { responses, request_error, is_in_line: false };
+        match lines.next().await {
+            Ok(Some(first)) => response::chunked(first, lines.into_stream()),
+            Ok(None) => response::with_body(StatusCode::OK, Body::empty()),
+            Err(status) => response::stream_error_response(&status),
+        }
     }
 
     async fn call(&mut self, request: Request<Body>) -> Response<Body> {
@@ -233,10 +225,15 @@ where
     offload(bytes.len(), move || to_protobuf(&bytes)).await?.map_err(|error| malformed(&error))
 }
 
-async fn to_json(method: &Method, message: Bytes) -> Result<Vec<u8>, Status> {
-    let to_json = method.to_json;
-    let json = offload(message.len(), move || to_json(message)).await?;
-    json.map_err(|error| Status::internal(error.to_string()))
+/// Returns the next piece of the response to a unary RPC.
+async fn unary_piece(responses: &mut Responses) -> Result<Piece, Status> {
+    let piece =
+        responses.next().await?.ok_or_else(|| Status::internal("the RPC ended without a response"))?;
+    // The status follows the message, and only the status says whether the RPC succeeded.
+    if piece.is_last && responses.next().await?.is_some() {
+        return Err(Status::internal("the RPC returned more than one response"));
+    }
+    Ok(piece)
 }
 
 /// Converts a stream of JSON requests into gRPC frames as they arrive.
@@ -290,36 +287,37 @@ where
     })
 }
 
-/// Returns the next response as a JSON line, or `None` after the last.
-async fn line(
-    responses: &mut Responses,
-    method: &Method,
-    request_error: &mut Option<oneshot::Receiver<Status>>,
-) -> Option<Result<Bytes, Status>> {
-    let next = tokio::select! {
-        biased;
-        status = wait_for_request_error(request_error) => Some(Err(status)),
-        next = responses.next() => next,
-    };
-    Some(match next? {
-        Ok(message) => to_json(method, message).await.map(|json| response::stream_line(&json)),
-        Err(status) => Err(status),
-    })
+/// The lines of a streamed response.
+struct Lines {
+    responses: Responses,
+    request_error: Option<oneshot::Receiver<Status>>,
+    /// Whether a line has begun and not ended.
+    is_in_line: bool,
 }
 
-/// Returns the lines of a streamed response: one per message, and one for the error, if any.
-fn lines(
-    responses: Responses,
-    method: &'static Method,
-    request_error: Option<oneshot::Receiver<Status>>,
-) -> impl Stream<Item = Result<Frame<Bytes>, Status>> + Send + 'static {
-    stream::unfold(Some((responses, request_error)), move |state| async move {
-        let (mut responses, mut request_error) = state?;
-        Some(match line(&mut responses, method, &mut request_error).await? {
-            Ok(line) => (Ok(Frame::data(line)), Some((responses, request_error))),
-            Err(status) => (Ok(Frame::data(response::stream_error_line(&status))), None),
+impl Lines {
+    /// Returns the next line or piece of a line, or `None` after the last.
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let piece = tokio::select! {
+            biased;
+            status = wait_for_request_error(&mut self.request_error), if !self.is_in_line => Err(status),
+            piece = self.responses.next() => piece,
+        }?;
+        self.is_in_line = piece.as_ref().is_some_and(|piece| !piece.is_last);
+        Ok(piece.map(|piece| piece.json.into()))
+    }
+
+    /// Returns the remaining lines, and one for the error, if any.
+    fn into_stream(self) -> impl Stream<Item = Result<Bytes, Status>> + Send + 'static {
+        stream::try_unfold(Some(self), async |lines| {
+            let Some(mut lines) = lines else { return Ok(None) };
+            match lines.next().await {
+                Ok(piece) => Ok(piece.map(|piece| (piece, Some(lines)))),
+                Err(status) if lines.is_in_line => Err(status),
+                Err(status) => Ok(Some((response::stream_error_line(&status), None))),
+            }
         })
-    })
+    }
 }
 
 /// Waits for a client error that ends the request stream. Never returns if there is none.
@@ -332,42 +330,6 @@ async fn wait_for_request_error(request_error: &mut Option<oneshot::Receiver<Sta
         *request_error = None;
     }
     std::future::pending().await
-}
-
-/// Reads the response messages of an RPC as they arrive.
-struct Responses {
-    body: Body,
-    messages: Messages,
-}
-
-impl Responses {
-    fn new(body: Body) -> Self {
-        Self { body, messages: Messages::default() }
-    }
-
-    /// Returns the next response, or `None` after the last one of a successful RPC.
-    async fn next(&mut self) -> Option<Result<Bytes, Status>> {
-        loop {
-            match self.messages.next() {
-                Ok(None) => {}
-                Ok(Some(message)) => return Some(Ok(message)),
-                Err(status) => return Some(Err(status)),
-            }
-            match self.body.frame().await {
-                Some(Ok(chunk)) => match chunk.into_data() {
-                    Ok(data) => self.messages.push(data),
-                    Err(chunk) => return error_status(chunk.trailers_ref()?).map(Err),
-                },
-                Some(Err(status)) => return Some(Err(status)),
-                None => return None,
-            }
-        }
-    }
-}
-
-/// Returns the error status in headers or trailers, if any.
-fn error_status(headers: &HeaderMap) -> Option<Status> {
-    Status::from_header_map(headers).filter(|status| status.code() != tonic::Code::Ok)
 }
 
 fn malformed(error: &MalformedRequest) -> Status {

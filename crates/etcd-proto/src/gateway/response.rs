@@ -1,8 +1,10 @@
 //! The gateway's HTTP responses: bodies, errors, and the HTTP status of each gRPC code.
 
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderValue, Response, StatusCode, header};
-use http_body_util::Full;
+use http_body::Frame;
+use http_body_util::{Full, StreamBody};
 use serde::Serialize;
 use tonic::body::Body;
 use tonic::codegen::StdError;
@@ -38,7 +40,16 @@ pub(super) fn json(status: StatusCode, body: impl Into<Bytes>) -> Response<Body>
     with_body(status, Body::new(Full::new(body.into())))
 }
 
-/// Builds a JSON response with any body, such as a stream.
+/// Builds a successful response whose body is `first` followed by `rest`.
+pub(super) fn chunked(
+    first: Bytes,
+    rest: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
+) -> Response<Body> {
+    let frames = stream::iter([Ok(first)]).chain(rest).map_ok(Frame::data);
+    with_body(StatusCode::OK, Body::new(StreamBody::new(frames)))
+}
+
+/// Builds a JSON response with any body.
 pub(super) fn with_body(status: StatusCode, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -79,11 +90,6 @@ pub(super) fn stream_error_line(status: &Status) -> Bytes {
     let mut line = serialize_body(&StreamErrorBody { error });
     line.push(b'\n');
     line.into()
-}
-
-/// Wraps a message as one line of a stream.
-pub(super) fn stream_line(message: &[u8]) -> Bytes {
-    [b"{\"result\":".as_slice(), message, b"}\n"].concat().into()
 }
 
 /// Returns the error for an oversized request, in etcd's wording.
